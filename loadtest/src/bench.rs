@@ -173,7 +173,10 @@ impl Bench {
             return Ok(gateway.paper.clone());
         }
         let Running::Started(cell) = self.running(Service::Cell).await? else {
-            return Err("a workload that writes needs a cell that is started here".to_owned());
+            return Err(
+                "fenced-writes and unfenced-writes start their own cell: omit --endpoint lockd"
+                    .to_owned(),
+            );
         };
         let locks = cell.locks();
         let directory = self
@@ -231,7 +234,7 @@ impl Bench {
         match left.is_empty() {
             true => Ok(()),
             false => Err(format!(
-                "could not remove what was made at {}: drop `lockd_loadtest` there",
+                "cannot remove the test data from {}: drop `lockd_loadtest` there",
                 left.join(", ")
             )),
         }

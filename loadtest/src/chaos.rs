@@ -72,7 +72,7 @@ const JOBS_APART: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, clap::Args)]
 pub struct ChaosArgs {
     /// The seed of the first run, which determines all of its faults; each further run uses the
-    /// next seed [default: any]
+    /// next seed [default: random]
     #[arg(long)]
     pub seed: Option<u64>,
     /// The number of runs
@@ -203,11 +203,12 @@ pub fn enter(arguments: &ChaosArgs) -> Result<Way, String> {
     match (&arguments.upstream, arguments.network) {
         _ if arguments.plan => Ok(Way::Loopback),
         (UpstreamChoice::Embedded, wanted) => Way::enter(wanted),
-        (UpstreamChoice::Postgres { .. }, _) => {
-            Err("chaos has a PostgreSQL server of its own: give --upstream postgres".to_owned())
-        }
+        (UpstreamChoice::Postgres { .. }, _) => Err(
+            "chaos cannot use an existing server: give --upstream postgres without a URL"
+                .to_owned(),
+        ),
         (_, Some(Way::Namespaces)) => {
-            Err("the database is on loopback here: leave --network namespaces away".to_owned())
+            Err("this --upstream listens only on loopback: omit --network namespaces".to_owned())
         }
         _ => Way::enter(Some(Way::Loopback)),
     }
@@ -293,7 +294,8 @@ async fn run_one(
 ) -> Result<Run, String> {
     let begun = Instant::now();
     let directory = tempfile::Builder::new().prefix("lockd-chaos-").tempdir();
-    let directory = directory.map_err(|error| format!("no temporary directory: {error}"))?;
+    let directory = directory
+        .map_err(|error| format!("cannot create a temporary directory: {error}; check TMPDIR"))?;
     let setting = Setting {
         program,
         directory: directory.path(),

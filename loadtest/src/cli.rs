@@ -21,8 +21,9 @@ use crate::scale::ScaleArgs;
 #[command(
     version,
     bin_name = "loadtest",
-    after_help = "Exit codes: 0 all promises were kept; 1 one was broken, or a threshold passed; \
-    2 wrong usage; 3 it could not be run; 130 interrupted."
+    after_help = "Exit codes: 0 all checks passed; 1 a guarantee was violated, or a \
+         threshold exceeded; 2 wrong usage; 3 the command could not run; 130 \
+         interrupted."
 )]
 struct Arguments {
     #[command(subcommand)]

@@ -25,7 +25,9 @@ impl WallClock {
             .prefix("loadtest-clock-")
             .permissions(Permissions::from_mode(0o755))
             .tempdir()
-            .map_err(|error| format!("cannot make a temporary directory: {error}"))?;
+            .map_err(|error| {
+                format!("cannot create a temporary directory: {error}; check TMPDIR")
+            })?;
         let clock = WallClock {
             file: directory.path().join("clock"),
             library: library()?,

@@ -162,7 +162,7 @@ pub enum CompareError {
     #[error("--ttl is too short: at least {} s, and more than twice --hold", TTL_MIN.as_secs())]
     TtlTooShort,
     /// The database for the `--accident` comparison did not start.
-    #[error("there is no database for the rows that holders write: {0}")]
+    #[error("cannot start PostgreSQL for the rows that holders write: {0}")]
     NoDatabase(String),
     /// A file could not be written.
     #[error(transparent)]

@@ -47,7 +47,9 @@ pub trait Driver {
         async move {
             match want {
                 Want::Exclusive(lock) => self.acquire(lock).await,
-                other => Err(DriverError::new(format!("cannot acquire {other:?} here"))),
+                other => Err(DriverError::new(format!(
+                    "this service's driver cannot acquire {other:?}: choose another workload"
+                ))),
             }
         }
     }
@@ -68,7 +70,9 @@ pub trait Driver {
         _name: &str,
         _told: impl FnMut(Told),
     ) -> impl Future<Output = DriverError> {
-        async { DriverError::new("cannot watch locks here") }
+        async {
+            DriverError::new("this service's driver cannot watch locks: choose another workload")
+        }
     }
 
     /// Ends the session.

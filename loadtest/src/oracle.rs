@@ -263,7 +263,7 @@ impl Oracle {
         if token == 0 || token >= TOKEN_END {
             self.violation(
                 lock,
-                format!("token: client {who} was granted token {token}"),
+                format!("token: client {who} was granted token {token}, which is out of range"),
             );
         }
         if !self.tokens.insert(token) {
@@ -366,7 +366,7 @@ impl Event {
     fn describe(&self, lock: LockIndex, number_is: &str) -> String {
         let what = match self.what {
             What::Granted => "was granted it",
-            What::LetGo => "lets go",
+            What::LetGo => "releases it",
             What::Released => "was told: released",
             What::NotHeld => "was told: not held",
         };

@@ -73,7 +73,7 @@ fn flush_delay(text: &str) -> Result<Duration, String> {
     let delay = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     match delay <= FLUSH_DELAY_MAX {
         true => Ok(delay),
-        false => Err("PostgreSQL waits 100ms at most".to_owned()),
+        false => Err("give at most 100ms, the limit of PostgreSQL's commit_delay".to_owned()),
     }
 }
 
@@ -118,7 +118,7 @@ pub async fn measure(arguments: &OverheadArgs, program: &Path) -> Result<Overhea
             overhead.missing.push((database, reason));
         }
     }
-    ticket.give_back().await?;
+    ticket.release().await?;
     cell.stop();
     Ok(overhead)
 }

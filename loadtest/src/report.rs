@@ -29,8 +29,8 @@ pub struct ReportArgs {
     /// A later result, to compare with the first.
     #[arg(value_name = "B.json")]
     pub second: Option<PathBuf>,
-    /// Exit with 1 if a median of the second result is further from that of the first than this:
-    /// `p99+10%`, `cycles-5%`. Figures: cycles, p50, p99, p99.9, max (of the latency of grants),
+    /// Exit with 1 if a median changes by more than this from the first result to the second:
+    /// `p99+10%`, `cycles-5%`. Metrics: cycles, p50, p99, p99.9, max (of the latency of grants),
     /// cpu (for each cycle), memory (of the servers). Can be repeated.
     #[arg(long, value_name = "FIGURE±N%", requires = "second")]
     pub fail_if: Vec<Threshold>,
@@ -79,7 +79,7 @@ fn print_verdict(thresholds: &[Threshold], passed: &[Passed]) {
         print_line(&format!("FAILED: {passed}"));
     }
     if passed.is_empty() && !thresholds.is_empty() {
-        print_line("No threshold was passed.");
+        print_line("No threshold was exceeded.");
     }
 }
 

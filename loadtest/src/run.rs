@@ -82,7 +82,7 @@ pub struct RunArgs {
     /// TTL of the sessions.
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration)]
     pub ttl: Duration,
-    /// Have each grant come with its signed ticket.
+    /// Request a signed ticket with each grant.
     #[arg(long)]
     pub tickets: bool,
     /// How the clients connect: quic, tcp or auto.

@@ -56,7 +56,7 @@ pub struct ScaleArgs {
     /// Connections that carry the sessions; as many as sessions to simulate separate clients.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub connections: u64,
-    /// TTL of the sessions, each of which is renewed three times in it.
+    /// TTL of the sessions, each of which is renewed three times per TTL.
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration)]
     pub ttl: Duration,
     /// Number of requests in flight while the cell is filled.
@@ -96,14 +96,14 @@ pub enum ScaleError {
     #[error(transparent)]
     Write(#[from] WriteError),
     /// A node does not answer a status query.
-    #[error("node {node} does not answer how it is: {reason}")]
+    #[error("cannot get the status of node {node}: {reason}")]
     Silent {
         node: u64,
         /// The error with which the status query failed.
         reason: String,
     },
     /// The first lock requested after the leader was killed was not granted.
-    #[error("no lock could be had after the leader was killed: {0}")]
+    #[error("no lock was granted after the leader was killed: {0}")]
     NoGrant(String),
 }
 

@@ -87,12 +87,12 @@ pub enum DemoError {
     #[error(transparent)]
     Client(#[from] ProcessError),
     /// The data could not be read back.
-    #[error("cannot read back what was written: {0}")]
+    #[error("cannot read the record after the writes: {0}")]
     Target(#[from] TargetError),
     /// A signal ended the demo.
     #[error("interrupted")]
     Interrupted,
-    #[error("cannot make a temporary directory: {0}")]
+    #[error("cannot create a temporary directory: {0}; check TMPDIR")]
     Directory(std::io::Error),
 }
 

@@ -90,7 +90,7 @@ pub trait Application {
 pub async fn told<T: DeserializeOwned>() -> Result<(T, mpsc::Receiver<String>), String> {
     let mut orders = input_lines();
     let first = orders.recv().await;
-    let first = first.ok_or("it was not told where to connect")?;
+    let first = first.ok_or("the first line of standard input must locate the record to write")?;
     Ok((understand(&first)?, orders))
 }
 

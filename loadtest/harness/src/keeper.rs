@@ -184,7 +184,7 @@ impl Keeper {
             "--timeouts",
             &timeouts,
         ];
-        let what = format!("the keeper of {name}");
+        let what = format!("the supervisor of {name}");
         let environment = &options.environment;
         let process = Process::start_in(&what, program, &arguments, environment, &log)?;
         let mut keeper = Keeper {
@@ -299,7 +299,7 @@ fn carry_out(order: &str, servers: &mut [Server]) -> Result<(), String> {
     let words = order.split_once(' ');
     let fate = |name: &str| Fate::ALL.into_iter().find(|fate| fate.name() == name);
     let order = words.and_then(|(name, number)| Some((fate(name)?, number.parse().ok()?)));
-    let (fate, number): (Fate, usize) = order.ok_or("this is not an order")?;
+    let (fate, number): (Fate, usize) = order.ok_or("unknown command: send an action and a server, such as `kill 0`")?;
     let server = servers.get_mut(number);
     let server = server.ok_or_else(|| format!("there is no server {number}"))?;
     match (fate, server.process()) {
@@ -308,7 +308,7 @@ fn carry_out(order: &str, servers: &mut [Server]) -> Result<(), String> {
             Ok(())
         }
         (Fate::Run, _) => server.run().map_err(|error| error.to_string()),
-        (_, None) => Err(format!("server {number} does not run")),
+        (_, None) => Err(format!("server {number} is not running")),
         (fate, Some(process)) => fate.meet(process).map_err(|error| error.to_string()),
     }
 }

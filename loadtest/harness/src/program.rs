@@ -22,7 +22,7 @@ pub fn exit_code(passed: bool) -> ExitCode {
 }
 
 pub fn this_program() -> Result<PathBuf, String> {
-    std::env::current_exe().map_err(|error| format!("cannot tell where this program is: {error}"))
+    std::env::current_exe().map_err(|error| format!("cannot find the path of this program: {error}"))
 }
 
 /// Runs `work` on this thread. Child processes end with the thread that started them.
@@ -30,7 +30,7 @@ pub fn in_runtime<T>(work: impl Future<Output = Result<T, String>>) -> Result<T,
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| format!("cannot start: {error}"))?
+        .map_err(|error| format!("cannot start the async runtime: {error}"))?
         .block_on(work)
 }
 

@@ -112,7 +112,7 @@ pub enum TargetError {
         message: String,
     },
     /// The connection failed or timed out, or the answer was unexpected.
-    #[error("the data cannot be reached: {0}")]
+    #[error("cannot read or write the record: {0}")]
     Broken(String),
 }
 
@@ -391,7 +391,7 @@ async fn update_row(
 ) -> Result<(), TargetError> {
     match client.execute(update, &[&value, &id]).await {
         Ok(1) => Ok(()),
-        Ok(rows) => Err(broken(format!("{rows} rows were updated"))),
+        Ok(rows) => Err(broken(format!("the UPDATE changed {rows} rows instead of one"))),
         Err(error) => Err(sql_error(error)),
     }
 }

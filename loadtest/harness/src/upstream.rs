@@ -140,7 +140,7 @@ pub enum UpstreamError {
     #[error(transparent)]
     Process(#[from] ProcessError),
     /// The gateway did not announce its listening address.
-    #[error("the gateway said {0:?} where it should have told its address")]
+    #[error("the gateway printed {0:?} instead of its address: check that it is lockd's gateway")]
     Announcement(String),
     /// A file could not be written.
     #[error("cannot set up the gateway: {0}")]

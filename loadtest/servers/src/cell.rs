@@ -61,7 +61,7 @@ pub struct CellOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum CellError {
     /// The cell's files could not be created.
-    #[error("cannot make a cell: {0}")]
+    #[error("cannot create the cell's files: {0}")]
     Init(#[from] InitError),
     /// A node's process failed to start or exited.
     #[error(transparent)]

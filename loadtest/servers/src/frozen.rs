@@ -15,7 +15,7 @@ impl Frozen {
     pub fn new(server: &Server) -> Result<Frozen, ServerError> {
         let main = server
             .pid()
-            .ok_or_else(|| std::io::Error::other("it does not run"))?;
+            .ok_or_else(|| std::io::Error::other("the server is not running"))?;
         // Stop the main process first, so that it neither starts nor reaps a child meanwhile.
         let mut frozen = Frozen(Vec::new());
         frozen.stop(&main.to_string());

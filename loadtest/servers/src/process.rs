@@ -52,7 +52,7 @@ pub enum ProcessError {
         log: String,
     },
     /// The process's output ended, or the next line did not arrive in time.
-    #[error("no line from {name} after {partial:?}: {source}")]
+    #[error("cannot read a line from {name} (received {partial:?}): {source}")]
     NoLine {
         name: String,
         /// The part of the process's output line that had arrived when reading failed.
@@ -60,7 +60,7 @@ pub enum ProcessError {
         source: io::Error,
     },
     /// The process refused a command.
-    #[error("{name} did not do what it was told: {answer}")]
+    #[error("{name} failed to execute a command: {answer}")]
     Refused { name: String, answer: String },
     /// A signal could not be sent.
     #[error("cannot send a signal to {name}: {source}")]

@@ -150,7 +150,9 @@ impl Servers {
             }
             if begun.elapsed() > WHOLE_WITHIN {
                 let seconds = WHOLE_WITHIN.as_secs();
-                return Err(format!("the cluster is not whole again after {seconds} s"));
+                return Err(format!(
+                    "some nodes of the cluster have not recovered after {seconds} s"
+                ));
             }
             tokio::time::sleep(LOOK_INTERVAL).await;
         }

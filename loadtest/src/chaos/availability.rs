@@ -124,8 +124,11 @@ pub async fn run(arguments: &ChaosArgs, program: &Path) -> Result<Report, String
 /// Starts a child process, and passes on the result of each run that it prints.
 async fn hear_job(mut command: Command, results: mpsc::Sender<Run>) -> Result<(), String> {
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
-    let mut child = child.map_err(|error| format!("cannot start a job: {error}"))?;
-    let output = child.stdout.take().ok_or("a job has no output")?;
+    let mut child = child.map_err(|error| format!("cannot start a process for --jobs: {error}"))?;
+    let output = child
+        .stdout
+        .take()
+        .ok_or("cannot read the output of a process for --jobs")?;
     let mut lines = BufReader::new(output).lines();
     while let Some(line) = lines.next_line().await.map_err(reason)? {
         let run = serde_json::from_str(&line).map_err(reason)?;
@@ -133,7 +136,9 @@ async fn hear_job(mut command: Command, results: mpsc::Sender<Run>) -> Result<()
     }
     match child.wait().await.map_err(reason)? {
         status if status.success() => Ok(()),
-        status => Err(format!("a job ended early ({status})")),
+        status => Err(format!(
+            "a process for --jobs exited before its last run ({status})"
+        )),
     }
 }
 

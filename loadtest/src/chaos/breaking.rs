@@ -23,7 +23,7 @@ pub(super) async fn break_locks(config: PathBuf) {
         for lock in LOCKS {
             // Ignore errors: a lock that is free or cannot be broken now is retried in the next
             // round.
-            let broken = operator.break_lock(lock, "to see that it is noticed", true);
+            let broken = operator.break_lock(lock, "loadtest chaos --break-locks", true);
             let _ = broken.await;
         }
         sleep(BREAK_EVERY).await;

@@ -26,7 +26,8 @@ impl SyncFault {
     /// # Errors
     /// If strace cannot start or attach. The message says how to fix that.
     pub(super) fn inject(process: u32, fault: &str) -> Result<SyncFault, String> {
-        let thread = thread_of(process).ok_or("the node has no thread for its disk")?;
+        let thread =
+            thread_of(process).ok_or("cannot find the thread that writes the node's log")?;
         let inject = format!("inject=fdatasync:{fault}");
         let strace = Command::new("strace")
             .args(["-e", "trace=fdatasync", "-e", &inject, "-p", &thread])
@@ -46,8 +47,8 @@ impl SyncFault {
                 let _ = strace.kill();
                 let _ = strace.wait();
                 return Err(format!(
-                    "strace cannot trace it, which only one can at a time, and which takes \
-                     CAP_SYS_PTRACE in a container: {first}"
+                    "strace cannot attach to the node ({first}): stop any other tracer, and in a \
+                     container add CAP_SYS_PTRACE"
                 ));
             }
             let meets = |line: &String| line.contains("(INJECTED)") || line.contains("(DELAYED)");
@@ -94,7 +95,9 @@ impl SmallDisk {
     /// # Errors
     /// If mounting or copying fails.
     pub(super) fn over(at: &Path, bytes: u64) -> Result<SmallDisk, String> {
-        let text = |error: &dyn std::fmt::Display| format!("no disk of its own: {error}");
+        let text = |error: &dyn std::fmt::Display| {
+            format!("cannot mount a separate disk for the node: {error}")
+        };
         let original = at.with_extension("original");
         copy(at, &original)?;
         let size = format!("size={bytes}");

@@ -86,7 +86,8 @@ pub async fn run(arguments: &ChaosArgs, program: &Path) -> Result<Report, String
 async fn run_one(arguments: &ChaosArgs, database: Database, program: &Path) -> Result<Run, String> {
     let begun = Instant::now();
     let directory = tempfile::Builder::new().prefix("lockd-chaos-").tempdir();
-    let directory = directory.map_err(|error| format!("no temporary directory: {error}"))?;
+    let directory = directory
+        .map_err(|error| format!("cannot create a temporary directory: {error}; check TMPDIR"))?;
     let is_guarded = !arguments.failover.unguarded;
     let starting = Director::start(database, is_guarded, program, directory.path());
     let mut director = Box::pin(starting).await?;
@@ -111,7 +112,11 @@ async fn run_one(arguments: &ChaosArgs, database: Database, program: &Path) -> R
     if failed.is_none() {
         match director.read_log().await {
             Ok(log) => history.log = Some(log),
-            Err(error) => failed = Some(format!("cannot read the log: {error}")),
+            Err(error) => {
+                failed = Some(format!(
+                    "cannot read the guarded log from the primary: {error}"
+                ))
+            }
         }
     }
     drop(director);

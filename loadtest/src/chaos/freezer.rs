@@ -32,7 +32,7 @@ impl Frozen {
     /// If the freezer is unavailable. The message lists its requirements.
     pub(super) fn freeze(process: u32) -> Result<Frozen, String> {
         let refused = |error: io::Error| {
-            format!("the freezer takes root, and control groups of version 2 to write to: {error}")
+            format!("cannot freeze a process ({error}): run as root, with writable cgroups v2")
         };
         let home = own_group().map_err(refused)?;
         let group = home.join(format!("{GROUP}{process}"));
@@ -106,7 +106,7 @@ mod tests {
                 drop(frozen);
             }
             Err(why) => {
-                assert!(why.starts_with("the freezer takes root"), "{why}");
+                assert!(why.starts_with("cannot freeze a process"), "{why}");
                 process.tell("asked while it was frozen").unwrap();
             }
         }

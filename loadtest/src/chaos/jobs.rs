@@ -24,13 +24,13 @@ pub(super) async fn run_in_child(program: &Path, arguments: &[String]) -> Result
     let mut command = Command::new(program);
     command.args(arguments).args(["--job", "--json", "-"]);
     let output = command.stdin(Stdio::null()).output().await;
-    let output = output.map_err(|error| format!("cannot start its process: {error}"))?;
+    let output = output.map_err(|error| format!("cannot start the run's process: {error}"))?;
     match serde_json::from_slice(&output.stdout) {
         Ok(Single { runs: [run] }) => Ok(run),
         Err(_) => {
             let (status, log) = (output.status, String::from_utf8_lossy(&output.stderr));
             Err(format!(
-                "its process ended without a report ({status}):\n{log}"
+                "the run's process exited without a report ({status}):\n{log}"
             ))
         }
     }

@@ -45,7 +45,9 @@ impl Joining {
         let prepare = ["prepare", &directory, "--address", &address];
         let said = self.operate(&prepare).await?;
         if said != format!("node {new}") {
-            return Err(format!("the new node should be node {new}: {said}"));
+            return Err(format!(
+                "`lockd member prepare` printed {said:?} instead of node {new}"
+            ));
         }
         let config = cell.join(format!("node-{new}/node.toml"));
         listen_at(&config, own).map_err(|error| text(&error))?;
@@ -67,7 +69,7 @@ impl Joining {
     /// output.
     async fn operate(&self, arguments: &[&str]) -> Result<String, String> {
         let give_up = tokio::time::Instant::now() + PATIENCE;
-        let replaced = format!("node {} is no member of the cell", self.old);
+        let replaced = format!("node {} is not a member of the cell", self.old);
         loop {
             match self.operator.run(&[&["member"], arguments].concat()).await {
                 Ok(said) => return Ok(said),

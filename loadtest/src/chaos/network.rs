@@ -59,7 +59,7 @@ impl Way {
             Ok(()) => Ok(Way::Namespaces),
             Err(_) if wanted.is_none() => Ok(Way::Loopback),
             Err(error) => Err(format!(
-                "network namespaces cannot be had ({error}): run this as root (in a container: \
+                "cannot create network namespaces ({error}): run this as root (in a container: \
                  CAP_SYS_ADMIN, CAP_NET_ADMIN and /dev/net/tun), or with --network loopback"
             )),
         }
@@ -215,9 +215,9 @@ impl Network {
                 self.moves.set(self.moves.get() + 1);
                 Ok(())
             }
-            Places::Loopback { .. } => {
-                Err("its nodes have one address each: that takes --network namespaces".to_owned())
-            }
+            Places::Loopback { .. } => Err(
+                "nodes cannot change addresses on loopback: give --network namespaces".to_owned(),
+            ),
         }
     }
 

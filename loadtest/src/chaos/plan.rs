@@ -68,7 +68,7 @@ pub enum Kind {
     GatewayKill,
     /// The gateway is paused for a while
     GatewayPause,
-    /// The gateway is cut off from everybody
+    /// The gateway is cut off from all other processes
     GatewayCut,
     /// A node, a client or the gateway is frozen by the kernel, as a container that is paused
     Freeze,
@@ -82,11 +82,11 @@ pub enum Kind {
     Reordering,
     /// Long packets are lost
     MtuHole,
-    /// Each sync of a node's disk takes long
+    /// Each sync of a node's disk is slow
     DiskSlow,
-    /// A sync of a node's disk fails: the node ends, and another one takes its place
+    /// A sync of a node's disk fails: the node exits, and is replaced
     DiskError,
-    /// A node's disk is full: the node ends, and is started again when there is room
+    /// A node's disk is full: the node exits, and is restarted when space is free
     DiskFull,
     /// A node's disk is rolled back in place: the others refuse the node, and another one takes its
     /// place

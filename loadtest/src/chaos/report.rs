@@ -92,7 +92,7 @@ impl Run {
         let judged = &self.judgement;
         let fired = self.faults.iter().filter(|fault| fault.fired).count();
         let served = self.served_after_s.map_or_else(
-            || "not everybody served".to_owned(),
+            || "some clients not served".to_owned(),
             |served| format!("all served after {served:.1} s"),
         );
         let verdict = match judged.violations {
@@ -176,7 +176,8 @@ impl fmt::Display for Report {
         let mut lines = vec![
             format!("\nfaults that happened: {happened}"),
             format!(
-                "{} locks granted, {} writes, {} stale ones refused, {} operations put in order",
+                "{} locks granted, {} writes, {} stale ones refused, {} operations checked for \
+                 linearizability",
                 self.grants, self.writes, self.stale_writes_refused, self.operations
             ),
         ];

@@ -289,7 +289,7 @@ impl Task {
 
 fn note(recorder: &Recorder, task: usize, what: What) -> Result<(), String> {
     let noted = recorder.note(task, what);
-    noted.map_err(|error| format!("cannot note what happened: {error}"))
+    noted.map_err(|error| format!("cannot write the worker's history file: {error}"))
 }
 
 /// The guard's deadline, before which no other client can have the lock, in nanoseconds of the

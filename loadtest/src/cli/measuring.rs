@@ -131,7 +131,7 @@ async fn compare_all(arguments: &CompareArgs) -> Result<ExitCode, String> {
     let (program, json) = (this_program()?, arguments.json.as_deref());
     let verdict = |passed, is_complete| match (passed, is_complete) {
         (true, false) => {
-            Err("not everything could be measured or cleaned up: the result says what".to_owned())
+            Err("a measurement or its cleanup failed: the result has the reason".to_owned())
         }
         _ => Ok(exit_code(passed)),
     };
@@ -158,7 +158,7 @@ async fn measure_overhead(arguments: &OverheadArgs) -> Result<ExitCode, String> 
     conclude(work, arguments.json.as_deref(), |overhead| {
         match overhead.missing.is_empty() {
             true => Ok(ExitCode::SUCCESS),
-            false => Err("not everything could be measured: the result says what".to_owned()),
+            false => Err("a database was not measured: the result has the reason".to_owned()),
         }
     })
     .await
@@ -214,7 +214,9 @@ fn check_availability(arguments: &ChaosArgs) -> Result<ExitCode, String> {
 /// Derives the exit code of chaos runs, of which `failed` could not be completed.
 fn chaos_verdict(passed: bool, failed: usize) -> Result<ExitCode, String> {
     match passed && failed > 0 {
-        true => Err(format!("{failed} runs could not be run")),
+        true => Err(format!(
+            "{failed} runs could not be completed: the result has the reasons"
+        )),
         false => Ok(exit_code(passed)),
     }
 }

@@ -70,7 +70,9 @@ fn not_here(peer: Peer, workload: Workload) -> Option<String> {
         Needs::Sessions if !peer.has_sessions() => {
             Some(format!("{name} needs sessions that are renewed"))
         }
-        Needs::Lockd if peer != Peer::Lockd => Some(format!("{name} is driven on lockd alone")),
+        Needs::Lockd if peer != Peer::Lockd => {
+            Some(format!("{name} is implemented only for lockd"))
+        }
         _ => None,
     }
 }
@@ -487,12 +489,12 @@ mod tests {
         let comparison = of(of_a_peer());
         assert!(comparison.passed() && comparison.is_complete());
         let text = comparison.to_string();
-        assert!(text.contains("round 1: no lock was taken"), "{text}");
+        assert!(text.contains("round 1: no cycle completed"), "{text}");
         let asked_for = Comparison::new(of_a_peer(), disk(), true);
         assert!(asked_for.passed() && !asked_for.is_complete());
         let of_lockd = of(vec![still(Peer::Lockd)]);
         assert!(!of_lockd.passed());
-        assert!(of_lockd.to_string().contains("FAILED: no lock was taken"));
+        assert!(of_lockd.to_string().contains("FAILED: no cycle completed"));
     }
 
     #[test]

@@ -232,7 +232,9 @@ impl Driver for EtcdDriver {
                 Ok(guard) => return Ok(guard),
                 Err(Failure::Other(trouble)) => return Err(trouble),
                 Err(_) if begun.elapsed() > REQUEST_TIMEOUT => {
-                    return Err(DriverError::new("etcd: the session ended again and again"));
+                    return Err(DriverError::new(
+                        "etcd: every new session expired before the grant; raise --ttl",
+                    ));
                 }
                 Err(Failure::LeftBehind) => {}
                 Err(Failure::SessionEnded) => {

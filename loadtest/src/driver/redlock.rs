@@ -76,7 +76,7 @@ impl RedlockDriver {
     }
 
     /// Releases the lock at all instances at once. Returns how many had it, and the first error.
-    async fn give_back(&mut self, key: &str, owner: &str) -> (usize, Option<DriverError>) {
+    async fn delete_key(&mut self, key: &str, owner: &str) -> (usize, Option<DriverError>) {
         let mut release = self.release.key(key);
         let release = &*release.arg(owner);
         let [a, b, c, d, e] = &mut self.instances;
@@ -121,7 +121,7 @@ impl Driver for RedlockDriver {
                 return Ok(RedlockGuard { key, owner, until });
             }
             // Release at every instance, because the answer to a grant may have been lost.
-            self.give_back(lock, &owner).await;
+            self.delete_key(lock, &owner).await;
             match trouble {
                 Some(trouble) => return Err(trouble),
                 None => polling::pause().await,
@@ -130,7 +130,7 @@ impl Driver for RedlockDriver {
     }
 
     async fn release(&mut self, guard: RedlockGuard) -> Result<Released, DriverError> {
-        match self.give_back(&guard.key, &guard.owner).await {
+        match self.delete_key(&guard.key, &guard.owner).await {
             (had, _) if had >= QUORUM => Ok(Released::Yes),
             (_, Some(trouble)) => Err(trouble),
             (_, None) => Ok(Released::NotHeld),

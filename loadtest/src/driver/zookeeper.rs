@@ -278,7 +278,9 @@ impl Driver for ZookeeperDriver {
                 Err(error) => self.recover(error, begun).await?,
             }
         }
-        Err(DriverError::new("there were too many attempts"))
+        Err(DriverError::new(
+            "ZooKeeper: every retry of the request failed; check its servers",
+        ))
     }
 
     async fn release(&mut self, guard: ZookeeperGuard) -> Result<Released, DriverError> {
@@ -297,7 +299,9 @@ impl Driver for ZookeeperDriver {
                 Err(error) => self.recover(error, begun).await?,
             }
         }
-        Err(DriverError::new("there were too many attempts"))
+        Err(DriverError::new(
+            "ZooKeeper: every retry of the request failed; check its servers",
+        ))
     }
 
     async fn watch(&mut self, scope: Scope, name: &str, mut told: impl FnMut(Told)) -> DriverError {

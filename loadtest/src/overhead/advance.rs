@@ -92,9 +92,9 @@ pub async fn measure<S: Session>(
             Ok::<_, String>(())
         };
         let refused = tokio::time::timeout(REFUSED_WITHIN, refused).await;
-        refused.map_err(|_| "a session of an old holder still writes".to_owned())??;
+        refused.map_err(|_| "a session can still write under a stale ticket".to_owned())??;
     }
-    held.give_back().await?;
+    held.release().await?;
     Ok(Advances {
         write_us: latency::summary(&write),
         idle_us: latency::summary(&idle),
@@ -110,7 +110,7 @@ async fn pass_on<S: Session>(
     newcomer: &mut S,
     took: &mut Histogram<u64>,
 ) -> Result<Ticket, String> {
-    held.give_back().await?;
+    held.release().await?;
     let next = Ticket::acquire(place.holder, LOCK).await?;
     let begun = Instant::now();
     newcomer.show(next.text()).await?;

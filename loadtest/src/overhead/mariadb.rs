@@ -174,7 +174,7 @@ pub async fn run(
         .arg(format!("--rows={ROWS}"))
         .arg("run");
     let said = output(&mut sysbench, "sysbench").await?;
-    read(&said).ok_or(format!("sysbench says {said:?}"))
+    read(&said).ok_or(format!("cannot parse the output of sysbench: {said:?}"))
 }
 
 /// Parses sysbench's report: `(N per sec.)` after the transactions, and the histogram's lines of

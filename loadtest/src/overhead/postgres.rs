@@ -196,7 +196,7 @@ fn pgbench(port: u16, role: &str) -> Command {
 }
 
 fn port_of(url: &str) -> Result<u16, String> {
-    let config: tokio_postgres::Config = url.parse().map_err(|_| format!("{url} is no URL"))?;
+    let config: tokio_postgres::Config = url.parse().map_err(|_| format!("{url} is not a URL"))?;
     config
         .get_ports()
         .first()
@@ -235,7 +235,8 @@ pub async fn run(
         pgbench.env("PGOPTIONS", options);
     }
     let said = output(&mut pgbench, PACKAGE).await?;
-    let per_s = number_after(&said, "tps =").ok_or(format!("pgbench says {said:?}"))?;
+    let per_s = number_after(&said, "tps =")
+        .ok_or(format!("cannot parse the output of pgbench: {said:?}"))?;
     let latencies = latencies(logs.path()).map_err(|error| error.to_string())?;
     Ok(Measured {
         operations: latencies.len(),

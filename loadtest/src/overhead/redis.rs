@@ -112,7 +112,9 @@ pub async fn run(
         .args(["-t", load.script, "-P", load.manner])
         .args(["-c", &clients.to_string(), "-n", &operations.to_string()]);
     let said = output(&mut benchmark, "redis-tools").await?;
-    read(&said, operations).ok_or(format!("redis-benchmark says {said:?}"))
+    read(&said, operations).ok_or(format!(
+        "cannot parse the output of redis-benchmark: {said:?}"
+    ))
 }
 
 /// Parses the last line: name, requests per second, then the average, minimum, p50, p95, p99 and

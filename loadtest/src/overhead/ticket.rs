@@ -41,9 +41,11 @@ impl Ticket {
     ///
     /// # Errors
     /// If the lock was lost, in which case measured writes may have been refused.
-    pub async fn give_back(self) -> Result<(), String> {
+    pub async fn release(self) -> Result<(), String> {
         let held = self.guard.check();
-        held.map_err(|reason| format!("the lock was lost meanwhile: {reason}"))?;
+        held.map_err(|reason| {
+            format!("the benchmark lost its lock ({reason}): repeat it on an idle machine")
+        })?;
         let released = self.guard.release().await;
         released.map(drop).map_err(|error| error.to_string())
     }

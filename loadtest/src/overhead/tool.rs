@@ -107,7 +107,7 @@ pub async fn output(command: &mut Command, package: &str) -> Result<String, Stri
         .into_owned();
     command.stdin(Stdio::null()).kill_on_drop(true);
     let output = command.output().await.map_err(|error| {
-        format!("cannot run {program} ({error}): `apt-get install {package}` has it")
+        format!("cannot start {program} ({error}): run `apt-get install {package}`")
     })?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());

@@ -52,7 +52,7 @@ pub fn text(results: &Results) -> String {
                 };
                 // Serializing a flat CSV record into memory cannot fail.
                 let written = writer.serialize(line);
-                written.unwrap_or_else(|error| panic!("a line of CSV: {error}"));
+                written.unwrap_or_else(|error| panic!("cannot encode a line of CSV: {error}"));
             }
         }
     }

@@ -20,7 +20,9 @@ pub struct Passed {
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum CannotCompare {
     /// The results have no measurement in common.
-    #[error("nothing was measured in both: the first has {first}; the second has {second}")]
+    #[error(
+        "the results have no measurement in common: the first has {first}; the second has {second}"
+    )]
     NothingInCommon {
         /// The measurements in the first result.
         first: String,

@@ -133,7 +133,7 @@ pub enum ReadError {
     #[error("{path} is longer than {FILE_MAX} bytes: give a file that `--json` has written")]
     TooLong { path: PathBuf },
     /// The file is not JSON, or has the wrong fields.
-    #[error("{path} is no result of `loadtest run` or `loadtest compare`: {problem}")]
+    #[error("{path} is not a result of `loadtest run` or `loadtest compare`: {problem}")]
     NotAResult { path: PathBuf, problem: String },
     /// The file has another schema version.
     #[error(
@@ -473,7 +473,7 @@ pub(crate) mod tests {
         for (text, expected) in [
             (
                 "",
-                "a.json is no result of `loadtest run` or `loadtest compare`: EOF",
+                "a.json is not a result of `loadtest run` or `loadtest compare`: EOF",
             ),
             ("{}", "it has neither `rows` nor `cycles`"),
             ("[1]", "it has neither `rows` nor `cycles`"),

@@ -132,8 +132,8 @@ impl FromStr for Threshold {
         parse().ok_or_else(|| {
             let names = Metric::ALL.map(Metric::name).join(", ");
             format!(
-                "give a figure and how far it may change, such as `p99+10%` or `cycles-5%`; \
-                 figures are {names}"
+                "give a metric and how far it may change, such as `p99+10%` or `cycles-5%`; \
+                 metrics are {names}"
             )
         })
     }

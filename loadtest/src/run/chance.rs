@@ -13,8 +13,7 @@ pub struct ChanceArgs {
     /// [default: random].
     #[arg(long)]
     pub seed: Option<u32>,
-    /// How long each client of a closed loop thinks between two cycles: on average, since it is
-    /// drawn at random.
+    /// The mean of the random pause between two cycles of a client in a closed loop.
     #[arg(long, value_name = "TIME", default_value = "0s", conflicts_with = "rate",
           value_parser = humantime::parse_duration)]
     pub think: Duration,

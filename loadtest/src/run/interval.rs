@@ -187,7 +187,7 @@ impl HdrLog {
     /// format.
     fn write(&mut self, lines: impl FnOnce(&mut Vec<u8>) -> bool) {
         let mut buffer = Vec::new();
-        assert!(lines(&mut buffer), "a histogram could not be written");
+        assert!(lines(&mut buffer), "cannot encode a latency histogram");
         self.text.push_str(&String::from_utf8_lossy(&buffer));
     }
 }

@@ -56,7 +56,7 @@ async fn draw(
         bar.set_position(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX));
         let leads = has_leader.then(|| match leader.get() {
             Some(node) => format!("node {node} leads"),
-            None => "nobody is known to lead".to_owned(),
+            None => "no leader is known".to_owned(),
         });
         let measure = shared.measure.borrow();
         let violations = shared.oracle.borrow().violations();

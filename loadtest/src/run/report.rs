@@ -276,7 +276,7 @@ impl Report {
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         if self.cycles == 0 && self.has_cycles() {
-            return Some("no lock was taken and given back while it counted".to_owned());
+            return Some("no cycle completed during the measurement: raise --duration".to_owned());
         }
         self.special.as_ref().and_then(Special::failure)
     }

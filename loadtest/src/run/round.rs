@@ -97,7 +97,8 @@ pub async fn measure(
     let plan = &setup.plan;
     let clients = plan.clients;
     let writing = stage.paper.as_ref().zip(setup.route.as_ref());
-    let writing = writing.ok_or_else(|| DriverError::new("there is no gateway"));
+    let writing = writing
+        .ok_or_else(|| DriverError::new("this workload needs a gateway, but none was started"));
     let (scene, drivers) = match plan.workload {
         Workload::SessionSoak => (Scene::Soak(Soak::new(clients)), drivers),
         Workload::MassExpiry => (Scene::Expiry(Expiry::new(clients)), drivers),

@@ -187,7 +187,9 @@ pub(super) async fn schedule(shared: Rc<Shared>) {
     if let Some(arrivals) = &shared.arrivals
         && let Err(error) = arrivals::schedule(arrivals, shared.plan.seed, &shared.measure).await
     {
-        let trouble = DriverError::new(format!("the open loop has no timer: {error}"));
+        let trouble = DriverError::new(format!(
+            "the timer for --rate failed: {error}; check `ulimit -n`"
+        ));
         shared.measure.borrow_mut().trouble(trouble, Instant::now());
     }
 }

@@ -36,7 +36,7 @@ pub enum PopulationError {
     #[error("cannot start threads: {0}")]
     Threads(std::io::Error),
     /// A task that generates load ended without a result.
-    #[error("a task of the load ended: {0}")]
+    #[error("a task of the load generator failed: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 

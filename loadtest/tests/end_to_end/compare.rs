@@ -129,7 +129,7 @@ fn open_loop_runs_on_each_peer_with_the_workload() {
     assert_eq!(output.status.code(), Some(3), "{}", printed(&output));
     let json = json(&output);
     let rows = json["rows"].as_array().unwrap();
-    let why = "semaphore is driven on lockd alone";
+    let why = "semaphore is implemented only for lockd";
     for (row, not_measured) in rows.iter().zip([None, None, None, Some(why)]) {
         assert_eq!(row["not_measured"].as_str(), not_measured, "{row}");
         if not_measured.is_none() {

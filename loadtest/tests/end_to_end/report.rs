@@ -155,13 +155,9 @@ fn unusable_input_exits_with_2_and_a_hint() {
     let cpu = ["--fail-if", "cpu+1%"];
     for (files, flags, expected) in [
         (&["none.json"][..], &[][..], "cannot read"),
-        (&["text.json"], &[], "is no result of `loadtest run`"),
+        (&["text.json"], &[], "is not a result of `loadtest run`"),
         (&["newer.json"], &[], "has schema 99"),
-        (
-            &["a.json", "other.json"],
-            &[],
-            "nothing was measured in both",
-        ),
+        (&["a.json", "other.json"], &[], "no measurement in common"),
         (&["a.json", "unknown.json"], &cpu, "cpu of lockd"),
         (&["a.json"], &cpu, "B.json"),
         (

@@ -52,7 +52,7 @@ impl Row {
         written.await.map_err(error)?;
         match self.connection.affected_rows() {
             1 => Ok(()),
-            rows => Err(broken(format!("{rows} rows were updated"))),
+            rows => Err(broken(format!("the UPDATE changed {rows} rows instead of one"))),
         }
     }
 

@@ -219,7 +219,7 @@ fn address(url: &str) -> Result<String, String> {
     match config.get_hosts() {
         [Host::Tcp(host)] if host.contains(':') => Ok(format!("[{host}]:{port}")),
         [Host::Tcp(host)] => Ok(format!("{host}:{port}")),
-        _ => Err("the URL must name one host, reached by TCP".to_owned()),
+        _ => Err("the PostgreSQL URL must name exactly one TCP host".to_owned()),
     }
 }
 

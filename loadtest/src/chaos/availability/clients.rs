@@ -106,7 +106,9 @@ impl Clients {
             if self.shared.begun.elapsed() > SERVED_WITHIN {
                 let history = self.shared.history.borrow();
                 let last = history.attempts.iter().rfind(|it| it.error.is_some());
-                return Err(format!("a client is not served before any fault: {last:?}"));
+                return Err(format!(
+                    "a client failed before the first fault was injected: {last:?}"
+                ));
             }
             sleep(PAUSE).await;
         }
@@ -171,7 +173,9 @@ impl Worker {
         let name = lock(self.role.lane());
         let request = self.shared.session.lock(name.as_str()).wait(Wait::For(TTL));
         let guard = request.acquire().await;
-        guard.map(Some).map_err(|error| format!("no lock: {error}"))
+        guard
+            .map(Some)
+            .map_err(|error| format!("cannot acquire the lock: {error}"))
     }
 
     async fn attempt(&mut self, guard: &Result<Option<LockGuard>, String>, is_last: bool) {
@@ -246,7 +250,10 @@ async fn connect(url: &str) -> Result<Connection, String> {
         return Connection::open(url).await;
     }
     let address = lookup_host((NAME, 0)).await.map_err(reason)?.next();
-    let address = address.ok_or("the name has no address")?.ip().to_string();
+    let address = address
+        .ok_or("the database's host name has no address")?
+        .ip()
+        .to_string();
     Connection::open(&url.replace(NAME, &address)).await
 }
 
@@ -269,7 +276,9 @@ pub(super) async fn check_direct_access(stage: &Stage) -> Result<(), String> {
     match written {
         Err(error) if error.contains(refusal) => Ok(()),
         Ok(_) if database == Database::RedisData => Ok(()),
-        other => Err(format!("a direct write of guarded data got {other:?}")),
+        other => Err(format!(
+            "unexpected answer to a direct write of guarded data: {other:?}"
+        )),
     }
 }
 

@@ -156,7 +156,7 @@ impl Injector<'_> {
         };
         self.stage.admin.run(&limit(CONNECTIONS_WHEN_FULL)).await?;
         if Connection::open(&url).await.is_ok() {
-            return Err("the server still accepts connections".to_owned());
+            return Err("the database accepts connections beyond its lowered limit".to_owned());
         }
         self.endure(fault).await?;
         self.stage.admin.run(&limit(200)).await?;

@@ -62,7 +62,9 @@ impl Stage {
         resolver: Rc<Resolver>,
     ) -> Result<Stage, String> {
         let directory = tempfile::Builder::new().prefix("lockd-chaos-").tempdir();
-        let directory = directory.map_err(|error| format!("no temporary directory: {error}"))?;
+        let directory = directory.map_err(|error| {
+            format!("cannot create a temporary directory: {error}; check TMPDIR")
+        })?;
         let home = directory.path();
         resolver.answer(Answer::Address(ADDRESSES[0]), Duration::ZERO);
         let keeper = Keeper::start(database, program, home).await?;

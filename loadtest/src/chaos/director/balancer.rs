@@ -26,7 +26,7 @@ impl Director<'_> {
         let give_up = Instant::now() + WHOLE_WITHIN;
         while !self.stage.cell.is_whole().await {
             if Instant::now() > give_up {
-                return Err("the cell had no node to spare".to_owned());
+                return Err("another node had not recovered".to_owned());
             }
             sleep(LOOK_EVERY).await;
         }
@@ -50,8 +50,16 @@ impl Director<'_> {
 
     async fn freeze_under_holders(&mut self, victim: Victim, balancer: SocketAddr) -> Fired {
         let mut holders = Holders::start(self.stage, balancer).await?;
-        let node = self.stage.node(victim).await.ok_or("no node led")?;
-        let process = self.stage.cell.process(node).ok_or("it did not run")?;
+        let node = self
+            .stage
+            .node(victim)
+            .await
+            .ok_or("the cell had no leader")?;
+        let process = self
+            .stage
+            .cell
+            .process(node)
+            .ok_or("the process was not running")?;
         process.pause().map_err(reason)?;
         let lost = holders.wait_for_renewals().await;
         // Resuming fails only if the node has exited, which is detected elsewhere.

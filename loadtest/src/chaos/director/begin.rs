@@ -47,7 +47,10 @@ impl Director<'_> {
                     };
                     (format!("node {node}{leads}"), began)
                 }
-                None => (fault.victim.to_string(), Err("no node led".to_owned())),
+                None => (
+                    fault.victim.to_string(),
+                    Err("the cell had no leader".to_owned()),
+                ),
             },
             Victim::Client(client) => (
                 fault.victim.to_string(),
@@ -61,15 +64,15 @@ impl Director<'_> {
     fn meet_node(&mut self, fault: &Fault, node: NodeId) -> Result<Ongoing, String> {
         let members = self.stage.members();
         if !members.contains(&node) {
-            return Err("it was joining or leaving".to_owned());
+            return Err("the node was joining or leaving".to_owned());
         }
         let supervisor = self.supervisor.as_ref();
         if supervisor.is_some_and(|supervisor| supervisor.is_in_crash_loop(node)) {
-            return Err("it exited at every start".to_owned());
+            return Err("the node exited at every start".to_owned());
         }
         let host = self.stage.host(node);
         let Some(process) = self.stage.cell.process(node) else {
-            return Err("it did not run".to_owned());
+            return Err("the process was not running".to_owned());
         };
         can_be_met(process)?;
         match fault.kind {
@@ -92,7 +95,7 @@ impl Director<'_> {
             Kind::NodeMute => return Ok(self.cut(host, Hosts::everybody(), false)),
             Kind::LinkCut => {
                 let other = members.into_iter().find(|other| *other != node);
-                let other = self.stage.host(other.ok_or("it is alone")?);
+                let other = self.stage.host(other.ok_or("the cell has no other node")?);
                 return Ok(self.cut(host, other.into(), true));
             }
             Kind::DiskSlow => {
@@ -124,7 +127,7 @@ impl Director<'_> {
             Kind::DiskFull => {
                 let disk = self.stage.disk.as_ref();
                 let disk =
-                    disk.ok_or("it has no disk of its own: that takes --network namespaces")?;
+                    disk.ok_or("the node has no separate disk: give --network namespaces")?;
                 disk.fill().map_err(reason)?;
             }
             _ => {}
@@ -144,7 +147,11 @@ impl Director<'_> {
                 effect: Effect::NoUdp,
             }));
         }
-        let client = self.stage.clients.process(number).ok_or("it did not run")?;
+        let client = self
+            .stage
+            .clients
+            .process(number)
+            .ok_or("the process was not running")?;
         can_be_met(client)?;
         match kind {
             Kind::Freeze => return Frozen::freeze(client.pid()).map(Ongoing::Frozen),
@@ -159,7 +166,7 @@ impl Director<'_> {
             return Ok(self.cut(Host::Gateway, Hosts::everybody(), true));
         }
         let gateway = self.stage.upstream.gateway();
-        gateway.check().map_err(|_| "it did not run")?;
+        gateway.check().map_err(|_| "the process was not running")?;
         can_be_met(gateway)?;
         match kind {
             Kind::Freeze => return Frozen::freeze(gateway.pid()).map(Ongoing::Frozen),
@@ -188,7 +195,7 @@ impl Director<'_> {
                     .stage
                     .clock
                     .as_ref()
-                    .ok_or("there is no clock to move")?;
+                    .ok_or("the nodes run without libfaketime")?;
                 clock.set("+3600")?;
                 return Ok(Ongoing::Other);
             }
@@ -213,7 +220,7 @@ impl Director<'_> {
     pub(super) fn can_lose(&self, node: NodeId) -> Result<(), String> {
         let lost = |other: &NodeId| *other != node && self.stage.failing.contains(other);
         match self.stage.members().iter().any(lost) {
-            true => Err("another one had lost its disk".to_owned()),
+            true => Err("another node had already lost its disk".to_owned()),
             false => Ok(()),
         }
     }
@@ -236,7 +243,7 @@ impl Director<'_> {
 /// Fails if the process is frozen, because it would not notice a fault until it is thawed.
 fn can_be_met(process: &Process) -> Result<(), String> {
     match is_frozen(process.pid()) {
-        true => Err("it was frozen at the time".to_owned()),
+        true => Err("the process was frozen by another fault".to_owned()),
         false => Ok(()),
     }
 }

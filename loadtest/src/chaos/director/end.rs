@@ -27,13 +27,13 @@ impl Director<'_> {
                     _ => self.stage.network.end(trouble),
                 };
                 match met {
-                    0 => Err("it met no packet".to_owned()),
-                    met => Ok(format!("it met {met} packets")),
+                    0 => Err("no packet was affected".to_owned()),
+                    met => Ok(format!("{met} packets were affected")),
                 }
             }
             Ongoing::Frozen(frozen) => {
                 drop(frozen);
-                Ok("it was frozen".to_owned())
+                Ok("frozen, and thawed".to_owned())
             }
             Ongoing::Sync(node, injected) => self.end_sync_fault(fault.kind, node, injected),
             Ongoing::Backup(node, backup) => self.roll_back(node, backup).await,
@@ -55,8 +55,8 @@ impl Director<'_> {
             }
         }
         match met {
-            0 => Err("it met no sync".to_owned()),
-            met => Ok(format!("it met {met} syncs")),
+            0 => Err("no sync was affected".to_owned()),
+            met => Ok(format!("{met} syncs were affected")),
         }
     }
 
@@ -65,7 +65,7 @@ impl Director<'_> {
     async fn roll_back(&mut self, node: NodeId, backup: Backup) -> Fired {
         self.finish_replacements().await;
         if self.stage.gone.contains(&node) || self.stage.failing.contains(&node) {
-            return Err("another one has taken its place".to_owned());
+            return Err("the node had already been replaced".to_owned());
         }
         let all_know = |director: &mut Self| {
             let mut members = director.stage.members();
@@ -74,7 +74,7 @@ impl Director<'_> {
             homes.all(|home| backup.is_outdated_for(&home))
         };
         if !self.wait_for(KNOWN_WITHIN, all_know).await {
-            return Err("not all others knew that its disk was further".to_owned());
+            return Err("some peers could not yet have detected the rollback".to_owned());
         }
         self.can_lose(node)?;
         let cell = &mut self.stage.cell;
@@ -89,7 +89,7 @@ impl Director<'_> {
             self.stage.cell.kill(node);
         }
         self.replace(node);
-        Ok("its disk was set back".to_owned())
+        Ok("the node's disk was rolled back".to_owned())
     }
 
     /// Keeps restarting nodes until the operator has replaced all that must not vote.
@@ -102,7 +102,10 @@ impl Director<'_> {
         // Ignore a timeout of this wait: the supervisor that restarts nodes already reports any
         // node that takes longer than `REFUSED_WITHIN` to exit.
         self.wait_for(2 * REFUSED_WITHIN, is_settled).await;
-        let mut supervisor = self.supervisor.take().ok_or("it had not begun")?;
+        let mut supervisor = self
+            .supervisor
+            .take()
+            .ok_or("automatic restarts had not begun")?;
         supervisor.forget_nodes(self.stage);
         supervisor.outcome()
     }
@@ -126,18 +129,18 @@ impl Director<'_> {
                 // it.
                 let process = self.stage.cell.process(node);
                 let _ = process.map(Process::resume);
-                Ok("it stood still".to_owned())
+                Ok("paused, and resumed".to_owned())
             }
             Kind::CertificateExpiry => {
                 self.renew_certificate(node)?;
-                Ok("it was refused, and started again with a new one".to_owned())
+                Ok("the node was refused, and restarted with a new certificate".to_owned())
             }
             Kind::ClockDrift | Kind::ClockSlew => {
                 let process = self.stage.cell.process(node);
                 let pid = process
                     .map(|process| process.pid())
-                    .ok_or("it did not run")?;
-                has_another_clock(pid).map(|()| "its clocks were wrong all the time".to_owned())
+                    .ok_or("the process was not running")?;
+                has_another_clock(pid).map(|()| "the node's clocks ran at a wrong rate".to_owned())
             }
             Kind::DiskFull => {
                 let disk = self.stage.disk.as_ref();
@@ -145,20 +148,20 @@ impl Director<'_> {
                     .map_err(reason)?;
                 self.stage.start_node(node)?;
                 match self.ran_full {
-                    true => Ok("it ended, and was started again".to_owned()),
-                    false => Err("it found room in what it had".to_owned()),
+                    true => Ok("the node exited, and was restarted".to_owned()),
+                    false => Err("the node needed no further disk space".to_owned()),
                 }
             }
             _ => {
                 self.stage.start_node(node)?;
-                Ok("it was killed, and started again".to_owned())
+                Ok("killed, and restarted".to_owned())
             }
         }
     }
 
     async fn end_for_others(&mut self, fault: &Fault) -> Fired {
-        let killed = || Ok("killed, and started again".to_owned());
-        let stood_still = || Ok("stood still".to_owned());
+        let killed = || Ok("killed, and restarted".to_owned());
+        let stood_still = || Ok("paused, and resumed".to_owned());
         match (fault.kind, fault.victim) {
             (Kind::LeaderStalls, _) => self.end_stalls().await,
             (Kind::BalancerFreeze, victim) => self.freeze_behind_balancer(victim).await,
@@ -174,7 +177,7 @@ impl Director<'_> {
                     false => self.stage.start_elsewhere(),
                 };
                 self.stage.start_nodes()?;
-                moved.map(|()| "killed, and started elsewhere".to_owned())
+                moved.map(|()| "killed, and restarted at new addresses".to_owned())
             }
             (Kind::ClockJump, _) => {
                 // Look for a node whose clock is faked, because nodes that joined during the run
@@ -184,11 +187,11 @@ impl Director<'_> {
                     let process = self.stage.cell.process(node)?;
                     has_another_clock(process.pid()).ok()
                 });
-                let met = met.next().ok_or("no node with a clock of ours ran");
+                let met = met.next().ok_or("no running node had loaded libfaketime");
                 let clock = self.stage.clock.as_ref();
                 clock.map_or(Ok(()), |clock| clock.set("+0"))?;
                 met?;
-                Ok("an hour ahead, and back".to_owned())
+                Ok("the clocks jumped an hour ahead, and back".to_owned())
             }
             (Kind::ClientPause, Victim::Client(number)) => {
                 let client = self.stage.clients.process(number);
@@ -217,6 +220,6 @@ fn has_another_clock(pid: u32) -> Result<(), String> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
     match maps.contains("libfaketime") {
         true => Ok(()),
-        false => Err("its clocks are the machine's".to_owned()),
+        false => Err("the node has not loaded libfaketime".to_owned()),
     }
 }

@@ -77,9 +77,11 @@ impl Director<'_> {
         }
         let restored = self.stage.operator().run(&arguments).await;
         restored.map_err(|error| error.to_string())?;
-        let first = first_node(&directory).ok_or("it made no node")?;
+        let first = first_node(&directory).ok_or("`lockd restore` created no node")?;
         if self.stage.members().iter().any(|lost| *lost >= first) {
-            return Err(format!("node {first} is not above the lost cell's nodes"));
+            return Err(format!(
+                "restored node {first} must have a higher number than all lost nodes"
+            ));
         }
         self.stage.adopt_restored(&directory, first)?;
         Ok(first)

@@ -115,7 +115,10 @@ impl Director<'_> {
             stalls.is_none_or(|stalls| stalls.seen.lock_freed.get())
         };
         let freed = self.wait_for(FREED_WITHIN, is_freed).await;
-        let stalls = self.stalls.take().ok_or("they had not begun")?;
+        let stalls = self
+            .stalls
+            .take()
+            .ok_or("the leader's stalls had not begun")?;
         let (count, length) = (stalls.count, stalls.length.as_millis());
         if !freed {
             let what = match (stalls.seen.holder_died.get(), self.restore) {
@@ -130,7 +133,7 @@ impl Director<'_> {
             ));
         }
         match count {
-            0 => Err("no running node led".to_owned()),
+            0 => Err("no running node was the leader".to_owned()),
             _ => Ok(format!("the leader stalled {count} times for {length} ms")),
         }
     }

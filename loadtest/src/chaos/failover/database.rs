@@ -250,7 +250,8 @@ impl Database {
             for entry in admin.run(&read).await? {
                 let numbers = entry.split_once(':');
                 let numbers = numbers.and_then(|(a, b)| Some((a.parse().ok()?, b.parse().ok()?)));
-                let (token, id) = numbers.ok_or(format!("malformed entry {entry:?}"))?;
+                let (token, id) =
+                    numbers.ok_or(format!("the guarded log has a malformed entry {entry:?}"))?;
                 log.push(Entry { lane, token, id });
             }
         }

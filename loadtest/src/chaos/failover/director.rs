@@ -190,7 +190,9 @@ impl Director {
                     let attempts = self.attempts.borrow();
                     let last = attempts.iter().rfind(|it| it.gateway == gateway);
                     let (number, last) = (gateway + 1, last.map(|it| &it.outcome));
-                    return Err(format!("gateway {number} serves no load: {last:?}"));
+                    return Err(format!(
+                        "no write succeeds through gateway {number}: {last:?}"
+                    ));
                 }
                 sleep(RETRY_PAUSE).await;
             }

@@ -53,7 +53,7 @@ impl Keeper {
         directory: &Path,
     ) -> Result<Keeper, String> {
         let (arguments, log) = ([COMMAND, &database.name()], directory.join("servers.log"));
-        let process = Process::start("the keeper of the servers", program, &arguments, &log);
+        let process = Process::start("the servers' supervisor", program, &arguments, &log);
         let mut keeper = Keeper {
             process: process.map_err(text)?,
             ports: Ports::default(),

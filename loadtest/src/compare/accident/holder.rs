@@ -37,7 +37,7 @@ pub struct HolderArgs {
 pub async fn run(arguments: &HolderArgs) -> Result<(), String> {
     let ((urls, target), orders) = actor::told::<(Vec<String>, Target)>().await?;
     let writer = Writer::connect(&target).await;
-    let writer = writer.map_err(|error| format!("cannot connect to the row: {error}"))?;
+    let writer = writer.map_err(|error| format!("cannot connect to the database: {error}"))?;
     if arguments.way == Way::SameConnection {
         let inside = Inside::new(writer, &target, arguments)?;
         return actor::perform(inside, orders).await;
@@ -55,7 +55,10 @@ pub async fn run(arguments: &HolderArgs) -> Result<(), String> {
     let connected = clients.connect().await;
     let clients = connected.map_err(|trouble| trouble.to_string())?;
     let apart = Apart {
-        driver: clients.into_iter().next().ok_or("there is no client")?,
+        driver: clients
+            .into_iter()
+            .next()
+            .ok_or("the holder did not connect to the lock service")?,
         guard: None,
         lock: arguments.lock.clone(),
         shows_tickets: arguments.way == Way::Gateway,
@@ -117,7 +120,10 @@ impl Application for Apart {
     }
 
     async fn release(&mut self) -> Result<(), String> {
-        let guard = self.guard.take().ok_or("it never had the lock")?;
+        let guard = self
+            .guard
+            .take()
+            .ok_or("the client never acquired the lock")?;
         let released = self.driver.release(guard).await;
         released.map(drop).map_err(|trouble| trouble.to_string())
     }
@@ -135,7 +141,7 @@ struct Inside {
 impl Inside {
     fn new(writer: Writer, target: &Target, arguments: &HolderArgs) -> Result<Inside, String> {
         let Target::Row { table, id, .. } = target else {
-            return Err("there is no row".to_owned());
+            return Err("a lock on the writing connection needs a PostgreSQL row".to_owned());
         };
         // Use either a row lock, held for one transaction, or an advisory lock.
         let locks_row = arguments.peer == Peer::PostgresForUpdate;

@@ -111,7 +111,7 @@ impl Scene<'_> {
             });
         }
         let made = make_table(&data, self.trials).await;
-        made.map_err(|refusal| format!("cannot make the rows: {refusal}"))?;
+        made.map_err(|refusal| format!("cannot create the holders' rows: {refusal}"))?;
         Ok(Stage {
             service,
             upstream: None,
@@ -313,7 +313,7 @@ impl Act {
     fn resume_first(&mut self) -> Result<(), ProcessError> {
         let process = self.first.process();
         if !process.is_paused() {
-            let answer = "it went on before it was to, so nothing can be said".to_owned();
+            let answer = "another program resumed it during its pause; repeat the run".to_owned();
             return Err(process.refused(answer));
         }
         process.resume()

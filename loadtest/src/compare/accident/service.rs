@@ -138,7 +138,7 @@ pub(super) fn address(url: &str) -> Result<SocketAddr, String> {
     const HOST: &str = "127.0.0.1:";
     let port = url.split_once(HOST).map(|(_, rest)| rest);
     let port = port.and_then(|rest| rest.split('/').next()?.parse().ok());
-    let port: u16 = port.ok_or_else(|| format!("{url} has no port of this machine"))?;
+    let port: u16 = port.ok_or_else(|| format!("cannot forward {url}: it names no local port"))?;
     Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
 }
 

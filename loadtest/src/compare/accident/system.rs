@@ -76,7 +76,7 @@ impl Accident {
     #[must_use]
     pub fn describe(self) -> &'static str {
         match self {
-            Accident::Pause => "the holder stands still (SIGSTOP) past its lease",
+            Accident::Pause => "the holder is paused (SIGSTOP) past its lease",
             Accident::Partition => "the holder is cut off from the lock service, not from the row",
             Accident::ServerClock => "the lock servers' wall clocks jump an hour ahead",
             Accident::HolderClock => "the holder's wall clock is an hour behind",
@@ -96,10 +96,10 @@ impl Accident {
     pub fn impossible(self, system: System) -> Option<&'static str> {
         match (self, system.peer) {
             (Accident::ServerClock, Peer::Etcd) => {
-                Some("etcd reads the clock without the C library, where libfaketime would move it")
+                Some("libfaketime cannot move etcd's clock, because etcd bypasses the C library")
             }
             (Accident::ServerClock, Peer::ZookeeperHerd | Peer::ZookeeperCurator) => {
-                Some("a Java virtual machine does not come to serve under libfaketime")
+                Some("ZooKeeper's Java virtual machine does not start under libfaketime")
             }
             _ => None,
         }

@@ -109,7 +109,7 @@ fn in_words(gap: Duration) -> String {
 fn describe(peer: Peer, timeouts: Timeouts) -> &'static str {
     match (peer, timeouts) {
         (Peer::Lockd, _) => {
-            "a leader silent for 0.25 to 0.5 s is gone, one whose process has ended for 0.1 s"
+            "election timeout 0.25 to 0.5 s, or 0.1 s if the leader's process has exited"
         }
         (Peer::Etcd, Timeouts::Default) => {
             "heartbeat 0.1 s, election timeout 1 s; clients give an attempt up after 0.15 to 0.35 s"

@@ -88,7 +88,8 @@ impl Link {
         let count = members.len().max(1);
         members.rotate_left(start.of(client) % count);
         let member = members.first();
-        let channel = member.ok_or_else(|| DriverError::new("cannot connect: there is no URL"))?;
+        let channel =
+            member.ok_or_else(|| DriverError::new("cannot connect: give --endpoint etcd=URL"))?;
         let current = Current {
             change: 0,
             channel: channel.connect_lazy(),
@@ -132,7 +133,7 @@ impl Link {
             let status = match tokio::time::timeout(within, attempt).await {
                 Ok(Ok(message)) => return Ok(Answer { message, attempts }),
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("the member did not answer"),
+                Err(_) => Status::deadline_exceeded("the etcd member did not answer"),
             };
             if !may_pass(&status) || begun.elapsed() > REQUEST_TIMEOUT {
                 return Err(status);
@@ -150,7 +151,7 @@ impl Link {
     {
         let channel = self.current().channel.clone();
         let answer = tokio::time::timeout(CONNECT_TIMEOUT, unary(channel, path, request)).await;
-        answer.map_err(|_| Status::deadline_exceeded("the member did not answer"))?
+        answer.map_err(|_| Status::deadline_exceeded("the etcd member did not answer"))?
     }
 
     /// Opens a stream to the current member. On failure, switches to the next member.
@@ -168,7 +169,11 @@ impl Link {
             (current.change, current.channel.clone())
         };
         let opened = tokio::time::timeout(PING_TIMEOUT, stream(channel, path, first, change)).await;
-        let opened = opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("no stream")));
+        let opened = opened.unwrap_or_else(|_| {
+            Err(Status::deadline_exceeded(
+                "timed out opening a stream to etcd",
+            ))
+        });
         if opened.is_err() {
             self.move_on(change);
         }
@@ -200,12 +205,12 @@ impl Link {
 impl<Q, A> Stream<Q, A> {
     pub(super) async fn send(&self, request: Q) -> Result<(), Status> {
         let sent = self.requests.send(request).await;
-        sent.map_err(|_| Status::unavailable("the stream has ended"))
+        sent.map_err(|_| Status::unavailable("etcd closed the stream"))
     }
 
     pub(super) async fn next(&mut self) -> Result<A, Status> {
         let answer = self.answers.message().await?;
-        answer.ok_or_else(|| Status::unavailable("the stream has ended"))
+        answer.ok_or_else(|| Status::unavailable("etcd closed the stream"))
     }
 }
 

@@ -153,8 +153,8 @@ impl Report {
         }
         if let Some(surge) = self.surge {
             let normal = match surge.normal_after_s {
-                Some(after) => format!("latencies as before {after:.1} s after it"),
-                None => "latencies were not as before until the end".to_owned(),
+                Some(after) => format!("latencies recovered {after:.1} s after the surge"),
+                None => "latencies had not recovered when the run ended".to_owned(),
             };
             writeln!(
                 f,

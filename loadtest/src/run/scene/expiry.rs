@@ -56,8 +56,9 @@ impl Expiry {
         let served = async {
             let held = workload::acquire(client, &mut driver, &choice, shared).await?;
             let died = self.died.get();
-            let died =
-                died.ok_or_else(|| DriverError::new("a lock was granted whose holder lives"))?;
+            let died = died.ok_or_else(|| {
+                DriverError::new("a lock was granted again while its holder was alive")
+            })?;
             let after = nanoseconds(held.at.saturating_duration_since(died));
             self.served.borrow_mut().saturating_record(after);
             workload::release(client, &mut driver, held, &choice, shared).await

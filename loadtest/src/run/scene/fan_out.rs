@@ -124,7 +124,9 @@ impl FanOut {
         if told.is_err() {
             let silent = self.watchers - self.told.get();
             self.gaps.set(self.gaps.get() + silent as u64);
-            return Err(DriverError::new("watchers were not told of a change"));
+            return Err(DriverError::new(
+                "some watchers were not notified of a change in time",
+            ));
         }
         if shared.measure.borrow().counts() {
             let took = nanoseconds(self.asked.get().elapsed());

@@ -48,7 +48,7 @@ impl Special {
             ],
             Special::WatchFanOut(fan_out) => vec![
                 ("changes", fan_out.changes.to_string()),
-                ("last told", tail(fan_out.last_told_us)),
+                ("last notified", tail(fan_out.last_told_us)),
                 ("gaps", fan_out.gaps.to_string()),
             ],
             Special::FencedWrites(writes) => vec![
@@ -73,11 +73,12 @@ impl Special {
                     "{unserved} locks of sessions that had died were not granted again"
                 ))
             }
-            Special::WatchFanOut(fan_out) if fan_out.gaps > 0 => {
-                Some(format!("{} changes were not told in order", fan_out.gaps))
-            }
+            Special::WatchFanOut(fan_out) if fan_out.gaps > 0 => Some(format!(
+                "{} changes were missed by a watcher, or arrived out of order",
+                fan_out.gaps
+            )),
             Special::FencedWrites(writes) if writes.stale > 0 => Some(format!(
-                "{} writes were taken under a stale ticket",
+                "{} writes were accepted under a stale ticket",
                 writes.stale
             )),
             _ => None,

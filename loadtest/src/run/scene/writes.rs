@@ -192,7 +192,7 @@ impl Pens {
         let ticket = self.fenced.as_ref().map(|_| ticket_of(guard)).transpose()?;
         let begun = Instant::now();
         let pen = self.pens.get(client.0).and_then(|pen| pen.take());
-        let mut pen = pen.ok_or_else(|| DriverError::new("a client has nothing to write with"))?;
+        let mut pen = pen.ok_or_else(|| DriverError::new("a client has no database connection"))?;
         let written = pen.write_as(self.manner, ticket.as_deref(), VALUE).await;
         if written.is_ok() && shared.measure.borrow().counts() {
             let took = nanoseconds(begun.elapsed());
