@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use lockd_harness::target::{Manner, ROWS, Target, Writer};
+use lockd_harness::target::{Manner, ROWS, Target, TicketScope, Writer};
 use lockd_harness::upstream::Upstream;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, LocalSet};
@@ -49,7 +49,7 @@ pub struct FencedWrites {
     pub upstream: String,
     /// Time from presenting the ticket until the write is answered, in microseconds.
     pub write_us: Latency,
-    /// Write rate through the gateway while clients keep their locks.
+    /// Write rate through the gateway while clients keep their locks, with the same ticket scope.
     pub lock_kept: Rate,
     /// Write rate without lock and gateway, if the upstream is directly reachable.
     pub plain: Option<Rate>,
@@ -116,9 +116,9 @@ impl Pens {
             Some(plain) => {
                 let mut pens = Vec::new();
                 for client in 0..drivers.len() {
-                    pens.push((connect(plain, client, "").await?, ()));
+                    pens.push((connect(plain, client, "").await?, None, ()));
                 }
-                Some(write_only(pens, phases).await?.0)
+                Some(write_only(pens, route.manner, phases).await?.0)
             }
             None => None,
         };
@@ -126,17 +126,23 @@ impl Pens {
         for (client, (mut driver, lock)) in drivers.into_iter().zip(locks).enumerate() {
             let mut pen = connect(&paper.guarded, client, lock).await?;
             let guard = driver.acquire(lock).await?;
-            pen.show(&ticket_of(&guard)?)
-                .await
-                .map_err(DriverError::new)?;
-            holders.push((pen, (client, driver, guard)));
+            let ticket = ticket_of(&guard)?;
+            let repeated = match route.manner.scope {
+                TicketScope::Transaction => Some(ticket),
+                TicketScope::Session => {
+                    pen.show(&ticket).await.map_err(DriverError::new)?;
+                    None
+                }
+            };
+            holders.push((pen, repeated, (client, driver, guard)));
         }
-        let (lock_kept, mut holders) = write_only(holders, phases).await?;
+        let (lock_kept, mut holders) = write_only(holders, route.manner, phases).await?;
         // Restore the client order, so that each driver is paired with its own lock.
         holders.sort_by_key(|(_, (client, ..))| *client);
         let (mut drivers, mut pens) = (Vec::new(), Vec::new());
         let mut stale = 0;
         for ((late, (client, mut driver, guard)), lock) in holders.into_iter().zip(locks) {
+            let late = (late, ticket_of(&guard)?);
             driver.release(guard).await?;
             let mut pen = connect(&paper.guarded, client, lock).await?;
             let landed = writes_late(late, &mut pen, route.manner, &mut driver, lock).await?;
@@ -215,7 +221,7 @@ impl Pens {
 /// Returns whether `late` can still write under its old ticket after `newer` has written under the
 /// lock's next ticket.
 async fn writes_late(
-    mut late: Writer,
+    (mut late, old_ticket): (Writer, String),
     newer: &mut Writer,
     manner: Manner,
     driver: &mut AnyDriver,
@@ -226,7 +232,9 @@ async fn writes_late(
         .write_as(manner, Some(&ticket_of(&guard)?), VALUE)
         .await;
     written.map_err(DriverError::new)?;
-    let written = late.write(VALUE).await;
+    // A session still has its ticket. A transaction without one would be refused in any case.
+    let repeated = (manner.scope == TicketScope::Transaction).then_some(old_ticket.as_str());
+    let written = late.write_as(manner, repeated, VALUE).await;
     driver.release(guard).await?;
     Ok(written.is_ok())
 }
@@ -236,21 +244,24 @@ fn ticket_of<G: Guard>(guard: &G) -> Result<String, DriverError> {
     ticket.ok_or_else(|| DriverError::new("the grant came without a ticket"))
 }
 
-/// Measures writers that write in a loop. Each writer's `K` is kept alive meanwhile, and returned.
+/// Measures writers that write in a loop, and present their ticket, if any, with each write. Each
+/// writer's `K` is kept alive meanwhile, and returned.
 async fn write_only<K: 'static>(
-    pens: Vec<(Writer, K)>,
+    pens: Vec<(Writer, Option<String>, K)>,
+    manner: Manner,
     phases: Phases,
 ) -> Result<(Rate, Vec<(Writer, K)>), DriverError> {
     let counting = Instant::now() + phases.warmup;
     let end = counting + phases.duration;
     let tasks = LocalSet::new();
     let mut writing = JoinSet::new();
-    for (mut pen, kept) in pens {
+    for (mut pen, ticket, kept) in pens {
         let write = async move {
             let mut took = latencies();
             while Instant::now() < end {
                 let begun = Instant::now();
-                pen.write(VALUE).await.map_err(DriverError::new)?;
+                let written = pen.write_as(manner, ticket.as_deref(), VALUE).await;
+                written.map_err(DriverError::new)?;
                 if begun >= counting {
                     took.saturating_record(nanoseconds(begun.elapsed()));
                 }
