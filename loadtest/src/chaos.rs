@@ -10,7 +10,7 @@
 //! - `worker`: a client process; `history`: its record of calls and answers.
 //! - `judge`: checks the histories for violations; `starvation`: measures the machine's overload.
 //! - `report`: the results of many runs; `jobs`: executes runs in parallel.
-//! - `forwarder`: a TCP balancer or a slow link; `balanced`: the holders behind a balancer.
+//! - `balanced`: the holders behind a TCP balancer.
 //! - `failover`: runs of another kind, in which a database fails over.
 //! - `availability`: runs of a third kind, which compare the gateway's clients with direct ones.
 
@@ -22,7 +22,6 @@ mod clients;
 mod director;
 mod disk;
 pub mod failover;
-mod forwarder;
 mod freezer;
 pub mod history;
 mod jobs;

@@ -15,6 +15,7 @@ use crate::overhead::OverheadArgs;
 use crate::report::ReportArgs;
 use crate::run::RunArgs;
 use crate::scale::ScaleArgs;
+use crate::trips::TripsArgs;
 
 /// Drives lockd and its gateway, and proves safety while it does.
 #[derive(Parser)]
@@ -52,6 +53,9 @@ enum Measurement {
     /// Measures what the gateway costs in front of a database, with pgbench, sysbench and
     /// redis-benchmark, beside the server alone and PgBouncer.
     Overhead(OverheadArgs),
+    /// Counts the round trips and syncs of a fenced transaction, and measures its rate over links
+    /// with a delay.
+    Trips(TripsArgs),
     /// Runs real processes under faults of every kind, and checks their clients' histories.
     Chaos(ChaosArgs),
     /// Prints results or compares two of them, and fails if a metric has become worse.

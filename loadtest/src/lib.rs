@@ -8,6 +8,7 @@
 //! - [`report`]: compares results and writes them as readable files.
 //! - [`scale`]: the resource use of a cell with very many sessions and locks.
 //! - [`overhead`]: the cost of the gateway in front of a database.
+//! - [`trips`]: the round trips and syncs of a fenced transaction.
 //! - [`driver`]: the interface between a workload and a lock service.
 //! - [`machine`]: CPU, memory and disk of the machine.
 //!
@@ -20,9 +21,11 @@ pub mod cli;
 mod clock;
 pub mod compare;
 pub mod driver;
+mod forwarder;
 pub mod machine;
 pub mod oracle;
 pub mod overhead;
 pub mod report;
 pub mod run;
 pub mod scale;
+pub mod trips;

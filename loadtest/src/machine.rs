@@ -48,7 +48,7 @@ fn own_cpu_of(pid: u32) -> Option<Duration> {
 }
 
 /// Returns a process and all its current descendants.
-fn family_of(pid: u32) -> Vec<u32> {
+pub(crate) fn family_of(pid: u32) -> Vec<u32> {
     let parents = parents();
     let mut family = vec![pid];
     let mut next = 0;
@@ -149,6 +149,16 @@ pub fn has_thread(pid: u32, name: &str) -> bool {
     threads.into_iter().flatten().flatten().any(|thread| {
         let found = std::fs::read_to_string(thread.path().join("comm"));
         found.is_ok_and(|found| found.trim_end() == name)
+    })
+}
+
+/// Returns whether a thread of a process is running, or waiting for a processor or a disk.
+pub(crate) fn is_busy(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
+    threads.into_iter().flatten().flatten().any(|thread| {
+        let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        let state = stat_fields(&stat).and_then(|mut fields| fields.next());
+        matches!(state, Some("R" | "D"))
     })
 }
 

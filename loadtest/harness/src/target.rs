@@ -263,8 +263,8 @@ impl Writer {
     /// fenced and unfenced writes can be compared.
     ///
     /// # Errors
-    /// [`TargetError`], also for a transaction in Redis or the embedded store. A failed transaction
-    /// is rolled back.
+    /// [`TargetError`], also for a transaction in the embedded store. A failed transaction is
+    /// rolled back.
     pub async fn write_as(
         &mut self,
         manner: Manner,
@@ -274,6 +274,9 @@ impl Writer {
         let write = async {
             if manner.scope == TicketScope::Session {
                 return self.present_and_write(manner, ticket, value).await;
+            }
+            if let Writer::Key(key) = self {
+                return key.write_in_block(ticket, value).await;
             }
             self.control("BEGIN").await?;
             let written = self.present_and_write(manner, ticket, value).await;

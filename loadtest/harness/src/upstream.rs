@@ -46,6 +46,8 @@ pub enum UpstreamChoice {
     Mariadb,
     /// A private Redis server that the demo starts, which keeps nothing on disk.
     Redis,
+    /// Like [`UpstreamChoice::Redis`], with the data fence instead of the access list.
+    RedisData,
 }
 
 impl UpstreamChoice {
@@ -57,13 +59,14 @@ impl UpstreamChoice {
             UpstreamChoice::PrivatePostgres | UpstreamChoice::Postgres { .. } => "postgres",
             UpstreamChoice::Mariadb => "mariadb",
             UpstreamChoice::Redis => "redis",
+UpstreamChoice::RedisData => "redis-data",
         }
     }
 
     /// Returns whether tickets can be presented for one transaction.
     #[must_use]
     pub fn has_transactions(&self) -> bool {
-        !matches!(self, UpstreamChoice::Embedded | UpstreamChoice::Redis)
+        !matches!(self, UpstreamChoice::Embedded | UpstreamChoice::Redis | UpstreamChoice::RedisData)
     }
 
     /// Returns whether the driver can send a write without waiting for the ticket's answer.
@@ -219,23 +222,14 @@ impl Upstream {
             }
             UpstreamChoice::PrivatePostgres => Kept::Postgres,
             UpstreamChoice::Mariadb => Kept::Mariadb,
-            UpstreamChoice::Redis => Kept::Redis,
+            UpstreamChoice::Redis | UpstreamChoice::RedisData => Kept::Redis,
         };
         let options = KeepOptions {
             clients: CLIENTS_MAX,
             ..KeepOptions::default()
         };
         let keeper = Keeper::start(program, &starter.directory, kept, &options).await?;
-        let url = keeper.url();
-        let mut upstream = match kept {
-            Kept::Mariadb => starter.mariadb(url).await?,
-            Kept::Redis => starter.redis(url).await?,
-            _ => {
-                starter
-                    .postgres(url, "a PostgreSQL server of its own")
-                    .await?
-            }
-        };
+        let mut upstream = starter.in_front_of(choice, keeper.url()).await?;
         upstream.keeper = Some(keeper);
         Ok(upstream)
     }
@@ -337,6 +331,22 @@ impl Starter {
         }
     }
 
+    /// Starts the gateway in front of a private server of the chosen kind, which the caller runs.
+    ///
+    /// # Errors
+    /// [`UpstreamError`].
+    pub async fn in_front_of(self, choice: &UpstreamChoice, admin_url: &str) -> Result<Upstream, UpstreamError> {
+        match choice {
+            UpstreamChoice::Embedded => self.embedded().await,
+            UpstreamChoice::PrivatePostgres | UpstreamChoice::Postgres { .. } => {
+                self.postgres(admin_url, "a PostgreSQL server of its own").await
+            }
+            UpstreamChoice::Mariadb => self.mariadb(admin_url).await,
+            UpstreamChoice::Redis => self.redis(admin_url, redis::Fence::AccessList).await,
+            UpstreamChoice::RedisData => self.redis(admin_url, redis::Fence::Data).await,
+        }
+    }
+
     async fn embedded(self) -> Result<Upstream, UpstreamError> {
         self.configure("[store]\ndata = \"store\"\n")?;
         let (gateway, address) = self.start().await?;
@@ -395,8 +405,8 @@ impl Starter {
         })
     }
 
-    async fn redis(self, url: &str) -> Result<Upstream, UpstreamError> {
-        let created = redis::Database::create(url).await;
+    async fn redis(self, url: &str, fence: redis::Fence) -> Result<Upstream, UpstreamError> {
+        let created = redis::Database::create(url, fence).await;
         let database = created.map_err(UpstreamError::Redis)?;
         let settings = database.gateway_settings(&self.lock_pattern());
         let (gateway, address) = self.guard(&settings, &database.admin_url()).await?;

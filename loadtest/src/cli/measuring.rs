@@ -20,6 +20,7 @@ use crate::compare::{accident, failover};
 use crate::report::files::{self, WriteError};
 use crate::report::results::Results;
 use crate::run::scene::holders::{self, HoldersArgs};
+use crate::trips::{self, TripsArgs};
 use crate::{chaos, compare, overhead, report, run, scale};
 
 /// Exit code for an unusable result file; the same as for a usage error.
@@ -34,7 +35,7 @@ pub(super) enum Role {
     /// Runs a client of a chaos run.
     #[command(name = "__worker", hide = true)]
     Worker(WorkerArgs),
-    /// Runs a user-supplied program as a client of a chaos run.
+    /// Runs a user-supplied program as a client of `chaos` or `trips`.
     #[command(name = "__external", hide = true)]
     External { command: String, flags: Vec<String> },
     /// Runs a lock holder that suffers an injected fault between its read and its write.
@@ -81,6 +82,7 @@ pub(super) fn run(measurement: Measurement) -> Result<ExitCode, String> {
             check_availability(&arguments)
         }
         Measurement::Chaos(arguments) => have_chaos(&arguments),
+        Measurement::Trips(arguments) => in_runtime(count_trips(&arguments)),
         Measurement::Report(arguments) => Ok(report_on(&arguments)),
         Measurement::Scale(arguments) => in_runtime(fill_cell(&arguments)),
         #[cfg(feature = "sim")]
@@ -162,6 +164,12 @@ async fn measure_overhead(arguments: &OverheadArgs) -> Result<ExitCode, String> 
         }
     })
     .await
+}
+
+async fn count_trips(arguments: &TripsArgs) -> Result<ExitCode, String> {
+    let (program, all) = (this_program()?, LocalSet::new());
+    let work = Box::pin(all.run_until(trips::measure(arguments, &program)));
+    conclude(work, arguments.json.as_deref(), |_| Ok(ExitCode::SUCCESS)).await
 }
 
 fn have_chaos(arguments: &ChaosArgs) -> Result<ExitCode, String> {

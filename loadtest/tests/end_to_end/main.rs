@@ -16,3 +16,4 @@ mod overhead;
 mod readme;
 mod report;
 mod run;
+mod trips;

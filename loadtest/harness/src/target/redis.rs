@@ -43,13 +43,23 @@ impl Key {
     ) -> Result<(), TargetError> {
         let mut commands = Pipeline::new();
         if let Some(ticket) = ticket {
-            commands.cmd("FENCE").arg("TICKET").arg(ticket);
+            commands.cmd("FENCE").arg("TICKET").arg(Vec::from_iter(ticket.split_whitespace()));
         }
         if let Some(value) = value {
             commands.set(&self.key, value);
         }
         let answered = commands.exec_async(&mut self.connection).await;
         answered.map_err(|failed| self.note(&failed))
+    }
+
+    /// Presents the ticket, writes, and clears the ticket, as Python's `fenced` does.
+    pub(super) async fn write_in_block(&mut self, ticket: Option<&str>, value: &str) -> Result<(), TargetError> {
+        if ticket.is_none() {
+            return self.send(None, Some(value)).await;
+        }
+        self.send(ticket, None).await?;
+        let written = self.send(None, Some(value)).await;
+        written.and(self.send(Some(""), None).await)
     }
 
     pub(super) async fn read(&mut self) -> Result<String, TargetError> {

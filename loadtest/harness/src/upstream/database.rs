@@ -108,8 +108,7 @@ impl Database {
              grant select, update on {PLAIN_TABLE} to {APPLICATION}"
         );
         run(&inside, &table).await?;
-        let (host, port) = self.address.rsplit_once(':').unwrap_or((&self.address, ""));
-        Ok(self.connection(host.trim_matches(['[', ']']), port))
+        Ok(self.url(&self.address))
     }
 
     /// Returns the settings of a gateway in front of this database.
@@ -125,14 +124,12 @@ impl Database {
     /// Returns the application's connection string through the gateway.
     #[must_use]
     pub fn application(&self, gateway: std::net::SocketAddr) -> String {
-        self.connection(&gateway.ip().to_string(), &gateway.port().to_string())
+        self.url(&gateway.to_string())
     }
 
-    fn connection(&self, host: &str, port: &str) -> String {
-        format!(
-            "host={host} port={port} user={APPLICATION} password={} dbname={DATABASE}",
-            self.application_password
-        )
+    fn url(&self, address: &str) -> String {
+        let password = &self.application_password;
+        format!("postgresql://{APPLICATION}:{password}@{address}/{DATABASE}")
     }
 
     /// Returns the administrator's URL without its database name, which names another database than

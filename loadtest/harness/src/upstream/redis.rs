@@ -20,8 +20,16 @@ const APPLICATION: &str = "lockd-demo-application";
 /// The gateway's user, which the installation creates.
 const GATEWAY: &str = "lockd-demo-gateway";
 
+/// The mechanism with which Redis refuses stale writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fence {
+AccessList,
+Data,
+}
+
 /// A Redis server that is prepared for the demo.
 pub(super) struct Database {
+    fence: Fence,
     address: SocketAddr,
     admin_password: String,
     application_password: String,
@@ -33,9 +41,10 @@ impl Database {
     ///
     /// # Errors
     /// If the URL has another form or the server refuses.
-    pub(super) async fn create(url: &str) -> Result<Database, String> {
+    pub(super) async fn create(url: &str, fence: Fence) -> Result<Database, String> {
         let address = url.strip_prefix("redis://").and_then(|it| it.parse().ok());
         let database = Database {
+fence,
             address: address.ok_or("write the server's URL as redis://IP:PORT")?,
             admin_password: password(),
             application_password: password(),
@@ -43,34 +52,34 @@ impl Database {
         };
         let connected = crate::target::redis::connect(url).await;
         let mut server = connected.map_err(|error| error.to_string())?;
-        let password = format!(">{}", database.admin_password);
-        let user = [
-            "SETUSER",
-            ADMINISTRATOR,
-            "on",
-            &password,
-            "~*",
-            "&*",
-            "+@all",
-        ];
-        let created = redis::cmd("ACL").arg(&user).exec_async(&mut server).await;
-        created
-            .map(|()| database)
-            .map_err(|error| error.to_string())
+        let mut users = vec![(ADMINISTRATOR, &database.admin_password)];
+        if fence == Fence::Data {
+            // The installation of the data fence creates no users.
+            users.push((APPLICATION, &database.application_password));
+            users.push((GATEWAY, &database.gateway_password));
+        }
+        for (name, password) in users {
+            let user = ["SETUSER", name, "on", &format!(">{password}"), "~*", "&*", "+@all"];
+            let created = redis::cmd("ACL").arg(&user).exec_async(&mut server).await;
+            created.map_err(|error| error.to_string())?;
+        }
+        Ok(database)
     }
 
     /// Returns the settings of a gateway in front of this server.
     #[must_use]
     pub(super) fn gateway_settings(&self, lock: &str) -> String {
+let fence = match self.fence {
+Fence::AccessList => format!("\n[[redis.app]]\nname = \"{APPLICATION}\"\npassword = \"{}\"", self.application_password),
+Fence::Data => "fence = \"data\"".to_owned(),
+};
         format!(
             "[redis]\nhost = \"{}\"\nport = {}\nuser = \"{GATEWAY}\"\npassword = \"{}\"\n\
-             free = [\"{PLAIN}:*\"]\n\n\
-             [[redis.app]]\nname = \"{APPLICATION}\"\npassword = \"{}\"\n\n\
+             free = [\"{PLAIN}:*\"]\n{fence}\n\n\
              [[guard]]\nkeys = \"{GUARDED}:*\"\nlock = \"{lock}\"\n",
             self.address.ip(),
             self.address.port(),
             self.gateway_password,
-            self.application_password
         )
     }
 

@@ -52,9 +52,9 @@ impl Injector<'_> {
             }
             Kind::ServerFull => self.fill_server(fault).await?,
             Kind::ServerSlow => {
-                self.stage.delay.set(fault.scaled(50, 500));
+                self.stage.line.set_delay(fault.scaled(50, 500));
                 self.endure(fault).await?;
-                self.stage.delay.set(Duration::ZERO);
+                self.stage.line.set_delay(Duration::ZERO);
             }
             Kind::PasswordRotation => self.rotate_password(fault).await?,
             Kind::StandbyFrozen => self.freeze(fault, Order::FreezeReplica).await?,

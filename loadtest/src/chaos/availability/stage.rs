@@ -21,8 +21,8 @@ use super::resolver::{Answer, NAME, Resolver};
 use crate::chaos::failover::connection::Connection;
 use crate::chaos::failover::database::Database;
 use crate::chaos::failover::keeper::Keeper;
-use crate::chaos::forwarder::{Delay, Forwarder};
 use crate::chaos::reason;
+use crate::forwarder::{Forwarder, Line};
 
 /// The addresses that the servers' name can have.
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3)];
@@ -36,7 +36,7 @@ pub(super) struct Stage {
     /// The administrator's connection to the primary, which passes no forwarder.
     pub(super) admin: Connection,
     pub(super) resolver: Rc<Resolver>,
-    pub(super) delay: Delay,
+    pub(super) line: Rc<Line>,
     /// The address that the servers' name has, then the other one.
     pub(super) addresses: [Ipv4Addr; 2],
     forwarders: Vec<Forwarder>,
@@ -75,7 +75,7 @@ impl Stage {
             database,
             admin: Connection::open(&admin_url).await?,
             resolver,
-            delay: Delay::default(),
+            line: Rc::default(),
             addresses: ADDRESSES,
             forwarders: Vec::new(),
             starter: Starter::new(program, gateway, home, cell.gateway_config().into()),
@@ -166,7 +166,7 @@ impl Stage {
         let servers = [ports.primary, ports.replica];
         for port in servers.into_iter().chain(ports.sentinels.clone()) {
             let server = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port))];
-            let starting = Forwarder::start((address, port).into(), server, Rc::clone(&self.delay));
+            let starting = Forwarder::start((address, port).into(), server, Rc::clone(&self.line));
             self.forwarders.push(starting.await.map_err(reason)?);
         }
         Ok(())

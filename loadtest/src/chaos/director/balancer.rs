@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{Director, Fired, LOOK_EVERY};
 use crate::chaos::balanced::{self, Holders};
-use crate::chaos::forwarder::{Delay, Forwarder};
 use crate::chaos::network::links::{Effect, Host, Hosts, LinkFault};
 use crate::chaos::plan::Victim;
 use crate::chaos::reason;
+use crate::forwarder::{Forwarder, Line};
 
 /// Timeout for all nodes to serve again after the other faults.
 const WHOLE_WITHIN: Duration = Duration::from_secs(20);
@@ -33,7 +33,7 @@ impl Director<'_> {
         let members = self.stage.members().into_iter();
         let nodes = members.map(|node| self.stage.address(node)).collect();
         let address = SocketAddr::from((self.stage.network.stage_address(), 0));
-        let balancer = Forwarder::start(address, nodes, Delay::default()).await;
+        let balancer = Forwarder::start(address, nodes, Line::default().into()).await;
         let balancer = balancer.map_err(reason)?;
         // Without this cut, the holders would follow a redirect to the leader's own address.
         let cut = LinkFault {

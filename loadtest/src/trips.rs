@@ -1,0 +1,207 @@
+//! `loadtest trips`: the round trips and syncs for which a fenced transaction waits, and its rate
+//! over links with a delay. Each figure is also measured without lock and gateway.
+//!
+//! - `stage`: a database and its gateway, each behind a forwarder.
+//! - `client`: the built-in client, and the worker programs of other languages.
+//! - `count`: counts round trips in lock-step; `meter` reads the database's own counters.
+
+mod client;
+mod count;
+mod meter;
+pub mod report;
+mod stage;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::ValueEnum;
+use lockd_harness::names::Named as _;
+use lockd_harness::target::ROWS;
+use lockd_servers::cell::OwnCell;
+
+use crate::machine::{self, Machine};
+use client::{Client, Session, Worker};
+use report::{Figures, Row, Trips};
+use stage::{Stage, Way};
+
+/// Transactions before a measurement. Some drivers prepare a statement at its fifth use.
+const WARMUP_TRANSACTIONS: usize = 7;
+
+/// A single connection mostly waits for the delay, so this fraction of `--duration` is enough.
+const SINGLE_DURATION_DIVISOR: u32 = 10;
+
+/// Options of `loadtest trips`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct TripsArgs {
+    /// The databases to measure.
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "postgres,mariadb,redis,redis-data"
+    )]
+    pub databases: Vec<Database>,
+    /// The number of connections that share one kept lock.
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(2..=ROWS))]
+    pub connections: u16,
+    /// Round-trip time to the database, from the gateway and from direct clients.
+    #[arg(long, default_value = "1ms", value_name = "TIME",
+          value_parser = humantime::parse_duration)]
+    pub database_delay: Duration,
+    /// Round-trip time from clients to the gateway.
+    #[arg(long, default_value = "0s", value_name = "TIME",
+          value_parser = humantime::parse_duration)]
+    pub gateway_delay: Duration,
+    /// Round-trip time from clients to the cell, which they reach over TCP.
+    #[arg(long, default_value = "0s", value_name = "TIME",
+          value_parser = humantime::parse_duration)]
+    pub cell_delay: Duration,
+    /// How often each rate is measured; the table shows the median. 0 gives only the counts.
+    #[arg(long, default_value_t = 3)]
+    pub rounds: u16,
+    /// How long to measure the rate of --connections in each round. A single connection gets a
+    /// tenth of this.
+    #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
+    pub duration: Duration,
+    /// Also measure the clients of this shell command; repeatable. loadtest/README.md has its
+    /// contract.
+    #[arg(long, value_name = "COMMAND")]
+    pub worker: Vec<String>,
+    /// Measure this gateway executable instead of the gateway that is built into this program.
+    #[arg(long, value_name = "PROGRAM")]
+    pub gateway: Option<PathBuf>,
+    /// Write the result as JSON to this file (`-`: to standard output, instead of the table).
+    #[arg(long, value_name = "FILE")]
+    pub json: Option<PathBuf>,
+}
+
+/// A database with its kind of fence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Database {
+    /// PostgreSQL, which syncs each commit.
+    Postgres,
+    /// MariaDB, which syncs each commit and has no binary log.
+    Mariadb,
+    /// Redis without a disk, fenced by its access list.
+    Redis,
+    /// Redis without a disk, with the data fence.
+    RedisData,
+}
+
+/// Whether transactions share a grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Lock {
+    Kept,
+    /// The lock is released and acquired again before each transaction.
+    New,
+}
+
+/// Measures every client on every chosen database. Needs a `LocalSet`.
+///
+/// # Errors
+/// If a server or a worker does not start, or a transaction fails.
+pub async fn measure(arguments: &TripsArgs, program: &Path) -> Result<Trips, String> {
+    let directory = tempfile::tempdir()
+        .map_err(|error| format!("cannot create a temporary directory: {error}; check TMPDIR"))?;
+    let directory = directory.path();
+    let disk_sync = machine::sync_latency(directory).map_err(text)?;
+    let mut cell = OwnCell::start(program, directory).await.map_err(text)?;
+    let leader = cell.leader().await.map_err(text)?;
+    let to_leader = stage::delay_cell(&cell, leader, arguments.cell_delay).await?;
+    let config = cell.client_config();
+    let mut clients = vec![Client::built_in(config).await?];
+    for (number, command) in arguments.worker.iter().enumerate() {
+        let log = directory.join(format!("worker-{number}.log"));
+        let worker = Worker::start(program, command, config, &log).await?;
+        clients.push(Client::Worker(Box::new(worker)));
+    }
+    let mut trips = Trips::new(arguments, Machine::describe(), disk_sync);
+    for &database in &arguments.databases {
+        let starting = Stage::start(arguments, database, program, directory, &cell);
+        let stage = Box::pin(starting).await?;
+        for client in &mut clients {
+            for mut row in client.rows(database, arguments.connections.into()) {
+                let title = format!("{}, {}", database.name(), row.title());
+                eprintln!("measuring {title}");
+                let filled = Box::pin(fill(&mut row, arguments, &stage, client)).await;
+                filled.map_err(|error| format!("cannot measure {title}: {error}"))?;
+                trips.rows.push(row);
+            }
+        }
+    }
+    if to_leader.is_some() && cell.leader().await.map_err(text)? != leader {
+        let bypassed = "the cell changed its leader, so clients bypassed --cell-delay";
+        return Err(format!("{bypassed}: repeat the run on an idle machine"));
+    }
+    Ok(trips)
+}
+
+/// Counts the trips of a row's transaction, and then measures its rates in alternating rounds.
+async fn fill(
+    row: &mut Row,
+    arguments: &TripsArgs,
+    stage: &Stage,
+    client: &mut Client,
+) -> Result<(), String> {
+    stage.set_delays(Duration::ZERO, Duration::ZERO);
+    let mut direct = warm_up(client, row, stage, Way::Direct).await?;
+    row.direct = count::at_database(stage, client, &mut direct).await?;
+    let mut fenced = warm_up(client, row, stage, Way::RemoteGateway).await?;
+    row.fenced = count::at_database(stage, client, &mut fenced).await?;
+    row.trips_to_gateway = count::at_gateway(stage, client, &mut fenced).await?;
+
+    if arguments.gateway_delay.is_zero() && arguments.rounds > 0 {
+        fenced = warm_up(client, row, stage, Way::LocalGateway).await?;
+    }
+    stage.set_delays(arguments.gateway_delay, arguments.database_delay);
+    let duration = match row.connections {
+        1 => arguments.duration / SINGLE_DURATION_DIVISOR,
+        _ => arguments.duration,
+    };
+    let mut turns = [(direct, &mut row.direct), (fenced, &mut row.fenced)];
+    for _ in 0..arguments.rounds {
+        for (session, Figures { per_s, .. }) in &mut turns {
+            per_s.push(rate(client, session, duration).await?);
+        }
+        turns.reverse();
+    }
+    Ok(())
+}
+
+async fn warm_up(
+    client: &mut Client,
+    row: &Row,
+    stage: &Stage,
+    way: Way,
+) -> Result<Session, String> {
+    let mut session = client.connect(row, stage, way).await?;
+    for _ in 0..WARMUP_TRANSACTIONS {
+        client.prepare_lock(&session).await?;
+        client.write(&mut session, Instant::now()).await?;
+    }
+    Ok(session)
+}
+
+/// Returns transactions per second. The time includes the release and acquisition of a new lock.
+async fn rate(
+    client: &mut Client,
+    session: &mut Session,
+    duration: Duration,
+) -> Result<f64, String> {
+    let (begun, mut transactions) = (Instant::now(), 0);
+    let until = match session.lock {
+        Some(Lock::New) => begun,
+        Some(Lock::Kept) | None => begun + duration,
+    };
+    while transactions == 0 || begun.elapsed() < duration {
+        client.prepare_lock(session).await?;
+        transactions += client.write(session, until).await?;
+    }
+    Ok(transactions as f64 / begun.elapsed().as_secs_f64())
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}

@@ -1,0 +1,161 @@
+//! The result of `loadtest trips`, as a table and as JSON.
+
+use std::fmt;
+
+use lockd_harness::names::Named as _;
+use serde::Serialize;
+
+use super::{Database, Lock, TripsArgs};
+use crate::machine::{Machine, SyncLatency};
+
+/// The version of the JSON document.
+const SCHEMA: u32 = 1;
+
+#[derive(Debug, Serialize)]
+pub struct Trips {
+    pub schema: u32,
+    pub machine: Machine,
+    pub disk_sync_us: SyncLatency,
+    /// The round-trip times that were added to each leg while rates were measured.
+    pub cell_delay_us: u128,
+    pub gateway_delay_us: u128,
+    pub database_delay_us: u128,
+    pub rows: Vec<Row>,
+}
+
+/// One client's transaction, without and with the fence.
+#[derive(Debug, Serialize)]
+pub struct Row {
+    pub database: Database,
+    /// `built-in`, or the name of a worker's driver.
+    pub client: String,
+    pub lock: Lock,
+    /// The number of connections that write at once under the lock.
+    pub connections: usize,
+    /// Without lock, gateway and guard.
+    pub direct: Figures,
+    pub fenced: Figures,
+    /// Sequential round trips of a fenced transaction between client and gateway.
+    pub trips_to_gateway: u64,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub struct Figures {
+    /// Sequential round trips to the database, until every connection has committed once.
+    pub trips: u64,
+    /// Syncs of the database's log; only for one connection to PostgreSQL or MariaDB.
+    pub syncs: Option<u64>,
+    /// Statements, including nested ones; only for one connection to MariaDB.
+    pub statements: Option<u64>,
+    /// Transactions per second in each round.
+    pub per_s: Vec<f64>,
+}
+
+impl Trips {
+    pub(super) fn new(arguments: &TripsArgs, machine: Machine, disk_sync_us: SyncLatency) -> Trips {
+        Trips {
+            schema: SCHEMA,
+            machine,
+            disk_sync_us,
+            cell_delay_us: arguments.cell_delay.as_micros(),
+            gateway_delay_us: arguments.gateway_delay.as_micros(),
+            database_delay_us: arguments.database_delay.as_micros(),
+            rows: Vec::new(),
+        }
+    }
+}
+
+impl Row {
+    pub(super) fn new(database: Database, client: &str, lock: Lock, connections: usize) -> Row {
+        Row {
+            database,
+            client: client.to_owned(),
+            lock,
+            connections,
+            direct: Figures::default(),
+            fenced: Figures::default(),
+            trips_to_gateway: 0,
+        }
+    }
+
+    pub(super) fn title(&self) -> String {
+        let title = format!("{}, {} lock", self.client, self.lock.name());
+        match self.connections {
+            1 => title,
+            connections => format!("{title}, {connections} connections"),
+        }
+    }
+
+    fn cells(&self) -> [String; 6] {
+        let both = |figure: fn(&Figures) -> Option<u64>| {
+            let pair = figure(&self.fenced).zip(figure(&self.direct));
+            pair.map(|(fenced, direct)| format!("{fenced} ({direct})"))
+        };
+        let rates = self.fenced.median_per_s().zip(self.direct.median_per_s());
+        let cells = [
+            Some(self.trips_to_gateway.to_string()),
+            both(|figures| Some(figures.trips)),
+            both(|figures| figures.syncs),
+            both(|figures| figures.statements),
+            rates.map(|(fenced, direct)| format!("{fenced:.0} ({direct:.0})")),
+            rates.map(|(fenced, direct)| format!("{:.2}", fenced / direct)),
+        ];
+        cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+    }
+}
+
+impl Figures {
+    fn median_per_s(&self) -> Option<f64> {
+        let mut rates = self.per_s.clone();
+        rates.sort_by(f64::total_cmp);
+        rates.get(rates.len() / 2).copied()
+    }
+}
+
+impl fmt::Display for Trips {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for rows in self.rows.chunk_by(|a, b| a.database == b.database) {
+            write_line(
+                f,
+                "",
+                &["trips to", "trips to", "", "", "transactions", "against"],
+            )?;
+            let header = [
+                "gateway",
+                "database",
+                "syncs",
+                "statements",
+                "per second",
+                "direct",
+            ];
+            write_line(f, &rows[0].database.name(), &header)?;
+            for row in rows {
+                write_line(f, &format!("  {}", row.title()), &row.cells())?;
+            }
+            writeln!(f)?;
+        }
+        writeln!(f, "in brackets: direct, without lock and gateway")?;
+        writeln!(
+            f,
+            "added to a round trip: {} us to the cell, {} us to the gateway, {} us to the database",
+            self.cell_delay_us, self.gateway_delay_us, self.database_delay_us
+        )?;
+        write!(
+            f,
+            "machine: {} cores, {}; disk sync p50 {:.0} us",
+            self.machine.cores, self.machine.cpu, self.disk_sync_us.p50
+        )
+    }
+}
+
+fn write_line(
+    f: &mut fmt::Formatter<'_>,
+    title: &str,
+    cells: &[impl fmt::Display; 6],
+) -> fmt::Result {
+    write!(f, "{title:<38}")?;
+    for (cell, width) in cells.iter().zip([8, 9, 6, 11, 14, 8]) {
+        write!(f, " {cell:>width$}")?;
+    }
+    writeln!(f)
+}
