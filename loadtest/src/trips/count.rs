@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use super::client::{Client, Session};
-use super::meter::Meter;
+use super::meter::{Meter, Work};
 use super::report::Figures;
 use super::stage::Stage;
 use crate::forwarder::Line;
@@ -31,14 +31,6 @@ const IDLE_CHECKS: usize = 2;
 /// Turns of this thread's runtime in each check, enough for the built-in client to follow an answer
 /// with its next request.
 const RUNTIME_TURNS: usize = 4;
-
-/// The counts of one transaction.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Sample {
-    trips: u64,
-    pub(super) syncs: Option<u64>,
-    pub(super) statements: Option<u64>,
-}
 
 /// Counts the trips to the database until all connections of `session` have committed.
 pub(super) async fn at_database(
@@ -77,7 +69,8 @@ async fn count(
     let mut pids = machine::family_of(stage.keeper.pid());
     pids.push(stage.upstream.gateway_pid());
     pids.extend(client.pid().into_iter().flat_map(machine::family_of));
-    let mut samples = vec![Sample::default(); samples + 1];
+    // A sample has the database's work in each trip of one transaction.
+    let mut samples: Vec<Vec<Work>> = vec![Vec::new(); samples + 1];
     line.step();
     for sample in &mut samples {
         client.prepare_lock(session).await?;
@@ -89,8 +82,7 @@ async fn count(
         };
         let stepping = async {
             while is_blocked(stage, line, &mut pids, &is_done).await {
-                meter.add_to(sample).await?;
-                sample.trips += 1;
+                sample.push(meter.read().await?);
                 line.step();
             }
             Ok(())
@@ -98,11 +90,19 @@ async fn count(
         tokio::try_join!(writing, stepping)?;
     }
     line.open();
-    let of = |figure: fn(&Sample) -> Option<u64>| second_lowest(samples[1..].iter().map(figure));
+    samples.remove(0);
+    let lengths = samples.iter().map(|sample| Some(sample.len() as u64));
+    let trips = second_lowest(lengths).unwrap_or_default();
+    samples.retain(|sample| sample.len() as u64 == trips);
+    // Filter each trip separately: on a slow machine, periodic work falls into every transaction.
+    let total = |figure: fn(Work) -> Option<u64>| -> Option<u64> {
+        let of_trip = |trip: usize| second_lowest(samples.iter().map(|it| figure(it[trip])));
+        (0..trips as usize).map(of_trip).sum()
+    };
     Ok(Figures {
-        trips: of(|sample| Some(sample.trips)).unwrap_or_default(),
-        syncs: of(|sample| sample.syncs),
-        statements: of(|sample| sample.statements),
+        trips,
+        syncs: total(|work| work.syncs),
+        statements: total(|work| work.statements),
         per_s: Vec::new(),
     })
 }
@@ -140,5 +140,5 @@ fn are_idle(pids: &mut [u32]) -> bool {
 fn second_lowest(counts: impl Iterator<Item = Option<u64>>) -> Option<u64> {
     let mut counts: Vec<u64> = counts.flatten().collect();
     counts.sort_unstable();
-    counts.get(1).copied()
+    counts.get(1).or(counts.first()).copied()
 }

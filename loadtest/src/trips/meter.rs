@@ -5,7 +5,6 @@ use std::mem::replace;
 use lockd_harness::upstream::database;
 use mysql_async::prelude::Queryable as _;
 
-use super::count::Sample;
 use super::{Database, text};
 
 /// PostgreSQL publishes its count of syncs up to ten seconds late, so a trip counts as one sync if
@@ -26,6 +25,13 @@ const POSTGRES_SETUP: [&str; 2] = [
     "select pg_reload_conf()",
 ];
 const MARIADB_SETUP: &str = "set global innodb_flush_log_at_timeout = 10";
+
+/// The work of a database between two readings, as far as it is known.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Work {
+    pub(super) syncs: Option<u64>,
+    pub(super) statements: Option<u64>,
+}
 
 /// An administrator's connection, with its last reading.
 pub(super) enum Meter {
@@ -53,13 +59,14 @@ impl Meter {
         })
     }
 
-    /// Adds the database's work since the last call to `sample`.
-    pub(super) async fn add_to(&mut self, sample: &mut Sample) -> Result<(), String> {
+    /// Returns the database's work since the last call.
+    pub(super) async fn read(&mut self) -> Result<Work, String> {
+        let mut work = Work::default();
         match self {
             Meter::Postgres(client, flushed) => {
                 let row = client.query_one(POSTGRES_FLUSHED, &[]).await;
                 let before = replace(flushed, row.map_err(text)?.get(0));
-                *sample.syncs.get_or_insert(0) += u64::from(before != *flushed);
+                work.syncs = Some(u64::from(before != *flushed));
             }
             Meter::Mariadb(connection, status) => {
                 let rows = connection.query(MARIADB_STATUS).await;
@@ -67,13 +74,13 @@ impl Meter {
                 let rise = |prefix| sum(status, prefix).saturating_sub(sum(&before, prefix));
                 // In /dev/shm, InnoDB maps its log into memory and flushes it without fsync.
                 let syncs = rise("Innodb_data_fsyncs").max(rise("Innodb_lsn_flushed").min(1));
-                *sample.syncs.get_or_insert(0) += syncs;
+                work.syncs = Some(syncs);
                 // The reading is a statement too.
-                *sample.statements.get_or_insert(0) += rise("Com_").saturating_sub(1);
+                work.statements = Some(rise("Com_").saturating_sub(1));
             }
             Meter::Absent => {}
         }
-        Ok(())
+        Ok(work)
     }
 }
 

@@ -5,8 +5,8 @@ use serde_json::Value;
 
 use crate::common::{printed, run};
 
-/// The expected counts of the built-in client, which `docs/performance.md` shows too.
-const COUNTS: &str = include_str!("trips.txt");
+/// The file with the expected counts of the built-in client, which `docs/performance.md` shows too.
+const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/end_to_end/trips.txt");
 
 #[test]
 fn postgres_transactions_have_the_pinned_counts() {
@@ -54,7 +54,8 @@ fn worker_that_lists_no_drivers_fails_the_run() {
 }
 
 fn assert_counts(database: &str) {
-    let lines = COUNTS
+    let table = std::fs::read_to_string(COUNTS).unwrap();
+    let lines = table
         .lines()
         .map(|line| Vec::from_iter(line.split_whitespace()));
     let pinned = lines.filter(|words| words.first() == Some(&database));
