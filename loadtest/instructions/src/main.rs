@@ -4,7 +4,8 @@
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use lockd_core::state::command::Command;
+use lockd_core::node::replay::Replay;
+use lockd_core::state::command::{Batch, Command};
 use lockd_core::state::{Effect, State};
 use lockd_protocol::client::{
     About, Acquire, ClientFrame, Grant, NodeFrame, Operation, Outcome, Wait,
@@ -12,13 +13,17 @@ use lockd_protocol::client::{
 use lockd_protocol::limits::FRAME_PREFIX_BYTES;
 use lockd_protocol::ticket::{Signer, Verifier};
 use lockd_protocol::{CellId, LockName, Millis, Mode, Nonce, Sequence, SessionId, Token, frame};
-use paxos::{Config, Input, Membership, NodeId, Output, Recovered, Replica, Role, Time, Timing};
+use paxos::{
+    Ballot, Config, Entry, EntryKind, Input, Membership, NodeId, Output, Recovered, Replica, Role,
+    Time, Timing,
+};
 
 /// A benchmark's name, and a function that runs it a given number of times.
 type Work = (&'static str, fn(u64));
 
-const WORK: [Work; 5] = [
+const WORK: [Work; 6] = [
     ("apply", apply),
+    ("replay", replay),
     ("frames", frames),
     ("replicate", replicate),
     ("relay", relay),
@@ -52,17 +57,20 @@ fn acquire(number: u64) -> Operation {
     Operation::Acquire(Acquire::one(lock(number), Mode::Exclusive, Wait::Try))
 }
 
+fn open(nonce: u64) -> Command {
+    Command::Open {
+        nonce: Nonce(nonce.into()),
+        ttl: Millis(10_000),
+        identity: "billing".to_owned(),
+        about: About::default(),
+    }
+}
+
 /// Applies an acquisition and a release to the state machine, as each node does.
 fn apply(times: u64) {
     let (mut state, mut effects) = (State::default(), Vec::new());
     for nonce in 0..SESSIONS {
-        let open = Command::Open {
-            nonce: Nonce(nonce.into()),
-            ttl: Millis(10_000),
-            identity: "billing".to_owned(),
-            about: About::default(),
-        };
-        state.apply(open, &mut effects);
+        state.apply(open(nonce), &mut effects);
     }
     for cycle in 0..times {
         let session = SessionId(1 + cycle % SESSIONS);
@@ -88,6 +96,43 @@ fn apply(times: u64) {
         };
         assert_eq!(request(first + 1, release), Some(Outcome::Released));
     }
+}
+
+/// Encodes a release and an acquisition into a log entry and replays them, as for a snapshot, while
+/// a thousand sessions hold a lock each.
+fn replay(times: u64) {
+    const HOLDERS: u64 = 1000;
+    const CYCLES_PER_ENTRY: u64 = 50;
+    /// Scatters consecutive cycles over all sessions, because it is coprime to their number.
+    const STRIDE: u64 = 387;
+    let (mut replay, mut batch) = (Replay::default(), Batch::default());
+    (0..HOLDERS).for_each(|nonce| batch.push(&open(nonce)));
+    let acquisitions: Vec<Operation> = (0..HOLDERS).map(acquire).collect();
+    // The first two rounds fill the state.
+    let cycles = 2 * HOLDERS + times;
+    for cycle in 0..cycles {
+        let (holder, round) = (cycle * STRIDE % HOLDERS, cycle / HOLDERS);
+        let request = |sequence, operation| Command::Request {
+            session: SessionId(1 + holder),
+            sequence: Sequence(sequence),
+            acknowledged: Sequence(sequence - 1),
+            operation,
+        };
+        if round > 0 {
+            let (acquire, token) = (Sequence(2 * round - 1), Token(1 + cycle - HOLDERS));
+            batch.push(&request(2 * round, Operation::Release { acquire, token }));
+        }
+        batch.push(&request(
+            2 * round + 1,
+            acquisitions[holder as usize].clone(),
+        ));
+        if (cycles - 1 - cycle).is_multiple_of(CYCLES_PER_ENTRY) {
+            let (slot, payload) = (replay.slot.next(), batch.take().into());
+            let entry = Entry::new(slot, Ballot::NONE, EntryKind::Command, payload);
+            replay.apply(&entry).expect("an entry of this version");
+        }
+    }
+    assert_eq!(replay.state.last_event().0, 2 * cycles - HOLDERS);
 }
 
 /// Encodes and decodes a request and its reply.
