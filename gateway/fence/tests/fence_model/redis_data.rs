@@ -7,8 +7,8 @@
 //! On a full server the write is a script instead, which compares the watch key's value, and the
 //! replication history with the one before the session's admission.
 //!
-//! A session that clears its ticket keeps its admission and its `WATCH`. When it presents the ticket
-//! again, one read of the hash replaces both the admission and the confirmation of the era.
+//! A session that clears its ticket keeps its admission and its `WATCH`. When it presents the
+//! ticket again, one read of the hash replaces both the admission and the confirmation of the era.
 
 use lockd_fence::admission::{Admission, Admitted, Era, Event, Step};
 use lockd_fence::set::VerifiedTicket;

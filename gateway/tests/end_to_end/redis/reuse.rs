@@ -166,6 +166,19 @@ async fn a_kept_ticket_is_refused_after_a_loss_a_sweep_or_new_rules() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_kept_admission_does_not_stand_in_for_another_lock() {
+    for bed in beds().await {
+        let gateway = bed.gateway().await;
+        bed.holder(gateway.address, &[("stock/1", 5)]).await;
+        let mut client = keeper(&bed, gateway.address).await;
+        assert_eq!(client.show(&[("stock/1", 5)]).await, "+OK");
+        assert_code(&client.ask(WRITE).await, "FN002");
+        bed.holder(gateway.address, &[("stock/1", 6)]).await;
+        assert_code(&client.ask(&["SET", "stock:1", "late"]).await, "FN001");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_successor_does_not_disturb_the_next_borrower() {
     // On a server with modules, the successor's admission has a step that lists connections.
     for step in ["UNBLOCK", "LIST"] {

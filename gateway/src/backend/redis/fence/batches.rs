@@ -1,9 +1,9 @@
 //! Combines the admissions and releases of many sessions into one read and one transaction.
 //!
 //! A batch makes the same changes as its jobs would make one after the other, because each job sees
-//! the marks as the earlier ones have left them. It handles the usual cases only. A job that gets no
-//! answer is repeated alone, which is safe even if the batch's transaction is still on its way: that
-//! transaction watches the fence's hash, so any later change aborts it.
+//! the marks as the earlier ones have left them. It handles the usual cases only. A job that gets
+//! no answer is repeated alone, which is safe even if the batch's transaction is still on its way:
+//! that transaction watches the fence's hash, so any later change aborts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -397,7 +397,8 @@ impl Connected {
 /// unless this is the last.
 pub(crate) type Page = (Vec<(String, Mark)>, Option<u64>);
 
-/// Removes a holder's temporary user from the marks of its locks, and adds commands that write them.
+/// Removes a holder's temporary user from the marks of its locks, and adds commands that write
+/// them.
 pub(crate) fn unlist(batch: &mut Batch, registration: &Registration, marks: &mut [Option<Mark>]) {
     for (lock, mark) in locks(&registration.set).into_iter().zip(marks) {
         *mark = mark.take().map(|it| it.without(&registration.name));

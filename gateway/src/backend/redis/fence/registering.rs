@@ -104,8 +104,8 @@ impl Admission<'_> {
     }
 
     /// Adds all commands of this admission to a Redis transaction. `marks` are those of the locks
-    /// in `all`, and must permit the admission; they are updated. Changes nothing and returns `None`
-    /// if the admission needs more than one transaction.
+    /// in `all`, and must permit the admission; they are updated. Changes nothing and returns
+    /// `None` if the admission needs more than one transaction.
     pub(crate) fn add_to(
         &self,
         batch: &mut Batch,

@@ -68,7 +68,8 @@ impl<'a> Reuse<'a> {
         }
     }
 
-    /// Returns whether the kept admission of `set` still holds. Only the first call reads the fence.
+    /// Returns whether the kept admission of `set` still holds. Only the first call reads the
+    /// fence.
     pub(super) async fn succeeds(&self, admin: &Arc<Admin>, set: &TicketSet) -> bool {
         let confirmed = self.confirmed.get_or_init(|| self.check(admin, set));
         confirmed.await.is_some()
