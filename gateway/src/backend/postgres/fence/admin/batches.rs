@@ -20,7 +20,7 @@ use crate::net::upstream::CallError;
 /// The admission requests that wait for the next batch, and the time at which a batch last failed.
 #[derive(Default)]
 pub(super) struct Batches {
-    queue: Queue<Request, Option<Reply>>,
+    new: Queue<Request, Option<Reply>>,
     kept: Queue<Request, Option<Reply>>,
     /// The time at which a batch of admissions last failed, for example because an earlier release
     /// installed the fence.
@@ -64,7 +64,7 @@ impl Batching for Gateway {
     type Reply = Option<Reply>;
 
     fn queue(&self) -> &Queue<Request, Option<Reply>> {
-        &self.admin.batches.queue
+        &self.admin.batches.new
     }
 
     fn conflict(first: &Request, second: &Request) -> bool {
@@ -128,7 +128,7 @@ impl Admin {
     /// Waits until no batch of admissions that was already sent can still take effect on the given
     /// server.
     pub(crate) async fn settle_batches(&self, server: Incarnation) -> Result<(), CallError> {
-        self.batches.queue.settled().await;
+        self.batches.new.settled().await;
         self.end_broken_batch(server).await
     }
 
