@@ -32,7 +32,7 @@ pub struct ReportArgs {
     /// Exit with 1 if a median changes by more than this from the first result to the second:
     /// `p99+10%`, `cycles-5%`. Metrics: cycles, p50, p99, p99.9, max (of the latency of grants),
     /// cpu (for each cycle), memory (of the servers). Can be repeated.
-    #[arg(long, value_name = "FIGURE±N%", requires = "second")]
+    #[arg(long, value_name = "METRIC±N%", requires = "second")]
     pub fail_if: Vec<Threshold>,
     /// The flags that select output files.
     #[command(flatten)]

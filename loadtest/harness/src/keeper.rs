@@ -299,7 +299,8 @@ fn carry_out(order: &str, servers: &mut [Server]) -> Result<(), String> {
     let words = order.split_once(' ');
     let fate = |name: &str| Fate::ALL.into_iter().find(|fate| fate.name() == name);
     let order = words.and_then(|(name, number)| Some((fate(name)?, number.parse().ok()?)));
-    let (fate, number): (Fate, usize) = order.ok_or("unknown command: send an action and a server, such as `kill 0`")?;
+    let (fate, number): (Fate, usize) =
+        order.ok_or("unknown command: send an action and a server, such as `kill 0`")?;
     let server = servers.get_mut(number);
     let server = server.ok_or_else(|| format!("there is no server {number}"))?;
     match (fate, server.process()) {

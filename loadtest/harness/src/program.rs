@@ -22,7 +22,8 @@ pub fn exit_code(passed: bool) -> ExitCode {
 }
 
 pub fn this_program() -> Result<PathBuf, String> {
-    std::env::current_exe().map_err(|error| format!("cannot find the path of this program: {error}"))
+    std::env::current_exe()
+        .map_err(|error| format!("cannot find the path of this program: {error}"))
 }
 
 /// Runs `work` on this thread. Child processes end with the thread that started them.

@@ -394,7 +394,9 @@ async fn update_row(
 ) -> Result<(), TargetError> {
     match client.execute(update, &[&value, &id]).await {
         Ok(1) => Ok(()),
-        Ok(rows) => Err(broken(format!("the UPDATE changed {rows} rows instead of one"))),
+        Ok(rows) => Err(broken(format!(
+            "the UPDATE changed {rows} rows instead of one"
+        ))),
         Err(error) => Err(sql_error(error)),
     }
 }

@@ -59,14 +59,17 @@ impl UpstreamChoice {
             UpstreamChoice::PrivatePostgres | UpstreamChoice::Postgres { .. } => "postgres",
             UpstreamChoice::Mariadb => "mariadb",
             UpstreamChoice::Redis => "redis",
-UpstreamChoice::RedisData => "redis-data",
+            UpstreamChoice::RedisData => "redis-data",
         }
     }
 
     /// Returns whether tickets can be presented for one transaction.
     #[must_use]
     pub fn has_transactions(&self) -> bool {
-        !matches!(self, UpstreamChoice::Embedded | UpstreamChoice::Redis | UpstreamChoice::RedisData)
+        !matches!(
+            self,
+            UpstreamChoice::Embedded | UpstreamChoice::Redis | UpstreamChoice::RedisData
+        )
     }
 
     /// Returns whether the driver can send a write without waiting for the ticket's answer.
@@ -335,11 +338,16 @@ impl Starter {
     ///
     /// # Errors
     /// [`UpstreamError`].
-    pub async fn in_front_of(self, choice: &UpstreamChoice, admin_url: &str) -> Result<Upstream, UpstreamError> {
+    pub async fn in_front_of(
+        self,
+        choice: &UpstreamChoice,
+        admin_url: &str,
+    ) -> Result<Upstream, UpstreamError> {
         match choice {
             UpstreamChoice::Embedded => self.embedded().await,
             UpstreamChoice::PrivatePostgres | UpstreamChoice::Postgres { .. } => {
-                self.postgres(admin_url, "a PostgreSQL server of its own").await
+                self.postgres(admin_url, "a PostgreSQL server of its own")
+                    .await
             }
             UpstreamChoice::Mariadb => self.mariadb(admin_url).await,
             UpstreamChoice::Redis => self.redis(admin_url, redis::Fence::AccessList).await,

@@ -63,7 +63,7 @@ macro_rules! any_of {
                     $((AnyDriver::$service(driver), AnyGuard::$service(guard)) => {
                         driver.release(guard).await
                     })*
-                    _ => Err(DriverError::new("cannot release a lock that another service granted")),
+                    _ => Err(DriverError::new("cannot release another service's lock")),
                 }
             }
 

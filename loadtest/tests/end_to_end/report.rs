@@ -163,7 +163,7 @@ fn unusable_input_exits_with_2_and_a_hint() {
         (
             &["a.json", "a.json"],
             &["--fail-if", "p98+1%"],
-            "figures are cycles, p50",
+            "metrics are cycles, p50",
         ),
     ] {
         let output = bench.report(files, flags);

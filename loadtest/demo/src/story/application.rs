@@ -71,7 +71,10 @@ impl Application for Careless {
     }
 
     fn look(&self) -> Result<String, String> {
-        let guard = self.guard.as_ref().ok_or("the client never acquired the lock")?;
+        let guard = self
+            .guard
+            .as_ref()
+            .ok_or("the client never acquired the lock")?;
         guard.check().map_err(|reason| reason.to_string())?;
         let left = guard.remaining().as_secs_f64();
         Ok(format!("for {left:.2} s at least"))
@@ -86,7 +89,10 @@ impl Application for Careless {
     }
 
     async fn release(&mut self) -> Result<(), String> {
-        let guard = self.guard.take().ok_or("the client never acquired the lock")?;
+        let guard = self
+            .guard
+            .take()
+            .ok_or("the client never acquired the lock")?;
         let released = guard.release().await;
         released.map(drop).map_err(|error| error.to_string())
     }

@@ -52,7 +52,9 @@ impl Row {
         written.await.map_err(error)?;
         match self.connection.affected_rows() {
             1 => Ok(()),
-            rows => Err(broken(format!("the UPDATE changed {rows} rows instead of one"))),
+            rows => Err(broken(format!(
+                "the UPDATE changed {rows} rows instead of one"
+            ))),
         }
     }
 

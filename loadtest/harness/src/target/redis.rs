@@ -43,7 +43,10 @@ impl Key {
     ) -> Result<(), TargetError> {
         let mut commands = Pipeline::new();
         if let Some(ticket) = ticket {
-            commands.cmd("FENCE").arg("TICKET").arg(Vec::from_iter(ticket.split_whitespace()));
+            commands
+                .cmd("FENCE")
+                .arg("TICKET")
+                .arg(Vec::from_iter(ticket.split_whitespace()));
         }
         if let Some(value) = value {
             commands.set(&self.key, value);
@@ -53,7 +56,11 @@ impl Key {
     }
 
     /// Presents the ticket, writes, and clears the ticket, as Python's `fenced` does.
-    pub(super) async fn write_in_block(&mut self, ticket: Option<&str>, value: &str) -> Result<(), TargetError> {
+    pub(super) async fn write_in_block(
+        &mut self,
+        ticket: Option<&str>,
+        value: &str,
+    ) -> Result<(), TargetError> {
         if ticket.is_none() {
             return self.send(None, Some(value)).await;
         }

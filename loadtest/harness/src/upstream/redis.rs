@@ -23,8 +23,8 @@ const GATEWAY: &str = "lockd-demo-gateway";
 /// The mechanism with which Redis refuses stale writes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fence {
-AccessList,
-Data,
+    AccessList,
+    Data,
 }
 
 /// A Redis server that is prepared for the demo.
@@ -44,7 +44,7 @@ impl Database {
     pub(super) async fn create(url: &str, fence: Fence) -> Result<Database, String> {
         let address = url.strip_prefix("redis://").and_then(|it| it.parse().ok());
         let database = Database {
-fence,
+            fence,
             address: address.ok_or("write the server's URL as redis://IP:PORT")?,
             admin_password: password(),
             application_password: password(),
@@ -59,7 +59,15 @@ fence,
             users.push((GATEWAY, &database.gateway_password));
         }
         for (name, password) in users {
-            let user = ["SETUSER", name, "on", &format!(">{password}"), "~*", "&*", "+@all"];
+            let user = [
+                "SETUSER",
+                name,
+                "on",
+                &format!(">{password}"),
+                "~*",
+                "&*",
+                "+@all",
+            ];
             let created = redis::cmd("ACL").arg(&user).exec_async(&mut server).await;
             created.map_err(|error| error.to_string())?;
         }
@@ -69,10 +77,13 @@ fence,
     /// Returns the settings of a gateway in front of this server.
     #[must_use]
     pub(super) fn gateway_settings(&self, lock: &str) -> String {
-let fence = match self.fence {
-Fence::AccessList => format!("\n[[redis.app]]\nname = \"{APPLICATION}\"\npassword = \"{}\"", self.application_password),
-Fence::Data => "fence = \"data\"".to_owned(),
-};
+        let fence = match self.fence {
+            Fence::AccessList => format!(
+                "\n[[redis.app]]\nname = \"{APPLICATION}\"\npassword = \"{}\"",
+                self.application_password
+            ),
+            Fence::Data => "fence = \"data\"".to_owned(),
+        };
         format!(
             "[redis]\nhost = \"{}\"\nport = {}\nuser = \"{GATEWAY}\"\npassword = \"{}\"\n\
              free = [\"{PLAIN}:*\"]\n{fence}\n\n\
