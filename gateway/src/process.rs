@@ -531,7 +531,10 @@ fn insist(findings: Vec<Finding>) -> Result<Vec<Finding>, ServeError> {
                 return Err(ServeError::Unguarded(finding.what.clone()));
             }
             Severity::Problem => tracing::error!(remedy = finding.remedy, "{}", finding.what),
-            Severity::Note => tracing::info!(note = finding.what, "a way around the fence"),
+            Severity::Note => tracing::info!(
+                note = finding.what,
+                "the check of the fence has a note for the operator"
+            ),
         }
     }
     Ok(findings)

@@ -141,7 +141,7 @@ fn log(finding: &Finding) {
             finding.what
         ),
         Severity::Problem => tracing::error!(remedy, "{}", finding.what),
-        Severity::Note => tracing::warn!(remedy, "a way around the fence: {}", finding.what),
+        Severity::Note => tracing::warn!(remedy, "the check of the fence notes: {}", finding.what),
     }
 }
 

@@ -547,15 +547,15 @@ async fn check_and_install_work_while_a_gateway_serves() {
     let nosy = "create role nosy login in role pg_write_all_data";
     admin.batch_execute(nosy).await.unwrap();
     let findings = check::check(&config).await.unwrap();
-    let noted = findings
-        .iter()
-        .find(|finding| finding.what.contains("nosy"));
+    // The note on backups names the role too, because all roles can read the test's tables.
+    let is_bypass = |what: &str| what.contains("nosy") && !what.starts_with("pg_dump");
+    let noted = findings.iter().find(|finding| is_bypass(&finding.what));
     let remedy = noted.and_then(|finding| finding.remedy.as_deref());
     assert_eq!(remedy, Some("revoke pg_write_all_data from nosy;"));
     admin.batch_execute(remedy.unwrap()).await.unwrap();
     let findings = check::check(&config).await.unwrap();
     assert!(
-        !findings.iter().any(|finding| finding.what.contains("nosy")),
+        !findings.iter().any(|finding| is_bypass(&finding.what)),
         "{findings:#?}"
     );
     // An earlier version's fence is not mistaken for the current one.

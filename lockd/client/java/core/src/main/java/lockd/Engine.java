@@ -433,7 +433,7 @@ final class Engine {
 
   private synchronized void receive(Link from, Frame frame) throws IOException {
     if (from != link || frame instanceof Frame.Redirect) {
-      throw new IOException("the node no longer serves this client");
+      throw new IOException("the client is moving to another connection, with its session");
     }
     silence.heard();
     if (frame instanceof Frame.Members members) {
