@@ -420,7 +420,10 @@ impl Server {
                 return false;
             }
             None => {
-                tracing::warn!("the kind of server has changed: restart the gateway to use it");
+                tracing::warn!(
+                    "the reloaded configuration names another kind of database: restart the \
+                     gateway to use it"
+                );
                 return false;
             }
         };

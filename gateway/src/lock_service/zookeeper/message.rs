@@ -78,7 +78,7 @@ pub(super) enum Refused {
 
 /// A response that cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the server's answer cannot be understood; check the addresses in [locks]")]
+#[error("ZooKeeper's answer cannot be understood; check the addresses in [locks]")]
 pub(super) struct Garbled;
 
 /// The server's reply to a connection request.

@@ -105,7 +105,10 @@ impl PrimaryProbe {
             self.seen.send_modify(|seen| seen.confirmed = boot_time());
             self.is_required.store(is_required, Ordering::SeqCst);
             let state = if is_required { "on" } else { "off" };
-            tracing::info!("the protection against a rolled-back switchover is {state}");
+            tracing::info!(
+                "regular checks that the database is still the primary are {state}; they protect \
+                 against a switchover that is rolled back"
+            );
         }
     }
 
