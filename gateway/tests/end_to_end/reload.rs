@@ -115,14 +115,14 @@ async fn a_store_reload_names_settings_needing_a_restart() {
 
     configure("connections = 1", "elsewhere", "new");
     gateway.signal(Signal::HUP);
-    is_logged("`store.data` has changed: restart").await;
+    is_logged("`store.data` has changed, so").await;
     assert_eq!(put("old", 5).await, 204);
 
     // A changed guard rule needs a restart, because a write under the old rule may still be in
     // flight.
     configure("connections = 1", "data", "new");
     gateway.signal(Signal::HUP);
-    is_logged("`[[guard]]` has changed: restart").await;
+    is_logged("`[[guard]]` has changed, so").await;
     assert_eq!(put("new", 7).await, 428);
 
     configure("connections = 2\nthreads = 2", "data", "old");
