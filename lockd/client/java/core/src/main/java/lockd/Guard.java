@@ -98,13 +98,17 @@ public final class Guard implements AutoCloseable {
 
   /**
    * Runs {@code work} on the calling thread, whose transactions meanwhile present this guard's
-   * tickets too.
+   * tickets too. The {@link Outcome} of an error in it covers only those transactions.
    *
    * @throws LockLostException if the lock is no longer held; the work has then not started
    */
   public <T> T call(Callable<T> work) throws Exception {
-    check();
     ThreadLocks thread = client.threadLocks();
+    return hold.runTask(thread, () -> lend(thread, work));
+  }
+
+  private <T> T lend(ThreadLocks thread, Callable<T> work) throws Exception {
+    check();
     if (thread != home) {
       home.changeOwner();
     }

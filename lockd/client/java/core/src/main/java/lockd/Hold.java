@@ -1,7 +1,10 @@
 package lockd;
 
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
 import lockd.LockLostException.Reason;
@@ -17,6 +20,7 @@ final class Hold {
 
   final Wants wants;
   final List<Grant> grants;
+  private final Lockd client;
   private final Engine engine;
   private final Session session;
   private final Session.Call call;
@@ -35,10 +39,15 @@ final class Hold {
   /** The outcome of the transactions that have ended under this acquisition. */
   private Outcome outcome = Outcome.ROLLED_BACK;
 
+  /** For each thread in {@link Guard#call}, the outcome of the transactions of that call. */
+  private final Map<ThreadLocks, Outcome> tasks = new HashMap<>();
+
+  private volatile boolean hadTasks;
   private volatile boolean hasGuard = true;
   private boolean isReleased;
 
   Hold(LockRequest request, Session session, Session.Call call, List<Grant> grants) {
+    this.client = request.client;
     this.engine = request.client.engine;
     this.session = session;
     this.call = call;
@@ -61,10 +70,40 @@ final class Hold {
   }
 
   LockLostException lost(Loss loss) {
-    return new LockLostException(wants, loss, outcome());
+    return new LockLostException(wants, loss, outcome(), false);
   }
 
+  /** Returns the outcome of the calling thread's task, or else that of all transactions. */
   Outcome outcome() {
+    ThreadLocks thread = client.threadLocks();
+    return engine.apply(
+        now -> {
+          if (!tasks.containsKey(thread)) {
+            return totalOutcome();
+          }
+          boolean isInDoubt = pins.stream().anyMatch(it -> it.thread == thread && it.isCommitting);
+          return isInDoubt ? Outcome.UNKNOWN : tasks.get(thread);
+        });
+  }
+
+  /** Runs work whose errors report only its own transactions. Inner tasks are part of it. */
+  <T> T runTask(ThreadLocks thread, Callable<T> work) throws Exception {
+    hadTasks = true;
+    Outcome outer = engine.apply(now -> tasks.putIfAbsent(thread, Outcome.ROLLED_BACK));
+    try {
+      return work.call();
+    } finally {
+      if (outer == null) {
+        engine.run(now -> tasks.remove(thread));
+      }
+    }
+  }
+
+  private LockLostException lostAtClose(Loss loss) {
+    return new LockLostException(wants, loss, totalOutcome(), hadTasks);
+  }
+
+  private Outcome totalOutcome() {
     return engine.apply(
         now -> pins.stream().anyMatch(pin -> pin.isCommitting) ? Outcome.UNKNOWN : outcome);
   }
@@ -129,7 +168,7 @@ final class Hold {
                 Loss loss = call.loss.getNow(null);
                 CompletableFuture<Frame.Outcome> sent = releaseIfUnused(now);
                 if (loss != null) {
-                  throw lost(loss);
+                  throw lostAtClose(loss);
                 }
                 return sent;
               });
@@ -141,12 +180,12 @@ final class Hold {
     Frame.Outcome answer =
         released == null || !waitsForRelease ? Frame.Plain.DONE : Signal.join(released);
     if (answer == Frame.Plain.SESSION_ENDED) {
-      throw lost(engine.apply(now -> session.end()));
+      throw lostAtClose(engine.apply(now -> session.end()));
     } else if (answer instanceof Frame.Refusal refusal) {
       String text = "cannot release lock " + wants + ": " + refusal.text();
-      throw outcome().attachTo(new LockdException(LockdException.Code.REFUSED, text));
+      throw totalOutcome().attachTo(new LockdException(LockdException.Code.REFUSED, text));
     } else if (answer != Frame.Plain.DONE) {
-      throw lost(new Loss(Reason.BROKEN, "an operator broke it"));
+      throw lostAtClose(new Loss(Reason.BROKEN, "an operator broke it"));
     }
   }
 
@@ -225,6 +264,7 @@ final class Hold {
       engine.run(
           now -> {
             outcome = outcome.and(ended);
+            tasks.computeIfPresent(thread, (key, earlier) -> earlier.and(ended));
             isCommitting = false;
           });
     }
@@ -240,7 +280,9 @@ final class Hold {
       }
       engine.run(
           now -> {
-            outcome = isCommitting ? Outcome.UNKNOWN : outcome;
+            if (isCommitting) {
+              record(Outcome.UNKNOWN);
+            }
             pins.remove(this);
             releaseIfUnused(now);
           });

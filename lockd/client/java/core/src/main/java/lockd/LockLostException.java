@@ -24,7 +24,10 @@ public final class LockLostException extends LockdException {
   private final Reason reason;
   private final Outcome outcome;
 
-  LockLostException(Object locks, Session.Loss loss, Outcome outcome) {
+  /** Whether this comes from closing a guard whose tasks had outcomes of their own. */
+  final boolean coversTasks;
+
+  LockLostException(Object locks, Session.Loss loss, Outcome outcome, boolean coversTasks) {
     super(
         Code.LOCK_LOST,
         "lock "
@@ -36,9 +39,10 @@ public final class LockLostException extends LockdException {
                 : " (" + outcome.describe() + ")"));
     this.reason = loss.reason();
     this.outcome = outcome;
+    this.coversTasks = coversTasks;
   }
 
-  /** Returns whether a transaction on a fenced data source has committed writes under the lock. */
+  /** Returns whether fenced writes were committed under the lock, or in {@link Guard#call}. */
   public Outcome outcome() {
     return outcome;
   }

@@ -14,6 +14,19 @@ public enum Outcome {
    * error counts as {@link #ROLLED_BACK}, and concerns only the work since the last commit.
    */
   public static Outcome of(Throwable error) {
+    Outcome outcome = ofFailure(error);
+    // An error that has also left the guard's own block concerns all tasks under that guard.
+    for (Throwable cause : SqlErrors.causes(error)) {
+      for (Throwable suppressed : cause.getSuppressed()) {
+        if (suppressed instanceof LockLostException lost && lost.coversTasks) {
+          outcome = outcome.and(lost.outcome());
+        }
+      }
+    }
+    return outcome;
+  }
+
+  private static Outcome ofFailure(Throwable error) {
     for (Throwable cause : SqlErrors.causes(error)) {
       for (Throwable suppressed : cause.getSuppressed()) {
         if (suppressed instanceof Note note) {

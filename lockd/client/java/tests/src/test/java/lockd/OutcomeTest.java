@@ -14,6 +14,7 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.SQLTransactionRollbackException;
 import java.util.List;
+import java.util.concurrent.Callable;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedClass;
@@ -55,6 +56,33 @@ class OutcomeTest {
         Outcome.COMMITTED,
         Outcome.of(assertThrows(SQLException.class, () -> append(fenced, order, 2))));
     assertEquals(Outcome.COMMITTED, assertThrows(LockLostException.class, guard::close).outcome());
+  }
+
+  @Test
+  void taskUnderAKeptLockHasItsOwnOutcome() throws Exception {
+    for (Outcome own : List.of(Outcome.ROLLED_BACK, Outcome.COMMITTED)) {
+      Guard guard = lock.acquire();
+      append(fenced, order, 1);
+      Callable<?> task =
+          () -> {
+            if (own == Outcome.COMMITTED) {
+              append(fenced, order, 2);
+            }
+            client.simulateLoss(guard.name());
+            append(fenced, order, 3);
+            return null;
+          };
+      assertEquals(own, Outcome.of(assertThrows(SQLException.class, () -> guard.call(task))));
+      var unstarted = assertThrows(LockLostException.class, () -> guard.call(task));
+      assertEquals(Outcome.ROLLED_BACK, Outcome.of(unstarted));
+      Callable<?> job =
+          () -> {
+            try (guard) {
+              return guard.call(task);
+            }
+          };
+      assertEquals(Outcome.COMMITTED, Outcome.of(assertThrows(LockLostException.class, job::call)));
+    }
   }
 
   @Test
