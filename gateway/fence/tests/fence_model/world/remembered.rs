@@ -37,8 +37,10 @@ impl Instance {
         state.left.guesses -= 1;
         let client = &mut state.clients[at];
         let (remembered, session) = (client.remembered.as_mut()?, client.session.as_mut()?);
+        // An admission that was in flight during the sweep may have restored the mark and a pass.
+        let is_swept = |lock: usize, token| state.swept[lock] >= token && !remembered.exists;
         let is_stale = presented(remembered.tickets)
-            .any(|(lock, token)| state.admitted[lock] > token || state.swept[lock] >= token);
+            .any(|(lock, token)| state.admitted[lock] > token || is_swept(lock, token));
         remembered.in_flight = Some(Guess { is_stale });
         state.database.take_snapshot(session.backend);
         session.show(remembered.tickets, state.cell, self.rules);

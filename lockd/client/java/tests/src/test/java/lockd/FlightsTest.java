@@ -163,7 +163,7 @@ class FlightsTest {
             assertEquals(state, error.get().getSQLState());
             assertEquals(outcome, Outcome.of(error.get()));
             client.simulateLoss(guard.name());
-            assertEquals(outcome, assertThrows(LockLostException.class, guard::check).outcome());
+            assertEquals(outcome, assertThrows(LockLostException.class, guard::close).outcome());
           }
           assertTrue(outcome == Outcome.UNKNOWN || POSTGRESQL.ledger(order).isEmpty());
         });
