@@ -43,7 +43,7 @@ Exit codes:
   2  wrong flags, or a configuration that cannot be used
   3  the server behind the gateway cannot be reached, or refused a request";
 
-/// Stands in front of a database and lets it refuse the writes of stale lock holders.
+/// A proxy that makes a database refuse the writes of clients that have lost their lock.
 #[derive(Parser)]
 #[command(name = "gateway", version, after_help = EXIT_CODES)]
 #[command(long_version = version::LONG.as_str())]
@@ -95,8 +95,8 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Declares that no write with an unknown outcome can still take effect, so that newer tokens
-    /// are admitted. For an HTTP server, whose gateway cannot know this.
+    /// Lets newer lock holders write to an HTTP server again after a write got no final answer.
+    /// First make sure that the server can no longer apply that write.
     Settle {
         /// The configuration file.
         #[arg(long, value_name = "FILE")]

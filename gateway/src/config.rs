@@ -359,7 +359,10 @@ impl Raw {
         if self.guard.len() > GUARD_RULES_MAX {
             return wrong(
                 "guard",
-                format!("there are more than {GUARD_RULES_MAX} rules, which is the limit"),
+                format!(
+                    "there are more than {GUARD_RULES_MAX} rules, which is the limit; cover more \
+                     with one rule"
+                ),
             );
         }
         let guards = &self.guard;

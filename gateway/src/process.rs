@@ -382,7 +382,11 @@ impl Server {
             Ok(config) if self.config.is_equivalent(&config) => return false,
             Ok(config) => config,
             Err(error) => {
-                tracing::error!(%error, "cannot reload: the configuration stays as it was");
+                tracing::error!(
+                    %error,
+                    "cannot reload: the configuration stays as it was; correct the error, and \
+                     reload again"
+                );
                 return false;
             }
         };
@@ -402,13 +406,17 @@ impl Server {
         let found = match found.map(|found| found.and_then(insist)) {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => {
-                tracing::error!(%error, "cannot reload: the configuration stays as it was");
+                tracing::error!(
+                    %error,
+                    "cannot reload: the configuration stays as it was; correct the error, and \
+                     reload again"
+                );
                 return false;
             }
             Err(_) => {
                 tracing::error!(
                     "cannot reload, because the server does not answer: the configuration stays as \
-                     it was"
+                     it was; reload again when the server is back"
                 );
                 return false;
             }
@@ -416,7 +424,11 @@ impl Server {
         let next = match self.gateway.successor(&at_primary) {
             Some(Ok(next)) => next,
             Some(Err(error)) => {
-                tracing::error!(%error, "cannot reload: the configuration stays as it was");
+                tracing::error!(
+                    %error,
+                    "cannot reload: the configuration stays as it was; correct the error, and \
+                     reload again"
+                );
                 return false;
             }
             None => {

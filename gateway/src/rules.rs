@@ -142,7 +142,7 @@ impl TableLock {
         let TableLock::OfRow(mut lock) = self else {
             return Err(format!(
                 "applies only to rules with a lock for each row; a lock that matches {:?} covers \
-                 the whole table already",
+                 the whole table already, so remove this key",
                 self.to_string()
             ));
         };

@@ -212,7 +212,8 @@ impl Telemetry {
                     code,
                     locks,
                     count,
-                    "{what}: more requests of this kind, counted but not logged one by one"
+                    "{what}: more requests of this kind, counted but not logged one by one; \
+                     `gateway refusals` lists their clients"
                 );
             }
         }

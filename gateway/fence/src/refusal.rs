@@ -63,7 +63,10 @@ pub enum BadTicket {
         belongs_to: String,
     },
     /// The ticket is genuine, but its lock mode does not allow writes.
-    #[error("lock {0:?} is not held exclusively, and only an exclusive grant admits writes")]
+    #[error(
+        "lock {0:?} is not held exclusively, and only an exclusive grant admits writes; acquire it \
+         exclusively"
+    )]
     NotExclusive(LockName),
     /// The text does not have the format of an etcd ticket.
     #[error(
@@ -113,7 +116,10 @@ pub enum BadTicket {
         created: Token,
     },
     /// The client presented more tickets than a session may have.
-    #[error("{presented} tickets were presented, and at most {most} are allowed")]
+    #[error(
+        "{presented} tickets were presented, and at most {most} are allowed; use fewer locks at \
+         once"
+    )]
     TooMany {
         /// Number of tickets presented.
         presented: usize,

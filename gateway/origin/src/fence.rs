@@ -137,7 +137,7 @@ impl Fence {
                 let lock = ticket.lock;
                 return Err(bad(&format_args!(
                     "lock {lock:?} is not held exclusively, and only an exclusive grant admits \
-                     writes"
+                     writes; acquire it exclusively"
                 )));
             }
             shown.push(Shown {

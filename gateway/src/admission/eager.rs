@@ -97,8 +97,9 @@ impl<E: EagerFence> Follower<E> {
             let Err(error) = self.follow(&cell, &scope).await;
             tracing::warn!(
                 %error,
-                "cannot watch the lock service, so eager fencing is paused; until it resumes, an \
-                 old holder is shut out only when a newer ticket is presented"
+                "cannot watch the lock service, so eager fencing (`eager = true`) is paused; \
+                 writes stay safe, but until it resumes, an old holder is shut out only when a \
+                 newer ticket is presented"
             );
             tokio::time::sleep(EAGER_RETRY).await;
         }
@@ -196,8 +197,8 @@ impl<E: EagerFence> Follower<E> {
                 Err(error) => tracing::warn!(
                     %error,
                     ?presented,
-                    "eager fencing could not shut out a lock's old holder; that will happen when \
-                     the new holder presents its ticket"
+                    "eager fencing could not shut out a lock's old holder in advance; no action is \
+                     needed, because that will happen when the new holder presents its ticket"
                 ),
             }
         });

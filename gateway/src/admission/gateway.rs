@@ -269,7 +269,10 @@ impl<S: Fenced> Gateway<S> {
                 tracing::info!(%peer, reason, "a client was refused");
                 self.dismiss(client, &message).await;
             }
-            Err(_) => tracing::debug!(%peer, "the login took too long"),
+            Err(_) => tracing::debug!(
+                %peer,
+                "a client's login took too long, so its connection was closed"
+            ),
         }
         None
     }

@@ -168,8 +168,8 @@ impl<W: Writer> Session<W> {
                 // session's tickets from the fence.
                 tracing::debug!(
                     %error,
-                    "cannot remove the registrations of an ended session; the next admission of \
-                     its locks removes them"
+                    "cannot remove an ended session's tickets from the fence; no action is needed, \
+                     because the next holder of each lock removes them"
                 );
             }
         });

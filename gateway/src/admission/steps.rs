@@ -194,9 +194,9 @@ async fn perform<A: Answer, F: Fence<A> + Sync>(
             seeded.map_err(by_server)?;
             Event::Noted
         }
-        Step::Admitted | Step::Refused(_) => {
-            Event::Failed("internal error: a finished admission was continued".into())
-        }
+        Step::Admitted | Step::Refused(_) => Event::Failed(
+            "internal error: a finished admission was continued; please report this bug".into(),
+        ),
     };
     Ok((event, A::Passes::default()))
 }

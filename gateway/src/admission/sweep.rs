@@ -92,7 +92,8 @@ pub(crate) async fn run(
             Ok(highest) => limit = highest,
             Err(error) => tracing::warn!(
                 %error,
-                "the sweep of old marks failed; the next sweep will try again"
+                "the sweep of old marks failed, so the fence keeps its records of released locks \
+                 for now; writes stay safe, and the next sweep will try again"
             ),
         }
         tokio::time::sleep(interval).await;

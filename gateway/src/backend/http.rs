@@ -167,7 +167,10 @@ impl Gateway {
                             %error,
                             "the TLS handshake with a client failed"
                         ),
-                        Err(_) => tracing::debug!(%peer, "the TLS handshake took too long"),
+                        Err(_) => tracing::debug!(
+                            %peer,
+                            "a client's TLS handshake took too long, so its connection was closed"
+                        ),
                     }
                 }
             });
@@ -181,8 +184,8 @@ impl Gateway {
         };
         tracing::warn!(
             "the HTTP server compares no tokens, so one active gateway orders the writes; this is \
-             safe only if no abandoned write takes effect later than `settle` in [http] \
-             (docs/gateway/http.md)"
+             safe only if `settle` in [http] is longer than the server can take to apply a write \
+             whose connection has closed (docs/gateway/http.md)"
         );
         let lanes = self.proxy.lanes();
         let control = async {

@@ -185,8 +185,8 @@ impl Gateway {
             if let Err(error) = self.admin.refusals(0).await {
                 tracing::warn!(
                     %error,
-                    "cannot aggregate the writes that policy = \"observe\" has recorded; retrying \
-                     later"
+                    "cannot aggregate the writes that policy = \"observe\" has recorded for \
+                     `gateway refusals`; clients are not affected, and the gateway retries later"
                 );
             }
         }
@@ -376,8 +376,9 @@ impl Gateway {
         reached: Option<Reached>,
     ) -> Result<Option<Backend>, (&'static str, String)> {
         let superuser = || {
-            let text = "superusers are refused here: they could switch the fence off".to_owned();
-            Err(("28000", text))
+            let text = "superusers are refused here: they could switch the fence off; log in as an \
+                        ordinary role, or connect to the server itself";
+            Err(("28000", text.to_owned()))
         };
         if login.superuser && !self.server.allow_superusers {
             return superuser();

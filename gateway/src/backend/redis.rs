@@ -153,7 +153,12 @@ impl Fenced for Redis {
                     "the TLS handshake with a client failed"
                 );
             }
-            Err(_) => return tracing::debug!(%peer, "the TLS handshake took too long"),
+            Err(_) => {
+                return tracing::debug!(
+                    %peer,
+                    "a client's TLS handshake took too long, so its connection was closed"
+                );
+            }
         };
         let connected = match no_primary {
             None => Box::pin(Arc::clone(&gateway).reach(&mut client)).await,
@@ -162,7 +167,12 @@ impl Fenced for Redis {
         let (gateway, server, run_id) = match connected {
             Ok(connected) => connected,
             Err(error) => {
-                tracing::warn!(%peer, %error, "a client could not be served");
+                tracing::warn!(
+                    %peer,
+                    %error,
+                    "a client could not be served, because Redis or its fence is not available; \
+                     see `gateway check`"
+                );
                 gateway.primary.suspect();
                 return gateway.dismiss(client, &error.line()).await;
             }

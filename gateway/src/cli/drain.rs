@@ -51,7 +51,10 @@ pub(super) fn run(file: &Path, timeout: Option<Duration>) -> Result<(), Failure>
         if timeout.is_some_and(|timeout| begun.elapsed() >= timeout) {
             return Err(Failure {
                 code: CHECK_FAILED,
-                message: format!("connections that are still open and continue: {connections}"),
+                message: format!(
+                    "--timeout has passed; connections that are still open and continue: \
+                     {connections}"
+                ),
             });
         }
         if printed != Some(connections) {

@@ -62,7 +62,7 @@ pub(super) fn highest(file: &Path) -> Result<(), Failure> {
                 code: CONFIG,
                 message: format!(
                     "{}: a gateway with [http] keeps tokens only in memory, so there is no highest \
-                     token to print; restart it for a new cell",
+                     token to print; if you replace the cell, just restart the gateway",
                     file.display()
                 ),
             });
@@ -149,8 +149,8 @@ pub(super) fn clients(config: &Config) -> Result<Option<Report>, Failure> {
         Ok(report) => Ok(Some(report)),
         Err(reason) => {
             eprintln!(
-                "gateway: which clients carry tickets is not known: {reason}; check that the \
-                 gateway is running"
+                "gateway: cannot list the clients that have presented tickets: {reason}; check \
+                 that the gateway is running"
             );
             Ok(None)
         }

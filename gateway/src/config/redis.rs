@@ -406,7 +406,10 @@ fn free_pattern(text: &str) -> Result<KeyPattern, Wrong> {
         Ok(pattern) if !pattern.has_id() => Ok(pattern),
         Ok(_) => SECTION.wrong(
             "free",
-            format!("{text:?}: {{id}} may be used in guard rules only"),
+            format!(
+                "{text:?}: {{id}} may be used in guard rules only; write a prefix here, as in \
+                 \"cache:*\""
+            ),
         ),
         Err(reason) => SECTION.wrong("free", reason),
     }

@@ -72,7 +72,8 @@ async fn reload(config: PathBuf, mut reloads: Reloads, client: Client) {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "cannot reload the cell's client configuration; the previous one stays in use"
+                    "cannot reload the cell's client configuration; the previous one stays in use \
+                     until you correct the file and reload"
                 );
             }
         }
@@ -191,8 +192,9 @@ async fn newest(client: &Client) -> Result<Token, CellError> {
             Err(error) if !is_only => {
                 tracing::warn!(
                     %error,
-                    "cannot ask one of the cells for its newest token; its tickets will be \
-                     confirmed one by one"
+                    "cannot ask one of the cells for its newest token; the gateway will ask about \
+                     each lock at its first ticket instead, which is safe but slower; check that \
+                     all cells are reachable"
                 );
                 TOKEN_MAX
             }

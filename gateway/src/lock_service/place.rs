@@ -86,7 +86,11 @@ async fn keep<P: QueuePlace>(place: P, mut until: Time, state: watch::Sender<Sta
             // The renewal of the gateway's lock is unconfirmed, so the lock keeps its previous
             // expiry.
             (Err(error), _) | (_, Err(error)) => {
-                tracing::debug!(%error, "the lock that the gateway holds was not renewed");
+                tracing::debug!(
+                    %error,
+                    "cannot renew the lock that makes this gateway the active one; retrying until \
+                     it expires"
+                );
             }
         }
     };

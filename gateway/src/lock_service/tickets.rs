@@ -134,7 +134,8 @@ async fn reload(client_config: PathBuf, mut reloads: Reloads, keys: watch::Sende
             }
             Err(error) => tracing::error!(
                 %error,
-                "cannot reload the ticket keys; the previous ones stay in use"
+                "cannot reload the ticket keys; the previous ones stay in use until you correct \
+                 the file and reload"
             ),
         }
     }

@@ -234,7 +234,8 @@ impl Server {
             Some(Ok(next)) => self.replace(next, Phase::Stopping(Instant::now())),
             Some(Err(error)) => tracing::error!(
                 %error,
-                "cannot close the open sessions on the former primary"
+                "cannot close the open sessions on the former primary; restart the gateway to \
+                 close them"
             ),
             None => {}
         }

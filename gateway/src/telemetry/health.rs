@@ -62,7 +62,8 @@ impl FenceHealth {
         if let Some(error) = failure.filter(|_| !was_unchecked) {
             tracing::warn!(
                 error,
-                "the fence cannot be checked; its last findings stay in force"
+                "the fence cannot be checked; the gateway keeps acting on the last successful \
+                 check, and tries again; see `gateway check`"
             );
         }
         self.count_problems(&self.findings.borrow(), telemetry);

@@ -176,8 +176,8 @@ impl Metrics {
         }
         let help = "Client connections that carry tickets now";
         all.register("sessions", help, self.sessions.clone());
-        let help = "Time to admit a ticket; outcome \"advanced\": it raised the mark, including \
-                    the wait for older writers";
+        let help = "Time to admit a ticket; outcome \"advanced\": the ticket raised its lock's \
+                    highest token, which includes the wait for older writers";
         all.register_with_unit("admission", help, Unit::Seconds, self.admissions.clone());
         let help =
             "Times that old holders' sessions were terminated because they blocked a newer holder";
@@ -192,13 +192,14 @@ impl Metrics {
         all.register("cell_up", help, self.cell_up.clone());
         let help = "Switches to another primary, or to a restarted one";
         all.register("primary_changes", help, self.primary_changes.clone());
-        let help = "Whether holders wait because the primary is too slow or takes no writes";
+        let help = "Whether lock holders wait because the primary takes no writes, or answers too \
+                    slowly to rule out a failover";
         all.register(
             "primary_unconfirmed",
             help,
             self.primary_unconfirmed.clone(),
         );
-        let help = "Latency of the last probe that guards against a rolled-back switchover";
+        let help = "Latency of the last check that the database is still the primary";
         all.register_with_unit("probe", help, Unit::Seconds, self.probe.clone());
         let (name, help) = (
             "certificate_expiry_timestamp",
@@ -207,7 +208,8 @@ impl Metrics {
         all.register_with_unit(name, help, Unit::Seconds, self.expiries.clone());
         let help = "Problems that `gateway check` would report now";
         all.register("problems", help, self.problems.clone());
-        let help = "Whether writes would pass without the fence, so that clients are refused";
+        let help = "Whether the fence has a hole that stale writes could pass, so that the gateway \
+                    refuses clients; see `gateway check`";
         all.register("fence_open", help, self.fence_open.clone());
     }
 
@@ -221,11 +223,14 @@ impl Metrics {
 
     fn register_sweep(&mut self) {
         let all = &mut self.registry;
-        let help = "Marks in the fence after the last complete sweep";
+        let help = "Locks whose highest token (mark) the fence stored after its last complete \
+                    cleanup (sweep)";
         all.register("marks", help, self.marks.clone());
-        let help = "Old marks that this gateway has removed";
+        let help = "Records of released locks (old marks) that this gateway has removed from the \
+                    fence";
         all.register("swept_marks", help, self.swept_marks.clone());
-        let help = "Duration of the sweeps of old marks";
+        let help = "Duration of the cleanups (sweeps) that remove the fence's records of released \
+                    locks";
         all.register_with_unit("sweep", help, Unit::Seconds, self.sweeps.clone());
     }
 
@@ -233,10 +238,12 @@ impl Metrics {
         let all = &mut self.registry;
         all.register(
             "active",
-            "Whether this is the active gateway",
+            "Whether this is the active gateway, the only one that forwards guarded writes to the \
+             HTTP server",
             self.active.clone(),
         );
-        let help = "Writes whose outcome is unknown";
+        let help = "Writes to the HTTP server that got no final answer, so that their outcome is \
+                    unknown";
         all.register("doubts", help, self.doubts.clone());
         let help = "Locks whose newer tokens wait for a write with an unknown outcome";
         all.register("quarantined", help, self.quarantined.clone());

@@ -40,14 +40,15 @@ pub(super) async fn stay(lanes: &Lanes, cell: &dyn Cell, lock: &LockName) {
                     %lock,
                     why,
                     "this gateway has lost its own lock, so it is not the active one any more and \
-                     refuses writes"
+                     refuses writes; it tries to acquire that lock (`lock` in [http]) again"
                 );
             }
             Err(error) => {
                 tracing::warn!(
                     %lock,
                     %error,
-                    "this gateway cannot acquire its own lock to become the active one; retrying"
+                    "this gateway cannot acquire its own lock (`lock` in [http]) to become the \
+                     active one, so it refuses writes; retrying"
                 );
                 tokio::time::sleep(ACTIVE_PAUSE).await;
             }

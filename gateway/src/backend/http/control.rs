@@ -159,7 +159,7 @@ fn reply(question: Question, lanes: &Lanes) -> Reply {
                 ended,
                 of,
                 "`gateway settle`: an operator vouches that no write with an unknown outcome is in \
-                 flight"
+                 flight, so newer lock holders may write again"
             );
             Reply::Settled(ended)
         }

@@ -86,14 +86,16 @@ impl Exchange {
         tokio::select! {
             biased;
             () = ended => tracing::warn!(
-                "the gateway lost the lock that makes it active, and abandons a write in flight"
+                "the gateway lost the lock that makes it active, and abandons a write in flight; \
+                 whether that write took effect is not known"
             ),
             done = tokio::time::timeout(timeout, self.converse(head)) => {
                 if done.is_err() {
                     tracing::warn!(
                         ?timeout,
                         "the HTTP server did not answer a write within `answer_timeout`; its \
-                         outcome is unknown"
+                         outcome is unknown, so newer holders of its locks wait for `settle` in \
+                         [http] or `gateway settle`"
                     );
                 }
             }
@@ -104,7 +106,11 @@ impl Exchange {
         match self.send().await {
             Ok((response, _connection)) => {
                 if let Err(error) = self.relay(response, head).await {
-                    tracing::warn!(%error, "the HTTP server's response was interrupted");
+                    tracing::warn!(
+                        %error,
+                        "the HTTP server's response was interrupted, so the client did not get all \
+                         of it"
+                    );
                 }
             }
             // If the client has disconnected, the error is discarded.

@@ -104,7 +104,7 @@ pub(super) fn check(head: &Parts, writes: bool) -> Result<(), NotDone> {
     }
     if writes && head.headers.contains_key(header::UPGRADE) {
         return Err(NotDone::bad_request(
-            "a write must not have an Upgrade header",
+            "a write must not have an Upgrade header; remove it",
         ));
     }
     let codings = head.headers.get_all(header::TRANSFER_ENCODING).iter();
@@ -244,7 +244,7 @@ fn destination(head: &Parts) -> Result<Option<Destination>, NotDone> {
     let (Some(value), None) = (values.next(), values.next()) else {
         return match head.headers.contains_key(&DESTINATION) {
             true => Err(NotDone::bad_request(
-                "the request has more than one Destination header",
+                "the request has more than one Destination header; send only one",
             )),
             false => Ok(None),
         };

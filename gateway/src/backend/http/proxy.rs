@@ -211,8 +211,8 @@ impl Proxy {
     fn check_precondition(&self, parts: &Parts) -> Result<(), NotDone> {
         let has = |name| parts.headers.contains_key(name);
         if self.needs_precondition && !has(header::IF_MATCH) && !has(header::IF_NONE_MATCH) {
-            let detail = "writes to this path need If-Match or If-None-Match: read first, and \
-                          write only over what was read";
+            let detail = "writes to this path need If-Match or If-None-Match: send the ETag that \
+                          you read in If-Match, or If-None-Match: * to create the resource";
             let status = StatusCode::PRECONDITION_REQUIRED;
             return Err(NotDone::Other(status, detail.to_owned()));
         }

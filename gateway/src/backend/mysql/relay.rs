@@ -126,7 +126,10 @@ impl Relay {
                     Refused::Misplaced => self.session.client.refused(&messages::MISPLACED, ""),
                     Refused::Tickets(refusal) => self.session.client.refused(refusal, ""),
                     Refused::Unguarded(schema) => {
-                        let reason = format!("a table of {schema} is not under guard");
+                        let reason = format!(
+                            "a table of {schema} is not under guard; wait for the end of its \
+                             restore, or run `gateway install`"
+                        );
                         self.session
                             .client
                             .refused(&Refusal::Unavailable(reason), "");

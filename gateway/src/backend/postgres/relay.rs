@@ -321,7 +321,8 @@ impl Relay {
         }
         if !self.idle.is_unit_boundary() {
             let reason = if self.idle.is_countable() {
-                "send SET fence.ticket first after a Sync, or use SET LOCAL fence.ticket"
+                "other statements precede it in the same pipeline; send SET fence.ticket first \
+                 after a Sync, or use SET LOCAL fence.ticket"
             } else {
                 "the gateway lost track of this session's requests in flight; connect again"
             };

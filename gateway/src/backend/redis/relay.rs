@@ -140,7 +140,11 @@ impl Relay {
             }
         }
         if let Err(error) = self.session.unregister().await {
-            tracing::warn!(%error, "cannot revoke cleared tickets, so their connection is closed");
+            tracing::warn!(
+                %error,
+                "cannot revoke cleared tickets in Redis, so their connection is closed to end its \
+                 write rights; the client has to connect again"
+            );
             // Deliver the reply to the clearing. The next command gets no error, because drivers
             // repeat a command only after a closed connection.
             let telling = self.legs.tell_client(self.from_server.buffer.cleared());
@@ -221,7 +225,9 @@ impl Relay {
         let answered = tokio::time::timeout(EARLIER_REPLIES_WAIT, earlier_replies).await;
         answered.unwrap_or_else(|_| {
             Err(End::Dismissed(
-                "a SENTINEL command was sent while an earlier command was still blocked".into(),
+                "a SENTINEL command was sent while an earlier command was still blocked; send it \
+                 on a connection of its own"
+                    .into(),
             ))
         })?;
         self.from_client.take_out();
@@ -472,7 +478,8 @@ impl Relay {
     fn end_if_unsettled(&self) -> Result<(), End> {
         if self.session.is_unsettled() {
             return Err(End::Dismissed(
-                "the gateway could not revoke this connection's tickets".into(),
+                "the gateway could not revoke this connection's tickets in Redis; connect again"
+                    .into(),
             ));
         }
         Ok(())

@@ -41,7 +41,10 @@ pub enum StoreError {
     Refused(#[from] Refusal),
     /// The operation had no effect, because a sweep may have removed its tickets' marks. The lock
     /// service must confirm the tickets first.
-    #[error("the lock service has to confirm the tickets {1:?}")]
+    #[error(
+        "nothing was done yet: the lock service has to confirm the tickets {1:?}, because the \
+         store may have removed its record of their locks"
+    )]
     Unconfirmed(Era, Vec<VerifiedTicket>),
     /// The disk failed, and the operation had no effect.
     #[error("the store's disk failed, and nothing was done: {0}")]
@@ -286,7 +289,11 @@ fn write_batch(database: &Reopenable, batch: Vec<Request>) -> bool {
             true
         }
         Err(error) => {
-            tracing::error!(%error, "the embedded store could not commit a batch of writes");
+            tracing::error!(
+                %error,
+                "the embedded store could not commit a batch of writes, and their clients get an \
+                 error; check the disk"
+            );
             for done in waiting {
                 let _ = done.send(Err(error.clone()));
             }

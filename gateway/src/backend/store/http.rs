@@ -66,7 +66,9 @@ pub async fn serve(entrance: impl Into<Entrance>, service: Arc<Service>) {
             match tokio::time::timeout(service.handshake_timeout, handshake).await {
                 Ok(Ok(stream)) => converse(stream, phases, peer, service).await,
                 Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
-                Err(_) => tracing::debug!("TLS handshake took too long"),
+                Err(_) => tracing::debug!(
+                    "a client's TLS handshake took too long, so its connection was closed"
+                ),
             }
         }
     });

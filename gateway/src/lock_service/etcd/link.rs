@@ -138,7 +138,9 @@ impl Link {
                 let answer: Authenticated = serde_json::from_slice(&answer?).map_err(|_| {
                     NoAnswer::Refused(
                         StatusCode::OK,
-                        "etcd's reply to the login contains no authentication token".into(),
+                        "etcd's reply to the login contains no authentication token; check that \
+                         the addresses in [locks] are those of etcd"
+                            .into(),
                     )
                 })?;
                 Credential::Token(answer.token)

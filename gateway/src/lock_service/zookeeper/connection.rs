@@ -73,7 +73,11 @@ impl Connection {
         let timeout = opened.timeout;
         tokio::spawn(async move {
             if let Err(fault) = serve(stream, frames, receiver, timeout).await {
-                tracing::debug!(%fault, "a connection to ZooKeeper has ended");
+                tracing::debug!(
+                    %fault,
+                    "a connection to ZooKeeper has ended; the gateway connects again when it needs \
+                     to"
+                );
             }
         });
         Ok((Connection(questions), opened))

@@ -65,7 +65,8 @@ impl Listing {
                 if answer.is_ok() && !std::mem::replace(&mut self.is_behind, true) {
                     tracing::warn!(
                         "the Sentinels that answer have an older configuration than the gateway \
-                         has seen, so the gateway keeps the primary of the newer one"
+                         has seen, so the gateway ignores them and keeps its current primary; \
+                         check that all Sentinels are running and reach each other"
                     );
                 }
                 Hosts {

@@ -106,8 +106,8 @@ impl PrimaryProbe {
             self.is_required.store(is_required, Ordering::SeqCst);
             let state = if is_required { "on" } else { "off" };
             tracing::info!(
-                "regular checks that the database is still the primary are {state}; they protect \
-                 against a switchover that is rolled back"
+                "regular checks that the database is still the primary are {state}; they keep old \
+                 holders out if a switchover is rolled back, and no action is needed"
             );
         }
     }
@@ -148,7 +148,10 @@ impl PrimaryProbe {
                         idle.push((prober, Instant::now()));
                     }
                     Err(failure) => {
-                        tracing::debug!(failure, "a probe of the primary failed");
+                        tracing::debug!(
+                            failure,
+                            "a check that the database is still the primary failed; retrying"
+                        );
                         self.seen.send_modify(|seen| seen.failure = Some(failure));
                         grows_from = Instant::now() + RECONNECT_PAUSE;
                     }

@@ -249,7 +249,8 @@ impl Admin {
         if let Err(error) = self.evictions.reserve().await {
             tracing::debug!(
                 %error,
-                "cannot open a spare connection for terminating old holders' sessions"
+                "cannot open a spare connection for terminating old holders' sessions; the gateway \
+                 tries again when it needs one"
             );
         }
         Ok(())
@@ -456,7 +457,10 @@ impl Fence for Admin {
 
     async fn evict(&self, applicant: Applicant, set: &TicketSet) -> Result<i32, CallError> {
         let ended = self.drain(applicant, set).await?;
-        tracing::debug!(ended, "no old holder blocks the admission any more");
+        tracing::debug!(
+            ended,
+            "the lock's old holders have ended, so the new ticket can be admitted"
+        );
         Ok(0)
     }
 

@@ -219,7 +219,9 @@ impl Session {
                 }
                 Err(error) => tracing::warn!(
                     %error,
-                    "cannot check whether an old holder blocks a lock holder's waiting statement"
+                    "cannot check whether an old holder blocks a lock holder's waiting statement; \
+                     writes stay safe, but the statement may wait until that holder's transaction \
+                     ends"
                 ),
             }
         }));

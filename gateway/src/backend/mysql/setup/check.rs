@@ -329,8 +329,10 @@ impl Checked {
             EVENTS.iter().all(has)
         };
         if field::<String>(first, 5).is_ok_and(|kind| kind == "VIEW") {
-            let what =
-                format!("{rule} is a view, and writes through it pass no guard of this rule");
+            let what = format!(
+                "{rule} is a view, which cannot have triggers, so this guard rule does not protect \
+                 writes through it"
+            );
             self.problem(
                 what,
                 "name the table behind it in the rule, and run `gateway install`",
@@ -340,7 +342,10 @@ impl Checked {
         if is_new && !all(Trigger::enforces) {
             // The grants that the fence can list do not prove that nobody can write the table:
             // they omit column privileges, and views and routines with a definer's rights.
-            let what = format!("{rule} matches a pattern and is not under guard yet");
+            let what = format!(
+                "{rule} matches a pattern and is not under guard yet: it lacks the triggers that \
+                 its guard rule needs"
+            );
             self.problem(what, INSTALL);
             return Ok(false);
         }
@@ -356,11 +361,15 @@ impl Checked {
             );
         }
         if !all(Trigger::enforces) {
-            let what = format!("{rule} is not under guard, or not as its rule says");
+            let what = format!(
+                "{rule} is not under guard (by the fence's triggers), or not as its rule says"
+            );
             self.problem(what, INSTALL);
         } else if !all(Trigger::is_current) {
-            let what =
-                format!("the guard of {rule} has another version, table name or migration lock");
+            let what = format!(
+                "the guard of {rule} has another version, table name or migration lock than the \
+                 configuration needs: its triggers are out of date"
+            );
             self.harmless(what, INSTALL);
         }
         Ok(true)
@@ -465,8 +474,9 @@ impl Checked {
             let remedy: Vec<_> = Trigger::all(&rows)?.iter().map(drop).collect();
             if !remedy.is_empty() {
                 let what = format!(
-                    "{schema}.{table} is under guard by no rule of this configuration; if no other \
-                     gateway has a rule for it, remove the guard:"
+                    "{schema}.{table} is under guard by no rule of this configuration: writes to \
+                     it still need a ticket; if no other gateway has a rule for it, remove the \
+                     guard:"
                 );
                 let remedy = Some(remedy.join("\n"));
                 self.findings.push(Finding::note(what, remedy));

@@ -132,7 +132,8 @@ impl Plan {
                 let found = found.map_or("no column".to_owned(), |(whole, ..)| whole);
                 return Err(missing(format!(
                     "the lock of a row cannot be named by {}.{column} ({found}): integers, \
-                     decimal, uuid, char and text can name it",
+                     decimal, uuid, char and text can name it; put such a column in the guard \
+                     rule's `lock`",
                     rule.table
                 )));
             };

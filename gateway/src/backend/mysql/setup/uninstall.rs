@@ -73,8 +73,10 @@ pub async fn uninstall(
     let others: Vec<i64> = admin.rows(&others, ()).await?;
     let mut left = Vec::new();
     if others.first().is_some_and(|rights| *rights > 0) {
-        let what =
-            format!("the account {account} stays: it has rights that the fence did not give");
+        let what = format!(
+            "the account {account} stays: it has rights that the fence did not give; drop it if \
+             nothing else uses it"
+        );
         left.push(Finding::note(
             what,
             Some(format!("{};", drop_gateway(config))),

@@ -70,7 +70,7 @@ proc: begin
       select f.floor into v_lowest from fence.floor f where f.one = 1;
       if v_lowest is null then
         signal sqlstate '45000' set mysql_errno = 30001,
-          message_text = 'fence.floor is empty: the tables of the fence have been tampered with';
+          message_text = 'fence.floor is empty: the fence was tampered with; run gateway install';
       end if;
       set v_needed = greatest(m_token, v_lowest);
       if v_needed > v_token then set answer = 'stale';

@@ -105,7 +105,10 @@ pub(crate) async fn cut(conn: Conn) {
 /// Closes a connection gracefully.
 pub(crate) async fn disconnect(conn: Conn) {
     if let Err(error) = conn.disconnect().await {
-        tracing::debug!(%error, "one of the gateway's own connections did not close cleanly");
+        tracing::debug!(
+            %error,
+            "one of the gateway's own connections did not close cleanly; no action is needed"
+        );
     }
 }
 
@@ -179,7 +182,9 @@ pub(crate) async fn ask(conn: &mut Conn, sql: &str, parameters: Params) -> Resul
         }
         if bytes > ADMIN_REPLY_BYTES_MAX {
             return Err(Error::Other(
-                "the server's reply to the gateway is too long".into(),
+                "the server's reply to the gateway is too long; check that [mysql] names a MariaDB \
+                 or MySQL server"
+                    .into(),
             ));
         }
         rows.push(row);

@@ -320,7 +320,7 @@ pub(crate) async fn read_packet(
 fn short_enough(header: Header) -> io::Result<()> {
     if header.payload > MYSQL_LOGIN_PACKET_BYTES_MAX {
         return Err(io::Error::other(
-            "a MySQL login packet is too long for the gateway",
+            "a MySQL login packet is too long for the gateway, so the connection is closed",
         ));
     }
     Ok(())

@@ -50,8 +50,9 @@ pub(crate) enum Unwelcome {
 }
 
 /// The refusal for a ticket in an unsupported form.
-pub(crate) const MISPLACED: Refusal =
-    Refusal::Misplaced("the gateway does not accept this form of the statement");
+pub(crate) const MISPLACED: Refusal = Refusal::Misplaced(
+    "the gateway does not accept this form of the statement that sets the ticket",
+);
 
 const PAST_TRANSACTION: Refusal = Refusal::Misplaced(
     "this message continues after the end of the transaction that has the tickets; send its \
@@ -127,7 +128,8 @@ pub(crate) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
             sequence,
             UNKNOWN_STATEMENT,
             "HY000",
-            "the prepared statement does not exist, because the gateway refused to prepare it",
+            "the prepared statement does not exist, because the gateway refused to prepare it; see \
+             the error of that PREPARE",
         ),
     }
 }

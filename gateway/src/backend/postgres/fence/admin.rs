@@ -448,7 +448,8 @@ pub(crate) async fn log_in(
             let error = server_error(&error);
             tracing::warn!(
                 %error,
-                "one of the gateway's own connections to PostgreSQL ended with an error"
+                "one of the gateway's own connections to PostgreSQL ended with an error; the \
+                 gateway connects again when it needs to"
             );
         }
     });

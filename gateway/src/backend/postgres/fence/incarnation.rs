@@ -73,7 +73,7 @@ pub(crate) async fn ask(
         else {
             if ahead.len() > LOGIN_MESSAGE_BYTES_MAX {
                 let text = "the server's answer to a query during the login is too long for the \
-                            gateway";
+                            gateway; check that [postgres] names a PostgreSQL server";
                 return Err(LoginError::Violation(text.into()));
             }
             if server.read_buf(ahead).await.map_err(LoginError::Server)? == 0 {

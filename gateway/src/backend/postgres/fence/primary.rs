@@ -97,7 +97,9 @@ impl Prober for Link {
             });
             probe.ok_or_else(|| {
                 CallError::Broken(
-                    "the query that checks whether the server is a primary returned no row".into(),
+                    "the query that checks whether the server is a primary returned no row; check \
+                     that [postgres] names a PostgreSQL server"
+                        .into(),
                 )
             })
         })

@@ -188,7 +188,7 @@ impl Session {
                 tracing::warn!(
                     %error,
                     "cannot ask PostgreSQL whether a session's tickets are still current; the \
-                     session continues"
+                     session continues, and the database still checks each of its writes"
                 );
                 true
             }
@@ -212,7 +212,11 @@ impl Session {
         let (server, own) = (self.writer.server, self.writer.registered());
         tokio::spawn(async move {
             if let Err(error) = gateway.admin.unblock(server, own, &tickets).await {
-                tracing::debug!(%error, "cannot look for stale holders that block a statement");
+                tracing::debug!(
+                    %error,
+                    "cannot check whether an old holder blocks a lock holder's waiting statement; \
+                     writes stay safe, but the statement may wait longer"
+                );
             }
         });
     }

@@ -21,7 +21,10 @@ const ANNOUNCEMENT_BYTES: usize = HEADER_BYTES + 2 + announcement::COLUMN.len() 
 pub(crate) enum Unexpected {
     #[error(transparent)]
     Length(#[from] messages::BadLength),
-    #[error("the server refused a BEGIN that the gateway had already answered")]
+    #[error(
+        "the server refused a BEGIN that the gateway had already answered as successful, so the \
+         session cannot continue"
+    )]
     NoTransaction,
 }
 

@@ -17,8 +17,10 @@ const UNCOUNTABLE: Refusal = Refusal::Misplaced(
     "the gateway cannot match the server's answers to this session's requests; connect again",
 );
 
-const FOR_SESSION: Refusal =
-    Refusal::Misplaced("set_config presents tickets only for one transaction (is_local = true)");
+const FOR_SESSION: Refusal = Refusal::Misplaced(
+    "set_config presents tickets only for one transaction (is_local = true); pass true as its \
+     third argument",
+);
 
 const AFTER_SNAPSHOT: Refusal = Refusal::Misplaced(
     "this transaction has already taken its snapshot; under REPEATABLE READ and SERIALIZABLE, \

@@ -142,7 +142,9 @@ impl Checked {
         };
         if get::<i32>(row, 0)? > 0 {
             self.note(
-                "prepared transactions are possible; one that is pending blocks newer holders",
+                "prepared transactions are possible (max_prepared_transactions is above 0); one \
+                 that is pending blocks newer holders of its lock until it is committed or rolled \
+                 back",
                 Some("alter system set max_prepared_transactions = 0; -- and restart".to_owned()),
             );
         }
@@ -161,7 +163,8 @@ impl Checked {
             if let Some(row) = row.first() {
                 let (own, database): (Option<&str>, &str) = (get(row, 0)?, get(row, 1)?);
                 self.note(
-                    "a client that bypasses the gateway is not read-only without a ticket",
+                    "a client that bypasses the gateway is not read-only without a ticket, so it \
+                     can write without a lock; let only the gateway connect",
                     Some(format!(
                         "host {database} all {} scram-sha-256 # in pg_hba.conf, as the only line \
                          for this database",

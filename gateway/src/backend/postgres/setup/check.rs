@@ -215,7 +215,9 @@ impl Checked {
         let rows = self.rows(SERVER, &[]).await?;
         let Some(row) = rows.first() else {
             return Err(CallError::Server(
-                "the query for the server's version returned no row".into(),
+                "the query for the server's version returned no row; check that [postgres] names a \
+                 PostgreSQL server"
+                    .into(),
             ));
         };
         self.release = get(row, 0)?;
@@ -246,7 +248,8 @@ impl Checked {
             "this gateway is for version {VERSION}, revision {REVISION} of the fence, and this \
              database has {comment:?}, revision {revision}"
         );
-        let upgrade = "run `gateway install` with this gateway's program: the marks stay";
+        let upgrade = "run `gateway install` with this gateway's program: the marks stay (each \
+                       lock's highest token), so old holders remain shut out";
         if version < VERSION_MIN {
             self.problem(differs, upgrade);
         } else if (version, revision) < (VERSION, REVISION) {
@@ -281,7 +284,7 @@ impl Checked {
             }
             if get(row, 2)? {
                 self.problem(
-                    format!("everybody may call {function}"),
+                    format!("everybody may call {function}, which is meant for the gateway only"),
                     format!("revoke all on function {function} from public;"),
                 );
             }

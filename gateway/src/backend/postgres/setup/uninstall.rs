@@ -52,7 +52,7 @@ pub async fn uninstall(
         let (role, databases): (&str, Option<&str>) = (get(row, 0)?, get(row, 1)?);
         findings.push(match databases {
             Some(databases) => Finding::note(
-                format!("the role {role} stays: it is used in {databases}"),
+                format!("the role {role} stays: it is used in {databases}; no action is needed"),
                 None,
             ),
             None => Finding::note(

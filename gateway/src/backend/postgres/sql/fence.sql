@@ -215,7 +215,8 @@ begin
     -- removed the mark in the meantime.
     select f.floor, b.era, b.horizon into lowest, era, horizon from fence.floor f, fence.boot b;
     if not found then
-      raise exception 'fence.floor is empty: the fence''s tables have been tampered with'
+      raise exception 'fence.floor is empty: the fence''s tables have been tampered with; '
+        'run `gateway install`'
         using errcode = 'FN004';
     end if;
     at_lock := locks[i]; at_shown := tokens[i]; at_needed := greatest(mark.token, lowest);
@@ -418,7 +419,8 @@ begin
       select o.pass from fence.epoch o for update skip locked));
     exit when not exists (select from fence.session) and not exists (select from fence.epoch);
     if clock_timestamp() > began + interval '5 s' then
-      raise exception 'the writers of the previous era have not ended'
+      raise exception 'the writers of the previous era have not ended: transactions from before '
+        'the fence was reset are still open; try again'
         using errcode = 'lock_not_available';
     elsif clock_timestamp() > began + interval '1 s' then
       perform pg_terminate_backend(l.pid) from pg_locks l join pg_database d on d.oid = l.database

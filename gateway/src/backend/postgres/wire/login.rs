@@ -161,7 +161,8 @@ async fn take_from_client(bytes: &mut Vec<u8>, server: &mut Stream) -> Result<()
 fn header(bytes: &[u8]) -> Result<Option<messages::Header>, LoginError> {
     match messages::header(bytes) {
         Ok(Some(header)) if header.total > LOGIN_MESSAGE_BYTES_MAX => Err(LoginError::Violation(
-            "a PostgreSQL login message is too long for the gateway".into(),
+            "a PostgreSQL login message is too long for the gateway, so the connection is closed"
+                .into(),
         )),
         Ok(header) => Ok(header),
         Err(error) => Err(LoginError::Violation(error.to_string())),

@@ -59,7 +59,8 @@ pub(crate) async fn open(stream: Wire, tls: Option<&TlsAcceptor>) -> Result<Open
     if tcp.peek(&mut first).await? == 1 && first == [TLS_HANDSHAKE] {
         let Some(tls) = tls else {
             return Err(OpeningError::Refused(
-                "the client began a TLS handshake, but the gateway has no certificate in [tls]"
+                "the client began a TLS handshake, but the gateway has no certificate in [tls]; \
+                 configure one, or connect without TLS"
                     .into(),
             ));
         };
@@ -68,7 +69,9 @@ pub(crate) async fn open(stream: Wire, tls: Option<&TlsAcceptor>) -> Result<Open
         // tricked into connecting here.
         if stream.get_ref().1.alpn_protocol() != Some(ALPN) {
             return Err(OpeningError::Refused(
-                "the client began a TLS handshake without the ALPN protocol \"postgresql\"".into(),
+                "the client began a TLS handshake without the ALPN protocol \"postgresql\"; \
+                 connect with a PostgreSQL driver"
+                    .into(),
             ));
         }
         return negotiate(Stream::Client(Box::new(stream)), None).await;
@@ -138,7 +141,8 @@ async fn negotiate(
     refuse(
         stream,
         "08P01",
-        "the client sent too many requests for encryption before its start-up packet",
+        "the client sent too many requests for encryption before its start-up packet; connect with \
+         a PostgreSQL driver",
     )
     .await
 }

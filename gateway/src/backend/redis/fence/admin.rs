@@ -437,8 +437,9 @@ impl Admin {
                 self.lateness.record(asked);
                 if has_revoked {
                     tracing::warn!(
-                        "the server was promoted, or its data or users were restored: \
-                         connections with tickets were closed"
+                        "the server was promoted, or its data or users were restored: connections \
+                         with tickets were closed, and their clients have to connect and present \
+                         them again"
                     );
                 }
                 Answer::Done
@@ -573,6 +574,8 @@ impl Marks for Admin {
 /// Builds the error for an answer of the wrong kind. Each request has exactly one kind.
 fn mismatched() -> CallError {
     CallError::Server(
-        "internal error: the fence returned a result of another kind than was requested".into(),
+        "internal error: the fence returned a result of another kind than was requested; please \
+         report this bug"
+            .into(),
     )
 }

@@ -34,8 +34,10 @@ pub(crate) const WATCH_PREFIX: &str = "{lockd:fence}:";
 /// access-list fence cannot guard one server together, and each treats the other's seal as invalid.
 pub(crate) const SEAL: &str = "data";
 
-pub(crate) const OTHER_FENCE: &str = "the server has the access-list fence: run `gateway \
-    uninstall` with the configuration that installed it, or remove `fence = \"data\"`";
+pub(crate) const OTHER_FENCE: &str = "the server has the access-list fence (Redis ACLs), but the \
+                                      configuration asks for the data fence: run `gateway \
+                                      uninstall` with the configuration that installed it, or \
+                                      remove `fence = \"data\"`";
 
 pub(crate) fn watch_key(lock: &LockName) -> String {
     format!("{WATCH_PREFIX}{lock}")

@@ -165,7 +165,9 @@ impl Connected {
                     refused(reply)?;
                 }
                 Err(CallError::Server(
-                    "the server's reply to EXEC is not a list".into(),
+                    "the server's reply to EXEC is not a list; check that [redis] names a Redis or \
+                     Valkey server"
+                        .into(),
                 ))
             }
         }
@@ -324,7 +326,9 @@ impl Connected {
     pub(crate) async fn registrations(&mut self) -> Result<Vec<String>, CallError> {
         let Value::Array(users) = self.link.ask(&["ACL", "USERS"]).await? else {
             return Err(CallError::Server(
-                "the server's reply to ACL USERS is not a list".into(),
+                "the server's reply to ACL USERS is not a list; check that [redis] names a Redis \
+                 or Valkey server"
+                    .into(),
             ));
         };
         let names = users.iter().filter_map(Value::text);
@@ -376,7 +380,13 @@ impl Connected {
 
     /// Reads one page of marks from the fence's Redis hash. Pass cursor 0 for the first page.
     pub(crate) async fn page(&mut self, cursor: u64) -> Result<Page, CallError> {
-        let malformed = || CallError::Server("HSCAN's answer cannot be understood".into());
+        let malformed = || {
+            CallError::Server(
+                "the server's reply to HSCAN cannot be understood; check that [redis] names a \
+                 Redis or Valkey server"
+                    .into(),
+            )
+        };
         let (cursor, count) = (cursor.to_string(), SWEEP_PAGE_MARKS.to_string());
         let scan = ["HSCAN", FENCE_KEY, &cursor, "MATCH", "m:*", "COUNT", &count];
         let page = self.link.ask(&scan).await?;

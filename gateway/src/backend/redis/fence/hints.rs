@@ -30,7 +30,7 @@ pub(crate) fn on(refusal: &[u8], user: Option<&RedisUser>) -> Vec<u8> {
             )
         }
         None if text.contains(" channel") => {
-            "`channels` in [[redis.app]] lists those that may be used".to_owned()
+            "`channels` in [[redis.app]] lists the channels that may be used".to_owned()
         }
         None => return Vec::new(),
     };

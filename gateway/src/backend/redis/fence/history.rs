@@ -67,7 +67,7 @@ impl Lateness {
         has_lasted.then(|| {
             format!(
                 "the server takes more than {} s to answer, so holders wait: another server may \
-                 have replaced it meanwhile",
+                 have replaced it meanwhile by a failover; reduce the server's load or latency",
                 CONFIRMATION_AGE_MAX.as_secs()
             )
         })

@@ -73,8 +73,8 @@ impl fmt::Display for Eras {
 /// The error for a field of the fence's hash that cannot be parsed as a mark.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a mark of the fence is damaged: {0:?}; delete the key lockd:fence, and the gateway will \
-     confirm each ticket with the lock service"
+    "a mark of the fence is damaged: {0:?} should record a lock's highest token; delete the key \
+     lockd:fence, and the gateway will confirm each ticket with the lock service"
 )]
 pub(crate) struct Damaged(String);
 

@@ -131,7 +131,11 @@ impl Monitor {
             loop {
                 tokio::time::sleep(FENCE_LOOK_PAUSE).await;
                 if let Err(error) = self.check_again(gateway).await {
-                    tracing::warn!(%error, "the periodic check of the fence in Redis has failed");
+                    tracing::warn!(
+                        %error,
+                        "the periodic check of the fence in Redis has failed; it will be repeated, \
+                         and `gateway check` runs it now"
+                    );
                 }
             }
         };
@@ -141,7 +145,7 @@ impl Monitor {
                 if let Err(error) = gateway.admin.watch_history().await {
                     tracing::debug!(
                         %error,
-                        "cannot check whether Redis has failed over or restarted"
+                        "cannot check whether Redis has failed over or restarted; retrying"
                     );
                 }
             }

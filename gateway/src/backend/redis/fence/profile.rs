@@ -47,7 +47,9 @@ impl Profile {
     ) -> Result<(Profile, Vec<Command>), CallError> {
         let commands = commands::parse(&link.ask(&["COMMAND"]).await?);
         if commands.is_empty() {
-            let text = "COMMAND does not answer with a list of commands";
+            let text = "the server does not answer COMMAND with a list of commands, which the \
+                        fence needs; allow COMMAND, or on hosted Redis set fence = \"data\" in \
+                        [redis]";
             return Err(CallError::Server(text.into()));
         }
         let mut databases = BTreeMap::new();

@@ -217,7 +217,8 @@ fn forget(gateway: &Arc<Gateway>, registration: Registration) {
             // A failed deletion is harmless: a later cleanup removes holders' leftover users.
             tracing::debug!(
                 %error,
-                "cannot remove an ended registration; a later cleanup removes it"
+                "cannot remove the temporary Redis user of an ended lock holder; a later cleanup \
+                 removes it"
             );
         }
     });

@@ -53,8 +53,8 @@ async fn raise_horizon(
 ) -> Result<(), CallError> {
     if !config.is_in_data() && has_earlier_release(c).await? {
         tracing::info!(
-            "old marks are not swept while a gateway of an earlier release is connected; upgrade \
-             all gateways"
+            "old marks are not swept (the fence keeps its records of released locks, and grows) \
+             while a gateway of an earlier release is connected; upgrade all gateways"
         );
         return Ok(());
     }

@@ -25,7 +25,7 @@ const ATTEMPTS_MAX: u32 = 8;
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 
 const KEYS_VANISH: &str = "the fence's keys keep changing (does the server evict them?); nothing \
-                           was written";
+                           was written, so try again";
 
 /// The state of the gateway's `WATCH` on this connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -309,7 +309,11 @@ impl Relay {
         }
         self.send_exec();
         if is_pipelined && let Value::Error(error) = self.own_reply().await? {
-            tracing::error!(error, "the server refused MULTI, so a write ran unguarded");
+            tracing::error!(
+                error,
+                "the server refused MULTI, so a write ran unguarded: its ticket was not checked; \
+                 the connection is closed. Check the written data, and allow this user MULTI"
+            );
             return Err(End::Dismissed(error));
         }
         self.read_outcome(commands.len(), form).await
@@ -387,7 +391,10 @@ impl Relay {
                     self.own_reply().await?;
                 }
                 if let Err(error) = self.read_watch().await? {
-                    let reason = format!("this connection cannot watch the fence's keys: {error}");
+                    let reason = format!(
+                        "this connection cannot watch the fence's keys: {error}; check that its \
+                         user may WATCH and read {{lockd:fence}}:*"
+                    );
                     return Ok(Err(Refusal::Unavailable(reason)));
                 }
             }

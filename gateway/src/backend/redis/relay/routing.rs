@@ -167,7 +167,12 @@ impl Relay {
             Effect::Forbidden => {
                 return Route::Forbidden("ask an administrator to run it on the server itself");
             }
-            Effect::Unknown => return Route::Forbidden("the gateway does not know this command"),
+            Effect::Unknown => {
+                return Route::Forbidden(
+                    "the gateway does not know this command, so it cannot tell which keys the \
+                     command writes",
+                );
+            }
         };
         let free = &self.session.gateway.admin.config.free_globs;
         // A holder's scripts are always fenced, because they may write keys that they do not name.
@@ -266,8 +271,10 @@ impl Relay {
     /// Handles `FENCE TICKET`.
     async fn present(&mut self, tickets: &str) -> Result<(), End> {
         // Assume a refusal until the tickets are admitted, so that no early return overlooks it.
-        let unfit =
-            Refusal::Misplaced("the connection was not logged in, or was in subscribe mode");
+        let unfit = Refusal::Misplaced(
+            "the connection was not logged in, or was in subscribe mode; log in or unsubscribe, \
+             and send FENCE TICKET again",
+        );
         self.connection.refusal = (!tickets.is_empty()).then_some(unfit);
         self.connection.is_behind_refusal = false;
         if self.connection.transaction.is_some() {

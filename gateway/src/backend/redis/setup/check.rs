@@ -212,7 +212,8 @@ impl Checked<'_> {
         let missing: Vec<String> = missing.map(|(words, _)| in_short(words)).collect();
         let removal = words_of(&[&["HDEL", FENCE_KEY, "f"]]);
         if self.may_each(&self.config.user, &removal).await? == [false] {
-            let what = "the gateway's user may not run HDEL, so old marks are never removed";
+            let what = "the gateway's user may not run HDEL, so old marks are never removed, and \
+                        the fence grows with each new lock name";
             self.note(what, Some(INSTALL));
         }
         if !missing.is_empty() {
@@ -248,7 +249,10 @@ impl Checked<'_> {
                 continue;
             }
             if profile::has_unlimited_selector(&rights) {
-                let what = format!("a selector lifts the database limit of the user {name:?}");
+                let what = format!(
+                    "a selector lifts the database limit of the user {name:?}: an ACL selector \
+                     lets it use all databases, although it is limited to some"
+                );
                 self.harmless(what, INSTALL);
             }
             let mut around = self.ways_around(name, &writes).await?;
@@ -358,7 +362,8 @@ impl Checked<'_> {
             self.note(
                 format!(
                     "the server may evict the fence's key ({policy}): every connection that \
-                     carries a ticket is closed then, and the lock service is asked again"
+                     carries a ticket is closed then, and the lock service is asked again to \
+                     confirm each ticket"
                 ),
                 Some("CONFIG SET maxmemory-policy noeviction (or a volatile one)"),
             );
@@ -377,7 +382,8 @@ impl Checked<'_> {
             .count();
         if modules > 0 {
             let what = format!(
-                "{modules} modules are loaded; the access list does not check their own writes"
+                "{modules} modules are loaded; the access list does not check their own writes, so \
+                 make sure that no module writes guarded keys by itself"
             );
             self.note(what, None);
         }

@@ -56,7 +56,10 @@ pub(crate) async fn replication_continues(
     if peers.is_empty() {
         return Ok(());
     }
-    let what = format!("{}, and would be locked out", peers.join(" and "));
+    let what = format!(
+        "{}, and would be locked out, because the fence takes that user's rights away",
+        peers.join(" and ")
+    );
     let remedy = "create another user on every node, name it in `masteruser` and `masterauth` of \
                   every node and in Sentinel's `auth-user` and `auth-pass`, and reconnect the \
                   replicas with `CLIENT KILL TYPE replica`";

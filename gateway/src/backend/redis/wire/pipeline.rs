@@ -50,7 +50,11 @@ impl Pipeline {
                 serve(link.map_err(|_| CallError::Timeout)??, &mut calls).await
             };
             if let Err(error) = Box::pin(serving).await {
-                tracing::debug!(%error, "the gateway's pipelined connection to Redis has failed");
+                tracing::debug!(
+                    %error,
+                    "the gateway's pipelined connection to Redis has failed; the gateway connects \
+                     again after a pause"
+                );
                 // Fail calls for a while, so that each of them does not try a new connection.
                 let failing = async { while calls.recv().await.is_some() {} };
                 let _ = timeout(RECONNECT_PAUSE, failing).await;

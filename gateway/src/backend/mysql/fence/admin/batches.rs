@@ -155,7 +155,11 @@ impl Batching for Batches {
         match rows.await.and_then(|rows| first::<Vec<u8>>(&rows)) {
             Ok(answers) => replies(&answers, requests.len()),
             Err(error) => {
-                tracing::debug!(%error, "a batch failed: tickets are admitted one at a time");
+                tracing::debug!(
+                    %error,
+                    "cannot admit several tickets in one batch; they are admitted one at a time \
+                     for a while, which is only slower"
+                );
                 caller.paused_until = Some(Instant::now() + MYSQL_BATCH_PAUSE);
                 vec![Reply::InDoubt; requests.len()]
             }

@@ -70,7 +70,11 @@ impl Batching for Checks {
                     .collect()
             }
             Err(error) => {
-                tracing::debug!(%error, "cannot check kept registrations: admitting them again");
+                tracing::debug!(
+                    %error,
+                    "cannot check whether tickets that were admitted earlier are still current; \
+                     they are admitted again, which is only slower"
+                );
                 *self.paused_until.lock().await = Some(Instant::now() + MYSQL_BATCH_PAUSE);
                 vec![false; checks.len()]
             }

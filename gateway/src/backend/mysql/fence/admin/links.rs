@@ -185,6 +185,6 @@ impl Links {
 fn does_not_end(connection: u64) -> CallError {
     CallError::Server(format!(
         "the gateway's earlier connection {connection} is still running on the server, and could \
-         not be terminated"
+         not be terminated; if this persists, run KILL {connection} as an administrator"
     ))
 }

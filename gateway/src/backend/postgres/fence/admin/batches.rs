@@ -86,7 +86,7 @@ impl Batching for Gateway {
                 tracing::info!(
                     %error,
                     "cannot admit several tickets in one batch; they are admitted one by one for a \
-                     while"
+                     while, which is only slower"
                 );
                 *self.admin.batch_failed_at() = Some(Instant::now());
                 Vec::new()

@@ -107,7 +107,7 @@ impl Admin {
         let server = Incarnation::parse(get(&own, 1)?).ok_or_else(|| {
             CallError::Broken(
                 "cannot parse the start time that PostgreSQL reports, which the gateway needs to \
-                 detect restarts"
+                 detect restarts; check that [postgres] names a PostgreSQL server"
                     .into(),
             )
         })?;
@@ -178,7 +178,8 @@ async fn retire(
         true => Ok(()),
         false => Err(CallError::Server(format!(
             "the gateway's earlier connection (backend {pid}) is still running on the server, and \
-             could not be terminated"
+             could not be terminated; if this persists, run pg_terminate_backend({pid}) as an \
+             administrator"
         ))),
     }
 }

@@ -30,8 +30,9 @@ impl Checked {
         for row in &self.rows(READERS, &[&gateway_role]).await? {
             let (what, remedy) = match get(row, 0)? {
                 true => (
-                    "these roles can read the fence's passes, and a pass lets a writer use the \
-                     ticket of a current holder",
+                    "these roles can read the fence's passes (secret values that stand for \
+                     tickets), and so could write without a lock, as if they were a current \
+                     holder",
                     "let no application log in as one of them, and add --exclude-schema=fence to \
                      their pg_dump",
                 ),

@@ -198,8 +198,9 @@ impl Checked {
             || named.iter().any(|named| named.is_parent);
         if grows && !self.is_true(HAS_EVENT_TRIGGER).await? {
             self.note(
-                "no event trigger guards new partitions and tenants: run `gateway install` as a \
-                 superuser, or run this in each transaction that creates them",
+                "no event trigger guards new partitions and tenants, so they lack the fence's \
+                 triggers at first: run `gateway install` as a superuser, or run this in each \
+                 transaction that creates them",
                 Some("select fence.guard_new_tables();".to_owned()),
             );
         }
@@ -243,7 +244,10 @@ impl Checked {
             match (rule.has_schema_pattern(), is_installed) {
                 (true, true) => {}
                 (true, false) => self.harmless(
-                    format!("the rule for {rule} is not installed for new schemas"),
+                    format!(
+                        "the rule for {rule} is not installed for new schemas, so their tables \
+                         would not be guarded"
+                    ),
                     INSTALL,
                 ),
                 (false, _) if exists => {}
@@ -311,7 +315,12 @@ impl Checked {
         let state: &str = get(row, 3)?;
         self.has_new_tables |=
             self.has_functions && state == "new" && (!is_root || rule.has_schema_pattern());
-        let unguarded = || format!("{name} is not under guard, or not as the rule of {rule} says");
+        let unguarded = || {
+            format!(
+                "{name} is not under guard, or not as the rule of {rule} says: its triggers are \
+                 missing, disabled or differ from the configuration"
+            )
+        };
         let origin =
             || format!("the guard of {name} is off under session_replication_role = replica");
         match state {
@@ -328,7 +337,8 @@ impl Checked {
             "origin" if may_be_replica => {
                 self.problem(
                     format!(
-                        "{}, and not only superusers can have that setting",
+                        "{}, and not only superusers can have that setting, so applications could \
+                         write without a ticket",
                         origin()
                     ),
                     INSTALL,
@@ -340,7 +350,10 @@ impl Checked {
                 INSTALL,
             ),
             "merge" => self.problem(
-                format!("on this release, a MERGE in a WITH query can pass the guard of {name}"),
+                format!(
+                    "on this release of PostgreSQL, a MERGE in a WITH query can pass the guard of \
+                     {name} unchecked"
+                ),
                 "run `gateway install`, or upgrade to 15.16, 16.12, 17.8, 18.2 or later",
             ),
             _ => self.problem(unguarded(), INSTALL),
@@ -365,8 +378,8 @@ impl Checked {
             } else {
                 get(row, 2)?
             };
-            let what = "is under guard by no rule of this configuration; if no other gateway has a \
-                        rule for it, remove the guard";
+            let what = "is under guard by no rule of this configuration: it still has the fence's \
+                        triggers; if no other gateway has a rule for it, remove the guard";
             self.note(format!("{name} {what}:"), Some(remedy));
         }
         Ok(())

@@ -150,22 +150,24 @@ async fn other_fence(link: &mut Link) -> Result<Option<Finding>, CallError> {
 async fn notes(link: &mut Link) -> Result<Vec<Finding>, CallError> {
     let note = |what: &str, remedy: &str| Finding::note(what, Some(remedy.to_owned()));
     let mut notes = vec![note(
-        "the data fence does not stop clients that bypass the gateway, or scripts that write \
-         undeclared keys on a connection without tickets",
+        "the data fence (fence = \"data\") does not stop clients that bypass the gateway, or \
+         scripts that write undeclared keys on a connection without tickets",
         "let only gateways reach the server",
     )];
     let memory = link.ask(&["INFO", "memory"]).await?;
     let policy = field(memory.text().unwrap_or_default(), "maxmemory_policy");
     if policy.is_some_and(|policy| policy.starts_with("allkeys")) {
         notes.push(note(
-            "the server may evict the fence's key: the lock service is then asked for each holder",
+            "the server may evict the fence's key when memory is full: the gateway then has to \
+             confirm each holder's ticket with the lock service, which is slower",
             "choose the eviction policy noeviction, or a volatile one",
         ));
     }
     let replication = link.ask(&["INFO", "replication"]).await?;
     if field(replication.text().unwrap_or_default(), "master_replid").is_none() {
         let what = "the server reports no replication ID, so the gateway cannot see a failover, \
-                    and asks the lock service at each admission";
+                    and asks the lock service at each admission of a ticket; that is safe, but \
+                    slower";
         notes.push(Finding::note(what, None));
     }
     Ok(notes)
