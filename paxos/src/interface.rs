@@ -80,7 +80,10 @@ pub enum ConfigError {
     )]
     Timing,
     /// The state recovered from the store contradicts itself.
-    #[error("the store is inconsistent: {what}; replace this node")]
+    #[error(
+        "the store is inconsistent: {what}; the data on this node's disk cannot be trusted, so \
+         replace this node"
+    )]
     Inconsistent { what: &'static str },
 }
 
@@ -370,10 +373,14 @@ impl Recovered {
     fn validate(&self) -> Result<(), ConfigError> {
         let inconsistent = |what| Err(ConfigError::Inconsistent { what });
         if self.accepted > self.promised {
-            return inconsistent("its log is of a higher ballot than it promised");
+            return inconsistent(
+                "its log is from a later leader election (ballot) than its last vote",
+            );
         }
         if self.promised.epoch > self.membership.epoch {
-            return inconsistent("it promised a ballot of a membership that it does not know");
+            return inconsistent(
+                "it voted in a leader election (ballot) of a membership that it does not know",
+            );
         }
         let base = self.snapshot.as_ref().map_or(Slot::NONE, |meta| meta.slot);
         if base > self.decided || self.first > base.next() {
@@ -386,11 +393,11 @@ impl Recovered {
                 return inconsistent("its log has a gap");
             }
             if !is_whole(entry) {
-                return inconsistent("an entry's checksum does not fit");
+                return inconsistent("a log entry does not match its checksum");
             }
         }
         if self.claimed < slot {
-            return inconsistent("it accepted less than it holds");
+            return inconsistent("its log has more entries than it has recorded as accepted");
         }
         Ok(())
     }

@@ -56,8 +56,9 @@ pub enum MembershipError {
     Newest { node: NodeId, newest: NodeId },
     /// The quorum sizes are invalid: every prepare quorum must intersect every accept quorum.
     #[error(
-        "quorums: {prepare} to prepare and {accept} to accept among {members} nodes need not \
-         share a node; their sum must be above {members}, and neither 0 nor above {members}"
+        "quorums: {prepare} to prepare and {accept} to accept among {members} nodes need not share \
+         a node, so two leaders could decide differently (--prepare-quorum, --accept-quorum); \
+         their sum must be above {members}, and neither 0 nor above {members}"
     )]
     Apart {
         prepare: u8,

@@ -247,7 +247,7 @@ pub enum DecodeError {
     #[error("malformed message: {0}")]
     Malformed(postcard::Error),
     /// The input has trailing bytes after the end of the message.
-    #[error("{bytes} bytes follow the end of the message")]
+    #[error("malformed message: {bytes} bytes follow the end of the message")]
     Trailing { bytes: usize },
 }
 

@@ -47,8 +47,8 @@ pub struct PeerMemory(pub(crate) BTreeMap<NodeId, Remembered>);
 pub enum Rollback {
     /// The disk records fewer starts than its node reported earlier, so it was rolled back.
     #[error(
-        "start {starts} of node {node} comes after its start {known}: its data directory was \
-         copied or set back"
+        "node {node} reports its start number {starts}, but had already reported number {known}: \
+         its data directory was copied or set back to an older state"
     )]
     Starts {
         node: NodeId,

@@ -104,7 +104,7 @@ impl TaskRunner {
         };
         let gone = || {
             ConnectError::Thread(io::Error::other(
-                "the thread ended before the client had started",
+                "internal error: the thread ended before the client had started; connect again",
             ))
         };
         begun.await.unwrap_or_else(|_| Err(gone()))?;

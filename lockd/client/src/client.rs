@@ -140,7 +140,8 @@ impl Client {
         let Some(shared) = cells.find(|shared| shared.cell == config.cell) else {
             let own = self.session.shared.cell;
             let problem = format!(
-                "is {}, but this client is connected to cell {own}",
+                "is {}, but this client is connected to cell {own}: a reload cannot change the \
+                 cell, so connect a new client",
                 config.cell
             );
             return Err(field("cell", problem));
@@ -163,7 +164,7 @@ impl Client {
         };
         if !is_same {
             let problem = "now assigns locks to other cells: this takes effect only when the \
-                           program is started again";
+                program is started again; until then the previous configuration stays in use";
             return Err(field("prefix", problem));
         }
         cells.configs().iter().try_for_each(ClientConfig::check)?;

@@ -244,14 +244,24 @@ fn parse_cell(text: &str) -> Result<CellId, ConfigError> {
     // Check for a pasted private key first: the parser's error would quote the start of the text,
     // too little for later redaction to recognise as a key.
     if files::has_key_material(text) {
-        return Err(field("cell", "is wrong: it has a key instead of an id"));
+        return Err(field(
+            "cell",
+            "is wrong: it has a key instead of an id; write the cell's id, the 32 hexadecimal \
+             digits that `lockd init` printed",
+        ));
     }
     text.parse()
         .map_err(|error| field("cell", format!("is wrong: {error}")))
 }
 
 fn parse_keys(keys: &[String]) -> Result<Vec<Vec<u8>>, ConfigError> {
-    let wrong = || field("ticket_keys", "has a key that is not 64 hexadecimal digits");
+    let wrong = || {
+        field(
+            "ticket_keys",
+            "has a key that is not 64 hexadecimal digits: copy the line from a client.toml that \
+             lockd wrote",
+        )
+    };
     let decode = |key: &String| {
         let key = data_encoding::HEXLOWER_PERMISSIVE.decode(key.as_bytes());
         key.ok().filter(|key| key.len() == 32).ok_or_else(wrong)

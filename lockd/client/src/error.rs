@@ -127,7 +127,7 @@ pub enum AcquireError {
     /// and then broken. Also returned if its owner holds the lock and that lock is being broken.
     #[error(
         "the lock was not acquired: an operator has broken it, or the wait ended while the cell \
-         was unreachable"
+         was unreachable; try again"
     )]
     Over,
     /// The session was lost before the cell answered the acquisition.
@@ -155,7 +155,8 @@ pub enum AcquireError {
     },
     /// The cell was restored after a loss, and grants nothing until the old leases have ended.
     #[error(
-        "the cell was restored after a loss, and grants nothing for another {} s",
+        "the cell was restored after a loss, and grants nothing for another {} s, until the old \
+         leases have ended: try again then",
         left.as_secs() + 1
     )]
     Paused {
@@ -190,8 +191,8 @@ impl AcquireError {
 fn taken_text(holder: Option<SessionId>) -> String {
     match holder {
         Some(holder) => format!("held by session {holder}"),
-        None => "not free, although nobody holds it: an earlier waiter is ahead, or its delay \
-                 after an expired session has not passed"
+        None => "not free, although nobody holds it: an earlier waiter is ahead, or the last \
+            holder's session expired and its `delay_after_expiry` has not passed; try again later"
             .to_owned(),
     }
 }
@@ -441,16 +442,21 @@ pub enum BreakError {
     #[error("the cell refused: {0}")]
     Refused(Refusal),
     /// The cell gave no answer in time: the lock may have been broken.
-    #[error("the cell gave no answer within {within:?}: the lock may have been broken or not")]
+    #[error(
+        "the cell gave no answer within {within:?}: the lock may have been broken or not; check \
+         who holds it now"
+    )]
     Unavailable {
         /// How long the client waited for the cell's answer.
         within: Duration,
     },
     /// The operator's session was lost before the cell answered: the lock may have been broken.
-    #[error("the session was lost ({0}): the lock may have been broken or not")]
+    #[error(
+        "the session was lost ({0}): the lock may have been broken or not; check who holds it now"
+    )]
     SessionLost(LostReason),
     /// The client was closed, or the runtime it ran on is gone.
-    #[error("the client is closed: the lock may have been broken or not")]
+    #[error("the client is closed: the lock may have been broken or not; check who holds it now")]
     Closed,
     /// A method of the blocking client was called where it cannot block.
     #[error(transparent)]

@@ -99,7 +99,11 @@ impl Identity {
             Err(error) => Err(error.into()),
         };
         if let Err(error) = reloaded {
-            tracing::debug!(%error, "the client keeps its previous certificate");
+            tracing::debug!(
+                %error,
+                "cannot reload the client's configuration; the client keeps its previous \
+                 certificate"
+            );
         }
     }
 

@@ -46,8 +46,8 @@ impl Owners {
             let (here, there) = (map.describe(cell), map.describe(place.cell));
             let problem = format!(
                 "{owner:?} holds or waits for a lock in {there}, and asks for a lock in {here}: \
-                 neither cell would see a deadlock between them, so release the first lock before, \
-                 or acquire without an owner"
+                 neither cell would see a deadlock between them, so release the first lock before \
+                 you acquire the second, or acquire without an owner"
             );
             return Err(invalid("owner", problem));
         }

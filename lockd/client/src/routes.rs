@@ -63,8 +63,8 @@ impl Routes {
             _ => "all_of",
         };
         let problem = format!(
-            "names {first:?} in {one} and {other:?} in {two}: a cell can grant its own locks \
-             only, so use an acquisition for each"
+            "names {first:?} in {one} and {other:?} in {two}: a cell can grant its own locks only, \
+             so use an acquisition for each cell"
         );
         Err(invalid(field, problem))
     }

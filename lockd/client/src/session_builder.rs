@@ -118,8 +118,10 @@ impl SessionChoice {
         let keepalive = self.keepalive.unwrap_or(self.ttl / RENEWALS_PER_TTL);
         if keepalive.is_zero() || keepalive > self.ttl / 2 {
             let ttl = self.ttl;
-            let problem =
-                format!("are {keepalive:?} and {ttl:?}: renew at least twice within the TTL");
+            let problem = format!(
+                "are {keepalive:?} and {ttl:?}: renew at least twice within the TTL, so set the \
+                 keepalive to at most half of it"
+            );
             return Err(invalid("keepalive and ttl", problem));
         }
         let description = self.description.clone();

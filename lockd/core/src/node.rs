@@ -103,8 +103,9 @@ pub struct Settings {
 pub enum Fatal {
     /// This node was removed from the cell.
     #[error(
-        "this node has been removed from the cell, which is in epoch {epoch}: its directory can \
-         be deleted; a node that is to join needs a new one, from `lockd member prepare`"
+        "this node has been removed from the cell, which is in epoch {epoch} (the version of its \
+         member list): the node's directory can be deleted; to add a node again, make a new \
+         directory with `lockd member prepare`"
     )]
     Removed {
         /// The first known membership epoch that does not include this node.
@@ -124,8 +125,8 @@ pub enum Fatal {
     NotAtHand { slot: u64 },
     /// A decided log entry cannot be decoded by this version of the program.
     #[error(
-        "the decided entry at slot {slot} cannot be read ({reason}): it was written by a newer \
-         version; start that version instead"
+        "the decided entry at slot {slot} of the replicated log cannot be read ({reason}): it was \
+         written by a newer version of lockd; start that version instead"
     )]
     UnreadableEntry {
         slot: u64,
@@ -341,8 +342,8 @@ impl Core {
     pub fn compact_failed(&mut self, now: Time, failure: &CompactFailure) {
         tracing::warn!(
             ?failure,
-            "could not take a snapshot of the lock state, so the log is not shortened yet; \
-             retrying later"
+            "could not take a snapshot of the lock state, so the log is not shortened yet and uses \
+             more disk space; retrying later"
         );
         if self.compaction.failed(now, failure) {
             self.damage_found(1);
@@ -495,7 +496,7 @@ impl Core {
                     tracing::warn!(
                         epoch = epoch.0,
                         "this node has been removed from the cell; it exits when enough other \
-                         nodes know that"
+                         nodes know that, so leave it running until then"
                     );
                 }
                 Output::Retired => {
@@ -522,7 +523,8 @@ impl Core {
         tracing::info!(
             slot = meta.slot.0,
             bytes = meta.bytes,
-            "installed a peer's snapshot of the lock state on this node"
+            "installed a peer's snapshot of the lock state on this node to bring it up to date; no \
+             action is needed"
         );
         self.applied = meta.slot;
         self.origin = meta.origin;

@@ -68,7 +68,7 @@ pub enum Error {
     },
     /// The trace exporter cannot be built, usually because of one of OpenTelemetry's other
     /// environment variables.
-    #[error("traces cannot be sent: {0}")]
+    #[error("traces cannot be sent: {0}; check the OTEL_* environment variables")]
     Exporter(#[from] ExporterBuildError),
 }
 
@@ -137,7 +137,11 @@ impl Traces {
     /// Flushes the queued spans. Call this when the program ends.
     pub fn finish(&self) {
         if let Err(error) = self.provider.shutdown_with_timeout(FLUSH_MAX) {
-            tracing::warn!(%error, "cannot send the remaining traces before exiting");
+            tracing::warn!(
+                %error,
+                "cannot send the remaining traces before exiting, so they are lost; check that the \
+                 OpenTelemetry collector is reachable"
+            );
         }
     }
 

@@ -124,7 +124,10 @@ pub enum TicketError {
     #[error("the ticket's signature is wrong: it was altered or not issued by this cell")]
     Signature,
     /// The ticket was issued by another cell that uses the same signing key.
-    #[error("the ticket was issued by cell {0}, not by this one")]
+    #[error(
+        "the ticket was issued by cell {0}, not by this one: check that the application and the \
+         gateway are configured for the same cell"
+    )]
     OtherCell(CellId),
     /// The ticket names a lock mode that this program does not know.
     #[error("the ticket's lock mode {0} is unknown to this program: upgrade it")]

@@ -30,7 +30,10 @@ pub fn read_bytes(path: &Path) -> std::io::Result<Vec<u8>> {
     match bytes.len() as u64 {
         ..=FILE_BYTES_MAX => Ok(bytes),
         _ => {
-            let error = format!("it has more than {FILE_BYTES_MAX} bytes");
+            let error = format!(
+                "it has more than {FILE_BYTES_MAX} bytes, too many for a configuration, key or \
+                 certificate: check the path"
+            );
             Err(Error::new(ErrorKind::FileTooLarge, error))
         }
     }

@@ -168,7 +168,11 @@ where
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection at the `metrics` address");
+                tracing::warn!(
+                    %error,
+                    "cannot accept a connection at the `metrics` address; retrying. If this \
+                     repeats, check the limit on open files"
+                );
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -236,7 +240,10 @@ async fn converse<F, Making>(
             true => find(&request, is_local, paths).map(&page),
             false => {
                 let variable = hosts::VARIABLE;
-                let text = format!("unknown Host: use the IP address, or list it in {variable}\n");
+                let text = format!(
+                    "unknown Host: use the IP address, or list it in {variable} (an environment \
+                     variable of this server)\n"
+                );
                 Err(Page::plain(StatusCode::FORBIDDEN, text))
             }
         };

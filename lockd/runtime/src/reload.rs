@@ -58,7 +58,11 @@ impl Reloads {
     fn with_hangups(self) -> Reloads {
         let hangups = signal(SignalKind::hangup());
         let hangups = hangups.inspect_err(|error| {
-            tracing::error!(%error, "cannot handle SIGHUP, so that signal will reload nothing");
+            tracing::error!(
+                %error,
+                "cannot handle SIGHUP, so that signal will reload nothing; changed files are still \
+                 noticed"
+            );
         });
         Reloads {
             hangups: hangups.ok(),

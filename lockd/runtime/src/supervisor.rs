@@ -11,7 +11,11 @@ pub fn notify_ready() {
         return;
     };
     if let Err(error) = send(&socket, "READY=1") {
-        tracing::warn!(%error, "cannot tell the service manager that the server is ready");
+        tracing::warn!(
+            %error,
+            "cannot tell the service manager that the server is ready, so systemd may time out and \
+             stop it; check NOTIFY_SOCKET"
+        );
     }
 }
 

@@ -221,7 +221,7 @@ impl DevNode {
         if let Some(thread) = self.thread.take()
             && let Ok(Err(error)) = thread.join()
         {
-            tracing::error!(%error, "a node ended with an error");
+            tracing::error!(%error, "a node of the development cell ended with an error");
         }
     }
 }

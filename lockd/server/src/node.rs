@@ -117,8 +117,8 @@ pub enum ServeError {
     OtherDisk { peer: NodeId, reason: String },
     /// All nodes that this node dials belong to another cell, so this node is misconfigured.
     #[error(
-        "the nodes that this one knows are of another cell: node {peer} says: {reason}. Check the \
-         addresses and the certificates in node.toml"
+        "the nodes that this one knows are of another cell, so it exits: node {peer} says: \
+         {reason}. Check the addresses and the certificates in node.toml"
     )]
     OtherCell { peer: NodeId, reason: String },
     /// The node's certificate is on its peers' revocation list.
@@ -160,8 +160,8 @@ fn disk_failure(error: &StoreError) -> String {
     match error {
         StoreError::Full { .. } => error.to_string(),
         error => format!(
-            "the disk failed: {error}. What reached it is unknown, so this node must not continue \
-             with it: replace the node"
+            "the disk failed: {error}. It is unknown which writes reached the disk, so this node \
+             must not continue with it: replace the node"
         ),
     }
 }
@@ -345,7 +345,10 @@ fn make_core(config: &NodeConfig, store: &FileStore, signer: Signer) -> Result<C
     let report = store.report();
     core.damage_found(report.untold + report.harmless);
     if addresses::is_damaged(&config.data) {
-        tracing::warn!("the file of the peers' addresses is damaged; it will be written again");
+        tracing::warn!(
+            "the file of the peers' addresses is damaged; it will be written again, and no action \
+             is needed"
+        );
         core.damage_found(1);
     }
     for damage in &report.damaged {

@@ -94,7 +94,7 @@ pub(super) struct Args {
     /// Serve monitoring systems here, at /metrics, /healthz and /readyz: an address, or unix:PATH
     #[arg(long, value_name = "ADDRESS", value_parser = anywhere)]
     metrics: Option<Address>,
-    /// How the lines of the log on stderr are written
+    /// The format of the log on stderr
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     log_format: LogFormat,
     #[command(flatten)]

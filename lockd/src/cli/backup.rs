@@ -19,8 +19,8 @@ pub(super) struct Args {
     /// The directory to write the backup to; it must not exist yet
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    /// The directory that `lockd init` made, if it is at hand: its authority's key then is in the
-    /// backup, too
+    /// The directory that `lockd init` made, if it is available: the backup then also contains the
+    /// key of the cell's certificate authority, which a restore needs
     #[arg(long, value_name = "DIR")]
     cell: Option<PathBuf>,
 }
@@ -42,8 +42,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     );
     if args.cell.is_none() {
         text.push_str(
-            "the authority's key is not in it: to restore, you also need the directory that \
-             `lockd init` made, unless you use your own authority\n",
+            "the authority's key is not in it (the CA key, ca-key.pem): to restore this backup, \
+             you also need the directory that `lockd init` made, unless you use your own \
+             authority\n",
         );
     }
     output::print(&text)?;

@@ -20,12 +20,12 @@ pub(super) struct Args {
     #[arg(long, value_name = "TEXT")]
     reason: String,
     /// Break only the grant with this token, as `lockd who` shows it. Without it the lock is taken
-    /// from all its holders at that moment, who may be later ones
+    /// from all its current holders, even if they acquired it after you looked
     #[arg(long, value_name = "N")]
     token: Option<u64>,
-    /// Let the lock move at once. Otherwise the holder is notified, and the lock moves when the
-    /// holder has released it or its lease has ended. With --now the old holder may keep working
-    /// for the rest of its lease, and only a fence protects the data
+    /// Let the lock move at once to its next holder. Otherwise the holder is notified, and the lock
+    /// moves when the holder has released it or its lease has ended. With --now the old holder may
+    /// keep working for the rest of its lease, and only a fence protects the data
     #[arg(long)]
     now: bool,
     #[command(flatten)]
@@ -67,8 +67,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let moves = match args.now {
             true => "the lock is free for its next holder",
             false => {
-                "the lock moves to its next holder when this one has released it, or its lease has \
-                 ended"
+                "the lock moves to its next holder when this holder has released it, or its lease \
+                 has ended"
             }
         };
         let name = &args.name;

@@ -32,7 +32,7 @@ enum Command {
 /// Nodes, gateways and agents notice the new file within seconds, without a restart.
 #[derive(Debug, clap::Args)]
 struct RenewArgs {
-    /// The directory that `lockd init` made, with the authority's key in it
+    /// The directory that `lockd init` made, with the certificate authority's key in it
     dir: PathBuf,
     /// The certificates to renew, such as copies of those that nodes have; else all that are in the
     /// directory

@@ -44,7 +44,7 @@ enum Command {
 /// Makes a directory with the certificate, the key and the `client.toml` of a further client
 #[derive(Debug, clap::Args)]
 struct AddArgs {
-    /// The directory that `lockd init` made, with the authority's key in it
+    /// The directory that `lockd init` made, with the certificate authority's key in it
     dir: PathBuf,
     /// The client's name: lower-case letters, digits and hyphens
     name: String,
@@ -61,7 +61,7 @@ struct AddArgs {
     operator: bool,
 }
 
-/// Lists the certificates that the cell's authority has issued
+/// Lists the certificates that the cell's certificate authority has issued
 #[derive(Debug, clap::Args)]
 struct LsArgs {
     /// The directory that `lockd init` made
@@ -76,7 +76,7 @@ struct LsArgs {
 /// The value contains the private key: keep it in a store for secrets.
 #[derive(Debug, clap::Args)]
 struct ExportArgs {
-    /// The directory that `lockd init` made, with NAME; or the client's own directory
+    /// The directory that `lockd init` made, if NAME is given; else the client's own directory
     #[arg(conflicts_with = "config")]
     dir: Option<PathBuf>,
     /// The name of the client whose identity is exported
@@ -88,7 +88,7 @@ struct ExportArgs {
 /// Revokes all certificates of a name, so that the nodes refuse them
 #[derive(Debug, clap::Args)]
 struct RevokeArgs {
-    /// The directory that `lockd init` made, with the authority's key in it
+    /// The directory that `lockd init` made, with the certificate authority's key in it
     dir: PathBuf,
     /// The name to revoke, as `lockd client ls` shows it. Its files are not needed
     name: String,
@@ -224,7 +224,8 @@ fn revoke(args: &RevokeArgs) -> Result<ExitCode, Failure> {
     let mut text = match revoked.known {
         0 => format!(
             "revoked:       the name {name:?}, of which no certificate is known here: check the \
-             spelling, and upgrade nodes whose list `lockd status --wide` does not show\n"
+             spelling, and upgrade nodes whose revocation list `lockd status --wide` does not \
+             show\n"
         ),
         known if revoked.has_other_authorities => format!(
             "revoked:       the certificates of {name:?} that lockd issued ({known} known)\n"

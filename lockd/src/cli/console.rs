@@ -50,8 +50,8 @@ pub(super) struct Args {
     /// Where the console listens: a local address of this machine
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0", value_parser = local)]
     listen: Address,
-    /// Show which tokens this gateway's server has admitted, and what was refused: the address that
-    /// `metrics` in its gateway.toml names; may be repeated
+    /// The `metrics` address of a gateway, from its gateway.toml. The console then shows which
+    /// tokens its database has admitted, and which writes were refused; may be repeated
     #[arg(long = "gateway", value_name = "ADDRESS", value_parser = anywhere)]
     gateways: Vec<Address>,
     #[command(flatten)]
@@ -191,8 +191,9 @@ impl Console {
         let body = Limited::new(request.into_body(), CONSOLE_REQUEST_BYTES_MAX).collect();
         let body = body.await.map_err(|error| error.to_string());
         if shown.is_none_or(|shown| shown.as_ref() != self.authorization.as_ref()) {
-            let error = "the address has to end with # and the key: as `lockd console` printed it, \
-                         or from the file that [console] in node.toml names";
+            let error = "the address has to end with # and the key: open the URL as `lockd \
+                console` printed it, or take the console's key from the file that [console] in \
+                node.toml names";
             return refuse(StatusCode::FORBIDDEN, error);
         }
         let Ok(_place) = self.questions.try_acquire() else {

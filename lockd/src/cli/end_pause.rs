@@ -19,9 +19,10 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// Ends the pause after a restore early; only with an operator's identity
 ///
-/// Use it only when no client of the lost cell can still believe in a lock. The leader writes the
-/// request to its audit log. Locks in the backup stay with their `lost:` holders until these
-/// expire, or until `lockd break`.
+/// A restored cell grants no locks until the old leases have ended. Use this command only when no
+/// client of the lost cell can still rely on a lock. The leader writes the request to its audit
+/// log. Locks in the backup stay with their old holders, shown as `lost: NAME`, until these expire,
+/// or until `lockd break`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// The reason for ending the pause, for the audit log

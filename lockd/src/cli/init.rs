@@ -46,8 +46,8 @@ pub(super) struct Args {
     /// fences --highest` prints it, and --longest-ttl
     #[arg(long, requires_all = ["tokens_above", "longest_ttl"])]
     after_loss: bool,
-    /// The longest TTL or `hold` that any client of the lost cell had; the new cell grants no locks
-    /// for that long
+    /// The longest TTL, or `hold` time at an agent, that any client of the lost cell had; the new
+    /// cell grants no locks for that long
     #[arg(long, value_name = "TIME", value_parser = ttl, requires = "after_loss")]
     longest_ttl: Option<Millis>,
 }

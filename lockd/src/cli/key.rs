@@ -100,7 +100,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 /// checked.
 fn check_signers(dir: &Path, key: &str) -> Result<String, Failure> {
     let skipped = |reason: String| {
-        format!("not checked:   {reason}; first see that `lockd status` does not warn\n")
+        format!(
+            "not checked:   {reason}; first see that `lockd status` does not warn of different \
+             ticket keys\n"
+        )
     };
     let config = match cell_directory::inspector(dir) {
         Ok(config) => config,
@@ -131,7 +134,8 @@ fn check_signers(dir: &Path, key: &str) -> Result<String, Failure> {
             (_, Some(used)) if used == key => {}
             (_, Some(_)) => problems.push(format!("{name} signs with the old key")),
             (Facts::Unsupported, _) => unchecked.push_str(&format!(
-                "not checked:   {name} runs an earlier release, which needs a SIGHUP\n"
+                "not checked:   {name} runs an earlier release, which needs a SIGHUP to load the \
+                 new ticket key\n"
             )),
             _ => problems.push(format!("{name} does not say which key it signs with")),
         }

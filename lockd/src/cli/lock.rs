@@ -87,17 +87,18 @@ pub(super) struct Args {
     /// A label of the session, for `lockd sessions` and `lockd who`; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = labels::parse)]
     labels: Vec<Label>,
-    /// How long the lock outlives this process, should it die or be cut off
+    /// How long the lock stays held if this process dies or is cut off from the cell
     #[arg(long, value_name = "TIME", default_value = "10s",
           value_parser = humantime::parse_duration)]
     ttl: Duration,
     /// The action to take on the command when the lock is being lost
     #[arg(long, value_enum, value_name = "WHAT", default_value_t = OnLost::Term)]
     on_lost: OnLost,
-    /// How long the command gets between SIGTERM and SIGKILL; else the rest of the lease
+    /// How long the command gets between SIGTERM and SIGKILL when the lock is being lost; by
+    /// default the rest of the lease
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     grace: Option<Duration>,
-    /// Write the ticket to this inherited descriptor, and not into the environment
+    /// Write the ticket to this inherited file descriptor, and not into the environment
     #[arg(long, value_name = "N")]
     ticket_fd: Option<i32>,
     /// Exit code if the lock is not acquired

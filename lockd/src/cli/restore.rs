@@ -35,19 +35,20 @@ pub(super) struct Args {
     /// revocations are merged with those of the backup, and the newer ticket key is used
     #[arg(long, value_name = "DIR")]
     cell: Option<PathBuf>,
-    /// The current ticket key, if the command cannot tell which of two is newer
+    /// The file with the current ticket key, if the backup and --cell have different keys and the
+    /// command cannot tell which is newer
     #[arg(long, value_name = "FILE")]
     ticket_key: Option<PathBuf>,
     /// The `client.toml` with which to ask whether the cell still has a leader; needed only with
-    /// your own authority
+    /// your own certificate authority
     #[arg(long, value_name = "FILE")]
     ask_as: Option<PathBuf>,
     /// Begin without locks, and grant at once. Only safe if no client of the lost cell is left that
     /// could believe it holds a lock
     #[arg(long)]
     without_locks: bool,
-    /// The longest TTL or `hold` that any client had; the restored cell grants nothing for this
-    /// long. At least the longest one in the backup
+    /// The longest TTL, or `hold` time at an agent, that any client had; the restored cell grants
+    /// nothing for this long. At least the longest one in the backup
     #[arg(long, value_name = "TIME", value_parser = ttl, conflicts_with = "without_locks")]
     longest_ttl: Option<Millis>,
 }
@@ -133,8 +134,8 @@ fn report(args: &Args, restored: &Restored) -> String {
     }
     for dir in &restored.unmarked {
         text.push_str(&format!(
-            "{} could not be marked as replaced, so commands will not refuse it: use only {} from \
-             now on\n",
+            "{} could not be marked as replaced, so commands will not refuse that outdated \
+             directory: use only {} from now on\n",
             dir.display(),
             args.dir.display()
         ));
@@ -163,7 +164,7 @@ fn report(args: &Args, restored: &Restored) -> String {
     if !restored.numbers_noted {
         text.push_str(
             "the new node numbers could not be noted in the backup: give --cell with the new \
-             directory if you restore it again\n",
+             directory if you restore it again, so that no number is reused\n",
         );
     }
     if !restored.requests.is_empty() {

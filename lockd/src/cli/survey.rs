@@ -132,7 +132,10 @@ pub(super) fn differences(nodes: &[Node]) -> Vec<String> {
         )
     });
     let keys = groups(&nodes, |node| node.ticket_key().map(fingerprint)).map(|groups| {
-        format!("the nodes sign with different ticket keys ({groups}): copy `ticket.key` to all")
+        format!(
+            "the nodes sign with different ticket keys ({groups}): copy `ticket.key` to all nodes \
+             from the cell's directory"
+        )
     });
     let (ignoring, enforcing): (Vec<&Node>, Vec<&Node>) =
         nodes.iter().partition(|node| node.ignores_revocations());
@@ -146,7 +149,10 @@ pub(super) fn differences(nodes: &[Node]) -> Vec<String> {
         )
     });
     let lists = groups(&enforcing, Node::revocations).map(|groups| {
-        format!("the nodes have different revocation lists ({groups}): copy `crl.pem` to all")
+        format!(
+            "the nodes have different revocation lists ({groups}): copy `crl.pem` to all nodes \
+             from the cell's directory"
+        )
     });
     leftovers.chain(keys).chain(ignoring).chain(lists).collect()
 }

@@ -89,7 +89,8 @@ fn to_text(detail: &LockDetail, skipped: u32, wide: bool) -> String {
     if let Some(span) = detail.closed {
         let span = humantime::format_duration(span.into());
         text.push_str(&format!(
-            "closed for {span}: the session of its last holder expired\n"
+            "closed for {span}: the session of its last holder expired, and that holder had asked \
+             for this delay before the next grant\n"
         ));
     }
     text

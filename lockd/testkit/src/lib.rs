@@ -114,7 +114,9 @@ pub enum KitError {
     #[error("cannot make a cell: {0}")]
     Cell(String),
     /// No node leads, and none was elected while time passed.
-    #[error("no node leads: at most one of the three may be paused")]
+    #[error(
+        "no node leads: at most one of the three may be paused; resume a node of the test cell"
+    )]
     NoLeader,
     /// The awaited work did not finish in time.
     #[error("the operation did not finish within {within:?} of the test cell's clock")]
@@ -123,7 +125,7 @@ pub enum KitError {
         within: Duration,
     },
     /// The client has no session that could expire.
-    #[error("the client has no session at present")]
+    #[error("the client has no session at present, so there is none to expire")]
     NoSession,
 }
 

@@ -20,18 +20,24 @@ pub enum StoreError {
     /// The data directory contains no log store, although one was expected.
     #[error(
         "{}: no store here; if its volume is not mounted yet, mount it and start again; a node \
-         that lost its disk must be replaced by a new node, because an empty one would break the \
-         promises of the old one", path.display()
+         that lost its disk must be replaced by a new node, because with an empty disk it would \
+         forget its votes, and the cell could grant a lock twice", path.display()
     )]
     Missing {
         /// The directory in which no log store was found.
         path: PathBuf,
     },
     /// A log store already exists in the directory where a new one was to be created.
-    #[error("{}: exists already; a store is created once only", path.display())]
+    #[error(
+        "{}: exists already; a store is created once only, so give a new data directory",
+        path.display()
+    )]
     Exists { path: PathBuf },
     /// The creation of the store was interrupted.
-    #[error("{}: was never finished; remove it and initialise the node again", path.display())]
+    #[error(
+        "{}: this data directory was never finished (its creation was interrupted); remove it and \
+         initialise the node again", path.display()
+    )]
     Unfinished { path: PathBuf },
     /// Another process has the store open.
     #[error("{}: in use by another process; stop that one first", path.display())]
@@ -59,13 +65,19 @@ pub enum StoreError {
         expected: NodeId,
     },
     /// The store on disk has a format version that this program cannot read.
-    #[error("the store has format {found}; this program reads format {FORMAT_VERSION} only")]
+    #[error(
+        "the store has format {found}; this program reads format {FORMAT_VERSION} only: start the \
+         version of lockd that wrote it"
+    )]
     WrongVersion { found: u8 },
     /// Data that peers cannot repair is damaged.
     #[error("the store's {what} is damaged; replace this node")]
     Damaged { what: &'static str },
     /// A batch does not continue the stored log, which is a bug.
-    #[error("a write begins with slot {first}, but the log ends with {end}")]
+    #[error(
+        "internal error: a write begins with slot {first}, but the log ends with {end}, so it was \
+         refused"
+    )]
     NotContiguous {
         /// The first slot of the write batch.
         first: Slot,
@@ -73,7 +85,7 @@ pub enum StoreError {
         end: Slot,
     },
     /// A batch contradicts itself or the store, which is a bug.
-    #[error("a write is inconsistent: {what}")]
+    #[error("internal error: a write is inconsistent: {what}; it was not written to the log")]
     Inconsistent { what: &'static str },
     /// The snapshot is missing or damaged.
     #[error("{}: {what}", path.display())]
@@ -84,8 +96,8 @@ pub enum StoreError {
     },
     /// The disk is full.
     #[error(
-        "{}: the disk is full, and what the last write left there is unknown, so nothing more is \
-         written; free some space and start again", path.display()
+        "{}: the disk is full, and the last write may be incomplete, so nothing more is written; \
+         free some space and start again", path.display()
     )]
     Full {
         /// The file that could not grow because the disk is full.

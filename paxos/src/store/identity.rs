@@ -107,11 +107,15 @@ impl Record {
             what,
         };
         if inode(files)? != self.inode {
-            return Err(copied("its identity file is another file now"));
+            return Err(copied(
+                "its identity file is another file now, with a new inode",
+            ));
         }
         let machine = machine(files);
         if !machine.is_empty() && !self.machine.is_empty() && machine != self.machine {
-            return Err(copied("this is another machine"));
+            return Err(copied(
+                "this is another machine than the one that it was last used on",
+            ));
         }
         Ok(())
     }

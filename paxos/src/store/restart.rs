@@ -63,7 +63,7 @@ pub(super) fn check_snapshot<F: Files>(
     }
     Err(StoreError::Snapshot {
         path: snapshots.path(meta.slot),
-        what: "the snapshot is another than the one that the log is to be cut behind",
+        what: "the snapshot differs from the one that was to replace the older log entries",
     })
 }
 

@@ -20,7 +20,7 @@ pub(super) fn step(
     numbers.promised = batch.promised.unwrap_or(old.promised);
     numbers.accepted = batch.accepted.unwrap_or(old.accepted);
     if numbers.promised < old.promised {
-        return inconsistent("it lowers the promise");
+        return inconsistent("it would take back this node's vote in a leader election");
     }
     let changed = (batch.membership.is_some() || batch.snapshot.is_some()).then(|| Base {
         membership: batch
@@ -44,7 +44,7 @@ pub(super) fn step(
     numbers.first = numbers.first.max(batch.keep_from.min(covered.next()));
     numbers.decided = batch.decided;
     if numbers.decided > numbers.end.max(covered) {
-        return inconsistent("more is decided than is in the log");
+        return inconsistent("it marks more entries as committed than the log has");
     }
     Ok((numbers, changed))
 }
@@ -84,7 +84,7 @@ fn extend(numbers: &mut Numbers, batch: &WriteBatch) -> Result<(), StoreError> {
     }
     if bytes_of(&batch.entries) > FRAME_BYTES_MAX / 2 {
         return Err(StoreError::Inconsistent {
-            what: "it is larger than a frame may be",
+            what: "it exceeds the size limit of one write",
         });
     }
     numbers.end = numbers.end.max(last);

@@ -90,7 +90,8 @@ pub enum ConnectError {
     },
     /// A node's certificate was not issued by the CA of this configuration.
     #[error(
-        "the certificate of {address} is not trusted ({detail}): `ca` must be the CA of the cell"
+        "the certificate of {address} is not trusted ({detail}): `ca` must be the CA of the cell; \
+         check `ca` and `nodes` in the client's configuration"
     )]
     NodeNotTrusted {
         /// Address at which the node was dialled.
@@ -99,7 +100,10 @@ pub enum ConnectError {
         detail: String,
     },
     /// A node belongs to another cell than the one in the client's configuration.
-    #[error("{address} belongs to cell {theirs}, not to {ours}: correct `cell` or `nodes`")]
+    #[error(
+        "{address} belongs to cell {theirs}, not to {ours}: correct `cell` or `nodes` in the \
+         client's configuration"
+    )]
     OtherCell {
         /// Address at which the node was dialled.
         address: String,
@@ -140,7 +144,8 @@ pub enum ConnectError {
     /// Nodes answer and name the leader, which cannot be reached from here.
     #[error(
         "the cell's leader is at {leader}, which this client could not reach within {within:?} \
-         ({reason}): give the nodes addresses that clients reach as well"
+         ({reason}): give the nodes addresses that clients reach as well, or open the firewall to \
+         this address"
     )]
     LeaderUnreachable {
         /// How long the client tried to reach the cell.

@@ -394,7 +394,8 @@ impl Clients {
             tracing::error!(
                 client = connection.identity,
                 %error,
-                "cannot encode an answer as a frame; closing the client's connection"
+                "internal error: cannot encode an answer as a frame; closing the client's \
+                 connection"
             );
             connection.closing = true;
         }
@@ -402,7 +403,7 @@ impl Clients {
             tracing::warn!(
                 client = connection.identity,
                 "the client does not read its answers, and too many are queued; closing its \
-                 connection"
+                 connection. Check whether that client is paused or overloaded"
             );
             connection.outbox.clear();
             connection.closing = true;

@@ -93,7 +93,8 @@ impl Core {
             tracing::warn!(
                 late_ms = stall.as_millis(),
                 "the node stood still (its process or machine was paused): all sessions are \
-                 extended by that time"
+                 extended by that time, so that no client loses a lock for it. If this repeats, \
+                 check the machine for CPU starvation or swapping"
             );
             leading.leases.extend_all(now, stall);
         }

@@ -113,7 +113,7 @@ impl State {
         let opened = self.open(PAUSE_NONCE, pause, PAUSE, about);
         opened.map_err(|_| {
             "the backup has the maximum number of sessions, and the restore needs one more for its \
-             pause"
+             pause in granting locks: use another backup"
         })?;
         Ok(self)
     }
@@ -144,9 +144,10 @@ fn skip(counter: u64, now: u64) -> Result<u64, &'static str> {
     if clock > counted {
         return Ok(counter - counted + clock);
     }
-    let era = Token(counter)
-        .next_era()
-        .ok_or("the cell's token or session numbers are used up")?;
+    let era = Token(counter).next_era().ok_or(
+        "the cell's token or session numbers are used up, so the restored cell cannot continue \
+         above them",
+    )?;
     Ok(era.0 + clock)
 }
 

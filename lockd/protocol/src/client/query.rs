@@ -133,8 +133,8 @@ pub enum ReconfigureRefusal {
     NotOperator,
     /// The membership is not in the epoch that the request named.
     #[error(
-        "the membership has changed meanwhile, and is in epoch {epoch}: check `lockd member ls`, \
-         and repeat the command"
+        "the membership has changed meanwhile, and is in epoch {epoch} (its version number): check \
+         `lockd member ls`, and repeat the command"
     )]
     OtherEpoch {
         /// The current epoch of the membership.

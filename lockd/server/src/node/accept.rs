@@ -128,7 +128,8 @@ fn tell_failure(address: SocketAddr, error: &ConnectionError) {
         tracing::warn!(%address, reason, "a handshake failed on an incoming QUIC connection");
     } else if is_of_tls(error) {
         let message = "a handshake failed: the other side's certificate is not of this cell's \
-                       authority, or is revoked";
+            authority, or is revoked; check the client or node at that address with `lockd \
+            check-config`";
         tracing::warn!(%address, %error, message);
     } else {
         tracing::info!(%address, %error, "a handshake failed on an incoming QUIC connection");
@@ -176,7 +177,8 @@ async fn hear_stream(
                     let address = connection.remote_address();
                     tracing::warn!(
                         %peer, %address, reason,
-                        "refusing a node that connected to this one as a peer"
+                        "refusing a node that connected to this one as a peer; correct or stop \
+                         that node, as `reason` says"
                     );
                     return connection.close(code, reason.as_bytes());
                 }
@@ -199,7 +201,8 @@ async fn hear_stream(
                     tracing::warn!(
                         %peer,
                         reason,
-                        "cannot decode a message from a peer; closing the connection"
+                        "cannot decode a message from a peer; closing the connection. Check that \
+                         all nodes run compatible versions of lockd"
                     );
                     connection.close(transport::CLOSE_BAD_BYTES, reason.as_bytes());
                     return;

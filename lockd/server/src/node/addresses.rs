@@ -45,7 +45,7 @@ impl AddressBook {
                     tracing::warn!(
                         %error,
                         "cannot save the peers' addresses, so a backup of this node may have \
-                         outdated ones"
+                         outdated ones; check the data directory's permissions and free space"
                     );
                 }
             }

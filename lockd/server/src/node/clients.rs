@@ -43,7 +43,10 @@ impl Rejection {
             Some(Role::Client(_) | Role::Operator(_)) => {
                 "a client's certificate cannot be used by a node"
             }
-            None => "the certificate is neither a node's nor a client's",
+            None => {
+                "the certificate is neither a node's nor a client's: it lacks the DNS name that \
+                 gives it a role (docs/credentials.md)"
+            }
         };
         Rejection::new(Dismissal::CERTIFICATE, reason)
     }
@@ -78,7 +81,11 @@ pub(super) fn verify(
         expired,
     } = Subject::of(certificate);
     if let Some(at) = expired {
-        tracing::warn!(%address, "the certificate of a client has expired on {at}");
+        tracing::warn!(
+            %address,
+            "the certificate of a client has expired on {at}, so the client is refused; renew it \
+             with `lockd cert renew`"
+        );
         return Err(Rejection::new(Dismissal::EXPIRED, format!("on {at}")));
     }
     let serials = serials_of(certificate, role.as_ref(), serial);

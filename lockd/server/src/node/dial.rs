@@ -71,7 +71,8 @@ impl Dialler {
             let reason = b"another node was expected here";
             connection.close(transport::CLOSE_WRONG_ROLE, reason);
             Err(Ended::of(format!(
-                "the certificate at that address is not the expected node's, but {found:?}"
+                "the certificate at that address is not the expected node's, but {found:?}; check \
+                 the addresses in node.toml"
             )))
         };
         reach::at(&address.to_string(), HANDSHAKE_TIMEOUT, Ended::of, attempt).await

@@ -46,7 +46,7 @@ fn warn(path: &Path, whose: &str, remedy: &str) {
         match validity.is_over() {
             true => tracing::error!(
                 %path,
-                "{warning}: other nodes and clients refuse this one; {remedy} and put it in its \
+                "{warning}: other nodes and clients refuse this node; {remedy} and put it in its \
                  place"
             ),
             false => tracing::warn!(

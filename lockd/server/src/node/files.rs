@@ -161,7 +161,8 @@ impl FileWork {
                 tracing::warn!(
                     slot = meta.slot.0,
                     %error,
-                    "a snapshot received from a peer is invalid, and is discarded"
+                    "a snapshot received from a peer is invalid, and is discarded; the transfer \
+                     starts again"
                 );
                 Done::ChunkStored(meta, 0)
             }

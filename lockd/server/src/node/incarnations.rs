@@ -75,7 +75,8 @@ impl PeerIncarnations {
         }
         if hello.node != certified {
             let reason = format!(
-                "node {} has the certificate of node {certified}",
+                "node {} has the certificate of node {certified}: give each node its own \
+                 certificate",
                 hello.node
             );
             return Err(refusal(transport::CLOSE_WRONG_ROLE, reason));

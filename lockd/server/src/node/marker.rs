@@ -55,7 +55,8 @@ fn work(
                 tracing::warn!(
                     %error,
                     "cannot update the marker file in the data directory: this node may not notice \
-                     if its disk is restored from a backup"
+                     if its disk is restored from a backup. Check the directory's permissions and \
+                     free space"
                 );
             }
             Err(_) => {}

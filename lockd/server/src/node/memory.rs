@@ -37,7 +37,8 @@ fn work(store: &FileStore, reports: &Reports, inbox: &Receiver<PeerMemory>) {
                 tracing::warn!(
                     %error,
                     "cannot save the other nodes' progress in the data directory: after a restart, \
-                     this node may not notice that a peer's disk was rolled back"
+                     this node may not notice that a peer's disk was rolled back. Check the \
+                     directory's permissions and free space"
                 );
             }
             Err(_) => {}

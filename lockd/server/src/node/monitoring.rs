@@ -195,7 +195,11 @@ impl Endpoint {
             thread: Some(thread),
         };
         let begun = begun.recv();
-        begun.unwrap_or_else(|_| Err(io::Error::other("the monitoring thread has ended")))?;
+        begun.unwrap_or_else(|_| {
+            Err(io::Error::other(
+                "internal error: the monitoring thread has ended while it was starting",
+            ))
+        })?;
         Ok(endpoint)
     }
 }

@@ -59,7 +59,10 @@ impl PeerLink {
             Ok(())
         });
         if let Err(error) = framed {
-            tracing::error!(%error, "cannot encode a message to a peer as a frame; it is not sent");
+            tracing::error!(
+                %error,
+                "internal error: cannot encode a message to a peer as a frame; it is not sent"
+            );
         }
         outbox.wake.notify_one();
     }

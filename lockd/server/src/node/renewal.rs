@@ -41,7 +41,10 @@ pub(super) async fn keep_current(
     tcp: Sender<Arc<ServerConfig>>,
 ) {
     if config.crl.is_none() {
-        tracing::warn!("node.toml has no line `crl`, so this node accepts revoked certificates");
+        tracing::warn!(
+            "node.toml has no line `crl`, so this node accepts revoked certificates; to refuse \
+             them, add `crl = \"crl.pem\"` and restart the node"
+        );
         shell.core().report_fact("crl", "off".to_owned());
     }
     if let Some(commit) = version::commit() {
@@ -80,7 +83,11 @@ pub(super) async fn keep_current(
         let tls = match tls {
             Ok(tls) => tls,
             Err(error) => {
-                tracing::error!(%error, "cannot reload: the certificates stay as they were");
+                tracing::error!(
+                    %error,
+                    "cannot reload: the certificates stay as they were; correct the file that the \
+                     error names"
+                );
                 continue;
             }
         };
@@ -88,7 +95,7 @@ pub(super) async fn keep_current(
         tcp.send_replace(tls.tcp);
         shell.links().dial_with(peers::client_config(tls.peer));
         let revoked = tls.revoked.len();
-        tracing::info!(revoked, "read the certificates again");
+        tracing::info!(revoked, "this node has read the certificates again");
         shell.revoke(tls.revoked);
         report_revocations(&shell);
     }

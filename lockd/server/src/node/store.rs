@@ -97,7 +97,8 @@ pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileSt
             %file,
             offset,
             slot,
-            "a record on this node's disk is damaged; the other nodes have a copy"
+            "a record on this node's disk is damaged; the other nodes have a copy, from which this \
+             node will try to repair it"
         );
     }
     if report.harmless + report.untold > 0 {
@@ -105,7 +106,9 @@ pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileSt
         tracing::warn!(
             harmless,
             untold,
-            "the node's disk has further damaged places, which are not logged one by one"
+            "the node's disk has further damaged places, which are not logged one by one \
+             (`harmless` ones lost no data); replace the node if DAMAGED in `lockd status` keeps \
+             growing"
         );
     }
     Ok(Arc::new(store))

@@ -87,7 +87,8 @@ pub(super) fn socket_budget(own_process: bool) -> usize {
         tracing::warn!(
             remedy = open_files::REMEDY,
             "the limit of {limit} open files is enough for {sockets} TCP connections, and a node \
-             serves up to {CLIENT_CONNECTIONS_MAX} clients"
+             serves up to {CLIENT_CONNECTIONS_MAX} clients; TCP connections beyond {sockets} will \
+             be refused"
         );
     }
     TCP_SOCKETS_MAX.min(sockets)

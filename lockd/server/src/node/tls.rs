@@ -283,7 +283,10 @@ fn revocation_lists(
     let lists = CertificateRevocationListDer::pem_file_iter(path).and_then(Iterator::collect);
     let lists: Vec<_> = lists.map_err(|error| file_error(path, error))?;
     if lists.is_empty() {
-        return Err(file_error(path, "there is no revocation list in this file"));
+        return Err(file_error(
+            path,
+            "there is no revocation list in this file: put the cell's crl.pem there",
+        ));
     }
     Ok(lists)
 }

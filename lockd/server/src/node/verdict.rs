@@ -88,7 +88,11 @@ pub(super) fn record_failure(data: &Path, error: &ServeError) {
     // timeout, because a failed disk may never answer.
     let _ = Worker::<Infallible>::start("lockd-verdict", move |_| {
         if let Err(error) = write(&data, DISK_FAILED, &reason) {
-            tracing::warn!(%error, "cannot record the disk's failure in the data directory");
+            tracing::warn!(
+                %error,
+                "cannot record the disk's failure in the data directory, so the next start will \
+                 not remember it; replace this node"
+            );
         }
     });
 }
@@ -111,8 +115,8 @@ pub(super) async fn record_rollback(
     tracing::error!(
         %cause,
         reason,
-        "cannot record that this node must not vote: it stays out of the cell and keeps trying; \
-         do not restart it"
+        "cannot record that this node must not vote after its disk was rolled back: it stays out \
+         of the cell and keeps trying; do not restart it, but replace it"
     );
     let retries = async {
         while write(data, ROLLED_BACK, &reason).is_err() {

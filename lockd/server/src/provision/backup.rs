@@ -83,9 +83,9 @@ pub enum BackupError {
     /// The operator has not stated how long clients of the lost cell may still assume that they
     /// hold their locks.
     #[error(
-        "{loss}. To confirm that, say for how long a client may still believe in its lock: \
-         `--longest-ttl TIME`, with the longest TTL or `hold` of any client (in this backup {}), \
-         or `--without-locks` if all of them were stopped",
+        "{loss}. To confirm that, say for how long a client of the lost cell may still believe in \
+         its lock: `--longest-ttl TIME`, with the longest TTL or `hold` of any client (in this \
+         backup {}), or `--without-locks` if all of them were stopped",
         humantime::format_duration((*longest).into())
     )]
     Unconfirmed { loss: Loss, longest: Millis },
@@ -113,8 +113,8 @@ pub enum BackupError {
     NoAuthorityKey(PathBuf),
     /// The backup's timestamp is in the future, so this machine's clock is behind.
     #[error(
-        "the clock of this machine is behind that of the backup: set it first, because the new \
-         tokens follow from the time"
+        "the clock of this machine is behind that of the backup: set it first, because the \
+         restored cell's tokens are derived from the time"
     )]
     Clock,
     /// A key, a certificate, the state or `backup.toml` is missing or cannot be used.
@@ -229,7 +229,8 @@ impl Backup {
             files::parse(&read(&path)?).map_err(|error| unusable(&path, error))?;
         if manifest.version != VERSION {
             let reason = format!(
-                "it has version {}, and this program reads version {VERSION}",
+                "it has version {}, and this program reads version {VERSION}: restore it with the \
+                 release of lockd that made the backup",
                 manifest.version
             );
             return Err(unusable(&path, reason).into());

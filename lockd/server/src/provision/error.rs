@@ -27,8 +27,8 @@ pub enum InitError {
     Taken(PathBuf),
     /// No certificate of this name is known.
     #[error(
-        "no certificate of {0:?} is in the register, and there is no {0}/cert.pem: `lockd client \
-         ls` shows the names; --unlisted revokes a client's name anyway"
+        "no certificate of {0:?} is in the register of issued certificates, and there is no \
+         {0}/cert.pem: `lockd client ls` shows the names; --unlisted revokes a client's name anyway"
     )]
     NotIssued(String),
     /// The identity to revoke has a certificate from another CA, and only that CA can revoke it.

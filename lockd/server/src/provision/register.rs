@@ -83,7 +83,7 @@ impl Register {
         if register.version != VERSION {
             return Err(unusable(
                 &path,
-                "a later release wrote it: use that release",
+                "a later release wrote it: use that release of lockd",
             ));
         }
         match register.entries.iter().find(|it| it.serial().is_none()) {

@@ -111,13 +111,17 @@ fn renew_one(
         X509Certificate::from_der(own).map_err(|error| no_good(&error.to_string()))?;
     // Check that the cell's CA signed the old certificate, because its sender could have forged it.
     if !is_signed_by(&chain, parsed.validity().not_before.timestamp(), authority) {
-        return Err(no_good("it is not of this cell's authority"));
+        return Err(no_good(
+            "it is not of this cell's authority: have its issuer renew it",
+        ));
     }
     if is_revoked(revoked, &path)? {
-        return Err(no_good("it has been revoked: add the client again"));
+        return Err(no_good(
+            "it has been revoked: add the client again with `lockd client add`",
+        ));
     }
     let Subject { role, rights, .. } = Subject::of(own);
-    let role = role.ok_or_else(|| no_good("it is neither a node's nor a client's"))?;
+    let role = role.ok_or_else(|| no_good("it is neither a node's nor a client's certificate"))?;
     let key = parsed.public_key();
     let key = PublicKey::of(key.raw, &key.subject_public_key.data);
     let key = key.ok_or_else(|| no_good("its key is of a type that lockd does not support"))?;

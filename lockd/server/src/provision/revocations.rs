@@ -45,7 +45,10 @@ impl Revocations {
         let lists = text.split_inclusive(LIST_END);
         let mut lists = lists.filter(|part| part.contains("-----BEGIN ")).peekable();
         if lists.peek().is_none() {
-            return Err(unusable(&path, "there is no revocation list in this file"));
+            return Err(unusable(
+                &path,
+                "there is no revocation list in this file: put an intact crl.pem there",
+            ));
         }
         for pem in lists {
             let der = CertificateRevocationListDer::from_pem_slice(pem.as_bytes());

@@ -28,9 +28,13 @@ impl Credentials<'_> {
             let due = tokio::time::timeout(WARNING_INTERVAL, self.reloads.next()).await;
             if due.is_ok() {
                 match self.reload(client) {
-                    Ok(()) => tracing::info!("read the configuration again"),
+                    Ok(()) => tracing::info!("the agent has read the configuration again"),
                     Err(Failure { message: error, .. }) => {
-                        tracing::error!(error, "cannot reload: the configuration stays as it was");
+                        tracing::error!(
+                            error,
+                            "cannot reload: the configuration stays as it was; correct the agent's \
+                             client configuration"
+                        );
                     }
                 }
             }

@@ -54,7 +54,8 @@ async fn hold(
             tracing::warn!(
                 lock = %guard.name(),
                 %why,
-                "a lock was lost while a program held it through this agent"
+                "a lock was lost while a program held it through this agent; the program must stop \
+                 its work under that lock"
             );
         }
         // Reserve room in the response's channel before building the lock's status line, so that

@@ -259,7 +259,8 @@ impl Kept {
         if !std::mem::replace(&mut self.is_loss_reported, true) {
             tracing::warn!(
                 lock = %self.guard.name(), %why,
-                "a lock that this agent kept for a program (with `hold`) was lost"
+                "a lock that this agent kept for a program (with `hold`) was lost; the program is \
+                 told when it next renews the lock"
             );
             self.losses
                 .record(self.key.clone(), self.describe_loss(why));

@@ -102,9 +102,9 @@ impl Metrics {
 
     fn registry(&self) -> Registry {
         let mut all = Registry::with_prefix("lockd_agent");
-        let help = "Connections of programs now";
+        let help = "Open connections from programs to this agent";
         all.register("connections", help, self.connections.clone());
-        let help = "Connections of programs so far";
+        let help = "Connections from programs that this agent has accepted";
         all.register("accepted", help, self.accepted.clone());
         let help = "Requests whose locks are held now";
         all.register("holds", help, self.holds.clone());
@@ -112,7 +112,7 @@ impl Metrics {
         all.register("losses", help, self.losses.clone());
         let help = "Requests that were refused, by HTTP status";
         all.register("refusals", help, self.refusals.clone());
-        let help = "From a request to its grant";
+        let help = "Time from a request for a lock to its grant";
         all.register_with_unit("acquire", help, Unit::Seconds, self.acquisitions.clone());
         let help = "Whether the cell answered when it was last asked";
         all.register("cell_up", help, self.cell_up.clone());

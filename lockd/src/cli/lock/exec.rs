@@ -47,8 +47,10 @@ pub(in crate::cli) fn run(args: &Args) -> Failure {
     let program = program.to_string_lossy();
     match error.kind() {
         ErrorKind::NotFound if arguments.is_empty() && is_shell_line(&program) => {
-            let message =
-                format!("{program}: {error}; there is no shell here: write `sh -c '...'`");
+            let message = format!(
+                "{program}: {error}; there is no shell here to split the command line: write `sh \
+                 -c '...'`"
+            );
             Failure::new(exit::NOT_FOUND, message)
         }
         ErrorKind::NotFound => Failure::new(exit::NOT_FOUND, format!("{program}: {error}")),

@@ -126,7 +126,7 @@ pub(super) fn kill(processes: &[Process]) -> Vec<&Process> {
 pub(super) fn warn_out_of_reach(pid: i32, name: &str) {
     say(format_args!(
         "no right to end process {pid} ({name}), which the command has started: it may keep \
-         running while another holder has the lock"
+         running while another holder has the lock; end it yourself, as root"
     ));
 }
 

@@ -24,7 +24,8 @@ pub(super) enum OnLost {
     Term,
     /// Send SIGKILL to the command and its descendants before anyone else can have the lock
     Kill,
-    /// Let the command keep running after the lock is lost: the data must be fenced
+    /// Let the command keep running after the lock is lost; safe only if a fence refuses its late
+    /// writes
     Ignore,
 }
 

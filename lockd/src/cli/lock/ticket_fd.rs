@@ -47,7 +47,10 @@ impl TicketFd {
             .custom_flags(OFlags::NONBLOCK.bits().cast_signed())
             .open(format!("/proc/self/fd/{number}"))
             .map_err(|error| match error.raw_os_error() {
-                Some(ENXIO) => wrong("nobody has the reading end of this pipe, or it is a socket"),
+                Some(ENXIO) => wrong(
+                    "nobody has the reading end of this pipe, or it is a socket: give a file, or a \
+                     pipe that has a reader",
+                ),
                 _ => wrong(&error.to_string()),
             })?;
         nix::unistd::close(number).map_err(|error| wrong(&error.to_string()))?;
@@ -59,7 +62,9 @@ impl TicketFd {
         let line = format!("{tickets}\n");
         self.file.write_all(line.as_bytes()).map_err(|error| {
             let why = match error.kind() {
-                ErrorKind::WouldBlock => "the pipe is full".to_owned(),
+                ErrorKind::WouldBlock => "the pipe is full, so the ticket cannot be written: read \
+                    from its other end"
+                    .to_owned(),
                 _ => error.to_string(),
             };
             Failure::other(format!("--ticket-fd {}: {why}", self.number))

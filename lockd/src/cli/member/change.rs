@@ -77,7 +77,7 @@ struct CommonArgs {
     /// How many nodes it will take to elect a leader, with --accept-quorum; majorities if not given
     #[arg(long, value_name = "N", requires = "accept_quorum")]
     prepare_quorum: Option<u8>,
-    /// How many nodes must accept a log entry to decide it, with --prepare-quorum
+    /// How many nodes must accept a log entry to commit it, with --prepare-quorum
     #[arg(long, value_name = "N", requires = "prepare_quorum")]
     accept_quorum: Option<u8>,
     /// Change the membership even if too few of the remaining members are reachable for a quorum,
@@ -162,7 +162,7 @@ async fn perform(
         match ask(&client, args, status.epoch, change).await {
             Ok(()) => {
                 asked = true;
-                progress.say("the membership is being changed");
+                progress.say("the membership is being changed; waiting until that is done");
             }
             Err(ReconfigureError::Refused(refusal)) => match refusal {
                 ReconfigureRefusal::NotCaughtUp { .. }

@@ -28,8 +28,8 @@ use crate::cli::{output, run_async};
 /// The cell must be reachable, because it knows the members and their numbers.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The directory that `lockd init` made. It needs the authority's key, unless you use your own
-    /// authority
+    /// The directory that `lockd init` made. It needs the certificate authority's key, unless you
+    /// use your own authority
     dir: PathBuf,
     /// The new node's address; a free port of this machine if not given
     #[arg(long, value_name = "HOST:PORT")]
@@ -128,8 +128,8 @@ pub(super) fn adopt(args: &AdoptArgs) -> Result<ExitCode, Failure> {
     let config = NodeConfig::load(&args.config).map_err(Failure::usage)?;
     FileStore::adopt(&config.data).map_err(Failure::other)?;
     let obstacle = lockd_server::node::check_data(&config).err();
-    warn(
-        obstacle.map(|error| format!("the data is adopted, but the node will not start: {error}")),
-    );
+    warn(obstacle.map(|error| {
+        format!("the data is adopted at its new location, but the node will not start: {error}")
+    }));
     Ok(ExitCode::SUCCESS)
 }

@@ -97,7 +97,7 @@ impl<F: Files> IncomingSnapshot<F> {
     fn complete(&mut self) -> Result<(), StoreError> {
         let path = self.files.path(&self.name);
         if !self.is_complete() || self.body.crc() != self.meta.crc {
-            let what = "the snapshot received is not what its meta says";
+            let what = "the snapshot received from a peer has the wrong length or checksum";
             return Err(StoreError::Snapshot { path, what });
         }
         let written = self.body.finish(&self.file);

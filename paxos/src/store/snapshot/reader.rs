@@ -28,7 +28,9 @@ impl<F: Files> SnapshotReader<F> {
         if reader.meta.slot == slot {
             Ok(reader)
         } else {
-            Err(reader.wrong("the snapshot of another slot"))
+            Err(reader.wrong(
+                "the snapshot is damaged: it is of another log position than its file name says",
+            ))
         }
     }
 
@@ -100,7 +102,7 @@ impl<F: Files> SnapshotReader<F> {
         let length = self.file.length();
         let length = length.map_err(|source| StoreError::io(self.path.clone(), source))?;
         if crc != self.meta.crc || length != file_bytes(self.meta.bytes) {
-            return Err(self.wrong("the snapshot is not what its header says"));
+            return Err(self.wrong("the snapshot is damaged: its length or checksum is wrong"));
         }
         Ok(())
     }

@@ -93,7 +93,7 @@ pub(super) fn publish<F: Files>(
     if written.meta() != meta {
         return Err(StoreError::Snapshot {
             path: files.path(name),
-            what: "its header is not what was written",
+            what: "the new snapshot's header was read back differently than it was written",
         });
     }
     written.verify()?;
@@ -104,7 +104,7 @@ pub(super) fn publish<F: Files>(
     renamed.map_err(|source| match source.kind() {
         ErrorKind::NotFound => StoreError::Snapshot {
             path: files.path(name),
-            what: "a newer snapshot made it needless, and it was removed",
+            what: "this snapshot was removed, because a newer one has replaced it",
         },
         _ => StoreError::io(files.path(&snapshot), source),
     })

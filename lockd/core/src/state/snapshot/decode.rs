@@ -37,7 +37,10 @@ pub enum SnapshotError {
         reason: postcard::Error,
     },
     /// An item of the snapshot violates a limit, or contradicts the items before it.
-    #[error("the snapshot is damaged at item {item}: {what}")]
+    #[error(
+        "the snapshot is damaged at item {item}: {what}; it cannot be loaded, so an intact copy \
+         from another node or backup is needed"
+    )]
     Impossible {
         /// The index of the offending item in the snapshot, counted from 0.
         item: u64,

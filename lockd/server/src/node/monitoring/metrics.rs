@@ -31,7 +31,7 @@ pub(super) fn registry(metrics: &Metrics, shared: &Shared) -> Registry {
     for (name, help, value) in counts(metrics) {
         all.register(name, help, ConstCounter::new(value));
     }
-    let help = "Time for which a restored cell still grants nothing; else 0";
+    let help = "Time until a restored cell grants locks again; 0 if it is not paused";
     let pause = ConstGauge::new(metrics.pause.map_or(0, |left| left.0 / 1000 + 1));
     all.register_with_unit("pause_remaining", help, Unit::Seconds, pause);
     let help = "Grants that ended without a release by their holder";
@@ -43,7 +43,7 @@ pub(super) fn registry(metrics: &Metrics, shared: &Shared) -> Registry {
     let help = "TCP connections that this node relays to the leader now";
     all.register("relayed_connections", help, shared.relays.clone());
     register_peers(&mut all, metrics);
-    let help = "Time to make a batch of the log durable";
+    let help = "Duration of a write to the replicated log, including its sync to disk";
     let writes = shared.log_writes.clone();
     all.register_with_unit("log_write", help, Unit::Seconds, writes);
     let help = "Unix time at which each certificate of the node expires";
@@ -73,17 +73,17 @@ fn states(metrics: &Metrics) -> Vec<Row> {
         ),
         (
             "leader",
-            "The node that leads, as far as is known; else 0",
+            "Number of the leader that this node knows; 0 if it knows none",
             leader,
         ),
         (
             "voting",
-            "Whether the node is a member",
+            "Whether the node is a voting member of the cell",
             status.votes.into(),
         ),
         (
             "epoch",
-            "Epoch of the cell's membership",
+            "Epoch of the cell's membership: a number that rises with each change of members",
             status.epoch.into(),
         ),
         ("connections", "Client connections now", metrics.connections),
@@ -93,20 +93,24 @@ fn states(metrics: &Metrics) -> Vec<Row> {
         ("waiters", "Acquisitions that wait", metrics.waiters),
         (
             "pending_renewals",
-            "Renewals that wait for a quorum",
+            "Session renewals that wait until a quorum of nodes has confirmed the leader",
             metrics.pending_renewals,
         ),
         (
             "pending_queries",
-            "Queries that wait for a quorum",
+            "Queries that wait until a quorum of nodes has confirmed the leader",
             metrics.pending_queries,
         ),
         (
             "missing_entries",
-            "Decided entries that were not applied yet",
+            "Committed log entries that this node has not applied yet",
             metrics.missing,
         ),
-        ("log_entries", "Entries that the log keeps", log),
+        (
+            "log_entries",
+            "Entries in this node's copy of the replicated log",
+            log,
+        ),
     ]
 }
 
@@ -114,7 +118,7 @@ fn sizes(metrics: &Metrics) -> [Row; 3] {
     [
         (
             "pending_commands",
-            "Commands that wait for the log",
+            "Size of the requests that wait to be written to the replicated log",
             metrics.pending_bytes,
         ),
         (
@@ -143,27 +147,27 @@ fn counts(metrics: &Metrics) -> Vec<Row> {
         ),
         (
             "late_renewals",
-            "Renewals of sessions that the log had recorded as silent",
+            "Session renewals after more than half of the TTL, or late after a change of leader",
             counts.late_renewals,
         ),
         (
             "elections",
-            "Elections of the cell, won or not",
+            "Leader elections in the cell, including those that nobody won",
             status.round,
         ),
         (
             "confirm_rounds",
-            "Rounds in which a quorum confirmed the leader",
+            "Rounds in which a quorum confirmed the leader, for session renewals and queries",
             counts.confirm_rounds,
         ),
         (
             "decided_entries",
-            "Entries of the log known to be decided",
+            "Log entries that this node knows to be committed",
             status.decided,
         ),
         (
             "applied_entries",
-            "Entries of the log applied",
+            "Log entries that this node has applied to its lock state",
             status.applied,
         ),
         (
@@ -217,8 +221,8 @@ fn register_peers(all: &mut Registry, metrics: &Metrics) {
             silence.get_or_create(&label).set(seconds);
         }
     }
-    let help = "Entries that another node does not have durably yet";
+    let help = "Log entries that another node has not stored on its disk yet";
     all.register("peer_lag_entries", help, lag);
-    let help = "Time since another node was heard";
+    let help = "Time since the leader received the last message from another node";
     all.register_with_unit("peer_silence", help, Unit::Seconds, silence);
 }

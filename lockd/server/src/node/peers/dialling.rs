@@ -79,7 +79,8 @@ async fn keep_dialling(
             Refused::OtherDisk if news => tracing::warn!(
                 %peer,
                 reason,
-                "a peer refuses this node's disk; after a restore, stop all nodes of the lost cell"
+                "a peer refuses this node's disk, because it remembers other or newer data for \
+                 this node; after a restore, stop all nodes of the lost cell"
             ),
             Refused::OtherCell if is_misplaced => {
                 return shell.refused_as_foreign(peer, ended);
@@ -91,7 +92,7 @@ async fn keep_dialling(
                  that is true of all its peers"
             ),
             Refused::No if connected => {
-                tracing::info!(%peer, reason, "lost the connection to a peer");
+                tracing::info!(%peer, reason, "lost the connection to a peer; reconnecting");
             }
             Refused::No if news => {
                 tracing::info!(%peer, reason, "cannot reach a peer; retrying");

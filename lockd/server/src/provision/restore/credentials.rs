@@ -238,9 +238,10 @@ fn lists(path: &Path, cell: CellId) -> Result<Vec<List>, InitError> {
     };
     let lists = parts.filter(|part| part.contains("-----BEGIN ")).map(parse);
     match lists.collect::<Result<Vec<List>, InitError>>()? {
-        lists if lists.is_empty() => {
-            Err(unusable(path, "there is no revocation list in this file"))
-        }
+        lists if lists.is_empty() => Err(unusable(
+            path,
+            "there is no revocation list in this file: put an intact crl.pem there",
+        )),
         lists => Ok(lists),
     }
 }
