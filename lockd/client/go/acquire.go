@@ -67,7 +67,7 @@ func Shared(names ...string) Option {
 	return Option{func(a *wire.Acquire) error {
 		for _, name := range names {
 			if !slices.ContainsFunc(a.Wants, func(w wire.Want) bool { return w.Lock == name }) {
-				return errorf(ErrInvalid, "Shared names %q, which is not being acquired", name)
+				return errorf(ErrInvalid, "the option Shared names %q, which is not being acquired", name)
 			}
 		}
 		for i, want := range a.Wants {
@@ -173,7 +173,7 @@ func (c *Client) attempt(
 
 func newAcquire(kind wire.Kind, names []string, options []Option) (*wire.Acquire, error) {
 	if len(names) < 1 || len(names) > maxWants {
-		return nil, errorf(ErrInvalid, "name 1 to %d locks, not %d", maxWants, len(names))
+		return nil, errorf(ErrInvalid, "one call must name 1 to %d locks, not %d", maxWants, len(names))
 	}
 	request := &wire.Acquire{Kind: kind, Wait: wire.Forever, Ticket: true}
 	var err error
@@ -188,7 +188,7 @@ func newAcquire(kind wire.Kind, names []string, options []Option) (*wire.Acquire
 	}
 	isShared := func(want wire.Want) bool { return want.Shared }
 	if request.Wants[0].Permits > 0 && slices.ContainsFunc(request.Wants, isShared) {
-		return nil, errorf(ErrInvalid, "Shared and Permits cannot be combined")
+		return nil, errorf(ErrInvalid, "the options Shared and Permits cannot be combined")
 	}
 	return request, err
 }

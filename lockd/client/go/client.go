@@ -179,7 +179,8 @@ func (c *Client) close() (err error) {
 	if err == ErrClosed {
 		return nil
 	}
-	return errorf(ErrUnavailable, "the close was not confirmed; the locks are free after the TTL")
+	return errorf(ErrUnavailable, "the close was not confirmed by the cell; this client's locks "+
+		"become free by themselves after the TTL")
 }
 
 func (c *Client) stop() {

@@ -129,7 +129,8 @@ func (c *Client) holders(ctx context.Context, name string, limit uint32) (wire.F
 			if frame.Code == wire.AnswerLock {
 				return frame, nil
 			} else if due = time.After(backoff.Next()); !frame.Retry {
-				err = errorf(ErrRefused, "the certificate gives no right to read %q", name)
+				err = errorf(ErrRefused, "the certificate gives no right to read %q: use a client "+
+					"certificate that covers this lock", name)
 			}
 		case <-c.stopped:
 			err = ErrClosed

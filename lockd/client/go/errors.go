@@ -26,7 +26,7 @@ var (
 	// ErrClosed reports that [Client.Close] was called.
 	ErrClosed = errors.New("lockd: the client is closed: connect a new one")
 	// ErrUnlocked reports that [Lock.Unlock] was called.
-	ErrUnlocked = errors.New("lockd: the lock was unlocked")
+	ErrUnlocked = errors.New("lockd: the lock was unlocked by this program")
 	// ErrLost reports that a lock ended before it was unlocked. The error is also an
 	// [ErrRefused] if the lease ran out while a node refused this client.
 	ErrLost = errors.New("lockd: the lock is lost")
@@ -41,11 +41,13 @@ var (
 	// ErrNoTicket is the gateway's FN002.
 	ErrNoTicket = errors.New("lockd: the write needs the ticket of a lock that covers it")
 	// ErrInvalidTicket is the gateway's FN003: the ticket is of a shared lock or of another cell.
-	ErrInvalidTicket = errors.New("lockd: the ticket is not valid for this gateway")
+	ErrInvalidTicket = errors.New("lockd: the ticket is not valid for this gateway: " +
+		"use an exclusive lock of the gateway's cell")
 	// ErrFenceUnavailable is the gateway's FN004, the only refusal that is worth a retry.
 	ErrFenceUnavailable = errors.New("lockd: the gateway cannot check the ticket now, so try again")
 	// ErrMisplacedTicket is the gateway's FN005: the transaction already has a snapshot.
-	ErrMisplacedTicket = errors.New("lockd: a ticket cannot be presented here: present it first")
+	ErrMisplacedTicket = errors.New("lockd: a ticket cannot be presented here: " +
+		"present it first, before the transaction's other statements")
 	// ErrNoGateway reports a connection that leads to the database itself. The work has not run.
 	ErrNoGateway = errors.New("lockd: no gateway accepted the ticket: connect through a gateway")
 	// ErrCommitUnknown reports a commit that was not confirmed, and may have taken effect.

@@ -24,7 +24,7 @@ var (
 		`commit unexpectedly resulted in rollback|complete operation in a failed transaction`)
 
 	errOwnRollback = errorf(ErrRolledBack,
-		"the work called Rollback and returned nil; Fenced needs no `defer tx.Rollback()`")
+		"your function called Rollback and returned nil; Fenced needs no `defer tx.Rollback()`")
 )
 
 // A transaction hides the differences between drivers.
@@ -62,7 +62,7 @@ func endingOfCheck(err error) ending {
 	const inFailedTransaction = "25P02"
 	switch code := errorCode(err); {
 	case code == inFailedTransaction || rolledBack.MatchString(err.Error()):
-		const text = "the work ignored a statement's error; return it, or use a savepoint: %w"
+		const text = "your function ignored a statement's error; return it, or use a savepoint: %w"
 		return ending{err: errorf(ErrRolledBack, text, err)}
 	case code == "":
 		const text = "its connection failed before the commit, so the work can be repeated: %w"

@@ -52,7 +52,7 @@ type redirect string
 
 func (r redirect) Error() string {
 	if r == "" {
-		return "the node knows no leader"
+		return "the node knows no leader: an election is running, or it cannot reach a majority"
 	}
 	return "the node redirects to " + string(r)
 }
@@ -101,7 +101,8 @@ func (c *Client) exchangeGreetings(l *link, cell wire.Cell) error {
 			return errorf(ErrRefused, "the node belongs to cell %x, not %x: check `cell` and `nodes`",
 				frame.Cell, cell)
 		case frame.Tag == wire.Welcome && frame.Number != wire.Version:
-			return errorf(ErrRefused, "the node speaks version %d: upgrade it", frame.Number)
+			return errorf(ErrRefused, "the node speaks version %d of the protocol, which this client "+
+				"does not: upgrade the node", frame.Number)
 		case frame.Tag == wire.Welcome:
 			welcomed = true
 		case frame.Tag == wire.Pong && welcomed:

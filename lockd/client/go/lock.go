@@ -231,7 +231,8 @@ func (l *Lock) grant(now session.Time, grants []wire.Grant) {
 		}
 		if grant.Want >= uint64(len(l.request.Wants)) {
 			l.client.session.Release(now, l.id)
-			l.deny(errorf(ErrRefused, "internal error: the cell granted an unrequested lock"))
+			l.deny(errorf(ErrRefused, "internal error: the cell granted an unrequested lock; "+
+				"report this as a bug in lockd"))
 			return
 		}
 		want := l.request.Wants[grant.Want]

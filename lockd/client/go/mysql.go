@@ -34,7 +34,8 @@ const (
 
 var (
 	errServerRollback = errorf(ErrRolledBack,
-		"the server ended it, as after a deadlock, and the work continued: return such errors")
+		"the server ended it, as after a deadlock, and your function continued: "+
+			"return each statement's error, and repeat the whole transaction")
 	errImplicitCommit = errors.New("lockd: a statement such as ALTER TABLE has committed the work " +
 		"before it and ended the tickets: give the later statements a Fenced of their own")
 	errEndedEarly = errorf(ErrCommitUnknown,

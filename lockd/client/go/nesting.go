@@ -62,7 +62,8 @@ func (s *scope) perform(ctx context.Context, run func(context.Context, *scope) e
 		defer s.mu.Unlock()
 		s.open, err = false, cmp.Or(err, s.doom)
 		if err == nil && s.nested > 0 {
-			err = errorf(ErrInvalid, "a nested Fenced outlives the one around it: wait for it")
+			err = errorf(ErrInvalid, "a nested Fenced outlives the one around it: wait for the inner "+
+				"call before the outer function returns")
 		}
 	}()
 	return run(ctx, s)

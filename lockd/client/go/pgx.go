@@ -160,7 +160,7 @@ func (t *pgxTransaction[Tx, Row]) finish(ctx context.Context, commit, ready bool
 func (t *pgxTransaction[Tx, Row]) endingByWork(ctx context.Context) ending {
 	if t.id == "" {
 		return ending{outcome: Unknown, err: errorf(ErrCommitUnknown,
-			"under REPEATABLE READ and SERIALIZABLE the work must not call Commit or Rollback")}
+			"under REPEATABLE READ and SERIALIZABLE your function must not call Commit or Rollback")}
 	}
 	var status string
 	tx, err := t.another(ctx)
@@ -174,12 +174,12 @@ func (t *pgxTransaction[Tx, Row]) endingByWork(ctx context.Context) ending {
 	case status == "committed":
 		return ending{outcome: Committed}
 	case status == "aborted":
-		return ending{err: errorf(ErrRolledBack, "the work called Rollback, or its own Commit "+
+		return ending{err: errorf(ErrRolledBack, "your function called Rollback, or its own Commit "+
 			"failed; Fenced needs no `defer tx.Rollback()`")}
 	case err == nil:
 		err = fmt.Errorf("the transaction's status is: %s", status)
 	}
-	const text = "the work ended the transaction itself, and asking for the result failed: %v"
+	const text = "your function ended the transaction itself, and asking for the result failed: %v"
 	return ending{outcome: Unknown, err: errorf(ErrCommitUnknown, text, err)}
 }
 

@@ -53,7 +53,8 @@ func (b *pgxBatch) scan(ctx context.Context, targets ...*string) error {
 		values = append(values, slices.Concat(rows...)...)
 	}
 	if len(values) != len(targets) {
-		const text = "lockd: the server answered the tickets with %d values, not %d"
+		const text = "lockd: internal error: the server answered the tickets with %d values, " +
+			"not %d; report this as a bug in lockd"
 		return fmt.Errorf(text, len(values), len(targets))
 	}
 	for i, value := range values {

@@ -22,7 +22,7 @@ func afterEndByStatement(ended ending) ending {
 		return ended
 	}
 	return ending{outcome: Unknown, err: errorf(ErrCommitUnknown,
-		"the work sent COMMIT or ROLLBACK as a statement: call the transaction's methods instead")}
+		"your function sent COMMIT or ROLLBACK as a statement: call the transaction's methods instead")}
 }
 
 // postgresTickets presents the tickets of one transaction, through database/sql or pgx.

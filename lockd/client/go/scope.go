@@ -174,12 +174,13 @@ func (s *scope) explain(ctx context.Context, err error, disconnected bool) error
 				names = append(names, grant.Name)
 			}
 		}
-		const hint = "%w; this transaction has the locks %q, and a write through the pool has none"
+		const hint = "%w; this transaction has the locks %q, and a write through the pool has none: " +
+			"take the lock that the table needs, and write through the transaction"
 		err = fmt.Errorf(hint, err, names)
 	}
 	if code == activeTransaction && strings.Contains(err.Error(), "SET TRANSACTION") {
-		const hint = "%w; lockd has presented the tickets by a query, so set this in the " +
-			"options of FencedTx or FencedPgxTx, or before Fence"
+		const hint = "%w; lockd has presented the tickets by a query, so SET TRANSACTION comes too " +
+			"late: set this in the options of FencedTx or FencedPgxTx, or before Fence"
 		err = fmt.Errorf(hint, err)
 	}
 	for _, cause := range []error{refusal, s.lost()} {

@@ -52,7 +52,8 @@ func (c *Client) run(ctx context.Context, id *identity) {
 		}
 		// The certificate may have been renewed, and the old one may have expired.
 		if id, err = id.reload(); err != nil {
-			const text = "lockd: cannot reload the identity, so the previous one stays"
+			const text = "lockd: cannot reload the identity (client.toml and its certificate), " +
+				"so the previous one stays in use"
 			c.log(slog.LevelWarn, text, "error", err)
 		}
 	}

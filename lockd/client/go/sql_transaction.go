@@ -81,7 +81,7 @@ func (t *sqlTransaction) endUnobserved(ctx context.Context, commit bool) ending 
 	}
 	switch {
 	case errors.Is(err, sql.ErrTxDone) && ctx.Err() == nil:
-		const text = "the work must not call Commit or Rollback, because %s"
+		const text = "your function must not call Commit or Rollback, because %s"
 		return ending{outcome: Unknown, err: errorf(ErrCommitUnknown, text, notIntercepted)}
 	case commit:
 		return endingOfCommit(err)

@@ -45,7 +45,10 @@ export async function connect(
 ): Promise<Client> {
   const isPath = typeof first === 'string' || typeof (first as URL | null)?.href === 'string';
   if (!isPath && second !== undefined) {
-    throw new InvalidArgument('`connect` takes a second argument only after a path');
+    throw new InvalidArgument(
+      '`connect` takes a second argument only after a path: call `connect(settings)` or ' +
+        '`connect(path, settings)`',
+    );
   }
   const settings = isPath ? (second ?? {}) : (first as Settings);
   checkOptions('connect', settings, isPath ? SETTINGS : ['config', ...SETTINGS]);

@@ -153,7 +153,8 @@ export class Scope<T = unknown> implements Block {
     }
     if (this.#nested > 0) {
       throw new InvalidArgument(
-        `lock ${this.lock}: a nested \`fenced\` block outlives the one around it: await it`,
+        `lock ${this.lock}: a nested \`fenced\` block outlives the one around it: await it ` +
+          'before the outer block returns',
       );
     }
   }
@@ -266,7 +267,8 @@ export class Scope<T = unknown> implements Block {
           }
           if (RESERVED.includes(name)) {
             throw new InvalidArgument(
-              `lock ${this.lock}: \`fenced\` releases its connection itself: remove this call`,
+              `lock ${this.lock}: \`fenced\` releases its connection itself: remove this call ` +
+                `of \`${String(name)}\``,
             );
           }
           const result: unknown = Reflect.apply(value, connection, values);

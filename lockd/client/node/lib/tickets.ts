@@ -91,7 +91,7 @@ export async function show(grant: Grant, connection: Connection): Promise<void> 
 
 /** Refuses a ticket under which the holder of an older one could continue to write. */
 function checkBeside(grant: Grant, others: Set<Grant>): void {
-  const remedy = 'release it first, or use `fenced`, which takes a connection of its own';
+  const remedy = 'release that lock first, or use `fenced`, which takes a connection of its own';
   for (const other of others) {
     const isOlder = [...other.tokens].some(
       ([name, token]) => (grant.tokens.get(name) ?? token) !== token,
@@ -124,7 +124,7 @@ function carrierOf(connection: Connection): Carrier {
   const kind = (connection as object).constructor.name;
   throw new TypeError(
     `a ${kind} is no connection of pg, mysql2, ioredis or redis: use \`fenced\`, or take one ` +
-      'from the pool',
+      'from the pool and pass that connection',
   );
 }
 

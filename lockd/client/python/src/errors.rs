@@ -34,7 +34,7 @@ pub(crate) fn find_classes(py: Python<'_>) {
 
 /// The message for a child process that uses an object inherited from its parent.
 pub(crate) const INHERITED: &str =
-    "it belongs to the process that forked this one: acquire a lock of this process's own";
+    "the lock belongs to the process that forked this one: acquire a lock of this process's own";
 
 /// A client error converted to a Python exception.
 pub(crate) struct Exception(PyErr);

@@ -106,7 +106,7 @@ impl Hold {
             ReleaseOutcome::NotHeld => {
                 let reason = self
                     .loss
-                    .get_or_init(|| "an operator has taken it".to_owned());
+                    .get_or_init(|| "an operator has taken it (`lockd break`)".to_owned());
                 Err(Exception::lost(reason))
             }
         }

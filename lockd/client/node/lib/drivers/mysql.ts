@@ -76,7 +76,9 @@ export async function takeFromMysql(given: Mysql, block: Block): Promise<Checkou
     if (isPool) {
       connection?.release?.();
     }
-    throw new InvalidArgument('for MariaDB and MySQL, `fenced` takes the objects of mysql2');
+    throw new InvalidArgument(
+      'for MariaDB and MySQL, `fenced` takes the objects of mysql2: pass its pool or connection',
+    );
   }
   // `BEGIN` would silently commit the caller's transaction.
   if (!isPool && (await connection.query('DO 0'))[0].serverStatus & IN_TRANSACTION) {
@@ -178,7 +180,9 @@ function gated(method: Method, run: Run, withoutCallback: (values: unknown[]) =>
 }
 
 function refuseEvents(): never {
-  throw new InvalidArgument('inside `fenced`, this call needs a callback: only `query` streams');
+  throw new InvalidArgument(
+    'inside `fenced`, this call needs a callback: only `query` streams its rows as events',
+  );
 }
 
 function stream(core: MysqlCore, query: Method, [sql, values]: unknown[], run: Run): Command {

@@ -74,4 +74,7 @@ def decorate(
 def _check_fields(name: str, signature: inspect.Signature) -> None:
     for _, field, _, _ in string.Formatter().parse(name):
         if field is not None and re.split(r"[.\[]", field)[0] not in signature.parameters:
-            raise InvalidArgument(f"lock {name}: the function has no parameter for {{{field}}}")
+            raise InvalidArgument(
+                f"lock {name}: the function has no parameter for {{{field}}}: each field in the "
+                "lock's name must be a parameter of the decorated function"
+            )

@@ -57,7 +57,7 @@ class Hold:
             outcome = next(running, self.outcome)
         self.check_not_lost(outcome)
         if self.is_released:
-            raise lock_lost(f"lock {self.name}: it was released", outcome)
+            raise lock_lost(f"lock {self.name}: it was released by this program", outcome)
 
     def check_not_lost(self, outcome: Outcome) -> None:
         if (reason := self.lost.reason) is not None:

@@ -84,7 +84,7 @@ def count(name: str, value: int) -> int:
     if isinstance(value, bool) or not hasattr(value, "__index__"):
         raise TypeError(f"`{name}` takes an integer, not {value!r}")
     if not 0 <= value < 2**32:
-        raise InvalidArgument(f"`{name}` is {value}, which is out of range")
+        raise InvalidArgument(f"`{name}` is {value}, which is out of range (0 to {2**32 - 1})")
     return value
 
 

@@ -68,7 +68,7 @@ def outcome_of_failed_commit(error: BaseException) -> Outcome:
 def stopped_by_fence(holds: list[Hold], error: BaseException, outcome: Outcome) -> LockLost:
     names = ", ".join(dict.fromkeys(hold.name for hold in holds))
     what = "refused a stale ticket" if is_stale(error) else "ended the session of an earlier holder"
-    return lock_lost(f"lock {names}: the fence has {what}", outcome)
+    return lock_lost(f"lock {names}: the fence has {what}, because the lock was lost", outcome)
 
 
 def lock_lost_and_driver_error(hold: Hold, error: BaseException) -> BaseException:

@@ -69,7 +69,8 @@ def _check_addition(hold: Hold, other: Hold, entry: Shown) -> None:
         return
     raise DefiniteError(
         f"cannot show lock {hold.name}: this connection carries the ticket of lock {other.name}, "
-        f"{problem}. Its late writes would pass under the new ticket. Use `lock.fenced(..)`"
+        f"{problem}. That holder's late writes would pass under the new ticket. Use "
+        "`lock.fenced(..)` with a pool, which gives each holder its own connection"
     )
 
 
@@ -80,8 +81,8 @@ def forget(connection: object) -> bool:
 
 def warn_no_gateway(hold: Hold) -> None:
     warnings.warn(
-        f"no gateway has confirmed the ticket of lock {hold.name}, so nothing may fence these "
-        "writes: connect to the gateway instead of the database",
+        f"no gateway has confirmed the ticket of lock {hold.name}, so these writes may not be "
+        "fenced: connect to the gateway instead of the database",
         RuntimeWarning,
         stacklevel=_first_frame_outside(),
     )

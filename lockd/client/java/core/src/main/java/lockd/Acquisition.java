@@ -132,7 +132,8 @@ final class Acquisition {
       }
     }
     if (grants.size() != expected) {
-      throw new LockdException(Code.REFUSED, "internal error: wrong grant for lock " + wants);
+      String text = "internal error: wrong grant for lock " + wants;
+      throw new LockdException(Code.REFUSED, text + "; report this as a bug in lockd");
     }
     return List.copyOf(grants);
   }

@@ -143,7 +143,9 @@ final class Cooldown {
 
   /** Lets a job run that was allowed to run before 0.3.0, which had no records. */
   private Session unrecorded(String reason) {
-    String text = "cannot {0}, so lockAtLeastFor ends with this process: {1}";
+    String text =
+        "cannot {0}, so lockAtLeastFor ends with this process, and the task may run again too soon"
+            + " after a restart: {1}";
     Engine.LOG.log(WARNING, text, action(), reason);
     return null;
   }

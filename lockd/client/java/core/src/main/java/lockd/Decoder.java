@@ -99,7 +99,8 @@ final class Decoder {
   }
 
   static ProtocolException malformed() {
-    return new ProtocolException("the node sent a message that this client cannot decode");
+    return new ProtocolException(
+        "the node sent a message that this client cannot decode: report this as a bug in lockd");
   }
 
   private byte next() throws ProtocolException {

@@ -134,7 +134,9 @@ final class Dialer {
       reloadProblem.set(null);
     } catch (LockdException e) {
       if (!e.getMessage().equals(reloadProblem.getAndSet(e.getMessage()))) {
-        String text = "cannot reload the identity, so the previous one stays: {0}";
+        String text =
+            "cannot reload the identity (client.toml and its certificate), so the previous one"
+                + " stays in use: {0}";
         Engine.LOG.log(System.Logger.Level.WARNING, text, e.getMessage());
       }
     }
@@ -328,7 +330,8 @@ final class Dialer {
         if (redirect == null) {
           return true;
         } else if (redirect.leader() == null) {
-          throw new IOException("the node knows no leader");
+          throw new IOException(
+              "the node knows no leader: an election is running, or it cannot reach a majority");
         }
         // A firewall may keep this attempt waiting until it is dropped.
         relays.add(address);

@@ -411,8 +411,8 @@ final class Engine {
       LockSupport.parkNanos(PAUSE_AFTER_ERROR_NS);
       LOG.log(
           WARNING,
-          "a thread of lockd continues after {0}; locks are lost if such errors outlast their"
-              + " lease",
+          "a background thread of the lockd client hit {0} and continues; locks are lost if such"
+              + " errors outlast their lease",
           error);
     } catch (RuntimeException | Error e) {
       // Logging needs memory too.

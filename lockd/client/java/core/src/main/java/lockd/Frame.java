@@ -95,7 +95,9 @@ sealed interface Frame {
   static Frame read(DataInput in) throws IOException {
     int length = Integer.reverseBytes(in.readInt());
     if (length < 0 || length > BYTES_MAX) {
-      throw new ProtocolException("the node sent a message that is too long for this client");
+      throw new ProtocolException(
+          "the node sent a message that is too long for this client: report this as a bug in"
+              + " lockd");
     }
     byte[] payload = new byte[length];
     in.readFully(payload);

@@ -185,7 +185,7 @@ final class Hold {
       String text = "cannot release lock " + wants + ": " + refusal.text();
       throw totalOutcome().attachTo(new LockdException(LockdException.Code.REFUSED, text));
     } else if (answer != Frame.Plain.DONE) {
-      throw lostAtClose(new Loss(Reason.BROKEN, "an operator broke it"));
+      throw lostAtClose(new Loss(Reason.BROKEN, "an operator broke it (`lockd break`)"));
     }
   }
 

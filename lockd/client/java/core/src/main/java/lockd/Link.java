@@ -157,7 +157,9 @@ final class Link {
     if (!(read() instanceof Frame.Welcome welcome) || welcome.version() != VERSION) {
       throw new Rejected("the node does not speak protocol version " + VERSION + ": upgrade it");
     } else if (!Arrays.equals(welcome.cell(), cell)) {
-      throw new Rejected("the node belongs to another cell than `cell` of the configuration");
+      throw new Rejected(
+          "the node belongs to another cell than `cell` of the configuration: check `cell` and"
+              + " `nodes` in client.toml");
     }
     for (Frame frame = read(); !(frame instanceof Frame.Pong); frame = read()) {
       if (frame instanceof Frame.Redirect redirect) {

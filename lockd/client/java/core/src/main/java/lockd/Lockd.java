@@ -149,7 +149,8 @@ public final class Lockd implements AutoCloseable {
           lock.metadata.length > 0 || lock.delay > 0 || lock.isKeptAtClose || !lock.waitsForRelease;
       if (lock.client != this || lock.wants.kind() != Kind.ONE || hasOptions) {
         throw new IllegalArgumentException(
-            "combine only single locks of this client, and set options only on the result");
+            "allOf and anyOf combine only single locks of this client: set options only on the"
+                + " result, not on each lock");
       }
       each.addAll(lock.wants.each());
     }
@@ -212,7 +213,10 @@ public final class Lockd implements AutoCloseable {
      */
     public Lockd connect() {
       if (description.length() + labels.toString().length() > ABOUT_CHARS_MAX) {
-        throw new IllegalArgumentException("the description and labels are too long for a session");
+        throw new IllegalArgumentException(
+            "the description and labels are too long for a session: together they may have "
+                + ABOUT_CHARS_MAX
+                + " characters");
       }
       Path file = config;
       long lease = LeaseClock.lease(ttl);

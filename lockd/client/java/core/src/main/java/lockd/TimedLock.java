@@ -175,7 +175,8 @@ public final class TimedLock {
             ask(cooldown::isActive);
           } catch (LockdException e) {
             String text =
-                "cannot renew the record of lockAtLeastFor, and will retry in an hour: {0}";
+                "cannot renew the record of lockAtLeastFor, which keeps the task from running again"
+                    + " too soon, and will retry in an hour: {0}";
             Engine.LOG.log(WARNING, text, e.getMessage());
           } finally {
             linger(pin);

@@ -77,7 +77,7 @@ final class Toml {
     if (escape.length() > 1) {
       return Character.toString(Integer.parseInt(escape.substring(1), 16));
     }
-    expect("\\\"".contains(escape), "unsupported escape: write paths with `/`, or in '..'");
+    expect("\\\"".contains(escape), "unsupported escape: write paths with `/` or in single quotes");
     return escape;
   }
 

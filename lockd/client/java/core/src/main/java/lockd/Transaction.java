@@ -206,7 +206,8 @@ final class Transaction {
   /** Notes that errors can occur unseen, because the caller has an object of the driver. */
   void expose() {
     if (isFenced() && failure == null) {
-      failure = new SQLException("an error on the driver's own connection, which lockd cannot see");
+      failure =
+          new SQLException("an error on the unwrapped driver connection, which lockd cannot see");
     }
   }
 

@@ -32,7 +32,8 @@ record Wants(Kind kind, List<Want> each) {
 
   Wants {
     if (each.isEmpty() || each.size() > WANTS_MAX) {
-      throw new IllegalArgumentException("name between 1 and " + WANTS_MAX + " locks");
+      throw new IllegalArgumentException(
+          "one call must name between 1 and " + WANTS_MAX + " locks");
     }
   }
 
