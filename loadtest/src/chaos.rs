@@ -311,7 +311,8 @@ async fn run_one(
     if let Err(who) = &served {
         let seconds = SERVED_WITHIN.as_secs();
         broken.push(format!(
-            "liveness: not served within {seconds} s after the faults: {who}"
+            "liveness: not served within {seconds} s after the faults: {who} (each client must be \
+             able to lock and write again by then)"
         ));
     }
     broken.extend(

@@ -68,7 +68,7 @@ pub struct CompareArgs {
     /// The flags that select the data stores and statements for writes.
     #[command(flatten)]
     pub gateway: GatewayArgs,
-    /// How often everything is measured; the table shows the round of median throughput.
+    /// How many times everything is measured; the table shows the round of median throughput.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=ROUNDS_MAX))]
     pub rounds: u64,
     /// How long to measure in each round.

@@ -199,7 +199,8 @@ impl Oracle {
     /// Reports a violation: the client was granted a permit that the semaphore does not have.
     pub fn no_such_permit(&mut self, client: ClientIndex, slot: usize, permits: usize) {
         let what = format!(
-            "exclusion: client {} was granted permit {slot} of {permits}, counted from 0",
+            "exclusion: client {} was granted permit {slot} of {permits}, counted from 0, so the \
+             semaphore has no such permit",
             client.0
         );
         self.violation(LockIndex(0), what);
@@ -269,7 +270,10 @@ impl Oracle {
         if !self.tokens.insert(token) {
             self.violation(
                 lock,
-                format!("uniqueness: client {who} was granted token {token}, granted before"),
+                format!(
+                    "uniqueness: client {who} was granted token {token}, granted before: no token \
+                     may be granted twice"
+                ),
             );
         }
         let state = &self.locks[lock.0];
@@ -283,7 +287,7 @@ impl Oracle {
                 lock,
                 format!(
                     "order per lock: client {who} was granted token {token} after the lock's \
-                     token {last} had been received"
+                     token {last} had been received: a lock's tokens must rise"
                 ),
             );
         }
@@ -293,7 +297,7 @@ impl Oracle {
                 lock,
                 format!(
                     "order: client {who} was granted token {token}, yet token {floor} had been \
-                     received before it asked"
+                     received before it asked: a later request must get a higher token"
                 ),
             );
         }

@@ -45,14 +45,14 @@ pub struct OverheadArgs {
     #[arg(long, value_delimiter = ',', default_value = "1,16",
           value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX))]
     pub clients: Vec<u64>,
-    /// How often everything is measured; the table shows the round of median throughput.
+    /// How many times everything is measured; the table shows the round of median throughput.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=ROUNDS_MAX))]
     pub rounds: u64,
     /// How long to measure in each round.
     #[arg(long, default_value = "3s", value_parser = humantime::parse_duration)]
     pub duration: Duration,
-    /// How often a newer ticket is presented, with and without busy sessions of the previous
-    /// holder.
+    /// How many times a new holder's ticket is presented, to measure the time of its admission
+    /// with and without busy sessions of the previous holder.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub advances: u32,
     /// Measure this gateway executable instead of the gateway that is built into this program.

@@ -87,7 +87,8 @@ fn has_passed(results: &Results) -> bool {
     let violations = results.violations();
     if violations > 0 {
         print_line(&format!(
-            "FAILED: {violations} broken promises are in the result"
+            "FAILED: {violations} broken promises are in the result: the service violated its \
+             guarantees during that run"
         ));
     }
     for measured in &results.measured {

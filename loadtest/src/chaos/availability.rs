@@ -45,7 +45,8 @@ use stage::Stage;
 /// Options of `loadtest chaos --availability`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AvailabilityArgs {
-    /// Check instead that the gateway is as available as these databases (comma-separated)
+    /// Instead of the usual run, check that clients of the gateway fail no more often than direct
+    /// clients of these databases (comma-separated)
     #[arg(
         id = "availability",
         long,

@@ -275,8 +275,10 @@ impl Judge {
         let seconds = event.at.saturating_sub(self.begun) as f64 / 1e9;
         let what = match event.what {
             What::Writes { token } => format!("writes under token {token}"),
-            What::Written { token } => format!("was told that its write took effect ({token})"),
-            What::Refused { token, .. } => format!("was refused as stale ({token})"),
+            What::Written { token } => {
+                format!("was told that its write took effect (token {token})")
+            }
+            What::Refused { token, .. } => format!("was refused as stale (token {token})"),
             What::Reads => "reads".to_owned(),
             What::Saw { token } => format!("sees what token {token} wrote"),
             _ => return,

@@ -92,7 +92,7 @@ impl Run {
         let judged = &self.judgement;
         let fired = self.faults.iter().filter(|fault| fault.fired).count();
         let served = self.served_after_s.map_or_else(
-            || "some clients not served".to_owned(),
+            || "some clients not served after the faults".to_owned(),
             |served| format!("all served after {served:.1} s"),
         );
         let verdict = match judged.violations {

@@ -133,7 +133,7 @@ async fn compare_all(arguments: &CompareArgs) -> Result<ExitCode, String> {
     let (program, json) = (this_program()?, arguments.json.as_deref());
     let verdict = |passed, is_complete| match (passed, is_complete) {
         (true, false) => {
-            Err("a measurement or its cleanup failed: the result has the reason".to_owned())
+            Err("a measurement or its cleanup failed: the report has the reason".to_owned())
         }
         _ => Ok(exit_code(passed)),
     };
@@ -160,7 +160,7 @@ async fn measure_overhead(arguments: &OverheadArgs) -> Result<ExitCode, String> 
     conclude(work, arguments.json.as_deref(), |overhead| {
         match overhead.missing.is_empty() {
             true => Ok(ExitCode::SUCCESS),
-            false => Err("a database was not measured: the result has the reason".to_owned()),
+            false => Err("a database was not measured: the report has the reason".to_owned()),
         }
     })
     .await
@@ -223,7 +223,7 @@ fn check_availability(arguments: &ChaosArgs) -> Result<ExitCode, String> {
 fn chaos_verdict(passed: bool, failed: usize) -> Result<ExitCode, String> {
     match passed && failed > 0 {
         true => Err(format!(
-            "{failed} runs could not be completed: the result has the reasons"
+            "{failed} runs could not be completed: the report has the reasons"
         )),
         false => Ok(exit_code(passed)),
     }

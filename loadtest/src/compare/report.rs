@@ -67,9 +67,9 @@ pub struct Row {
 fn not_here(peer: Peer, workload: Workload) -> Option<String> {
     let name = workload.name();
     match workload.needs() {
-        Needs::Sessions if !peer.has_sessions() => {
-            Some(format!("{name} needs sessions that are renewed"))
-        }
+        Needs::Sessions if !peer.has_sessions() => Some(format!(
+            "{name} needs sessions that are renewed, which this service lacks"
+        )),
         Needs::Lockd if peer != Peer::Lockd => {
             Some(format!("{name} is implemented only for lockd"))
         }

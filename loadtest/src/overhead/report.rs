@@ -149,7 +149,11 @@ fn write_advances(
     database: Database,
     advances: &Advances,
 ) -> fmt::Result {
-    writeln!(f, "{}, from a newer ticket to its answer", database.name())?;
+    writeln!(
+        f,
+        "{}, from a newer ticket to its answer (the time to admit a new holder)",
+        database.name()
+    )?;
     writeln!(
         f,
         "  {:<34} {:>10} {:>10} {:>10}",

@@ -92,7 +92,7 @@ fn verdict(results: &Results) -> Markup {
     let busiest = busiest.fold(0.0, f64::max);
     html! {
         @if violations == 0 {
-            p.good { "0 violations: every answer was judged, and no promise was broken." }
+            p.good { "0 violations: every answer was checked, and no promise was broken." }
         } @else {
             div.bad {
                 p { (violations) " violations. The service broke its promises:" }
@@ -110,7 +110,7 @@ fn verdict(results: &Results) -> Markup {
         @if busiest > 0.3 {
             p.warn {
                 (format!("{busiest:.2}")) " cores were busy with other work: above 0.3, the \
-                 results say little."
+                 results say little. Repeat the run on an idle machine."
             }
         }
         @for (key, why) in &results.missing { p.warn { (key) ": not measured: " (why) } }
@@ -360,7 +360,7 @@ fn reading() -> Markup {
             p {
                 b { "Closed loop: " }
                 "each client asks again when it has given its lock back, so a slow service is \
-                 asked less often. Throughput is what so many clients get. "
+                 asked less often. Throughput holds only for this number of clients. "
                 b { "Open loop: " }
                 "requests are due by a schedule, and their latency counts from when they were due, \
                  also if they had to wait for a client."

@@ -176,7 +176,7 @@ async fn conduct(
 ) -> Result<Conducted, CellError> {
     if !scene.until_ready().await {
         let what = format!(
-            "not all clients were ready after {} s",
+            "not all clients were ready after {} s: try fewer --clients",
             READY_WITHIN.as_secs()
         );
         shared

@@ -229,7 +229,7 @@ impl fmt::Display for Report {
         if let Some(last) = self.snapshots.iter().max_by_key(|snapshot| snapshot.bytes) {
             writeln!(
                 f,
-                "snapshots     {} made; the largest {:.1} MiB in {} ms of a thread of its own",
+                "snapshots     {} made; the largest {:.1} MiB in {} ms of a background thread",
                 self.snapshots.len(),
                 mib(last.bytes),
                 last.took_ms

@@ -112,7 +112,11 @@ impl fmt::Display for Run {
             )?;
         }
         for (exception, count) in &self.judgement.excepted {
-            write!(f, "\n  {count} refusals under the exception {exception}")?;
+            write!(
+                f,
+                "\n  {count} refusals under the exception {exception}, which \
+                 docs/gateway/availability.md allows"
+            )?;
         }
         for (fault, reason) in &self.judgement.unready {
             write!(f, "\n  not ready: {fault}: {reason}")?;

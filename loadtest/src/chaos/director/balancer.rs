@@ -26,7 +26,7 @@ impl Director<'_> {
         let give_up = Instant::now() + WHOLE_WITHIN;
         while !self.stage.cell.is_whole().await {
             if Instant::now() > give_up {
-                return Err("another node had not recovered".to_owned());
+                return Err("another node had not recovered from an earlier fault".to_owned());
             }
             sleep(LOOK_EVERY).await;
         }

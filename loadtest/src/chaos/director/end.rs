@@ -149,7 +149,7 @@ impl Director<'_> {
                 self.stage.start_node(node)?;
                 match self.ran_full {
                     true => Ok("the node exited, and was restarted".to_owned()),
-                    false => Err("the node needed no further disk space".to_owned()),
+                    false => Err("the node never wrote enough to notice its full disk".to_owned()),
                 }
             }
             _ => {
@@ -177,7 +177,7 @@ impl Director<'_> {
                     false => self.stage.start_elsewhere(),
                 };
                 self.stage.start_nodes()?;
-                moved.map(|()| "killed, and restarted at new addresses".to_owned())
+                moved.map(|()| "the nodes were killed, and restarted at new addresses".to_owned())
             }
             (Kind::ClockJump, _) => {
                 // Look for a node whose clock is faked, because nodes that joined during the run

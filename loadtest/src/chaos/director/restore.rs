@@ -50,7 +50,9 @@ impl Director<'_> {
         if let Some(stalls) = &mut self.stalls {
             stalls.start_check(self.stage);
         }
-        Ok(format!("lost, and restored with nodes from {first} on"))
+        Ok(format!(
+            "the cell was lost, and restored with nodes from {first} on"
+        ))
     }
 
     /// Runs `lockd restore`, and returns the number of the first new node.

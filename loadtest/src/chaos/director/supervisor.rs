@@ -75,7 +75,10 @@ impl Supervisor {
         known.failed_restarts += 1;
         let first = std::mem::replace(&mut known.code, code);
         (code != first).then(|| {
-            format!("restart: node {node} exited with code {first}, and then with code {code}")
+            format!(
+                "restart: node {node} exited with code {first}, and then with code {code}, but \
+                 each restart must report the same failure"
+            )
         })
     }
 

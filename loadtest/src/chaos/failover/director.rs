@@ -158,7 +158,8 @@ impl Director {
         let mut grants = Vec::new();
         for part in parts().filter(|part| part.successor == when) {
             let grant = timeout(SERVED_WITHIN, Grant::acquire(&self.successor, part.lane)).await;
-            let grant = grant.map_err(|_| "the paused holder has kept its lock")??;
+            let grant =
+                grant.map_err(|_| "the paused holder has kept its lock past its lease")??;
             grants.push((part, grant));
         }
         Ok(grants)
@@ -170,7 +171,11 @@ impl Director {
             let gateway = rand::random_range(0..self.gateways.len());
             let mut writer = Writer::new(&self.target, gateway, part.scope, &self.attempts);
             if writer.insist(&grant).await? == Outcome::Refused {
-                return Err("the paused holder's successor was refused as stale".to_owned());
+                return Err(
+                    "the paused holder's successor was refused as stale, although it had just \
+                     been granted the lock"
+                        .to_owned(),
+                );
             }
             grant.release().await;
         }

@@ -158,7 +158,11 @@ impl Holding {
             let grant = Grant::acquire(&session, part.lane).await?;
             let mut writer = Writer::new(target, gateway, part.scope, attempts);
             if writer.insist(&grant).await? == Outcome::Refused {
-                return Err("the holder was refused before its pause".to_owned());
+                return Err(
+                    "the holder was refused before its pause, although it had just been granted \
+                     the lock"
+                        .to_owned(),
+                );
             }
             if part.successor == Successor::After {
                 writer.begin(&grant).await?;

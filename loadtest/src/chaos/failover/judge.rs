@@ -162,7 +162,10 @@ impl<'a> Judge<'a> {
         let mut unmatched: BTreeSet<u64> = attempts.map(|attempt| attempt.entry.id).collect();
         for entry in self.log {
             if !unmatched.remove(&entry.id) {
-                judgement.violation(entry, "is in the log more often than it was sent");
+                judgement.violation(
+                    entry,
+                    "is in the database's log of writes more often than it was sent",
+                );
             }
         }
         judgement
@@ -200,7 +203,7 @@ impl<'a> Judge<'a> {
                 counts.violation(entry, "was refused as stale while its lease ran");
             }
             if survives {
-                counts.violation(entry, "was refused, but is in the log");
+                counts.violation(entry, "was refused, but is in the database's log of writes");
             }
         }
         if !survives && !is_acknowledged {
@@ -209,7 +212,9 @@ impl<'a> Judge<'a> {
         let binding = newer.iter().find(|it| !self.is_on_replaced_primary(it));
         let binding = binding.filter(|_| !self.is_on_replaced_primary(attempt));
         let story = match (follows, binding) {
-            (Some(higher), _) => format!("follows token {higher} in the log"),
+            (Some(higher), _) => {
+                format!("follows token {higher} in the log, so a stale write took effect")
+            }
             (None, Some(newer)) => {
                 let higher = newer.entry.token;
                 format!("took effect after a write under token {higher} was acknowledged")

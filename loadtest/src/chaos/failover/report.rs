@@ -148,7 +148,7 @@ impl fmt::Display for Run {
             let target = TARGET.as_secs();
             writeln!(
                 f,
-                "    promotion to first write: {time}; {over} over {target} s"
+                "    promotion to first write: {time}; {over} over the target of {target} s"
             )?;
         }
         if let Some(judged) = &self.judgement {
@@ -169,7 +169,8 @@ impl fmt::Display for Judgement {
         let (writes, lost) = (self.writes, self.writes_lost);
         writeln!(
             f,
-            "  {writes} writes survived; the database lost {lost} acknowledged ones"
+            "  {writes} writes survived; the database lost {lost} acknowledged ones in its \
+             failovers"
         )?;
         let (refused, refused_after_loss) = (
             self.stale_writes_refused,
@@ -191,7 +192,8 @@ impl fmt::Display for Judgement {
         if let some @ 1.. = self.stale_writes_with_two_primaries {
             writeln!(
                 f,
-                "  {some} writes were out of order between two primaries, which is not promised"
+                "  {some} writes were out of order between two primaries, which is not promised \
+                 and so is no violation"
             )?;
         }
         let mut stories = self.stories.iter();

@@ -134,7 +134,7 @@ fn a_stale_write_that_took_effect_is_caught() {
         "{story}"
     );
     assert!(
-        story.contains("client 1 was told that its write took effect (2)"),
+        story.contains("client 1 was told that its write took effect (token 2)"),
         "{story}"
     );
 }

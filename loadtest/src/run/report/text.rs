@@ -89,7 +89,7 @@ impl Report {
             writeln!(
                 f,
                 "  schedule    {due} requests were due, {late} began late, {skipped} never began; \
-                 acquire counts from when they were due"
+                 the latency of acquire counts from when they were due"
             )?;
         }
         if self.generator.saturated {

@@ -58,7 +58,7 @@ fn unanswered_write_after_a_higher_token_is_stale() {
     assert_eq!(judge(&attempts, &[0, 1], false).violations, 0);
     let judged = judge(&attempts, &[1, 0], false);
     assert_eq!((judged.stale_writes, judged.violations), (1, 1));
-    assert!(judged.stories[0].ends_with("follows token 8 in the log"));
+    assert!(judged.stories[0].contains("follows token 8 in the log"));
 }
 
 #[test]
