@@ -16,6 +16,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	_ "github.com/jackc/pgx/v5/stdlib"
+	"github.com/redis/go-redis/v9"
 	"lockd.invalid/lockd"
 )
 
@@ -29,9 +30,11 @@ func main() {
 	client := must(lockd.Config{File: os.Args[1]}.Connect(ctx))
 	defer client.Close()
 	lock := must(client.Lock(ctx, lockName))
-	fmt.Println("postgres:go-sql postgres:go-pgx mariadb:go-sql")
+	fmt.Println("postgres:go-sql postgres:go-pgx mariadb:go-sql redis:go-redis redis-data:go-redis")
 
-	drivers := map[string]func(context.Context, string) writer{"go-sql": withSQL, "go-pgx": withPgx}
+	drivers := map[string]func(context.Context, string) writer{
+		"go-sql": withSQL, "go-pgx": withPgx, "go-redis": withRedis,
+	}
 	writers := map[string]writer{}
 	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
 		verb, target, _ := strings.Cut(input.Text(), " ")
@@ -84,6 +87,19 @@ func withPgx(ctx context.Context, address string) writer {
 			return lockd.FencedPgx(ctx, lock, pool, work)
 		}
 		return pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error { return work(ctx, tx) })
+	}
+}
+
+func withRedis(ctx context.Context, address string) writer {
+	client := redis.NewClient(must(redis.ParseURL(address)))
+	return func(lock *lockd.Lock, table string) error {
+		key, value := table+":1", time.Now().String()
+		if lock == nil {
+			return client.Set(ctx, key, value, 0).Err()
+		}
+		return lockd.FencedRedis(ctx, lock, client, func(ctx context.Context, conn *redis.Conn) error {
+			return conn.Set(ctx, key, value, 0).Err()
+		})
 	}
 }
 
