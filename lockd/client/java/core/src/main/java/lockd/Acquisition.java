@@ -146,8 +146,24 @@ final class Acquisition {
     private Hold hold;
     private Outcome outcome;
 
-    /** Waits for the final outcome. The thread wakes only for an event or a deadline. */
+    /** Returns the final outcome. If this throws, the lock is neither held nor waited for. */
     Outcome run() {
+      try {
+        return await();
+      } catch (Error e) {
+        if (hold != null) {
+          hold.dropGuard();
+        }
+        throw e;
+      } finally {
+        if (hold == null && call != null) {
+          complete(engine);
+        }
+      }
+    }
+
+    /** Waits for the final outcome. The thread wakes only for an event or a deadline. */
+    private Outcome await() {
       try {
         engine.waiters.add(signal);
         for (long sleep = engine.apply(this::submit); outcome == null; ) {
@@ -161,9 +177,6 @@ final class Acquisition {
         return outcome;
       } finally {
         engine.waiters.remove(signal);
-        if (hold == null && call != null) {
-          complete(engine);
-        }
       }
     }
 

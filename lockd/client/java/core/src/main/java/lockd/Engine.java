@@ -411,8 +411,8 @@ final class Engine {
       LockSupport.parkNanos(PAUSE_AFTER_ERROR_NS);
       LOG.log(
           WARNING,
-          "a background thread of the lockd client hit {0} and continues; locks are lost if such"
-              + " errors outlast their lease",
+          "a background thread of the lockd client hit an error and continues; locks are lost if"
+              + " such errors outlast their lease",
           error);
     } catch (RuntimeException | Error e) {
       // Logging needs memory too.
@@ -467,7 +467,12 @@ final class Engine {
 
   /** Wakes the timer if something has become due before the end of its sleep. */
   private void reschedule() {
-    if (isClosed || due() < wakeAt) {
+    try {
+      if (isClosed || due() < wakeAt) {
+        notifyAll();
+      }
+    } catch (Error e) {
+      // The caller's action is complete, so the caller must get its result.
       notifyAll();
     }
   }

@@ -8,6 +8,9 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.lang.management.ManagementFactory;
+import java.lang.reflect.Field;
+import java.lang.reflect.InvocationHandler;
+import java.lang.reflect.Proxy;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -44,6 +47,48 @@ class ThreadsTest {
   @Test
   void clientWorksAfterTheHeapWasFull() throws Exception {
     assertTrue(runInOwnJvm("-Xmx16m", FullHeap.class).contains("all locks are free"));
+  }
+
+  /** A full heap hits one step by chance. This fails each use of the engine's collections. */
+  @Test
+  void errorAtAnyStepOfAnAcquisitionLeavesTheLockFree() throws Exception {
+    try (Lockd client = cell.connect();
+        Lockd other = cell.connect()) {
+      AtomicInteger callsLeft = new AtomicInteger();
+      for (String collection : List.of("sessions", "waiters", "holds")) {
+        failAtZero(client.engine, collection, callsLeft);
+      }
+      int step = 0;
+      do {
+        String name = "heap/step/" + ++step;
+        callsLeft.set(step);
+        try (Guard guard = client.exclusive(name).acquire()) {
+          assertEquals(name, guard.name());
+        } catch (OutOfMemoryError e) {
+          assertEquals("injected", e.getMessage());
+        }
+        var next = other.exclusive(name).tryAcquire(Duration.ofMinutes(1));
+        next.orElseThrow(() -> new AssertionError(name + " is still held")).close();
+      } while (callsLeft.getAndSet(0) <= 0);
+      assertTrue(step > 5);
+    }
+  }
+
+  /** Makes a collection of the engine throw when this thread's calls have used up the count. */
+  private static void failAtZero(Engine engine, String name, AtomicInteger callsLeft)
+      throws ReflectiveOperationException {
+    Field field = Engine.class.getDeclaredField(name);
+    field.setAccessible(true);
+    Object collection = field.get(engine);
+    Thread caller = Thread.currentThread();
+    InvocationHandler failing =
+        (proxy, method, arguments) -> {
+          if (Thread.currentThread() == caller && callsLeft.decrementAndGet() == 0) {
+            throw new OutOfMemoryError("injected");
+          }
+          return method.invoke(collection, arguments);
+        };
+    field.set(engine, Proxy.newProxyInstance(null, new Class<?>[] {field.getType()}, failing));
   }
 
   @Test
