@@ -219,6 +219,14 @@ pub const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// before it tries again.
 pub const RECONNECT_PAUSE: Duration = Duration::from_secs(2);
 
+/// The first pause before the gateway tries again to remove the tickets of an ended PostgreSQL
+/// session, whose rows in the fence were locked. Each further pause is twice as long.
+pub const FORGET_PAUSE_FIRST: Duration = Duration::from_millis(20);
+
+/// The pause at which those attempts stop. The rows then stay until an admission or a sweep removes
+/// them. They admit no other session.
+pub const FORGET_PAUSE_MAX: Duration = Duration::from_secs(60);
+
 /// Most servers of etcd or ZooKeeper in a configuration.
 pub const LOCK_MEMBERS_MAX: usize = 7;
 

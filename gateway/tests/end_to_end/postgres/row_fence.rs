@@ -412,18 +412,35 @@ async fn registrations_of_ended_sessions_go() {
             .await
             .unwrap();
     }
-    for _ in 0..500 {
-        let left: i64 = admin
-            .query_one("select count(*) from fence.session", &[])
-            .await
-            .unwrap()
-            .get(0);
-        if left == 0 {
+    wait_until(&admin, "not exists (select from fence.session)").await;
+}
+
+#[tokio::test]
+async fn a_registration_that_is_locked_when_its_session_ends_goes_later() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let (admin, admission) = (bed.admin().await, bed.admin().await);
+    let app = bed.app(&gateway).await;
+    app.batch_execute(&show(&[("orders/1", 1)])).await.unwrap();
+    let revoke = "begin; update fence.session set stale = true";
+    admission.batch_execute(revoke).await.unwrap();
+    drop(app);
+    let has_tried = "exists (select from pg_stat_activity where datname = current_database()
+        and state = 'idle' and query like '%fence.forget%')";
+    wait_until(&admin, has_tried).await;
+    admission.batch_execute("commit").await.unwrap();
+    wait_until(&admin, "not exists (select from fence.session)").await;
+}
+
+async fn wait_until(admin: &tokio_postgres::Client, condition: &str) {
+    let query = format!("select {condition}");
+    for _ in 0..1000 {
+        if admin.query_one(&query, &[]).await.unwrap().get(0) {
             return;
         }
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
-    panic!("registrations stay");
+    panic!("this did not become true: {condition}");
 }
 
 #[tokio::test]

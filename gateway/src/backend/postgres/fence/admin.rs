@@ -84,7 +84,8 @@ const CALLS: [&str; 20] = [
        from fence.admit($1, $2, $3, $4, $5, $6, $7)",
     "select fence.evict($1, $2, $3, $4)",
     "select fence.give_back($1, $2, $3)",
-    "select fence.forget($1, $2, $3)",
+    "select coalesce(current_setting('fence.skipped', true), '') in ('', '0')
+       from fence.forget($1, $2, $3)",
     "select fence.begin_era()",
     "select fence.set_horizon($1, $2)",
     "select fence.seed($1, $2, $3)",
@@ -201,21 +202,23 @@ impl Admin {
         .map(drop)
     }
 
-    /// Removes a session's tickets from the fence after the client's connection has ended.
+    /// Removes a session's tickets from the fence after the client's connection has ended. Returns
+    /// `false` if some remain, because their rows are locked.
     pub(crate) async fn forget(
         &self,
         backend: Backend,
         registration: i64,
-    ) -> Result<(), CallError> {
+    ) -> Result<bool, CallError> {
         let Backend { pid, started, .. } = backend;
-        self.row_on(
-            Some(backend.server),
-            pid,
-            Call::Forget,
-            &[&pid, &started, &registration],
-        )
-        .await
-        .map(drop)
+        let row = self
+            .row_on(
+                Some(backend.server),
+                pid,
+                Call::Forget,
+                &[&pid, &started, &registration],
+            )
+            .await?;
+        get(&row, 0)
     }
 
     /// Whether any session may still write under a lower token of this lock.

@@ -11,6 +11,7 @@ use crate::backend::postgres::{Gateway, Postgres};
 use crate::config::Unguarded;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
+use crate::limits::{FORGET_PAUSE_FIRST, FORGET_PAUSE_MAX};
 use crate::net::upstream::CallError;
 
 /// The fencing state of a client's session in front of PostgreSQL.
@@ -120,10 +121,15 @@ impl session::Writer for Writer {
 
     async fn forget(mut self, gateway: &Gateway) -> Result<(), CallError> {
         self.settle(gateway).await?;
-        match self.registered() {
-            Some(backend) => gateway.admin.forget(backend, self.registration).await,
-            None => Ok(()),
+        let Some(backend) = self.registered() else {
+            return Ok(());
+        };
+        let mut pause = FORGET_PAUSE_FIRST;
+        while !gateway.admin.forget(backend, self.registration).await? && pause < FORGET_PAUSE_MAX {
+            tokio::time::sleep(pause).await;
+            pause *= 2;
         }
+        Ok(())
     }
 }
 

@@ -378,15 +378,18 @@ begin
    where s.pid = session_pid and s.started = session_started and s.number <= registration;
 end $$;
 
--- Removes a session's tickets after its connection has ended. Skips rows that its backend still has
--- locked.
+-- Removes a session's tickets after its connection has ended. Skips rows that its backend or an
+-- admission has locked, and sets fence.skipped to their number. A result would change the
+-- function's type, which the install script of an earlier release could not replace.
 create or replace function fence.forget(
   session_pid int, session_started timestamptz, registration bigint) returns void
 language sql security definer set search_path = pg_catalog, fence, pg_temp as $$
   delete from fence.session s where (s.pid, s.lock, s.stale) in (
     select f.pid, f.lock, f.stale from fence.session f
      where f.pid = session_pid and f.started = session_started and f.number <= registration
-       for update skip locked)
+       for update skip locked);
+  select set_config('fence.skipped', count(*)::text, true) from fence.session s
+   where s.pid = session_pid and s.started = session_started and s.number <= registration
 $$;
 
 -- Begins a new era, or returns the one that another gateway has begun. All earlier admissions
