@@ -321,14 +321,13 @@ impl Session {
         } else {
             ""
         };
-        let carried = self.writer.carried();
         Refusal::NoTicket {
             resource: "this key".into(),
             wanted: format!(
                 "a lock that covers it ({}{more}), unless `free` in [redis] lists the key",
                 named.join("; ")
             ),
-            presented: carried.map_or_else(Vec::new, |it| it.set.tickets().to_vec()),
+            presented: self.set.tickets().to_vec(),
         }
     }
 

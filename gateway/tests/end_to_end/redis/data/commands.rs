@@ -58,6 +58,19 @@ async fn every_key_that_the_server_calls_written_needs_a_ticket() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn fn002_tells_no_ticket_from_the_ticket_of_another_lock() {
+    let bed = RedisBed::in_data(&[]).await;
+    let gateway = bed.gateway().await;
+    let write = ["SET", "orders:1", "x"];
+    let said = bed.app(gateway.address).await.ask(&write).await;
+    assert!(said.ends_with("and has none"), "{said}");
+    let mut holder = bed.holder(gateway.address, &[("a", 5)]).await;
+    let said = holder.ask(&write).await;
+    assert_code(&said, "FN002");
+    assert!(said.ends_with(r#"other locks: "a""#), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn fence_keys_are_closed_even_if_all_others_are_free() {
     let bed = RedisBed::hosted(&[]).await;
     let text = bed.config_text().replace("free:*", "*");
