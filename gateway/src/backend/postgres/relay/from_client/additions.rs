@@ -1,7 +1,8 @@
 //! Finds the messages of a client that need messages of the gateway in front of them: the
 //! announcement of a transaction's tickets, or a prepared statement that `DEALLOCATE` has to find.
 
-use super::{FromClient, looked_at, statement_text};
+use super::FromClient;
+use super::inspection::{looked_at, statement_text};
 use crate::backend::postgres::relay::idle::Idle;
 use crate::backend::postgres::relay::local_tickets::Presentation;
 use crate::backend::postgres::wire::messages::{self, Header};

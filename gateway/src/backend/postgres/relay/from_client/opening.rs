@@ -1,7 +1,8 @@
 //! Recognises the messages with which a holder opens a transaction: a plain `BEGIN`, and a unit
 //! that only presents tickets. `relay::opening` explains their use. No I/O.
 
-use super::{FromClient, Look, Reset, Stop, look};
+use super::inspection::look;
+use super::{FromClient, Reset, Stop};
 use crate::backend::postgres::relay::idle::{Idle, Transaction};
 use crate::backend::postgres::relay::local_tickets::Presentation;
 use crate::backend::postgres::relay::prepared::Prepared;
@@ -118,16 +119,6 @@ impl FromClient {
         }
         self.stop = Some(Stop::Present(message.clone()));
         self.buffer.exchange(0, unit)
-    }
-}
-
-impl Look {
-    /// Whether the message belongs to a statement that may present tickets for one transaction.
-    pub(super) fn may_present(&self) -> bool {
-        matches!(
-            self,
-            Look::Present(_) | Look::Stop(Stop::Defer(..) | Stop::Describe(..))
-        )
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::backend::postgres::wire::messages::{message, parse, query};
-use crate::limits::TICKET_STATEMENTS_MAX;
+use crate::limits::{STATEMENT_LOOK_BYTES, TICKET_STATEMENTS_MAX};
 
 /// Feeds the client's bytes `step` at a time, and returns the bytes forwarded before the first
 /// message that the gateway intercepts.
