@@ -1,5 +1,7 @@
 package lockd;
 
+import java.sql.SQLException;
+
 /** The fate of the work on a {@linkplain Lockd#fence fenced data source} after an error. */
 public enum Outcome {
   /** Nothing was committed, so the work can be repeated. */
@@ -10,8 +12,10 @@ public enum Outcome {
   UNKNOWN;
 
   /**
-   * Finds the outcome in an exception or among its causes, where Spring and JPA put it. Any other
-   * error counts as {@link #ROLLED_BACK}, and concerns only the work since the last commit.
+   * Finds the outcome in an exception or among its causes, where Spring and JPA put it. Another
+   * error of the database or of lockd counts as {@link #ROLLED_BACK}, and concerns only the work
+   * since the last commit. An error of the application is {@link #UNKNOWN}: it may follow a commit,
+   * and Spring commits on a checked exception.
    */
   public static Outcome of(Throwable error) {
     Outcome outcome = ofFailure(error);
@@ -27,6 +31,7 @@ public enum Outcome {
   }
 
   private static Outcome ofFailure(Throwable error) {
+    Outcome unmarked = UNKNOWN;
     for (Throwable cause : SqlErrors.causes(error)) {
       for (Throwable suppressed : cause.getSuppressed()) {
         if (suppressed instanceof Note note) {
@@ -35,9 +40,11 @@ public enum Outcome {
       }
       if (cause instanceof LockLostException lost) {
         return lost.outcome();
+      } else if (cause instanceof SQLException || cause instanceof LockdException) {
+        unmarked = ROLLED_BACK;
       }
     }
-    return ROLLED_BACK;
+    return unmarked;
   }
 
   /** Adds this outcome to a driver's error, which keeps the type that frameworks translate. */
@@ -54,7 +61,9 @@ public enum Outcome {
   String describe() {
     return switch (this) {
       case ROLLED_BACK -> "no fenced write was committed";
-      case COMMITTED -> "fenced writes were committed before this error; do not repeat them";
+      case COMMITTED ->
+          "fenced writes were committed before this error; do not repeat them. After a batch, its"
+              + " update counts show which statements are stored";
       case UNKNOWN -> "a commit may have taken effect; read the data before you repeat the work";
     };
   }

@@ -59,6 +59,18 @@ class OutcomeTest {
   }
 
   @Test
+  void errorOfTheApplicationAfterACommitIsNotReportedAsRolledBack() {
+    Callable<?> request =
+        () -> {
+          try (Guard guard = lock.acquire()) {
+            append(fenced, order, 1);
+            throw new IOException("cannot send the receipt for " + guard.name());
+          }
+        };
+    assertEquals(Outcome.UNKNOWN, Outcome.of(assertThrows(IOException.class, request::call)));
+  }
+
+  @Test
   void taskUnderAKeptLockHasItsOwnOutcome() throws Exception {
     for (Outcome own : List.of(Outcome.ROLLED_BACK, Outcome.COMMITTED)) {
       Guard guard = lock.acquire();
