@@ -71,6 +71,8 @@ class Result:
     unrelated: list[int] = field(default_factory=list, compare=False)
     # Whether the run had a step after which `fenced` may raise an error of its own.
     is_excused: bool = field(default=False, compare=False)
+    # Whether the block has ended a transaction in a way that `fenced` cannot intercept.
+    has_unseen_end: bool = field(default=False, compare=False)
     error: str = field(default="", compare=False)
 
 
@@ -161,6 +163,9 @@ class DirectRun:
                 raise AssertionError(program) from error
             outcome = getattr(error, "outcome", None)
             result.ending, result.error = outcome.value if outcome else "rolled-back", repr(error)
+            # Without lockd, asyncpg's rollback on a broken connection replaces the program's error.
+            if type(self) is DirectRun and isinstance(error.__context__, OwnError):
+                result.ending = "raised"
         result.rows = self.administrator.rows(self.table, self.base)
         return result
 
@@ -243,6 +248,7 @@ class DirectRun:
     def ended_transaction(self) -> None:
         self.has_ended_transaction = True
         if not self.library.can_continue:
+            self.result.has_unseen_end = True
             self.excuse()
 
     async def step_deadlock(self, _: Step) -> None:

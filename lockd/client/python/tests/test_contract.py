@@ -113,7 +113,9 @@ def test_random_programs_have_the_same_results_as_without_lockd(
 def is_permitted_error(direct: Result, fenced: Result) -> bool:
     """Return whether `fenced` has reported a rollback in a case in which the contract allows it."""
     is_after_commit = fenced.ending == "committed" and bool(fenced.commits)
-    if not fenced.is_excused or not (fenced.ending == "rolled-back" or is_after_commit):
+    is_in_doubt = fenced.ending == "unknown" and fenced.has_unseen_end
+    is_reported = fenced.ending == "rolled-back" or is_after_commit or is_in_doubt
+    if not (fenced.is_excused and is_reported):
         return False
     committed = direct.commits[len(fenced.commits) - 1] if fenced.commits else []
     own_rows = [row for row in fenced.rows if row < FIRST_UNRELATED_ROW]

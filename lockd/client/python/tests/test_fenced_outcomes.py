@@ -84,7 +84,8 @@ def test_an_unseen_commit_is_not_reported_as_rolled_back(  # noqa: PLR0913, PLR0
                             raise KeyError
                 breaking(cell, lock)()
                 lock.check()
-        assert (caught.value.outcome is not Outcome.ROLLED_BACK) == commits
+        found = Outcome.UNKNOWN if then == "disconnection" else Outcome.COMMITTED
+        assert caught.value.outcome is (found if commits else Outcome.ROLLED_BACK)
 
     library.run(scenario())
     assert written(proxy.upstream, order) == ([1] if commits else [])

@@ -59,8 +59,7 @@ class PostgresChannel(Channel):
             return
         outcome = Outcome.UNKNOWN
         try:
-            # A pooler may send this query to another session, so only a match is conclusive.
-            if self._receipt and self._receipt == await self._setting(_RECEIPT):
+            if await self._has_receipt():
                 outcome = Outcome.COMMITTED
         finally:
             await self.finish(outcome)
@@ -81,11 +80,32 @@ class PostgresChannel(Channel):
             await super().withdraw(block)
 
     async def finish(self, outcome: Outcome) -> None:
-        if self._is_in_doubt and outcome is Outcome.ROLLED_BACK:
-            outcome = Outcome.UNKNOWN
-        self._has_begun, self._passes, self._receipt = False, [], None
-        self._is_in_doubt = False
-        await super().finish(outcome)
+        try:
+            if self._is_in_doubt and outcome is Outcome.ROLLED_BACK:
+                outcome = Outcome.UNKNOWN
+                if await self._finds_receipt_after_rollback():
+                    outcome = Outcome.COMMITTED
+        finally:
+            self._has_begun, self._passes, self._receipt = False, [], None
+            self._is_in_doubt = False
+            await super().finish(outcome)
+
+    async def _has_receipt(self) -> bool:
+        """Ask whether the fenced transaction has committed. Only a yes is conclusive."""
+        # A pooler may send this query to another session.
+        return bool(self._receipt) and self._receipt == await self._setting(_RECEIPT)
+
+    async def _finds_receipt_after_rollback(self) -> bool:
+        is_found = False
+        if self._receipt and self.link.status() is Status.IDLE:
+            with suppress(Exception):
+                try:
+                    is_found = await self._has_receipt()
+                finally:
+                    # psycopg2 begins a transaction for the query.
+                    if self.link.status() is not Status.IDLE:
+                        await self.link.rollback()
+        return is_found
 
     async def _present(self, tickets: str) -> None:
         link = self.link
