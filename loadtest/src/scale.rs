@@ -103,7 +103,10 @@ pub enum ScaleError {
         reason: String,
     },
     /// The first lock requested after the leader was killed was not granted.
-    #[error("no lock was granted after the leader was killed: {0}")]
+    #[error(
+        "no lock was granted after the leader was killed: {0}. If the machine was overloaded, try \
+         fewer --sessions and --locks; otherwise report this as a bug"
+    )]
     NoGrant(String),
 }
 

@@ -44,14 +44,18 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
             }
             Ok(())
         }
-        count => Err(Failure {
-            code: CHECK_FAILED,
-            message: if findings.iter().any(|finding| finding.opens) {
-                format!("the fence does not hold: {count} problems")
+        count => {
+            let problems = if count == 1 { "problem" } else { "problems" };
+            let message = if findings.iter().any(|finding| finding.opens) {
+                format!("the fence does not hold: {count} {problems}")
             } else {
-                format!("{count} problems; gateways keep serving despite them")
-            },
-        }),
+                format!("{count} {problems} to correct; gateways keep serving meanwhile")
+            };
+            Err(Failure {
+                code: CHECK_FAILED,
+                message,
+            })
+        }
     }
 }
 

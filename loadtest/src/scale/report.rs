@@ -247,7 +247,7 @@ impl fmt::Display for Report {
         );
         writeln!(
             f,
-            "leader killed first grant after {:.0} ms, {renewed}, {} guards lost; CPU {:.1} s at \
+            "leader killed first grant after {:.0} ms, {renewed}, {} locks lost; CPU {:.1} s at \
              the nodes, {:.1} s at the client",
             failover.first_grant_ms, failover.lost, failover.cpu_s, failover.client_cpu_s
         )?;

@@ -174,8 +174,8 @@ func (s *scope) explain(ctx context.Context, err error, disconnected bool) error
 				names = append(names, grant.Name)
 			}
 		}
-		const hint = "%w; this transaction has the locks %q, and a write through the pool has none: " +
-			"take the lock that the table needs, and write through the transaction"
+		const hint = "%w; this fenced work has the locks %q, and a write through the pool has none: " +
+			"take the lock that covers the write, and use the transaction or connection that was fenced"
 		err = fmt.Errorf(hint, err, names)
 	}
 	if code == activeTransaction && strings.Contains(err.Error(), "SET TRANSACTION") {

@@ -159,6 +159,10 @@ pub enum ServeError {
 fn disk_failure(error: &StoreError) -> String {
     match error {
         StoreError::Full { .. } => error.to_string(),
+        StoreError::NotContiguous { .. } | StoreError::Inconsistent { .. } => format!(
+            "{error}. This is a bug in lockd, and no fault of the disk: start the node again, and \
+             report this message"
+        ),
         error => format!(
             "the disk failed: {error}. It is unknown which writes reached the disk, so this node \
              must not continue with it: replace the node"

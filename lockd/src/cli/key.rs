@@ -101,8 +101,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 fn check_signers(dir: &Path, key: &str) -> Result<String, Failure> {
     let skipped = |reason: String| {
         format!(
-            "not checked:   {reason}; first see that `lockd status` does not warn of different \
-             ticket keys\n"
+            "not checked:   whether all nodes sign with the new key, because {reason}. The \
+             rotation goes on: before you change the gateways, check that `lockd status` does not \
+             warn of different ticket keys\n"
         )
     };
     let config = match cell_directory::inspector(dir) {

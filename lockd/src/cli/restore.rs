@@ -118,8 +118,10 @@ fn report(args: &Args, restored: &Restored) -> String {
     text.push_str(&format!("{}\n", restored.loss));
     if let Some(missing) = &restored.missing {
         text.push_str(&format!(
-            "an earlier restore of this backup made {}, which is no longer there: unless you gave \
-             it with --cell, repeat each `lockd client revoke` and `lockd key rotate` made in it\n",
+            "an earlier restore of this backup made the cell directory {}, which is no longer \
+             there. If you moved that directory and passed it as --cell, nothing is missing. \
+             Otherwise the new cell lacks the revocations and key rotations made after that \
+             restore: repeat `lockd client revoke` and `lockd key rotate` for them\n",
             missing.display()
         ));
     }

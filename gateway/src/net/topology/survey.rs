@@ -152,7 +152,10 @@ impl Survey {
             Some(_) => SURVEY_PATIENCE,
         };
         if let Err(error) = self.list(patience).await {
-            return Choice::Unreachable(format!("the servers cannot be listed: {error}"));
+            return Choice::Unreachable(format!(
+                "cannot find out which server is the primary: {error}; check that the servers or \
+                 Sentinels in the gateway's configuration are running and can be reached"
+            ));
         }
         let has_primary = self.candidates.iter().any(|it| it.report.is_primary());
         for candidate in &mut self.candidates {

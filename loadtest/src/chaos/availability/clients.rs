@@ -276,8 +276,14 @@ pub(super) async fn check_direct_access(stage: &Stage) -> Result<(), String> {
     match written {
         Err(error) if error.contains(refusal) => Ok(()),
         Ok(_) if database == Database::RedisData => Ok(()),
-        other => Err(format!(
-            "unexpected answer to a direct write of guarded data: {other:?}"
+        Ok(_) => Err(
+            "the database accepted a direct write of guarded data without a ticket, which the \
+             fence must refuse; report this as a bug, with the seed"
+                .into(),
+        ),
+        Err(error) => Err(format!(
+            "a direct write of guarded data should have been refused with {refusal}, but failed \
+             with another error: {error}"
         )),
     }
 }

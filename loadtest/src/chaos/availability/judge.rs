@@ -158,7 +158,11 @@ pub(super) fn judge(plan: &Plan, faults: &[Period], history: &History) -> Judgem
             judgement.violations += 1;
         } else {
             let at = attempt.ended;
-            judgement.add_violation(format!("{fault}: {role} at {at:.1} s: {error}"));
+            judgement.add_violation(format!(
+                "the gateway stopped traffic that worked without it: at {at:.1} s, after the fault \
+                 {fault}, the client {role} failed although direct clients were served ({error}); \
+                 report this as a bug, with the seed"
+            ));
             described.push((attempt.role, fault));
         }
     }

@@ -82,7 +82,8 @@ impl Director<'_> {
         let first = first_node(&directory).ok_or("`lockd restore` created no node")?;
         if self.stage.members().iter().any(|lost| *lost >= first) {
             return Err(format!(
-                "restored node {first} must have a higher number than all lost nodes"
+                "`lockd restore` gave the number {first} to a new node, but must choose numbers \
+                 above those of all lost nodes; this is a bug in lockd, so report it with the seed"
             ));
         }
         self.stage.adopt_restored(&directory, first)?;

@@ -39,9 +39,13 @@ impl Rejection {
              certificate, and clients a client's"
         );
         let reason = match role {
-            Some(Role::Node(_)) => "a node's certificate cannot be used by a client",
+            Some(Role::Node(_)) => {
+                "a node's certificate cannot be used by a client: give the client a client.toml \
+                 from `lockd client add`"
+            }
             Some(Role::Client(_) | Role::Operator(_)) => {
-                "a client's certificate cannot be used by a node"
+                "a client's certificate cannot be used by a node: correct the certificate in the \
+                 node.toml of the node that was refused, which is the one that connected"
             }
             None => {
                 "the certificate is neither a node's nor a client's: it lacks the DNS name that \

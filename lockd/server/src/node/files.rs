@@ -161,8 +161,9 @@ impl FileWork {
                 tracing::warn!(
                     slot = meta.slot.0,
                     %error,
-                    "a snapshot received from a peer is invalid, and is discarded; the transfer \
-                     starts again"
+                    "a snapshot received from a peer is invalid, and is discarded; this node \
+                     fetches it again, so no action is needed unless this repeats. Then look for \
+                     disk errors in the logs of the other nodes"
                 );
                 Done::ChunkStored(meta, 0)
             }

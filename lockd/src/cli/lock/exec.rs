@@ -38,7 +38,10 @@ pub(in crate::cli) fn run(args: &Args) -> Failure {
         return Failure::other("lockd died before it could start the command");
     }
     if let Err(error) = signals::unblock() {
-        return Failure::other(format!("cannot unblock signals for the command: {error}"));
+        return Failure::other(format!(
+            "the command was not started, because its signals cannot be unblocked: {error}; the \
+             lock is released, so you can try again"
+        ));
     }
     let Some((program, arguments)) = args.command.split_first() else {
         return Failure::usage("no command is given: write it after `--`");
