@@ -68,7 +68,8 @@ fn a_gateway_that_drops_its_clients_fails_the_run() {
     assert_eq!(output.status.code(), Some(1), "{}", printed(&output));
     let stories = run["stories"].to_string();
     for client in ["unguarded", "session-holder", "new-holder"] {
-        assert!(stories.contains(&format!("backup: {client} at")), "{run}");
+        let story = format!("after the fault backup, the client {client} failed");
+        assert!(stories.contains(&story), "{run}");
     }
     let kept = std::path::Path::new(run["kept"].as_str().unwrap());
     assert!(kept.join("history.json").exists());
