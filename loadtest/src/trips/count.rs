@@ -43,7 +43,11 @@ pub(super) async fn at_database(
         true => Meter::connect(stage.database, stage.keeper.url()).await?,
         false => Meter::Absent,
     };
-    let samples = session.lock.map_or(SAMPLES_OF_CLIENT, |_| SAMPLES);
+    // The server's counters include the gateway's periodic work, also beside a direct client.
+    let samples = match session.lock.is_some() || !matches!(meter, Meter::Absent) {
+        true => SAMPLES,
+        false => SAMPLES_OF_CLIENT,
+    };
     count(stage, &stage.to_database, samples, meter, client, session).await
 }
 

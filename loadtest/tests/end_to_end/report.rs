@@ -22,7 +22,7 @@ impl Bench {
             "--warmup",
             "50ms",
             "--duration",
-            "300ms",
+            "1s",
             "--json",
             "-",
         ]);
