@@ -40,6 +40,8 @@ final class Acquisition {
   Optional<Guard> run() {
     try {
       return acquire();
+    } catch (LockdException e) {
+      throw thread.outcome().precede(e);
     } finally {
       if (wasInterrupted) {
         Thread.currentThread().interrupt();

@@ -15,12 +15,11 @@ enum Dialect {
     boolean present(Connection connection, String tickets) throws SQLException {
       try (PreparedStatement statement = connection.prepareStatement(SET_CONFIG)) {
         statement.setString(1, tickets);
-        if (!hasPasses(statement.executeQuery())) {
-          return false;
+        try (ResultSet result = statement.executeQuery()) {
+          // A gateway answers with an array of passes. A bare server returns the tickets.
+          return result.next() && result.getString(1).startsWith("{");
         }
       }
-      Pgjdbc.noteGateway(connection);
-      return true;
     }
 
     /** An aborted transaction refuses every query, but pgjdbc's commit would report nothing. */
@@ -93,7 +92,7 @@ enum Dialect {
     }
   };
 
-  static final String SET_CONFIG = "SELECT set_config('fence.ticket', ?, true)";
+  private static final String SET_CONFIG = "SELECT set_config('fence.ticket', ?, true)";
 
   private static final int LOCK_WAIT_TIMEOUT = 1205;
 
@@ -106,13 +105,6 @@ enum Dialect {
       case "MariaDB", "MySQL" -> MYSQL;
       default -> UNSUPPORTED;
     };
-  }
-
-  /** Reads the result of {@link #SET_CONFIG}: a gateway's array of passes, or else the tickets. */
-  static boolean hasPasses(ResultSet result) throws SQLException {
-    try (result) {
-      return result.next() && result.getString(1).startsWith("{");
-    }
   }
 
   static void send(Connection connection, String sql) throws SQLException {

@@ -34,12 +34,12 @@ public final class FencedDataSource implements DataSource, Closeable {
 
   @Override
   public Connection getConnection() throws SQLException {
-    return JdbcProxy.wrap(client, pool.getConnection());
+    return borrow(pool::getConnection);
   }
 
   @Override
   public Connection getConnection(String user, String password) throws SQLException {
-    return JdbcProxy.wrap(client, pool.getConnection(user, password));
+    return borrow(() -> pool.getConnection(user, password));
   }
 
   /** Closes the wrapped pool if it is {@link Closeable}, as HikariCP's is. */
@@ -83,5 +83,13 @@ public final class FencedDataSource implements DataSource, Closeable {
   @Override
   public Logger getParentLogger() throws SQLFeatureNotSupportedException {
     return pool.getParentLogger();
+  }
+
+  private Connection borrow(Transactions.Action connect) throws SQLException {
+    try {
+      return JdbcProxy.wrap(client, (Connection) connect.run());
+    } catch (SQLException e) {
+      throw client.threadLocks().outcome().precede(e);
+    }
   }
 }

@@ -10,6 +10,7 @@ import java.sql.DatabaseMetaData;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.sql.SQLWarning;
 import java.sql.Savepoint;
 import java.sql.Statement;
 import java.util.ArrayList;
@@ -41,23 +42,17 @@ final class JdbcProxy implements InvocationHandler {
   /** The texts in a plain statement's batch. */
   private final List<String> batch = new ArrayList<>();
 
-  /** Receives the calls of a statement; null for other objects. */
-  private final Piggyback piggyback;
-
   private final Object proxy;
 
-  /** {@code prepared} has the arguments with which the target was prepared, or is null. */
+  /** The last execution's warnings, if the driver forgets them at the commit that lockd adds. */
+  private SQLWarning warnings;
+
   private JdbcProxy(
-      Transactions transactions,
-      Class<?> type,
-      Object target,
-      JdbcProxy parent,
-      Object[] prepared) {
+      Transactions transactions, Class<?> type, Object target, JdbcProxy parent, SqlText sql) {
     this.transactions = transactions;
     this.target = target;
     this.parent = parent;
-    this.sql = prepared == null ? null : new SqlText((String) prepared[0]);
-    this.piggyback = target instanceof Statement it ? new Piggyback(it, prepared) : null;
+    this.sql = sql;
     this.proxy = Proxy.newProxyInstance(getClass().getClassLoader(), new Class<?>[] {type}, this);
   }
 
@@ -74,34 +69,52 @@ final class JdbcProxy implements InvocationHandler {
 
   @Override
   public Object invoke(Object self, Method method, Object[] arguments) throws SQLException {
+    Transaction transaction = transactions.current();
+    try {
+      Object result = dispatch(self, method, arguments);
+      return result == null ? null : wrapResult(method, arguments, result);
+    } catch (SQLException e) {
+      throw transactions.withOutcome(e, transaction);
+    }
+  }
+
+  private Object dispatch(Object self, Method method, Object[] arguments) throws SQLException {
     Object first = arguments == null ? null : arguments[0];
-    Transactions.Action call =
-        () ->
-            piggyback == null ? call(target, method, arguments) : piggyback.call(method, arguments);
-    Object result =
-        switch (method.getName()) {
-          case "equals" -> self == first;
-          case "hashCode" -> System.identityHashCode(self);
-          case "unwrap" -> ((Class<?>) first).isInstance(self) ? self : transactions.unwrap(call);
-          case "execute", "executeQuery", "executeUpdate", "executeLargeUpdate" -> {
-            SqlText text = first instanceof String it ? new SqlText(it) : textOrUnseen();
-            yield transactions.execute(
-                (Statement) target, text, piggyback.execution(text, method, arguments));
-          }
-          case "addBatch", "clearBatch", "executeBatch", "executeLargeBatch" ->
-              onBatch(method.getName(), first, call);
-          case "insertRow", "updateRow", "deleteRow" ->
-              transactions.execute(null, SqlText.WRITE, call);
-          // Another thread cancels a statement, and must not wait for that statement.
-          case "cancel" -> call.run();
-          default -> {
-            if (parent == null) {
-              yield onConnection(method.getName(), first, call);
-            }
-            yield queriesCatalog(method) ? transactions.lookUp(call) : transactions.watch(call);
-          }
-        };
-    return result == null ? null : wrapResult(method, arguments, result);
+    Transactions.Action call = () -> call(method, arguments);
+    return switch (method.getName()) {
+      case "equals" -> self == first;
+      case "hashCode" -> System.identityHashCode(self);
+      case "unwrap" -> ((Class<?>) first).isInstance(self) ? self : transactions.unwrap(call);
+      case "execute", "executeQuery", "executeUpdate", "executeLargeUpdate" -> {
+        SqlText text = first instanceof String it ? new SqlText(it) : textOrUnseen();
+        yield transactions.execute((Statement) target, text, () -> executeAndKeepWarnings(call));
+      }
+      case "getWarnings" -> warnings == null ? transactions.watch(call) : warnings;
+      case "clearWarnings" -> {
+        warnings = null;
+        yield transactions.watch(call);
+      }
+      case "addBatch", "clearBatch", "executeBatch", "executeLargeBatch" ->
+          onBatch(method.getName(), first, call);
+      case "insertRow", "updateRow", "deleteRow" -> transactions.execute(null, SqlText.WRITE, call);
+      // Another thread cancels a statement, and must not wait for that statement.
+      case "cancel" -> call.run();
+      default -> {
+        if (parent == null) {
+          yield onConnection(method.getName(), first, call);
+        } else if (target instanceof Statement && method.getName().endsWith("MetaData")) {
+          yield transactions.lookUpIn(Dialect.MYSQL, call);
+        }
+        yield queriesCatalog(method) ? transactions.lookUp(call) : transactions.watch(call);
+      }
+    };
+  }
+
+  private Object executeAndKeepWarnings(Transactions.Action call) throws SQLException {
+    warnings = null;
+    Object result = call.run();
+    warnings = transactions.willClearWarnings() ? ((Statement) target).getWarnings() : null;
+    return result;
   }
 
   private SqlText textOrUnseen() {
@@ -126,7 +139,8 @@ final class JdbcProxy implements InvocationHandler {
       boolean isLarge = method.equals("executeLargeBatch");
       return method.equals("clearBatch")
           ? call.run()
-          : transactions.executeBatch((Statement) target, sql, batch, isLarge, call);
+          : transactions.executeBatch(
+              (Statement) target, sql, batch, isLarge, () -> executeAndKeepWarnings(call));
     } finally {
       batch.clear();
     }
@@ -144,7 +158,8 @@ final class JdbcProxy implements InvocationHandler {
       case "setAutoCommit" -> transactions.setAutoCommit((Boolean) first);
       case "close" -> transactions.close();
       case "abort" -> transactions.abort(call);
-      case "getSchema" -> transactions.getSchema(call);
+      case "getSchema" -> transactions.lookUpIn(Dialect.POSTGRESQL, call);
+      case "prepareCall" -> transactions.lookUpIn(Dialect.MYSQL, call);
       default -> transactions.watch(call);
     };
   }
@@ -155,20 +170,17 @@ final class JdbcProxy implements InvocationHandler {
       return result;
     }
     for (JdbcProxy above = parent; above != null; above = above.parent) {
-      if (type == Connection.class ? above.parent == null : above.standsFor(result)) {
+      if (type == Connection.class ? above.parent == null : above.target == result) {
         return above.proxy;
       }
     }
     boolean isPrepared = parent == null && arguments != null && arguments[0] instanceof String;
-    return new JdbcProxy(transactions, type, result, this, isPrepared ? arguments : null).proxy;
-  }
-
-  private boolean standsFor(Object other) {
-    return target == other || piggyback != null && piggyback.isSubstitute(other);
+    SqlText text = isPrepared ? new SqlText((String) arguments[0]) : null;
+    return new JdbcProxy(transactions, type, result, this, text).proxy;
   }
 
   /** Calls a method of the driver, whose exceptions pass unchanged. */
-  static Object call(Object target, Method method, Object[] arguments) throws SQLException {
+  private Object call(Method method, Object[] arguments) throws SQLException {
     try {
       return method.invoke(target, arguments);
     } catch (InvocationTargetException e) {

@@ -7,42 +7,37 @@ import java.util.List;
 import java.util.Map;
 
 /**
- * Keeps a lock until the JPA transaction in which its guard is closed has ended. JPA sends changes
- * at the commit, so no statement shows that the transaction has worked under the lock.
+ * Keeps a lock until the JPA transaction in which its guard is closed has ended, if that has
+ * unflushed changes. JPA sends them at the commit, so no statement shows the work under the lock.
  *
- * <p>Spring knows its transaction even before that has a connection. Without Spring, the
- * transaction is the one on a connection that a JPA provider has borrowed. The client depends on
- * neither, so it finds both by name.
+ * <p>The client depends on neither Spring nor Hibernate, so it calls their public methods by name.
+ * Without Spring, {@link JpaBorrower} finds the transaction.
  */
 final class Jpa {
-  private static final List<String> PROVIDERS =
-      List.of("org.hibernate.", "org.eclipse.persistence.", "org.apache.openjpa.");
-
-  /** Leaves room for the data sources that stand between a provider and the fenced one. */
-  private static final int BORROWER_FRAMES_MAX = 16;
-
-  private static final Class<?> MANAGER = spring("TransactionSynchronizationManager");
-  private static final Class<?> SYNCHRONIZATION = spring("TransactionSynchronization");
+  private static final Class<?> MANAGER =
+      find("org.springframework.transaction.support.TransactionSynchronizationManager");
+  private static final Class<?> SYNCHRONIZATION =
+      find("org.springframework.transaction.support.TransactionSynchronization");
+  private static final Class<?> HOLDER = find("org.springframework.orm.jpa.EntityManagerHolder");
+  private static final Class<?> SESSION = find("org.hibernate.Session");
 
   private Jpa() {}
-
-  /** Returns whether a JPA provider is borrowing the connection. */
-  static boolean isBorrower() {
-    return StackWalker.getInstance()
-        .walk(
-            stack ->
-                stack
-                    .limit(BORROWER_FRAMES_MAX)
-                    .map(StackWalker.StackFrame::getClassName)
-                    .anyMatch(name -> PROVIDERS.stream().anyMatch(name::startsWith)));
-  }
 
   /** Keeps the locks for the calling thread's JPA transaction, if it has one. */
   static void keep(Hold hold, ThreadLocks thread) {
     if (hold.countTickets() == 0 || thread.unflushed.contains(hold)) {
       return;
     }
-    if (isInSpringTransaction()) {
+    List<?> holders = entityManagerHolders();
+    // Hibernate before version 7 may insert cascaded entities while it looks for changes.
+    thread.unflushed.add(hold);
+    boolean hasChanges;
+    try {
+      hasChanges = holders.stream().anyMatch(Jpa::mayHaveChanges);
+    } finally {
+      thread.unflushed.remove(hold);
+    }
+    if (hasChanges) {
       Keeper keeper = new Keeper(hold.pin(thread), thread);
       try {
         Class<?>[] types = {SYNCHRONIZATION};
@@ -53,20 +48,37 @@ final class Jpa {
         keeper.pin.end();
         throw new IllegalStateException("cannot keep lock " + hold.wants + " until the commit", e);
       }
-    } else {
+    } else if (holders.isEmpty()) {
       thread.jpaConnections.stream()
           .reduce((outer, inner) -> inner)
           .ifPresent(connection -> connection.keep(hold, thread));
     }
   }
 
-  private static boolean isInSpringTransaction() {
-    return MANAGER != null
-        && (Boolean) ask("isActualTransactionActive")
-        && (Boolean) ask("isSynchronizationActive")
-        && ((Map<?, ?>) ask("getResourceMap"))
-            .values().stream()
-                .anyMatch(it -> it.getClass().getName().startsWith("org.springframework.orm."));
+  /** Returns the persistence contexts of Spring's current transaction. */
+  private static List<?> entityManagerHolders() {
+    if (HOLDER == null
+        || !(Boolean) ask("isActualTransactionActive")
+        || !(Boolean) ask("isSynchronizationActive")) {
+      return List.of();
+    }
+    return ((Map<?, ?>) ask("getResourceMap"))
+        .values().stream().filter(HOLDER::isInstance).toList();
+  }
+
+  /** Asks Hibernate for unflushed changes. JPA has no such method, so other providers get true. */
+  private static boolean mayHaveChanges(Object holder) {
+    try {
+      Method getter = HOLDER.getMethod("getEntityManager");
+      Object session =
+          getter.getReturnType().getMethod("getDelegate").invoke(getter.invoke(holder));
+      return SESSION == null
+          || !SESSION.isInstance(session)
+          || (Boolean) SESSION.getMethod("isDirty").invoke(session);
+    } catch (ReflectiveOperationException e) {
+      // The flush reports an invalid entity, unless the application completes the entity first.
+      return true;
+    }
   }
 
   private static Object ask(String method) {
@@ -81,10 +93,10 @@ final class Jpa {
     }
   }
 
-  private static Class<?> spring(String name) {
+  private static Class<?> find(String name) {
     try {
-      return Class.forName("org.springframework.transaction.support." + name);
-    } catch (ClassNotFoundException e) {
+      return Class.forName(name);
+    } catch (ClassNotFoundException | NoClassDefFoundError e) {
       return null;
     }
   }

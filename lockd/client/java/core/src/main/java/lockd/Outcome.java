@@ -1,6 +1,7 @@
 package lockd;
 
 import java.sql.SQLException;
+import java.util.Objects;
 
 /** The fate of the work on a {@linkplain Lockd#fence fenced data source} after an error. */
 public enum Outcome {
@@ -13,9 +14,9 @@ public enum Outcome {
 
   /**
    * Finds the outcome in an exception or among its causes, where Spring and JPA put it. Another
-   * error of the database or of lockd counts as {@link #ROLLED_BACK}, and concerns only the work
-   * since the last commit. An error of the application is {@link #UNKNOWN}: it may follow a commit,
-   * and Spring commits on a checked exception.
+   * error of the database or of lockd is {@link #UNKNOWN} if earlier work under the lock has
+   * committed, and otherwise {@link #ROLLED_BACK}. An error of the application is {@link #UNKNOWN}:
+   * it may follow a commit, and Spring commits on a checked exception.
    */
   public static Outcome of(Throwable error) {
     Outcome outcome = ofFailure(error);
@@ -31,7 +32,13 @@ public enum Outcome {
   }
 
   private static Outcome ofFailure(Throwable error) {
-    Outcome unmarked = UNKNOWN;
+    boolean isKnown =
+        SqlErrors.causes(error).stream()
+            .anyMatch(it -> it instanceof SQLException || it instanceof LockdException);
+    return Objects.requireNonNullElse(reportedBy(error), isKnown ? ROLLED_BACK : UNKNOWN);
+  }
+
+  private static Outcome reportedBy(Throwable error) {
     for (Throwable cause : SqlErrors.causes(error)) {
       for (Throwable suppressed : cause.getSuppressed()) {
         if (suppressed instanceof Note note) {
@@ -40,17 +47,23 @@ public enum Outcome {
       }
       if (cause instanceof LockLostException lost) {
         return lost.outcome();
-      } else if (cause instanceof SQLException || cause instanceof LockdException) {
-        unmarked = ROLLED_BACK;
       }
     }
-    return unmarked;
+    return null;
   }
 
   /** Adds this outcome to a driver's error, which keeps the type that frameworks translate. */
   <T extends Throwable> T attachTo(T error) {
     error.addSuppressed(new Note(this));
     return error;
+  }
+
+  /**
+   * Adds this outcome of earlier work to an error that reports none. After a commit the result is
+   * {@link #UNKNOWN}, because the caller must take the work neither for undone nor for complete.
+   */
+  <T extends Exception> T precede(T error) {
+    return this == ROLLED_BACK || reportedBy(error) != null ? error : UNKNOWN.attachTo(error);
   }
 
   /** Returns the outcome of two pieces of work together. */

@@ -25,7 +25,7 @@ final class SqlErrors {
   /** MariaDB's error for a killed connection. Its state is also that of a cancelled statement. */
   private static final int CONNECTION_KILLED = 1927;
 
-  private static final Pattern TICKET = Pattern.compile("lk\\d+\\.[\\w.-]+");
+  private static final Pattern TICKET = Pattern.compile("\\blk\\d+\\.[\\w.-]+");
 
   private SqlErrors() {}
 
@@ -75,7 +75,8 @@ final class SqlErrors {
   }
 
   static SQLException lost(LockLostException loss) {
-    return new SQLNonTransientException(loss.getMessage(), FenceRefusal.STALE.sqlState(), loss);
+    return new SQLNonTransientException(
+        loss.getMessage() + " (FN001)", FenceRefusal.STALE.sqlState(), loss);
   }
 
   /** Reports a transaction that cannot commit. It is transient if its cause was a conflict. */
@@ -117,7 +118,7 @@ final class SqlErrors {
     return counts != null && Arrays.stream(counts).anyMatch(it -> it != Statement.EXECUTE_FAILED);
   }
 
-  /** Removes tickets from the error of a driver that quotes the failed statement. */
+  /** Removes tickets from an error of lockd's own statement, which a driver may quote in part. */
   static SQLException withoutTickets(SQLException error) {
     if (causes(error).stream().noneMatch(it -> TICKET.matcher("" + it.getMessage()).find())) {
       return error;

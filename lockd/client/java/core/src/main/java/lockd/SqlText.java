@@ -1,14 +1,13 @@
 package lockd;
 
+import java.util.Arrays;
+import java.util.List;
 import java.util.Locale;
 import java.util.Set;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/**
- * Classifies a statement by its first words. Safety does not depend on it: if a transaction ends
- * unnoticed, its tickets end too, and the gateway refuses the following writes.
- */
+/** Classifies a statement by its first words, and never changes it. */
 final class SqlText {
   /** The kinds of statements. The first pattern that matches decides. */
   enum Kind {
@@ -47,8 +46,11 @@ final class SqlText {
 
   private static final Pattern CALL = Pattern.compile("\\b(\\w++)[\"`]?\\s*+\\(");
 
-  private static final Pattern PLAIN_WRITE =
-      Pattern.compile("(?is)(?:insert|update|delete)\\s(?!.*(?:;|\\$\\d|\\breturning\\b))");
+  /** PostgreSQL's strings, quoted names and comments. */
+  private static final Pattern QUOTED =
+      Pattern.compile(
+          "(?s)\\b[eE]'(?:[^'\\\\]++|\\\\.|'')*+'|'[^']*+'|\"[^\"]*+\"|(?<![\\w$])(\\$\\w*+\\$).*?(?:\\1|\\z)|--[^\\n"
+              + "]*+|/\\*.*?(?:\\*/|\\z)");
 
   /** Also matches in a quoted text, which only makes an outcome unknown. */
   private static final Pattern LATER_COMMIT =
@@ -69,7 +71,7 @@ final class SqlText {
   /** The name of the savepoint that the statement sets or returns to, or null. */
   final String savepoint;
 
-  final String text;
+  private final String text;
 
   SqlText(String text) {
     Matcher matcher = Kind.OTHER.pattern.matcher(text).region(start(text), text.length());
@@ -92,9 +94,23 @@ final class SqlText {
     return kind == Kind.BEGIN || kind == Kind.END;
   }
 
-  /** Returns whether this is certainly one INSERT, UPDATE or DELETE without a RETURNING clause. */
-  boolean isPlainWrite() {
-    return PLAIN_WRITE.matcher(text).region(start(text), text.length()).lookingAt();
+  /** Splits a text for PostgreSQL into its statements, without their quoted parts. */
+  List<SqlText> parts() {
+    if (text.indexOf(';') < 0) {
+      return List.of(this);
+    }
+    String[] parts =
+        QUOTED
+            .matcher(text)
+            .replaceAll(
+                it -> it.group().startsWith("\"") ? it.group().replaceAll("[^\\w\"]", "_") : " ")
+            .split(";");
+    return Arrays.stream(parts).filter(it -> !it.isBlank()).map(SqlText::new).toList();
+  }
+
+  /** Returns whether PostgreSQL may end the transaction's tickets at this statement. */
+  boolean endsOrRollsBack() {
+    return kind == Kind.END || kind == Kind.ROLLBACK_TO;
   }
 
   /** Returns whether a COMMIT may follow the first statement of the text. */
@@ -104,17 +120,23 @@ final class SqlText {
 
   /** Returns whether MariaDB or MySQL may end the transaction's tickets at this statement. */
   boolean mayEndTickets() {
-    return kind == Kind.DDL || kind == Kind.UTILITY || kind == Kind.OTHER;
+    return kind == Kind.DDL || kind == Kind.UTILITY || kind == Kind.OTHER || hasSeveral();
   }
 
   /** Returns false only if a commit after this statement certainly stores nothing. */
   boolean mayWrite() {
-    if (kind != Kind.QUERY) {
+    if (hasSeveral()) {
+      return true;
+    } else if (kind != Kind.QUERY) {
       return kind == Kind.WRITE || kind == Kind.DDL || kind == Kind.OTHER;
     }
     return CALL.matcher(text)
         .results()
         .anyMatch(call -> !PURE.contains(call.group(1).toLowerCase(Locale.ROOT)));
+  }
+
+  boolean hasSeveral() {
+    return parts().size() > 1;
   }
 
   /** Skips white space, parentheses and comments, except the comments that MySQL executes. */

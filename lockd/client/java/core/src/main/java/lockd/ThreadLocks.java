@@ -5,7 +5,6 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CopyOnWriteArrayList;
-import java.util.concurrent.ForkJoinWorkerThread;
 import java.util.concurrent.atomic.AtomicLong;
 
 /** The locks that one thread has from one client. */
@@ -44,16 +43,11 @@ final class ThreadLocks {
   }
 
   /**
-   * Returns the locks of the task that is running. While a holder on a fork-join pool waits for a
-   * {@code CompletableFuture}, the JDK runs other tasks on its thread, and only the stack shows it.
-   * These tasks share the holder's owner, because a wait for the holder would be a deadlock.
+   * Returns the locks of the running task, which may be one of the {@link ForkJoinGuests}. These
+   * tasks share the holder's owner, because a wait for the holder would be a deadlock.
    */
   ThreadLocks ofRunningTask() {
-    if (!(Thread.currentThread() instanceof ForkJoinWorkerThread)) {
-      return this;
-    }
-    long depth =
-        StackWalker.getInstance().walk(stack -> stack.filter(ThreadLocks::runsGuest).count());
+    long depth = ForkJoinGuests.depth();
     return depth == 0 ? this : guests.computeIfAbsent(depth, key -> new ThreadLocks(owner));
   }
 
@@ -71,6 +65,11 @@ final class ThreadLocks {
     return active;
   }
 
+  /** Returns the outcome of the transactions under this thread's locks. */
+  Outcome outcome() {
+    return active().stream().map(it -> it.hold.outcome()).reduce(Outcome.ROLLED_BACK, Outcome::and);
+  }
+
   /** Returns the name under which the cell checks this thread's waits for deadlocks. */
   String owner() {
     return "thread-" + owner.get();
@@ -82,10 +81,5 @@ final class ThreadLocks {
    */
   void changeOwner() {
     owner.set(OWNERS.incrementAndGet());
-  }
-
-  private static boolean runsGuest(StackWalker.StackFrame frame) {
-    return frame.getClassName().startsWith("java.util.concurrent.ForkJoinPool")
-        && frame.getMethodName().equals("helpAsyncBlocker");
   }
 }

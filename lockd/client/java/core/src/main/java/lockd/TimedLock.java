@@ -48,7 +48,6 @@ public final class TimedLock {
   private long extensions;
   private long keepUntil;
   private boolean isUnlocked;
-  private volatile boolean mayBeForgotten;
 
   private TimedLock(Lockd client, Guard guard) {
     this.client = client;
@@ -77,11 +76,10 @@ public final class TimedLock {
 
   /**
    * Prepares for a caller that may hand the lock over or never unlock it. The acquiring thread
-   * loses the ticket once the condition is false before one of its statements, or the lock expires.
+   * loses the ticket once the condition is false before one of its statements.
    */
   public void bindWhile(BooleanSupplier isHoldersWork) {
     guard.scope = Objects.requireNonNull(isHoldersWork);
-    mayBeForgotten = true;
   }
 
   /** Counts both times from now, under the same token. Returns false if the lock is not held. */
@@ -155,9 +153,6 @@ public final class TimedLock {
 
   private synchronized void expire(long extension) {
     if (extension == extensions && !isUnlocked) {
-      if (mayBeForgotten) {
-        guard.detach();
-      }
       guard.abandon("the task ran longer than lockAtMostFor, which must exceed its longest run");
     }
   }

@@ -4,6 +4,8 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.SQLNonTransientException;
 import java.util.ArrayList;
+import java.util.Collections;
+import java.util.Comparator;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
@@ -17,16 +19,10 @@ final class Transaction {
   /** The gateway's limit. */
   private static final int TICKETS_MAX = 16;
 
-  /** A statement that presents tickets in its own round trip. */
-  interface Carrier {
-    /** Runs the statement, and returns an action that reads its result without any I/O. */
-    Transactions.Action send(String tickets, boolean commits) throws SQLException;
-  }
-
   private final Connection connection;
 
   /** The acquisitions that stay held until this transaction ends. */
-  private final Map<Hold, Hold.Pin> pins = new LinkedHashMap<>();
+  private final Map<Hold, Hold.Pin> pins = Collections.synchronizedMap(new LinkedHashMap<>());
 
   /** The pinned acquisitions whose tickets this transaction presents. */
   private final List<Hold> ticketed = new ArrayList<>();
@@ -46,7 +42,10 @@ final class Transaction {
   private boolean hasRun;
   private boolean hasWritten;
 
-  /** Whether a text with several statements may have committed, which no rollback undoes. */
+  /**
+   * Whether a procedure or a text of several statements may have committed, which no rollback
+   * undoes.
+   */
   private boolean mayHaveCommitted;
 
   /** Whether the isolation level allows tickets after a read. Null until that matters. */
@@ -127,21 +126,24 @@ final class Transaction {
     }
   }
 
-  /** Returns whether this statement needs tickets that the transaction has not presented. */
-  boolean lacksTickets(SqlText sql) throws SQLException {
+  /** Presents the tickets that this statement needs, unless they are in force. */
+  void presentBefore(SqlText sql) throws SQLException {
     if (rollback != null && (sql.kind == SqlText.Kind.DDL || sql.kind == SqlText.Kind.OTHER)) {
       // The statement could commit the work that has followed the rollback.
       throw SqlErrors.aborted(rollback);
     } else if (sql.kind == SqlText.Kind.ROLLBACK_TO) {
       // An aborted transaction accepts no other statement.
-      return false;
+      return;
     }
-    addKeptTickets();
-    return !tickets().equals(presented);
+    addKeptTickets(sql);
+    present();
   }
 
-  void present() throws SQLException {
+  private void present() throws SQLException {
     String tickets = tickets();
+    if (tickets.equals(presented)) {
+      return;
+    }
     hasPresented = true;
     boolean isAccepted;
     try {
@@ -155,32 +157,25 @@ final class Transaction {
     presented = tickets;
   }
 
-  /** Runs a statement together with the presentation of the tickets. */
-  Transactions.Action presentWith(Carrier carrier, boolean commits) throws SQLException {
-    hasPresented = true;
-    try {
-      String tickets = tickets();
-      Transactions.Action result = carrier.send(tickets, commits);
-      presented = tickets;
-      return result;
-    } catch (SQLException e) {
-      throw SqlErrors.withoutTickets(e);
-    }
-  }
-
   /** Notes a statement that was sent, whether or not it has succeeded. */
   void ran(SqlText sql, boolean hasSucceeded) {
     hasRun |= hasSucceeded;
-    if (isFenced() && sql.mayHideCommit()) {
+    if (mayCommitUnseen(sql)) {
+      presented = "";
       mayHaveCommitted = true;
       pins.values().forEach(Hold.Pin::doubt);
     }
     hasWritten = hasWritten || mayHaveCommitted || sql.mayWrite();
-    if (hasSucceeded && sql.kind == SqlText.Kind.SAVEPOINT) {
-      setSavepoint(sql.savepoint);
-    } else if (hasSucceeded && sql.kind == SqlText.Kind.ROLLBACK_TO) {
-      rolledBackTo(sql.savepoint);
-    } else if (dialect == Dialect.MYSQL && sql.mayEndTickets()) {
+    if (hasSucceeded) {
+      for (SqlText part : sql.hasSeveral() ? sql.parts() : List.of(sql)) {
+        if (part.kind == SqlText.Kind.SAVEPOINT) {
+          setSavepoint(part.savepoint);
+        } else if (part.kind == SqlText.Kind.ROLLBACK_TO) {
+          rolledBackTo(part.savepoint);
+        }
+      }
+    }
+    if (dialect == Dialect.MYSQL && sql.mayEndTickets()) {
       // If the tickets are still in force, presenting them again changes nothing.
       presented = "";
       if (sql.kind == SqlText.Kind.DDL) {
@@ -191,10 +186,15 @@ final class Transaction {
     }
   }
 
+  private boolean mayCommitUnseen(SqlText sql) {
+    return dialect == Dialect.POSTGRESQL
+        ? sql.parts().stream().anyMatch(part -> part.kind == SqlText.Kind.END)
+        : dialect != null && (sql.kind == SqlText.Kind.OTHER || sql.mayHideCommit());
+  }
+
   void setSavepoint(Object savepoint) {
-    if (isFenced()) {
-      savepoints.put(savepoint, presented);
-    }
+    // A name that is used twice may mean either savepoint.
+    savepoints.merge(savepoint, presented, (first, second) -> first.equals(second) ? first : "");
   }
 
   void rolledBackTo(Object savepoint) {
@@ -309,8 +309,8 @@ final class Transaction {
    * Adds the tickets of kept locks, as far as the gateway would accept them. A refusal would also
    * fail a transaction that has changed nothing under these locks.
    */
-  private void addKeptTickets() throws SQLException {
-    if (ticketed.size() == pins.size()) {
+  private void addKeptTickets(SqlText sql) throws SQLException {
+    if (ticketed.size() == pins.size() || hasRun && !sql.mayWrite()) {
       return;
     }
     if (hasRun && takesLateTickets == null) {
@@ -318,7 +318,10 @@ final class Transaction {
           connection.getTransactionIsolation() <= Connection.TRANSACTION_READ_COMMITTED;
     }
     int count = ticketed.stream().mapToInt(Hold::countTickets).sum();
-    for (Hold hold : pins.keySet()) {
+    List<Hold> kept = new ArrayList<>(pins.keySet());
+    // A lock that other transactions have written under is the least likely to be needed here.
+    kept.sort(Comparator.comparing(Hold::outcome));
+    for (Hold hold : kept) {
       boolean fits = count + hold.countTickets() <= TICKETS_MAX;
       if (fits && (!hasRun || takesLateTickets) && !ticketed.contains(hold)) {
         ticketed.add(hold);
@@ -328,8 +331,11 @@ final class Transaction {
   }
 
   /** Returns the outcome of the earlier transactions under this transaction's locks. */
-  private Outcome outcomeOfLocks() {
-    return pins.keySet().stream().map(Hold::outcome).reduce(Outcome.ROLLED_BACK, Outcome::and);
+  Outcome outcomeOfLocks() {
+    // The copy is for a thread whose `cancel` fails while a statement runs.
+    return List.copyOf(pins.keySet()).stream()
+        .map(Hold::outcome)
+        .reduce(Outcome.ROLLED_BACK, Outcome::and);
   }
 
   /** The gateway does not say which lock is stale, so locks that disagree give no certainty. */

@@ -8,6 +8,7 @@ import java.sql.Savepoint;
 import java.sql.Statement;
 import java.util.Arrays;
 import java.util.List;
+import java.util.Set;
 import java.util.concurrent.locks.ReentrantLock;
 
 /**
@@ -22,26 +23,27 @@ final class Transactions {
   /** PostgreSQL's state for a COMMIT or ROLLBACK in a procedure that runs in a transaction. */
   private static final String ENDS_TRANSACTION = "2D000";
 
+  /** PostgreSQL's states for a prepared statement that DDL has outdated, or that is gone. */
+  private static final Set<String> NEEDS_PREPARING = Set.of("0A000", "26000");
+
   private static final int VALIDATION_TIMEOUT_S = 5;
 
   /** A call of the driver. */
   interface Action {
     Object run() throws SQLException;
-
-    /** Returns a form of this call that also presents tickets, or null if there is none. */
-    default Transaction.Carrier carrier(Connection connection) throws SQLException {
-      return null;
-    }
   }
 
   private final Lockd client;
   private final Connection connection;
-  private final boolean isBorrowedByJpa = Jpa.isBorrower();
+  private final boolean isBorrowedByJpa = JpaBorrower.isOnStack();
 
   /** Keeps a thread that shares the connection out of another thread's auto-commit statement. */
   private final ReentrantLock mutex = new ReentrantLock();
 
-  private Transaction open;
+  private volatile Transaction open;
+
+  /** The outcome under the last transaction's locks, for the errors of after-commit callbacks. */
+  private volatile Outcome lastOutcome = Outcome.ROLLED_BACK;
 
   /** The thread that lists this connection in {@link ThreadLocks#jpaConnections}, or null. */
   private ThreadLocks jpaThread;
@@ -49,11 +51,29 @@ final class Transactions {
   private boolean isBegunBySql;
   private boolean isDiscarded;
 
+  /** Whether the open transaction is lockd's own, around an auto-commit statement. */
+  private boolean isAlone;
+
   Transactions(Lockd client, Connection connection) throws SQLException {
     this.client = client;
     this.connection = connection;
     this.open = new Transaction(connection);
     noteJpaTransaction();
+  }
+
+  Transaction current() {
+    return open;
+  }
+
+  boolean willClearWarnings() throws SQLException {
+    return isAlone && Dialect.of(connection) == Dialect.MYSQL;
+  }
+
+  /** Keeps an error of this transaction from counting as a rollback of earlier commits. */
+  SQLException withOutcome(SQLException error, Transaction failed) {
+    ThreadLocks thread = client.threadLocks();
+    Outcome earlier = thread.active().isEmpty() ? lastOutcome : thread.outcome();
+    return earlier.and(failed.outcomeOfLocks()).precede(error);
   }
 
   /** Runs a statement. {@code statement} is null for a write through a result set. */
@@ -96,9 +116,7 @@ final class Transactions {
             long[] counts = executeOneByOne(statement, texts);
             return isLarge ? counts : Arrays.stream(counts).mapToInt(it -> (int) it).toArray();
           }
-          boolean isAlone = connection.getAutoCommit();
-          return execute(
-              statement, sql, sql.mayEndTickets() ? action : () -> watchBatch(action, isAlone));
+          return execute(statement, sql, sql.mayEndTickets() ? action : () -> watchBatch(action));
         });
   }
 
@@ -138,10 +156,10 @@ final class Transactions {
   }
 
   Object setSavepoint(Action action) throws SQLException {
+    // A rollback to a savepoint ends the tickets presented after it in PostgreSQL, so present them
+    // before the savepoint.
     return exclusively(
         () -> {
-          // A rollback to a savepoint ends the tickets presented after it in PostgreSQL, so present
-          // them before the savepoint.
           Object savepoint = presentIfInTransaction(SqlText.SAVEPOINT, action);
           open.setSavepoint(savepoint);
           return savepoint;
@@ -178,9 +196,9 @@ final class Transactions {
     return exclusively(() -> presentIfInTransaction(SqlText.LOOKUP, action));
   }
 
-  /** Only pgjdbc queries for the schema. Other drivers would begin the transaction too early. */
-  Object getSchema(Action action) throws SQLException {
-    return Dialect.of(connection) == Dialect.POSTGRESQL ? lookUp(action) : watch(action);
+  /** Is {@link #lookUp} for a call in which only the drivers of this database make a query. */
+  Object lookUpIn(Dialect dialect, Action action) throws SQLException {
+    return isUnderLock() && Dialect.of(connection) == dialect ? lookUp(action) : watch(action);
   }
 
   /** Presents tickets before the caller gets an object of the driver, as it needs for COPY. */
@@ -313,9 +331,12 @@ final class Transactions {
     } catch (SQLException e) {
       if (dialect == Dialect.POSTGRESQL && SqlErrors.state(e).equals(ENDS_TRANSACTION)) {
         throw SqlErrors.endsTransaction(e);
-      } else if (dialect != Dialect.POSTGRESQL
-          || e instanceof BatchUpdateException
-          || !SqlErrors.state(e).equals(NEEDS_AUTO_COMMIT)) {
+      } else if (dialect != Dialect.POSTGRESQL || e instanceof BatchUpdateException) {
+        throw e;
+      } else if (NEEDS_PREPARING.contains(SqlErrors.state(e)) && !sql.mayHideCommit()) {
+        // pgjdbc makes this retry itself, but only outside a transaction.
+        return executeAlone(statement, fetchSize, sql, action);
+      } else if (!SqlErrors.state(e).equals(NEEDS_AUTO_COMMIT)) {
         throw e;
       }
       // Such statements write no rows, so they need no ticket.
@@ -327,14 +348,11 @@ final class Transactions {
   private Object executeAlone(Statement statement, int fetchSize, SqlText sql, Action action)
       throws SQLException {
     connection.setAutoCommit(false);
+    isAlone = true;
     try {
       // In a transaction, a fetch size makes pgjdbc read through a cursor, which the commit closes.
       if (fetchSize != 0) {
         statement.setFetchSize(0);
-      }
-      Transaction.Carrier carrier = action.carrier(connection);
-      if (carrier != null && joinWithTickets(sql)) {
-        return executeWithCommit(sql, carrier);
       }
       Object result;
       try {
@@ -347,39 +365,11 @@ final class Transactions {
       commit();
       return result;
     } finally {
+      isAlone = false;
       if (open.isFenced()) {
         rolledBack(new SQLException("an exception has left the transaction open"));
       }
       restore(statement, fetchSize);
-    }
-  }
-
-  /** Checks the locks, and returns whether one of them has a ticket. */
-  private boolean joinWithTickets(SqlText sql) throws SQLException {
-    ThreadLocks caller = client.threadLocks();
-    open.join(caller, caller.active());
-    return open.lacksTickets(sql);
-  }
-
-  /** Sends a whole transaction at once. A broken connection leaves its outcome unknown. */
-  private Object executeWithCommit(SqlText sql, Transaction.Carrier carrier) throws SQLException {
-    open.ran(sql, false);
-    open.beginCommit(client.threadLocks().active());
-    Action result;
-    try {
-      result = open.presentWith(carrier, true);
-    } catch (SQLException e) {
-      open.failed(e);
-      throw failedCommit(e);
-    }
-    open.record(Outcome.COMMITTED);
-    forget();
-    try {
-      // The driver sends nothing here, but a pool learns that the transaction has ended.
-      connection.commit();
-      return result.run();
-    } catch (SQLException e) {
-      throw Outcome.COMMITTED.attachTo(e);
     }
   }
 
@@ -396,7 +386,7 @@ final class Transactions {
   }
 
   /** A driver reports one error for a batch, which can hide a deadlock. A savepoint shows it. */
-  private Object watchBatch(Action batch, boolean isAlone) throws SQLException {
+  private Object watchBatch(Action batch) throws SQLException {
     Dialect.send(connection, "SAVEPOINT lockd_batch");
     try {
       return batch.run();
@@ -464,13 +454,9 @@ final class Transactions {
     open.join(caller, caller.active());
     boolean isSent = false;
     try {
-      boolean lacksTickets = open.lacksTickets(sql);
-      Transaction.Carrier carrier = lacksTickets ? action.carrier(connection) : null;
-      if (lacksTickets && carrier == null) {
-        open.present();
-      }
+      open.presentBefore(sql);
       isSent = true;
-      Object result = carrier == null ? action.run() : open.presentWith(carrier, false).run();
+      Object result = action.run();
       open.ran(sql, true);
       return result;
     } catch (SQLException e) {
@@ -539,6 +525,7 @@ final class Transactions {
   }
 
   private void forget() {
+    lastOutcome = open.outcomeOfLocks();
     open.releaseLocks();
     open = new Transaction(connection);
     if (jpaThread != null) {

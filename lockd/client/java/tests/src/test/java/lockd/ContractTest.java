@@ -20,6 +20,7 @@ import java.util.stream.Stream;
 import lockd.Interpreter.Result;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.EnumSource;
 
 /** Checks the contract of fenced work, as lockd/client/contract/README.md describes. */
@@ -35,8 +36,8 @@ class ContractTest {
   private final AtomicInteger refused = new AtomicInteger();
 
   @ParameterizedTest
-  @EnumSource(Database.class)
-  void scenariosHaveTheirExpectedResults(Database database) throws Exception {
+  @CsvSource({"POSTGRESQL, false", "POSTGRESQL, true", "MARIADB, false", "MARIADB, true"})
+  void scenariosHaveTheirExpectedResults(Database database, boolean isSpied) throws Exception {
     List<String> servers = List.of("both", database == Database.MARIADB ? "mariadb" : "postgres");
     List<String[]> rows =
         Files.readAllLines(CONTRACT.resolve("scenarios.txt")).stream()
@@ -45,7 +46,7 @@ class ContractTest {
             .filter(row -> servers.contains(row[1]))
             .toList();
     assertTrue(rows.size() > 1);
-    try (Interpreter interpreter = new Interpreter(database)) {
+    try (Interpreter interpreter = new Interpreter(database, isSpied)) {
       for (String[] row : rows) {
         Result result = interpreter.run(row[2], true);
         if (!accepts(row[3], List.of(result.ending()))
@@ -69,9 +70,10 @@ class ContractTest {
     Queue<String> left = new ConcurrentLinkedQueue<>(programs);
     Callable<Void> work =
         () -> {
-          try (Interpreter interpreter = new Interpreter(database)) {
+          try (Interpreter plain = new Interpreter(database, false);
+              Interpreter spied = new Interpreter(database, true)) {
             for (String line = left.poll(); line != null; line = left.poll()) {
-              compare(interpreter, line);
+              compare(Long.parseLong(line.split(" ")[0]) % 2 == 0 ? plain : spied, line);
             }
           }
           return null;

@@ -116,7 +116,7 @@ enum Database {
           create table shop.contract (id bigint primary key);
           create table shop.unguarded (id bigint primary key, n int);
           create user app@'%';
-          grant select, insert, update, delete, create, alter, index on shop.* to app@'%';
+          grant select, insert, update, delete, create, alter, index, execute on shop.* to app@'%';
           """;
       run("mariadb", "--no-defaults", socket, "-u", "root", "-e", sql);
       return "mysql://root@127.0.0.1:" + direct;

@@ -26,7 +26,7 @@ import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
 
-/** Pins the round trips to the gateway, and compares the shortened writes with the driver's own. */
+/** Pins the round trips to the gateway, and compares fenced writes with the driver's own. */
 @SuppressWarnings("try")
 class FlightsTest {
   /** Exceeds the number of uses after which pgjdbc prepares a statement on the server. */
@@ -53,8 +53,8 @@ class FlightsTest {
 
   @ParameterizedTest
   @CsvSource({
-    "POSTGRESQL, true, 1",
-    "POSTGRESQL, false, 2",
+    "POSTGRESQL, true, 3",
+    "POSTGRESQL, false, 3",
     "MARIADB, true, 5",
     "MARIADB, false, 3"
   })
@@ -64,6 +64,8 @@ class FlightsTest {
         database,
         "",
         db -> {
+          // MariaDB may warn when it first loads a trigger, and reading a warning takes a trip.
+          send(db, insert);
           db.setAutoCommit(autoCommit);
           Statement plain = db.createStatement();
           PreparedStatement prepared =
@@ -83,7 +85,7 @@ class FlightsTest {
             }
             assertEquals(flights, port.flights.get(), "write " + i);
           }
-          assertEquals(ROUNDS * writes.size(), database.ledger(order).size());
+          assertEquals(1 + ROUNDS * writes.size(), database.ledger(order).size());
         });
   }
 
@@ -129,7 +131,7 @@ class FlightsTest {
   @ParameterizedTest
   @CsvSource({
     "true, cancel, 57014, ROLLED_BACK",
-    "true, disconnect, 08006, UNKNOWN",
+    "true, disconnect, 08006, ROLLED_BACK",
     "false, disconnect, 08006, ROLLED_BACK"
   })
   void interruptedWriteReportsItsOutcome(
@@ -165,7 +167,7 @@ class FlightsTest {
             client.simulateLoss(guard.name());
             assertEquals(outcome, assertThrows(LockLostException.class, guard::close).outcome());
           }
-          assertTrue(outcome == Outcome.UNKNOWN || POSTGRESQL.ledger(order).isEmpty());
+          assertEquals(List.of(), POSTGRESQL.ledger(order));
         });
   }
 
@@ -290,6 +292,12 @@ class FlightsTest {
     observe(seen, prepared, () -> prepared.execute(two));
     plain.execute("alter table t add d int");
     observe(seen, plain, () -> plain.execute(two, Statement.RETURN_GENERATED_KEYS));
+    PreparedStatement all = db.prepareStatement("select * from t where false");
+    for (int i = 0; i < ROUNDS; i++) {
+      observe(seen, all, all::execute);
+    }
+    plain.execute("alter table t add e int");
+    observe(seen, all, all::execute);
     ResultSet earlier = plain.executeQuery("select 1");
     observe(seen, plain, () -> plain.executeLargeUpdate(two));
     seen.add(earlier.isClosed());
@@ -301,6 +309,7 @@ class FlightsTest {
             "update t set d = 2 returning d",
             "delete from t where a = '?'",
             "update t set set set",
+            "update t set d = 'bulk1.csv'",
             "delete from t " + "x".repeat(70) + " where false",
             "select n, a, b::text, c from t order by n")) {
       observe(seen, plain, () -> plain.execute(text));
@@ -330,7 +339,7 @@ class FlightsTest {
           statement.getMoreResults(),
           statement.getUpdateCount());
     } catch (SQLException e) {
-      seen.add(e.getSQLState() + e.getMessage().lines().findFirst());
+      seen.add(e.getClass() + e.getSQLState() + e.getMessage().lines().findFirst());
     }
   }
 }

@@ -1,6 +1,7 @@
 package lockd;
 
 import static lockd.Programs.until;
+import static org.junit.jupiter.api.Assertions.assertNotEquals;
 
 import com.zaxxer.hikari.HikariDataSource;
 import java.io.IOException;
@@ -71,8 +72,16 @@ final class Interpreter implements AutoCloseable {
   private final long contended = newRange();
 
   Interpreter(Database database) throws Exception {
+    this(database, false);
+  }
+
+  /** {@code isSpied} puts P6Spy between the fenced data source and the driver. */
+  Interpreter(Database database, boolean isSpied) throws Exception {
     this.database = database;
     HikariDataSource pool = database.pool(2);
+    if (isSpied) {
+      pool.setJdbcUrl(pool.getJdbcUrl().replace("jdbc:", "jdbc:p6spy:"));
+    }
     direct = database.pool(2);
     direct.setJdbcUrl(database.url(database.direct));
     pool.setTransactionIsolation("TRANSACTION_READ_COMMITTED");
@@ -133,6 +142,23 @@ final class Interpreter implements AutoCloseable {
         blocked.get();
       }
       rival.rollback();
+    }
+  }
+
+  /** Inserts each row with the same mutable parameter, and overwrites that after each call. */
+  static void putWithOneObject(
+      Database database, Connection db, String table, long base, String[] rows)
+      throws SQLException {
+    String number = database == Database.POSTGRESQL ? "get_byte(?, 0)" : "ascii(?)";
+    String sql = "insert into %s (id) values (%d + %s)".formatted(table, base, number);
+    byte[] parameter = new byte[1];
+    try (PreparedStatement statement = db.prepareStatement(sql)) {
+      for (String row : rows) {
+        parameter[0] = Byte.parseByte(row);
+        statement.setBytes(1, parameter);
+        statement.executeUpdate();
+        parameter[0] = 99;
+      }
     }
   }
 
@@ -207,6 +233,13 @@ final class Interpreter implements AutoCloseable {
         ending = "raised";
       } catch (SQLException | LockLostException e) {
         ending = Outcome.of(e).name().toLowerCase(Locale.ROOT).replace('_', '-');
+        if (isFenced && !acknowledged.isEmpty()) {
+          assertNotEquals("rolled-back", ending, program);
+        }
+        // The contract's ending for a driver's error concerns only the work since the last commit.
+        if (ending.equals("unknown") && !commits.isEmpty()) {
+          ending = "rolled-back";
+        }
       }
       List<Long> rows = rows(ROWS_PER_RUN);
       return new Result(ending, records, rows, commits, unrelated, acknowledged, wasAborted);
@@ -237,6 +270,13 @@ final class Interpreter implements AutoCloseable {
           }
           insert.executeBatch();
           Stream.of(row.split(",")).map(Long::valueOf).forEach(uncommitted::add);
+        }
+        case "reuse" -> reuse(row.split(","));
+        case "fail(" -> {
+          // Java has no inner block, so the application undoes its failed work itself.
+          try (Guard inner = lock("inner-" + ++innerLocks)) {
+            runStep("undo(", "");
+          }
         }
         case "read" -> records.add("" + numbers(db, select("count(*)", 100)).get(0));
         case "keep(", "undo(" -> {
@@ -274,6 +314,11 @@ final class Interpreter implements AutoCloseable {
         case "raise" -> throw new OwnError();
         default -> throw new AssertionError("unknown step " + kind);
       }
+    }
+
+    private void reuse(String[] rows) throws SQLException {
+      putWithOneObject(database, db, table, base, rows);
+      Stream.of(rows).map(Long::valueOf).forEach(uncommitted::add);
     }
 
     private boolean putInBlock(String row) throws SQLException {

@@ -16,6 +16,7 @@ import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.locks.Lock;
 import java.util.function.Consumer;
+import org.hibernate.Session;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedClass;
@@ -112,7 +113,7 @@ class JpaTest {
   void innerTransactionDoesNotGetTheTicketOfTheOuterOne() {
     inTransaction(
         entities -> {
-          underLock(() -> {});
+          underLock(() -> entities.persist(purchase()));
           var error =
               assertThrows(
                   RuntimeException.class, () -> inTransaction(inner -> inner.persist(purchase())));
@@ -124,16 +125,36 @@ class JpaTest {
   void lockAfterTheSnapshotFailsOnlyAWriteAndNamesTheCause() {
     Consumer<EntityManager> work =
         entities -> {
-          entities.<Connection>runWithConnection(
-              db -> db.setTransactionIsolation(Connection.TRANSACTION_REPEATABLE_READ));
+          entities
+              .unwrap(Session.class)
+              .doWork(db -> db.setTransactionIsolation(Connection.TRANSACTION_REPEATABLE_READ));
           entities.find(Purchase.class, 0L);
-          underLock(() -> {});
+          underLock(() -> entities.persist(purchase()));
           entities.find(Purchase.class, 1L);
-          entities.persist(purchase());
         };
     var error = assertThrows(RuntimeException.class, () -> inTransaction(work));
     assertEquals(Optional.of(FenceRefusal.NO_TICKET), FenceRefusal.of(error));
     assertTrue(error.getMessage().contains("first read"), error.getMessage());
+  }
+
+  @Test
+  void outerTransactionOutlastsTheLocksOf200InnerOnes() {
+    inTransaction(
+        outer -> {
+          for (int i = 0; i < 200; i++) {
+            Purchase each = new Purchase();
+            each.id = Database.newOrder();
+            outer.find(Purchase.class, each.id);
+            try (Guard guard = client.exclusive("orders/" + each.id).tryAcquire().orElseThrow()) {
+              inTransaction(inner -> inner.persist(each));
+              guard.check();
+            }
+          }
+          // Only Spring leads to the session, which reports that it has no changes.
+          assertEquals(kind == Style.WITHOUT_SPRING ? 200 : 0, client.threadLocks().pins.size());
+          underLock(() -> outer.persist(purchase()));
+        });
+    inTransaction(entities -> assertEquals(order, entities.find(Purchase.class, order).id));
   }
 
   @Test
@@ -177,8 +198,14 @@ class JpaTest {
   private void inTransaction(EntityManager view, Consumer<EntityManager> work) {
     if (kind == Style.WITHOUT_SPRING) {
       view.getTransaction().begin();
-      work.accept(view);
-      view.getTransaction().commit();
+      try {
+        work.accept(view);
+        view.getTransaction().commit();
+      } finally {
+        if (view.getTransaction().isActive()) {
+          view.getTransaction().rollback();
+        }
+      }
       return;
     }
     // Spring's OpenEntityManagerInViewInterceptor binds the entity manager in this way.
@@ -192,7 +219,9 @@ class JpaTest {
 
   private void inTransaction(Consumer<EntityManager> work) {
     if (kind == Style.WITHOUT_SPRING) {
-      factory.runInTransaction(work);
+      try (EntityManager entities = factory.createEntityManager()) {
+        inTransaction(entities, work);
+      }
       return;
     }
     var template = new TransactionTemplate(new JpaTransactionManager(factory));

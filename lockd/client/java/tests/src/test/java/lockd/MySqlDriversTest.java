@@ -15,6 +15,7 @@ import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.sql.BatchUpdateException;
+import java.sql.CallableStatement;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
@@ -82,6 +83,41 @@ class MySqlDriversTest {
       assertEquals(Outcome.COMMITTED, Outcome.of(assertThrows(SQLException.class, db::commit)));
     }
     assertEquals(List.of(1L), MARIADB.ledger(order));
+  }
+
+  @Test
+  void procedureMayComeFirstAndItsCommitIsNotReportedAsRolledBack() throws Exception {
+    try (Connection admin = MARIADB.administrator()) {
+      send(
+          admin,
+          "create definer = app procedure p%d(a int) begin %s; commit; end"
+              .formatted(order, insert(1)));
+    }
+    Guard guard = lock.acquire();
+    try (Connection db = fenced.getConnection()) {
+      db.setAutoCommit(false);
+      CallableStatement call = db.prepareCall("{call p" + order + "(?)}");
+      call.setInt("a", 1);
+      call.execute();
+    }
+    client.simulateLoss(guard.name());
+    assertEquals(Outcome.UNKNOWN, assertThrows(LockLostException.class, guard::close).outcome());
+    assertEquals(List.of(1L), MARIADB.ledger(order));
+  }
+
+  @Test
+  void autoCommitStatementKeepsItsWarnings() throws Exception {
+    try (Guard guard = lock.acquire();
+        Connection db = fenced.getConnection();
+        Statement statement = db.createStatement()) {
+      assertEquals(
+          1,
+          statement.executeUpdate(
+              "insert ignore into unguarded (id) values (%1$d), (%1$d)".formatted(base)));
+      assertEquals(1062, statement.getWarnings().getErrorCode());
+      statement.execute("select 1");
+      assertEquals(null, statement.getWarnings());
+    }
   }
 
   @Test

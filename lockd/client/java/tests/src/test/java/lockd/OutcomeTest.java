@@ -108,6 +108,66 @@ class OutcomeTest {
   }
 
   @Test
+  void noErrorAfterACommitIsReportedAsRolledBack() throws Exception {
+    try (Guard guard = lock.acquire()) {
+      try (Connection db = fenced.getConnection()) {
+        assertEquals(Outcome.ROLLED_BACK, outcomeOfFailure(db));
+        append(db, order, 1);
+        assertEquals(Outcome.UNKNOWN, outcomeOfFailure(db));
+      }
+      assertEquals(Outcome.UNKNOWN, Outcome.of(assertThrows(LockdException.class, lock::acquire)));
+      pool.close();
+      assertEquals(
+          Outcome.UNKNOWN, Outcome.of(assertThrows(SQLException.class, fenced::getConnection)));
+    }
+  }
+
+  @Test
+  void errorOfAnAfterCommitCallbackIsNotReportedAsRolledBack() throws Exception {
+    try (Connection db = fenced.getConnection()) {
+      db.setAutoCommit(false);
+      try (Guard guard = lock.acquire()) {
+        append(db, order, 1);
+      }
+      db.commit();
+      assertEquals(Outcome.UNKNOWN, outcomeOfFailure(db));
+    }
+  }
+
+  @Test
+  void staleSecondLockLeavesTheFirstOneHeld() throws Exception {
+    int second = Database.newOrder();
+    try (Guard first = lock.acquire();
+        Lockd other = Cell.shared().connect()) {
+      Guard stale = client.exclusive("orders/" + second).acquire();
+      // While this thread has the client's monitor, the client cannot learn of its loss.
+      synchronized (client.engine) {
+        Cell.shared().breakNow(stale.name());
+        try (Guard next = other.exclusive(stale.name()).acquire()) {
+          append(other.fence(pool), second, 2);
+        }
+        assertEquals(
+            "FN001",
+            assertThrows(SQLException.class, () -> append(fenced, second, 1)).getSQLState());
+      }
+      assertThrows(LockLostException.class, stale::close);
+      append(fenced, order, 1);
+    }
+    assertEquals(List.of(1L), database.ledger(order));
+  }
+
+  @Test
+  void redactionReplacesOnlyTheTickets() throws Exception {
+    try (Guard guard = lock.acquire()) {
+      String tickets = guard.tickets();
+      for (String quoted : List.of(tickets, tickets.substring(0, 40) + "...")) {
+        var error = new SQLException("bulk1.csv: '" + quoted + "'");
+        assertEquals("bulk1.csv: '<ticket>'", SqlErrors.withoutTickets(error).getMessage());
+      }
+    }
+  }
+
+  @Test
   void lossAfterOnlyReadsIsRolledBack() throws Exception {
     Guard guard = lock.acquire();
     try (Connection db = fenced.getConnection()) {
@@ -230,5 +290,9 @@ class OutcomeTest {
       append(db, order, 1);
     }
     assertEquals(List.of(1L), database.ledger(order));
+  }
+
+  private static Outcome outcomeOfFailure(Connection db) {
+    return Outcome.of(assertThrows(SQLException.class, () -> send(db, "select * from nowhere")));
   }
 }

@@ -19,6 +19,9 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.Callable;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.function.Supplier;
 import lockd.shedlock.LockdLockProvider;
 import net.javacrumbs.shedlock.core.DefaultLockingTaskExecutor;
 import net.javacrumbs.shedlock.core.LockConfiguration;
@@ -194,6 +197,59 @@ class ShedLockTest {
     lock.unlock();
     assertHasNoTicket();
     assertEquals(List.of(1L), Database.POSTGRESQL.ledger(order));
+  }
+
+  @Test
+  void decoratedProviderLeavesTheTaskItsTicket() throws Throwable {
+    LockProvider timed =
+        wanted -> {
+          List<Optional<SimpleLock>> result = new ArrayList<>();
+          Runnable measured = () -> result.add(provider.lock(wanted));
+          measured.run();
+          return result.get(0);
+        };
+    LockingTaskExecutor.Task task = () -> append(fenced, order, 1);
+    new DefaultLockingTaskExecutor(timed).executeWithLock(task, configuration(LONG, Duration.ZERO));
+    SimpleLock lock = timed.lock(configuration(LONG, Duration.ZERO)).orElseThrow();
+    append(fenced, order, 2);
+    lock.unlock();
+    assertEquals(List.of(1L, 2L), Database.POSTGRESQL.ledger(order));
+  }
+
+  @Test
+  void helperThatTakesSeveralLocksLeavesItsCallerTheTickets() throws Exception {
+    Supplier<Boolean> helper =
+        () -> {
+          boolean hasAll = true;
+          for (String name : List.of("" + order, "second-" + order)) {
+            hasAll &=
+                provider
+                    .lock(new LockConfiguration(Instant.now(), name, LONG, Duration.ZERO))
+                    .isPresent();
+          }
+          return hasAll;
+        };
+    assertTrue(helper.get());
+    append(fenced, order, 1);
+    assertEquals(List.of(1L), Database.POSTGRESQL.ledger(order));
+  }
+
+  @Test
+  void methodThatOutlastsItsOwnLockIsRefused() throws Exception {
+    SimpleLock lock = provider.lock(configuration(LONG, Duration.ZERO)).orElseThrow();
+    lock.extend(Duration.ofMillis(1), Duration.ZERO);
+    until(() -> !LockdLockProvider.guard(lock).isHeld());
+    var error = assertThrows(SQLException.class, () -> append(fenced, order, 0));
+    assertEquals(Optional.of(STALE), FenceRefusal.of(error));
+  }
+
+  @Test
+  void nextTaskOfAPoolHasNoTicket() throws Exception {
+    ExecutorService requests = Executors.newSingleThreadExecutor();
+    SimpleLock lock = requests.submit(() -> lock(client, Duration.ZERO).orElseThrow()).get();
+    requests.submit(this::assertHasNoTicket).get();
+    requests.shutdown();
+    lock.unlock();
   }
 
   @Test

@@ -45,6 +45,18 @@ class ThreadsTest {
   }
 
   @Test
+  void thawedProcessGetsItsNextLock() throws Exception {
+    try (Programs.Running frozen = startJvm("-Xmx64m", Thawed.class)) {
+      frozen.await("connected");
+      frozen.signal("STOP");
+      until(() -> !cell.operate("sessions", "--json").contains("thawed"));
+      frozen.process().getOutputStream().close();
+      frozen.signal("CONT");
+      assertTrue(frozen.finish().contains("has the lock: true"));
+    }
+  }
+
+  @Test
   void clientWorksAfterTheHeapWasFull() throws Exception {
     assertTrue(runInOwnJvm("-Xmx16m", FullHeap.class).contains("all locks are free"));
   }
@@ -142,14 +154,35 @@ class ThreadsTest {
   }
 
   private String runInOwnJvm(String option, Class<?> main, Object... arguments) throws Exception {
+    return startJvm(option, main, arguments).finish();
+  }
+
+  private Programs.Running startJvm(String option, Class<?> main, Object... arguments)
+      throws Exception {
     return Programs.start(
-            cell.directory,
-            Map.of("LOCKD_CONFIG", cell.config.toString()),
-            Programs.java(System.getProperty("java.class.path")),
-            option,
-            main.getName(),
-            List.of(arguments))
-        .finish();
+        cell.directory,
+        Map.of("LOCKD_CONFIG", cell.config.toString()),
+        Programs.java(System.getProperty("java.class.path")),
+        option,
+        main.getName(),
+        List.of(arguments));
+  }
+
+  /** Takes a lock at the end of its input. */
+  static final class Thawed {
+    public static void main(String[] arguments) throws Exception {
+      Lockd client =
+          Lockd.builder()
+              .description("thawed")
+              .ttl(Duration.ofSeconds(3))
+              .timeout(Duration.ofMinutes(2))
+              .connect();
+      System.out.println("connected");
+      System.in.read();
+      System.out.println(
+          "has the lock: "
+              + client.exclusive("after-thaw").tryAcquire().filter(Guard::isHeld).isPresent());
+    }
   }
 
   /** Holds a lock on the common pool, with tasks queued that have no lock. */

@@ -1,80 +1,129 @@
 package lockd.shedlock;
 
 import java.lang.StackWalker.StackFrame;
-import java.util.HashMap;
+import java.lang.invoke.MethodType;
+import java.util.ArrayList;
+import java.util.Collections;
 import java.util.List;
-import java.util.Map;
 import java.util.Optional;
+import java.util.concurrent.atomic.AtomicBoolean;
+import lockd.Guard;
+import lockd.TimedLock;
+import net.javacrumbs.shedlock.core.LockConfiguration;
 import net.javacrumbs.shedlock.core.LockingTaskExecutor;
-import net.javacrumbs.shedlock.core.SimpleLock;
 
 /**
- * The method that has asked for a lock. ShedLock's interface does not say when a thread hands a
- * lock over, so the stack has to show whether the thread still runs that method.
+ * A heuristic, kept for programs of 0.3.0 that hand a lock to a worker, or leave it to expire,
+ * without {@link Guard#detach}. It guesses from the stack that the thread has turned to other work.
+ * In doubt the thread keeps its ticket, and a task of ShedLock's executor always does.
  */
 final class Caller {
   private static final StackWalker WALKER =
       StackWalker.getInstance(StackWalker.Option.RETAIN_CLASS_REFERENCE);
 
+  /** The thread's earlier calls that have got a lock. */
+  private static final ThreadLocal<List<Caller>> EARLIER = ThreadLocal.withInitial(ArrayList::new);
+
+  private static final AtomicBoolean HAS_WARNED = new AtomicBoolean();
+
   /** A method, and the position in its bytecode. */
-  private record Place(Class<?> type, String method, int position) {
+  private record Place(Class<?> type, String name, MethodType signature, int position) {
     Place(StackFrame frame) {
       this(
           frame.getDeclaringClass(),
-          frame.getMethodName() + frame.getDescriptor(),
+          frame.getMethodName(),
+          frame.getMethodType(),
           frame.getByteCodeIndex());
     }
-  }
 
-  /** The latest call from each stack of a thread. An earlier one belongs to an earlier request. */
-  private static final ThreadLocal<Map<List<Place>, Caller>> LATEST =
-      ThreadLocal.withInitial(HashMap::new);
-
-  /** The stack, from the caller down. */
-  private final List<Place> places;
-
-  private Caller(List<Place> places) {
-    this.places = places;
-  }
-
-  /** Finds the first method on the stack that does not just pass the lock on to its own caller. */
-  static Caller find() {
-    Caller caller =
-        new Caller(
-            WALKER.walk(stack -> stack.dropWhile(Caller::passesLockOn).map(Place::new).toList()));
-    if (!caller.isExecutor()) {
-      LATEST.get().put(caller.places, caller);
+    /** Recognises a provider or its decorator by the signature, which a lambda has too. */
+    boolean isProvider() {
+      return signature.returnType() == Optional.class
+          && signature.lastParameterType() == LockConfiguration.class;
     }
-    return caller;
-  }
 
-  /** Returns whether the caller is ShedLock's executor, which always unlocks on its own thread. */
-  boolean isExecutor() {
-    return !places.isEmpty() && LockingTaskExecutor.class.isAssignableFrom(places.get(0).type());
-  }
-
-  /** Returns whether this thread is in the same method, by the same calls, and past the lock. */
-  boolean isRunning() {
-    List<Place> now = WALKER.walk(stack -> stack.map(Place::new).toList());
-    int at = now.size() - places.size();
-    if (places.isEmpty() || at < 0 || LATEST.get().get(places) != this) {
-      return false;
+    boolean isInMethodOf(Place other) {
+      return type == other.type && name.equals(other.name) && signature.equals(other.signature);
     }
-    Place caller = places.get(0);
-    Place current = now.get(at);
-    return current.type() == caller.type()
-        && current.method().equals(caller.method())
-        && current.position() > caller.position()
-        && now.subList(at + 1, now.size()).equals(places.subList(1, places.size()));
   }
 
-  private static boolean passesLockOn(StackFrame frame) {
-    Class<?> result = frame.getMethodType().returnType();
-    Class<?> type = frame.getDeclaringClass();
-    return type == Caller.class
-        || result == Optional.class
-        || SimpleLock.class.isAssignableFrom(result)
-        || AutoCloseable.class.isAssignableFrom(result)
-        || type.getName().startsWith("org.springframework.aop.");
+  private final String name;
+
+  /** The calls that have led to the outermost provider, the thread's first call first. */
+  private final List<Place> places = stack().stream().takeWhile(it -> !it.isProvider()).toList();
+
+  private Guard guard;
+  private boolean isSuperseded;
+
+  private Caller(String name) {
+    this.name = name;
+  }
+
+  /** Finds the caller that asks for a lock. A new run also shows that an earlier one is over. */
+  static Caller find(String name) {
+    Caller next = new Caller(name);
+    for (Caller earlier : EARLIER.get()) {
+      boolean isRepeated = earlier.name.equals(name);
+      boolean isSamePlace = earlier.places.equals(next.places);
+      earlier.isSuperseded =
+          earlier.guard.isHeld()
+              ? isRepeated && isSamePlace
+              : isRepeated || isSamePlace || next.isExecutor();
+    }
+    EARLIER.get().removeIf(earlier -> earlier.isSuperseded);
+    return next;
+  }
+
+  /** Takes the lock's ticket from this thread once the thread has turned to other work. */
+  void watch(TimedLock lock) {
+    if (!isExecutor()) {
+      guard = lock.guard();
+      EARLIER.get().add(this);
+      lock.bindWhile(this::keepsTicket);
+    }
+  }
+
+  private boolean isExecutor() {
+    return !places.isEmpty()
+        && LockingTaskExecutor.class.isAssignableFrom(places.get(places.size() - 1).type());
+  }
+
+  private boolean keepsTicket() {
+    boolean hasLeft = isSuperseded || hasReturned();
+    if (hasLeft && !HAS_WARNED.getAndSet(true)) {
+      String text =
+          "the method that took lock {0} has returned, so its thread continues without the ticket."
+              + " This guess is deprecated: use fence(pool).strict(), and"
+              + " LockdLockProvider.guard(lock).detach() for a hand-over";
+      System.getLogger("lockd").log(System.Logger.Level.WARNING, text, name);
+    }
+    return !hasLeft;
+  }
+
+  private boolean hasReturned() {
+    List<Place> now = stack();
+    for (int i = 0; i < Math.min(places.size(), now.size()); i++) {
+      Place then = places.get(i);
+      Place current = now.get(i);
+      if (!current.isInMethodOf(then)) {
+        // One call has led to another method, as when a pool runs its next task.
+        return true;
+      } else if (current.position() != then.position()) {
+        // Code before the call that took the lock belongs to the next run. A method with a result
+        // may have passed on the lock, or the news that it is held.
+        return current.position() < then.position() && !guard.isHeld()
+            || places.stream()
+                .skip(i + 1)
+                .anyMatch(it -> it.signature().returnType() == void.class);
+      }
+    }
+    return false;
+  }
+
+  private static List<Place> stack() {
+    List<Place> stack = new ArrayList<>();
+    WALKER.forEach(frame -> stack.add(new Place(frame)));
+    Collections.reverse(stack);
+    return stack;
   }
 }

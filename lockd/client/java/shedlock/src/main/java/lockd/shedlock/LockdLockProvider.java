@@ -21,8 +21,8 @@ import net.javacrumbs.shedlock.core.SimpleLock;
  *       statements then fail. The lock of a dead process is free after the client's TTL.
  *   <li>{@code lockAtLeastFor} keeps other runs out, also after this process has ended.
  *   <li>{@code extend} counts both times from now, under the same token. It fails after a loss.
- *   <li>A method that calls {@link #lock} itself has the ticket until it returns. A worker gets the
- *       ticket through {@link #guard}.
+ *   <li>A thread that calls {@link #lock} itself detaches the {@link #guard} before it hands the
+ *       lock over or leaves it to expire.
  * </ul>
  */
 public final class LockdLockProvider implements ExtensibleLockProvider {
@@ -53,17 +53,16 @@ public final class LockdLockProvider implements ExtensibleLockProvider {
 
   @Override
   public Optional<SimpleLock> lock(LockConfiguration configuration) {
-    Caller caller = Caller.find();
+    String name = prefix + configuration.getName();
+    Caller caller = Caller.find(name);
     Instant now = ClockProvider.now();
     Optional<TimedLock> lock =
         TimedLock.tryAcquire(
             client,
-            prefix + configuration.getName(),
+            name,
             Duration.between(now, configuration.getLockAtMostUntil()),
             Duration.between(now, configuration.getLockAtLeastUntil()));
-    if (lock.isPresent() && !caller.isExecutor()) {
-      lock.get().bindWhile(caller::isRunning);
-    }
+    lock.ifPresent(caller::watch);
     return lock.map(TaskLock::new);
   }
 
