@@ -100,7 +100,7 @@ func fenced[Tx any](
 			s.letGo(ended.outcome)
 		}
 	}()
-	if err = s.tx.present(ctx, lock.Ticket()); err == nil {
+	if err = s.noteRefusal(s.tx.present(ctx, lock.Ticket())); err == nil {
 		err = s.perform(s.attach(ctx), run)
 	}
 	interruption := cmp.Or(s.lost(), ctx.Err())

@@ -2,8 +2,7 @@
 //
 // These servers end a transaction on their own: a deadlock rolls it back, and DDL commits it. A
 // later COMMIT then succeeds. A savepoint shows whether the transaction is still the fenced one,
-// and the session's counters of statements show how it ended. A mysqlWatch spares most
-// transactions these precautions.
+// and the session's counters of statements show how it ended.
 
 package lockd
 
@@ -49,17 +48,10 @@ type endings struct{ commits, rollbacks uint64 }
 type mysqlDialect struct {
 	tx      *sql.Tx
 	tickets string // the last ones that were presented
-	// checked reports that Fenced began the transaction and sees its end.
-	checked bool
-	// watch, unless nil, takes the precautions when the work needs them. Otherwise a checked
-	// transaction has them from its start.
-	watch *mysqlWatch
-
-	// The precautions: the counters, the savepoint, and autocommit being off.
-	before            *endings
+	// before has the counters at BEGIN. It is nil if the application began the transaction.
+	before *endings
+	// marked reports that the savepoint is set, and suspended that autocommit is off.
 	marked, suspended atomic.Bool
-	// rolledBack reports that the server rolled back before the precautions were taken.
-	rolledBack bool
 }
 
 func beginInMySQL(
@@ -85,59 +77,40 @@ func beginOnConn(
 ) (transaction, error) {
 	d := new(mysqlDialect)
 	err := conn.Raw(func(raw any) (err error) {
-		d.watch = watchMySQL(connectionSlot(conn), d)
-		if conn, ok := raw.(driverConn); ok && d.watch == nil {
-			d.before, err = readEndings(ctx, conn)
-		}
+		d.before, err = readEndings(ctx, raw.(driver.Conn))
 		return err
 	})
-	stopWatch := func() {
-		if d.watch != nil {
-			conn.Raw(func(any) error { d.watch.stop(); return nil })
-		}
-	}
 	if err == nil {
 		d.tx, err = conn.BeginTx(ctx, options)
 	}
 	if err != nil {
-		stopWatch()
 		conn.Close()
 		return nil, err
 	}
 	t := newSQLTransaction(ctx, s, d.tx)
-	t.dialect, t.returned, d.checked = d, make(chan struct{}), true
-	if _, err := intercept(t); err != nil {
-		stopWatch()
-		d.checked = false // t works through the public interface
-	}
+	t.dialect, t.returned = d, make(chan struct{})
 	go func() {
 		defer close(t.returned)
 		conn.Close() // waits for the end of the transaction
 	}()
-	return t, nil
+	return interceptOwn(t)
 }
 
-// present uses a literal, because the gateway does not take this statement prepared. It reports
-// the accepted tickets as affected rows, and a bare server reports none.
 func (d *mysqlDialect) present(ctx context.Context, tickets string) error {
 	if tickets == d.tickets {
 		return nil
 	}
-	isFirst := d.checked && d.watch == nil && d.tickets == ""
+	isFirst := d.before != nil && !d.suspended.Load()
 	if isFirst {
 		d.suspended.Store(true)
 		if _, err := d.tx.ExecContext(ctx, suspendAutocommit); err != nil {
 			return err
 		}
 	}
-	result, err := d.tx.ExecContext(ctx, "SET @fence_transaction_ticket = '"+tickets+"'")
+	d.tickets = ""
+	err := checkAccepted(d.tx.ExecContext(ctx, setTransactionTickets(tickets)))
 	if err != nil {
 		return err
-	}
-	if accepted, err := result.RowsAffected(); err != nil {
-		return err
-	} else if accepted == 0 {
-		return ErrNoGateway
 	}
 	if d.tickets = tickets; isFirst {
 		_, err = d.tx.ExecContext(ctx, setSavepoint)
@@ -146,31 +119,25 @@ func (d *mysqlDialect) present(ctx context.Context, tickets string) error {
 	return err
 }
 
-// takePrecautions prepares a running transaction for statements that a watch cannot follow.
-func (d *mysqlDialect) takePrecautions(ctx context.Context, conn driverConn) (err error) {
-	if !d.suspended.Load() {
-		_, err = conn.ExecContext(ctx, suspendAutocommit, nil)
-		d.suspended.Store(err == nil)
-	}
-	if err == nil {
-		err = d.mark(ctx, conn)
-	}
-	if err == nil && d.before == nil {
-		d.before, err = readEndings(ctx, conn)
-	}
-	return err
+// setTransactionTickets uses a literal, because the gateway does not take this statement prepared.
+func setTransactionTickets(tickets string) string {
+	return "SET @fence_transaction_ticket = '" + tickets + "'"
 }
 
-func (d *mysqlDialect) mark(ctx context.Context, conn driverConn) (err error) {
-	if !d.marked.Load() {
-		_, err = conn.ExecContext(ctx, setSavepoint, nil)
-		d.marked.Store(err == nil)
+// checkAccepted reads the answer to setTransactionTickets. A gateway reports the accepted tickets as
+// affected rows, and a bare server reports none.
+func checkAccepted(result driver.Result, err error) error {
+	if err != nil {
+		return err
 	}
-	return err
+	if accepted, err := result.RowsAffected(); err != nil || accepted > 0 {
+		return err
+	}
+	return ErrNoGateway
 }
 
 func (d *mysqlDialect) finish(
-	ctx context.Context, conn driverConn, tx driver.Tx, commit bool,
+	ctx context.Context, conn driver.Conn, tx driver.Tx, commit bool,
 ) ending {
 	if !commit {
 		var cancel func()
@@ -178,11 +145,9 @@ func (d *mysqlDialect) finish(
 		defer cancel()
 	}
 	var early ending
-	if d.watch != nil {
-		early = d.checkWatched(ctx, commit)
-	} else if d.marked.Load() {
+	if d.marked.Load() {
 		early = checkSavepoint(ctx, conn, *d.before)
-	} else if !d.checked && commit {
+	} else if d.before == nil && commit {
 		early = checkCallersTransaction(ctx, conn)
 	}
 	commit = commit && (early.err == nil || early.outcome == Committed)
@@ -197,33 +162,9 @@ func (d *mysqlDialect) finish(
 	return early
 }
 
-// checkWatched stops the watch, and returns an ending with an error if the transaction ended early.
-func (d *mysqlDialect) checkWatched(ctx context.Context, commit bool) ending {
-	d.watch.stop()
-	if commit {
-		if err := d.watch.noticeRollback(ctx); err != nil {
-			return endingOfCheck(err)
-		}
-	}
-	switch mayCommit := d.watch.mayCommit && d.before != nil; {
-	case d.rolledBack && mayCommit:
-		return ending{outcome: Unknown, err: errEndedEarly}
-	case d.rolledBack:
-		return ending{err: errServerRollback}
-	case !mayCommit:
-		return ending{}
-	}
-	early := checkSavepoint(ctx, d.watch, *d.before)
-	if early.outcome == RolledBack && early.err != nil && early.err != errServerRollback {
-		const text = "the connection failed after a statement that may have committed"
-		return ending{outcome: Unknown, err: errorf(ErrCommitUnknown, text)}
-	}
-	return early
-}
-
 // checkSavepoint returns an ending with an error unless the fenced transaction is still open.
-func checkSavepoint(ctx context.Context, conn driverConn, before endings) ending {
-	_, err := conn.ExecContext(ctx, releaseSavepoint, nil)
+func checkSavepoint(ctx context.Context, conn driver.Conn, before endings) ending {
+	_, err := driverExec(ctx, conn, releaseSavepoint)
 	if err == nil {
 		return ending{}
 	} else if errorCode(err) != noSuchSavepoint {
@@ -241,8 +182,8 @@ func checkSavepoint(ctx context.Context, conn driverConn, before endings) ending
 // checkCallersTransaction is checkSavepoint for a transaction that the application began, whose
 // own savepoints could remove an earlier one of ours. Outside a transaction SAVEPOINT has no
 // effect. Statements after the end have committed one by one, so a rollback is not the whole story.
-func checkCallersTransaction(ctx context.Context, conn driverConn) ending {
-	if _, err := conn.ExecContext(ctx, setSavepoint, nil); err != nil {
+func checkCallersTransaction(ctx context.Context, conn driver.Conn) ending {
+	if _, err := driverExec(ctx, conn, setSavepoint); err != nil {
 		return endingOfCheck(err)
 	}
 	early := checkSavepoint(ctx, conn, endings{})
@@ -254,24 +195,24 @@ func checkCallersTransaction(ctx context.Context, conn driverConn) ending {
 
 // restore switches autocommit back, which would commit an open transaction. In doubt it closes the
 // connection, because the next borrower would lose its writes without autocommit.
-func restore(ctx context.Context, conn driverConn, ended ending) {
+func restore(ctx context.Context, conn driver.Conn, ended ending) {
 	ctx, cancel := forCleanup(ctx)
 	defer cancel()
 	err := ended.err
 	if err == nil {
-		_, err = conn.ExecContext(ctx, restoreAutocommit, nil)
+		_, err = driverExec(ctx, conn, restoreAutocommit)
 	}
 	if err != nil {
 		conn.Close()
 	}
 }
 
-func readEndings(ctx context.Context, conn driverConn) (*endings, error) {
-	rows, err := conn.QueryContext(ctx, showEndings, nil)
+func readEndings(ctx context.Context, conn driver.Conn) (*endings, error) {
+	rows, closeRows, err := driverQuery(ctx, conn, showEndings)
 	if err != nil {
 		return nil, err
 	}
-	defer rows.Close()
+	defer closeRows()
 	var counted endings
 	row := make([]driver.Value, max(len(rows.Columns()), 2))
 	for err = rows.Next(row); err == nil; err = rows.Next(row) {

@@ -1,5 +1,9 @@
 // Calls that fenced work makes with its context: which of them join its transaction, and which
 // would wait for it for ever.
+//
+// This file guesses, from a goroutine's number and a context's description, because released
+// programs nest Fenced implicitly. That form is deprecated. In doubt, a call from another goroutine
+// gets a transaction of its own.
 
 package lockd
 
@@ -8,6 +12,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"regexp"
 	"runtime"
 	"slices"
 	"strings"
@@ -42,14 +47,22 @@ func enclosing(ctx context.Context, pool any) *scope {
 // of the work. A goroutine with a context from [context.WithoutCancel] or [Lock.Context] is not: it
 // has inherited the scope with the other values, and is meant to be independent of the work.
 func (s *scope) includes(ctx context.Context) bool {
-	if goroutineID() == s.goroutine {
+	if s.goroutine != "" && goroutineID() == s.goroutine {
 		return true
 	}
-	// Only its description shows a WithoutCancel that is followed by a timeout.
-	text := describeContext(ctx)
-	isDetached := strings.LastIndex(text, ".WithoutCancel") > strings.LastIndex(text, s.String())
-	return !isDetached && ctx.Done() != nil
+	// Only its description shows a WithoutCancel that is followed by a timeout. A context of another
+	// type may hide one, so every step since the work's context must be known.
+	_, steps, found := strings.Cut(describeContext(ctx), s.String()+")")
+	for innermostArguments.MatchString(steps) {
+		steps = innermostArguments.ReplaceAllString(steps, "")
+	}
+	return found && attachedSteps.MatchString(steps) && ctx.Done() != nil
 }
+
+var (
+	innermostArguments = regexp.MustCompile(`\([^()]*\)`)
+	attachedSteps      = regexp.MustCompile(`^(\.With(Cancel|Deadline|Value))*$`)
+)
 
 // perform runs the function that began a fenced transaction. Meanwhile, nested calls can join the
 // transaction.

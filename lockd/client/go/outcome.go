@@ -3,6 +3,7 @@
 package lockd
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"regexp"
@@ -52,7 +53,7 @@ func OutcomeOf(err error) Outcome {
 
 // RefusalOf returns the gateway's refusal in a driver's error: [ErrStale], [ErrNoTicket],
 // [ErrInvalidTicket], [ErrFenceUnavailable] or [ErrMisplacedTicket]. It returns nil for every other
-// error. It knows the errors of pgx, lib/pq, go-sql-driver/mysql and the Redis clients.
+// error. If the driver reports no SQLSTATE, it looks for the code in the text.
 func RefusalOf(err error) error {
 	if err == nil {
 		return nil
@@ -70,9 +71,13 @@ var refusals = map[string]error{
 	"FN004": ErrFenceUnavailable, "FN005": ErrMisplacedTicket,
 }
 
-// codeInText matches the errors of go-sql-driver, which have no method for their SQLSTATE, and the
-// gateway's refusals in Redis.
-var codeInText = regexp.MustCompile(`(?:^|: |\n)Error \d+ \((\w{5})\): |\bFENCED (FN\d{3})\b`)
+var (
+	// mysqlError matches the errors of go-sql-driver, which have no method for their SQLSTATE. Before
+	// its version 1.7 they have only a number.
+	mysqlError     = regexp.MustCompile(`(?:^|: |\n)Error (\d+)(?: \((\w{5})\))?: `)
+	statesByNumber = map[string]string{"1213": "40001", "1305": noSuchSavepoint, "1927": "70100"}
+	refusalInText  = regexp.MustCompile(`(?m)\bFENCED (FN\d{3})\b|\((FN\d{3})\)(?:$|[ :;])`)
+)
 
 // errorCode returns the SQLSTATE of a server's error or the code of a refusal, and otherwise "".
 func errorCode(err error) string {
@@ -80,13 +85,24 @@ func errorCode(err error) string {
 		return ""
 	}
 	var coded interface{ SQLState() string }
-	if errors.As(err, &coded) {
+	var ofBun interface{ Field(byte) string }
+	var ofOldPq interface{ Get(byte) string }
+	switch {
+	case errors.As(err, &coded):
 		return coded.SQLState()
+	case errors.As(err, &ofBun):
+		return ofBun.Field('C')
+	case errors.As(err, &ofOldPq):
+		return ofOldPq.Get('C')
 	}
-	if match := codeInText.FindStringSubmatch(err.Error()); match != nil {
-		return match[1] + match[2]
+	var refusal string
+	if match := refusalInText.FindStringSubmatch(err.Error()); match != nil {
+		refusal = match[1] + match[2]
 	}
-	return ""
+	if match := mysqlError.FindStringSubmatch(err.Error()); match != nil {
+		return cmp.Or(match[2], refusal, statesByNumber[match[1]], "HY000")
+	}
+	return refusal
 }
 
 var advice = map[Outcome]string{

@@ -5,7 +5,6 @@ package lockd
 import (
 	"context"
 	"fmt"
-	"reflect"
 	"strings"
 	"sync"
 )
@@ -48,18 +47,22 @@ func FencedPgxTx[Pool PgxPool[Options, Tx], Options comparable, Tx PgxTx[Row], R
 		if err != nil {
 			return nil, err
 		}
-		t := &pgxTransaction[Tx, Row]{scope: s, tx: tx, conn: pgxConn(tx)}
+		t := &pgxTransaction[Tx, Row]{scope: s, tx: tx, conn: pgConnOf(tx)}
 		t.another = func(ctx context.Context) (Tx, error) { return pool.BeginTx(ctx, defaults) }
 		t.tickets = postgresTickets{
 			exec: func(ctx context.Context, statement string) error {
-				return pgxExec(ctx, tx, statement)
+				if t.conn == nil {
+					return pgxExec(ctx, tx, statement)
+				}
+				_, err := pgConnText(ctx, t.conn, statement)
+				return err
 			},
-			row: func(ctx context.Context, query string, arguments ...any) PgxRow {
-				return tx.QueryRow(ctx, query, arguments...)
-			},
+			text:          t.text,
 			keepsSnapshot: options != defaults && keepsSnapshot(fmt.Sprint(options)),
 		}
-		pgxScopes.Store(t.conn, s)
+		if t.conn != nil {
+			pgxScopes.Store(t.conn, s)
+		}
 		return t, nil
 	}
 	return fenced(ctx, lock, pool, options != defaults, work, begin)
@@ -68,13 +71,10 @@ func FencedPgxTx[Pool PgxPool[Options, Tx], Options comparable, Tx PgxTx[Row], R
 // FencePgx adds a lock to the transaction that [FencedPgx] gave to its work, or to a savepoint of
 // it. The lock stays held until that call of FencedPgx returns, even after [Lock.Unlock].
 func FencePgx[Tx PgxTx[Row], Row PgxRow](ctx context.Context, lock *Lock, tx Tx) error {
-	// The connection of a transaction that has ended may already serve another one.
-	if err := pgxExec(ctx, tx, ";"); isClosedInPgx(err) {
-		return errTransactionOver
-	} else if err != nil {
+	if err := checkOpen(ctx, tx); err != nil {
 		return err
 	}
-	s, ok := pgxScopes.Load(pgxConn(tx))
+	s, ok := pgxScopes.Load(pgConnOf(tx))
 	if !ok {
 		return errorf(ErrInvalid, "pgx does not report the end of a transaction, so its lock "+
 			"could not be kept until then: begin the transaction with FencedPgx")
@@ -82,13 +82,13 @@ func FencePgx[Tx PgxTx[Row], Row PgxRow](ctx context.Context, lock *Lock, tx Tx)
 	return s.(*scope).add(ctx, lock)
 }
 
-// pgxScopes maps the result of pgxConn to the scope of the connection's fenced transaction.
+// pgxScopes maps a pgConn to the scope of its fenced transaction.
 var pgxScopes sync.Map
 
 type pgxTransaction[Tx PgxTx[Row], Row PgxRow] struct {
 	scope   *scope
 	tx      Tx
-	conn    any
+	conn    pgConn                            // nil if a wrapper hides it
 	another func(context.Context) (Tx, error) // begins a transaction on the same pool
 	tickets postgresTickets
 	// id and server let the server say later how the work has ended the transaction. They are empty
@@ -102,58 +102,50 @@ const serverStart = "extract(epoch from pg_postmaster_start_time())::text"
 func (t *pgxTransaction[Tx, Row]) handle() any { return t.tx }
 
 func (t *pgxTransaction[Tx, Row]) present(ctx context.Context, tickets string) error {
-	// The gateway knows this exact text as one that need not wait for the admission.
 	const identify = "SELECT pg_current_xact_id()::text, " + serverStart
-	if t.id != "" || t.tickets.keepsSnapshot {
-		return t.tickets.present(ctx, tickets)
-	}
-	batch := newPgxBatch(pgConnOf(t.conn))
-	if batch == nil {
-		if err := t.tickets.present(ctx, tickets); err != nil {
+	if t.tickets.tickets != "" {
+		if err := checkOpen(ctx, t.tx); err != nil {
 			return err
 		}
-		return t.tx.QueryRow(ctx, identify).Scan(&t.id, &t.server)
 	}
-	batch.queue(setTickets, []byte(tickets))
-	batch.queue(identify)
-	var passes string
-	if err := batch.scan(ctx, &passes, &t.id, &t.server); err != nil {
+	if err := t.tickets.present(ctx, tickets); err != nil || t.id != "" || t.tickets.keepsSnapshot {
 		return err
 	}
-	return t.tickets.accept(tickets, passes)
+	return t.tx.QueryRow(ctx, identify).Scan(&t.id, &t.server)
 }
 
-func (t *pgxTransaction[Tx, Row]) end(ctx context.Context, commit bool) ending {
+func (t *pgxTransaction[Tx, Row]) text(
+	ctx context.Context, query string, values ...string,
+) (text string, err error) {
+	if t.conn != nil {
+		return pgConnText(ctx, t.conn, query, values...)
+	}
+	err = t.tx.QueryRow(ctx, query, asArguments(values)...).Scan(&text)
+	return text, err
+}
+
+func (t *pgxTransaction[Tx, Row]) end(ctx context.Context, commit bool) (ended ending) {
 	defer pgxScopes.CompareAndDelete(t.conn, t.scope)
-	var status postgresStatus
-	if conn := pgConnOf(t.conn); conn != nil && ownsConnection(t.tx) {
-		status = statusOfPgx(conn)
+	if !commit {
+		var cancel func()
+		ctx, cancel = forCleanup(ctx)
+		defer cancel()
 	}
-	ended := t.finish(ctx, commit, status.ready)
-	if status.idle {
-		return afterEndByStatement(ended)
+	failed := checkOpen(ctx, t.tx)
+	if failed == errTransactionOver {
+		return t.endingByWork(ctx)
 	}
-	return ended
-}
-
-func (t *pgxTransaction[Tx, Row]) finish(ctx context.Context, commit, ready bool) ending {
-	var failed error
-	if commit && !ready {
-		failed = pgxExec(ctx, t.tx, postgresCheck)
+	if t.conn != nil && t.conn.TxStatus() == idleStatus {
+		defer func() { ended = afterEndByStatement(ended) }()
 	}
 	if commit && failed == nil {
 		return endingOfCommit(t.tx.Commit(ctx))
 	}
-	ctx, cancel := forCleanup(ctx)
-	defer cancel()
-	switch err := t.tx.Rollback(ctx); {
-	case isClosedInPgx(err):
-		return t.endingByWork(ctx)
-	case failed != nil:
+	err := t.tx.Rollback(ctx)
+	if commit {
 		return endingOfCheck(failed)
-	default:
-		return ending{err: err, disconnected: err != nil}
 	}
+	return ending{err: err, disconnected: err != nil}
 }
 
 // endingByWork asks the server how the work has ended the transaction.
@@ -162,6 +154,8 @@ func (t *pgxTransaction[Tx, Row]) endingByWork(ctx context.Context) ending {
 		return ending{outcome: Unknown, err: errorf(ErrCommitUnknown,
 			"under REPEATABLE READ and SERIALIZABLE your function must not call Commit or Rollback")}
 	}
+	ctx, cancel := forCleanup(ctx)
+	defer cancel()
 	var status string
 	tx, err := t.another(ctx)
 	if err == nil {
@@ -183,26 +177,22 @@ func (t *pgxTransaction[Tx, Row]) endingByWork(ctx context.Context) ending {
 	return ending{outcome: Unknown, err: errorf(ErrCommitUnknown, text, err)}
 }
 
-func isClosedInPgx(err error) bool {
-	return err != nil && strings.Contains(err.Error(), "tx is closed")
-}
-
-// pgxExec calls Tx.Exec, which prepares no statement. No interface can describe that method
-// without the type of its result.
-func pgxExec[Tx PgxTx[Row], Row PgxRow](ctx context.Context, tx Tx, statement string) error {
-	exec := reflect.ValueOf(tx).MethodByName("Exec")
-	if !exec.IsValid() {
-		return errorf(ErrInvalid, "%T has no method Exec: the pool must return a pgx.Tx", tx)
+// checkOpen fails if a pgx.Tx is broken or has ended. It precedes each use of the pgConn, which may
+// serve another goroutine after the end.
+func checkOpen(ctx context.Context, tx any) error {
+	err := pgxExec(ctx, tx, ";")
+	if err != nil && strings.Contains(err.Error(), "tx is closed") {
+		return errTransactionOver
 	}
-	results := exec.Call([]reflect.Value{reflect.ValueOf(ctx), reflect.ValueOf(statement)})
-	err, _ := results[len(results)-1].Interface().(error)
 	return err
 }
 
-// pgxConn returns the *pgx.Conn that a transaction shares with its savepoints.
-func pgxConn(tx any) any {
-	if conn := get(tx, "Conn"); conn != nil {
-		return conn
+// pgxExec calls Tx.Exec, which prepares no statement.
+func pgxExec(ctx context.Context, tx any, statement string) error {
+	results := call(tx, "Exec", ctx, statement)
+	if len(results) == 0 {
+		return errorf(ErrInvalid, "%T has no method Exec: the pool must return a pgx.Tx", tx)
 	}
-	return new(int) // equal to no other key
+	err, _ := results[len(results)-1].Interface().(error)
+	return err
 }

@@ -7,14 +7,26 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"strings"
+	"sync/atomic"
 )
 
-// postgresCheck runs before the commit, unless the driver reports a usable connection. A commit on
-// a broken connection has an unknown outcome, whereas a failure of this query proves a rollback.
-const postgresCheck = "SELECT 1"
+// showPasses also runs before the end of a transaction. A commit on a broken connection has an
+// unknown outcome, whereas a failure of this statement proves a rollback.
+const showPasses = "SHOW fence.ticket"
+
+// idleStatus is the protocol's status of a session that is in no transaction.
+const idleStatus = 'I'
 
 // setTickets has a parameter to keep the tickets out of the statement's text, which tracers record.
 const setTickets = "SELECT set_config('fence.ticket', $1, true)"
+
+// setLocalTickets returns the form of setTickets that takes no snapshot.
+func setLocalTickets(tickets string) string { return "SET LOCAL fence.ticket = '" + tickets + "'" }
+
+// inlineTickets returns setTickets without a parameter, so that no driver prepares it first.
+func inlineTickets(tickets string) string {
+	return strings.Replace(setTickets, "$1", "'"+tickets+"'", 1)
+}
 
 // afterEndByStatement corrects the ending of a transaction that the work had ended in SQL text.
 func afterEndByStatement(ended ending) ending {
@@ -28,12 +40,12 @@ func afterEndByStatement(ended ending) ending {
 // postgresTickets presents the tickets of one transaction, through database/sql or pgx.
 type postgresTickets struct {
 	exec func(ctx context.Context, statement string) error
-	row  func(ctx context.Context, query string, arguments ...any) PgxRow
+	text func(ctx context.Context, query string, values ...string) (string, error)
 	// keepsSnapshot reports that the first query fixes the transaction's snapshot, after which the
 	// gateway accepts no further ticket.
 	keepsSnapshot bool
-	// inlines is set for lib/pq without a wrapper. It has no tracer, and a parameter would cost it
-	// a round trip.
+	// inlines is set for lib/pq without a wrapper. It has no tracer, and would prepare a statement
+	// with a parameter first, which takes the snapshot if the server's default level keeps one.
 	inlines bool
 
 	tickets, passes string // the last ones that were presented, and the gateway's answer
@@ -46,29 +58,24 @@ func keepsSnapshot(isolation string) bool {
 }
 
 func (p *postgresTickets) present(ctx context.Context, tickets string) error {
-	const show = "SHOW fence.ticket"
-	var passes string
 	if tickets == p.tickets {
 		// A rollback to a savepoint may have restored an earlier set.
-		if err := p.row(ctx, show).Scan(&passes); err != nil || passes == p.passes {
+		if passes, err := p.text(ctx, showPasses); err != nil || passes == p.passes {
 			return err
 		}
 	}
+	var passes string
 	var err error
 	if !p.keepsSnapshot && p.inlines {
-		err = p.row(ctx, strings.Replace(setTickets, "$1", "'"+tickets+"'", 1)).Scan(&passes)
+		passes, err = p.text(ctx, inlineTickets(tickets))
 	} else if !p.keepsSnapshot {
-		err = p.row(ctx, setTickets, tickets).Scan(&passes)
-	} else if err = p.exec(ctx, "SET LOCAL fence.ticket = '"+tickets+"'"); err == nil {
-		err = p.row(ctx, show).Scan(&passes)
+		passes, err = p.text(ctx, setTickets, tickets)
+	} else if err = p.exec(ctx, setLocalTickets(tickets)); err == nil {
+		passes, err = p.text(ctx, showPasses)
 	}
 	if err != nil {
 		return err
 	}
-	return p.accept(tickets, passes)
-}
-
-func (p *postgresTickets) accept(tickets, passes string) error {
 	// A gateway replaces the tickets by an array of passes, and a bare server returns them.
 	if !strings.HasPrefix(passes, "{") {
 		return ErrNoGateway
@@ -78,7 +85,10 @@ func (p *postgresTickets) accept(tickets, passes string) error {
 }
 
 // postgresDialect is the dialect of PostgreSQL for database/sql.
-type postgresDialect struct{ postgresTickets }
+type postgresDialect struct {
+	postgresTickets
+	hasTickets atomic.Bool
+}
 
 func beginInPostgres(
 	ctx context.Context, s *scope, db *sql.DB, options *sql.TxOptions,
@@ -87,46 +97,71 @@ func beginInPostgres(
 	if err != nil {
 		return nil, err
 	}
-	var level sql.IsolationLevel
-	if options != nil {
-		level = options.Isolation
-	}
-	if level == sql.LevelSnapshot {
-		level = sql.LevelRepeatableRead // as pgx translates it
-	}
 	t := newSQLTransaction(ctx, s, tx)
-	d := newPostgresDialect(tx, level.String())
-	t.dialect = d
-	intercept(t) // after a failure, t works through the public interface
-	d.inlines = pqStatus(t.conn).CanUint()
-	return t, nil
+	d := newPostgresDialect(tx, levelOf(options))
+	t.dialect, d.inlines = d, packageOf(db.Driver()) == pqModule
+	return interceptOwn(t)
+}
+
+func levelOf(options *sql.TxOptions) string {
+	switch {
+	case options == nil:
+		return ""
+	case options.Isolation == sql.LevelSnapshot:
+		return sql.LevelRepeatableRead.String() // as pgx translates it
+	}
+	return options.Isolation.String()
 }
 
 func newPostgresDialect(tx *sql.Tx, isolation string) *postgresDialect {
-	return &postgresDialect{postgresTickets{
+	return &postgresDialect{postgresTickets: postgresTickets{
 		exec: func(ctx context.Context, statement string) error {
 			_, err := tx.ExecContext(ctx, statement)
 			return err
 		},
-		row: func(ctx context.Context, query string, arguments ...any) PgxRow {
-			return tx.QueryRowContext(ctx, query, arguments...)
+		text: func(ctx context.Context, query string, values ...string) (text string, err error) {
+			err = tx.QueryRowContext(ctx, query, asArguments(values)...).Scan(&text)
+			return text, err
 		},
 		keepsSnapshot: keepsSnapshot(isolation),
 	}}
 }
 
-func (*postgresDialect) finish(
-	ctx context.Context, conn driverConn, tx driver.Tx, commit bool,
+func (d *postgresDialect) present(ctx context.Context, tickets string) error {
+	err := d.postgresTickets.present(ctx, tickets)
+	d.hasTickets.CompareAndSwap(false, err == nil)
+	return err
+}
+
+func (d *postgresDialect) finish(
+	ctx context.Context, conn driver.Conn, tx driver.Tx, commit bool,
 ) ending {
-	status := statusOfDriver(conn)
-	if status.idle {
-		return afterEndByStatement(finishPlainly(tx, commit))
+	if !d.hasTickets.Load() {
+		return finishPlainly(tx, commit)
 	}
-	if commit && !status.ready {
-		if _, err := conn.ExecContext(ctx, postgresCheck, nil); err != nil {
-			tx.Rollback()
-			return endingOfCheck(err)
-		}
+	if !commit {
+		var cancel func()
+		ctx, cancel = forCleanup(ctx)
+		defer cancel()
 	}
-	return finishPlainly(tx, commit)
+	passes, err := driverText(ctx, conn, showPasses)
+	isIdle := err == nil && passes == ""
+	if pgx := pgConnOf(conn); pgx != nil {
+		isIdle = pgx.TxStatus() == idleStatus // known even if the connection has broken since
+	}
+	switch ended := finishPlainly(tx, commit && err == nil); {
+	case isIdle:
+		return afterEndByStatement(ended)
+	case commit && err != nil:
+		return endingOfCheck(err)
+	default:
+		return ended
+	}
+}
+
+func asArguments(values []string) (arguments []any) {
+	for _, value := range values {
+		arguments = append(arguments, value)
+	}
+	return arguments
 }

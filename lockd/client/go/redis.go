@@ -5,7 +5,12 @@ package lockd
 import (
 	"cmp"
 	"context"
+	"errors"
+	"io"
+	"net"
+	"reflect"
 	"strings"
+	"sync/atomic"
 )
 
 // RedisClient describes the *redis.Client of go-redis.
@@ -25,9 +30,9 @@ type RedisCmd interface {
 }
 
 // FencedRedis runs work with a connection from the client's pool that presents the lock's tickets
-// to the gateway. No other code uses the connection meanwhile, and it does not reconnect. It
-// returns to the pool only if the gateway has confirmed that its tickets are cleared, and is closed
-// otherwise. The lock is not released while work runs. The compiler infers the type parameters.
+// to the gateway. No other code uses the connection meanwhile, and it does not reconnect. It is
+// closed afterwards. The lock is not released while work runs. The compiler infers the type
+// parameters.
 //
 // Redis has no rollback: each command takes effect at once, unless the fence refuses it. So an
 // error has the outcome [Unknown] once work has begun. Each call has a connection of its own; use
@@ -36,7 +41,7 @@ func FencedRedis[
 	Pool RedisClient[Conn], Conn redisHookedConn[Cmd, Hook], Cmd RedisCmd,
 	Hook redisHook[Dial, Process, Pipeline], Dial any,
 	Process ~func(context.Context, Cmder) error, Pipeline ~func(context.Context, []Cmder) error,
-	Cmder redisCmder,
+	Cmder RedisCmd,
 ](ctx context.Context, lock *Lock, client Pool, work func(context.Context, Conn) error) error {
 	ctx, cancel := lock.bind(ctx)
 	defer cancel(nil)
@@ -47,27 +52,53 @@ func FencedRedis[
 	outcome := RolledBack
 	defer func() { s.letGo(outcome) }()
 
-	conn, loan, err := borrowRedis(ctx, lock.Ticket(), func() (Conn, *redisLoan) {
-		conn := client.EphemeralConn()
-		loan := &redisLoan{conn: conn, do: func(ctx context.Context, command ...any) error {
-			return conn.Do(ctx, command...).Err()
-		}}
-		conn.AddHook(any(redisLoanHook[Dial, Process, Pipeline, Cmder]{loan}).(Hook))
-		return conn, loan
-	})
-	defer func() { loan.end(ctx, outcome == Committed) }()
+	conn, err := presentInRedis(ctx, client, lock.Ticket())
+	defer conn.Close()
 	if err != nil {
 		if strings.Contains(err.Error(), "unknown command") {
 			return ErrNoGateway // the server's error repeats the ticket
 		}
-		return withOutcome(s.explain(ctx, err, false), outcome)
+		return withOutcome(s.explain(ctx, s.noteRefusal(err), false), outcome)
 	}
 	outcome = Unknown
-	if err := cmp.Or(work(ctx, conn), s.lost()); err != nil {
+	watch := new(refusalWatch[Dial, Process, Pipeline, Cmder])
+	conn.AddHook(any(watch).(Hook))
+	if err := cmp.Or(work(ctx, conn), s.noteRefusal(watch.refusal()), s.lost()); err != nil {
 		return withOutcome(s.explain(ctx, err, false), outcome)
 	}
 	outcome = Committed
 	return nil
+}
+
+// presentInRedis returns a connection with tickets, which must be closed even after an error. It
+// skips idle connections that the gateway has closed: go-redis misses those with TLS.
+func presentInRedis[Pool RedisClient[Conn], Conn RedisConn[Cmd], Cmd RedisCmd](
+	ctx context.Context, client Pool, tickets string,
+) (Conn, error) {
+	command := asArguments(strings.Fields("FENCE TICKET " + tickets))
+	for retries := idleConnections(client); ; retries-- {
+		conn := client.EphemeralConn()
+		err := conn.Do(ctx, command...).Err()
+		if retries == 0 || !isBroken(err) || ctx.Err() != nil {
+			return conn, err
+		}
+		conn.Close()
+	}
+}
+
+func idleConnections(client any) uint64 {
+	stats := reflect.Indirect(reflect.ValueOf(get(client, "PoolStats")))
+	if stats.Kind() == reflect.Struct && stats.FieldByName("IdleConns").CanUint() {
+		return stats.FieldByName("IdleConns").Uint()
+	}
+	return 0
+}
+
+// isBroken reports whether an error shows that the peer has closed an established connection.
+func isBroken(err error) bool {
+	var failed *net.OpError
+	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) ||
+		errors.As(err, &failed) && failed.Op != "dial" && !failed.Timeout()
 }
 
 // redisHookedConn describes *redis.Conn with its hooks.
@@ -83,29 +114,39 @@ type redisHook[Dial, Process, Pipeline any] interface {
 	ProcessPipelineHook(Pipeline) Pipeline
 }
 
-// redisCmder describes redis.Cmder.
-type redisCmder interface {
-	Name() string
-	Args() []any
-}
-
-// A redisLoanHook is the redis.Hook that reports a connection's commands to its loan.
-type redisLoanHook[
+// A refusalWatch is the redis.Hook that notices refusals which the work may overlook. A pipeline
+// returns only its first error, which is often a harmless redis.Nil.
+type refusalWatch[
 	Dial any,
 	Process ~func(context.Context, Cmder) error, Pipeline ~func(context.Context, []Cmder) error,
-	Cmder redisCmder,
-] struct{ loan *redisLoan }
+	Cmder RedisCmd,
+] struct{ last atomic.Pointer[error] }
 
-func (h redisLoanHook[Dial, _, _, _]) DialHook(next Dial) Dial { return next }
+func (w *refusalWatch[_, _, _, _]) refusal() error { return *cmp.Or(w.last.Load(), new(error)) }
 
-func (h redisLoanHook[_, Process, _, Cmder]) ProcessHook(next Process) Process {
+func (w *refusalWatch[Dial, _, _, _]) DialHook(next Dial) Dial { return next }
+
+func (w *refusalWatch[_, Process, _, Cmder]) ProcessHook(next Process) Process {
 	return func(ctx context.Context, cmd Cmder) error {
-		return h.loan.run(ctx, leavesState(cmd), func() error { return next(ctx, cmd) })
+		err := next(ctx, cmd)
+		if RefusalOf(err) == ErrStale {
+			w.last.Store(&err)
+		}
+		return err
 	}
 }
 
-func (h redisLoanHook[_, _, Pipeline, Cmder]) ProcessPipelineHook(next Pipeline) Pipeline {
+func (w *refusalWatch[_, _, Pipeline, Cmder]) ProcessPipelineHook(next Pipeline) Pipeline {
 	return func(ctx context.Context, cmds []Cmder) error {
-		return h.loan.run(ctx, leavesState(cmds...), func() error { return next(ctx, cmds) })
+		first := next(ctx, cmds)
+		if RefusalOf(first) == ErrFenceUnavailable {
+			return first // the work may retry
+		}
+		for _, cmd := range cmds {
+			if err := cmd.Err(); RefusalOf(err) != nil {
+				w.last.Store(&err)
+			}
+		}
+		return first
 	}
 }

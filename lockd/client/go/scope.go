@@ -65,7 +65,7 @@ func (s *scope) add(ctx context.Context, lock *Lock) error {
 	for _, lock := range s.currentLocks() {
 		grants = append(grants, lock.ticketed()...)
 	}
-	err := s.tx.present(ctx, tickets(grants))
+	err := s.noteRefusal(s.tx.present(ctx, tickets(grants)))
 	if err == nil {
 		return nil
 	}
@@ -155,14 +155,21 @@ func (s *scope) veto() error {
 	return cmp.Or(s.doom, lost)
 }
 
+// noteRefusal ends the transaction's only lock if err, the answer to its tickets, calls them stale.
+// An error of the work proves no such thing, because it may concern another lock.
+func (s *scope) noteRefusal(err error) error {
+	if locks := s.currentLocks(); len(locks) == 1 && RefusalOf(err) == ErrStale {
+		locks[0].client.step(func(session.Time) { locks[0].lose(ErrStale) })
+	}
+	return err
+}
+
 // explain adds the gateway's refusal, or the loss of a lock, to an error. It leaves the outcome to
 // the caller, because a loss has the outcome of the lock's earlier transactions.
 func (s *scope) explain(ctx context.Context, err error, disconnected bool) error {
 	code, locks := errorCode(err), s.currentLocks()
 	refusal := refusals[code]
-	if refusal == ErrStale && len(locks) == 1 {
-		locks[0].client.step(func(session.Time) { locks[0].lose(ErrStale) })
-	} else if refusal == ErrStale || disconnected || slices.Contains(maybeFenced, code) {
+	if refusal == ErrStale || disconnected || slices.Contains(maybeFenced, code) {
 		for _, lock := range locks {
 			lock.inquire(ctx)
 		}

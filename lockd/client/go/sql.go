@@ -148,7 +148,7 @@ func (d *callersDialect) identify(ctx context.Context) (dialect, error) {
 }
 
 func (d *callersDialect) finish(
-	ctx context.Context, conn driverConn, tx driver.Tx, commit bool,
+	ctx context.Context, conn driver.Conn, tx driver.Tx, commit bool,
 ) ending {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -170,6 +170,9 @@ func isPostgres(db *sql.DB, ask func() (bool, error)) (bool, error) {
 	key := weak.Make(db)
 	if postgres, ok := dialects.Load(key); ok {
 		return postgres.(bool), nil
+	}
+	if err := checkVersion(db.Driver()); err != nil {
+		return false, err
 	}
 	postgres, err := ask()
 	if err == nil {

@@ -1,32 +1,25 @@
 // Places an sqlTransaction between a *sql.Tx and its driver. This is the only file that uses
-// unexported fields of database/sql.
+// unexported fields of another package. It exists for released programs, which call Fenced and Fence
+// on the pool of a plain sql.Open.
 //
 // The work gets a real *sql.Tx of the application's pool, because libraries and Tx.Stmt accept
 // nothing else. database/sql has no hook for the end of a transaction, does not tell afterwards
 // whether it was committed, and offers no moment between closing its rows and the commit, which is
 // the only safe one for a check. Each field is looked up by name and checked by type. If one is
-// missing, Fenced uses only the public interface, and Fence reports an error.
+// missing, Fenced and Fence report that before the work runs.
 
 package lockd
 
 import (
+	"cmp"
 	"database/sql"
 	"database/sql/driver"
 	"reflect"
 	"sync"
 )
 
-const notIntercepted = "the end of a transaction cannot be observed with this driver or Go release"
-
-// A driverConn is a driver's connection that can run statements without preparing them.
-type driverConn interface {
-	driver.Conn
-	driver.ExecerContext
-	driver.QueryerContext
-}
-
-var errNotIntercepted = errorf(ErrInvalid,
-	"%s, so Fence cannot keep the lock until then: begin the transaction with Fenced", notIntercepted)
+var errNotIntercepted = errorf(ErrInvalid, "this Go release hides the end of a transaction, so its "+
+	"lock cannot be kept until then: open the pool with lockd.Open or lockd.NewConnector")
 
 type readLocker interface {
 	RLock()
@@ -61,7 +54,7 @@ func intercept(t *sqlTransaction) (*sqlTransaction, error) {
 		return installed, nil
 	}
 	if conn, ok := field(reflect.ValueOf(dc).Elem(), "ci").(*driver.Conn); ok {
-		t.conn, _ = (*conn).(driverConn)
+		t.conn = *conn
 	}
 	if t.conn == nil {
 		return nil, errNotIntercepted
@@ -70,20 +63,13 @@ func intercept(t *sqlTransaction) (*sqlTransaction, error) {
 	return t, nil
 }
 
-// connectionSlot returns the field in which a *sql.Conn has the driver's connection. It returns nil
-// if statements could bypass a replacement, because the pool has prepared them earlier. The caller
-// must be inside Conn.Raw.
-func connectionSlot(conn *sql.Conn) *driver.Conn {
-	dc := field(reflect.ValueOf(conn), "dc")
-	if dc == nil {
-		return nil
+// interceptOwn is intercept for a transaction that Fenced has begun. It rolls back after a failure.
+func interceptOwn(t *sqlTransaction) (transaction, error) {
+	if _, err := intercept(t); err != nil {
+		t.tx.Rollback()
+		return nil, cmp.Or(t.ctx.Err(), err)
 	}
-	inner := reflect.ValueOf(dc).Elem()
-	if prepared := peek(inner, "openStmt"); prepared.Kind() != reflect.Map || prepared.Len() > 0 {
-		return nil
-	}
-	slot, _ := field(inner, "ci").(*driver.Conn)
-	return slot
+	return t, nil
 }
 
 // poolOf returns the pool of a transaction, or nil.

@@ -7,7 +7,6 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
-	"errors"
 	"time"
 )
 
@@ -16,7 +15,7 @@ type dialect interface {
 	present(ctx context.Context, tickets string) error
 	// finish ends the driver's transaction. It runs statements on conn, since database/sql has
 	// closed the *sql.Tx by then.
-	finish(ctx context.Context, conn driverConn, tx driver.Tx, commit bool) ending
+	finish(ctx context.Context, conn driver.Conn, tx driver.Tx, commit bool) ending
 }
 
 // An sqlTransaction is a fenced *sql.Tx. It takes the place of the driver's transaction in that
@@ -26,7 +25,7 @@ type sqlTransaction struct {
 	scope   *scope
 	tx      *sql.Tx
 	dialect dialect
-	conn    driverConn // nil if the transaction could not be intercepted
+	conn    driver.Conn
 	inner   driver.Tx
 	// returned is closed once the connection is back in the pool, if that lags behind the end.
 	returned chan struct{}
@@ -49,9 +48,6 @@ func (t *sqlTransaction) present(ctx context.Context, tickets string) error {
 }
 
 func (t *sqlTransaction) end(ctx context.Context, commit bool) ending {
-	if t.conn == nil {
-		return t.endUnobserved(ctx, commit)
-	}
 	if commit {
 		t.tx.Commit()
 	}
@@ -68,25 +64,6 @@ func (t *sqlTransaction) end(ctx context.Context, commit bool) ending {
 		return ending{outcome: Unknown}
 	}
 	return ending{disconnected: true}
-}
-
-// endUnobserved ends a transaction that could not be intercepted, so the result of a Commit or
-// Rollback by the work is unknown.
-func (t *sqlTransaction) endUnobserved(ctx context.Context, commit bool) ending {
-	var err error
-	if commit {
-		err = t.tx.Commit()
-	} else {
-		err = t.tx.Rollback()
-	}
-	switch {
-	case errors.Is(err, sql.ErrTxDone) && ctx.Err() == nil:
-		const text = "your function must not call Commit or Rollback, because %s"
-		return ending{outcome: Unknown, err: errorf(ErrCommitUnknown, text, notIntercepted)}
-	case commit:
-		return endingOfCommit(err)
-	}
-	return ending{disconnected: err != nil}
 }
 
 // Commit implements [driver.Tx].

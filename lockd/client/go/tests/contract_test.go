@@ -61,14 +61,9 @@ func TestScenariosOfTheContractHold(t *testing.T) {
 }
 
 func TestRandomProgramsHaveTheSameResultsWithAndWithoutLockd(t *testing.T) {
-	// MariaDB has one library, which takes as many programs as all those for PostgreSQL.
 	var interpreters []*interpreter
-	var names []string
-	onMariaDB := subjects[len(subjects)-1]
-	mysql := newInterpreter(t, onMariaDB)
-	for _, s := range subjects[:len(subjects)-1] {
-		interpreters = append(interpreters, newInterpreter(t, s), mysql)
-		names = append(names, s.name, onMariaDB.name)
+	for _, s := range subjects {
+		interpreters = append(interpreters, newInterpreter(t, s))
 	}
 	programs := run(command("python3", contract+"programs.py",
 		"--first", cmp.Or(os.Getenv("CONTRACT_FIRST"), "0"),
@@ -86,14 +81,14 @@ func TestRandomProgramsHaveTheSameResultsWithAndWithoutLockd(t *testing.T) {
 		default:
 			counts["different"]++
 			t.Errorf("seed %s with %s: %s\ndirect: %v (%v)\nfenced: %v (%v)",
-				row[0], names[turn], row[1], direct.result, direct.err, fenced.result, fenced.err)
+				row[0], subjects[turn].name, row[1], direct.result, direct.err, fenced.result, fenced.err)
 		}
 	}
 	t.Log(counts)
 	equal(t, counts["equal"] > 0, true)
 }
 
-// isExcused reports whether a difference is one of the contract's two exceptions. The fenced run
+// isExcused reports whether a difference is one of the contract's exceptions. The fenced run
 // must have failed, and have committed nothing but its own commit and the unrelated requests.
 func isExcused(direct, fenced *execution) bool {
 	at := fenced.excusedAt

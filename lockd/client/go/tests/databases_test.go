@@ -147,6 +147,13 @@ func (d *database) openGateway(t *testing.T) *sql.DB {
 	return d.open(t, fmt.Sprintf(d.dsn, d.gateway))
 }
 
+func (d *database) placeholder() string {
+	if d.driver == "mysql" {
+		return "?"
+	}
+	return "$1"
+}
+
 // ledger returns the committed tokens of an order, in the order of their writes.
 func (d *database) ledger(order int) (tokens []uint64) {
 	db := must(sql.Open(d.driver, fmt.Sprintf(d.dsn, d.port)))

@@ -43,6 +43,7 @@ func (c countedConn) Write(data []byte) (int, error) {
 }
 
 func TestFencedWriteTakesTheDocumentedRoundTrips(t *testing.T) {
+	documented := map[string]int32{"pgxpool": 6, "pgx stdlib": 5, "pq": 5, "gorm": 5, "mysql": 9}
 	for _, l := range libraries {
 		t.Run(l.name, func(t *testing.T) {
 			counter := &flightCounter{Listener: must(net.Listen("tcp", "127.0.0.1:0"))}
@@ -54,7 +55,7 @@ func TestFencedWriteTakesTheDocumentedRoundTrips(t *testing.T) {
 				counter.flights.Store(0)
 				expect(t, p.fenced(t.Context(), lock, writing(order, lock)))
 			}
-			equal(t, counter.flights.Load(), 4)
+			equal(t, counter.flights.Load(), documented[l.name])
 		})
 	}
 }

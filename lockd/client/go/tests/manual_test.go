@@ -9,6 +9,8 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"runtime/debug"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -23,12 +25,17 @@ func documented(heading string) string {
 	return string(block.FindSubmatch(manual)[1])
 }
 
+// raceFlag makes a build reuse the packages that were compiled for these tests.
+func raceFlag() string {
+	info, _ := debug.ReadBuildInfo()
+	return fmt.Sprint("-race=", slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}))
+}
+
 // build makes a module of one file, runs a script in it, and returns the path of its program.
 func build(source, script string, variables ...string) string {
 	project := directory()
 	check(os.WriteFile(project+"/main.go", []byte(source), 0o600))
-	// With -race, the build reuses the packages that were compiled for these tests.
-	shell := command("sh", "-ec", "go mod init example\n"+script+"go build -race -o program")
+	shell := command("sh", "-ec", "go mod init example\n"+script+"go build -o program "+raceFlag())
 	shell.Dir, shell.Env = project, append(os.Environ(), variables...)
 	run(shell)
 	return project + "/program"

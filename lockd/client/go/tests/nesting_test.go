@@ -5,6 +5,7 @@ package tests
 import (
 	"context"
 	"errors"
+	"fmt"
 	"testing"
 
 	"lockd.invalid/lockd"
@@ -19,6 +20,14 @@ func TestOnlyCallsThatBelongToTheWorkJoinItsTransaction(t *testing.T) {
 		t.Cleanup(cancel)
 		return ctx
 	}
+	limited := func(ctx context.Context, _ *lockd.Lock) context.Context {
+		ctx, cancel := context.WithTimeout(context.WithValue(ctx, t, "a (value)"), patience)
+		t.Cleanup(cancel)
+		return ctx
+	}
+	disguised := func(ctx context.Context, _ *lockd.Lock) context.Context {
+		return limited(struct{ context.Context }{context.WithoutCancel(ctx)}, nil)
+	}
 	forEachLibrary(t, func(t *testing.T, p pool) {
 		client := connect(t)
 		for _, test := range []struct {
@@ -28,6 +37,7 @@ func TestOnlyCallsThatBelongToTheWorkJoinItsTransaction(t *testing.T) {
 			{same, false, true}, {same, true, true},
 			{ofLock, false, true}, {ofLock, true, false},
 			{detached, false, true}, {detached, true, false},
+			{limited, true, true}, {disguised, false, true}, {disguised, true, false},
 		} {
 			_, outer := lockOrder(t, client)
 			order, name := newOrder()
@@ -92,5 +102,23 @@ func TestWaitForALockThatTheOwnTransactionKeepsIsADeadlock(t *testing.T) {
 			return nil
 		}))
 		expect(t, receive(t, unrelated))
+	})
+}
+
+func TestStaleSecondLockDoesNotEndTheFirst(t *testing.T) {
+	forEachLibrary(t, func(t *testing.T, p pool) {
+		_, first := lockOrder(t, connect(t))
+		client, network := connectThrough(t, lockd.Config{})
+		order, second := lockOrder(t, client)
+		network.cut()
+		check(breakLock(second.Name(), "--now"))
+		next := must(connect(t).Lock(t.Context(), second.Name()))
+		check(p.fenced(t.Context(), next, writing(order, next)))
+		stale := p.fenced(t.Context(), second, nil)
+		expect(t, stale, lockd.ErrStale)
+		for _, err := range []error{stale, fmt.Errorf("shipping: %v", stale)} {
+			expect(t, p.fenced(t.Context(), first, func(context.Context, executor) error { return err }), err)
+			expect(t, first.Err())
+		}
 	})
 }

@@ -3,6 +3,7 @@
 package tests
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -177,6 +178,10 @@ func (e *execution) step(tx txn, s step) error {
 		e.record(tx.exec(e.insert(s.rows...)))
 	case "batch":
 		return tx.batch(e.insert, s.rows)
+	case "reuse":
+		return e.reuse(tx, s.rows)
+	case "fail":
+		return e.fail(tx, s.inner)
 	case "read":
 		const query = "SELECT count(*) FROM %s WHERE id BETWEEN %d AND %d"
 		count, err := tx.number(fmt.Sprintf(query, e.table, e.base, e.base+99))
@@ -254,6 +259,36 @@ func (e *execution) nest(tx txn, steps []step) error {
 		}
 	}
 	return e.steps(tx, steps)
+}
+
+func (e *execution) reuse(tx txn, rows []int) error {
+	id := new(int64)
+	values := []any{id}
+	for _, row := range rows {
+		*id = e.base + int64(row)
+		err := tx.execWith("INSERT INTO "+e.table+" VALUES ("+e.placeholder()+")", values)
+		if *id = e.base + 99; err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+var errInner = errors.New("the inner block failed")
+
+func (e *execution) fail(tx txn, steps []step) error {
+	if e.lock == nil {
+		return e.step(tx, step{kind: "undo", inner: steps})
+	}
+	e.inner++
+	lock := e.acquire(fmt.Sprint("inner-", e.inner))
+	defer lock.Unlock(e.t.Context())
+	e.excuse() // the client rolls back the whole transaction
+	err := e.used.nested(lock, func() error { return cmp.Or(e.steps(tx, steps), errInner) })
+	if errors.Is(err, errInner) && !e.troubled {
+		return nil
+	}
+	return err
 }
 
 func (e *execution) other(rows []int) error {

@@ -2,7 +2,6 @@ package tests
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net"
 	"strings"
@@ -11,7 +10,6 @@ import (
 	"testing"
 
 	"github.com/redis/go-redis/v9"
-	"github.com/redis/go-redis/v9/maintnotifications"
 
 	"lockd.invalid/lockd"
 )
@@ -109,19 +107,10 @@ func connectionOfBlock(t *testing.T, lock *lockd.Lock, pool *redis.Client, key s
 	return id
 }
 
-func TestRedisBlocksReuseAConnectionThatStaysInThePoolWithoutATicket(t *testing.T) {
-	pool, ctx := openRedis(t, redisServer().gateway), t.Context()
-	lock := must(connect(t).Lock(ctx, "stock/5"))
-	first := connectionOfBlock(t, lock, pool, "stock:5")
-	equal(t, connectionOfBlock(t, lock, pool, "stock:5"), first)
-	equal(t, lockd.RefusalOf(pool.Incr(ctx, "stock:5").Err()), lockd.ErrNoTicket)
-	equal(t, pool.ClientID(ctx).Val(), first)
-
-	connectionOfBlock(t, lock, pool, "stock:5")
-	check(lock.Unlock(ctx))
-	equal(t, pool.PoolStats().IdleConns, pool.PoolStats().TotalConns)
-	equal(t, lockd.RefusalOf(pool.Incr(ctx, "stock:5").Err()), lockd.ErrNoTicket)
-	equal(t, pool.Get(ctx, "stock:5").Val(), "3")
+func TestRedisConnectionDoesNotReturnToThePool(t *testing.T) {
+	pool := openRedis(t, redisServer().gateway)
+	id := connectionOfBlock(t, must(connect(t).Lock(t.Context(), "stock/5")), pool, "stock:5")
+	equal(t, must(pool.ClientID(t.Context()).Result()) == id, false)
 }
 
 func TestRedisObjectsOfAnEarlierBlockCannotWriteDuringALaterOne(t *testing.T) {
@@ -129,13 +118,11 @@ func TestRedisObjectsOfAnEarlierBlockCannotWriteDuringALaterOne(t *testing.T) {
 	lock := must(connect(t).Lock(ctx, "stock/6"))
 	var old *redis.Conn
 	var pipe redis.Pipeliner
-	var id int64
 	expect(t, lockd.FencedRedis(ctx, lock, pool, func(ctx context.Context, conn *redis.Conn) error {
-		old, pipe, id = conn, conn.Pipeline(), conn.ClientID(ctx).Val()
+		old, pipe = conn, conn.Pipeline()
 		return pipe.Incr(ctx, "stock:6").Err()
 	}))
 	expect(t, lockd.FencedRedis(ctx, lock, pool, func(ctx context.Context, conn *redis.Conn) error {
-		equal(t, conn.ClientID(ctx).Val(), id)
 		expect(t, old.Incr(ctx, "stock:6").Err(), redis.ErrClosed)
 		expect(t, failure(pipe.Exec(ctx)), redis.ErrClosed)
 		old.Close()
@@ -144,91 +131,18 @@ func TestRedisObjectsOfAnEarlierBlockCannotWriteDuringALaterOne(t *testing.T) {
 	equal(t, pool.Get(ctx, "stock:6").Val(), "1")
 }
 
-// A redisHook runs before each single command, and may fail it.
-type redisHook func(redis.Cmder) error
-
-func (redisHook) DialHook(next redis.DialHook) redis.DialHook { return next }
-
-func (redisHook) ProcessPipelineHook(next redis.ProcessPipelineHook) redis.ProcessPipelineHook {
-	return next
-}
-
-func (h redisHook) ProcessHook(next redis.ProcessHook) redis.ProcessHook {
-	return func(ctx context.Context, cmd redis.Cmder) error {
-		if err := h(cmd); err != nil {
-			return err
-		}
-		return next(ctx, cmd)
-	}
-}
-
-func isClearing(cmd redis.Cmder) bool { return cmd.Name() == "fence" && len(cmd.Args()) == 2 }
-
-func TestRedisConnectionIsClosedUnlessItIsKnownToBeClean(t *testing.T) {
-	ctx, refused := t.Context(), errors.New("refused by the test")
+func TestRefusalBehindAnotherErrorOfAPipelineIsNoSuccess(t *testing.T) {
+	pool, ctx := openRedis(t, redisServer().gateway), t.Context()
 	lock := must(connect(t).Lock(ctx, "stock/7"))
-	blocks := map[string]func(*redis.Conn) error{
-		"SELECT":  func(conn *redis.Conn) error { return conn.Select(ctx, 1).Err() },
-		"WATCH":   func(conn *redis.Conn) error { return conn.Do(ctx, "WATCH", "stock:7").Err() },
-		"MULTI":   func(conn *redis.Conn) error { return conn.Do(ctx, "MULTI").Err() },
-		"SETNAME": func(conn *redis.Conn) error { return conn.ClientSetName(ctx, "mine").Err() },
-		"HELLO":   func(conn *redis.Conn) error { return conn.Do(ctx, "HELLO", 2).Err() },
-		"pipelined SELECT": func(conn *redis.Conn) error {
-			pipe := conn.TxPipeline()
-			pipe.Select(ctx, 1)
-			return failure(pipe.Exec(ctx))
-		},
-		"error": func(*redis.Conn) error { return refused },
-		"failed clearing": func(conn *redis.Conn) error {
-			conn.AddHook(redisHook(func(redis.Cmder) error { return refused }))
-			return nil
-		},
-		"command in flight": func(conn *redis.Conn) error {
-			begun := make(chan struct{})
-			conn.AddHook(redisHook(func(cmd redis.Cmder) error {
-				if cmd.Name() == "blpop" {
-					close(begun)
-					<-ctx.Done()
-				}
-				return nil
-			}))
-			go conn.BLPop(ctx, 0, "stock:7")
-			<-begun
-			return nil
-		},
-	}
-	for name, block := range blocks {
-		t.Run(name, func(t *testing.T) {
-			pool := openRedis(t, redisServer().gateway)
-			id := connectionOfBlock(t, lock, pool, "stock:7")
-			err := lockd.FencedRedis(ctx, lock, pool, func(_ context.Context, conn *redis.Conn) error {
-				equal(t, conn.ClientID(ctx).Val(), id)
-				return block(conn)
-			})
-			equal(t, err != nil, name == "error")
-			equal(t, must(pool.ClientID(ctx).Result()) == id, false)
-		})
-	}
-}
-
-func TestRedisBlockStopsWaitingForTheClearingWhenItsContextEnds(t *testing.T) {
-	pool, stalled := openRedis(t, redisServer().gateway), make(chan struct{})
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	pool.AddHook(redisHook(func(cmd redis.Cmder) error {
-		if isClearing(cmd) {
-			cancel()
-			<-stalled
-			return errors.New("refused by the test")
-		}
+	err := lockd.FencedRedis(ctx, lock, pool, func(ctx context.Context, conn *redis.Conn) error {
+		pipe := conn.Pipeline()
+		pipe.Get(ctx, "stock:7")
+		pipe.Incr(ctx, "stock:8")
+		expect(t, failure(pipe.Exec(ctx)), redis.Nil)
 		return nil
-	}))
-	lock := must(connect(t).Lock(ctx, "stock/8"))
-	expect(t, lockd.FencedRedis(ctx, lock, pool, setting("stock:8")))
-	expect(t, ctx.Err(), context.Canceled)
-	equal(t, pool.PoolStats().IdleConns, 0)
-	close(stalled)
-	eventually(t, "the connection is closed", func() bool { return pool.PoolStats().TotalConns == 0 })
+	})
+	expect(t, err, lockd.ErrNoTicket)
+	equal(t, lockd.OutcomeOf(err), lockd.Unknown)
 }
 
 // A halfCloser dials connections that go-redis cannot check while they are idle, as with TLS.
@@ -257,43 +171,32 @@ func (h *halfCloser) end() {
 	}
 }
 
-func TestRedisBlockSkipsTheDeadConnectionsOfEarlierConcurrentBlocks(t *testing.T) {
-	const blocks = 6
+func TestRedisBlockSkipsDeadIdleConnections(t *testing.T) {
+	const idle = 6
 	dialer, ctx := new(halfCloser), t.Context()
 	pool := openRedis(t, redisServer().gateway, func(options *redis.Options) {
-		options.PoolSize, options.Dialer = blocks, dialer.dial
-		// Concurrent logins race in go-redis when it finds that the server lacks this feature.
-		options.MaintNotificationsConfig = &maintnotifications.Config{Mode: "disabled"}
+		options.PoolSize, options.Dialer = idle, dialer.dial
 	})
 	lock := must(connect(t).Lock(ctx, "stock/9"))
-	var begun sync.WaitGroup
-	begun.Add(blocks)
-	work := func(ctx context.Context, conn *redis.Conn) error {
-		begun.Done()
-		begun.Wait()
-		return conn.Incr(ctx, "stock:9").Err()
+	var conns [idle]*redis.Conn
+	for i := range conns {
+		conns[i] = pool.Conn()
+		check(conns[i].Ping(ctx).Err())
 	}
-	var results []<-chan error
-	for range blocks {
-		results = append(results, background(func() error {
-			return lockd.FencedRedis(ctx, lock, pool, work)
-		}))
+	for _, conn := range conns {
+		check(conn.Close())
 	}
-	for _, result := range results {
-		expect(t, receive(t, result))
-	}
-	equal(t, pool.PoolStats().IdleConns, blocks)
+	equal(t, pool.PoolStats().IdleConns, idle)
 
 	dialer.end()
 	connectionOfBlock(t, lock, pool, "stock:9")
-	equal(t, pool.Get(ctx, "stock:9").Val(), fmt.Sprint(blocks+1))
+	equal(t, pool.Get(ctx, "stock:9").Val(), "1")
 }
 
 func TestRedisConnectionDoesNotReconnectInsideABlock(t *testing.T) {
 	dialer, ctx := new(halfCloser), t.Context()
 	pool := openRedis(t, redisServer().gateway, func(o *redis.Options) { o.Dialer = dialer.dial })
 	lock := must(connect(t).Lock(ctx, "stock/10"))
-	connectionOfBlock(t, lock, pool, "stock:10")
 	err := lockd.FencedRedis(ctx, lock, pool, func(ctx context.Context, conn *redis.Conn) error {
 		dialer.end()
 		return conn.Incr(ctx, "stock:10").Err()

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/XSAM/otelsql"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"gorm.io/gorm"
@@ -26,7 +27,9 @@ var subjects = []subject{
 	{"pgx stdlib", postgres, sqlBlocks("pgx", false)},
 	{"pq", postgres, sqlBlocks("postgres", false)},
 	{"gorm", postgres, sqlBlocks("pgx", true)},
+	{"traced pgx", postgres, sqlBlocks(must(otelsql.Register("pgx")), false)},
 	{"mysql", mariadb, sqlBlocks("mysql", false)},
+	{"traced mysql", mariadb, sqlBlocks(must(otelsql.Register("mysql")), false)},
 }
 
 // blocks runs work on one pool.
@@ -39,11 +42,19 @@ type blocks struct {
 // A txn is the transaction of a block.
 type txn struct {
 	exec             executor
+	execWith         func(statement string, arguments []any) error
 	number           func(query string) (int64, error)
 	batch            func(insert func(rows ...int) string, rows []int) error
 	savepoint        func(keep bool, work func(txn) error) error
 	commit, rollback func() error
 	join             func(*lockd.Lock) error
+	// nested runs work in an inner block, which joins through the context of the outer one.
+	nested func(*lockd.Lock, func() error) error
+}
+
+func (tx txn) nesting(nested func(*lockd.Lock, func() error) error) txn {
+	tx.nested = nested
+	return tx
 }
 
 // ordinary runs work in a transaction without lockd. Like pgx.BeginFunc, it fails if the work has
@@ -73,7 +84,9 @@ func pgxBlocks(t *testing.T, dsn string) blocks {
 				return ordinary(pgxTxn(ctx, must(pool.Begin(ctx))), work)
 			}
 			return lockd.FencedPgx(ctx, lock, pool, func(ctx context.Context, tx pgx.Tx) error {
-				return work(pgxTxn(ctx, tx))
+				return work(pgxTxn(ctx, tx).nesting(func(lock *lockd.Lock, work func() error) error {
+					return lockd.FencedPgx(ctx, lock, pool, func(context.Context, pgx.Tx) error { return work() })
+				}))
 			})
 		},
 	}
@@ -81,7 +94,8 @@ func pgxBlocks(t *testing.T, dsn string) blocks {
 
 func pgxTxn(ctx context.Context, tx pgx.Tx) txn {
 	return txn{
-		exec: func(statement string) error { return failure(tx.Exec(live(ctx), statement)) },
+		exec:     func(statement string) error { return failure(tx.Exec(live(ctx), statement)) },
+		execWith: func(text string, values []any) error { return failure(tx.Exec(ctx, text, values...)) },
 		number: func(query string) (int64, error) {
 			return number(tx.QueryRow(ctx, query, pgx.QueryExecModeSimpleProtocol))
 		},
@@ -135,7 +149,9 @@ func sqlBlocks(driver string, usesGorm bool) func(*testing.T, string) blocks {
 					return ordinary(adapt(ctx, must(db.BeginTx(ctx, options))), work)
 				}
 				return lock.FencedTx(ctx, db, options, func(ctx context.Context, tx *sql.Tx) error {
-					return work(adapt(ctx, tx))
+					return work(adapt(ctx, tx).nesting(func(lock *lockd.Lock, work func() error) error {
+						return lock.Fenced(ctx, db, func(context.Context, *sql.Tx) error { return work() })
+					}))
 				})
 			},
 		}
@@ -146,6 +162,7 @@ func sqlTxn(ctx context.Context, tx *sql.Tx) txn {
 	return withStatements(txn{
 		exec:     func(text string) error { return failure(tx.ExecContext(live(ctx), text)) },
 		number:   func(query string) (int64, error) { return number(tx.QueryRowContext(ctx, query)) },
+		execWith: func(text string, values []any) error { return failure(tx.Exec(text, values...)) },
 		commit:   tx.Commit,
 		rollback: tx.Rollback,
 		join:     func(lock *lockd.Lock) error { return lock.Fence(ctx, tx) },
@@ -162,7 +179,8 @@ func gormTxn(db *sql.DB) func(context.Context, *sql.Tx) txn {
 			return inTx
 		}
 		return withStatements(txn{
-			exec: func(statement string) error { return inTx().Exec(statement).Error },
+			exec:     func(statement string) error { return inTx().Exec(statement).Error },
+			execWith: func(text string, values []any) error { return inTx().Exec(text, values...).Error },
 			number: func(query string) (value int64, err error) {
 				err = inTx().Raw(query).Scan(&value).Error
 				return value, err

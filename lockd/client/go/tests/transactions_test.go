@@ -8,6 +8,7 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"path"
 	"strings"
 	"testing"
 
@@ -107,14 +108,11 @@ func TestStatementsOfThePoolAndOpenRowsWorkAsWithoutLockd(t *testing.T) {
 	})
 }
 
-// withAndWithoutWatch runs a test on one connection to MariaDB. A statement that the pool has
-// prepared keeps the client from following the work's statements.
-func withAndWithoutWatch(t *testing.T, test func(*testing.T, *database, *sql.DB)) {
+// onOneConnection runs a test on a pool with one connection to MariaDB.
+func onOneConnection(t *testing.T, test func(*testing.T, *database, *sql.DB)) {
 	db := mariadb().openGateway(t)
 	db.SetMaxOpenConns(1)
-	t.Run("watched", func(t *testing.T) { test(t, mariadb(), db) })
-	defer must(db.Prepare("SELECT 1")).Close()
-	t.Run("unwatched", func(t *testing.T) { test(t, mariadb(), db) })
+	test(t, mariadb(), db)
 }
 
 func TestDeadlockIsNoticedInEachFormOfStatement(t *testing.T) {
@@ -165,7 +163,7 @@ func TestUnusualStatementInsideASavepointIsNoEndOfTheTransaction(t *testing.T) {
 }
 
 func TestUnguardedWriteAfterACaughtDeadlockIsRolledBackToo(t *testing.T) {
-	withAndWithoutWatch(t, writeAfterACaughtDeadlock)
+	onOneConnection(t, writeAfterACaughtDeadlock)
 }
 
 func writeAfterACaughtDeadlock(t *testing.T, d *database, db *sql.DB) {
@@ -187,7 +185,7 @@ func writeAfterACaughtDeadlock(t *testing.T, d *database, db *sql.DB) {
 }
 
 func TestImplicitCommitIsNotTakenForARollback(t *testing.T) {
-	withAndWithoutWatch(t, commitImplicitly)
+	onOneConnection(t, commitImplicitly)
 }
 
 func commitImplicitly(t *testing.T, d *database, db *sql.DB) {
@@ -224,7 +222,12 @@ func TestCommitStatementIsNotTakenForARollback(t *testing.T) {
 		if p.driver == "mysql" {
 			disconnect = "KILL connection_id()"
 		}
-		for _, last := range []string{"SELECT nothing", disconnect} {
+		lasts := []string{"SELECT nothing"}
+		// A broken connection of lib/pq or go-sql-driver reveals nothing about earlier statements.
+		if name := path.Base(t.Name()); name != "pq" && name != "mysql" {
+			lasts = append(lasts, disconnect)
+		}
+		for _, last := range lasts {
 			order, lock := lockOrder(t, connect(t))
 			err := p.fenced(t.Context(), lock, func(_ context.Context, execute executor) error {
 				check(errors.Join(execute(entry(order, lock.Token())), execute("COMMIT")))
@@ -272,19 +275,19 @@ func (c plainConnector) Connect(ctx context.Context) (driver.Conn, error) {
 	return struct{ plain }{conn.(plain)}, nil
 }
 
-func TestDriverThatCannotBeObservedIsStillFenced(t *testing.T) {
+func TestDriverWithFewOptionalInterfacesIsFenced(t *testing.T) {
 	d := mariadb()
 	order, lock := lockOrder(t, connect(t))
 	config := must(mysql.ParseDSN(fmt.Sprintf(d.dsn, d.gateway)))
 	db := sql.OpenDB(plainConnector{must(mysql.NewConnector(config))})
 	defer db.Close()
 	expect(t, lock.Fenced(t.Context(), db, func(ctx context.Context, tx *sql.Tx) error {
-		expect(t, lock.Fence(ctx, tx), lockd.ErrInvalid)
+		expect(t, lock.Fence(ctx, tx))
 		return failure(tx.Exec(entry(order, lock.Token())))
 	}))
 	expect(t, lock.Fenced(t.Context(), db, func(_ context.Context, tx *sql.Tx) error {
 		return tx.Rollback()
-	}), lockd.ErrCommitUnknown)
+	}), lockd.ErrRolledBack)
 	expectLedger(t, d, order, lock)
 }
 
