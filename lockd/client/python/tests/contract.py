@@ -217,6 +217,13 @@ class DirectRun:
     async def step_batch(self, step: Step) -> None:
         await self.library.batch(self.handle, self.table, [self.base + row for row in step.rows])
 
+    async def step_reuse(self, step: Step) -> None:
+        parameters = {"id": 0}
+        for row in step.rows:
+            parameters["id"] = self.base + row
+            await self.library.insert_with(self.handle, self.table, parameters)
+        parameters["id"] = self.base + FIRST_UNRELATED_ROW - 1
+
     async def step_read(self, _: Step) -> None:
         keys = f"id between {self.base} and {self.base + FIRST_UNRELATED_ROW - 1}"
         query = f"select count(*) from {self.table} where {keys}"
@@ -234,6 +241,9 @@ class DirectRun:
 
     async def step_nest(self, step: Step) -> None:
         await self.steps(step.inner)
+
+    async def step_fail(self, step: Step) -> None:
+        await self.step_undo(step)
 
     async def step_commit(self, _: Step) -> None:
         await self.library.commit(self.handle)
@@ -316,6 +326,12 @@ class FencedRun(DirectRun):
     async def step_nest(self, step: Step) -> None:
         async with self.block(self.handle):
             await self.steps(step.inner)
+
+    async def step_fail(self, step: Step) -> None:
+        with suppress(Undo):
+            async with self.block(self.handle):
+                await self.steps(step.inner)
+                raise Undo
 
     async def step_lose(self, _: Step) -> None:
         self.cell.break_lock(self.locks[0].name, "--now")

@@ -16,6 +16,7 @@ import pymysql
 import sqlalchemy
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession
+from tracers import tracing
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Coroutine, Iterator
@@ -37,6 +38,10 @@ class Steps:
         with handle.cursor() as cursor:
             cursor.execute(query)
             return cursor.fetchone()[0]
+
+    async def insert_with(self, handle: Any, table: str, parameters: dict[str, int]) -> None:
+        with handle.cursor() as cursor:
+            cursor.execute(f"insert into {table} values (%(id)s)", parameters)
 
     async def batch(self, handle: Any, table: str, rows: list[int]) -> None:
         with handle.cursor() as cursor:
@@ -97,6 +102,9 @@ class PsycopgAsync(Steps, libraries.PsycopgAsync):
     async def value(self, handle: Any, query: str) -> Any:
         return (await (await handle.execute(query)).fetchone())[0]
 
+    async def insert_with(self, handle: Any, table: str, parameters: dict[str, int]) -> None:
+        await handle.execute(f"insert into {table} values (%(id)s)", parameters)
+
     async def batch(self, handle: Any, table: str, rows: list[int]) -> None:
         async with handle.cursor() as cursor:
             await cursor.executemany(f"insert into {table} values (%s)", [[row] for row in rows])
@@ -128,6 +136,9 @@ class Asyncpg(Steps, libraries.Asyncpg):
     async def value(self, handle: Any, query: str) -> Any:
         return await handle.fetchval(query)
 
+    async def insert_with(self, handle: Any, table: str, parameters: dict[str, int]) -> None:
+        await handle.execute(f"insert into {table} values ($1)", *parameters.values())
+
     async def batch(self, handle: Any, table: str, rows: list[int]) -> None:
         await handle.executemany(f"insert into {table} values ($1)", [[row] for row in rows])
 
@@ -157,6 +168,9 @@ class PyMySql(Steps, libraries.PyMySql):
 class SqlAlchemySteps(Steps):
     async def value(self, handle: Any, query: str) -> Any:
         return await self.result(handle.scalar(text(query)))
+
+    async def insert_with(self, handle: Any, table: str, parameters: dict[str, int]) -> None:
+        await self.result(handle.execute(text(f"insert into {table} values (:id)"), parameters))
 
     async def batch(self, handle: Any, table: str, rows: list[int]) -> None:
         insert = text(f"insert into {table} values (:id)")
@@ -251,6 +265,24 @@ class DjangoMariaDb(Django):
     kind = "mariadb"
     database = libraries.DjangoMariaDb.database
 
+
+class Traced:
+    """Runs a library under OpenTelemetry, which replaces the driver's cursors or connections."""
+
+    def run(self, *scenarios: Coroutine[Any, Any, None]) -> None:
+        with tracing():
+            super().run(*scenarios)
+
+
+class TracedSqlAlchemy(Traced, SqlAlchemy):
+    pass
+
+
+class TracedPyMySql(Traced, PyMySql):
+    pass
+
+
+TRACED = [TracedSqlAlchemy, TracedPyMySql]
 
 ALL = [
     Psycopg,

@@ -14,6 +14,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import asyncpg
 import django
@@ -81,6 +82,11 @@ def django_alias(port: int, **settings: Any) -> str:
     alias, connections = f"shop{next(_ALIASES)}", django.db.connections
     connections.settings[alias] = connections.configure_settings({"default": database})["default"]
     return alias
+
+
+def unaware() -> Any:
+    """Hide losses from the client, like a pause that begins just after each of its checks."""
+    return mock.patch("lockd.Lost.reason", None)
 
 
 def finish(scenario: Coroutine[Any, Any, None]) -> None:
@@ -212,9 +218,11 @@ class SqlAlchemyMariaDb(SqlAlchemy):
 
 
 class SqlAlchemyAsync(Async):
+    url = "postgresql+asyncpg://app@127.0.0.1:{}/postgres"
+
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[Any]:
-        url = f"postgresql+asyncpg://app@127.0.0.1:{self.port}/postgres"
+        url = self.url.format(self.port)
         size = {"pool_size": POOL_SIZE, "max_overflow": 0, "pool_timeout": PATIENCE}
         engine = sqlalchemy.ext.asyncio.create_async_engine(url, **size)
         try:
@@ -229,6 +237,11 @@ class SqlAlchemyAsync(Async):
         async with self.pool.connect() as connection:
             await connection.execution_options(isolation_level="AUTOCOMMIT")
             await self.execute(connection, statement)
+
+
+class SqlAlchemyAsyncMariaDb(SqlAlchemyAsync):
+    kind = "mariadb"
+    url = "mysql+asyncmy://app@127.0.0.1:{}/shop"
 
 
 class DjangoPool(Sync):
@@ -391,7 +404,8 @@ class RedisCommands(Library):
 class Redis(RedisCommands, Sync):
     def open(self) -> None:
         pool = redis.BlockingConnectionPool(POOL_SIZE, PATIENCE, port=self.port)
-        self.pool = self.closing.enter_context(redis.Redis.from_pool(pool))
+        self.closing.callback(pool.disconnect)
+        self.pool = redis.Redis(connection_pool=pool)
 
     def autocommit(self) -> Any:
         return nullcontext(self.pool)
@@ -401,9 +415,13 @@ class Redis(RedisCommands, Sync):
 
 
 class RedisAsync(RedisCommands, Async):
-    def opened(self) -> Any:
+    @asynccontextmanager
+    async def opened(self) -> AsyncIterator[Any]:
         pool = redis.asyncio.BlockingConnectionPool(POOL_SIZE, PATIENCE, port=self.port)
-        return redis.asyncio.Redis.from_pool(pool)
+        try:
+            yield redis.asyncio.Redis(connection_pool=pool)
+        finally:
+            await pool.disconnect()
 
     async def execute(self, handle: Any, statement: Any) -> None:
         await handle.execute_command(*statement)

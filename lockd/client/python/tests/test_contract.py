@@ -27,10 +27,11 @@ if TYPE_CHECKING:
 CONTRACT = Path(__file__).parents[2] / "contract"
 FIRST = int(os.environ.get("CONTRACT_FIRST", "0"))
 PROGRAMS = int(os.environ.get("CONTRACT_PROGRAMS", "330"))
+KINDS = contract_libraries.ALL + contract_libraries.TRACED
 
 pytestmark = [
     pytest.mark.timeout(300 + PROGRAMS / 5),
-    pytest.mark.parametrize("kind", contract_libraries.ALL),
+    pytest.mark.parametrize("kind", KINDS),
 ]
 
 
@@ -94,7 +95,7 @@ def test_random_programs_have_the_same_results_as_without_lockd(
     request: pytest.FixtureRequest, server: Server, administrator: Administrator, kind: Any
 ) -> None:
     cell, client, lines = map(request.getfixturevalue, ("cell", "client", "random_programs"))
-    lines = lines[contract_libraries.ALL.index(kind) :: len(contract_libraries.ALL)]
+    lines = lines[KINDS.index(kind) :: len(KINDS)]
     programs = [program for _, program in lines]
     direct = results(kind(server.direct), lambda it: DirectRun(it, administrator), programs)
     fenced = results(

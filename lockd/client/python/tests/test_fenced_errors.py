@@ -7,13 +7,14 @@ import traceback
 from contextlib import asynccontextmanager, closing, suppress
 from typing import TYPE_CHECKING, Any
 
+import contract_libraries
 import django.db
 import django.db.transaction
 import libraries
 import pytest
 import redis
 import sqlalchemy
-from libraries import ORDERS, PATIENCE, django_alias, written
+from libraries import ORDERS, PATIENCE, django_alias, unaware, written
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from test_fenced_postgres import Order
@@ -29,8 +30,8 @@ if TYPE_CHECKING:
 
 def take_over(cell: Cell, client: lockd.Client, server: Server, order: int) -> None:
     """Break the lock of an order, and write the token 2 as its next holder."""
-    kind = libraries.Psycopg2 if server.kind == "postgres" else libraries.PyMySql
-    successor = kind(server.port)
+    kinds = {"postgres": libraries.Psycopg2, "mariadb": libraries.PyMySql, "redis": libraries.Redis}
+    successor = kinds[server.kind](server.port)
 
     async def write() -> None:
         async with successor.lock(client, order) as lock, successor.fenced(lock) as handle:
@@ -196,3 +197,56 @@ def test_a_redis_error_does_not_quote_the_ticket(
             # redis-py formats the arguments of a failed command in this way.
             assert lock.ticket not in map(str, queue.command_stack[0][0])
             queue.execute()
+
+
+@pytest.mark.parametrize("kind", [*contract_libraries.ALL, libraries.Redis])
+def test_a_stale_second_lock_leaves_the_first_its_transaction(
+    cell: Cell, client: lockd.Client, servers: Callable[[str], Server], kind: Any
+) -> None:
+    server, first, second = servers(kind.kind), next(ORDERS), next(ORDERS)
+    library = kind(server.port)
+
+    async def scenario() -> None:
+        async with library.lock(client, first) as outer, library.fenced(outer) as handle:
+            await library.execute(handle, library.insert(first, 1))
+            with pytest.raises(lockd.LockLost, match="stale ticket"), unaware():
+                async with library.lock(client, second) as inner:
+                    await library.call(take_over, cell, client, server, second)
+                    await library.fenced(inner, handle).__aenter__()
+            await library.execute(handle, library.insert(first, 2))
+
+    library.run(scenario())
+    assert written(server, first) == [1, 2]
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_a_refused_redis_pipeline_is_not_committed(
+    cell: Cell, client: lockd.Client, servers: Callable[[str], Server], is_atomic: bool
+) -> None:
+    server, order = servers("redis"), next(ORDERS)
+    with redis.Redis(port=server.port) as shared, pytest.raises(lockd.LockLost) as caught:
+        with client.lock(f"orders/{order}") as lock, unaware(), lock.fenced(shared) as bound:
+            take_over(cell, client, server, order)
+            with suppress(redis.RedisError):
+                bound.pipeline(is_atomic).rpush(f"order:{order}", 1).execute(raise_on_error=False)
+    assert (caught.value.outcome, written(server, order)) == (lockd.Outcome.UNKNOWN, [2])
+
+
+class Pg8000(libraries.SqlAlchemy):
+    url = "postgresql+pg8000://app@127.0.0.1:{}/postgres"
+
+
+@pytest.mark.parametrize("kind", [Pg8000, libraries.SqlAlchemyAsyncMariaDb])
+def test_other_drivers_of_sqlalchemy_report_a_stale_ticket(
+    cell: Cell, client: lockd.Client, servers: Callable[[str], Server], kind: Any
+) -> None:
+    server, order = servers(kind.kind), next(ORDERS)
+    library = kind(server.port)
+
+    async def scenario() -> None:
+        with pytest.raises(lockd.LockLost, match="stale ticket"), unaware():
+            async with library.lock(client, order) as lock:
+                await library.call(take_over, cell, client, server, order)
+                await library.fenced(lock).__aenter__()
+
+    library.run(scenario())

@@ -22,7 +22,6 @@ from test_fenced_postgres import insert, order  # noqa: F401
 
 import lockd
 from lockd import Outcome
-from lockd._drivers.pymysql_status import StatusWatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -134,16 +133,10 @@ def test_a_commit_statement_counts_although_the_server_cannot_confirm_it(
     assert written(server, order) == [1]
 
 
-@pytest.mark.parametrize("has_flags", [True, False], ids=["status flags", "marker"])
 @pytest.mark.parametrize("is_last", [True, False])
 def test_a_rollback_by_an_error_on_a_raw_cursor_prevents_the_commit(
-    client: lockd.Client,
-    servers: Servers,
-    monkeypatch: pytest.MonkeyPatch,
-    has_flags: bool,
-    is_last: bool,
+    client: lockd.Client, servers: Servers, is_last: bool
 ) -> None:
-    monkeypatch.setattr(StatusWatch, "supports", lambda _: has_flags)
     library, order = SqlAlchemyMariaDb(servers("mariadb").port), next(ORDERS)
     fails = "begin not atomic rollback; signal sqlstate '45000'; end"
 

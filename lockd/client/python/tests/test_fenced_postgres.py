@@ -25,7 +25,6 @@ import lockd
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-    from pathlib import Path
 
     from databases import Server
 
@@ -244,19 +243,56 @@ def test_serializable_transactions_are_fenced(
 
 
 @pytest.mark.parametrize("autocommit", [False, True])
-def test_psycopg_sends_begin_and_the_ticket_in_one_round_trip(
-    client: lockd.Client, server: Server, tmp_path: Path, autocommit: bool
+def test_psycopg_keeps_the_level_of_its_connection(
+    client: lockd.Client, server: Server, autocommit: bool
 ) -> None:
     with psycopg.connect(conninfo(server.port), autocommit=autocommit) as connection:
         connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
-        with (tmp_path / "trace").open("w") as trace, client.lock("orders/42") as lock:
-            connection.pgconn.trace(trace.fileno())
-            with lock.fenced(connection):
-                connection.pgconn.untrace()
-                level = connection.execute("show transaction_isolation").fetchone()
-                connection.execute("update orders set shipped = true")
+        with client.lock("orders/42") as lock, lock.fenced(connection):
+            level = connection.execute("show transaction_isolation").fetchone()
+            connection.execute("update orders set shipped = true")
         assert connection.autocommit is autocommit
     assert level == ("serializable",)
-    before_any_answer = (tmp_path / "trace").read_text().partition("\tB\t")[0]
-    assert before_any_answer.count("BEGIN") == 1
-    assert "'lk1." in before_any_answer
+
+
+def test_a_block_sets_its_level_or_is_refused(
+    client: lockd.Client, server: Server, engine: sqlalchemy.Engine, order: int
+) -> None:
+    options = {"isolation_level": "SERIALIZABLE"}
+    with client.lock(f"orders/{order}") as lock:
+        with lock.fenced(engine) as session:
+            session.connection(execution_options=options)
+            assert session.scalar(text("show transaction_isolation")) == "serializable"
+            session.execute(text(insert(order)))
+        with pytest.raises(lockd.InvalidArgument, match="already begun"):
+            with orm.sessionmaker(engine).begin() as session, lock.fenced(session):
+                session.connection(execution_options=options)
+    assert written(server, order) == [1]
+
+
+def test_an_error_of_a_callback_after_the_commit_says_committed(
+    client: lockd.Client, server: Server, engine: sqlalchemy.Engine, order: int
+) -> None:
+    alias = django_alias(server.port)
+    with closing(django.db.connections[alias]) as connection, client.lock("orders/42") as lock:
+        with pytest.raises(django.db.Error) as first, lock.fenced(connection):
+            connection.cursor().execute(insert(order, 1))
+            connection.on_commit(lambda: connection.cursor().execute("select 1 / 0"))
+        with pytest.raises(ZeroDivisionError) as second, lock.fenced(engine) as session:
+            session.execute(text(insert(order, 2)))
+            sqlalchemy.event.listen(session, "after_commit", lambda _: 1 / 0)
+    assert first.value.outcome is second.value.outcome is lockd.Outcome.COMMITTED
+    assert written(server, order) == [1, 2]
+
+
+@pytest.mark.parametrize("batches", [1, 2])
+def test_a_django_block_that_closes_its_connection_is_told_so(
+    client: lockd.Client, server: Server, order: int, batches: int
+) -> None:
+    connection = django.db.connections[django_alias(server.port)]
+    with pytest.raises(lockd.DefiniteError, match="has closed its connection"):
+        with client.lock(f"orders/{order}") as lock, lock.fenced(connection):
+            for _ in range(batches):
+                connection.cursor().execute(insert(order))
+                connection.close()
+    assert written(server, order) == []

@@ -22,19 +22,26 @@ KEYWORD = re.compile(rb"BEGIN|SELECT|INSERT|COMMIT|ROLLBACK|SHOW|SAVEPOINT|SET \
 TICKET = "SET @FENCE_TRANSACTION_TICKET"
 AUTOCOMMIT = "SET AUTOCOMMIT"
 
-# A prepared statement is sent without its text. psycopg pipelines BEGIN and the ticket, but may
-# send them in several packets; `test_fenced_postgres` shows that it awaits no answer in between.
+# A prepared statement is sent without its text.
 FLIGHTS = {
     sql.Psycopg2: ["BEGIN", "SELECT", "INSERT", "COMMIT"],
-    sql.Psycopg: ["BEGIN SELECT", "INSERT", "COMMIT"],
-    sql.Asyncpg: ["BEGIN", "", "INSERT", "COMMIT"],
+    sql.Psycopg: ["BEGIN", "SELECT", "INSERT", "COMMIT"],
+    sql.Asyncpg: ["BEGIN", "", "INSERT", "", "COMMIT"],
     sql.SqlAlchemy: ["BEGIN", "SELECT", "INSERT", "COMMIT"],
-    sql.SqlAlchemyAsync: ["BEGIN", "", "", "COMMIT"],
+    sql.SqlAlchemyAsync: ["BEGIN", "", "", "", "COMMIT"],
     sql.Django: ["BEGIN", "SELECT", "INSERT", "COMMIT"],
-    sql.PyMySql: [AUTOCOMMIT, TICKET, "INSERT", "COMMIT", AUTOCOMMIT],
+    sql.PyMySql: [AUTOCOMMIT, TICKET, "SAVEPOINT", "INSERT", "SAVEPOINT", "COMMIT", AUTOCOMMIT],
     # The ROLLBACK is the reset by SQLAlchemy's pool.
-    sql.SqlAlchemyMariaDb: [TICKET, "INSERT", "COMMIT", "ROLLBACK"],
-    sql.DjangoMariaDb: [AUTOCOMMIT, TICKET, "INSERT", "COMMIT", AUTOCOMMIT],
+    sql.SqlAlchemyMariaDb: [TICKET, "SAVEPOINT", "INSERT", "SAVEPOINT", "COMMIT", "ROLLBACK"],
+    sql.DjangoMariaDb: [
+        AUTOCOMMIT,
+        TICKET,
+        "SAVEPOINT",
+        "INSERT",
+        "SAVEPOINT",
+        "COMMIT",
+        AUTOCOMMIT,
+    ],
     Redis: ["FENCE", "RPUSH", "FENCE"],
 }
 
@@ -53,8 +60,6 @@ def test_a_write_takes_the_documented_round_trips(
                     await library.execute(handle, library.insert(order, 1))
         sent = [re.sub(rb"lk1\.[\w.-]+", b"", it).upper() for it in proxy.flights[first:]]
         flights = [b" ".join(KEYWORD.findall(it)).decode().strip() for it in sent]
-        if kind is sql.Psycopg:
-            flights[:-2] = [" ".join(filter(None, flights[:-2]))]
         assert flights == FLIGHTS[kind]
 
     with Proxy(servers(kind.kind)) as proxy:

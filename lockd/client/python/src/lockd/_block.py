@@ -11,10 +11,11 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from lockd import _lockd
-from lockd._errors import Outcome, UnknownError
+from lockd._errors import Outcome, UnknownError, widen_outcome
 from lockd._hold import release_all, release_all_async
+from lockd._implicit_nesting import find_opener, is_caller
 from lockd._refusals import is_stale, may_be_fence, outcome_of_failed_commit, stopped_by_fence
-from lockd._scope import Scope, calling_subjects
+from lockd._scope import Scope, current_subjects
 from lockd._tickets import ticket_set
 from lockd._waiting import current_actor
 
@@ -147,8 +148,9 @@ class Block:
         self.is_running = True
         # Whether the program's code in the block has ended without an exception.
         self.is_complete = False
-        self._has_begun = False
+        self._has_begun = self._has_final_commit = False
         self.scope: Scope = Scope(self)
+        self.opener = find_opener()
         self.transaction.blocks.append(self)
         hold.pin(self)
 
@@ -183,6 +185,19 @@ class Block:
     def record(self, outcome: Outcome) -> None:
         if outcome is not Outcome.ROLLED_BACK:
             self.outcome = self.hold.outcome = outcome
+            self._has_final_commit = self.is_complete and outcome is Outcome.COMMITTED
+
+    def add_outcome(self, error: Exception) -> None:
+        """Add the outcome to an error of lockd, or of a callback that ran after the commit."""
+        widen_outcome(error, self.outcome)
+        if self._has_final_commit:
+            vars(error).setdefault("outcome", self.outcome)
+
+    def running_outcome(self) -> Outcome | None:
+        return self.outcome if self.scope.is_current() else None
+
+    def is_callers(self) -> bool:
+        return self.transaction.is_current()
 
     def withdraw(self) -> None:
         """Take this block's tickets out of the set, because no uncommitted write needs them."""
@@ -198,6 +213,7 @@ class Block:
     def _close(self) -> list[Hold]:
         self.is_running = False
         self.scope.close()
+        self.opener = None
         if not self._has_begun:
             self.withdraw()
         is_last = self.commits or not (self.is_nested or self._has_begun)
@@ -211,7 +227,8 @@ def _find(target: Target, new: Transaction) -> Transaction:
     """Return the transaction that a block on `target` joins, or else `new`."""
     if target.pool is None:
         return _OPEN.setdefault(_key(target.source), new)
-    callers = (it.transaction for it in calling_subjects() if isinstance(it, Block))
+    blocks = (it for it in current_subjects() if isinstance(it, Block))
+    callers = (it.transaction for it in blocks if is_caller(it.opener))
     return next((it for it in callers if it.pool == new.pool and not it.is_closed), new)
 
 

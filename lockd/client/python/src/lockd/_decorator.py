@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 import re
 import string
+from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Protocol
 
 from lockd._errors import InvalidArgument
@@ -15,6 +19,9 @@ if TYPE_CHECKING:
 
 # A decorated function's parameter of this name receives the held lock.
 LOCK = "lock"
+
+# The results through which a decorator may run a generator's body later.
+_LAZY = (Iterator, AsyncIterator, AbstractContextManager, AbstractAsyncContextManager)
 
 
 class _Acquisition(Protocol):
@@ -32,7 +39,7 @@ def decorate(
     acquisition: Callable[[Mapping[str, object]], _Acquisition],
 ) -> Callable[..., Any]:
     """Wrap `function`. `acquisition` fills the arguments of a call into the lock names."""
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+    if _is_generator(function):
         raise TypeError(
             "a lock cannot decorate a generator, which would run after the release: use a `with` "
             "block inside it"
@@ -41,6 +48,10 @@ def decorate(
     outer = inner.replace(parameters=[it for it in inner.parameters.values() if it.name != LOCK])
     for name in names:
         _check_fields(name, outer)
+
+    layers = _layers(function)
+    lazy = _LAZY if any(map(_is_generator, layers)) else ()
+    pending = Awaitable if any(map(inspect.iscoroutinefunction, layers)) else Coroutine
 
     def bind(args: Any, kwargs: Any) -> dict[str, object]:
         bound = outer.bind(*args, **kwargs)
@@ -56,12 +67,12 @@ def decorate(
     def locked(*args: Any, **kwargs: Any) -> Any:
         arguments = bind(args, kwargs)
         with acquisition(arguments) as lock:
-            return call(arguments, lock)
+            return _finished(call(arguments, lock), (*lazy, pending))
 
     async def locked_async(*args: Any, **kwargs: Any) -> Any:
         arguments = bind(args, kwargs)
         async with acquisition(arguments) as lock:
-            return await call(arguments, lock)
+            return _finished(await call(arguments, lock), (*lazy, Coroutine))
 
     wrapper: Any = locked_async if inspect.iscoroutinefunction(function) else locked
     functools.update_wrapper(wrapper, function)
@@ -69,6 +80,37 @@ def decorate(
     wrapper.__signature__ = outer
     decorated: Callable[..., Any] = wrapper
     return decorated
+
+
+def _is_generator(function: object) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
+def _layers(function: Callable[..., Any]) -> list[Any]:
+    """Return a function and the functions that it wraps, with or without `functools.wraps`."""
+    layers: list[Any] = [function, type(function).__call__]
+    for layer in layers:
+        inner = [getattr(layer, name, None) for name in ("__wrapped__", "func")]
+        for cell in getattr(layer, "__closure__", None) or ():
+            with suppress(ValueError):
+                inner.append(cell.cell_contents)
+        layers += [it for it in inner if type(it) is FunctionType and it not in layers]
+    return layers
+
+
+def _finished(result: object, unfinished: tuple[type, ...]) -> object:
+    """Refuse a result that would run the function's body after the release."""
+    if not isinstance(result, unfinished):
+        return result
+    if isinstance(result, Coroutine):
+        result.close()
+    elif isinstance(result, asyncio.Future):
+        result.cancel()
+    raise TypeError(
+        f"the decorated function has returned a {type(result).__name__}, which would run after the "
+        "lock's release: put the lock's decorator directly above `async def`, or use a `with` "
+        "block inside the function"
+    )
 
 
 def _check_fields(name: str, signature: inspect.Signature) -> None:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from lockd import _drivers
 from lockd._block import Block
-from lockd._errors import Outcome, widen_outcome
+from lockd._drivers.versions import require_supported
+from lockd._errors import Outcome
 from lockd._refusals import hiding_tickets
 
 if TYPE_CHECKING:
@@ -75,17 +76,18 @@ def _fenced(hold: Hold, target: object) -> Iterator[Any]:
     driver, is_async = _drivers.find(target)
     if is_async:
         raise TypeError(f"{type(target)} belongs to asyncio: use `async with lock.fenced(..)`")
+    require_supported(_drivers.package_of(target))
     block = Block(hold, driver.resolve(target))
     try:
         with hiding_tickets(), driver.transaction(block.target, block) as handle:
             block.begin(handle)
             yield handle
             block.complete()
-        if block.commits:
+        if block.commits and block.outcome is Outcome.ROLLED_BACK:
             block.record(Outcome.COMMITTED)
     except Exception as error:
         lost = block.transaction.loss(error, block.holds)
-        widen_outcome(lost or error, block.outcome)
+        block.add_outcome(lost or error)
         if lost:
             raise lost from error
         raise
@@ -98,6 +100,7 @@ async def _fenced_async(hold: Hold, target: object) -> AsyncIterator[Any]:
     driver, is_async = _drivers.find(target)
     if not is_async:
         raise TypeError(f"{type(target)} does not belong to asyncio: use `with lock.fenced(..)`")
+    require_supported(_drivers.package_of(target))
     block = Block(hold, driver.resolve(target))
     try:
         with hiding_tickets():
@@ -105,11 +108,11 @@ async def _fenced_async(hold: Hold, target: object) -> AsyncIterator[Any]:
                 block.begin(handle)
                 yield handle
                 block.complete()
-        if block.commits:
+        if block.commits and block.outcome is Outcome.ROLLED_BACK:
             block.record(Outcome.COMMITTED)
     except Exception as error:
         lost = await block.transaction.loss_async(error, block.holds)
-        widen_outcome(lost or error, block.outcome)
+        block.add_outcome(lost or error)
         if lost:
             raise lost from error
         raise

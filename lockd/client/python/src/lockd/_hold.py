@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from lockd._errors import Deadlock, Error, Outcome, lock_lost
 from lockd._lost import Lost
@@ -15,7 +15,6 @@ from lockd._who import who
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from lockd._block import Block
     from lockd._lockd import Held, Session
     from lockd._sessions import Sessions
     from lockd._who import Who
@@ -25,6 +24,16 @@ QUERY_SECONDS_MAX = 3.0
 
 # Locks whose release waits for the end of a transaction, each with the scope that released it.
 _DEFERRED: dict[Hold, Scope] = {}
+
+
+class Pin(Protocol):
+    """Work in an open transaction, which defers the release of its lock."""
+
+    def running_outcome(self) -> Outcome | None:
+        """Return the outcome of this work, if it is a `fenced` block around the running code."""
+
+    def is_callers(self) -> bool:
+        """Return whether the transaction belongs to the running code."""
 
 
 class Hold:
@@ -45,7 +54,7 @@ class Hold:
         # This reference keeps the sessions alive, so that they are closed at exit while a lock
         # still uses them.
         self._sessions = sessions
-        self._pins: set[Block] = set()
+        self._pins: set[Pin] = set()
 
     def check(self, outcome: Outcome | None = None) -> None:
         """Raise `LockLost` unless the lock is held.
@@ -53,7 +62,7 @@ class Hold:
         By default, the error has the outcome of the running block, or else of the whole lock.
         """
         if outcome is None:
-            running = (block.outcome for block in self._pins.copy() if block.scope.is_current())
+            running = filter(None, (pin.running_outcome() for pin in self._pins.copy()))
             outcome = next(running, self.outcome)
         self.check_not_lost(outcome)
         if self.is_released:
@@ -103,20 +112,20 @@ class Hold:
             scope.close()
         return self.waits_for_release or not self.held.try_release_without_waiting()
 
-    def pin(self, block: Block) -> None:
+    def pin(self, pin: Pin) -> None:
         """Defer a release until `unpin`."""
-        self._pins.add(block)
+        self._pins.add(pin)
 
-    def unpin(self, block: Block) -> bool:
+    def unpin(self, pin: Pin) -> bool:
         """Return whether a deferred release is due now."""
-        if block not in self._pins:
+        if pin not in self._pins:
             return False
-        self._pins.discard(block)
+        self._pins.discard(pin)
         return self.is_released and not self._pins
 
     def is_kept_by_caller(self) -> bool:
         """Return whether the running code is inside a transaction that keeps this lock."""
-        return any(block.transaction.is_current() for block in self._pins.copy())
+        return any(pin.is_callers() for pin in self._pins.copy())
 
     def is_taken_away(self) -> bool:
         """Ask the cell, because the database may notice a new holder before this client does."""

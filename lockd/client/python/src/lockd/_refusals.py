@@ -35,6 +35,7 @@ _POSTGRES_CLOSED = (
 # interrupted, killed, server gone, and lost during a query.
 _MYSQL_ENDED = (0, 1020, 1317, 1927, 2006, 2013)
 _MYSQL_REFUSED = 1644
+_MYSQL = (*_drivers.MYSQL, "asyncmy", "mysql")
 
 # The beginnings of the SQLSTATEs that leave the result of a COMMIT open: a broken connection, a
 # shutdown, a system or internal error, "completion unknown", and a gateway without its server.
@@ -139,45 +140,52 @@ def _driver_errors(error: BaseException) -> Iterator[BaseException]:
     for _ in range(CAUSES_MAX):
         if found is None or isinstance(found, Error):
             return
-        if _drivers.package_of(found) is None and not isinstance(found, ConnectionError):
+        if _package(found) is None and not isinstance(found, ConnectionError):
             return
         yield found
         found = found.__cause__ or found.__context__
 
 
 def _is_stale(error: BaseException) -> bool:
-    package = _drivers.package_of(error)
+    package = _package(error)
     if package == "redis":
         return "FENCED FN001" in str(error)
-    if package in _drivers.MYSQL:
-        # The MySQL drivers drop the SQLSTATE, so match the error number and message.
-        return error.args[:1] == (_MYSQL_REFUSED,) and str(error.args[-1]).startswith(
-            "stale ticket"
-        )
-    return _sqlstate(error) == "FN001"
+    if package in _MYSQL:
+        # These drivers drop the SQLSTATE, and gateways up to 0.3.0 leave the code out of the text.
+        is_named = "(FN001)" in str(error) or "stale ticket" in str(error)
+        return error.args[:1] == (_MYSQL_REFUSED,) and is_named
+    return sqlstate_of(error) == "FN001"
 
 
 def _is_ended(error: BaseException) -> bool:
-    package, kind = _drivers.package_of(error), type(error).__name__
+    package, kind = _package(error), type(error).__name__
     if package == "redis":
         return kind in ("ConnectionError", "WatchError") or "UNBLOCKED" in str(error)
-    if package in _drivers.MYSQL:
+    if package in _MYSQL:
         return bool(error.args) and error.args[0] in _MYSQL_ENDED
     if package in ("django", "sqlalchemy"):
         # Django and SQLAlchemy only wrap the driver's error, which is checked next as the cause.
         return False
-    if sqlstate := _sqlstate(error):
+    if sqlstate := sqlstate_of(error):
         return sqlstate in _POSTGRES_ENDED or sqlstate.startswith("08")
     return isinstance(error, ConnectionError) or kind in _POSTGRES_CLOSED
 
 
 def _is_refused_commit(error: BaseException) -> bool:
-    if _drivers.package_of(error) in _drivers.MYSQL:
+    if _package(error) in _MYSQL:
         return bool(error.args) and error.args[0] in _MYSQL_ROLLED_BACK
-    if sqlstate := _sqlstate(error):
+    if sqlstate := sqlstate_of(error):
         return not sqlstate.startswith(_POSTGRES_UNDECIDED)
     return type(error).__name__ == "IntegrityError"
 
 
-def _sqlstate(error: BaseException) -> str | None:
+def sqlstate_of(error: BaseException) -> str | None:
+    if _package(error) == "pg8000" and error.args and isinstance(error.args[0], dict):
+        return error.args[0].get("C")
     return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+
+
+def _package(error: BaseException) -> str | None:
+    """Return the library of an error, including the drivers that work only below SQLAlchemy."""
+    own = type(error).__module__.partition(".")[0]
+    return own if own in ("pg8000", *_MYSQL) else _drivers.package_of(error)

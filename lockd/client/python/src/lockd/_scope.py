@@ -7,8 +7,6 @@ concurrent tasks inherit it. So both have to match.
 
 from __future__ import annotations
 
-import inspect
-import sys
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
@@ -16,9 +14,6 @@ from lockd._waiting import current_actor
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from types import FrameType
-
-_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 _SCOPES: ContextVar[tuple[Scope, ...]] = ContextVar("lockd_scopes", default=())
 
@@ -29,7 +24,6 @@ class Scope:
     def __init__(self, subject: object) -> None:
         self.subject: object = subject
         self.actor: object = current_actor()
-        self.opener = _find_opener()
         _SCOPES.set((*(it for it in _SCOPES.get() if it.actor is not None), self))
 
     def is_inherited(self) -> bool:
@@ -41,38 +35,9 @@ class Scope:
 
     def close(self) -> None:
         # The variable cannot be reset, because a scope may end in another context than it began.
-        self.subject = self.actor = self.opener = None
+        self.subject = self.actor = None
 
 
-def calling_subjects() -> Iterator[object]:
-    """Yield the subjects of the scopes that have called the running code, the innermost first."""
-    for scope in reversed(_SCOPES.get()):
-        if scope.is_current() and (scope.opener is None or scope.opener in _stack()):
-            yield scope.subject
-
-
-def _find_opener() -> FrameType | None:
-    """Return the frame that opens a scope, if unrelated code may run next in the same context.
-
-    That applies to a generator, whose consumer continues after each `yield`, and to a job of
-    `ThreadPoolExecutor`. A generator under `contextmanager` acts for its caller.
-    """
-    for frame in _stack():
-        if _package(frame) in ("lockd", "contextlib"):
-            continue
-        if not frame.f_code.co_flags & _GENERATOR:
-            return frame if _package(frame) == "concurrent" else None
-        if frame.f_back is None or _package(frame.f_back) != "contextlib":
-            return frame
-    return None
-
-
-def _stack() -> Iterator[FrameType]:
-    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
-
-
-def _package(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
+def current_subjects() -> Iterator[object]:
+    """Yield the subjects of the scopes that cover the running code, the innermost first."""
+    return (scope.subject for scope in reversed(_SCOPES.get()) if scope.is_current())

@@ -63,7 +63,8 @@ def package_of(value: object) -> str | None:
 
 
 def _known_class(value: object) -> str | None:
-    for kind in type(value).__mro__:
+    # Unlike `type`, `__class__` sees through the proxies of tracers.
+    for kind in value.__class__.__mro__:
         if kind.__module__.partition(".")[0] in _ADAPTERS:
             return f"{kind.__module__}.{kind.__qualname__}"
     return None

@@ -13,7 +13,7 @@ from lockd._drivers.link import Link, Status
 from lockd._shown import claim
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator
     from contextlib import ExitStack
 
     from lockd._block import Block
@@ -33,10 +33,8 @@ class _Link(Link):
         # The program can nest `connection.transaction()` only in a transaction of this kind.
         self._transaction: Any = None
         self._has_seen_commit = False
-        # asyncpg has query loggers since 0.29.
-        if hasattr(self.connection, "add_query_logger"):
-            self.connection.add_query_logger(self._observe)
-            hooks.callback(self.connection.remove_query_logger, self._observe)
+        self.connection.add_query_logger(self._observe)
+        hooks.callback(self.connection.remove_query_logger, self._observe)
 
     def watch(self) -> None:
         self._has_seen_commit = False
@@ -62,13 +60,12 @@ class _Link(Link):
             return await self.connection.fetchval(statement, *parameters)
         return await self.connection.execute(statement)
 
-    async def begin_with(self, statements: Sequence[Sequence[str]]) -> list[Any]:
+    async def begin(self) -> None:
         if self._transaction is None:
             self._transaction = self.connection.transaction()
             await self._transaction.start()
         elif self.status() is Status.IDLE:
             await self.execute("BEGIN")
-        return await super().begin_with(statements)
 
     async def commit(self) -> None:
         await self._transaction.commit()

@@ -10,8 +10,9 @@ from __future__ import annotations
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from lockd._drivers import sql
+from lockd._drivers import package_of, sql
 from lockd._drivers.link import Status, run
+from lockd._drivers.versions import require_supported
 from lockd._errors import Error, Outcome
 from lockd._refusals import hiding_tickets, unknown_commit
 
@@ -26,6 +27,7 @@ class Channel:
     """A connection to any database. This base class serves only a test cell, without tickets."""
 
     def __init__(self, link: Link, transaction: Transaction) -> None:
+        require_supported(package_of(link.driver_connection()))
         self.link = link
         self.transaction = transaction
         # Whether the tickets were presented in the current database transaction.
@@ -38,6 +40,10 @@ class Channel:
         with hiding_tickets():
             await self._present(self.transaction.tickets())
         self.is_fenced = True
+
+    async def add(self) -> None:
+        """Present more tickets outside a savepoint. A refusal leaves the transaction intact."""
+        await self.present()
 
     async def resume(self) -> None:
         """Fence the next transaction after the block has ended one."""

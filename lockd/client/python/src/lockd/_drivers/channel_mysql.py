@@ -2,18 +2,17 @@
 
 These servers roll back on a deadlock and commit before DDL, and the next statement then begins a
 new transaction without any sign. A savepoint ends with its transaction, so it serves as a marker.
-With PyMySQL, a `StatusWatch` takes the place of the marker for the whole transaction.
 """
 
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from lockd._drivers import sql
 from lockd._drivers.channel import Channel
 from lockd._drivers.link import run
-from lockd._drivers.pymysql_status import StatusWatch
 from lockd._errors import Outcome, UnknownError
 
 if TYPE_CHECKING:
@@ -54,10 +53,10 @@ class MysqlChannel(Channel):
         # own savepoint does the marker's job.
         self._needs_marker = not is_enclosed
         self._has_marker = False
-        self._watch: StatusWatch | None = None
+        self._accepted = ""
         # The program may have written before the block began.
         self.has_work = True
-        self._has_failed = False
+        self._has_failed = self._follows_error = False
         # The kind of the last statement, if that may have ended the transaction.
         self._ending: str | None = None
         self._is_busy = False
@@ -66,8 +65,10 @@ class MysqlChannel(Channel):
         if self._is_busy:
             return
         await self.notice_end()
-        if not self.is_fenced:
+        # The gateway may take an error for the end of the transaction, and drop the tickets.
+        if not self.is_fenced or self._follows_error:
             await self.present()
+            self._follows_error = False
         ending = _ending(statement)
         if ending in ("control", "ddl"):
             self.transaction.check()
@@ -83,7 +84,7 @@ class MysqlChannel(Channel):
     def failed(self, error: BaseException) -> None:
         if self._is_busy:
             return
-        self._has_failed = True
+        self._has_failed = self._follows_error = True
         if self._ending == "program":
             # The error may have caused a rollback, which `_verify` has to report.
             self._ending = None
@@ -124,20 +125,27 @@ class MysqlChannel(Channel):
 
     async def finish(self, outcome: Outcome) -> None:
         self._has_marker = self._has_failed = self.has_work = False
-        self._stop_watching()
         self._needs_marker = not self.transaction.is_joined
         await super().finish(outcome)
 
     async def _present(self, tickets: str) -> None:
         if tickets:
-            rows = await self._execute(sql.mysql_for_transaction(tickets))
+            try:
+                rows = await self._execute(sql.mysql_for_transaction(tickets))
+            except Exception:
+                # The refusal of an inner lock must leave the outer blocks their tickets.
+                if self.is_fenced:
+                    with suppress(Exception):
+                        await self._execute(sql.mysql_for_transaction(self._accepted))
+                raise
             sql.require(sql.mysql_accepted(rows))
+            self._accepted = tickets
         if not self.is_fenced:
             await self._mark()
 
     async def _verify(self) -> None:
         await super()._verify()
-        if await self._is_same():
+        if not self._has_marker or await self._release(_TRANSACTION_MARKER):
             return
         if self._has_failed:
             self.is_doomed = True
@@ -150,29 +158,9 @@ class MysqlChannel(Channel):
         )
 
     async def _mark(self) -> None:
-        if not self._needs_marker:
-            return
-        self._stop_watching()
-        if StatusWatch.supports(connection := self.link.driver_connection()):
-            self._watch = StatusWatch(connection)
-        else:
+        if self._needs_marker:
             await self._execute(_TRANSACTION_MARKER)
             self._has_marker = True
-
-    async def _is_same(self) -> bool:
-        """Return whether the transaction of the last `_mark` is still open."""
-        if self._watch is None:
-            return not self._has_marker or await self._release(_TRANSACTION_MARKER)
-        if self._watch.is_outdated:
-            # Use a statement in place of the ping, so that the library handles a broken connection.
-            self._watch.is_outdated = False
-            await self._execute("DO 0")
-        return not self._watch.has_ended()
-
-    def _stop_watching(self) -> None:
-        watch, self._watch = self._watch, None
-        if watch is not None:
-            watch.close()
 
     async def _release(self, marker: str) -> bool:
         """Return whether the marker still existed."""

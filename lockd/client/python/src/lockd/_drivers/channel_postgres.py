@@ -6,10 +6,11 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from lockd._drivers import asyncpg_commit, sql
+from lockd._drivers import sql
 from lockd._drivers.channel import Channel
 from lockd._drivers.link import Status
 from lockd._errors import Outcome
+from lockd._refusals import sqlstate_of
 from lockd._tickets import Secret
 
 if TYPE_CHECKING:
@@ -20,6 +21,7 @@ _IN_FAILED_TRANSACTION = "25P02"
 # Unlike a SELECT, a SHOW does not take the transaction's snapshot.
 _SHOW_LEVEL = "SHOW transaction_isolation"
 _SHOW_PASSES = "SHOW fence.ticket"
+_BEFORE_TICKETS = "SAVEPOINT lockd_tickets"
 # A setting of the session, which keeps its new value only if the transaction commits.
 _RECEIPT = "lockd.receipt"
 
@@ -48,6 +50,15 @@ class PostgresChannel(Channel):
         if isinstance(statement, str) and sql.may_commit_in_postgres(statement):
             for block in self.transaction.blocks:
                 block.record(Outcome.UNKNOWN)
+
+    async def add(self) -> None:
+        await self.link.execute(_BEFORE_TICKETS)
+        try:
+            await self.present()
+        except Exception:
+            with suppress(Exception):
+                await self.link.execute(f"ROLLBACK TO {_BEFORE_TICKETS}")
+            raise
 
     async def notice_end(self) -> None:
         await self._ask_link()
@@ -109,23 +120,25 @@ class PostgresChannel(Channel):
 
     async def _present(self, tickets: str) -> None:
         link = self.link
+        await link.begin()
         if not tickets:
             # Any statement makes the driver begin the transaction.
-            await link.begin_with([[_SHOW_LEVEL]])
+            await link.execute(_SHOW_LEVEL)
             self._note_begin()
             return
         self._keeps_snapshot = await self._find_keeps_snapshot()
         if self._keeps_snapshot:
             # `set_config` would take the snapshot, after which no second lock could join. It is
             # better elsewhere, because its parameter keeps the tickets out of the statement's text.
-            statements = [[f"SET LOCAL fence.ticket = '{tickets}'"], [_SHOW_PASSES]]
+            await link.execute(f"SET LOCAL fence.ticket = '{tickets}'")
+            query = [_SHOW_PASSES]
         else:
-            statements = [[sql.postgres_for_transaction(link.placeholder(1)), tickets]]
+            query = [sql.postgres_for_transaction(link.placeholder(1)), tickets]
             if not link.sees_commits:
                 self._receipt = self._receipt or os.urandom(8).hex()
-                statements[0][0] += f", set_config('{_RECEIPT}', {link.placeholder(2)}, false)"
-                statements[0].append(self._receipt)
-        passes = Secret((await link.begin_with(statements))[-1])
+                query[0] += f", set_config('{_RECEIPT}', {link.placeholder(2)}, false)"
+                query.append(self._receipt)
+        passes = Secret(await link.execute(*query))
         sql.require(sql.postgres_accepted(passes))
         self._passes.append(passes)
         self._note_begin()
@@ -152,7 +165,7 @@ class PostgresChannel(Channel):
             return known
         notes, key = self.link.notes(), (_SHOW_LEVEL, self.link.isolation())
         if key not in notes:
-            (notes[key],) = await self.link.begin_with([[_SHOW_LEVEL]])
+            notes[key] = await self.link.execute(_SHOW_LEVEL)
         return notes[key] in ("repeatable read", "serializable")
 
     async def _is_same(self) -> bool:
@@ -183,20 +196,8 @@ class PostgresChannel(Channel):
     async def _verify(self) -> None:
         # An earlier end of the transaction matters only if this commit fails.
         await self._ask_link()
-        if asyncpg_commit.can_record(self.link.driver_connection()):
-            await super().check_not_failed()
-        else:
-            await self.check_not_failed()
-
-    async def _commit(self) -> None:
-        if not asyncpg_commit.can_record(connection := self.link.driver_connection()):
-            await self.link.commit()
-            return
-        with asyncpg_commit.recording(connection) as tags:
-            await self.link.commit()
-        if "ROLLBACK" in tags:
-            raise sql.aborted(self.transaction)
+        await self.check_not_failed()
 
 
 def _is_in_failed_transaction(error: Exception) -> bool:
-    return getattr(getattr(error, "orig", error), "sqlstate", None) == _IN_FAILED_TRANSACTION
+    return sqlstate_of(getattr(error, "orig", error)) == _IN_FAILED_TRANSACTION

@@ -11,7 +11,9 @@ from lockd._drivers import Target, sql
 from lockd._drivers.channel import Channel
 from lockd._drivers.channel_mysql import MysqlChannel
 from lockd._drivers.channel_postgres import PostgresChannel
-from lockd._drivers.link import Link, first_value, run
+from lockd._drivers.link import Link, run
+from lockd._drivers.versions import private_field
+from lockd._errors import DefiniteError
 from lockd._shown import forget
 
 if TYPE_CHECKING:
@@ -34,7 +36,7 @@ class _Link(Link):
     async def execute(self, statement: str, *parameters: str) -> Any:
         # Use the driver's cursor, because Django's would log the tickets.
         with self._wrapper.wrap_database_errors:
-            return first_value(self.connection.cursor(), statement, parameters)
+            return await super().execute(statement, *parameters)
 
     def close(self) -> None:
         self._close()
@@ -62,7 +64,7 @@ def transaction(connection: Any, block: Block) -> Iterator[Any]:
     is_enclosed = not connection.get_autocommit()
     if not block.is_nested:
         # A `TestCase` wraps everything in a transaction that never commits.
-        is_test = any(getattr(it, "_from_testcase", False) for it in connection.atomic_blocks)
+        is_test = any(private_field(it, "_from_testcase") for it in connection.atomic_blocks)
         followed.is_joined = is_enclosed and not is_test
     with _atomic(using=connection.alias):
         connection.validate_no_broken_transaction()
@@ -70,11 +72,25 @@ def transaction(connection: Any, block: Block) -> Iterator[Any]:
             followed.adapter = _channel(connection, followed, is_enclosed=is_enclosed)
             _follow_transaction(connection, followed.adapter)
         run(followed.adapter.present())
-        yield connection
-        # In these states the atomic block would end in a rollback without an error.
-        if connection.needs_rollback or connection.closed_in_transaction:
+        try:
+            yield connection
+        except _db.Error:
+            _check_not_closed(connection, followed)
+            raise
+        _check_not_closed(connection, followed)
+        # The atomic block would end in a rollback without an error.
+        if connection.get_rollback():
             raise sql.aborted(followed)
         run(followed.adapter.check_not_failed())
+
+
+def _check_not_closed(connection: Any, followed: Transaction) -> None:
+    if connection.closed_in_transaction:
+        raise DefiniteError(
+            f"lock {followed.lock}: the block has closed its connection, so its uncommitted work "
+            "was rolled back. `fenced` is one transaction: for a job with several, set the "
+            f'database\'s ENGINE to "lockd.django.{connection.vendor}" and remove `fenced`'
+        )
 
 
 def _channel(connection: Any, followed: Transaction, *, is_enclosed: bool) -> Channel:

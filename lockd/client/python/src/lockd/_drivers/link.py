@@ -7,11 +7,13 @@ library they never suspend, and `run` calls them without an event loop.
 from __future__ import annotations
 
 import enum
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from lockd import _drivers
 from lockd._hold import release_all, release_all_async
+from lockd._proxy import unwrapped
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Sequence
@@ -80,11 +82,10 @@ class Link:
 
     async def execute(self, statement: str, *parameters: str) -> Any:
         """Return a statement's first value, or else its number of affected rows."""
-        return first_value(self.connection.cursor(), statement, parameters)
+        return first_value(plain_cursor(self.connection), statement, parameters)
 
-    async def begin_with(self, statements: Sequence[Sequence[str]]) -> list[Any]:
-        """Begin a transaction unless one is open, and execute statements with their parameters."""
-        return [await self.execute(*statement) for statement in statements]
+    async def begin(self) -> None:
+        """Begin a transaction, unless one is open or the driver begins one by itself."""
 
     async def synchronize(self) -> None:
         """Wait for the statements in flight, so that `status` is current."""
@@ -125,6 +126,20 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
         result: T = end.value
         return result
     raise AssertionError("internal error in lockd: a synchronous database call tried to await")
+
+
+def plain_cursor(connection: Any) -> Any:
+    """Return a cursor that yields tuples, and that tracers and the program's factories miss."""
+    connection = unwrapped(connection)
+    package = _drivers.package_of(connection)
+    if package == "psycopg":
+        rows = import_module("psycopg.rows").tuple_row
+        return import_module("psycopg").Cursor(connection, row_factory=rows)
+    if package == "psycopg2":
+        return import_module("psycopg2.extensions").cursor(connection)
+    if package in _drivers.MYSQL:
+        return import_module(f"{package}.cursors").Cursor(connection)
+    return connection.cursor()
 
 
 def first_value(cursor: Any, statement: str, parameters: Sequence[str]) -> Any:

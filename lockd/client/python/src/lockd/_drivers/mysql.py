@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any
 from lockd._drivers import Target, sql
 from lockd._drivers.channel import fencing
 from lockd._drivers.channel_mysql import MysqlChannel
-from lockd._drivers.link import Link, run
-from lockd._drivers.pymysql_status import STATUS_IN_TRANSACTION
+from lockd._drivers.link import Link, plain_cursor, run
 from lockd._shown import claim
 
 if TYPE_CHECKING:
@@ -17,6 +16,8 @@ if TYPE_CHECKING:
 
     from lockd._block import Block, Transaction
     from lockd._hold import Hold
+
+STATUS_IN_TRANSACTION = 1
 
 
 class _Link(Link):
@@ -79,13 +80,12 @@ def _following(connection: Any, followed: Transaction) -> Iterator[None]:
 
 def show(connection: Any, hold: Hold) -> None:
     tickets = claim(connection, hold)
-    with connection.cursor() as cursor:
+    with plain_cursor(connection) as cursor:
         try:
             cursor.execute(f"SET @fence_ticket = '{tickets}'")
         except connection.Error as error:
-            # This message is the gateway's FN005. The drivers do not know whether a read has begun
-            # a transaction.
-            if "a ticket cannot be shown here" not in str(error):
+            # The drivers do not know whether a read has begun a transaction.
+            if not any(it in str(error) for it in ("(FN005)", "a ticket cannot be shown here")):
                 raise
             cursor.execute(sql.mysql_for_transaction(tickets))
         sql.expect(sql.mysql_accepted(cursor.rowcount), hold)

@@ -14,11 +14,13 @@ from lockd._drivers import Target, sql
 from lockd._drivers.channel import fencing, fencing_async
 from lockd._drivers.channel_postgres import PostgresChannel
 from lockd._drivers.link import Link, run
+from lockd._drivers.versions import private_field
 from lockd._errors import DefiniteError, Outcome
+from lockd._proxy import unwrapped
 from lockd._shown import claim, forget
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 
     from lockd._block import Block
     from lockd._hold import Hold
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
 _PRESENT = sql.postgres_for_transaction("%s")
 
 
-class _Link(Link):
+class PsycopgLink(Link):
     """A connection for threads or for asyncio."""
 
     def __init__(self, connection: Any) -> None:
@@ -39,27 +41,28 @@ class _Link(Link):
 
     async def execute(self, statement: str, *parameters: str) -> Any:
         self._check_not_streaming()
-        cursor = await self._send(statement, *parameters)
+        # The connection's own factories may trace, or use other placeholders and row types.
+        kind: Any = psycopg.AsyncCursor if self.is_async else psycopg.Cursor
+        cursor = kind(unwrapped(self.connection), row_factory=tuple_row)
+        await self._result(cursor.execute(statement, parameters or None, prepare=False))
         await self.synchronize()
-        return await self._first_value(cursor)
+        return (await self._result(cursor.fetchone()))[0] if cursor.description else None
 
-    async def begin_with(self, statements: Sequence[Sequence[str]]) -> list[Any]:
+    async def begin(self) -> None:
         await self.synchronize()
-        connection = self.connection
-        if not _is_idle(connection):
-            return await super().begin_with(statements)
-        statements = [[_begin_statement(connection)], *statements]
-        with _without_implicit_begin(connection):
-            if psycopg.Pipeline.is_supported():
-                cursors = await self._send_together(statements)
-            else:
-                cursors = [await self._send(*statement) for statement in statements]
-        return [await self._first_value(cursor) for cursor in cursors[1:]]
+        if self.connection.autocommit and _is_idle(self.connection):
+            await self.execute(_begin_statement(self.connection))
 
     async def synchronize(self) -> None:
         self._check_not_streaming()
-        if not self.connection.closed and _is_in_pipeline(self.connection):
-            await self._send_together([])
+        if self.connection.closed or not _is_in_pipeline(self.connection):
+            return
+        # The end of a nested pipeline waits for all answers.
+        if self.is_async:
+            async with self.connection.pipeline():
+                return
+        with self.connection.pipeline():
+            return
 
     async def commit(self) -> None:
         await self._result(self._commit())
@@ -69,25 +72,25 @@ class _Link(Link):
         await self._result(self._rollback())
 
     def close(self) -> None:
-        _close(self.connection)
+        # `close()` may return a pooled connection to its pool instead.
+        self.connection.pgconn.finish()
 
-    async def _send_together(self, statements: Sequence[Sequence[str]]) -> list[Any]:
-        """Execute statements in one round trip, and return their cursors."""
+    async def outside_transaction(self, *statements: str) -> Any:
+        """Run statements in autocommit mode, and return the last one's value."""
+        before = self.connection.autocommit
+        await self._set_autocommit(is_on=True)
+        try:
+            return [await self.execute(statement) for statement in statements][-1]
+        finally:
+            # On a lost connection, the setter's error would hide the cause of the loss.
+            if not self.connection.closed:
+                await self._set_autocommit(is_on=before)
+
+    async def _set_autocommit(self, *, is_on: bool) -> None:
         if self.is_async:
-            async with self.connection.pipeline():
-                return [await self._send(*statement) for statement in statements]
-        with self.connection.pipeline():
-            return [await self._send(*statement) for statement in statements]
-
-    async def _send(self, statement: str, *parameters: str) -> Any:
-        # Use a plain cursor, because the connection's own factories may use other placeholders and
-        # row types.
-        kind: Any = psycopg.AsyncCursor if self.is_async else psycopg.Cursor
-        cursor = kind(self.connection, row_factory=tuple_row)
-        return await self._result(cursor.execute(statement, parameters or None, prepare=False))
-
-    async def _first_value(self, cursor: Any) -> Any:
-        return (await self._result(cursor.fetchone()))[0] if cursor.description else None
+            await self.connection.set_autocommit(is_on)
+        else:
+            self.connection.autocommit = is_on
 
     async def _result(self, returned: Any) -> Any:
         return await returned if self.is_async else returned
@@ -136,7 +139,7 @@ def _following(connection: Any, block: Block) -> ExitStack:
     if _is_in_transaction_block(connection):
         raise sql.in_transaction_block()
     followed = block.transaction
-    link = _Link(connection)
+    link = PsycopgLink(connection)
     channel = followed.adapter = PostgresChannel(link, followed)
 
     def intercept(original: Any, step: Callable[[], Coroutine[Any, Any, None]]) -> object:
@@ -191,21 +194,8 @@ def _begin_statement(connection: Any) -> str:
     return " ".join(words)
 
 
-@contextmanager
-def _without_implicit_begin(connection: Any) -> Iterator[None]:
-    """Keep psycopg from adding a BEGIN of its own behind one that is only queued.
-
-    The public setter cannot restore the value once the transaction has begun.
-    """
-    before, connection._autocommit = connection.autocommit, True  # noqa: SLF001
-    try:
-        yield
-    finally:
-        connection._autocommit = before  # noqa: SLF001
-
-
 def _is_in_transaction_block(connection: Any) -> bool:
-    return bool(getattr(connection, "_num_transactions", 0))
+    return bool(private_field(connection, "_num_transactions"))
 
 
 def _is_in_pipeline(connection: Any) -> bool:
@@ -216,87 +206,32 @@ def _is_idle(connection: Any) -> bool:
     return bool(connection.closed or connection.info.transaction_status == TransactionStatus.IDLE)
 
 
-def _value(connection: Any, query: str, *parameters: str) -> Any:
-    # Use a plain cursor, because the connection's own factories may use other placeholders and row
-    # types.
-    with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
-        return cursor.execute(query, parameters, prepare=False).fetchall()[0][0]
-
-
-async def _value_async(connection: Any, query: str, *parameters: str) -> Any:
-    async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
-        await cursor.execute(query, parameters, prepare=False)
-        return (await cursor.fetchall())[0][0]
-
-
 def show(connection: Any, hold: Hold) -> None:
-    tickets = _claim(connection, hold)
-    if not _is_idle(connection):
-        sql.expect(sql.postgres_accepted(_value(connection, _PRESENT, tickets)), hold)
-        return
-    with _autocommit(connection):
-        connection.execute(sql.postgres_for_session(tickets))
-        sql.expect(_value(connection, sql.POSTGRES_ECHO) != tickets, hold)
+    run(show_async(connection, hold))
 
 
 async def show_async(connection: Any, hold: Hold) -> None:
-    tickets = _claim(connection, hold)
+    tickets, link = _claim(connection, hold), PsycopgLink(connection)
     if not _is_idle(connection):
-        sql.expect(sql.postgres_accepted(await _value_async(connection, _PRESENT, tickets)), hold)
+        sql.expect(sql.postgres_accepted(await link.execute(_PRESENT, tickets)), hold)
         return
-    async with _autocommit_async(connection):
-        await connection.execute(sql.postgres_for_session(tickets))
-        sql.expect(await _value_async(connection, sql.POSTGRES_ECHO) != tickets, hold)
+    echo = await link.outside_transaction(sql.postgres_for_session(tickets), sql.POSTGRES_ECHO)
+    sql.expect(echo != tickets, hold)
 
 
 def take_back(connection: Any) -> None:
-    """Drop the session's tickets. A connection on which that fails is closed."""
-    try:
-        connection.rollback()
-        with _autocommit(connection):
-            connection.execute(sql.POSTGRES_RESET)
-    except BaseException:
-        _close(connection)
-        raise
+    run(_take_back_async(connection))
 
 
 async def _take_back_async(connection: Any) -> None:
+    """Drop the session's tickets. A connection on which that fails is closed."""
+    link = PsycopgLink(connection)
     try:
-        await connection.rollback()
-        async with _autocommit_async(connection):
-            await connection.execute(sql.POSTGRES_RESET)
+        await link.rollback()
+        await link.outside_transaction(sql.POSTGRES_RESET)
     except BaseException:
-        _close(connection)
+        link.close()
         raise
-
-
-def _close(connection: Any) -> None:
-    # `close()` may return a pooled connection to its pool instead.
-    connection.pgconn.finish()
-
-
-@contextmanager
-def _autocommit(connection: Any) -> Iterator[None]:
-    """Keep psycopg from beginning a transaction, in which a session cannot change its tickets."""
-    before, connection.autocommit = connection.autocommit, True
-    try:
-        yield
-    finally:
-        # On a lost connection this step would raise an error that hides why the connection was
-        # lost.
-        if not connection.closed:
-            connection.autocommit = before
-
-
-@asynccontextmanager
-async def _autocommit_async(connection: Any) -> AsyncIterator[None]:
-    before = connection.autocommit
-    await connection.set_autocommit(True)
-    try:
-        yield
-    finally:
-        if not connection.closed:
-            await connection.set_autocommit(before)
 
 
 def _claim(connection: Any, hold: Hold) -> str:

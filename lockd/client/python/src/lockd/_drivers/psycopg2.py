@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 from lockd._drivers import Target, sql
 from lockd._drivers.channel import fencing
 from lockd._drivers.channel_postgres import PostgresChannel
-from lockd._drivers.link import Link, Status, first_value
+from lockd._drivers.link import Link, plain_cursor
 from lockd._errors import UnknownError
 from lockd._shown import claim
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
     from lockd._block import Block
     from lockd._hold import Hold
@@ -47,13 +47,9 @@ class _Link(Link):
             return "isn't valid anymore" in str(error)
         return False
 
-    async def execute(self, statement: str, *parameters: str) -> Any:
-        return first_value(_cursor(self.connection), statement, parameters)
-
-    async def begin_with(self, statements: Sequence[Sequence[str]]) -> list[Any]:
-        if self.connection.autocommit and self.status() is Status.IDLE:
+    async def begin(self) -> None:
+        if self.connection.autocommit and _is_idle(self.connection):
             await self.execute("BEGIN")
-        return await super().begin_with(statements)
 
     async def synchronize(self) -> None:
         if self.connection.closed == _CLOSED_BY_PROGRAM:
@@ -130,7 +126,7 @@ def show(connection: Any, hold: Hold) -> None:
         raise TypeError(f"{type(connection)} is a pool: use `lock.fenced(pool)`")
     tickets = claim(connection, hold)
     if not _is_idle(connection):
-        with _cursor(connection) as cursor:
+        with plain_cursor(connection) as cursor:
             sql.expect(sql.present_postgres(cursor, tickets), hold)
         return
     with _outside_transaction(connection) as cursor:
@@ -150,7 +146,7 @@ def _outside_transaction(connection: Any) -> Iterator[Any]:
     """Yield a cursor on an idle connection that does not begin a transaction."""
     before, connection.autocommit = connection.autocommit, True
     try:
-        with _cursor(connection) as cursor:
+        with plain_cursor(connection) as cursor:
             # Inside `with connection`, psycopg2 begins a transaction even in autocommit mode. It
             # does not notice this ROLLBACK, and so does not begin another.
             cursor.execute("SELECT 1")
@@ -163,11 +159,6 @@ def _outside_transaction(connection: Any) -> Iterator[Any]:
         if not connection.closed:
             connection.rollback()
             connection.autocommit = before
-
-
-def _cursor(connection: Any) -> Any:
-    # The connection's own factory may return other rows than tuples.
-    return connection.cursor(cursor_factory=_extensions.cursor)
 
 
 def _is_idle(connection: Any) -> bool:

@@ -18,6 +18,7 @@ import redis.asyncio
 
 from lockd._drivers import Target, sql
 from lockd._errors import Outcome
+from lockd._proxy import Proxy
 from lockd._refusals import hiding_tickets
 from lockd._shown import Shown, claim
 from lockd._tickets import Secret
@@ -67,7 +68,7 @@ def transaction(target: Any, block: Block) -> Iterator[Any]:
     is_clean = False
     try:
         loan.present(loan.connection)
-        loan.connection.register_connect_callback(loan.present)
+        loan.follow_reconnects()
         with loan.recording(block):
             yield _bind(client, loan)
         if loan.close() and block.transaction.tickets():
@@ -100,7 +101,7 @@ async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
     is_clean = False
     try:
         await loan.present(loan.connection)
-        loan.connection.register_connect_callback(loan.present)
+        loan.follow_reconnects()
         with loan.recording(block):
             yield _bind(client, loan)
         if loan.close() and block.transaction.tickets():
@@ -142,6 +143,7 @@ class _Loan:
         self._users = 0
         # The number of commands and pipelines that have used the connection.
         self._uses = 0
+        self._errors = 0
         # Whether the last user has to return the connection to the pool.
         self._is_overdue = False
         self._is_returned = False
@@ -149,27 +151,70 @@ class _Loan:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pool, name)
 
+    def follow_reconnects(self) -> None:
+        self._callback_method("register")(self.present)
+
+    def note_answer(self, answer: object) -> object:
+        """Count errors, which the block may catch, or get as the results of a pipeline."""
+        answers = answer if isinstance(answer, list) else [answer]
+        errors = (it for it in answers if isinstance(it, BaseException))
+        # redis-py loads a missing script and repeats the command.
+        self._errors += any(not isinstance(it, redis.exceptions.NoScriptError) for it in errors)
+        return answer
+
+    @contextmanager
+    def noting_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            self.note_answer(error)
+            raise
+
     def close(self) -> bool:
         """End the loan. Return whether the connection is idle, and not subscribed or watching."""
         self._is_closed = True
-        self.connection.deregister_connect_callback(self.present)
+        if deregister := self._callback_method("deregister"):
+            deregister(self.present)
+        else:
+            # Before redis-py 5.0.1 only subscriptions have callbacks, on connections of their own.
+            self.connection.clear_connect_callbacks()
         return self._users == 0
 
     @contextmanager
     def recording(self, block: Block) -> Iterator[None]:
         """Record the block's outcome. Redis cannot roll back the commands before an error."""
-        before = self._uses
+        before, errors = self._uses, self._errors
         try:
             yield
         finally:
             if self._uses != before:
-                block.record(Outcome.COMMITTED if block.is_complete else Outcome.UNKNOWN)
+                is_done = block.is_complete and self._errors == errors
+                block.record(Outcome.COMMITTED if is_done else Outcome.UNKNOWN)
+
+    def _callback_method(self, verb: str) -> Any:
+        # These methods are private in one release.
+        prefix = "_" if redis.VERSION == (5, 0, 1) else ""
+        return getattr(self.connection, f"{prefix}{verb}_connect_callback", None)
 
     def _check_open(self) -> None:
         if self._is_closed:
             raise RuntimeError(
                 "this Redis client belongs to a `lock.fenced(..)` block that has ended: use it "
                 "only inside that block"
+            )
+
+
+class _Observed(Proxy):
+    def read_response(self, *arguments: object, **options: object) -> object:
+        with self.loan.noting_errors():
+            return self.loan.note_answer(self.lockd_target.read_response(*arguments, **options))
+
+
+class _AsyncObserved(Proxy):
+    async def read_response(self, *arguments: object, **options: object) -> object:
+        with self.loan.noting_errors():
+            return self.loan.note_answer(
+                await self.lockd_target.read_response(*arguments, **options)
             )
 
 
@@ -188,7 +233,7 @@ class _SyncLoan(_Loan):
         except RuntimeError:
             self.release(self.connection)
             raise
-        return self.connection
+        return _Observed(self.connection, loan=self)
 
     def release(self, _: object) -> None:
         self._users -= 1
@@ -208,7 +253,8 @@ class _SyncLoan(_Loan):
     def present(self, connection: Any) -> None:
         """Present the tickets. redis-py calls this after a reconnect too."""
         if tickets := self._transaction.tickets():
-            _send(connection, tickets)
+            with self.noting_errors():
+                _send(connection, tickets)
 
     def present_again(self) -> None:
         with self._turn:
@@ -235,7 +281,7 @@ class _AsyncLoan(_Loan):
         except RuntimeError:
             await self.release(self.connection)
             raise
-        return self.connection
+        return _AsyncObserved(self.connection, loan=self)
 
     async def release(self, _: object) -> None:
         self._users -= 1
@@ -253,12 +299,13 @@ class _AsyncLoan(_Loan):
 
     async def present(self, connection: Any) -> None:
         if tickets := self._transaction.tickets():
-            await _send_async(connection, tickets)
+            with self.noting_errors():
+                await _send_async(connection, tickets)
 
     async def present_again(self) -> None:
         connection = await self.get_connection()
         try:
-            await self.present(connection)
+            await self.present(self.connection)
         finally:
             await self.release(connection)
 

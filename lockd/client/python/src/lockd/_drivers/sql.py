@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from lockd._errors import DefiniteError, InvalidArgument, NoGateway
 from lockd._shown import warn_no_gateway
+from lockd._tickets import Secret
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -35,7 +36,7 @@ def postgres_for_session(tickets: str) -> str:
 
 
 def mysql_for_transaction(tickets: str) -> str:
-    return f"SET @fence_transaction_ticket = '{tickets}'"
+    return Secret(f"SET @fence_transaction_ticket = '{tickets}'")
 
 
 def may_commit_in_postgres(text: str) -> bool:

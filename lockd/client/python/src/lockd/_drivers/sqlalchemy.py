@@ -12,6 +12,7 @@ from lockd import _drivers
 from lockd._drivers import Target, sql
 from lockd._drivers.link import run
 from lockd._drivers.sqlalchemy_hooks import Follower
+from lockd._drivers.versions import private_field
 from lockd._errors import InvalidArgument
 from lockd._shown import forget
 
@@ -176,7 +177,7 @@ def _check_active(target: Any, block: Block) -> None:
 def _joins(target: Any, block: Block) -> bool:
     """Return whether the caller has begun a transaction that it will end itself."""
     if isinstance(target, Connection):
-        if getattr(target, "_trans_context_manager", None):
+        if private_field(target, "_trans_context_manager"):
             raise sql.in_transaction_block()
         return False
     current = target.get_transaction()

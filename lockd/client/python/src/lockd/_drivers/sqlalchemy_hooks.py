@@ -9,11 +9,11 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import event, exc, orm, pool, util
 from sqlalchemy.engine import Connection
 
-from lockd._drivers import sql
+from lockd._drivers import find, package_of, sql
 from lockd._drivers.channel import Channel
 from lockd._drivers.channel_mysql import MysqlChannel
 from lockd._drivers.channel_postgres import PostgresChannel
-from lockd._drivers.link import Link, Status, first_value, run, status_of
+from lockd._drivers.link import Link, Status, first_value, plain_cursor, run, status_of
 from lockd._errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -64,9 +64,11 @@ class _Link(Link):
 
     async def execute(self, statement: str, *parameters: str) -> Any:
         # Use the driver's cursor, because SQLAlchemy would log the tickets and pass them to events.
-        dbapi = self.connection.connection
+        pooled = self.connection.connection
         try:
-            return first_value(dbapi.cursor(), statement, parameters)
+            if package_of(inner := pooled.driver_connection) == "psycopg":
+                return self._wait(find(inner)[0].PsycopgLink(inner).execute(statement, *parameters))
+            return first_value(plain_cursor(pooled.dbapi_connection), statement, parameters)
         except BaseException as error:  # noqa: BLE001
             self.connection._handle_dbapi_exception(error, None, None, None, None)
 
@@ -94,7 +96,12 @@ class Follower:
         # A session takes another connection for each transaction, so the channel changes.
         self._channel: Channel | None = None
         self._hooks = followed.hooks.enter_context(ExitStack())
+        # Whether the session has its connection only because `fenced` has asked for it.
+        self._is_early = False
+        self._is_restartable = not target.in_transaction()
         if isinstance(target, orm.Session):
+            self._session_connection = target.connection
+            followed.hooks.enter_context(sql.replacing(target, connection=self._connect_again))
             events = _SessionEvents.of(target)
             events.follower = self
             followed.hooks.callback(setattr, events, "follower", None)
@@ -111,10 +118,13 @@ class Follower:
         was_fenced = self._channel is not None and self._channel.is_fenced
         self._attach(self._connect())
         # The hooks have already presented the tickets if `_connect` began the transaction.
-        if was_fenced or not self.channel.is_fenced:
+        if was_fenced:
+            run(self.channel.add())
+        elif not self.channel.is_fenced:
             run(self.channel.present())
 
     def began(self, connection: Connection) -> None:
+        self._is_early = self._channel is None
         if self._channel is not None and self._channel.link.connection.engine is connection.engine:
             self._attach(connection)
             if not self.channel.is_fenced:
@@ -134,7 +144,29 @@ class Follower:
             return target
         if not target.in_transaction() and not getattr(target, "autobegin", True):
             target.begin()
-        return target.connection(bind_arguments={"bind": _bind(target)})
+        return self._session_connection(bind_arguments={"bind": _bind(target)})
+
+    def _connect_again(self, bind_arguments: Any = None, execution_options: Any = None) -> Any:
+        """Replace `Session.connection`, which ignores its options once it has a connection."""
+        session: Any = self._target
+        is_early, self._is_early = self._is_early, False
+        if is_early and execution_options and self.channel.is_fenced:
+            has_changes = session.new or session.dirty or session.deleted
+            if has_changes or session.in_nested_transaction() or not self._is_restartable:
+                raise InvalidArgument(
+                    "`fenced` has already begun this transaction: set its options on the engine, "
+                    "as in `engine.execution_options(isolation_level=..)`"
+                )
+            session.rollback()
+            session.begin()
+        return self._session_connection(bind_arguments, execution_options)
+
+    def _before_statement(self, _: object, __: object, statement: str, *___: object) -> None:
+        self._is_early = False
+        if isinstance(self.channel, MysqlChannel):
+            run(self.channel.before(statement))
+        elif isinstance(self.channel, PostgresChannel):
+            self.channel.observe(statement)
 
     def _attach(self, connection: Any) -> None:
         if self._channel is not None and self._channel.link.connection is connection:
@@ -158,11 +190,9 @@ class Follower:
         self._hooks.callback(_CHANNELS.pop, connection, None)
         if not event.contains(connection.dialect, "handle_error", _handle_error):
             event.listen(connection.dialect, "handle_error", _handle_error, retval=True)
-        if isinstance(channel, (MysqlChannel, PostgresChannel)):
-            event.listen(connection, "before_cursor_execute", _before_statement)
-            self._hooks.callback(
-                event.remove, connection, "before_cursor_execute", _before_statement
-            )
+        listener = connection, "before_cursor_execute", self._before_statement
+        event.listen(*listener)
+        self._hooks.callback(event.remove, *listener)
 
 
 class _SessionEvents:
@@ -233,14 +263,6 @@ def _check_can_be_fenced(connection: Connection) -> None:
             "all users of a `StaticPool` share one connection, and would write under this lock's "
             "ticket: give the engine another pool"
         )
-
-
-def _before_statement(connection: Connection, _: object, statement: str, *__: object) -> None:
-    channel = _CHANNELS.get(connection)
-    if isinstance(channel, MysqlChannel):
-        run(channel.before(statement))
-    elif isinstance(channel, PostgresChannel):
-        channel.observe(statement)
 
 
 def _handle_error(context: ExceptionContext) -> BaseException | None:

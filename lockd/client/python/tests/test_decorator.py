@@ -1,0 +1,67 @@
+"""A lock's decorator above other decorators."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from contextlib import asynccontextmanager, contextmanager
+from typing import Any
+
+import pytest
+
+import lockd
+
+pytestmark = pytest.mark.usefixtures("lockd_cell")
+client = lockd.Client()
+
+
+def hidden(function: Any) -> Any:
+    return lambda seen: function(seen)  # noqa: PLW0108
+
+
+def logged(function: Any) -> Any:
+    return functools.wraps(function)(hidden(function))
+
+
+async def coroutine(seen: list[object]) -> None:
+    seen.append(await client.awho("job"))
+
+
+def generator(seen: list[object]) -> Any:
+    yield seen.append(client.who("job"))
+
+
+async def async_generator(seen: list[object]) -> Any:
+    yield seen.append(await client.awho("job"))
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        *(wrap(it) for wrap in (hidden, logged) for it in (coroutine, generator, async_generator)),
+        contextmanager(generator),
+        asynccontextmanager(async_generator),
+        functools.wraps(coroutine)(lambda seen: asyncio.ensure_future(coroutine(seen))),
+    ],
+)
+def test_a_body_that_would_run_after_the_release_is_refused(function: Any) -> None:
+    seen: list[object] = []
+
+    async def main() -> None:
+        with pytest.raises(TypeError, match="after the lock's release"):
+            client.lock("job")(function)(seen)
+        assert await client.awho("job") is None
+
+    asyncio.run(main())
+    assert seen == []
+
+
+@pytest.mark.parametrize(("body", "finish"), [(coroutine, asyncio.run), (generator, list)])
+def test_a_decorator_that_finishes_the_body_is_locked(body: Any, finish: Any) -> None:
+    seen: list[object] = []
+    client.lock("job")(functools.wraps(body)(lambda seen: finish(body(seen))))(seen)
+    assert isinstance(*seen, lockd.Who)
+
+
+def test_a_plain_function_may_return_an_iterator() -> None:
+    assert list(client.lock("job")(lambda: (it for it in "ab"))()) == ["a", "b"]

@@ -1,0 +1,26 @@
+"""The lowest supported version of each library."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy
+
+import lockd
+from lockd._drivers.versions import LOWEST
+
+
+def test_the_declared_versions_are_the_tested_ones() -> None:
+    pinned = Path(__file__).with_name("requirements-lowest.txt").read_text().lower()
+    found = re.findall(r"^([\w-]+?)(?:-binary)?==(\d+)\.(\d+)", pinned, re.MULTILINE)
+    assert {name.replace("-", "_"): tuple(map(int, it)) for name, *it in found} == LOWEST
+
+
+def test_an_older_library_is_refused(lockd_cell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sqlalchemy, "__version__", "1.4.54")
+    with lockd_cell.client().lock("job") as lock:
+        with pytest.raises(lockd.InvalidArgument, match=r"sqlalchemy 1\.4: upgrade it to 2\.0"):
+            lock.fenced(sqlalchemy.create_engine("sqlite://")).__enter__()
