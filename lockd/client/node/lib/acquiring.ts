@@ -4,9 +4,10 @@ import { type Acquisition, Held, type Options } from './binding.js';
 import { cancelling } from './cancelling.js';
 import { checked, InvalidArgument } from './errors.js';
 import { Grant, type Origin } from './grant.js';
-import { unlessKept, type Wants } from './kept.js';
+import { unlessKept } from './kept.js';
 import { Lock } from './lock.js';
 import { checkCount, checkFlag, checkOptions } from './options.js';
+import type { Wants } from './wants.js';
 
 export interface AcquireOptions extends Options {
   /** Gives the wait up, and with it the place in the queue. */

@@ -7,11 +7,11 @@ import { Election } from './election.js';
 import { checked, DefiniteError, InvalidArgument } from './errors.js';
 import { close, closeAtExit } from './exit.js';
 import type { Origin } from './grant.js';
-import { allOf, anyOf, permitOf } from './kept.js';
 import type { Lock } from './lock.js';
-import { type Locked, locked } from './locked.js';
+import { type Locked, locked, unlessGenerator } from './locked.js';
 import { nestingOf } from './nesting.js';
 import { checkCount, checkOptions } from './options.js';
+import { allOf, anyOf, permitOf } from './wants.js';
 
 /** @internal */
 export const SETTINGS = [
@@ -114,7 +114,7 @@ export class Client {
     }
     const lock = await this.lock(name, options);
     try {
-      const result = await work(lock);
+      const result = await unlessGenerator(work(lock));
       await lock.endBlock();
       return result;
     } catch (error) {

@@ -5,9 +5,9 @@ import type { Leader } from './binding.js';
 import { cancelling } from './cancelling.js';
 import { checked } from './errors.js';
 import type { Origin } from './grant.js';
-import { allOf } from './kept.js';
 import type { Lock } from './lock.js';
 import { checkOptions } from './options.js';
+import { allOf } from './wants.js';
 
 export class Election {
   readonly #origin: Origin;

@@ -5,14 +5,12 @@ import { driverOf } from './drivers/index.js';
 import { connectionBelow } from './drivers/orm.js';
 import { InvalidArgument } from './errors.js';
 import type { Grant } from './grant.js';
-import { awaiting, type Frame, framesInContext } from './nesting.js';
+import { awaiting, type Frame, framesInContext, warnerOfCaller } from './nesting.js';
 import { checkOptions } from './options.js';
 import { type Place, Scope, scopeOf, type Work } from './scope.js';
 
 /** Connections outside of a pool that are in a transaction of `fenced`. */
 const busy = new WeakSet<object>();
-
-let hasWarned = false;
 
 /** Returns a promise only if the target may belong to an open transaction. Await it at once. */
 export function placeOf(grant: Grant, target: object): Place | Promise<Place> {
@@ -67,6 +65,7 @@ export async function fenced<T>(
 }
 
 async function ifAwaited(grant: Grant, place: Place, frames: Frame[]): Promise<Place> {
+  const warn = warnerOfCaller(grant.name);
   const frame = await awaiting(frames, (it) => scopeOf(it)?.isBusy() ?? false);
   if (frame !== undefined) {
     return joining(grant, place, frame);
@@ -75,14 +74,8 @@ async function ifAwaited(grant: Grant, place: Place, frames: Frame[]): Promise<P
   if (unjoined[0] === undefined) {
     return place;
   }
-  if (!hasWarned && place.driver.transactional) {
-    hasWarned = true;
-    const text =
-      `lock ${grant.name}: its \`fenced\` block has a transaction of its own, because the block ` +
-      `of lock ${unjoined[0].lock}, inside which it was started, does not await it directly. To ` +
-      "join the outer transaction, pass the outer block's object: `inner.fenced(db, ..)`. If " +
-      "blocks on a pool should never join, use `connect({ nesting: 'explicit' })`";
-    process.emitWarning(text, { code: 'LOCKD_OWN_TRANSACTION' });
+  if (place.driver.transactional) {
+    warn(unjoined[0]);
   }
   return { ...place, unjoined };
 }

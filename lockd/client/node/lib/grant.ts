@@ -2,8 +2,8 @@
 
 import { Failure, type Held, type Nesting, type Session } from './binding.js';
 import { checked, LockdError, LockLost, type Outcome } from './errors.js';
-import type { Wants } from './kept.js';
 import type { Frame } from './nesting.js';
+import type { Wants } from './wants.js';
 
 /** How long the cell may take to say whether a lock is still held, after a database error. */
 const INQUIRY_MS_MAX = 3000;

@@ -35,8 +35,10 @@ export function locked<A extends unknown[]>(around: Around): Locked<A> {
     if (typeof work !== 'function') {
       throw new InvalidArgument('`locked` can wrap only a function or a method');
     }
+    unlessGenerator(work.prototype);
     async function wrapper(this: unknown, ...values: unknown[]) {
-      return await around(values, (lock) => current.run(lock, () => work.apply(this, values)));
+      const call = async () => unlessGenerator(await work.apply(this, values));
+      return await around(values, (lock) => current.run(lock, call));
     }
     return Object.defineProperty(wrapper, 'name', { value: work.name });
   };
@@ -44,4 +46,15 @@ export function locked<A extends unknown[]>(around: Around): Locked<A> {
     descriptor === undefined
       ? wrap(work)
       : { ...descriptor, value: wrap(descriptor.value) }) as Locked<A>;
+}
+
+/** @internal */
+export function unlessGenerator<T>(result: T): T {
+  if (['next', 'throw'].every((name) => typeof Object(result)[name] === 'function')) {
+    throw new InvalidArgument(
+      'the body of a generator would run after the release of its lock: take the lock inside ' +
+        'the generator, or around the loop that reads it',
+    );
+  }
+  return result;
 }

@@ -1,5 +1,6 @@
 /**
- * Finds out which `fenced` blocks wait for the running code.
+ * Guesses which `fenced` blocks wait for the running code. This is the only file that reads stack
+ * traces. It serves the deprecated nesting without the outer block's object, which 0.2.0 released.
  *
  * The async context cannot tell: a queue or an event emitter runs the jobs of other requests in
  * the context of the request that woke it. V8's async stack trace can, because it follows each
@@ -25,6 +26,10 @@ const BUSY_PAUSES_MAX = 200;
 
 /** The blocks in whose async context the running code is, innermost first. */
 const context = new AsyncLocalStorage<Frame[]>();
+
+/** The stack traces that have had a warning. Beyond the limit, warnings repeat. */
+const warned = new Set<string>();
+const WARNED_MAX = 1000;
 
 let lastFrame = 0;
 
@@ -103,4 +108,23 @@ export function awaitingNow(frames: Frame[]): Frame | undefined {
   } finally {
     set(prepareStackTrace, stackTraceLimit);
   }
+}
+
+/** Returns a function that warns of a split transaction, once for each calling place. */
+export function warnerOfCaller(lock: string): (outer: Frame) => void {
+  const place = new Error('the inner block began here');
+  return (outer) => {
+    const detail = String(place.stack).replace(/ block \d+| \(index \d+\)/g, '');
+    const text =
+      `lock ${lock}: its \`fenced\` block has a transaction of its own, because the block of ` +
+      `lock ${outer.lock} does not await it directly, or is compiled for ES2016 or earlier. To ` +
+      "join, call `inner.fenced(db, ..)` with the outer block's object. `connect` takes " +
+      "`nesting: 'context'` to join always, as in 0.2.0, and `nesting: 'explicit'` to join never";
+    if (!warned.has(detail)) {
+      process.emitWarning(text, { code: 'LOCKD_OWN_TRANSACTION', detail });
+    }
+    if (warned.size < WARNED_MAX) {
+      warned.add(detail);
+    }
+  };
 }

@@ -23,8 +23,8 @@ const CLOSED_CODES = [
   ...['CONNECTION_CLOSED', 'CONNECTION_DESTROYED'],
 ];
 
-/** The messages with which pg and mysql2 stop waiting for a statement that may still succeed. */
-const TIMEOUT_TEXT = /query (read|inactivity) timeout/i;
+/** A SQLSTATE, or a code by which Prisma or Postgres.js reports the server's refusal. */
+const ANSWER = /^(?!P1)(?=.*\d)[\dA-Z]{5}$|^TRANSACTION_ROLLED_BACK$/;
 
 const TICKET = /lk1\.[\w-]{16,}/g;
 
@@ -38,10 +38,8 @@ type Fields = Record<string, unknown>;
 
 /** Whether the gateway refused with this code, such as `FN001`. */
 export function isRefusal(error: unknown, code: string): boolean {
-  return some(
-    error,
-    (it) => hasCode(it, [code]) || String(it.message).startsWith(`FENCED ${code}`),
-  );
+  const text = new RegExp(`^FENCED ${code}|\\(${code}\\)$`);
+  return some(error, (it) => hasCode(it, [code]) || text.test(String(it.message)));
 }
 
 export function isDisconnection(error: unknown): boolean {
@@ -56,7 +54,8 @@ export function isDisconnection(error: unknown): boolean {
 
 /** Whether the server may have executed the statement that failed with this error. */
 export function isUnanswered(error: unknown): boolean {
-  return isDisconnection(error) || some(error, (it) => TIMEOUT_TEXT.test(String(it.message)));
+  const isAnswer = (it: Fields) => codesOf(it).some((code) => ANSWER.test(code));
+  return isDisconnection(error) || !some(error, isAnswer);
 }
 
 /** Removes the tickets from an error, in which libraries repeat the statement that failed. */
@@ -82,9 +81,11 @@ export function mayBeFencing(error: unknown): boolean {
 }
 
 function hasCode(error: Fields, codes: string[]): boolean {
-  return [error.code, error.sqlState, error.originalCode].some((it) =>
-    codes.includes(it as string),
-  );
+  return codesOf(error).some((it) => codes.includes(it));
+}
+
+function codesOf(error: Fields): string[] {
+  return [error.code, error.sqlState, error.originalCode].map(String);
 }
 
 function some(error: unknown, test: (error: Fields) => boolean, depth = 0): boolean {

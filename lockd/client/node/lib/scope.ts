@@ -54,7 +54,6 @@ export class Scope<T = unknown> implements Block {
   #doom: { error: unknown } | undefined;
   /** The combined outcome of the block's transactions that have ended. */
   #outcome: Outcome = 'rolled-back';
-  #result: T | undefined;
 
   constructor(lock: string, { target, driver, unjoined, isSuspended }: Place, work: Work<T>) {
     this.lock = lock;
@@ -70,8 +69,7 @@ export class Scope<T = unknown> implements Block {
     this.#count(grant, 1);
     try {
       const running = this.driver.run(options, this);
-      await (this.#limit?.watch(running) ?? running);
-      return this.#result as T;
+      return (await (this.#limit?.watch(running) ?? running)) as T;
     } catch (cause) {
       throw await this.#explain(cause);
     } finally {
@@ -92,7 +90,8 @@ export class Scope<T = unknown> implements Block {
     this.#count(grant, 1);
     try {
       await unit.present();
-      return await work();
+      const returned = work();
+      return (await (unit.settle?.(returned, false) ?? returned)) as R;
     } catch (cause) {
       const error = await this.#explain(cause);
       if (this.driver.transactional && unit.hasTransaction()) {
@@ -136,15 +135,19 @@ export class Scope<T = unknown> implements Block {
     return ticketsOf(this.#grants.keys());
   }
 
-  async perform(unit: Unit): Promise<void> {
+  async perform(unit: Unit): Promise<unknown> {
     this.#limit?.begin();
     const connection = this.driver.wrappable ? this.#wrap(unit.connection) : unit.connection;
     this.alias(connection);
     this.#open = { unit, connection };
     // Each Redis command takes effect at once, so work that stops midway has had some effect.
     this.#outcome = this.driver.transactional ? this.#outcome : 'unknown';
+    let result: unknown;
     try {
-      this.#result = await this.#frame.run(() => this.#work(connection));
+      result = await this.#frame.run(() => {
+        const returned = this.#work(connection);
+        return unit.settle?.(returned, true) ?? returned;
+      });
     } finally {
       this.#open = undefined;
     }
@@ -157,6 +160,7 @@ export class Scope<T = unknown> implements Block {
           'before the outer block returns',
       );
     }
+    return result;
   }
 
   check(): void {

@@ -1,6 +1,6 @@
 /** `show`: tickets that stay on a connection which the application owns. */
 
-import { NO_GATEWAY } from './drivers/driver.js';
+import { NO_GATEWAY, unsupported } from './drivers/driver.js';
 import type { MysqlConnection, MysqlCore } from './drivers/mysql.js';
 import { inTransaction, type PgClient, presentLocally } from './drivers/pg.js';
 import { presentInRedis } from './drivers/redis.js';
@@ -38,7 +38,7 @@ interface Redis {
 }
 
 /** The gateway's limit for one connection. */
-const TICKETS_MAX = 16;
+const TICKETS_MAX = 64;
 
 /** A connection, as `show` needs it. */
 interface Carrier {
@@ -79,8 +79,10 @@ export async function show(grant: Grant, connection: Connection): Promise<void> 
       }
     });
   }
-  const accepted = await carrier.present(ticketsOf(grants)).catch((error) => {
+  const accepted = await carrier.present(ticketsOf(grants)).catch(async (error) => {
     grants.delete(grant);
+    // A refusal also removes the tickets of the other locks.
+    await (grants.size > 0 && carrier.shrink(ticketsOf(grants)).catch(() => {}));
     throw withoutTickets(error);
   });
   if (!accepted && !warned.has(carrier.key)) {
@@ -199,7 +201,10 @@ function mysql(connection: MysqlConnection): Carrier {
 }
 
 /** mysql2's event `release` is skipped if a request waits, so this wraps the pool's method. */
-function resetInPool({ _pool: pool }: MysqlCore): void {
+function resetInPool({ _pool: pool, release: isPooled }: MysqlCore): void {
+  if (isPooled && pool === undefined) {
+    throw unsupported('mysql2', '_pool');
+  }
   if (!pool || hooked.has(pool)) {
     return;
   }

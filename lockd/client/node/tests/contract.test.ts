@@ -3,6 +3,7 @@
  * `CONTRACT_FIRST` and `CONTRACT_PROGRAMS` choose the seeds, which the libraries divide among them.
  */
 
+import './tracing.js';
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { readFileSync } from 'node:fs';
@@ -14,6 +15,7 @@ import { Run, type Setting } from './contract/interpreter.js';
 import { LIBRARIES } from './contract/libraries.js';
 import { Rival } from './contract/rival.js';
 import { behind, mariadb, postgres } from './databases.js';
+import { presentations } from './tracing.js';
 
 const { CONTRACT = '../contract', CONTRACT_FIRST = '0', CONTRACT_PROGRAMS = '300' } = process.env;
 
@@ -84,6 +86,13 @@ describe('the contract of fenced', { concurrency: true }, () => {
       assert.deepEqual(wrong, []);
     });
   }
+});
+
+test('OpenTelemetry has traced the presentations without their tickets', () => {
+  const spans = [...presentations].join();
+  assert.match(spans, /fence\.ticket/);
+  assert.match(spans, /@fence_transaction_ticket/);
+  assert.doesNotMatch(spans, /lk1\./);
 });
 
 async function compare(program: string, ofDirect: Setting, ofFenced: Setting) {

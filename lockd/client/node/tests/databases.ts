@@ -14,7 +14,7 @@ const run = promisify(execFile);
 const USER = process.getuid?.() === 0 ? { uid: 65_534, gid: 65_534 } : {};
 
 /** The number of rows in the unguarded table `counters`. */
-const COUNTERS = 10_000;
+const COUNTERS = 15_000;
 
 /** The port of each database, by the port of its gateway. */
 export const behind = new Map<number, number>();
@@ -35,7 +35,7 @@ export async function postgres(): Promise<number> {
   const accounts = ['--auth=trust', '--username=postgres', '--no-sync'];
   await run(`${programs}/initdb`, ['-D', data, ...accounts], { ...USER, cwd: directory });
   const serve = [`${programs}/postgres`, '-D', data, '-p', `${port}`, '-k', directory, '-F'];
-  await start(serve, /ready to accept/, { ...USER, signal: 'SIGINT' });
+  await start([...serve, '-N', '200'], /ready to accept/, { ...USER, signal: 'SIGINT' });
   const sql = `
     create role app login;
     create table orders (id bigint primary key, shipped boolean);

@@ -2,7 +2,6 @@
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
-import type { Socket } from 'node:net';
 import { describe, type TestContext, test } from 'node:test';
 import { Redis } from 'ioredis';
 import { currentLock, InvalidArgument, type Lock, LockLost, NoGateway } from 'lockd';
@@ -329,24 +328,3 @@ test('a lock of the test cell works on a database without a gateway', async (tes
     LockLost,
   );
 });
-
-for (const pipeline of [false, true]) {
-  test(`pg sends BEGIN and the ticket in one flight (pipeline: ${pipeline})`, async (test) => {
-    const options = { connectionString: postgresUrl(ports.postgres), pipeline };
-    const connection = new pg.Client(options);
-    await connection.connect();
-    test.after(() => connection.end());
-    const { lock } = await lockOrder();
-    const socket = connection.connection.stream as Socket;
-    let sentBeforeAnswer = 0;
-    socket.prependOnceListener('data', () => {
-      sentBeforeAnswer = socket.bytesWritten;
-    });
-    const work = async (inside: pg.Client) => {
-      assert.equal(socket.bytesWritten, sentBeforeAnswer);
-      return (await inside.query('SHOW transaction_isolation')).rows;
-    };
-    const rows = await lock.fenced(connection, work, { isolationLevel: 'serializable' });
-    assert.deepEqual(rows, [{ transaction_isolation: 'serializable' }]);
-  });
-}

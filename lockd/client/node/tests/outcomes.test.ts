@@ -292,7 +292,7 @@ for (const [outcome, texts] of Object.entries({
 }
 
 const FLIGHTS = {
-  pg: 3,
+  pg: 4,
   mysql2: 4,
   'knex on PostgreSQL': 4,
   'knex on MariaDB': 4,

@@ -18,7 +18,7 @@ export interface Driver {
   /** Whether `source` is one connection, and not a pool. */
   isSingle?: boolean;
   /** Performs the block and commits, or rolls back if it fails. Leaves no ticket behind. */
-  run(options: TransactionOptions, block: Block): Promise<void>;
+  run(options: TransactionOptions, block: Block): Promise<unknown>;
 }
 
 /** The outermost `fenced` block of a connection, as its driver sees it. */
@@ -28,8 +28,8 @@ export interface Block {
   tickets(): string[];
   /** Throws if a lock is lost. */
   checkLocks(): void;
-  /** Runs the application's work. */
-  perform(unit: Unit): Promise<void>;
+  /** Runs the application's work, and returns its result. */
+  perform(unit: Unit): Promise<unknown>;
   /** Throws if the transaction must not be committed. */
   check(): void;
   /** Records that the work may have committed. */
@@ -52,6 +52,8 @@ export interface Unit {
   connection: object;
   /** The connection of pg or mysql2 below an ORM's `connection`. */
   plain?: object | undefined;
+  /** Gives the work's return value the meaning that it has for the library. */
+  settle?(returned: unknown, isOutermost: boolean): unknown;
   /** Presents the block's tickets after a lock has joined. */
   present(): Promise<void>;
   /** False between a commit or rollback by the work and its next statement. */
@@ -73,6 +75,13 @@ export function requireGateway(accepted: boolean): void {
   if (!accepted) {
     throw new NoGateway(NO_GATEWAY);
   }
+}
+
+/** Reports that a library lacks an undocumented member on which `fenced` or `show` relies. */
+export function unsupported(library: string, member: string): DefiniteError {
+  return new DefiniteError(
+    `this version of ${library} has no \`${member}\`: use one that lockd's manual lists`,
+  );
 }
 
 export function blockEnded(lock: string): DefiniteError {

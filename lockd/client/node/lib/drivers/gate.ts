@@ -9,7 +9,7 @@
 
 import { DefiniteError, InvalidArgument, type Outcome, UnknownError } from '../errors.js';
 import { isDisconnection, isRefusal, isUnanswered, withoutTickets } from '../refusals.js';
-import { type Block, blockEnded, requireGateway } from './driver.js';
+import { type Block, blockEnded, requireGateway, type Unit } from './driver.js';
 import { limitLockWaits } from './sql.js';
 import { type Kind, kindOf, mayCommit } from './statements.js';
 
@@ -21,8 +21,6 @@ export interface Link {
   send(text: string): Promise<unknown>;
   /** Replaces the transaction's tickets. Returns whether a gateway accepted them. */
   present(tickets: string[]): Promise<boolean>;
-  /** Sends `BEGIN` and presents the tickets in one round trip. */
-  begin?(statement: string, tickets: string[]): Promise<boolean>;
   /** Returns what a statement's result shows of the transaction. */
   inspect(result: unknown): Report;
   /** Throws if the transaction is known to have failed. */
@@ -62,6 +60,8 @@ export class Gate {
   /** The error that ended the transaction. It is final once the work has tried to continue. */
   #failure: { cause: unknown; isFinal?: boolean } | undefined;
   #stop: Stop | undefined;
+  /** The inquiry after the last failed statement. */
+  #examining: Promise<void> | undefined;
 
   /** Resolves when all statements so far have finished. */
   #tail: Promise<unknown> = Promise.resolve();
@@ -79,25 +79,34 @@ export class Gate {
     this.#isBypassed = link.isOpaque ?? false;
   }
 
-  /** Presents the first tickets, and performs the work with this object for its statements. */
-  async perform(connection: object, options: { hasBegun: boolean; plain?: object }): Promise<void> {
-    await (options.hasBegun ? this.#adopt() : this.#start());
+  /** Presents the first tickets, performs the work with these objects, and returns its result. */
+  async perform(unit: Pick<Unit, 'connection' | 'plain' | 'settle'>, hasBegun = true) {
+    await this.#open(hasBegun ? [] : this.#begin);
+    let result: unknown;
     let hasFailed = true;
     try {
-      await this.#block.perform({
-        connection,
-        plain: options.plain,
+      result = await this.#block.perform({
+        ...unit,
         present: () => this.#enqueue(true, () => this.#extend()),
-        hasTransaction: () => this.#state === 'open' || this.#pending > 0,
-        isBusy: () => this.#pending > 0,
+        hasTransaction: () => this.#state === 'open' || this.isBusy,
+        isBusy: () => this.isBusy,
       });
       hasFailed = false;
     } finally {
       this.#isSealed = true;
       this.#stop?.(hasFailed);
-      await this.#tail;
     }
+    await this.drained();
     this.#checkFailure();
+    return result;
+  }
+
+  get isBusy(): boolean {
+    return this.#pending > 0;
+  }
+
+  drained(): Promise<unknown> {
+    return this.#tail.then(() => this.#examining);
   }
 
   readonly run: Run = (text, send, stop) => {
@@ -123,7 +132,10 @@ export class Gate {
 
   /** Begins the next transaction now, if the last one has ended. */
   async resume(): Promise<void> {
-    await this.#enqueue(true, async () => this.#state === 'between' && (await this.#start()));
+    await this.#enqueue(
+      true,
+      async () => this.#state === 'between' && (await this.#open(this.#begin)),
+    );
   }
 
   /** Refuses all further statements. Returns whether a transaction may still be open. */
@@ -148,6 +160,12 @@ export class Gate {
   }
 
   async #execute<T>(kind: Kind, text: string, send: () => Promise<T>): Promise<T> {
+    if (this.#examining !== undefined) {
+      await this.#examining;
+    }
+    if (this.#isClosed) {
+      throw blockEnded(this.#block.lock);
+    }
     if (kind === 'rollback') {
       const result = await send();
       this.#failure = this.#failure?.isFinal ? this.#failure : undefined;
@@ -161,12 +179,18 @@ export class Gate {
       );
     }
     if (this.#state === 'between') {
-      if (kind === 'begin' || kind === 'commit' || kind === 'setup') {
+      if (kind === 'begin' || kind === 'commit' || (kind === 'setup' && this.#link.isMysql)) {
         const result = await send();
-        await (kind === 'begin' ? this.#adopt() : undefined);
+        await (kind === 'begin' ? this.#open() : undefined);
         return result;
       }
-      await this.#start();
+      await this.#open(this.#begin);
+    }
+    if (kind === 'setup' && !this.#isUsed && !this.#link.isMysql) {
+      // The tickets have taken the snapshot, which this statement must precede.
+      await this.#link.send('ROLLBACK AND CHAIN');
+      const result = await send();
+      return await this.#open().then(() => result);
     }
     const commits = kind === 'commit' || (kind === 'begin' && this.#link.isMysql);
     return await (commits ? this.#commit(send) : this.#statement(kind, text, send));
@@ -182,13 +206,15 @@ export class Gate {
       if (mayCommit(text)) {
         this.#block.doubt();
       }
-      await this.#examine(kind, cause);
+      this.#examining = this.#examine(kind, cause);
+      // After a timeout the server is still busy, and the caller must not wait for it.
+      await (isUnanswered(cause) ? undefined : this.#examining);
       throw cause;
     });
     const { isOpen, commands } = this.#link.inspect(result);
     if (commands?.includes('COMMIT') || (isOpen === false && this.#link.isMysql)) {
       await this.#ended('committed', result);
-    } else if (isOpen === false) {
+    } else if (!(isOpen ?? !/;\s*rollback[\s;]*$/i.test(text))) {
       await this.#ended('rolled-back', result);
     }
     return result;
@@ -227,10 +253,10 @@ export class Gate {
     } catch (cause) {
       this.#failure = { cause };
       this.commitError = cause;
-      if (isSent && isUnanswered(cause)) {
+      if (isSent && !(cause instanceof DefiniteError) && isUnanswered(cause)) {
         await this.#block.ended('unknown');
         this.commitError = new UnknownError(
-          `lock ${this.#block.lock}: the connection broke during the commit, which may or may ` +
+          `lock ${this.#block.lock}: the server did not answer the commit, which may or may ` +
             'not have happened: read the data before you repeat the work',
           { cause },
         );
@@ -273,37 +299,22 @@ export class Gate {
     await this.#block.ended(outcome);
     // The statement may have begun the next transaction, as `COMMIT AND CHAIN` does.
     if (result !== undefined && this.#link.inspect(result).isOpen) {
-      await this.#adopt();
+      await this.#open();
     }
   }
 
-  /** Begins a transaction with the block's tickets. */
-  async #start(): Promise<void> {
-    const [link, [first = '']] = [this.#link, this.#begin];
-    await this.#open(async (tickets) => {
-      if (link.begin !== undefined && tickets.length > 0) {
-        return await link.begin(first, tickets);
-      }
-      for (const statement of this.#begin) {
-        await link.send(statement);
-      }
-      return tickets.length === 0 || (await link.present(tickets));
-    });
-  }
-
-  /** Presents the block's tickets in a transaction that has just begun. */
-  async #adopt(): Promise<void> {
-    await this.#open(async (tickets) => tickets.length === 0 || this.#link.present(tickets));
-  }
-
-  async #open(present: (tickets: string[]) => Promise<boolean>): Promise<void> {
+  /** Sends the statements that begin a transaction, if any, and presents the block's tickets. */
+  async #open(begin: string[] = []): Promise<void> {
     this.#state = 'open';
     this.#isUsed = this.#isBypassed;
     try {
       // The wait for a connection may have been long.
       this.#block.checkLocks();
+      for (const statement of begin) {
+        await this.#link.send(statement);
+      }
       this.#firm = this.#block.tickets();
-      requireGateway(await present(this.#firm));
+      requireGateway(this.#firm.length === 0 || (await this.#link.present(this.#firm)));
       const limit = this.#block.lockWaitMsMax();
       if (limit !== undefined && !this.#link.isMysql) {
         await this.#link.send(limitLockWaits(limit));
@@ -325,7 +336,7 @@ export class Gate {
       // In PostgreSQL the first tickets have taken the snapshot, after which only READ COMMITTED
       // accepts more. The work has done nothing yet, so the transaction can begin again.
       await this.#link.send('ROLLBACK AND CHAIN');
-      return await this.#adopt();
+      return await this.#open();
     }
     const accepted = await this.#link.present(tickets).catch((cause) => {
       throw withoutTickets(cause);

@@ -1,7 +1,8 @@
 /** mysql2: a pool or one connection, with callbacks or with promises. */
 
-import { type EventEmitter, errorMonitor } from 'node:events';
+import { EventEmitter, errorMonitor } from 'node:events';
 import { InvalidArgument } from '../errors.js';
+import { captured, capturedStatement } from './captured.js';
 import { type Block, type Driver, type Emitter, Watch } from './driver.js';
 import type { Run } from './gate.js';
 import { alreadyInTransaction, checkPlainOptions, mysqlAccepted, presentInMysql } from './sql.js';
@@ -16,7 +17,7 @@ export interface MysqlConnection {
 
 /** A connection of `mysql2`, which each connection of `mysql2/promise` wraps. */
 export interface MysqlCore extends Emitter {
-  config: object;
+  config: { queryFormat?: unknown };
   query: Method;
   /** Missing in the older package `mysql`, which knex can use. */
   execute?: Method;
@@ -48,6 +49,8 @@ interface Command extends EventEmitter {
 
 type Method = (...values: unknown[]) => unknown;
 
+export const PRESENT = 'SET @fence_transaction_ticket = :tickets';
+
 /** `SERVER_STATUS_IN_TRANS` of the protocol. */
 const IN_TRANSACTION = 1;
 
@@ -61,7 +64,7 @@ export function mysql(given: Mysql): Driver {
     isSingle: !isPool,
     async run(options, block) {
       checkPlainOptions(options);
-      await transact(() => takeFromMysql(target, block), { options, block, isMysql: true });
+      return await transact(() => takeFromMysql(target, block), { options, block, isMysql: true });
     },
   };
 }
@@ -109,7 +112,7 @@ export function checkoutOfMysql(
     link: {
       isMysql: true,
       send,
-      present: async (tickets) => mysqlAccepted(await send(presentInMysql(tickets))),
+      present: async (tickets) => mysqlAccepted(await call(query, presenting(core, tickets))),
       inspect: (result) => ({ isOpen: isOpenAfter(result as unknown[] | undefined) }),
       confirm: () => watch.check(),
     },
@@ -127,6 +130,13 @@ export function checkoutOfMysql(
   };
 }
 
+/** Returns the arguments of `query`. Tracers fill in `?`, but record a named placeholder as it is. */
+export function presenting(core: MysqlCore, tickets: string[]): [unknown, unknown?] {
+  return core.config.queryFormat || core.execute === undefined
+    ? [presentInMysql(tickets)]
+    : [{ sql: PRESENT, namedPlaceholders: true }, { tickets: tickets.join(' ') }];
+}
+
 function viewOf(core: MysqlCore, methods: { query: Method }, run: Run): MysqlCore {
   const through = (owner: object, name: string, text: string) =>
     gated(Reflect.get(owner, name).bind(owner), (_, send) => run(text, send), refuseEvents);
@@ -135,7 +145,7 @@ function viewOf(core: MysqlCore, methods: { query: Method }, run: Run): MysqlCor
     beginTransaction: (done: unknown) => methods.query('START TRANSACTION', done),
     commit: (done: unknown) => methods.query('COMMIT', done),
     rollback: (done: unknown) => methods.query('ROLLBACK', done),
-    promise: () => Object.create(core.promise(), { connection: { value: view } }),
+    promise: () => core.promise.call(view),
     // These two roll the transaction back.
     reset: (...values: unknown[]) => through(core, 'reset', 'ROLLBACK')(...values),
     changeUser: (...values: unknown[]) => through(core, 'changeUser', 'ROLLBACK')(...values),
@@ -174,8 +184,15 @@ function gated(method: Method, run: Run, withoutCallback: (values: unknown[]) =>
     }
     const [statement, done] = [values[0] as string | { sql?: string }, values[at] as Method];
     const text = typeof statement === 'string' ? statement : (statement?.sql ?? '');
-    run(text, () => call(method, values.slice(0, at))).then((it) => done(null, ...it), done);
-    return undefined;
+    const copies = values
+      .slice(0, at)
+      .map((it, n) => (n === 0 && text ? capturedStatement(it) : captured(it)));
+    // Stands in for mysql2's command, which does not exist until the statement is sent.
+    const command = Object.assign(new EventEmitter(), { sql: text });
+    run(text, () => call(method, copies))
+      .then((it) => done(null, ...it), done)
+      .finally(() => command.emit('end'));
+    return command;
   };
 }
 
@@ -188,7 +205,9 @@ function refuseEvents(): never {
 function stream(core: MysqlCore, query: Method, [sql, values]: unknown[], run: Run): Command {
   const { createQuery } = core.constructor as unknown as { createQuery: Method };
   const isCommand = typeof sql === 'object' && sql !== null && 'emit' in sql;
-  const command = (isCommand ? sql : createQuery(sql, values, undefined, core.config)) as Command;
+  const create = () =>
+    createQuery(capturedStatement(sql), captured(values), undefined, core.config);
+  const command = (isCommand ? sql : create()) as Command;
   let isSent = false;
   const send = () =>
     new Promise<void>((resolve, reject) => {

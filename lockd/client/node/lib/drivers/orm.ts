@@ -1,5 +1,6 @@
 /** knex, Drizzle and Prisma: the work runs in a transaction that the library has begun. */
 
+import { setImmediate as nextTurn } from 'node:timers/promises';
 import { isPromise } from 'node:util/types';
 import { InvalidArgument } from '../errors.js';
 import type { Block, Driver, TransactionOptions } from './driver.js';
@@ -17,9 +18,7 @@ import {
   presentInPostgres,
 } from './sql.js';
 import { kindOf } from './statements.js';
-import { type Checkout, suspend, transact, transactInLibrary } from './transact.js';
-
-type Begin<T> = (body: (transaction: T) => Promise<void>, options?: object) => Promise<unknown>;
+import { type Begin, type Checkout, finishPast, inCallback, transact } from './transact.js';
 
 export interface Knex {
   isTransaction?: boolean;
@@ -31,8 +30,8 @@ export interface Knex {
     destroyRawConnection(connection: KnexConnection): Promise<unknown>;
   };
   transaction: Begin<Knex>;
-  /** Has the methods to which those of the instance delegate. */
-  context?: { transaction(body: unknown, ...rest: unknown[]): unknown };
+  executionPromise: Promise<unknown>;
+  once(event: 'start', listener: () => void): unknown;
 }
 
 interface KnexConnection {
@@ -90,29 +89,42 @@ export function knex(database: Knex): Driver {
       take,
       { options, block, isMysql },
       (connection) => (body) =>
-        database.transaction((it) => body(withSavepointsIn(block, it)), { ...options, connection }),
+        database.transaction((it) => body(unitOfKnex(block, it)), { ...options, connection }),
     ),
   );
 }
 
 /**
- * Makes the functions of a knex transaction's savepoints part of the block. knex settles the
- * caller's promise by an event, which hides from the async stack that the block awaits them.
+ * knex leaves the commit to a function that returns no promise. `fenced` does so too, if the
+ * function has started a query or taken `commit`; otherwise nothing would end the transaction.
  */
-function withSavepointsIn(block: Block, transaction: Knex): Knex {
-  const { context } = transaction;
-  if (context !== undefined) {
-    const begin = context.transaction;
-    context.transaction = function (body, ...rest) {
-      const enclosed = (savepoint: Knex) => {
-        const result = (body as (it: Knex) => unknown)(withSavepointsIn(block, savepoint));
-        // knex leaves the commit to a function that returns no promise.
-        return isPromise(result) ? block.enclose(result) : result;
-      };
-      return begin.call(this, typeof body === 'function' ? enclosed : body, ...rest);
-    };
-  }
-  return transaction;
+function unitOfKnex(block: Block, transaction: Knex) {
+  let isInUse = false;
+  transaction.once('start', () => {
+    isInUse = true;
+  });
+  // knex settles a savepoint by an event, which hides from the async stack that the block waits.
+  const enclosed = (body: (savepoint: Knex) => unknown) => (savepoint: Knex) => {
+    const result = body(unitOfKnex(block, savepoint).connection);
+    return isPromise(result) ? block.enclose(result) : result;
+  };
+  const connection: Knex = new Proxy(transaction, {
+    get(_, name) {
+      isInUse ||= name === 'commit' || name === 'rollback';
+      return name === 'transaction' || name === 'savepoint'
+        ? (body: never, options?: object) =>
+            transaction.transaction(
+              typeof body === 'function' ? (enclosed(body) as never) : body,
+              options,
+            )
+        : Reflect.get(transaction, name);
+    },
+  });
+  const settle = (returned: unknown, isOutermost: boolean) =>
+    isOutermost && Object(returned).then === undefined
+      ? nextTurn().then(() => (isInUse ? transaction.executionPromise : returned))
+      : returned;
+  return { connection, settle };
 }
 
 export function drizzle(database: Drizzle): Driver {
@@ -145,21 +157,24 @@ export function drizzle(database: Drizzle): Driver {
       transact(
         () => take(below as never, block),
         { options, block, isMysql },
-        (view) => (body) => sessionOn(view).transaction(body, given(options)),
+        (view) => (body) =>
+          sessionOn(view).transaction((connection) => body({ connection }), given(options)),
       ),
     );
   }
   // With any other driver, the work's statements cannot be followed.
   return orm({ source: database }, async (options, block) => {
     const begin = beginning(options, isMysql);
-    const library = await suspend<Drizzle>((body) => database.transaction(body, given(options)));
-    const send = (text: string) => library.transaction.execute(text);
-    const present = async (tickets: string[]) =>
-      isMysql
-        ? mysqlAccepted(await send(presentInMysql(tickets)))
-        : postgresAccepted(rows(await send(presentInPostgres(literal(tickets)))));
-    const gate = new Gate({ ...probed(send, present), isMysql, isOpaque: true }, block, begin);
-    await transactInLibrary(gate, library);
+    const transact: Begin<Drizzle> = (body) => database.transaction(body, given(options));
+    return await inCallback(transact, (connection) => {
+      const send = (text: string) => connection.execute(text);
+      const present = async (tickets: string[]) =>
+        isMysql
+          ? mysqlAccepted(await send(presentInMysql(tickets)))
+          : postgresAccepted(rows(await send(presentInPostgres(literal(tickets)))));
+      const gate = new Gate({ ...probed(send, present), isMysql, isOpaque: true }, block, begin);
+      return { working: gate.perform({ connection }), finish: finishPast.bind(null, gate) };
+    });
   });
 }
 
@@ -174,14 +189,16 @@ export function prisma(database: Prisma): Driver {
   }
   return orm({ source: database }, async (options, block) => {
     const begin = beginning(options, false);
-    const library = await suspend<Prisma>((body) => database.$transaction(body, options));
-    const send = async (text: string, ...values: string[]) =>
-      await library.transaction.$queryRawUnsafe(text, ...values);
-    const present = async (tickets: string[]) =>
-      postgresAccepted(await send(presentInPostgres('$1'), tickets.join(' ')));
-    const gate = new Gate(probed(send, present), block, begin);
-    const transaction = viewOfPrisma(library.transaction, gate);
-    await transactInLibrary(gate, { ...library, transaction });
+    const transact: Begin<Prisma> = (body) => database.$transaction(body, options);
+    return await inCallback(transact, (transaction) => {
+      const send = async (text: string, ...values: string[]) =>
+        await transaction.$queryRawUnsafe(text, ...values);
+      const present = async (tickets: string[]) =>
+        postgresAccepted(await send(presentInPostgres('$1'), tickets.join(' ')));
+      const gate = new Gate(probed(send, present), block, begin);
+      const working = gate.perform({ connection: viewOfPrisma(transaction, gate) });
+      return { working, finish: finishPast.bind(null, gate) };
+    });
   });
 }
 

@@ -1,8 +1,8 @@
 /** node-postgres: a pool, or one client. */
 
+import { captured, capturedStatement } from './captured.js';
 import { type Block, type Driver, type Emitter, Watch } from './driver.js';
 import type { Run } from './gate.js';
-import { BeginWithTickets, type Wire } from './pg-begin.js';
 import {
   alreadyInTransaction,
   checkPlainOptions,
@@ -13,12 +13,7 @@ import { type Checkout, overriding, reserve, transact } from './transact.js';
 
 export interface PgClient extends Emitter {
   query(text: string, values?: string[]): Promise<{ command: string; rows: unknown[] }>;
-  query(own: BeginWithTickets, callback: BeginWithTickets['callback']): unknown;
   end(): Promise<void>;
-  /** Missing in pg-native. */
-  connection?: Partial<Wire>;
-  /** Whether the client sends a query before the previous one is answered. */
-  pipeline?: boolean;
   /** Missing in older versions. */
   getTransactionStatus?(): string | null;
   /** Present while the client is checked out of a pool. */
@@ -64,7 +59,7 @@ export function pg(target: PgPool | PgClient): Driver {
     isSingle: !('totalCount' in target),
     async run(options, block) {
       checkPlainOptions(options);
-      await transact(() => takeFromPg(target, block), { options, block, isMysql: false });
+      return await transact(() => takeFromPg(target, block), { options, block, isMysql: false });
     },
   };
 }
@@ -74,7 +69,9 @@ export async function takeFromPg(target: PgPool | PgClient, block: Block): Promi
     const client = await target.connect();
     return checkoutOfPg(client, (isClean) => client.release?.(!isClean));
   }
-  if (inTransaction(target)) {
+  // The two times are equal only in a transaction's first statement.
+  const ask = () => target.query('SELECT 1 WHERE now() <> statement_timestamp()');
+  if (target.getTransactionStatus ? inTransaction(target) : (await ask()).rows.length > 0) {
     throw alreadyInTransaction();
   }
   return checkoutOfPg(target, (isClean) => isClean || target.end().catch(() => {}), block);
@@ -88,7 +85,6 @@ export function checkoutOfPg(
 ): Checkout {
   const watch = new Watch(client);
   const query = client.query.bind(client);
-  const direct = overriding(client, { query });
   const methodsOf = (run: Run) => ({ query: gated(query as Query, run) });
   let restore: (() => void) | undefined;
   return {
@@ -98,7 +94,6 @@ export function checkoutOfPg(
       isOpaque: sharedWith !== undefined,
       send: (text) => query(text),
       present: (tickets) => presentLocally({ query }, tickets),
-      begin: (statement, tickets) => beginWith(direct, statement, tickets),
       inspect: (result) => ({
         isOpen: client.getTransactionStatus && inTransaction(client),
         commands: [result].flat().map((it) => (it as { command?: string } | undefined)?.command),
@@ -126,14 +121,14 @@ function gated(query: Query, run: Run): Query {
     if (config == null) {
       return query(given, ...rest);
     }
+    const callback = [...rest, config.callback].find((it) => typeof it === 'function');
     if ('submit' in config) {
-      submit(config, () => query(config, ...rest), run);
+      config.callback ??= callback;
+      submit(config, query, run);
       return config;
     }
-    const callback = [...rest, config.callback].find((it) => typeof it === 'function');
-    const values = typeof rest[0] === 'function' ? undefined : rest[0];
-    // Tagged templates of other packages have `text` as a getter, which a copy would lose.
-    const own = config.callback ? Object.create(config, { callback: {} }) : given;
+    const values = typeof rest[0] === 'function' ? undefined : captured(rest[0]);
+    const own = capturedStatement(given);
     const sent = run(config.text ?? '', async () => await query(own, values));
     if (callback === undefined) {
       return sent;
@@ -143,22 +138,19 @@ function gated(query: Query, run: Run): Query {
   };
 }
 
-function submit(own: Submittable, send: () => void, run: Run): void {
-  const [fail, finish] = [own.handleError.bind(own), own.handleReadyForQuery.bind(own)];
+/** Gives pg a view of the query, which reports success to `run` before the query learns of it. */
+function submit(own: Submittable, query: Query, run: Run): void {
   const cursor = own.cursor ?? own;
-  let isSent = false;
-  const sent = () =>
-    new Promise<void>((resolve, reject) => {
-      own.handleError = (error, ...rest) => {
+  let isTold = false;
+  const send = () =>
+    new Promise((handleReadyForQuery, reject) => {
+      // A cursor must see its error at once, or the server would wait for its Sync message.
+      const handleError = (error: unknown, wire: unknown) => {
+        isTold = true;
         reject(error);
-        fail(error, ...rest);
+        own.handleError(error, wire);
       };
-      own.handleReadyForQuery = (...values) => {
-        resolve();
-        finish(...values);
-      };
-      send();
-      isSent = true;
+      query(overriding(own, { handleReadyForQuery, handleError }));
     });
   const stop = (hasFailed: boolean) => {
     if (cursor.close !== undefined) {
@@ -167,21 +159,8 @@ function submit(own: Submittable, send: () => void, run: Run): void {
       own.destroy?.();
     }
   };
-  run(cursor.text ?? '', sent, stop).catch((error) => isSent || fail(error));
-}
-
-/** Begins a transaction, and returns whether a gateway has accepted its tickets. */
-async function beginWith(client: PgClient, begin: string, tickets: string[]): Promise<boolean> {
-  if (client.pipeline) {
-    return (await Promise.all([client.query(begin), presentLocally(client, tickets)]))[1];
-  }
-  if (client.connection?.parse === undefined) {
-    await client.query(begin);
-    return await presentLocally(client, tickets);
-  }
-  return await new Promise((resolve, reject) => {
-    client.query(new BeginWithTickets(begin, tickets), (error, rows) =>
-      error === null ? resolve(postgresAccepted(rows)) : reject(error),
-    );
-  });
+  run(cursor.text ?? '', send, stop).then(
+    (wire) => own.handleReadyForQuery(wire),
+    (error) => isTold || own.handleError(error),
+  );
 }

@@ -7,8 +7,8 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import { InvalidArgument } from '../errors.js';
-import type { Block, Driver, TransactionOptions } from './driver.js';
-import { Gate, type Run } from './gate.js';
+import { type Block, type Driver, type TransactionOptions, unsupported } from './driver.js';
+import { Gate, type Link, type Run } from './gate.js';
 import {
   alreadyInTransaction,
   beginning,
@@ -18,12 +18,12 @@ import {
   presentInPostgres,
 } from './sql.js';
 import { kindOf } from './statements.js';
-import { suspend, transactInLibrary } from './transact.js';
+import { type Begin, finishPast, inCallback } from './transact.js';
 
 export interface Sql {
   (...values: unknown[]): unknown;
   unsafe(text: string, values?: string[], options?: { prepare: boolean }): Promise<unknown>;
-  begin(mode: string, body: (sql: Sql) => Promise<void>): Promise<unknown>;
+  begin(mode: string, body: (sql: Sql) => Promise<unknown>): Promise<unknown>;
   /** Missing in a transaction and on a reserved connection. */
   end?: unknown;
   /** Only in a transaction of version 4 or later. */
@@ -50,7 +50,7 @@ export function postgresJs(sql: Sql): Driver {
     source: sql,
     async run(options, block) {
       checkPlainOptions(options);
-      await transactInPostgresJs(sql, options, block, async (view) => view);
+      return await transactInPostgresJs(sql, options, block);
     },
   };
 }
@@ -60,37 +60,43 @@ export async function transactInPostgresJs(
   sql: Sql,
   options: TransactionOptions,
   block: Block,
-  wrap: (view: object) => Promise<object>,
-): Promise<void> {
-  const mode = modeOf(options).replace(',', '');
-  const library = await suspend<Sql>((body) => sql.begin(mode, body));
-  const connection = new Connection(library.finished, library.transaction.rollback === undefined);
-  // Without `prepare`, parameters cost a round trip. The pool's `prepare: false` takes precedence.
-  const send = (text: string, values?: string[]) =>
-    connection.whileOpen(() =>
-      library.transaction.unsafe(text, values, values && { prepare: true }),
-    );
-  const gate = new Gate(
-    {
+  wrap?: (view: object) => Promise<object>,
+): Promise<unknown> {
+  const mode = modeOf(options).replaceAll(',', '');
+  const begin: Begin<Sql> = (body) => sql.begin(mode, body);
+  return await inCallback(begin, (transaction, finished) => {
+    if (!('handler' in transaction.unsafe(''))) {
+      throw unsupported('Postgres.js', 'handler');
+    }
+    const connection = new Connection(finished, transaction.rollback === undefined);
+    // Without `prepare`, parameters cost a round trip. The pool's `prepare: false` takes precedence.
+    const send = (text: string, values?: string[]) =>
+      connection.whileOpen(() => transaction.unsafe(text, values, values && { prepare: true }));
+    const link: Link = {
       isMysql: false,
       send,
       present: async (tickets) =>
         postgresAccepted(await send(presentInPostgres('$1'), [tickets.join(' ')])),
       inspect: (result) => ({ commands: commandsOf(result), isOpen: connection.isChained(result) }),
       confirm: () => connection.check(),
-    },
-    block,
-    beginning(options, false),
-  );
-  const view = new Views(gate.run, connection, block).of(library.transaction, true);
-  await transactInLibrary(gate, {
-    transaction: await wrap(view),
-    commit: async () => (connection.isAbandoned ? undefined : await library.commit()),
-    async rollback(error) {
-      await connection.settle();
-      await (connection.isAbandoned ? undefined : library.rollback(error));
-    },
+    };
+    const gate = new Gate(link, block, beginning(options, false));
+    const view = new Views(gate.run, connection, block).of(transaction, true);
+    return {
+      working: wrap
+        ? wrap(view).then((it) => gate.perform({ connection: it }))
+        : gate.perform({ connection: view, settle: pipelined }),
+      async finish(end, commits) {
+        await (commits || gate.drained().then(() => connection.settle()));
+        await finishPast(gate, async () => connection.isAbandoned || (await end()), commits);
+      },
+    };
   });
+}
+
+/** Postgres.js runs the queries of an array that a transaction's function returns. */
+function pipelined(returned: unknown): unknown {
+  return Array.isArray(returned) ? Promise.all(returned) : returned;
 }
 
 /** Returns the command tags of a result, which is a list of results for several statements. */
@@ -245,8 +251,7 @@ class Views {
     const work = isFunction ? (given as Method) : (sql: Method) => sql(...values);
     const body = async (sql: Sql) => {
       try {
-        const result = work(this.of(sql, false) as never);
-        return await (Array.isArray(result) ? Promise.all(result) : result);
+        return await pipelined(work(this.of(sql, false) as never));
       } finally {
         await this.#connection.settle();
         // Never return once the connection has closed. Postgres.js would then send `ROLLBACK TO`,

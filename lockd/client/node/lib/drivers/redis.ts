@@ -6,10 +6,11 @@
 
 import { NoGateway } from '../errors.js';
 import { checkOptions } from '../options.js';
-import { withoutTickets } from '../refusals.js';
-import { type Driver, type Emitter, NO_GATEWAY, Watch } from './driver.js';
+import { isRefusal, withoutTickets } from '../refusals.js';
+import { type Driver, type Emitter, NO_GATEWAY, unsupported, Watch } from './driver.js';
 
 export interface Ioredis extends Emitter {
+  status: string;
   options: { db?: number };
   /** Has the database that `select` chose. */
   condition?: { select: number } | null;
@@ -30,22 +31,27 @@ export interface NodeRedis extends Emitter {
   duplicate(options: object): NodeRedis;
   connect(): Promise<unknown>;
   sendCommand(words: string[]): Promise<unknown>;
-  destroy(): void;
+  /** Replaces `disconnect` from version 5 on. */
+  destroy?(): void;
+  disconnect(): Promise<void>;
 }
 
 export interface NodeRedisPool {
-  execute(work: (client: NodeRedis) => Promise<void>): Promise<void>;
+  execute(work: (client: NodeRedis) => Promise<unknown>): Promise<unknown>;
 }
 
 interface Copy {
   connection: Emitter & { connect(): Promise<unknown> };
   send: Send;
-  close(): void;
+  close(): unknown;
 }
 
 type Send = (command: string, ...words: string[]) => Promise<unknown>;
 
 export function ioredis(client: Ioredis): Driver {
+  if (client.status === 'ready' && client.condition?.select === undefined) {
+    throw unsupported('ioredis', 'condition.select');
+  }
   return copying(client, () => {
     const connection = client.duplicate({
       db: client.condition?.select ?? client.options.db ?? 0,
@@ -77,7 +83,8 @@ export function nodeRedis(client: NodeRedis): Driver {
     return {
       connection,
       send: (...words) => connection.sendCommand(words),
-      close: () => connection.isOpen && connection.destroy(),
+      close: () =>
+        connection.isOpen && (connection.destroy ?? connection.disconnect).call(connection),
     };
   });
 }
@@ -121,18 +128,27 @@ function copying(source: object, copy: () => Copy): Driver {
         const present = async () => {
           const tickets = block.tickets();
           if (tickets.some((it) => !shown.includes(it))) {
-            await presentInRedis(send, tickets);
+            await presentInRedis(send, tickets).catch(async (error) => {
+              // A refusal also removes the tickets of the outer blocks.
+              await (shown.length > 0 && presentInRedis(send, shown));
+              throw error;
+            });
             shown = tickets;
           }
         };
         block.checkLocks();
         await present();
-        await block.perform({ connection, present, hasTransaction: () => true });
-        // Replies arrive in order, so this waits for commands that the block did not await.
-        await send('PING');
+        const result = await block.perform({ connection, present, hasTransaction: () => true });
+        // A pipeline hides refusals in its result. Replies arrive in order, so if the tickets are
+        // still accepted, no command was stale, including those that the block did not await.
+        await (shown.length > 0 ? presentInRedis(send, shown) : send('PING')).catch((error) => {
+          block.checkLocks();
+          return isRefusal(error, 'FN001') ? Promise.reject(error) : send('PING');
+        });
         block.check();
+        return result;
       } finally {
-        close();
+        await close();
       }
     },
   };

@@ -21,7 +21,7 @@ export function modeOf(options: TransactionOptions): string {
   }
   const isReadOnly = options.readOnly === true || options.accessMode === 'read only';
   const parts = [level && `ISOLATION LEVEL ${level}`, isReadOnly && 'READ ONLY'];
-  return parts.filter(Boolean).join(', ');
+  return [...parts, options.deferrable === true && 'DEFERRABLE'].filter(Boolean).join(', ');
 }
 
 /** Returns the statements that begin a transaction. */

@@ -4,7 +4,7 @@ export type Kind =
   | 'begin'
   | 'commit'
   | 'rollback'
-  /** MySQL's `SET TRANSACTION`, which must precede the transaction that it describes. */
+  /** `SET TRANSACTION`, which precedes `BEGIN` in MySQL, and the first query in PostgreSQL. */
   | 'setup'
   /** A statement before which MySQL commits. */
   | 'definition'
@@ -22,11 +22,11 @@ const COMMON: [RegExp, Kind][] = [
   [/^(commit|end)( work| transaction)?( and( no)? chain)?$/, 'commit'],
   [/^(rollback|abort)( work| transaction)?( and( no)? chain)?$/, 'rollback'],
   [/^(begin(?! not atomic)|start transaction)( [a-z ,]*)?$/, 'begin'],
+  [/^set transaction [^;]*$/, 'setup'],
 ];
 
 const OF_MYSQL: [RegExp, Kind][] = [
   ...COMMON,
-  [/^set transaction /, 'setup'],
   [/^lock tables? /, 'table-lock'],
   [/^(create(?! (or replace )?temporary)|drop(?! temporary)|alter|rename|truncate) /, 'definition'],
 ];

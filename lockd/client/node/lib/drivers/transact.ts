@@ -1,7 +1,7 @@
 /** The course of a SQL block: from the checkout of a connection to its return. */
 
 import { InvalidArgument, LockdError } from '../errors.js';
-import type { Block, TransactionOptions } from './driver.js';
+import type { Block, TransactionOptions, Unit } from './driver.js';
 import { Gate, type Link, type Run } from './gate.js';
 import { beginning } from './sql.js';
 
@@ -15,99 +15,100 @@ export interface Checkout {
 }
 
 /** A library's call that runs a function in a transaction. */
-export type Begin<T> = (body: (transaction: T) => Promise<void>) => Promise<unknown>;
+export type Begin<T> = (
+  body: (transaction: T) => Promise<unknown>,
+  options?: object,
+) => Promise<unknown>;
 
-/** A library's transaction whose function waits for a decision. */
-export interface Suspended<T> {
-  transaction: T;
-  /** Settles when the library has ended the transaction. */
-  finished: Promise<unknown>;
-  commit(): Promise<void>;
-  /** Never rejects: if the rollback fails, the connection is closed. */
-  rollback(error: unknown): Promise<void>;
+/** The work in a library's transaction. `end` makes the library's callback return or throw. */
+interface Course {
+  working: Promise<unknown>;
+  finish(end: () => Promise<unknown>, commits: boolean): Promise<unknown>;
 }
 
 /** Runs a block on a connection, in a transaction of the ORM that `inOrm` begins, if given. */
 export async function transact(
   take: () => Promise<Checkout>,
   { options, block, isMysql }: { options: TransactionOptions; block: Block; isMysql: boolean },
-  inOrm?: (view: object) => Begin<object>,
-): Promise<void> {
+  inOrm?: (view: object) => Begin<Pick<Unit, 'connection' | 'settle'>>,
+): Promise<unknown> {
   const begin = beginning(options, isMysql);
   const { link, view, release } = await take();
   const gate = new Gate(link, block, begin);
-  let orm: Suspended<object> | undefined;
   try {
     const plain = view(gate.run);
     block.alias(plain);
-    orm = inOrm && (await suspend(inOrm(plain)));
-    await gate.perform(orm?.transaction ?? plain, { hasBegun: orm !== undefined, plain });
-    await finish(gate, () => orm?.commit() ?? gate.run('COMMIT', () => link.send('COMMIT')));
-  } catch (error) {
-    await orm?.rollback(error);
-    throw error;
+    if (inOrm !== undefined) {
+      return await inCallback(inOrm(plain), (unit) => ({
+        working: gate.perform({ ...unit, plain }),
+        finish: (end) =>
+          end().catch((error) => {
+            throw gate.commitError instanceof LockdError ? gate.commitError : error;
+          }),
+      }));
+    }
+    const result = await gate.perform({ connection: plain, plain }, false);
+    await gate.run('COMMIT', () => link.send('COMMIT'));
+    return result;
   } finally {
-    const rollback = gate.close() ? link.send('ROLLBACK') : Promise.resolve();
-    release(await rollback.then(() => true).catch(() => false));
+    // An ORM that leaves a statement in flight has timed out, so its connection is closed.
+    await (inOrm ? undefined : gate.drained());
+    const rollback = gate.close() && !gate.isBusy ? link.send('ROLLBACK') : Promise.resolve();
+    release(await rollback.then(() => !gate.isBusy).catch(() => false));
   }
 }
 
-/** Runs a block in a transaction whose `BEGIN` and `COMMIT` the library sends by itself. */
-export async function transactInLibrary(
-  gate: Gate,
-  library: Pick<Suspended<object>, 'transaction' | 'commit' | 'rollback'>,
-): Promise<void> {
-  try {
-    await gate.perform(library.transaction, { hasBegun: true });
-    await gate.run('COMMIT', library.commit);
-  } catch (error) {
-    await library.rollback(error);
-    throw error;
-  } finally {
-    gate.close();
-  }
-}
-
-async function finish(gate: Gate, commit: () => Promise<unknown>): Promise<void> {
-  try {
-    await commit();
-  } catch (error) {
-    throw gate.commitError instanceof LockdError ? gate.commitError : error;
-  }
+/** Ends a transaction whose `COMMIT` or `ROLLBACK` the library sends past the gate. */
+export function finishPast(gate: Gate, end: () => Promise<unknown>, commits: boolean) {
+  // The library returns the work's result, which the gate must not take for that of `COMMIT`.
+  const send = async () => void (await end());
+  const ended = commits ? gate.run('COMMIT', send) : gate.drained().then(send);
+  return ended.finally(() => gate.close());
 }
 
 /**
- * Begins a library's transaction, and returns while its function waits.
+ * Runs the work in a library's transaction callback, and returns when both have ended.
  *
- * If the library ends the transaction meanwhile, the function never returns. Postgres.js 3 would
+ * If the library ends the transaction first, the callback never returns. Postgres.js 3 would
  * otherwise send its `COMMIT` or `ROLLBACK` on a connection that it has given to another caller.
  */
-export function suspend<T>(begin: Begin<T>): Promise<Suspended<T>> {
-  return new Promise((begun, failed) => {
-    let isFinished = false;
+export async function inCallback<T>(
+  begin: Begin<T>,
+  enter: (transaction: T, finished: Promise<unknown>) => Course,
+): Promise<unknown> {
+  let leave: ((working: Promise<unknown>) => void) | undefined;
+  let finished: Promise<unknown>;
+  const { working, finish } = await new Promise<Course>((entered, failed) => {
     const body = (transaction: T) =>
-      new Promise<void>((resolve, reject) => {
-        const end = async (decide: () => void) => {
-          if (!isFinished) {
-            decide();
-          }
-          await finished;
-        };
-        // The library may call this function before `begin` has returned.
-        queueMicrotask(() =>
-          begun({
-            transaction,
-            finished,
-            commit: () => end(resolve),
-            rollback: (error) => end(() => reject(error)).catch(() => {}),
-          }),
-        );
+      new Promise((resolve) => {
+        leave = resolve;
+        entered(enter(transaction, finished));
       });
-    const finished = Promise.resolve(begin(body)).finally(() => {
-      isFinished = true;
+    finished = Promise.resolve(begin(body)).finally(() => {
+      leave = undefined;
     });
     finished.catch(failed);
   });
+  const end = (ending: () => Promise<unknown>) => () => {
+    leave?.(ending());
+    return finished;
+  };
+  try {
+    const result = await working;
+    return (
+      (await finish(
+        end(() => working),
+        true,
+      )) ?? result
+    );
+  } catch (error) {
+    // If the rollback fails, the connection is closed.
+    await finish(
+      end(() => Promise.reject(error)),
+      false,
+    ).catch(() => {});
+    throw error;
+  }
 }
 
 /** Returns a view of `target` in which `members` replace its own. */

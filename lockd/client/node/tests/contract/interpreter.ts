@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { type Client, type Database, type Lock, LockdError } from 'lockd';
 import { breakLock } from '../cell.js';
-import type { Library, Server } from './libraries.js';
+import { type Library, reuse, type Server } from './libraries.js';
 import type { Rival } from './rival.js';
 
 export interface Setting {
@@ -105,6 +105,18 @@ export class Run {
       case 'put':
       case 'batch':
         return await this.#insert(on, rows);
+      case 'reuse':
+        this.#checkConnection();
+        return await reuse(
+          this.#setting,
+          on,
+          this.#table,
+          rows.map((row) => this.#base + row),
+        );
+      case 'fail':
+        return await (client === undefined
+          ? this.#savepoint(on, inner, true)
+          : this.#fail(on, inner));
       case 'try':
       case 'late':
         return await this.#attempt(() => this.#insert(on, rows));
@@ -167,6 +179,22 @@ export class Run {
         throw error;
       }
     });
+  }
+
+  async #fail(on: Database, steps: Step[]): Promise<void> {
+    // The direct run's savepoint fails in a transaction that has failed or ended.
+    if (this.recordsAtFailure !== undefined || this.#setting.library.isOverAfterEnd) {
+      await this.#query(on, 'SELECT 1');
+    }
+    const failure = new Error('the inner block fails');
+    const work = async (inside: unknown) => {
+      await this.#steps(steps, inside as Database);
+      this.recordsAtFailure ??= this.#records.length;
+      throw failure;
+    };
+    await this.#locked((lock) => lock.fenced(on, work)).catch(
+      (error) => error === failure || Promise.reject(error),
+    );
   }
 
   async #end(on: Database, how: 'commit' | 'rollback'): Promise<void> {

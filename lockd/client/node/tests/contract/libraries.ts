@@ -12,6 +12,7 @@ import pg from 'pg';
 import postgres from 'postgres';
 import postgres3 from 'postgres3';
 import { mysqlOptions, postgresUrl } from '../libraries.js';
+import { lowest } from '../lowest.js';
 
 export type Server = 'postgres' | 'mariadb';
 export type Rows = Record<string, unknown>[];
@@ -23,6 +24,8 @@ export interface Library<C = Database> {
   /** Runs `work` in a transaction, without lockd. */
   transaction(work: (connection: C) => Promise<void>): Promise<unknown>;
   query(on: C, text: string): Promise<Rows>;
+  /** Starts a statement with the placeholder `?`. Only the plain drivers have it. */
+  start?(on: C, text: string, values: number[]): Promise<unknown>;
   /** Releases the savepoint if `work` resolves, and otherwise rolls back to it. */
   savepoint(on: C, work: (connection: C) => Promise<void>): Promise<unknown>;
   /** Missing if the library ends a transaction in the middle only by SQL. */
@@ -58,16 +61,25 @@ export const LIBRARIES: Record<string, [Server, (port: number) => Library]> = {
     'postgres',
     (port) => erased(ofPostgresJs(postgres3(postgresUrl(port), QUIET) as never)),
   ],
+  'pg, lowest version': ['postgres', (port) => erased(ofPg(pgPool(port, lowest.pg)))],
+  'mysql2, lowest version': ['mariadb', (port) => erased(ofMysql(mysqlPool(port, lowest.mysql)))],
+  'knex, lowest version': [
+    'postgres',
+    (port) => erased(ofKnex('pg', postgresUrl(port), lowest.knex)),
+  ],
 };
 
 const QUIET = { max: 2, onnotice() {} };
 
-function pgPool(port: number): pg.Pool {
-  return new pg.Pool({ connectionString: postgresUrl(port), max: 2 }).on('error', () => {});
+export function pgPool(port: number, { Pool }: Pick<typeof pg, 'Pool'> = pg): pg.Pool {
+  return new Pool({ connectionString: postgresUrl(port), max: 2 }).on('error', () => {});
 }
 
-function mysqlPool(port: number): mysql.Pool {
-  const pool = mysql.createPool({ ...mysqlOptions(port), connectionLimit: 2 });
+export function mysqlPool(
+  port: number,
+  { createPool }: Pick<typeof mysql, 'createPool'> = mysql,
+): mysql.Pool {
+  const pool = createPool({ ...mysqlOptions(port), connectionLimit: 2 });
   // The direct run's transactions after an own commit need this level too.
   pool.pool.on('connection', (connection) => {
     connection.query('SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED', () => {});
@@ -77,7 +89,12 @@ function mysqlPool(port: number): mysql.Pool {
 
 function ofPg(pool: pg.Pool): Library<pg.PoolClient> {
   const query = async (on: pg.PoolClient, text: string) => (await on.query(text)).rows;
-  return { ...bySql(() => pool.connect(), query), pool, close: () => pool.end() };
+  return {
+    ...bySql(() => pool.connect(), query),
+    pool,
+    start: (on, text, values) => on.query(text.replace('?', '$$1'), values),
+    close: () => pool.end(),
+  };
 }
 
 function ofMysql(pool: mysql.Pool): Library<mysql.PoolConnection> {
@@ -85,13 +102,18 @@ function ofMysql(pool: mysql.Pool): Library<mysql.PoolConnection> {
   return {
     ...bySql(() => pool.getConnection(), query),
     pool,
+    start: (on, text, values) => on.query(text, values),
     end: (on, how) => on[how](),
     close: () => pool.end(),
   };
 }
 
-function ofKnex(client: string, connection: string | object): Library<knex.Knex.Transaction> {
-  const pool = knex({ client, connection, pool: { min: 0, max: 2 }, log: { warn() {} } });
+function ofKnex(
+  client: string,
+  connection: string | object,
+  create = knex,
+): Library<knex.Knex.Transaction> {
+  const pool = create({ client, connection, pool: { min: 0, max: 2 }, log: { warn() {} } });
   // knex settles at an own commit, while the work still runs.
   const whole = async (on: knex.Knex, work: (on: knex.Knex.Transaction) => Promise<void>) => {
     let working: Promise<void> | undefined;
@@ -197,4 +219,30 @@ function savepointBy<C>(query: Library<C>['query']): Library<C>['savepoint'] {
 /** The interpreter passes connections around without knowing their type. */
 function erased<C>(library: Library<C>): Library {
   return library as unknown as Library;
+}
+
+/** Inserts each id by a statement of its own, from one array that is overwritten after the call. */
+export async function reuse(
+  { library, server }: { library: Library; server: Server },
+  on: Database,
+  table: string,
+  ids: number[],
+): Promise<void> {
+  const [text, values, started] = [
+    `INSERT INTO ${table} VALUES (?)`,
+    [0],
+    [] as Promise<unknown>[],
+  ];
+  for (const id of ids) {
+    values[0] = id;
+    started.push(
+      library.start?.(on, text, values) ?? library.query(on, text.replace('?', `${id}`)),
+    );
+    // Only a connection of mysql2 always reads its parameters during the call.
+    if (!library.start || server === 'postgres' || on === library.pool) {
+      await started.at(-1);
+    }
+  }
+  values[0] = 99;
+  await Promise.all(started);
 }

@@ -1,0 +1,194 @@
+/** The calling conventions of each library, and its lowest version, inside `fenced`. */
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import { setImmediate as nextTurn } from 'node:timers/promises';
+import { sql as drizzleSql } from 'drizzle-orm';
+import { Redis } from 'ioredis';
+import knex, { type Knex } from 'knex';
+import type { Lock } from 'lockd';
+import mysql from 'mysql2/promise';
+import postgres from 'postgres';
+import { breakLock, client } from './cell.js';
+import { servers } from './databases.js';
+import { mysqlOptions, pgPool, postgresUrl } from './libraries.js';
+import { lowest } from './lowest.js';
+import { atEnd } from './programs.js';
+
+const own = await client();
+const ports = await servers();
+const url = postgresUrl(ports.postgres);
+const [pool, mysqlPool] = [pgPool(ports.postgres), mysql.createPool(mysqlOptions(ports.mariadb))];
+const orm = knex({ client: 'pg', connection: url, log: { warn() {} } });
+atEnd(() => Promise.all([pool.end(), mysqlPool.end(), orm.destroy()]));
+let lastItem = 0;
+
+const locked = <T>(work: (lock: Lock) => Promise<T>) =>
+  own.withLock(`items/${++lastItem}`, {}, work);
+const isStored = async (id: number) => (await orm('items').where({ id })).length === 1;
+
+test('a waiting statement keeps the values that it was called with', async () => {
+  class Counter {
+    #count = 1;
+    advance() {
+      this.#count += 1;
+    }
+    toSqlString() {
+      return `${this.#count}`;
+    }
+  }
+  const [day, bytes, list, counter] = [new Date(2030, 0, 1), Buffer.from('a'), [1], new Counter()];
+  const work = async (db: mysql.PoolConnection) => {
+    const sql = 'SELECT DAY(?), HEX(?), ?, ?';
+    const options = { sql, values: [day, bytes, list, counter], rowsAsArray: true };
+    const results = Promise.all([db.query('DO 0'), db.query(options)]);
+    day.setDate(2);
+    bytes.fill(0);
+    list[0] = 2;
+    counter.advance();
+    options.sql = 'SELECT 0';
+    return (await results)[1][0];
+  };
+  assert.deepEqual(await locked((lock) => lock.fenced(mysqlPool, work)), [[1, '61', 1, 1]]);
+});
+
+test('Postgres.js runs a returned array of queries, also in an inner block', async (test) => {
+  for (const sql of [postgres(url), lowest.postgres(url) as never]) {
+    test.after(() => sql.end());
+    const [outer, inner] = [++lastItem, ++lastItem];
+    const put = (id: number) => (tx: postgres.TransactionSql) => [
+      tx`INSERT INTO items VALUES (${id})`,
+    ];
+    await locked((lock) => lock.fenced(sql, put(outer)));
+    await locked((lock) => lock.fenced(sql, (tx) => lock.fenced(tx, put(inner))));
+    assert.deepEqual([await isStored(outer), await isStored(inner)], [true, true]);
+  }
+});
+
+const CHAINS: Record<string, (trx: Knex.Transaction, id: number) => unknown> = {
+  'is returned': (trx, id) => trx('items').insert({ id }, 'id').then(trx.commit, trx.rollback),
+  'is not returned': (trx, id) => {
+    trx('items')
+      .insert({ id }, 'id')
+      .then(
+        (it) => trx.commit(it),
+        (it) => trx.rollback(it),
+      );
+  },
+  'begins with other work': (trx, id) => {
+    isStored(id)
+      .then(() => trx('items').insert({ id }, 'id'))
+      .then(trx.commit, trx.rollback);
+  },
+};
+for (const [how, chain] of Object.entries(CHAINS)) {
+  test(`knex reports the commit or rollback of a chain that ${how}`, async () => {
+    const id = ++lastItem;
+    const put = () => locked((lock) => lock.fenced(orm, (trx) => chain(trx, id)));
+    assert.deepEqual(await put(), [{ id }]);
+    await assert.rejects(put, { code: '23505' });
+  });
+}
+
+test('a timeout of knex ends the block while its row is still locked', async () => {
+  const select = (trx: Knex) => trx('counters').where({ id: 1 }).forUpdate();
+  await orm.transaction(async (rival) => {
+    await select(rival);
+    const job = locked((lock) => lock.fenced(orm, (trx) => select(trx).timeout(50)));
+    await assert.rejects(job, { name: 'KnexTimeoutError' });
+    assert.deepEqual((await own.who(`items/${lastItem}`)).holders, []);
+  });
+});
+
+test('a timeout of mysql2 reaches the work while the server is still busy', async () => {
+  const [rival, sql] = [await mysqlPool.getConnection(), "DO GET_LOCK('busy', 3600)"];
+  await rival.query(sql);
+  await locked((lock) =>
+    lock.fenced(mysqlPool, async (db) => {
+      await assert.rejects(db.query({ sql, timeout: 50 }), /inactivity timeout/);
+      rival.destroy();
+    }),
+  );
+});
+
+test('the first statement of a block can set the isolation level', async () => {
+  const work = async (trx: Knex) => {
+    await trx.raw('SET TRANSACTION ISOLATION LEVEL SERIALIZABLE');
+    await trx('items').insert({ id: lastItem });
+    return (await trx.raw('SHOW transaction_isolation')).rows[0].transaction_isolation;
+  };
+  assert.equal(await locked((lock) => lock.fenced(orm, work)), 'serializable');
+});
+
+test('a refused pipeline is not reported as committed', async (test) => {
+  const shared = new Redis(ports.redis, '127.0.0.1');
+  test.after(() => shared.disconnect());
+  const lock = await own.lock('orders/1');
+  const job = lock.fenced(shared, async (db) => {
+    await breakLock(lock.name, '--now');
+    await own.withLock(lock.name, {}, (next) => next.fenced(shared, () => {}));
+    await db.pipeline().incr('order:1').exec();
+  });
+  await assert.rejects(job, { name: 'LockLost', outcome: 'unknown' });
+});
+
+test('the lowest versions of the Redis clients write once and return', async (test) => {
+  const ioredis = new lowest.Redis(ports.redis, '127.0.0.1');
+  const redis = lowest.redis.createClient({ url: `redis://127.0.0.1:${ports.redis}` });
+  await redis.connect();
+  test.after(() => Promise.all([ioredis.disconnect(), redis.disconnect()]));
+  await using lock = await own.lock('orders/2');
+  assert.equal(await lock.fenced(ioredis, (db) => db.incr('order:2')), 1);
+  assert.equal(await lock.fenced(redis, (db) => db.incr('order:2')), 2);
+});
+
+test("the lowest version of pg does not commit the caller's transaction", async (test) => {
+  const single = new lowest.pg.Client(url);
+  await single.connect();
+  test.after(() => single.end());
+  const job = () => locked((lock) => lock.fenced(single, () => {}));
+  await job();
+  await single.query('BEGIN');
+  await assert.rejects(job, /already in one/);
+});
+
+test('the lowest version of Drizzle commits and rolls back', async () => {
+  for (const commits of [true, false]) {
+    const job = locked((lock) =>
+      lock.fenced(lowest.drizzle(pool), async (tx) => {
+        await tx.execute(drizzleSql.raw(`INSERT INTO items VALUES (${lastItem})`));
+        return commits || tx.rollback();
+      }),
+    );
+    await (commits ? job : assert.rejects(job, /Rollback/));
+    assert.equal(await isStored(lastItem), commits);
+  }
+});
+
+test('a generator is refused, also behind another decorator', async () => {
+  async function* rows() {
+    yield assert.fail('it ran');
+  }
+  assert.throws(() => own.locked('rows')(rows), /generator/);
+  await assert.rejects(
+    own.locked('rows')(async () => rows()),
+    /generator/,
+  );
+  await assert.rejects(own.withLock('rows', {}, rows), /generator/);
+});
+
+test('each place that splits a transaction gets one warning', async () => {
+  const warnings: string[] = [];
+  process.on('warning', (it) => warnings.push(it.message));
+  const places = [
+    (lock: Lock) => lock.fenced(pool, () => 1),
+    (lock: Lock) => lock.fenced(pool, () => 2),
+  ];
+  for (const place of [...places, ...places]) {
+    // Code that is compiled for ES2016 awaits in this way.
+    const work = () => new Promise((resolve) => locked(place).then((it) => resolve(it)));
+    await locked((lock) => lock.fenced(pool, work));
+  }
+  await nextTurn();
+  assert.equal(warnings.filter((it) => it.includes("nesting: 'context'")).length, 2);
+});
