@@ -7,6 +7,9 @@ use lockd_fence::limits::TICKETS_PER_SESSION_MAX;
 /// Most guard rules in one configuration.
 pub const GUARD_RULES_MAX: usize = 1000;
 
+/// Most tickets of one Redis connection or HTTP request.
+pub const TICKETS_WITHOUT_SQL_MAX: usize = 16;
+
 /// Most client connections served at once; further ones wait.
 pub const CONNECTIONS_DEFAULT: usize = 2000;
 
@@ -123,13 +126,13 @@ pub const LOGIN_HOLD_OUTAGE_MAX: Duration = Duration::from_secs(60);
 pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes buffered per direction of a relayed connection.
-pub const RELAY_BUFFER_BYTES: usize = 32 * 1024;
+pub const RELAY_BUFFER_BYTES: usize = 44 * 1024;
 
 /// Bytes buffered per direction of a Redis connection until it has needed more at once.
 pub const FIRST_BUFFER_BYTES: usize = 1024;
 
 /// How much of a statement's text is inspected, bytes. A longer statement cannot present a ticket.
-pub const STATEMENT_LOOK_BYTES: usize = 16 * 1024;
+pub const STATEMENT_LOOK_BYTES: usize = 42 * 1024;
 
 /// Longest start-up packet of a PostgreSQL client, bytes (the server's own limit).
 pub const STARTUP_PACKET_BYTES_MAX: usize = 10_000;
@@ -481,7 +484,7 @@ const _: () = assert!(STATEMENT_LOOK_BYTES + 1024 < RELAY_BUFFER_BYTES);
 const _: () = assert!(COMMAND_LOOK_BYTES + 1024 < RELAY_BUFFER_BYTES);
 const _: () = assert!(REPLY_LOOK_BYTES < RELAY_BUFFER_BYTES);
 const _: () = assert!(
-    TICKETS_PER_SESSION_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 16) + 64
+    TICKETS_WITHOUT_SQL_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 16) + 64
         < COMMAND_LOOK_BYTES
 );
 const _: () = assert!(
@@ -489,7 +492,7 @@ const _: () = assert!(
         < STATEMENT_LOOK_BYTES
 );
 const _: () = assert!(
-    TICKETS_PER_SESSION_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 1)
+    TICKETS_WITHOUT_SQL_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 1)
         < HTTP_BUFFER_BYTES
 );
 const _: () = assert!(OPENING_BYTES_MAX <= STATEMENT_LOOK_BYTES);

@@ -157,6 +157,16 @@ impl Telemetry {
         }
     }
 
+    /// Counts one transaction that runs under a ticket.
+    pub fn count_fenced_transaction(&self) {
+        self.metrics.fenced_transactions.inc();
+    }
+
+    /// Counts the connections of old holders that an admission has ended.
+    pub fn count_ended_connections(&self, count: u64) {
+        self.metrics.ended_connections.inc_by(count);
+    }
+
     /// Counts a refusal, and logs it unless many of its kind were logged just now.
     pub(crate) fn refused(&self, who: &Who, refused: Refused<'_>) {
         let rules = self.rules();

@@ -11,6 +11,7 @@ pub mod order;
 pub mod refusal;
 pub mod set;
 pub mod tickets;
+mod verified;
 pub mod verifiers;
 
 #[cfg(feature = "sim")]

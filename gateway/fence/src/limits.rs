@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-/// Most tickets that one session may carry at once.
-pub const TICKETS_PER_SESSION_MAX: usize = 16;
+/// Most tickets that one session or transaction may carry at once: as many as one acquisition can
+/// hold locks.
+pub const TICKETS_PER_SESSION_MAX: usize = 64;
 
 /// Maximum number of times that one admission queries the cell, after which it fails as
 /// unavailable.

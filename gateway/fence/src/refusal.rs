@@ -4,7 +4,7 @@
 use lockd_protocol::ticket::TicketError;
 use lockd_protocol::types::{LockName, Token};
 
-use crate::set::VerifiedTicket;
+use crate::verified::VerifiedTicket;
 
 /// The number of presented locks that an `FN002` message names.
 const LOCKS_NAMED_MAX: usize = 4;
@@ -129,6 +129,19 @@ pub enum BadTicket {
 }
 
 impl Refusal {
+    /// The refusal of a session ticket by a gateway with neither `fence_connections` nor a rule.
+    pub const UNFENCED_CONNECTION: Refusal = Refusal::Misplaced(
+        "a ticket for the whole connection would protect nothing; set `fence_connections = true` \
+         in the gateway's configuration, or present the ticket in each transaction",
+    );
+
+    /// Returns the message for SQL clients. It ends with the code, because some drivers report no
+    /// SQLSTATE.
+    #[must_use]
+    pub fn with_code(&self) -> String {
+        format!("{self} ({})", self.code())
+    }
+
     /// Returns the refusal's code, which serves as an SQLSTATE and as the `code` of an HTTP problem
     /// document.
     #[must_use]

@@ -1,17 +1,8 @@
 //! The set of tickets that a session has presented: one token per lock, sorted by lock name.
 
-use lockd_protocol::types::{LockName, Token};
-
 use super::refusal::{BadTicket, Refusal};
 use crate::limits::TICKETS_PER_SESSION_MAX;
-
-/// The lock and token of a verified ticket.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct VerifiedTicket {
-    pub lock: LockName,
-    /// The fencing token with which the lock was granted.
-    pub token: Token,
-}
+pub use crate::verified::VerifiedTicket;
 
 /// The tickets of a session. A session carries all of them or none: it may write only while
 /// every one of them is current.
@@ -60,6 +51,8 @@ impl TicketSet {
 
 #[cfg(test)]
 mod tests {
+    use lockd_protocol::types::{LockName, Token};
+
     use super::*;
 
     fn presented(lock: &str, token: u64) -> VerifiedTicket {

@@ -14,7 +14,7 @@ use crate::verifiers::Verifiers;
 /// [`Refusal::BadTicket`] for the first invalid ticket; [`Refusal::Stale`] as in
 /// [`TicketSet::new`].
 pub fn read(verifiers: &Verifiers, text: &str) -> Result<TicketSet, Refusal> {
-    let verified = words(text)?
+    let verified = words(text, TICKETS_PER_SESSION_MAX)?
         .into_iter()
         .map(|text| {
             let ticket = verifiers.verify(text)?;
@@ -35,11 +35,10 @@ pub fn read(verifiers: &Verifiers, text: &str) -> Result<TicketSet, Refusal> {
 /// Splits `text` into tickets at whitespace.
 ///
 /// # Errors
-/// [`Refusal::BadTicket`] if there are too many.
-pub fn words(text: &str) -> Result<Vec<&str>, Refusal> {
+/// [`Refusal::BadTicket`] if there are more than `most`.
+pub fn words(text: &str, most: usize) -> Result<Vec<&str>, Refusal> {
     let presented = text.split_ascii_whitespace().count();
-    if presented > TICKETS_PER_SESSION_MAX {
-        let most = TICKETS_PER_SESSION_MAX;
+    if presented > most {
         return Err(Refusal::BadTicket(BadTicket::TooMany { presented, most }));
     }
     Ok(text.split_ascii_whitespace().collect())

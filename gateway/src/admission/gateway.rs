@@ -16,6 +16,7 @@ use crate::admission::steps::{self, Answer, Fence};
 use crate::admission::sweep::{self, Marks};
 use crate::config::{Config, Policy, Upstream};
 use crate::fence::continuity::Term;
+use crate::fence::limits::TICKETS_PER_SESSION_MAX;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::LOGIN_HOLD;
@@ -47,6 +48,8 @@ pub trait Fenced: Sized + Send + Sync + 'static {
     /// How many connections are accepted beyond `connections`. If there are any, the backend has to
     /// limit its sessions itself.
     const SPARE_CONNECTIONS: usize = 0;
+    /// Most tickets that one session may carry.
+    const TICKETS_MAX: usize = TICKETS_PER_SESSION_MAX;
 
     /// Returns this server's section of the configuration, or `None` if another kind of server is
     /// configured.
@@ -202,6 +205,12 @@ impl<S: Fenced> Gateway<S> {
     #[must_use]
     pub fn admin(&self) -> &S::Admin {
         &self.admin
+    }
+
+    /// Whether the configuration has any guard rule.
+    #[must_use]
+    pub fn has_rules(&self) -> bool {
+        !self.locks.is_empty()
     }
 
     /// Serves clients until the future is dropped.

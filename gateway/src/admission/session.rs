@@ -77,7 +77,8 @@ impl<W: Writer> Session<W> {
     /// forwarded until this returns. After a refusal the session carries no tickets, because its
     /// next writes are not meant for the previous ones.
     pub(crate) async fn show(&mut self, text: &str) -> Result<(), Refusal> {
-        let refusal = match self.gateway.tickets.read(text).await {
+        let most = W::Server::TICKETS_MAX;
+        let refusal = match self.gateway.tickets.read_at_most(text, most).await {
             Ok(set) if set.is_empty() => return self.unregister().await,
             Ok(set) => match self.writer.register(&self.gateway, &set).await {
                 Ok(()) => {

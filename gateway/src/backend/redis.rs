@@ -76,6 +76,7 @@ impl Fenced for Redis {
     type Admin = Arc<Admin>;
 
     const KIND: &'static str = "redis";
+    const TICKETS_MAX: usize = crate::limits::TICKETS_WITHOUT_SQL_MAX;
 
     fn section(upstream: &Upstream) -> Option<&RedisConfig> {
         match upstream {

@@ -47,6 +47,8 @@ pub struct MysqlConfig {
     pub allow_superusers: bool,
     /// Whether older tokens are shut out as soon as their lock is granted again.
     pub eager: bool,
+    /// Whether a session ticket fences all work of its connection, and not only guarded tables.
+    pub fence_connections: bool,
     /// The size of each of the gateway's pools of admin connections to the database server.
     pub admin_connections: usize,
     pub guards: Vec<TableRule>,
@@ -80,6 +82,8 @@ pub(super) struct Raw {
     allow_superusers: bool,
     #[serde(default)]
     eager: bool,
+    #[serde(default)]
+    fence_connections: bool,
     admin_connections: Option<usize>,
 }
 
@@ -131,6 +135,7 @@ impl Raw {
             ca: section.authorities(dir, tls, ca)?,
             allow_superusers: self.allow_superusers,
             eager: self.eager,
+            fence_connections: self.fence_connections,
             admin_connections: section.admin_connections(self.admin_connections)?,
             guards: section.table_rules(guards, |table, guard| {
                 table_rule(table, guard, database.as_deref())

@@ -90,6 +90,8 @@ pub struct PostgresConfig {
     pub mode: FenceMode,
     /// Whether older tokens are shut out as soon as their lock is granted again.
     pub eager: bool,
+    /// Whether a session ticket fences all work of its connection, and not only guarded tables.
+    pub fence_connections: bool,
     /// The access that sessions without a current ticket have to objects that no trigger guards.
     pub unguarded: Unguarded,
     /// The pooler that clients' sessions pass through, if any.
@@ -128,6 +130,8 @@ pub(super) struct Raw {
     mode: FenceMode,
     #[serde(default)]
     eager: bool,
+    #[serde(default)]
+    fence_connections: bool,
     #[serde(default)]
     unguarded: Unguarded,
     pooler: Option<RawPooler>,
@@ -219,6 +223,7 @@ impl Raw {
             policy,
             mode: self.mode,
             eager: self.eager,
+            fence_connections: self.fence_connections,
             unguarded: self.unguarded,
             pooler: self.pooler.map(|pooler| pooler.check(dir)).transpose()?,
             guards: section.table_rules(guards, |table, guard| {

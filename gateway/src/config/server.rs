@@ -166,7 +166,7 @@ impl Section {
         }
     }
 
-    /// Parses each guard rule with `read`. Requires at least one rule, and at most one per table.
+    /// Parses each guard rule with `read`. Allows at most one rule per table.
     pub(super) fn table_rules(
         self,
         guards: &[RawGuard],
@@ -184,10 +184,6 @@ impl Section {
                 return wrong("guard.table", format!("{rule} has two rules; keep one"));
             }
             rules.push(rule);
-        }
-        if rules.is_empty() {
-            let reason = "no table is under guard: add [[guard]] with `table` and `lock`";
-            return wrong("guard", reason);
         }
         Ok(rules)
     }

@@ -16,6 +16,7 @@ use serde::Deserialize;
 use tokio::sync::watch;
 
 use crate::config::ConfigError;
+use crate::fence::limits::TICKETS_PER_SESSION_MAX;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::fence::tickets;
@@ -60,9 +61,16 @@ impl Tickets {
         match self {
             Tickets::Signed(keys) => keys.borrow().read(text),
             Tickets::Confirmed(witness) => {
-                TicketSet::new(confirm(witness.as_ref(), &tickets::words(text)?).await?)
+                let words = tickets::words(text, TICKETS_PER_SESSION_MAX)?;
+                TicketSet::new(confirm(witness.as_ref(), &words).await?)
             }
         }
+    }
+
+    /// Like [`Tickets::read`], but refuses more than `most` tickets.
+    pub(crate) async fn read_at_most(&self, text: &str, most: usize) -> Result<TicketSet, Refusal> {
+        tickets::words(text, most)?;
+        self.read(text).await
     }
 }
 

@@ -68,6 +68,8 @@ pub(crate) struct Metrics {
     admissions: Family<OutcomeLabel, Histogram>,
     /// How often the gateway has terminated stale writers that blocked an admission.
     pub(crate) evictions: Counter,
+    pub(super) fenced_transactions: Counter,
+    pub(super) ended_connections: Counter,
     refusals: Family<RefusalLabels, Counter>,
     eager: Histogram,
     /// The number of marks that remained in the fence after the last complete cleanup of old marks.
@@ -126,6 +128,8 @@ impl Metrics {
             sessions: Gauge::default(),
             admissions: Family::new_with_constructor(times),
             evictions: Counter::default(),
+            fenced_transactions: Counter::default(),
+            ended_connections: Counter::default(),
             refusals: Family::default(),
             eager: times(),
             marks: Gauge::default(),
@@ -144,6 +148,7 @@ impl Metrics {
             quarantined: Gauge::default(),
         };
         metrics.register();
+        metrics.register_use();
         metrics.register_limit();
         metrics.register_sweep();
         if kind == "http" {
@@ -211,6 +216,18 @@ impl Metrics {
         let help = "Whether the fence has a hole that stale writes could pass, so that the gateway \
                     refuses clients; see `gateway check`";
         all.register("fence_open", help, self.fence_open.clone());
+    }
+
+    fn register_use(&mut self) {
+        let all = &mut self.registry;
+        let help = "SQL transactions that ran under a ticket";
+        all.register(
+            "fenced_transactions",
+            help,
+            self.fenced_transactions.clone(),
+        );
+        let help = "SQL connections of old holders that were ended to admit a newer holder";
+        all.register("ended_connections", help, self.ended_connections.clone());
     }
 
     fn register_limit(&mut self) {

@@ -17,6 +17,7 @@ use super::upstream::Target;
 use crate::config::{Config, HttpConfig, Policy};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
+use crate::limits::TICKETS_WITHOUT_SQL_MAX;
 use crate::lock_service::Cell;
 use crate::lock_service::tickets::Tickets;
 use crate::net::listen::Peer;
@@ -134,7 +135,12 @@ impl Proxy {
         let set = match head::tickets(&parts.headers)? {
             // A non-ASCII ticket header is replaced by `?`, which verification refuses as a
             // malformed ticket.
-            Some(value) => self.tickets.read(value.to_str().unwrap_or("?")).await?,
+            Some(value) => {
+                let text = value.to_str().unwrap_or("?");
+                self.tickets
+                    .read_at_most(text, TICKETS_WITHOUT_SQL_MAX)
+                    .await?
+            }
             None => TicketSet::default(),
         };
         if writes && self.check_cover(parts, &set)? {

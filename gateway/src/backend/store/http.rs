@@ -22,7 +22,7 @@ use crate::admission::eager::EagerFence;
 use crate::admission::{accept, sweep};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
-use crate::limits::{HTTP_BODY_TIMEOUT, VALUE_BYTES_MAX};
+use crate::limits::{HTTP_BODY_TIMEOUT, TICKETS_WITHOUT_SQL_MAX, VALUE_BYTES_MAX};
 use crate::lock_service::tickets::Tickets;
 use crate::net::h1;
 use crate::net::listen::{Entrance, Peer};
@@ -176,7 +176,9 @@ impl Service {
             // ticket.
             text.push_str(value.to_str().unwrap_or("?"));
         }
-        self.tickets.read(&text).await
+        self.tickets
+            .read_at_most(&text, TICKETS_WITHOUT_SQL_MAX)
+            .await
     }
 
     fn check_cover(&self, key: &str, presented: &TicketSet) -> Result<(), Refusal> {

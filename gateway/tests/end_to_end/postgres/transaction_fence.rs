@@ -70,7 +70,7 @@ async fn a_stale_refusal_names_the_lock_and_both_tokens() {
             error.message(),
             format!(
                 "stale ticket: lock \"orders/42 ü\" was shown with token {token}, the fence needs \
-                 {} or higher",
+                 {} or higher (FN001)",
                 token + 1
             )
         );

@@ -78,7 +78,7 @@ pub(crate) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
         }
         other => other.hint(),
     };
-    let text = format!("{refusal}. {hint}");
+    let text = format!("{refusal}. {hint} ({})", refusal.code());
     packet::error(sequence, FENCE, refusal.code(), &text)
 }
 

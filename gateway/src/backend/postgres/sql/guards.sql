@@ -225,8 +225,8 @@ begin
      order by s.lock limit 1;
   end if;
   if found then
-    raise exception 'stale ticket: lock "%" was shown with token %, the fence needs % or higher',
-        gone.lock, gone.shown, gone.needed
+    raise exception 'stale ticket: lock "%" was shown with token %, the fence needs % or higher '
+        '(FN001)', gone.lock, gone.shown, gone.needed
       using errcode = 'FN001', schema = at_schema, table = at_table,
         detail = format('lock=%s token_shown=%s token_needed=%s',
           gone.lock, gone.shown, gone.needed),
@@ -240,7 +240,7 @@ begin
     select from unnest(split_part(told, ' ', 1)::uuid[]) p (pass)
      where not exists (select from fence.epoch e where e.pass = p.pass))
   then
-    raise exception 'the ticket was presented after this transaction took its snapshot'
+    raise exception 'the ticket was presented after this transaction took its snapshot (FN005)'
       using errcode = 'FN005', schema = at_schema, table = at_table,
         hint = 'Under REPEATABLE READ and SERIALIZABLE, present the ticket before the first query.';
   end if;
@@ -251,7 +251,7 @@ begin
      and not exists (select from fence.hw h where h.lock = w.lock and h.token > 0) limit 1;
   if found then
     raise exception 'stale ticket: lock "%" was shown with token %, which the lock service does '
-        'not grant any more',
+        'not grant any more (FN001)',
         gone.lock, gone.shown
       using errcode = 'FN001', schema = at_schema, table = at_table,
         detail = format('lock=%s token_shown=%s token_needed=newer', gone.lock, gone.shown),
@@ -262,19 +262,19 @@ begin
   if presented is not null and needed like '%, and has none' then
     needed := left(needed, -length('none'));
     if fence.carried() is null then
-      raise exception 'a write to %.% needs % tickets that are no longer admitted: %',
+      raise exception 'a write to %.% needs % tickets that are no longer admitted: % (FN002)',
           at_schema, at_table, needed || 'only', presented
         using errcode = 'FN002', schema = at_schema, table = at_table,
           hint = 'The fence forgets its admissions when the server restarts or is replaced. '
             || 'Present the tickets again, in a new transaction.';
     end if;
-    raise exception 'a write to %.% needs % tickets of other locks: %',
+    raise exception 'a write to %.% needs % tickets of other locks: % (FN002)',
         at_schema, at_table, needed || 'only', presented
       using errcode = 'FN002', schema = at_schema, table = at_table,
         hint = 'Acquire the lock that the guard rule names, and present its ticket. A presentation '
           || 'replaces the earlier ones, so present all tickets together, separated by spaces.';
   end if;
-  raise exception 'a write to %.% needs %', at_schema, at_table, needed
+  raise exception 'a write to %.% needs % (FN002)', at_schema, at_table, needed
     using errcode = 'FN002', schema = at_schema, table = at_table,
       hint = 'Acquire the lock and present its ticket first, through the gateway and in this '
         || 'transaction: SET LOCAL fence.ticket = ''...''. In transaction mode a session ticket '

@@ -99,7 +99,7 @@ pub(crate) fn refusal(severity: Severity, refusal: &Refusal) -> Vec<u8> {
     error(
         severity,
         refusal.code(),
-        &refusal.to_string(),
+        &refusal.with_code(),
         refusal.detail().as_deref(),
         Some(refusal.hint()),
     )
@@ -205,7 +205,7 @@ pub(crate) fn raising_refusal_if(condition: &str, refusal: &Refusal) -> String {
 fn raise_refusal(refusal: &Refusal) -> String {
     raise(
         refusal.code(),
-        &refusal.to_string(),
+        &refusal.with_code(),
         refusal.detail().as_deref(),
         refusal.hint(),
     )
