@@ -13,18 +13,15 @@ pub(crate) enum Fault {
     ValidHolderEnded,
     /// A write takes effect although its snapshot lacks a write under a lower token.
     MissedWrite,
-    /// A presentation succeeds although its ticket had been overtaken or swept before.
-    StaleAccepted,
 }
 
 impl Fault {
-    pub(crate) const ALL: [Fault; 6] = [
+    pub(crate) const ALL: [Fault; 5] = [
         Fault::StaleEffect,
         Fault::EffectBehindRead,
         Fault::ValidHolderRefused,
         Fault::ValidHolderEnded,
         Fault::MissedWrite,
-        Fault::StaleAccepted,
     ];
 
     pub(crate) fn property(self) -> &'static str {
@@ -34,7 +31,6 @@ impl Fault {
             Fault::ValidHolderRefused => "the newest holder is not refused",
             Fault::ValidHolderEnded => "the newest holder is not ended",
             Fault::MissedWrite => "a writer's snapshot has all writes under lower tokens",
-            Fault::StaleAccepted => "a stale ticket is refused when it is presented",
         }
     }
 }

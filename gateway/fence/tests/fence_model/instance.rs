@@ -24,8 +24,6 @@ pub(crate) struct Bounds {
     pub(crate) floors: u8,
     pub(crate) rollbacks: u8,
     pub(crate) snapshots: u8,
-    /// The number of presentations that may be forwarded with a remembered pass.
-    pub(crate) guesses: u8,
     pub(crate) batches: u8,
     /// The number of eras that the cleanup of old marks may begin. Marks can be removed at any time
     /// after the first.

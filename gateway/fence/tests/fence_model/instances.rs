@@ -7,7 +7,6 @@ use crate::instance::{Bounds, Instance};
 use crate::rules::{Rule, Rules};
 
 mod batches_and_sweeps;
-mod remembered;
 
 const BOUNDS: Bounds = Bounds {
     grants: 2,
@@ -21,7 +20,6 @@ const BOUNDS: Bounds = Bounds {
     floors: 0,
     rollbacks: 0,
     snapshots: 0,
-    guesses: 0,
     batches: 0,
     sweeps: 0,
 };
@@ -186,7 +184,6 @@ pub(crate) fn sound() -> Vec<Instance> {
         atomic("atomic: two locks", CROSSED, Bounds { grants: 3, ..CRASH }),
     ];
     instances.extend(batches_and_sweeps::sound());
-    instances.extend(remembered::sound());
     instances
 }
 
@@ -335,7 +332,6 @@ pub(crate) fn broken() -> Vec<(Instance, &'static str)> {
         ),
     ];
     instances.extend(batches_and_sweeps::broken());
-    instances.extend(remembered::broken());
     instances
 }
 

@@ -4,7 +4,9 @@
 //! admitted through another gateway, of which the connection's gateway learns nothing. The check of
 //! a kept registration and the arrival of its answer are separate steps.
 
-use stateright::{Checker, Model, Property};
+use stateright::{Model, Property};
+
+use crate::verdict::{self, Verdict, always};
 
 const NO_STALE_WRITE: &str = "no write takes effect after a higher token was admitted";
 const NO_WRITE_WITHOUT_TICKET: &str = "no borrower writes without a ticket";
@@ -73,7 +75,7 @@ struct World {
     phase: Phase,
     locks: Locks,
     has_reused: bool,
-    broken: Option<&'static str>,
+    verdict: Verdict,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,12 +105,9 @@ impl World {
         token < self.mark || self.is_mark_old && token != self.granted
     }
 
-    fn require(&mut self, property: &'static str, holds: bool) {
-        self.broken = self.broken.or((!holds).then_some(property));
-    }
-
     fn accept(&mut self, presentation: Presentation) {
-        self.require(STALE_IS_REFUSED, !presentation.was_stale);
+        self.verdict
+            .require(STALE_IS_REFUSED, !presentation.was_stale);
         self.phase = Phase::Fenced(presentation.token);
     }
 
@@ -120,7 +119,9 @@ impl World {
         let token = presentation.token;
         self.unregister();
         if self.refuses(token) {
-            return self.require(HOLDER_IS_SERVED, token != self.granted);
+            return self
+                .verdict
+                .require(HOLDER_IS_SERVED, token != self.granted);
         }
         (self.mark, self.is_mark_old, self.registration) = (token, false, Some(token));
         self.admitted = self.admitted.max(token);
@@ -130,13 +131,14 @@ impl World {
     fn write(&mut self) {
         if let Some(token) = self.registration.filter(|_| !self.is_revoked) {
             self.locks = Locks::Registration;
-            self.require(NO_STALE_WRITE, token >= self.admitted);
-            self.require(NO_WRITE_WITHOUT_TICKET, self.phase == Phase::Fenced(token));
+            self.verdict.require(NO_STALE_WRITE, token >= self.admitted);
+            self.verdict
+                .require(NO_WRITE_WITHOUT_TICKET, self.phase == Phase::Fenced(token));
         }
     }
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 struct Kept(Option<Bug>);
 
 impl Kept {
@@ -163,7 +165,9 @@ impl Kept {
             && (!world.is_mark_old || self.has(Bug::IgnoresTheEra));
         world.phase = Phase::Admitting(presentation);
         if is_current || self.has(Bug::ReusesWithoutCheck) {
-            world.require(HOLDER_IS_SERVED, is_registered || token != world.granted);
+            world
+                .verdict
+                .require(HOLDER_IS_SERVED, is_registered || token != world.granted);
             world.phase = Phase::Confirmed(presentation);
         }
     }
@@ -218,7 +222,9 @@ impl Model for Kept {
                 world.admitted = world.admitted.max(world.mark);
             }
             (Action::ClearWay, phase) => {
-                world.require(BORROWER_IS_SPARED, matches!(phase, Phase::Fenced(_)));
+                world
+                    .verdict
+                    .require(BORROWER_IS_SPARED, matches!(phase, Phase::Fenced(_)));
                 world.unregister();
                 world.locks = Locks::None;
             }
@@ -249,11 +255,6 @@ impl Model for Kept {
     }
 
     fn properties(&self) -> Vec<Property<Kept>> {
-        macro_rules! always {
-            ($name:ident) => {
-                Property::always($name, |_, world: &World| world.broken != Some($name))
-            };
-        }
         vec![
             always!(NO_STALE_WRITE),
             always!(NO_WRITE_WITHOUT_TICKET),
@@ -267,9 +268,7 @@ impl Model for Kept {
 
 #[test]
 fn a_kept_registration_serves_only_its_current_ticket() {
-    let checker = Kept(None).checker().spawn_bfs().join();
-    println!("{} distinct states", checker.unique_state_count());
-    checker.assert_properties();
+    verdict::assert_sound(Kept(None));
 }
 
 #[test]
@@ -286,12 +285,6 @@ fn each_planted_bug_breaks_a_kept_registration() {
         (Bug::EndsIdleConnections, BORROWER_IS_SPARED),
         (Bug::ReadsBeforeTheRelease, BORROWER_IS_SPARED),
     ] {
-        let path = Kept(Some(bug))
-            .checker()
-            .spawn_bfs()
-            .join()
-            .discovery(property);
-        let path = path.unwrap_or_else(|| panic!("{bug:?}: nothing breaks"));
-        println!("{bug:?}: {:?}", path.into_actions());
+        verdict::assert_breaks(Kept(Some(bug)), property);
     }
 }

@@ -4,15 +4,18 @@
 //! `fence.sql`.
 
 mod database;
+mod ending;
 mod failback;
 mod faults;
 mod instance;
 mod instances;
 mod kept;
+mod pin;
 mod redis_data;
 mod rules;
 mod session;
 mod transaction;
+mod verdict;
 mod world;
 
 use std::sync::Mutex;

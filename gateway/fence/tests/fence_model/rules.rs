@@ -57,15 +57,10 @@ pub(crate) enum Rule {
     SweepsSpareHolders,
     /// An admission reads the era and the horizon after it has locked its marks.
     TheHorizonIsReadUnderTheLock,
-    /// The client gets the answer to a presentation with a remembered pass only after its tickets
-    /// have been admitted again.
-    RememberedPassesAreConfirmed,
-    /// If an admission returns another pass than the remembered one, the transaction begins again.
-    WrongGuessesAreRolledBack,
 }
 
 impl Rule {
-    pub(crate) const ALL: [Rule; 26] = [
+    pub(crate) const ALL: [Rule; 24] = [
         Rule::WritesLockTheirRows,
         Rule::AdvanceWaitsForWriters,
         Rule::AdvanceTakesRights,
@@ -90,8 +85,6 @@ impl Rule {
         Rule::SweepsBeginAnEra,
         Rule::SweepsSpareHolders,
         Rule::TheHorizonIsReadUnderTheLock,
-        Rule::RememberedPassesAreConfirmed,
-        Rule::WrongGuessesAreRolledBack,
     ];
 }
 

@@ -3,7 +3,6 @@
 //! and most may never happen.
 
 use self::batches::Delivery;
-use self::remembered::Remembered;
 use crate::database::{Backend, Call, Database, Form, Serving, Statement, Tickets, presented};
 use crate::faults::Fault;
 use crate::instance::{Bounds, Instance};
@@ -12,7 +11,6 @@ use crate::session::{Cell, Phase, Session};
 use crate::transaction::Transaction;
 
 mod batches;
-mod remembered;
 mod transitions;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -38,7 +36,6 @@ pub(crate) struct Client {
     /// The client's latest grant.
     holds: Tickets,
     session: Option<Session>,
-    remembered: Option<Remembered>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,8 +46,6 @@ pub(crate) enum Action {
     Return(usize),
     Connect(usize, u8),
     Show(usize),
-    /// The client presents tickets whose passes the gateway remembers.
-    Guess(usize),
     /// The gateway performs the next step of an admission. With `true`, the reply is lost.
     Step(usize, bool),
     Write(usize),
@@ -196,8 +191,7 @@ impl Instance {
             }
             Err(tickets) => {
                 let same = |session: &Session| session.presented == tickets;
-                // A refusal is right if the client itself took its snapshot too early.
-                let is_late = self.bounds.snapshots > 0 && !transaction.sees(tickets, self.rules);
+                let is_late = !transaction.sees(tickets, self.rules);
                 if newest && !is_late && state.session_of(backend).is_some_and(same) {
                     state.fault = Some(Fault::ValidHolderRefused);
                 }
@@ -320,18 +314,10 @@ impl Instance {
         if is_answered && is_fresh && state.left.snapshots > 0 {
             actions.push(Action::Snapshot(at));
         }
-        if is_answered && is_fresh && session.presented == Tickets::default() {
-            Instance::offer_guess(state, at, actions);
-        }
         let idle = is_answered
             || state.is_idle(session.backend)
             || !self.rules.on(Rule::PresentedWhenIdle);
-        let is_late = self.bounds.guesses > 0 && serving.transaction.snapshot.is_some();
-        if idle
-            && !is_late
-            && session.presented != client.holds
-            && client.holds != Tickets::default()
-        {
+        if idle && session.presented != client.holds && client.holds != Tickets::default() {
             actions.push(Action::Show(at));
         }
         if idle && admitted && state.left.returns > 0 {

@@ -102,11 +102,9 @@ impl Model for Instance {
                 self.connect(&mut next, client, gateway);
             }
             Action::Show(client) => self.show(&mut next, client),
-            Action::Guess(client) => self.guess(&mut next, client)?,
             Action::Step(client, lost) => {
                 next.left.losses -= u8::from(lost);
                 self.step(&mut next, client, lost);
-                self.conclude(&mut next, client);
             }
             Action::Write(client) => {
                 next.left.writes -= 1;
@@ -186,7 +184,6 @@ impl Model for Instance {
             Action::RaiseHorizon => self.raise_horizon(&mut next),
             Action::RemoveMark(lock) => self.remove_mark(&mut next, lock)?,
         }
-        next.follow_remembered_passes();
         next.forget_what_cannot_matter();
         (next != *state).then_some(next)
     }
@@ -209,8 +206,7 @@ impl Model for Instance {
             EffectBehindRead,
             ValidHolderRefused,
             ValidHolderEnded,
-            MissedWrite,
-            StaleAccepted
+            MissedWrite
         ]
     }
 }
