@@ -47,6 +47,9 @@ enum Command {
     Node,
     /// Builds the Java client, and checks and tests it.
     Java,
+    /// Runs the client suites of earlier releases against today's clients. LOCKD and GATEWAY may
+    /// name programs that are already built.
+    Released(released::clients::ReleasedArgs),
     /// Unpacks other versions of the databases beside the installed ones, for tests.
     Servers {
         /// The sets of databases to unpack.
@@ -79,6 +82,7 @@ fn main() -> ExitCode {
         Command::Python => test::package(python::check),
         Command::Node => test::package(node::check),
         Command::Java => test::package(java::check),
+        Command::Released(arguments) => arguments.run(),
         Command::Servers { sets } => sets.into_iter().try_for_each(servers::provide),
         Command::Macos => macos::check(),
         Command::Tidy => tidy::run(&workspace_root()),

@@ -88,10 +88,14 @@ impl Workshop {
         // Cargo puts the programs of the workspace beside each other, below its target directory.
         let programs = own.parent().unwrap_or(&own);
         let target = programs.parent().unwrap_or(programs);
+        let program = |variable, name| {
+            let given = std::env::var_os(variable).and_then(|it| std::path::absolute(it).ok());
+            (variable, given.unwrap_or(programs.join(name)).into())
+        };
         let here = [
             ("CARGO_TARGET_DIR", target.into()),
-            ("GATEWAY", programs.join("gateway").into()),
-            ("LOCKD", programs.join("lockd").into()),
+            program("GATEWAY", "gateway"),
+            program("LOCKD", "lockd"),
         ];
         Ok(Workshop {
             directory: target.join(language),

@@ -1,13 +1,16 @@
 //! The released `lockd` and `gateway`, built from the repository's history, for the tests of
 //! upgrades.
 
+pub(crate) mod clients;
+mod results;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::{Failure, step};
 
 /// The commits of the releases, oldest first.
-pub(crate) const COMMITS: [&str; 3] = ["8254c1e", "a261fdc", "95df9fbf"];
+pub(crate) const COMMITS: [&str; 4] = ["8254c1e", "a261fdc", "95df9fbf", "39728f5d"];
 
 /// Builds the programs of one release below the target directory, and returns their directory.
 pub(crate) fn provide(root: &Path, commit: &str) -> Result<PathBuf, Failure> {

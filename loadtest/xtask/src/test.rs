@@ -164,7 +164,7 @@ fn side_by_side(
 }
 
 /// Joins the failures of steps, so that one run reports them all.
-fn all(results: impl IntoIterator<Item = Result<(), Failure>>) -> Result<(), Failure> {
+pub(crate) fn all(results: impl IntoIterator<Item = Result<(), Failure>>) -> Result<(), Failure> {
     let failures = results.into_iter().filter_map(Result::err);
     let failures: Vec<_> = failures.map(|Failure(text)| text).collect();
     match failures.is_empty() {
@@ -239,6 +239,7 @@ fn test_long(root: &Path, variables: &Variables) -> Result<(), Failure> {
     for commit in released::COMMITS {
         results.push(test_upgrades(root, commit, variables));
     }
+    results.push(released::clients::ReleasedArgs::default().check(variables));
     for packages in [SHIPPED, SIMULATED] {
         let selection = [packages, &["--tests"]].concat();
         let not_run = ignored::run(root, &selection, &[NEEDS_NEWEST, UPGRADES], variables);
