@@ -132,6 +132,26 @@ impl Upstream {
         matches!(self, Upstream::Postgres(_) | Upstream::Mysql(_))
     }
 
+    /// Whether this is an SQL server without guard rules, where only tickets need the fence.
+    pub(crate) fn fences_only_tickets(&self) -> bool {
+        match self {
+            Upstream::Postgres(postgres) => postgres.guards.is_empty(),
+            Upstream::Mysql(mysql) => mysql.guards.is_empty(),
+            _ => false,
+        }
+    }
+
+    /// Whether clients can be served although the server refuses the gateway's own login, as it
+    /// does before `install`. With several hosts, that login has to find the primary.
+    pub(crate) fn serves_without_login(&self) -> bool {
+        let is_single = match self {
+            Upstream::Postgres(postgres) => postgres.other_hosts.is_empty(),
+            Upstream::Mysql(mysql) => mysql.other_hosts.is_empty(),
+            _ => false,
+        };
+        is_single && self.fences_only_tickets()
+    }
+
     /// Whether older tokens are shut out as soon as their lock is granted again.
     pub(crate) fn is_eager(&self) -> bool {
         match self {

@@ -119,6 +119,10 @@ pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client's login waits for a primary server to become available.
 pub const LOGIN_HOLD: Duration = Duration::from_secs(3);
 
+/// How long a login waits for the fence if there is no guard rule. After that, only the session's
+/// first ticket does.
+pub const IDENTIFY_PATIENCE: Duration = Duration::from_millis(500);
+
 /// Logins no longer wait once there has been no primary for this long.
 pub const LOGIN_HOLD_OUTAGE_MAX: Duration = Duration::from_secs(60);
 
@@ -333,9 +337,6 @@ pub const ADMIN_CONNECTIONS_DEFAULT: usize = 4;
 
 /// Most admissions in one call to the server.
 pub const BATCH_REQUESTS_MAX: usize = 64;
-
-/// Most batches in flight that look up the passes of tickets that PostgreSQL has admitted before.
-pub const KEPT_BATCHES_MAX: usize = 16;
 
 /// Longest `BEGIN` that the gateway answers itself, and longest unit that it forwards with
 /// remembered passes, bytes. It must be inspected whole, and fit into a socket's buffer.

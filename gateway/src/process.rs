@@ -5,6 +5,7 @@
 //! interface to a gateway of any kind.
 
 mod capacity;
+mod checking;
 pub(crate) mod error;
 mod following;
 mod lock_service;
@@ -18,25 +19,23 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+pub use self::checking::check;
+use self::checking::{first_check, insist, recheck};
 pub use self::error::ServeError;
 use self::following::{Following, pinned};
 use self::served::{Served, make};
 use self::signals::Ends;
-use crate::backend::http;
-use crate::backend::mysql;
-use crate::backend::postgres;
-use crate::backend::redis;
 use crate::config::{Config, Policy, Upstream};
 use crate::limits::{PROBE_PAUSE, RECHECK_PAUSE, RECHECK_TIMEOUT};
 use crate::net::draining::Draining;
 use crate::net::listen::{Address, Entrance, Listener, Serving};
 use crate::net::phase::Phase;
-use crate::net::topology::{self, Choice};
+use crate::net::topology::Choice;
 use crate::net::upstream::CallError;
 use crate::process::lock_service::Locks;
 use crate::telemetry::certificates;
 use crate::telemetry::endpoint;
-use crate::telemetry::findings::{Finding, Severity};
+use crate::telemetry::findings::Finding;
 
 /// Extra time after `drain_timeout` for sessions to finish closing.
 const GRACE: Duration = Duration::from_secs(1);
@@ -93,33 +92,6 @@ pub async fn bind(config: &Config) -> Result<(Address, Serving), ServeError> {
     Ok((address, Box::pin(async move { server.serve().await })))
 }
 
-/// Runs the checks of `gateway check` on a server, and returns the findings, problems first.
-///
-/// # Errors
-/// [`ServeError`] if the server cannot be queried.
-pub async fn check(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
-    let upstream = match upstream {
-        // Do not locate the primary for Redis, because its check covers the replicas as well.
-        Upstream::Redis(_) => upstream.clone(),
-        _ => topology::locate(upstream).await?,
-    };
-    Ok(match &upstream {
-        Upstream::Postgres(config) => postgres::check::recheck(config).await?,
-        Upstream::Mysql(config) => mysql::check::check(config).await?,
-        Upstream::Redis(config) => redis::check::check(config).await?,
-        Upstream::Http(config) => http::check::check(config).await?,
-        Upstream::Store(_) => Vec::new(),
-    })
-}
-
-/// Runs the periodic check. Unlike [`check`], it fails if the gateway is not allowed to look.
-async fn recheck(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
-    match upstream {
-        Upstream::Redis(config) => Ok(Box::pin(redis::check::recheck(config)).await?),
-        _ => Box::pin(check(upstream)).await,
-    }
-}
-
 /// Keeps one of the gateway's own connections open, because the server may refuse a new one when a
 /// holder needs it. With `metrics`, the health probes do that.
 async fn stay_connected(gateway: Arc<dyn Served>) {
@@ -169,10 +141,10 @@ impl Server {
         // worse than no rule.
         let known = match waits {
             true => Vec::new(),
-            false => insist(check(&at_primary.upstream).await?)?,
+            false => first_check(config, &at_primary.upstream).await?,
         };
         let gateway = make(&at_primary, &locks)?;
-        if !waits {
+        if !waits && !config.upstream.fences_only_tickets() {
             gateway.ping().await?;
         }
         let inherited = Listener::inherited()?;
@@ -536,21 +508,4 @@ fn announce(address: &Address) -> std::io::Result<()> {
     out.flush()?;
     lockd_runtime::supervisor::notify_ready();
     Ok(())
-}
-
-/// Fails if a finding of the check would let stale writes through, and logs all other findings.
-fn insist(findings: Vec<Finding>) -> Result<Vec<Finding>, ServeError> {
-    for finding in &findings {
-        match finding.severity {
-            _ if finding.stops_service() => {
-                return Err(ServeError::Unguarded(finding.what.clone()));
-            }
-            Severity::Problem => tracing::error!(remedy = finding.remedy, "{}", finding.what),
-            Severity::Note => tracing::info!(
-                note = finding.what,
-                "the check of the fence has a note for the operator"
-            ),
-        }
-    }
-    Ok(findings)
 }

@@ -135,6 +135,12 @@ impl Refusal {
          in the gateway's configuration, or present the ticket in each transaction",
     );
 
+    /// The refusal of a superuser's ticket by a gateway without guard rules.
+    pub const SUPERUSER: Refusal = Refusal::Misplaced(
+        "this session belongs to a superuser, whom the fence cannot restrain; log in as an \
+         ordinary user, or see `allow_superusers` in the gateway's configuration",
+    );
+
     /// Returns the message for SQL clients. It ends with the code, because some drivers report no
     /// SQLSTATE.
     #[must_use]

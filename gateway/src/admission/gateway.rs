@@ -296,6 +296,13 @@ impl<S: Fenced> Gateway<S> {
         let _ = timeout(self.handshake_timeout, writing).await;
     }
 
+    /// Fails while there is no primary, or its fence cannot take tickets.
+    pub(crate) fn require_fence(&self) -> Result<(), Refusal> {
+        let reason = self.primary.absence();
+        let reason = reason.or_else(|| self.health.ticket_objection());
+        reason.map_or(Ok(()), |reason| Err(Refusal::Unavailable(reason)))
+    }
+
     /// Checks the tickets against a failback, and then admits them with [`steps::run`].
     pub(crate) async fn admit<A: Answer, F: Fence<A> + Sync>(
         &self,
@@ -305,9 +312,7 @@ impl<S: Fenced> Gateway<S> {
         registration: i64,
     ) -> Result<A::Passes, Refusal> {
         let (cell, timeout) = (self.cell.as_ref(), self.admission_timeout);
-        if let Some(reason) = self.primary.absence() {
-            return Err(Refusal::Unavailable(reason));
-        }
+        self.require_fence()?;
         let mut failback = None;
         if self.primary.primary_probe.is_required() || self.primary.has_returned() {
             let begun = Instant::now();
@@ -371,7 +376,10 @@ fn in_words<S: Fenced>(section: &S::Section) -> impl Iterator<Item = (String, St
 
 impl<S: Fenced> EagerFence for Gateway<S> {
     fn locks(&self) -> Vec<LockPattern> {
-        self.locks.clone()
+        match self.has_rules() {
+            true => self.locks.clone(),
+            false => vec![LockPattern::Prefix(String::new())],
+        }
     }
 
     async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, Refusal> {
@@ -398,9 +406,11 @@ impl<S: Fenced> Watched for Gateway<S> {
 
     fn look(&self) -> Looking<'_> {
         Box::pin(async {
-            S::ping(&self.admin)
-                .await
-                .map_err(|error| error.to_string())
+            match S::ping(&self.admin).await {
+                // The server is up, and work without a ticket needs no fence.
+                Err(error) if error.is_refusal() && !self.has_rules() => Ok(()),
+                answer => answer.map_err(|error| error.to_string()),
+            }
         })
     }
 

@@ -132,16 +132,19 @@ impl<W: Writer> Session<W> {
     }
 
     /// Whether [`Session::recheck`] must succeed before more of the client's input is forwarded,
-    /// because another server may have admitted a newer holder.
+    /// because another server may have admitted a newer holder, or the fence is broken.
     pub(crate) fn needs_recheck(&self) -> bool {
         let primary_probe = &self.gateway.primary.primary_probe;
-        let has_tickets = !self.set.is_empty() || !self.local.is_empty();
-        has_tickets && primary_probe.is_required() && primary_probe.term() != Some(self.term)
+        let is_new_term = || primary_probe.is_required() && primary_probe.term() != Some(self.term);
+        self.has_tickets() && (is_new_term() || self.gateway.health.ticket_objection().is_some())
     }
 
     /// Checks the session's tickets in the current term. After a refusal the session must end,
     /// because the server would still accept its writes.
     pub(crate) async fn recheck(&mut self) -> Result<(), Refusal> {
+        if let Some(reason) = self.gateway.health.ticket_objection() {
+            return Err(Refusal::Unavailable(reason));
+        }
         if self.local.len() > TRANSACTION_TICKETS_MAX {
             let reason = "the server may have been replaced, and this session has presented too \
                           many tickets for the gateway to confirm them again; connect again";

@@ -1,28 +1,27 @@
 //! PostgreSQL behind the gateway, with the row fence and the transaction fence.
 //!
 //! A session's bytes are relayed unchanged, one upstream connection per client connection. The
-//! gateway watches only for a ticket being presented, and then registers the session under that
-//! ticket, over its own connections. A trigger on each guarded table keeps stale writers out. A
-//! paused, killed or faulty gateway can do no harm there, provided that it keeps two rules: input
-//! after a ticket is held until the ticket is registered, and tickets change only when the session
-//! is idle.
+//! gateway watches only for a ticket being presented, and admits it over its own connections. A
+//! paused or killed gateway can do no harm, because the database enforces the rest.
 //!
-//! # Transaction mode
+//! # Passes
 //!
-//! Behind a pooler a session has no backend of its own that could be registered. Its tickets are
-//! registered instead: `fence.epoch` has one row for each lock and token, with a *pass* that cannot
-//! be guessed. An admission deletes the rows of lower tokens and adds the new one, committed over
-//! the gateway's own connection before anything that follows the ticket is sent on.
+//! For a transaction's tickets, `fence.epoch` has one row for each lock and token, with a *pass*
+//! that cannot be guessed. The relay replaces the tickets by their passes, and has the transaction
+//! *pin* them (`sql/pin.sql`). An admission deletes the passes of lower tokens, and for that waits
+//! for their pins, or ends their backends.
 //!
-//! The gateway names the passes in front of each of the session's transactions. At every statement
-//! the trigger of a guarded table finds the row of each pass and locks it to the end of the
-//! writer's transaction. Deleting the row conflicts with that lock, so an advance waits for writes
-//! in flight; a later writer finds no row and is refused. Only the passes prove anything: if the
-//! gateway names the wrong ones, a write is refused, never wrongly accepted.
+//! # Session tickets
 //!
-//! The gateway must know whether a message begins a transaction. So a session with tickets has only
-//! one unit (a Query, or the messages up to a Sync) in flight at a time. Tables need the trigger in
-//! this mode too: without it, the gateway would have to tell from the text which statement writes.
+//! A session's tickets are registered for its backend, and change only while the session is idle.
+//! With `fence_connections`, an admission ends the backends of lower tokens. Behind a pooler a
+//! session has no backend of its own, so in transaction mode the relay sends its passes in front of
+//! each transaction.
+//!
+//! # Guard rules
+//!
+//! The trigger of a guarded table refuses a write without a pass or registration that covers it. It
+//! locks that row until the writer's transaction ends, so an admission waits for writes in flight.
 //!
 //! # How to read the code
 //!
@@ -40,11 +39,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
 pub use self::fence::admin;
-use self::fence::admin::{Admin, Backend};
+use self::fence::admin::Admin;
+use self::fence::identity::Login;
 use self::fence::incarnation;
 use self::fence::incarnation::Reached;
-use self::fence::remembered::RememberedPasses;
-use self::fence::session::{Session, Writer, WriterIdentity};
+use self::fence::session::{Session, Writer};
 use self::relay::Relay;
 use self::relay::places::Places;
 pub use self::setup::{check, install, sql, uninstall};
@@ -56,8 +55,8 @@ use crate::config::{Config, FenceMode, Policy, PostgresConfig, Unguarded, Upstre
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{
-    CANCEL_REQUESTS_MAX, FENCES_LISTED_MAX, LOGIN_HOLD, LOGINS_WAITING_MAX, OBSERVED_FOLD_PAUSE,
-    SURVEY_PAUSE_MIN,
+    CANCEL_REQUESTS_MAX, FENCES_LISTED_MAX, IDENTIFY_PATIENCE, LOGIN_HOLD, LOGINS_WAITING_MAX,
+    OBSERVED_FOLD_PAUSE, SURVEY_PAUSE_MIN,
 };
 use crate::net::listen::Peer;
 use crate::net::stream::Stream;
@@ -93,7 +92,7 @@ pub struct Postgres {
     /// backend.
     pooled: bool,
     places: Places,
-    passes: RememberedPasses,
+    fence_connections: bool,
 }
 
 impl Fenced for Postgres {
@@ -126,7 +125,7 @@ impl Fenced for Postgres {
             unguarded: postgres.unguarded,
             pooled: postgres.pooler.is_some(),
             places: Places::new(config.connections),
-            passes: RememberedPasses::default(),
+            fence_connections: postgres.fence_connections,
         })
     }
 
@@ -232,7 +231,10 @@ impl Gateway {
         is_probe: bool,
     ) -> Result<(Arc<Gateway>, Stream), String> {
         let deadline = Instant::now() + LOGIN_HOLD;
-        if is_probe && let Some(reason) = self.primary.absence() {
+        if is_probe
+            && !self.primary.is_assumed()
+            && let Some(reason) = self.primary.absence()
+        {
             return Err(reason);
         }
         loop {
@@ -263,7 +265,8 @@ impl Gateway {
         if let Some((text, hint)) = self.forbids(&client, startup) {
             return Err(refused(client, "28000", text, hint));
         }
-        if startup.database() != self.server.database.as_bytes() {
+        let is_in_other_database = startup.database() != self.server.database.as_bytes();
+        if is_in_other_database && self.has_rules() {
             let text = format!(
                 "this gateway serves the database {:?} only, not {:?}",
                 self.server.database,
@@ -274,7 +277,12 @@ impl Gateway {
         }
         if let Some(objection) = self.health.objection() {
             let hint = "Ask the operator of the gateway to run `gateway check`.";
-            return Err(refused(client, "FN004", &objection, hint));
+            return Err(refused(
+                client,
+                "FN004",
+                &format!("{objection} (FN004)"),
+                hint,
+            ));
         }
         let (logged_in, reached) = match self.log_in(&mut client, &mut server, startup).await {
             Ok(logged_in) => logged_in,
@@ -297,23 +305,23 @@ impl Gateway {
             Err(error) => return Err(NoSession::Quiet(error.to_string())),
         };
         let who = Who::new(peer, startup.user(), startup.application());
-        let identity = match self.identify(&logged_in, reached).await {
-            Ok(backend) if self.server.mode == FenceMode::Row => WriterIdentity::Backend(backend),
-            Ok(_) => WriterIdentity::Injected,
-            Err(("FN004", _)) if self.server.observes => WriterIdentity::Backend(None),
-            Err((code, text)) => {
-                let login = Refused {
-                    code,
-                    resource: "",
-                    lock: "",
-                    text: &text,
-                };
-                self.telemetry.refused(&who, login);
-                let hint = "Ask the operator of the gateway.";
-                return Err(refused(client, code, &text, hint));
-            }
-        };
-        let writer = Writer::new(identity, reached.map(|reached| reached.server));
+        let mut writer = Writer::new(Login {
+            reached,
+            pid: logged_in.pid,
+            is_superuser: logged_in.superuser,
+            is_in_other_database,
+        });
+        if let Err((code, text)) = self.identify_at_login(&mut writer).await {
+            let login = Refused {
+                code,
+                resource: "",
+                lock: "",
+                text: &text,
+            };
+            self.telemetry.refused(&who, login);
+            let hint = "Ask the operator of the gateway.";
+            return Err(refused(client, code, &text, hint));
+        }
         let seen = Client::new(Arc::clone(&self.telemetry), who);
         let mut session = Session::new(Arc::clone(self), writer, seen);
         if let Some(tickets) = &startup.tickets
@@ -369,47 +377,22 @@ impl Gateway {
         Ok((logged_in, reached))
     }
 
-    /// Identifies the session's backend, over a connection to the server that the session is on.
-    async fn identify(
-        &self,
-        login: &login::LoggedIn,
-        reached: Option<Reached>,
-    ) -> Result<Option<Backend>, (&'static str, String)> {
-        let superuser = || {
-            let text = "superusers are refused here: they could switch the fence off; log in as an \
-                        ordinary role, or connect to the server itself";
-            Err(("28000", text.to_owned()))
-        };
-        if login.superuser && !self.server.allow_superusers {
-            return superuser();
+    /// Identifies a new session. With guard rules, fails with a code and a message if the session
+    /// cannot be fenced. Without them only its tickets are refused, and each ticket tries again.
+    async fn identify_at_login(&self, writer: &mut Writer) -> Result<(), (&'static str, String)> {
+        if !self.has_rules() {
+            drop(tokio::time::timeout(IDENTIFY_PATIENCE, writer.identify(self)).await);
+            return Ok(());
         }
-        let Some(Reached { server, pid, port }) = reached else {
-            return Err(("FN004", incarnation::UNKNOWN.to_owned()));
-        };
-        if self.server.pooled {
-            return Ok(None);
-        }
-        let identity = match self.admin.identify(server, pid).await {
-            // Check more than the process ID, because a pooler invents the one that it announces at
-            // the login.
-            Ok(Some(it)) if login.pid == Some(pid) && it.backend.port == port && it.here => it,
-            Ok(_) => {
-                tracing::warn!(
-                    pid,
-                    "a client's session has no PostgreSQL backend of its own; behind a pooler, set \
-                     postgres.mode = \"transaction\""
-                );
-                return Ok(None);
+        match writer.identify(self).await {
+            Err(refusal) if refusal == Refusal::SUPERUSER => {
+                let text = "superusers are refused here: they could switch the fence off; log in \
+                            as an ordinary role, or connect to the server itself";
+                Err(("28000", text.to_owned()))
             }
-            Err(error) => {
-                self.primary.suspect();
-                return Err(("FN004", format!("the fence is not available: {error}")));
-            }
-        };
-        if identity.superuser && !self.server.allow_superusers {
-            return superuser();
+            Err(refusal) if !self.server.observes => Err((refusal.code(), refusal.with_code())),
+            _ => Ok(()),
         }
-        Ok(Some(identity.backend))
     }
 
     /// Forwards a cancel request unchanged, because its key was issued by the server.

@@ -134,6 +134,7 @@ impl Server {
         following.start(&primary);
         let choice = following.choices.borrow_and_update().clone();
         let lose = |reason: &str| {
+            primary.set_assumed(false);
             if primary.lose(reason) {
                 tracing::error!(
                     "{reason}; new clients wait for a primary, and are refused if none appears in \
@@ -170,6 +171,12 @@ impl Server {
                 if primary.regain() {
                     tracing::warn!("the primary is {endpoint}: clients are served");
                 }
+            }
+            Choice::Unreachable(reason)
+                if following.used.is_none() && self.config.upstream.serves_without_login() =>
+            {
+                primary.set_assumed(true);
+                primary.lose(&format!("{reason}; has `gateway install` been run?"));
             }
             Choice::Standbys(reason) | Choice::Unreachable(reason) => lose(&reason),
             Choice::Several(reason) => {
@@ -221,7 +228,11 @@ impl Server {
         };
         following.used = Some(found);
         next.telemetry().metrics.primary_changes.inc();
-        self.replace(next, self.stopping());
+        let previous = match next.primary().is_some_and(|it| it.is_assumed()) {
+            true => Phase::Replaced,
+            false => self.stopping(),
+        };
+        self.replace(next, previous);
         self.take_findings(findings);
         Ok(())
     }

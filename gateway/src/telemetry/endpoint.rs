@@ -148,7 +148,7 @@ async fn watch(watched: &dyn Watched, cell: &dyn Cell, seen: &Seen) {
 }
 
 fn absence(watched: &dyn Watched) -> Option<String> {
-    watched.primary()?.absence()
+    watched.primary().filter(|it| !it.is_assumed())?.absence()
 }
 
 /// Returns the reason why holders wait although there is a primary. In observe mode they never do.

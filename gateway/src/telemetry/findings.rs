@@ -20,6 +20,8 @@ pub struct Finding {
     /// The one tenant's schema in which the fence is open. The gateway then refuses only the
     /// statements for that schema.
     pub tenant: Option<String>,
+    /// Whether the gateway refuses only tickets while the fence is open, and serves other work.
+    pub is_only_for_tickets: bool,
 }
 
 impl Finding {
@@ -33,6 +35,7 @@ impl Finding {
             remedy: Some(remedy.into()),
             opens: true,
             tenant: None,
+            is_only_for_tickets: false,
         }
     }
 
@@ -45,13 +48,21 @@ impl Finding {
             remedy,
             opens: false,
             tenant: None,
+            is_only_for_tickets: false,
         }
     }
 
     /// Whether the gateway refuses all clients while this finding holds.
     #[must_use]
     pub fn stops_service(&self) -> bool {
-        self.opens && self.tenant.is_none()
+        self.opens && self.tenant.is_none() && !self.is_only_for_tickets
+    }
+
+    /// Marks a problem that does not concern work without a ticket.
+    #[must_use]
+    pub fn only_for_tickets(mut self) -> Finding {
+        self.is_only_for_tickets = true;
+        self
     }
 
     /// Marks a problem that cannot let a stale write through. The gateway logs it and keeps

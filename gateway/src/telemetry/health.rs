@@ -3,7 +3,8 @@
 //! A table that was swapped for a view, a trigger that was disabled or a user that a restart forgot
 //! silently opens the fence. So every problem stops the service unless it is marked harmless:
 //! `serve` refuses to start, and a running gateway ends its sessions and refuses new ones until the
-//! fence is mended. A check that cannot run changes nothing, but counts as a problem.
+//! fence is mended. A check that cannot run changes nothing, but counts as a problem. Without guard
+//! rules, a problem stops only the work under tickets.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -36,6 +37,11 @@ impl FenceHealth {
     /// Returns the reason to refuse all clients, if writes would bypass the fence.
     pub(crate) fn objection(&self) -> Option<String> {
         objection(&self.findings.borrow())
+    }
+
+    /// Returns the reason to refuse tickets, although other work is served.
+    pub(crate) fn ticket_objection(&self) -> Option<String> {
+        ticket_objection(&self.findings.borrow())
     }
 
     /// Returns the pause between the last check and the next one.
@@ -72,7 +78,7 @@ impl FenceHealth {
     /// Records the findings of a check, and logs the new ones.
     pub(crate) fn update(&self, found: Vec<Finding>, telemetry: &Telemetry) {
         self.count_problems(&found, telemetry);
-        let is_open = objection(&found).is_some();
+        let is_open = is_open_for_any(&found);
         telemetry.metrics.fence_open.set(i64::from(is_open));
         self.findings.send_if_modified(|last| {
             if *last == found {
@@ -81,7 +87,7 @@ impl FenceHealth {
             for finding in found.iter().filter(|finding| !last.contains(finding)) {
                 log(finding);
             }
-            if objection(last).is_some() && !is_open {
+            if is_open_for_any(last) && !is_open {
                 tracing::info!("the fence holds again: clients are served");
             }
             *last = found;
@@ -128,12 +134,28 @@ fn objection(findings: &[Finding]) -> Option<String> {
     open.map(|finding| format!("the fence does not hold: {}", finding.what))
 }
 
+fn ticket_objection(findings: &[Finding]) -> Option<String> {
+    let open = findings
+        .iter()
+        .find(|it| it.opens && it.is_only_for_tickets);
+    open.map(|finding| format!("{}; see `gateway check`", finding.what))
+}
+
+fn is_open_for_any(findings: &[Finding]) -> bool {
+    findings.iter().any(|it| it.opens && it.tenant.is_none())
+}
+
 fn log(finding: &Finding) {
     let remedy = finding.remedy.as_deref().unwrap_or_default();
     match finding.severity {
         Severity::Problem if finding.tenant.is_some() => tracing::error!(
             remedy,
             "{}: statements for this tenant are refused until that is corrected",
+            finding.what
+        ),
+        Severity::Problem if finding.opens && finding.is_only_for_tickets => tracing::error!(
+            remedy,
+            "{}: tickets are refused until that is corrected",
             finding.what
         ),
         Severity::Problem if finding.opens => tracing::error!(

@@ -2,7 +2,8 @@
 
 pub mod admin;
 pub(super) mod admitting;
+pub(super) mod identity;
 pub(super) mod incarnation;
 pub(super) mod primary;
-pub(super) mod remembered;
+mod remembered;
 pub(super) mod session;

@@ -22,6 +22,8 @@ pub(crate) struct Primary {
     /// time with several writable servers.
     history: Mutex<VecDeque<Option<String>>>,
     has_returned: AtomicBool,
+    /// Whether clients are relayed to the only server, which has never answered a probe.
+    is_assumed: AtomicBool,
     pub(crate) primary_probe: PrimaryProbe,
 }
 
@@ -38,9 +40,21 @@ impl Primary {
         absence.as_ref().map(|absence| absence.reason.clone())
     }
 
+    /// Whether work without a ticket is served although no primary is known.
+    pub(crate) fn is_assumed(&self) -> bool {
+        self.is_assumed.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_assumed(&self, is_assumed: bool) {
+        self.is_assumed.store(is_assumed, Ordering::SeqCst);
+    }
+
     /// Waits for a primary, and fails with the reason if none appears in time. A long outage fails
     /// at once, so that clients with several gateways are not delayed at this one.
     pub(crate) async fn present(&self, patience: Duration) -> Result<(), String> {
+        if self.is_assumed() {
+            return Ok(());
+        }
         let mut absence = self.absence.subscribe();
         let since = absence.borrow().as_ref().map(|absence| absence.since);
         if let Some(since) = since {
@@ -75,6 +89,7 @@ impl Primary {
 
     /// Records that there is a primary. Returns whether there was none before.
     pub(crate) fn regain(&self) -> bool {
+        self.set_assumed(false);
         self.absence.send_if_modified(|it| it.take().is_some())
     }
 

@@ -335,6 +335,11 @@ async fn the_fence_of_95df9fbf_is_upgraded_under_load() {
 }
 
 #[tokio::test]
+async fn the_fence_of_39728f5d_is_upgraded_under_load() {
+    upgrade_under_load(include_str!("../released/fence_39728f5d.sql"), 5).await;
+}
+
+#[tokio::test]
 async fn a_transaction_announced_to_the_fence_of_95df9fbf_is_found_after_the_upgrade() {
     let bed = Bed::on(Arc::new(start_server())).await;
     let url = bed.server.url("postgres", &bed.database);

@@ -14,6 +14,7 @@ mod sweeping;
 mod values;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use lockd_protocol::types::Token;
@@ -27,6 +28,7 @@ use self::links::{Lenders, Link, forsake};
 use self::values::ends_connection;
 pub(crate) use self::values::{columns, get, server_error, signed};
 use super::incarnation::Incarnation;
+use super::remembered::RememberedPasses;
 use crate::backend::postgres::wire::binding::AsItIs;
 use crate::backend::postgres::wire::bounded_stream::Bounded;
 use crate::backend::postgres::wire::upstream;
@@ -52,6 +54,20 @@ const PATH: &str = "-c search_path=pg_catalog,pg_temp";
 const ELSEWHERE: &str = "this session is on another server than the one that the gateway's own \
     connections reach; connect again";
 
+/// Returns a row if the fence has a working pin. The `install` of an earlier release leaves the pin
+/// in place, but lowers the revision.
+pub(crate) const FIND_PIN: &str = "
+    select from pg_proc p join pg_namespace n on n.oid = p.pronamespace, pg_namespace f
+     where n.nspname = 'fence_api' and p.proname = 'pin' and f.nspname = 'fence'
+       and p.proowner = to_regrole('fence_owner') and p.prosecdef
+       and has_schema_privilege('public', n.oid, 'usage')
+       and has_function_privilege('public', p.oid, 'execute')
+       and exists (select from pg_class c join pg_trigger g on g.tgrelid = c.oid
+             where c.relnamespace = f.oid and c.relname = 'epoch' and g.tgname = 'keep_pinned'
+               and g.tgenabled in ('A', 'O'))
+       and exists (select from pg_proc r where r.pronamespace = f.oid and r.proname = 'is_guarded'
+             and substring(r.prosrc from '-- revision ([0-9]{1,6})')::int >= 6)";
+
 /// The SQL functions of the fence that the gateway calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Call {
@@ -69,7 +85,7 @@ pub(crate) enum Call {
     IsBehind,
     IsCurrent,
     Unblock,
-    EvictAnnounced,
+    FindPin,
     Refusals,
     AdmitMany,
     MarksAfter,
@@ -82,7 +98,8 @@ const CALLS: [&str; 20] = [
     "select started, superuser, port, here from fence.identify($1)",
     "select status, at_lock, at_shown, at_needed, era, told
        from fence.admit($1, $2, $3, $4, $5, $6, $7)",
-    "select fence.evict($1, $2, $3, $4)",
+    "select remaining, current_setting('fence.ended', true)
+       from fence.evict($1, $2, $3, $4) remaining",
     "select fence.give_back($1, $2, $3)",
     "select coalesce(current_setting('fence.skipped', true), '') in ('', '0')
        from fence.forget($1, $2, $3)",
@@ -95,12 +112,8 @@ const CALLS: [&str; 20] = [
     "select fence.is_behind($1, $2)",
     "select fence.is_current($1, $2)",
     "select case when exists (select from pg_locks where not granted)
-            then fence.evict($1, $2, $3, 0) end",
-    "select case when exists (
-              select from pg_locks l, pg_stat_get_activity(l.pid) a, pg_database d
-               where l.locktype = 'advisory' and a.backend_xid is not null
-                 and d.oid = l.database and d.datname = current_database())
-            then fence.evict($1, $2, null, 0) end",
+            then fence.evict($1, $2, $3, 100) end, current_setting('fence.ended', true)",
+    FIND_PIN,
     "select code, resource, lock, role, application, client, writes,
             extract(epoch from last)::bigint from fence.refusals($1)",
     "select admitted, passes, advanced from fence.admit_many($1, $2, $3, $4, $5, $6)",
@@ -133,6 +146,8 @@ pub struct Admin {
     links: Vec<Mutex<Link>>,
     lenders: Lenders,
     batches: Batches,
+    pub(super) passes: RememberedPasses,
+    has_pin: AtomicBool,
     target: Target,
     config: PostgresConfig,
     telemetry: Arc<Telemetry>,
@@ -149,6 +164,8 @@ impl Admin {
             links,
             lenders: Lenders::default(),
             batches: Batches::default(),
+            passes: RememberedPasses::default(),
+            has_pin: AtomicBool::new(false),
             target,
             config: config.clone(),
             telemetry,
@@ -238,22 +255,32 @@ impl Admin {
     ) -> Result<(), CallError> {
         let (locks, tokens) = columns(tickets);
         let pid = own.map(|backend| backend.pid);
-        self.row_on(server, 0, Call::Unblock, &[&locks, &tokens, &pid])
-            .await
-            .map(drop)
+        let row = self
+            .row_on(server, 0, Call::Unblock, &[&locks, &tokens, &pid])
+            .await?;
+        self.count_ended(&row)
     }
 
-    /// Terminates the holders of lower tokens that have rows locked, if any transaction with row
-    /// locks has announced a ticket. The condition spares a stale session whose write is just being
-    /// refused.
-    pub(crate) async fn evict_announced(
-        &self,
-        tickets: &[VerifiedTicket],
-    ) -> Result<(), CallError> {
-        let (locks, tokens) = columns(tickets);
-        self.row(0, Call::EvictAnnounced, &[&locks, &tokens])
-            .await
-            .map(drop)
+    /// Counts the connections that a call of `fence.evict` has ended. Older fences do not tell.
+    pub(super) fn count_ended(&self, evicted: &Row) -> Result<(), CallError> {
+        let ended = get::<Option<&str>>(evicted, 1)?.and_then(|it| it.parse().ok());
+        self.telemetry.count_ended_connections(ended.unwrap_or(0));
+        Ok(())
+    }
+
+    /// Whether the fence has the pin. Asks each time until it has, so that an upgrade takes effect
+    /// at once.
+    pub(super) async fn has_pin(&self) -> Result<bool, CallError> {
+        Ok(self.has_pin.load(Ordering::Relaxed) || self.find_pin().await?)
+    }
+
+    async fn find_pin(&self) -> Result<bool, CallError> {
+        let has_pin = !self.rows(None, 0, Call::FindPin, &[]).await?.is_empty();
+        self.has_pin.store(has_pin, Ordering::Relaxed);
+        if !has_pin {
+            self.passes.clear();
+        }
+        Ok(has_pin)
     }
 
     /// Whether a backend has admitted tickets, and none of them is stale.
@@ -330,6 +357,7 @@ impl Admin {
     /// # Errors
     /// [`CallError`] with the reason.
     pub async fn ping(&self) -> Result<(), CallError> {
+        self.find_pin().await?;
         self.rows(None, 0, Call::Marks, &[&0_i32]).await.map(drop)
     }
 
@@ -399,7 +427,7 @@ impl Admin {
             // Evictions of stale writers use separate connections because they are slow. They may
             // safely be repeated or arrive late, so they need not be ordered with a session's other
             // calls.
-            Call::Evict | Call::Unblock | Call::EvictAnnounced => each + own,
+            Call::Evict | Call::Unblock => each + own,
             Call::AdmitMany => 2 * each,
             Call::MarksAfter | Call::RaiseHorizon | Call::RemoveMarks => 2 * each + 1,
             _ => own,

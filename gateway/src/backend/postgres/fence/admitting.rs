@@ -11,7 +11,7 @@ use std::time::Duration;
 use lockd_protocol::types::{LockName, Token};
 use tokio_postgres::Row;
 
-use super::admin::batches::{KeptTickets, Registration, Request};
+use super::admin::batches::{Registration, Request};
 use super::admin::{Admin, Call, columns, get, signed};
 use super::incarnation::Incarnation;
 use crate::admission::batch;
@@ -26,16 +26,13 @@ use crate::telemetry::Telemetry;
 
 impl Gateway {
     /// Admits tickets on `server`, and returns their passes: `{pass,..}`, and then ` token:lock`
-    /// for each ticket, with the lock in hexadecimal. `is_kept` says that they were admitted
-    /// before.
+    /// for each ticket, with the lock in hexadecimal.
     pub(crate) async fn obtain_passes(
         self: &Arc<Gateway>,
         server: Option<Incarnation>,
         set: &TicketSet,
-        is_kept: bool,
     ) -> Result<String, Refusal> {
         let admitting = Admitting {
-            is_kept,
             server,
             batch: Some(self),
             ..Admitting::new(&self.admin, set)
@@ -63,11 +60,7 @@ impl Gateway {
     /// Shuts out the lower tokens of these locks, on behalf of no session.
     pub(crate) async fn shut_out_older(&self, set: &TicketSet) -> Result<(), Refusal> {
         let admitting = Admitting::new(&self.admin, set);
-        self.admit(&admitting, (), set, 0).await?;
-        // An admission overlooks a very young transaction that has only locked rows, because the
-        // new holder's statements will find it. Here no statement follows.
-        let evicted = self.admin.evict_announced(set.tickets()).await;
-        evicted.map_err(|error| Refusal::Unavailable(error.to_string()))
+        self.admit(&admitting, (), set, 0).await.map(drop)
     }
 }
 
@@ -83,8 +76,6 @@ struct Admitting<'a> {
     server: Option<Incarnation>,
     /// The gateway that collects batches, if the first attempt may join one.
     batch: Option<&'a Arc<Gateway>>,
-    /// Whether the tickets probably have their passes already.
-    is_kept: bool,
     is_repeated: AtomicBool,
 }
 
@@ -110,7 +101,6 @@ impl<'a> Admitting<'a> {
             session: None,
             server: None,
             batch: None,
-            is_kept: false,
             is_repeated: AtomicBool::new(false),
         }
     }
@@ -128,12 +118,8 @@ impl<'a> Admitting<'a> {
             presented: presented.clone(),
             server: self.server,
             session: self.session,
-            is_kept: self.is_kept,
         };
-        let reply = match self.is_kept {
-            true => batch::submit(&Arc::new(KeptTickets(Arc::clone(gateway))), request).await,
-            false => batch::submit(gateway, request).await,
-        };
+        let reply = batch::submit(gateway, request).await;
         let Some(reply) = reply.flatten() else {
             if let Some(session) = self.session {
                 self.admin.end_broken_batch(session.backend.server).await?;
@@ -223,17 +209,17 @@ impl Fence<Attempt> for Admitting<'_> {
         let wait = millis(EVICT_WAIT);
         let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] =
             [&locks, &tokens, &pid, &wait];
-        get(
-            &self
-                .admin
-                .row_on(self.server, self.link, Call::Evict, &parameters)
-                .await?,
-            0,
-        )
+        let evicted = self
+            .admin
+            .row_on(self.server, self.link, Call::Evict, &parameters);
+        let evicted = evicted.await?;
+        self.admin.count_ended(&evicted)?;
+        get(&evicted, 0)
     }
 
     async fn begin_era(&self, (): ()) -> Result<Era, CallError> {
         let row = self.admin.row(self.link, Call::BeginEra, &[]).await?;
+        self.admin.passes.clear();
         Ok(Era(get(&row, 0)?))
     }
 

@@ -5,10 +5,13 @@ use std::sync::Arc;
 
 use super::admin::Backend;
 use super::admin::batches::Registration;
+use super::identity::Login;
 use super::incarnation::Incarnation;
+use super::remembered::Origin;
 use crate::admission::session::{self, Writer as _};
 use crate::backend::postgres::{Gateway, Postgres};
-use crate::config::Unguarded;
+use crate::config::{FenceMode, Unguarded};
+use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
 use crate::limits::{FORGET_PAUSE_FIRST, FORGET_PAUSE_MAX};
@@ -17,22 +20,22 @@ use crate::net::upstream::CallError;
 /// The fencing state of a client's session in front of PostgreSQL.
 pub(crate) type Session = session::Session<Writer>;
 
-/// The way in which the fence in the database recognises a session's writes.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum WriterIdentity {
-    /// The fence recognises the session by its backend. `None` if the backend is unknown, in which
-    /// case no ticket can be admitted.
-    Backend(Option<Backend>),
-    /// The fence recognises the session by the tickets that the gateway sends in front of each
-    /// transaction.
-    Injected,
-}
+/// The number from which the registrations of a fenced connection count. Must agree with
+/// `fence.covers_connection`.
+const FENCED_REGISTRATIONS_FROM: i64 = 1 << 62;
+
+const NO_PIN: &str = "the fence in this database is missing, or too old to protect anything \
+                      without a guard rule; run `gateway install`";
 
 /// A session's identity, and the state of its tickets in the fence.
 pub(crate) struct Writer {
-    identity: WriterIdentity,
-    /// The server that the session's connection reached at its login.
-    server: Option<Incarnation>,
+    login: Login,
+    /// Whether the session is known to be one that can be fenced.
+    is_identified: bool,
+    /// The session's own backend, if it has one.
+    backend: Option<Backend>,
+    /// Whether the fence had the pin at the session's login or latest admission.
+    has_pin: bool,
     /// The passes to inject before each transaction, in the format of `fence.admit`; may be empty.
     passes: String,
     /// The sequence number of the session's latest request for admission.
@@ -46,10 +49,12 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(identity: WriterIdentity, server: Option<Incarnation>) -> Writer {
+    pub(crate) fn new(login: Login) -> Writer {
         Writer {
-            identity,
-            server,
+            login,
+            is_identified: false,
+            backend: None,
+            has_pin: false,
             passes: String::new(),
             registration: 0,
             succeeded: 0,
@@ -57,13 +62,29 @@ impl Writer {
         }
     }
 
+    /// Fails with the reason if the session cannot be fenced now. Asks the server only until it has
+    /// succeeded with a fence that has the pin.
+    pub(crate) async fn identify(&mut self, gateway: &Gateway) -> Result<(), Refusal> {
+        if !self.is_identified {
+            self.backend = Box::pin(gateway.identify(self.login)).await?;
+            self.is_identified = true;
+        }
+        self.has_pin = gateway.admin.has_pin().await?;
+        match self.has_pin || gateway.has_rules() {
+            true => Ok(()),
+            false => Err(Refusal::Unavailable(NO_PIN.into())),
+        }
+    }
+
+    /// Returns the server that the session's connection reached at its login.
+    fn server(&self) -> Option<Incarnation> {
+        self.login.reached.map(|reached| reached.server)
+    }
+
     /// Returns the session's backend if the fence may hold tickets for it that must be removed.
     /// Passes are never removed here, because other sessions may have the same ticket.
     fn registered(&self) -> Option<Backend> {
-        match self.identity {
-            WriterIdentity::Backend(backend) => backend.filter(|_| self.registration > 0),
-            WriterIdentity::Injected => None,
-        }
+        self.backend.filter(|_| self.registration > 0)
     }
 
     /// If the session's last admission has an unknown outcome, waits until its batch can no longer
@@ -81,21 +102,26 @@ impl session::Writer for Writer {
     type Server = Postgres;
 
     async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
-        let backend = match self.identity {
-            WriterIdentity::Backend(Some(backend)) => backend,
-            WriterIdentity::Injected => {
-                self.passes = gateway.obtain_passes(self.server, set, false).await?;
-                return Ok(());
-            }
-            WriterIdentity::Backend(None) => {
-                return Err(Refusal::Unavailable(
-                    "the server did not report the process ID of this session's backend; behind a \
-                     pooler the gateway needs postgres.mode = \"transaction\""
-                        .into(),
-                ));
-            }
+        let server = &gateway.server;
+        if !server.fence_connections && !gateway.has_rules() {
+            return Err(Refusal::UNFENCED_CONNECTION);
+        }
+        self.identify(gateway).await?;
+        if server.mode == FenceMode::Transaction {
+            self.passes = gateway.obtain_passes(self.server(), set).await?;
+            return Ok(());
+        }
+        let Some(backend) = self.backend else {
+            return Err(Refusal::Unavailable(
+                "the server did not report the process ID of this session's backend; behind a \
+                 pooler the gateway needs postgres.mode = \"transaction\""
+                    .into(),
+            ));
         };
         self.settle(gateway).await?;
+        if server.fence_connections && !server.observes {
+            self.registration = self.registration.max(FENCED_REGISTRATIONS_FROM);
+        }
         self.registration += 1;
         let registration = Registration {
             backend,
@@ -147,7 +173,28 @@ impl Session {
     /// Whether the session's tickets are injected before its transactions. If so, the server
     /// connection may be shared through a pooler.
     pub(crate) fn injects(&self) -> bool {
-        matches!(self.writer.identity, WriterIdentity::Injected)
+        self.gateway.server.mode == FenceMode::Transaction
+    }
+
+    /// Whether the session's database has `fence_api.pin`. Changes only during an admission.
+    pub(crate) fn pins(&self) -> bool {
+        self.writer.has_pin
+    }
+
+    /// Whether a session ticket fences all work of the connection.
+    pub(crate) fn fences_connection(&self) -> bool {
+        self.gateway.server.fence_connections
+    }
+
+    /// Whether each transaction must pin the session's passes.
+    pub(crate) fn pins_session_tickets(&self) -> bool {
+        self.pins() && self.injects() && self.fences_connection()
+    }
+
+    /// Whether each transaction should call `fence_api.announce` with the session's passes, so that
+    /// its row locks cannot block the next holder. Safety does not depend on it.
+    pub(crate) fn announces_session_tickets(&self) -> bool {
+        self.pins() && self.injects() && !self.fences_connection() && !self.observes()
     }
 
     /// Admits tickets for one transaction, and leaves the session's own tickets as they are.
@@ -156,24 +203,46 @@ impl Session {
         &mut self,
         text: &str,
     ) -> Result<(String, TicketSet), Refusal> {
-        let (gateway, earlier) = (&self.gateway, self.remembered(text));
-        let forget = |_: &Refusal| gateway.server.passes.remove(text);
+        let gateway = &self.gateway;
+        let forget = |_: &Refusal| gateway.admin.passes.remove(text);
         let set = gateway.tickets.read(text).await.inspect_err(forget)?;
         if set.is_empty() {
             return Ok((String::new(), set));
         }
-        let passes = gateway.obtain_passes(self.writer.server, &set, earlier.is_some());
+        self.writer.identify(gateway).await?;
+        // Read the term first: one that begins during the admission has not checked the tickets.
+        let origin = self.origin();
+        let passes = gateway.obtain_passes(self.writer.server(), &set);
         let admitted = (passes.await.inspect_err(forget)?, set);
-        if earlier.as_deref() != Some(&admitted) {
-            gateway.server.passes.insert(text, admitted.clone());
+        if let Some(origin) = origin {
+            gateway.admin.passes.insert(text, origin, admitted.clone());
         }
         self.note_local(&admitted.1);
         Ok(admitted)
     }
 
-    /// Returns the last result of [`Session::admit_for_transaction`] for this text, in any session.
+    /// Returns the last result of [`Session::admit_for_transaction`] for this text, in any session,
+    /// if its pin is the only check that it needs. A caller that uses it must call `note_local`.
     pub(crate) fn remembered(&self, text: &str) -> Option<Arc<(String, TicketSet)>> {
-        self.gateway.server.passes.get(text)
+        let gateway = &self.gateway;
+        let admitted = gateway.admin.passes.get(text, self.origin()?)?;
+        (gateway.tickets.is_verified(text) && gateway.require_fence().is_ok()).then_some(admitted)
+    }
+
+    /// Makes the next presentation of this text take an admission, because its pin has failed.
+    pub(crate) fn forget_passes(&self, text: &str) {
+        self.gateway.admin.passes.remove(text);
+    }
+
+    /// Returns the session's server and the current term, if the session may use remembered passes.
+    fn origin(&self) -> Option<Origin> {
+        let probe = &self.gateway.primary.primary_probe;
+        let term = match probe.is_required() {
+            true => probe.term()?,
+            false => Term::default(),
+        };
+        let server = self.writer.server()?;
+        (self.pins() && !self.observes()).then_some(Origin { server, term })
     }
 
     /// Whether the session is read-only while it carries no tickets.
@@ -212,10 +281,14 @@ impl Session {
     }
 
     /// Has the fence end the stale holders of this session's locks that have rows locked, in the
-    /// background.
+    /// background. Only tickets that fence just the guarded tables outlast their successor's
+    /// admission.
     pub(crate) fn unblock(&self) {
+        if !self.gateway.has_rules() {
+            return;
+        }
         let (gateway, tickets) = (Arc::clone(&self.gateway), self.tickets());
-        let (server, own) = (self.writer.server, self.writer.registered());
+        let (server, own) = (self.writer.server(), self.writer.registered());
         tokio::spawn(async move {
             if let Err(error) = gateway.admin.unblock(server, own, &tickets).await {
                 tracing::debug!(

@@ -154,8 +154,10 @@ impl Checked {
                 None,
             );
         }
-        for row in &self.rows(RIGHTS, &[]).await? {
-            self.note(get::<&str>(row, 0)?, Some(get(row, 1)?));
+        if !config.guards.is_empty() {
+            for row in &self.rows(RIGHTS, &[]).await? {
+                self.note(get::<&str>(row, 0)?, Some(get(row, 1)?));
+            }
         }
         if config.unguarded == Unguarded::ReadOnly {
             let address = "select inet_client_addr()::text, quote_ident(current_database())";

@@ -23,6 +23,9 @@ const VERSION_MIN: u32 = 4;
 /// The version and revision since which the fence has all functions that the checks call.
 const FUNCTIONS_SINCE: (u32, u32) = (5, 3);
 
+/// The version and revision since which the fence has the pin.
+const PIN_SINCE: (u32, u32) = (5, 6);
+
 const INSTALL: &str = "run `gateway install`";
 
 const SERVER: &str = "
@@ -135,6 +138,8 @@ pub(crate) struct Checked {
     release: i32,
     /// Whether the installed fence has the functions that this gateway's checks call.
     has_functions: bool,
+    /// Whether the installed fence is from before the pin.
+    predates_pin: bool,
     /// Whether there is a new table on which `fence.guard_new_tables` would install triggers.
     has_new_tables: bool,
     /// The fence can read `pg_hba.conf`.
@@ -152,6 +157,7 @@ impl Checked {
             findings: Vec::new(),
             release: 0,
             has_functions: false,
+            predates_pin: false,
             has_new_tables: false,
             sees_access: false,
             later_revision: None,
@@ -167,6 +173,7 @@ impl Checked {
         if self.server().await? && self.functions(config).await? {
             self.policy(config.policy).await?;
             self.owner().await?;
+            self.pin(config).await?;
             self.tables(&config.guards).await?;
             self.rights_over_guards().await?;
             self.ways_around(config).await?;
@@ -244,6 +251,7 @@ impl Checked {
         let version = number(comment.strip_prefix(NAME)).unwrap_or(0);
         let revision = number(get(row, 4)?).unwrap_or(1);
         self.has_functions = (version, revision) >= FUNCTIONS_SINCE;
+        self.predates_pin = (version, revision) < PIN_SINCE;
         let differs = format!(
             "this gateway is for version {VERSION}, revision {REVISION} of the fence, and this \
              database has {comment:?}, revision {revision}"
@@ -317,6 +325,20 @@ impl Checked {
                 "run `gateway install`, or set policy = \"require\"",
             ),
             _ => {}
+        }
+        Ok(())
+    }
+
+    /// Checks that whole transactions are fenced. An older fence still enforces guard rules.
+    async fn pin(&mut self, config: &PostgresConfig) -> Outcome<()> {
+        if self.predates_pin && !config.guards.is_empty() {
+            return Ok(());
+        }
+        if self.rows(admin::FIND_PIN, &[]).await?.is_empty() {
+            let what = "transactions cannot be fenced: the function fence_api.pin, the right of \
+                        everybody to call it, or the trigger keep_pinned is missing";
+            self.findings
+                .push(Finding::problem(what, INSTALL).only_for_tickets());
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ const GUARDS: &str = include_str!("../sql/guards.sql");
 pub(crate) const JOIN_OWNER: &str = include_str!("../sql/join_owner.sql");
 const LEAVE_OWNER: &str = include_str!("../sql/leave_owner.sql");
 const NEW_TABLES: &str = include_str!("../sql/new_tables.sql");
+const PIN: &str = include_str!("../sql/pin.sql");
 const RESTORES: &str = include_str!("../sql/restores.sql");
 const ROWS: &str = include_str!("../sql/rows.sql");
 const SWEEP: &str = include_str!("../sql/sweep.sql");
@@ -29,7 +30,7 @@ pub(crate) const VERSION: u32 = 5;
 
 /// The revision within the fence's version. It rises with changes that earlier gateways can still
 /// work with.
-pub(crate) const REVISION: u32 = 5;
+pub(crate) const REVISION: u32 = 6;
 
 /// Begins the transaction of an installation or removal. Under READ COMMITTED, its checks see the
 /// result of a concurrent installation that it has waited for.
@@ -63,6 +64,7 @@ pub(crate) fn body(config: &PostgresConfig) -> String {
         BATCHES,
         SWEEP,
         &GUARDS.replace("{observes}", &observes.to_string()),
+        PIN,
         ROWS,
         &TRIGGERS.replace("{revision}", &REVISION.to_string()),
         RESTORES,

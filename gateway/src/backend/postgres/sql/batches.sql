@@ -30,7 +30,7 @@ $$;
 
 -- Admits the single tickets of many sessions in one transaction. The arrays have one element for
 -- each request, and name no lock and no backend twice. Without pids, all requests are for passes.
--- If numbers is then empty rather than null, only existing passes are returned, at half the cost.
+-- If numbers is then empty rather than null, only existing passes are returned, for 0.3.0.
 -- firsts: for each backend, a lower bound on the sequence numbers of its rows in fence.session.
 --
 -- The steps are those of fence.admit: lock and raise the marks, then revoke lower tokens in a later
@@ -38,7 +38,7 @@ $$;
 -- with the lock service is left out. If a step would wait for a writer, or a sweep has begun an
 -- era, the whole batch is rolled back. The gateway retries every request that was not admitted with
 -- fence.admit. Passes are locked with NOWAIT, because lock_timeout restarts for each of their
--- writers.
+-- writers. A pinned pass makes fence.keep_pinned roll the batch back.
 --
 -- Returns the admitted locks with their passes, if any, and the positions of the requests that shut
 -- out an older token.
@@ -141,7 +141,11 @@ begin
         select r.ctid from older o, lateral (select s.ctid from fence.session s
           where s.pid = o.pid and s.number = o.number and s.stale is not true order by s.lock) r)))
     select exists (select from older o, pg_stat_get_activity(o.pid) a
-      where a.state is distinct from 'idle') into has_older;
+      where a.state is distinct from 'idle'), not exists (select from older o
+      where fence.covers_connection(o.number) and fence.is_running(o.pid, o.started))
+      into has_older, is_valid;
+    -- A fenced connection has to end first.
+    if not is_valid then raise lock_not_available; end if;
     -- An older holder's backend that is not idle may have locked rows. If it is in the way, roll
     -- back the batch: the retry with fence.admit gives that backend time to finish.
     if has_older and fence.in_the_way(locks, tokens, null) is not null then

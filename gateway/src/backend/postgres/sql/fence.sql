@@ -1,5 +1,5 @@
 -- The fence of lockd's gateway in PostgreSQL: schema, roles, tables, functions. May be run again.
--- Run by an administrator. Applications get no right to any of it; the gateway's role may call
+-- Run by an administrator. Applications get no right to this schema; the gateway's role may call
 -- the functions granted at the end, over connections of its own.
 --
 -- Writers use these tables while this runs. ALTER TABLE, CREATE INDEX and CREATE OR REPLACE VIEW
@@ -84,7 +84,8 @@ create table if not exists fence.hw (
 -- and is ignored.
 -- alone: the session has no other ticket, so a write needs to find and lock only this row.
 -- number: counts how often the backend has registered tickets. It is in the key so that a search
--- finds the newest row without visiting the old versions that an open snapshot keeps.
+-- finds the newest row without visiting the old versions that an open snapshot keeps. See also
+-- fence.covers_connection.
 create unlogged table if not exists fence.session (
   pid int not null,
   lock text not null,
@@ -245,6 +246,14 @@ begin
   begin
     perform set_config('lock_timeout', wait_ms::text, true);
     if advances then
+      -- Wait for the connections that a lower token fences as a whole. Their rows are not locked
+      -- yet, so that they can still release their tickets.
+      while fence.older_connections(locks, tokens, session_pid) is not null loop
+        if clock_timestamp() > asked_at + wait_ms * interval '1 ms' then
+          raise exception 'an older holder is connected' using errcode = 'lock_not_available';
+        end if;
+        perform pg_sleep(0.002);
+      end loop;
       for i in 1 .. n loop
         -- Mark the sessions with a lower token as stale, which waits for their writes in flight.
         -- All tickets of a session go stale together. The session being admitted is idle.
@@ -259,12 +268,15 @@ begin
              and not exists (
                select from pg_stat_get_activity(s.pid) a where a.backend_start = s.started);
         end if;
-        -- Delete the passes of lower tokens, once every transaction that has written under them has
-        -- ended, in any session. Poll for that: lock_timeout restarts for each transaction that a
-        -- delete waits for, so overlapping writers would delay it forever.
+        -- Delete the passes of lower tokens, once every transaction that has pinned them or
+        -- written under them has ended. Poll for that: lock_timeout restarts for each transaction
+        -- that a delete waits for, so overlapping writers would delay it forever. The CASE keeps any
+        -- plan from locking other passes.
         loop
           delete from fence.epoch e where e.pass = any (array(
             select o.pass from fence.epoch o where o.lock = locks[i] and o.token < tokens[i]
+               and case when o.lock = locks[i] and o.token < tokens[i]
+                     then pg_try_advisory_xact_lock(fence.pin_key(o.pass)) end
                for update skip locked));
           exit when not exists (
             select from fence.epoch e where e.lock = locks[i] and e.token < tokens[i]);
@@ -322,13 +334,12 @@ begin
   end;
 end $$;
 
--- Terminates the writers with lower tokens that have a transaction open, and waits until they are
--- gone. Sessions that are not writing are left alone. Returns the number of writers that remain.
+-- Terminates the backends that keep these tickets from being admitted, and waits until they are
+-- gone. Returns the number that remain, and sets fence.ended to the number of the others.
 create or replace function fence.evict(
   locks text[], tokens bigint[], session_pid int, wait_ms int) returns int
 language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
 declare
-  own_database oid := (select d.oid from pg_database d where d.datname = current_database());
   victims int[];
   told int[];
   pids int[];
@@ -336,25 +347,25 @@ declare
   n int;
   asked_at timestamptz := clock_timestamp();
 begin
-  -- Wait briefly for transactions that use the pass of a lower token. They can write no more, so
-  -- most of them soon end by themselves.
+  select array_agg(w.lock), array_agg(w.token) into locks, tokens
+    from unnest(locks, tokens) w (lock, token)
+    join fence.hw h on h.lock = w.lock and h.token = w.token;
+  -- Wait briefly, because no new transaction can use a lower pass, and most soon end by themselves.
   loop
-    select array_agg(distinct l.pid) into told
-      from fence.epoch e
-      join unnest(locks, tokens) w (lock, token) on e.lock = w.lock and e.token < w.token
-      join fence.hw h on h.lock = w.lock and h.token = w.token
-      join pg_locks l on l.locktype = 'advisory' and l.objsubid = 1 and l.granted
-       and l.database = own_database and l.pid is not null
-       and (l.classid::bigint << 32 | l.objid::bigint) = e.key;
+    told := fence.older_transactions(locks, tokens)
+      || fence.older_connections(locks, tokens, session_pid);
     exit when told is null or clock_timestamp() > asked_at + interval '100 ms';
     perform pg_sleep(0.002);
   end loop;
-  select fence.in_the_way(array_agg(w.lock), array_agg(w.token), session_pid)
-         || array_remove(fence.announced_in_the_way(locks, tokens), session_pid) into victims
-    from unnest(locks, tokens) w (lock, token)
-    join fence.hw h on h.lock = w.lock and h.token = w.token;
+  victims := fence.in_the_way(locks, tokens, session_pid)
+    || array_remove(fence.announced_in_the_way(locks, tokens), session_pid);
+  -- Look again at the last moment, because a pooled backend soon serves another client.
+  if told is not null then
+    victims := victims || fence.older_connections(locks, tokens, session_pid)
+      || fence.older_transactions(locks, tokens);
+  end if;
   select array_agg(a.pid), array_agg(a.backend_start) into pids, starts
-    from pg_stat_get_activity(null) a where a.pid = any (victims) or a.pid = any (told);
+    from pg_stat_get_activity(null) a where a.pid = any (victims);
   if pids is null then return 0; end if;
   perform pg_terminate_backend(v.pid) from unnest(pids) v (pid);
   loop
@@ -364,6 +375,7 @@ begin
     exit when n = 0 or clock_timestamp() > asked_at + wait_ms * interval '1 ms';
     perform pg_sleep(0.001);
   end loop;
+  perform set_config('fence.ended', (cardinality(pids) - n)::text, true);
   return n;
 end $$;
 
@@ -379,26 +391,32 @@ begin
 end $$;
 
 -- Removes a session's tickets after its connection has ended. Skips rows that its backend or an
--- admission has locked, and sets fence.skipped to their number. A result would change the
--- function's type, which the install script of an earlier release could not replace.
+-- admission has locked, and those of a fenced connection whose backend still runs and may commit.
+-- Sets fence.skipped to their number. A result would change the function's type, which the install
+-- script of an earlier release could not replace.
 create or replace function fence.forget(
   session_pid int, session_started timestamptz, registration bigint) returns void
 language sql security definer set search_path = pg_catalog, fence, pg_temp as $$
   delete from fence.session s where (s.pid, s.lock, s.stale) in (
     select f.pid, f.lock, f.stale from fence.session f
      where f.pid = session_pid and f.started = session_started and f.number <= registration
+       and not (fence.covers_connection(f.number) and fence.is_running(f.pid, f.started))
        for update skip locked);
   select set_config('fence.skipped', count(*)::text, true) from fence.session s
    where s.pid = session_pid and s.started = session_started and s.number <= registration
 $$;
 
--- Begins a new era, or returns the one that another gateway has begun. All earlier admissions
--- become invalid.
+-- Begins a new era, or returns the one that another gateway has begun. Earlier admissions become
+-- invalid. But if only the table of marks has a new file, as after VACUUM FULL, fenced connections
+-- stay, and so do the passes that agree with their marks.
 create or replace function fence.begin_era() returns bigint
 language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
 declare
   fresh bigint;
   began timestamptz;
+  is_same_run boolean;
+  passes uuid[];
+  connections int[];
 begin
   perform set_config('lock_timeout', '1000', true);
   lock table fence.boot in share row exclusive mode;
@@ -410,17 +428,32 @@ begin
     raise exception 'prepared transactions are pending in this database'
       using errcode = 'FN004', hint = 'Finish them: see pg_prepared_xacts.';
   end if;
+  is_same_run := exists (select from fence.boot b join pg_database d on d.oid = b.database
+    where b.started = pg_postmaster_start_time() and d.datname = current_database());
   delete from fence.boot;
+  passes := array(select e.pass from fence.epoch e left join fence.hw h on h.lock = e.lock
+    where (is_same_run and e.home = e.tableoid and h.token = e.token) is not true);
+  if passes <> '{}' then perform fence.end_pins(); end if;
+  -- These placeholders tell fence.refuse_pin that no sweep has removed the marks.
+  insert into fence.hw select e.lock, 0, 0, -1 from fence.epoch e on conflict do nothing;
   -- Wait a second for the writers in flight, and then terminate them, because their admissions are
   -- no longer valid. Poll as fence.admit does, because overlapping writers never let a delete time
   -- out.
   began := clock_timestamp();
   loop
+    perform pg_stat_clear_snapshot();
+    connections := array(select s.pid from fence.session s
+      where fence.covers_connection(s.number) and s.home = s.tableoid
+        and fence.is_running(s.pid, s.started));
+    perform pg_terminate_backend(c.pid) from unnest(connections) c (pid) where not is_same_run;
     delete from fence.session s where s.ctid = any (array(
-      select o.ctid from fence.session o for update skip locked));
-    delete from fence.epoch e where e.pass = any (array(
-      select o.pass from fence.epoch o for update skip locked));
-    exit when not exists (select from fence.session) and not exists (select from fence.epoch);
+      select o.ctid from fence.session o where o.pid <> all (connections) for update skip locked));
+    delete from fence.epoch e where e.ctid = any (array(
+      select o.ctid from fence.epoch o join unnest(passes) p (pass) on p.pass = o.pass
+         for update of o skip locked));
+    exit when not exists (select from fence.epoch e join unnest(passes) p (pass) on p.pass = e.pass)
+      and not exists (
+        select from fence.session s where not (is_same_run and s.pid = any (connections)));
     if clock_timestamp() > began + interval '5 s' then
       raise exception 'the writers of the previous era have not ended: transactions from before '
         'the fence was reset are still open; try again'
@@ -466,10 +499,14 @@ begin
   update fence.floor f set floor = greatest(f.floor, to_token);
   delete from fence.hw h where h.token < (select f.floor from fence.floor f);
   get diagnostics removed = row_count;
-  -- Skip passes that a writer has locked; the admission of the lock's next token deletes them.
-  delete from fence.epoch e where e.pass in (
-    select o.pass from fence.epoch o
-     where o.token < (select f.floor from fence.floor f) for update skip locked);
+  -- Each deletion takes a lock, so only some passes are deleted. The others are closed, and the
+  -- admission of the lock's next token deletes them.
+  delete from fence.epoch e where e.pass = any (array(
+    select p.pass from unnest(array(
+      select o.pass from fence.epoch o where o.token < (select f.floor from fence.floor f)
+       limit 1000 for update skip locked)) p (pass)
+     where pg_try_advisory_xact_lock(fence.pin_key(p.pass))));
+  update fence.epoch e set closing = true where e.token < (select f.floor from fence.floor f);
   return removed;
 end $$;
 

@@ -214,6 +214,8 @@ begin
   revoke all on function fence.rows_installer_guard, fence.rows_installer_event,
     fence.rows_installer_restore, fence.rows_installer_access from public;
   grant execute on function fence.rows_installer_guard, fence.rows_installer_access to fence_owner;
+  -- Without rules, nothing of the fence runs in the application's migrations.
+  if current_setting('fence.rules') = '[]' then return; end if;
   if not exists (select from pg_event_trigger e where e.evtname = 'fence_guard_new_tables') then
     begin
       create event trigger fence_guard_new_tables on ddl_command_end

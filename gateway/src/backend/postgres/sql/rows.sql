@@ -176,12 +176,15 @@ create or replace function fence.function_for_rows(pattern text) returns regproc
 language plpgsql as $$
 declare
   body text := fence.rows_body(pattern);
-  name text;
-  known regproc := (select min(p.oid) from pg_proc p
-    where p.pronamespace = 'fence'::regnamespace and p.proname like 'rows%' and p.prosrc = body);
+  name text := format('fence.%s', fence.rows_name(pattern));
+  known regproc := (select p.oid from pg_proc p where p.oid = to_regproc(name) and p.prosrc = body);
 begin
+  -- Earlier releases chose other names. `install` skips that search, which reads all functions.
+  if known is null and coalesce(current_setting('fence.rules', true), '') = '' then
+    select min(p.oid) into known from pg_proc p
+     where p.pronamespace = 'fence'::regnamespace and p.proname like 'rows%' and p.prosrc = body;
+  end if;
   if known is not null then return known; end if;
-  name := format('fence.%s', fence.rows_name(pattern));
   execute format('create or replace function %s() returns trigger language plpgsql '
     'security definer set search_path = pg_catalog, fence, pg_temp set enable_seqscan = off '
     'set enable_sort = off set jit = off as %L', name, body);

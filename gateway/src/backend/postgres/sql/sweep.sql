@@ -18,8 +18,8 @@ language sql security definer set search_path = pg_catalog, fence, pg_temp as $$
                 where p.oid = 'fence.is_guarded'::regproc)
 $$;
 
--- Removes old marks with their passes, and waits for no lock. A mark stays while a writer has
--- locked its pass, or a connected session is registered under it: the refusal of that session's
+-- Removes old marks with their passes, and waits for no lock. A mark stays while its pass is
+-- pinned or locked, or a connected session is registered under it: the refusal of that session's
 -- writes names the mark, and eager fencing looks for it.
 create or replace function fence.remove_marks(locks text[], tokens bigint[]) returns bigint
 language plpgsql security definer set search_path = pg_catalog, fence, pg_temp
@@ -38,9 +38,11 @@ begin
   -- A mark that stays keeps its pass. Otherwise a write under that pass would get FN002, because
   -- fence.refuse recognises a stale pass only by a higher mark or a missing one.
   delete from fence.epoch where ctid = any (array(
-    select e.ctid from fence.epoch e where e.lock = any (names)
-       and not exists (select from fence.session s where s.lock = e.lock)
-       for update of e skip locked));
+    with unused as materialized (
+      select e.ctid as place, e.pass from fence.epoch e where e.lock = any (names)
+         and not exists (select from fence.session s where s.lock = e.lock)
+         for update of e skip locked)
+    select u.place from unused u where pg_try_advisory_xact_lock(fence.pin_key(u.pass))));
   delete from fence.hw h where h.lock = any (names)
      and not exists (select from fence.epoch e where e.lock = h.lock)
      and not exists (select from fence.session s where s.lock = h.lock);

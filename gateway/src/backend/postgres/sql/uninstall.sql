@@ -30,6 +30,11 @@ begin
     end;
   end loop;
   drop schema if exists fence cascade;
+  if exists (select from pg_namespace n
+    where n.nspname = 'fence_api' and n.nspowner = to_regrole('fence_owner'))
+  then
+    drop schema fence_api cascade;
+  end if;
   for role in
     select r.rolname from pg_roles r
      where r.rolname = 'fence_owner'

@@ -35,4 +35,21 @@ do $lockd$ begin
            = (select d.oid from pg_database d where d.datname = current_database());
     alter view fence.by_portal owner to fence_owner;
   end if;
+  -- The passes that fence_api.pin accepts. A clean restart keeps unlogged tables, and a template
+  -- copies them, while another server or database may have admitted newer holders.
+  if to_regclass('fence.pinnable') is null then
+    create view fence.pinnable as
+      select e.pass from fence.epoch e
+       where not e.closing and e.home = e.tableoid
+         and (select b.database from fence.boot b where b.started = pg_postmaster_start_time())
+           = (select d.oid from pg_database d where d.datname = current_database());
+    alter view fence.pinnable owner to fence_owner;
+  end if;
+  if not exists (select from pg_trigger g
+    where g.tgrelid = 'fence.epoch'::regclass and g.tgname = 'keep_pinned' and g.tgenabled = 'A')
+  then
+    create or replace trigger keep_pinned before delete on fence.epoch
+      for each row execute function fence.keep_pinned();
+    alter table fence.epoch enable always trigger keep_pinned;
+  end if;
 end $lockd$;

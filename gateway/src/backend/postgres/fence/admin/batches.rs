@@ -3,7 +3,8 @@
 //! A session's other calls use another connection, and must not overtake a batch that may still
 //! register the session. So the batch has to be answered, or its backend terminated, before them.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::fmt::Write;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use tokio_postgres::types::ToSql;
@@ -12,16 +13,14 @@ use super::{Admin, Backend, Call, ELSEWHERE, get, signed};
 use crate::admission::batch::{Batching, Queue};
 use crate::backend::postgres::Gateway;
 use crate::backend::postgres::fence::incarnation::Incarnation;
-use crate::backend::postgres::relay::announcement::in_words;
 use crate::fence::set::VerifiedTicket;
-use crate::limits::{BATCH_FAILURE_PAUSE, KEPT_BATCHES_MAX};
+use crate::limits::BATCH_FAILURE_PAUSE;
 use crate::net::upstream::CallError;
 
 /// The admission requests that wait for the next batch, and the time at which a batch last failed.
 #[derive(Default)]
 pub(super) struct Batches {
-    new: Queue<Request, Option<Reply>>,
-    kept: Queue<Request, Option<Reply>>,
+    queue: Queue<Request, Option<Reply>>,
     /// The time at which a batch of admissions last failed, for example because an earlier release
     /// installed the fence.
     failed_at: Mutex<Option<Instant>>,
@@ -35,8 +34,6 @@ pub(crate) struct Request {
     /// The client session to register as the ticket's holder, or `None` to request a pass for the
     /// ticket instead.
     pub(crate) session: Option<Registration>,
-    /// Whether the ticket probably has its pass already, so that a lookup suffices.
-    pub(crate) is_kept: bool,
 }
 
 /// The backend and the sequence number under which the fence will record a client session's new
@@ -64,7 +61,7 @@ impl Batching for Gateway {
     type Reply = Option<Reply>;
 
     fn queue(&self) -> &Queue<Request, Option<Reply>> {
-        &self.admin.batches.new
+        &self.admin.batches.queue
     }
 
     fn conflict(first: &Request, second: &Request) -> bool {
@@ -94,29 +91,6 @@ impl Batching for Gateway {
     }
 }
 
-/// Batches the requests for passes that probably exist. Such a batch registers no session, so it
-/// need not wait for earlier ones, and is pipelined behind them.
-pub(crate) struct KeptTickets(pub(crate) Arc<Gateway>);
-
-impl Batching for KeptTickets {
-    type Request = Request;
-    type Reply = Option<Reply>;
-
-    const CALLS_MAX: usize = KEPT_BATCHES_MAX;
-
-    fn queue(&self) -> &Queue<Request, Option<Reply>> {
-        &self.0.admin.batches.kept
-    }
-
-    fn conflict(first: &Request, second: &Request) -> bool {
-        Gateway::conflict(first, second)
-    }
-
-    async fn call(&self, requests: &[Request]) -> Vec<Option<Reply>> {
-        self.0.call(requests).await
-    }
-}
-
 impl Admin {
     /// Returns whether admissions may be batched now. Batching pauses for a while after a batch has
     /// failed.
@@ -128,7 +102,7 @@ impl Admin {
     /// Waits until no batch of admissions that was already sent can still take effect on the given
     /// server.
     pub(crate) async fn settle_batches(&self, server: Incarnation) -> Result<(), CallError> {
-        self.batches.new.settled().await;
+        self.batches.queue.settled().await;
         self.end_broken_batch(server).await
     }
 
@@ -160,11 +134,7 @@ impl Admin {
         }
         let pids = column(requests, |session| session.backend.pid);
         let starts = column(requests, |session| session.backend.started);
-        let numbers = match requests.iter().all(|it| it.is_kept) {
-            // Fences before revision 5 ignore this request for a lookup, and admit the tickets.
-            true => Some(Vec::new()),
-            false => column(requests, |session| session.number),
-        };
+        let numbers = column(requests, |session| session.number);
         let firsts = column(requests, |session| session.first);
         let server = requests.first().and_then(|request| request.server);
         let parameters: [&(dyn ToSql + Sync); 6] =
@@ -186,7 +156,7 @@ impl Admin {
                 has_advanced: position.is_some_and(|it| advanced.contains(&it)),
                 passes: match session {
                     Some(_) => None,
-                    None => Some(format!("{{{}}}{}", passes.get(at)?, in_words(presented))),
+                    None => Some(with_ticket(passes.get(at)?, presented)),
                 },
             })
         };
@@ -197,6 +167,16 @@ impl Admin {
         let failed_at = self.batches.failed_at.lock();
         failed_at.unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Formats a pass as `fence.admit` does: `{pass} token:lock`, with the lock in hexadecimal.
+fn with_ticket(pass: &str, ticket: &VerifiedTicket) -> String {
+    let mut text = format!("{{{pass}}} {}:", ticket.token);
+    for byte in ticket.lock.as_str().bytes() {
+        // Formatting into a `String` cannot fail.
+        let _ = write!(text, "{byte:02x}");
+    }
+    text
 }
 
 /// Collects one field of every request's session into an array parameter for SQL. Returns `None` if

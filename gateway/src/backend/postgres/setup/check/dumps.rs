@@ -33,13 +33,14 @@ impl Checked {
                     "these roles can read the fence's passes (secret values that stand for \
                      tickets), and so could write without a lock, as if they were a current \
                      holder",
-                    "let no application log in as one of them, and add --exclude-schema=fence to \
-                     their pg_dump",
+                    "let no application log in as one of them, and add --exclude-schema=fence \
+                     --exclude-schema=fence_api to their pg_dump",
                 ),
                 false => (
                     "pg_dump of the whole database fails for these roles, which can read every \
                      table except the fence's",
-                    "if one of them makes backups, add --exclude-schema=fence to its pg_dump",
+                    "if one of them makes backups, add --exclude-schema=fence \
+                     --exclude-schema=fence_api to its pg_dump",
                 ),
             };
             let roles: &str = get(row, 1)?;

@@ -1,0 +1,72 @@
+//! Checks the fence of any kind of server, and decides whether a gateway may start with it.
+
+use super::ServeError;
+use crate::backend::{http, mysql, postgres, redis};
+use crate::config::{Config, Upstream};
+use crate::net::topology;
+use crate::telemetry::findings::{Finding, Severity};
+
+/// Runs the checks of `gateway check` on a server, and returns the findings, problems first.
+///
+/// # Errors
+/// [`ServeError`] if the server cannot be queried.
+pub async fn check(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
+    let upstream = match upstream {
+        // Do not locate the primary for Redis, because its check covers the replicas as well.
+        Upstream::Redis(_) => upstream.clone(),
+        _ => topology::locate(upstream).await?,
+    };
+    let mut findings = match &upstream {
+        Upstream::Postgres(config) => postgres::check::recheck(config).await?,
+        Upstream::Mysql(config) => mysql::check::check(config).await?,
+        Upstream::Redis(config) => redis::check::check(config).await?,
+        Upstream::Http(config) => http::check::check(config).await?,
+        Upstream::Store(_) => Vec::new(),
+    };
+    for finding in &mut findings {
+        finding.is_only_for_tickets |= upstream.fences_only_tickets();
+    }
+    Ok(findings)
+}
+
+/// Runs the periodic check. Unlike [`check`], it fails if the gateway is not allowed to look.
+pub(super) async fn recheck(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
+    match upstream {
+        Upstream::Redis(config) => Ok(Box::pin(redis::check::recheck(config)).await?),
+        _ => Box::pin(check(upstream)).await,
+    }
+}
+
+/// Runs the check of a starting gateway, and fails if it must not serve.
+pub(super) async fn first_check(
+    config: &Config,
+    primary: &Upstream,
+) -> Result<Vec<Finding>, ServeError> {
+    match check(primary).await {
+        Err(ServeError::Upstream(error))
+            if error.is_refusal() && config.upstream.serves_without_login() =>
+        {
+            let what = format!("the gateway cannot use the fence, and refuses tickets: {error}");
+            let remedy = "run `gateway install`, or correct the gateway's user and password";
+            insist(vec![Finding::problem(what, remedy).only_for_tickets()])
+        }
+        found => insist(found?),
+    }
+}
+
+/// Fails if a finding of the check would let stale writes through, and logs all other findings.
+pub(super) fn insist(findings: Vec<Finding>) -> Result<Vec<Finding>, ServeError> {
+    for finding in &findings {
+        match finding.severity {
+            _ if finding.stops_service() => {
+                return Err(ServeError::Unguarded(finding.what.clone()));
+            }
+            Severity::Problem => tracing::error!(remedy = finding.remedy, "{}", finding.what),
+            Severity::Note => tracing::info!(
+                note = finding.what,
+                "the check of the fence has a note for the operator"
+            ),
+        }
+    }
+    Ok(findings)
+}
