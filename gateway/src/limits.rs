@@ -163,9 +163,21 @@ pub const DRAIN_LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 pub const UNBLOCK_PAUSE_MIN: Duration = Duration::from_millis(500);
 pub const UNBLOCK_PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// Most sets of tickets that one PostgreSQL transaction announces. Each takes room in the server's
-/// table of locks until the transaction ends.
-pub const ANNOUNCEMENTS_MAX: u32 = 64;
+/// Longest PostgreSQL message that is read whole because tickets or pins depend on it, bytes.
+pub const HOLDER_MESSAGE_BYTES_MAX: usize = 16 << 20;
+
+/// Most statements of one PostgreSQL Query that the gateway reads.
+pub const QUERY_STATEMENTS_MAX: usize = 64 * 1024;
+
+/// Longest prepared statement that presents tickets, bytes.
+pub const TICKET_STATEMENT_BYTES_MAX: usize = 42 * 1024;
+
+/// Most prepared statements, and most portals, of one session that are remembered because they are
+/// not ordinary queries.
+pub const REMEMBERED_NAMES_MAX: usize = 4096;
+
+/// Most unanswered messages of one session that change remembered statements or portals.
+pub const PENDING_NAMES_MAX: usize = 256;
 
 /// How long one attempt to terminate stale writers waits for the server to report that they have
 /// ended.
@@ -338,9 +350,8 @@ pub const ADMIN_CONNECTIONS_DEFAULT: usize = 4;
 /// Most admissions in one call to the server.
 pub const BATCH_REQUESTS_MAX: usize = 64;
 
-/// Longest `BEGIN` that the gateway answers itself, and longest unit that it forwards with
-/// remembered passes, bytes. It must be inspected whole, and fit into a socket's buffer.
-pub const OPENING_BYTES_MAX: usize = 2048;
+/// Longest message of a `BEGIN` that the gateway answers itself, bytes.
+pub const EARLY_BEGIN_BYTES_MAX: usize = 2048;
 
 /// The maximum number of admissions that wait for a batch. Further ones make separate calls.
 pub const BATCH_QUEUE_MAX: usize = 1024;
@@ -496,5 +507,5 @@ const _: () = assert!(
     TICKETS_WITHOUT_SQL_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 1)
         < HTTP_BUFFER_BYTES
 );
-const _: () = assert!(OPENING_BYTES_MAX <= STATEMENT_LOOK_BYTES);
+const _: () = assert!(EARLY_BEGIN_BYTES_MAX <= STATEMENT_LOOK_BYTES);
 const _: () = assert!(VALUE_BYTES_MAX < STORE_BATCH_BYTES_MAX);

@@ -44,10 +44,11 @@ use self::fence::identity::Login;
 use self::fence::incarnation;
 use self::fence::incarnation::Reached;
 use self::fence::session::{Session, Writer};
-use self::relay::Relay;
+use self::relay::cancels;
 use self::relay::places::Places;
+use self::relay::shell::Shell;
 pub use self::setup::{check, install, sql, uninstall};
-use self::wire::messages::Severity;
+use self::wire::messages::{Severity, significant};
 use self::wire::startup::{Opening, Startup};
 use self::wire::{login, messages, startup, upstream};
 use crate::admission::gateway::{self, Fenced, NoSession};
@@ -210,7 +211,7 @@ impl Gateway {
         mut client: Stream,
         mut startup: Startup,
         peer: Peer,
-    ) -> Result<Option<Relay>, NoSession> {
+    ) -> Result<Option<Shell>, NoSession> {
         // Whichever database pg_isready names, answer for the one that this gateway serves.
         let is_probe = startup.asks_for_readiness();
         if is_probe {
@@ -261,7 +262,7 @@ impl Gateway {
         mut server: Stream,
         startup: &Startup,
         peer: Peer,
-    ) -> Result<Option<Relay>, NoSession> {
+    ) -> Result<Option<Shell>, NoSession> {
         if let Some((text, hint)) = self.forbids(&client, startup) {
             return Err(refused(client, "28000", text, hint));
         }
@@ -334,15 +335,7 @@ impl Gateway {
                 return Err(NoSession::Tell(client, message, refusal.to_string()));
             }
         }
-        let mut ahead = messages::ready();
-        ahead.extend_from_slice(&logged_in.server_ahead);
-        Ok(Some(Relay::new(
-            client,
-            server,
-            &logged_in.client_ahead,
-            &ahead,
-            session,
-        )))
+        Ok(Some(Shell::new(client, server, logged_in, session)))
     }
 
     /// Returns the message and hint for a login that must not reach the server.
@@ -395,8 +388,16 @@ impl Gateway {
         }
     }
 
-    /// Forwards a cancel request unchanged, because its key was issued by the server.
+    /// Forwards a cancel request unchanged, because its key was issued by the server. Cancels a
+    /// statement itself if that still waits in the gateway.
     async fn cancel(&self, bytes: &[u8]) -> Result<(), String> {
+        const LENGTH_AND_CODE_BYTES: usize = 8;
+        if bytes
+            .get(LENGTH_AND_CODE_BYTES..)
+            .is_some_and(cancels::deliver)
+        {
+            return Ok(());
+        }
         let mut server = upstream::dial(&self.server.target)
             .await
             .map_err(|error| error.to_string())?;
@@ -409,12 +410,6 @@ impl Gateway {
         };
         sent.await.map(drop).map_err(|error| error.to_string())
     }
-}
-
-/// Returns the part of a role's name that the server uses: it truncates longer names at login.
-fn significant(name: &[u8]) -> &[u8] {
-    const NAME_BYTES_MAX: usize = 63;
-    name.get(..NAME_BYTES_MAX).unwrap_or(name)
 }
 
 /// Refuses a client with `cannot_connect_now`, the only error code after which libpq tries its next

@@ -15,6 +15,8 @@ pub(crate) struct Buffer {
     cleared: usize,
     /// The number of bytes that have not arrived yet, but are already approved for writing.
     passing: u64,
+    /// The number of bytes that have not arrived yet, and will not be written.
+    discarding: u64,
     /// Bytes that the gateway has injected, which are written before all buffered ones.
     ahead: Vec<u8>,
 }
@@ -29,6 +31,7 @@ impl Buffer {
             end: 0,
             cleared: 0,
             passing: 0,
+            discarding: 0,
             ahead: Vec::new(),
         }
     }
@@ -72,7 +75,7 @@ impl Buffer {
         if !self.ahead.is_empty() {
             self.ahead.drain(..count.min(self.ahead.len()));
             if self.ahead.is_empty() {
-                self.ahead.shrink_to(self.bytes.len());
+                self.ahead.shrink_to(self.capacity.min(self.bytes.len()));
             }
             return;
         }
@@ -108,6 +111,44 @@ impl Buffer {
         self.ahead.extend_from_slice(bytes);
     }
 
+    /// Queues bytes to be written after all approved ones. None of those may still have to arrive.
+    pub(crate) fn insert(&mut self, bytes: &[u8]) {
+        self.move_cleared_ahead();
+        self.put_ahead(bytes);
+    }
+
+    /// Removes the next `count` bytes that are not approved, including bytes that have not arrived.
+    pub(crate) fn discard(&mut self, count: u64) {
+        self.move_cleared_ahead();
+        let here = count.min(self.rest().len() as u64);
+        self.consume(here as usize);
+        self.discarding = count - here;
+    }
+
+    /// Whether [`Buffer::insert`] would put its bytes between two messages.
+    pub(crate) fn is_between_messages(&self) -> bool {
+        !self.is_passing()
+    }
+
+    /// Whether so many inserted bytes are unwritten that the protocol must not add more.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.ahead.len() >= self.capacity
+    }
+
+    /// Joins inserted bytes with the approved ones behind them, so that one write takes both.
+    pub(crate) fn coalesce(&mut self) {
+        if !self.ahead.is_empty() && self.ahead.len() + self.cleared < self.capacity {
+            self.move_cleared_ahead();
+        }
+    }
+
+    /// Makes room for a message of this length, beyond the capacity, until the buffer is next empty.
+    pub(crate) fn reserve(&mut self, length: usize) {
+        if length > self.bytes.len() {
+            self.resize(length);
+        }
+    }
+
     /// Whether the buffer has room for more bytes.
     pub(crate) fn has_room(&self) -> bool {
         self.end - self.start < self.bytes.len()
@@ -118,6 +159,9 @@ impl Buffer {
         if self.start == self.end {
             self.start = 0;
             self.end = 0;
+            if self.bytes.len() > self.capacity {
+                self.resize(self.capacity);
+            }
         } else if self.end == self.bytes.len() {
             self.bytes.copy_within(self.start..self.end, 0);
             self.end -= self.start;
@@ -133,32 +177,14 @@ impl Buffer {
         if self.passing > 0 {
             let passing = std::mem::take(&mut self.passing);
             self.pass(passing);
+        } else if self.discarding > 0 {
+            self.discard(self.discarding);
         }
     }
 
     /// Discards the first `count` buffered bytes, none of which may be approved for writing.
     pub(crate) fn consume(&mut self, count: usize) {
         self.start = (self.start + count).min(self.end);
-    }
-
-    /// Replaces the first `count` buffered bytes, none of which may be approved for writing.
-    /// Returns `false` if the replacement does not fit.
-    pub(crate) fn exchange(&mut self, count: usize, bytes: &[u8]) -> bool {
-        let Some(left) = (self.end - self.start).checked_sub(count) else {
-            return false;
-        };
-        let end = bytes.len() + left;
-        self.allocate_beyond(end);
-        if end > self.bytes.len() {
-            return false;
-        }
-        let left = self.start + count..self.end;
-        self.bytes.copy_within(left, bytes.len());
-        if let Some(front) = self.bytes.get_mut(..bytes.len()) {
-            front.copy_from_slice(bytes);
-        }
-        (self.start, self.end) = (0, end);
-        true
     }
 
     /// Appends bytes, and returns how many fit.
@@ -176,10 +202,21 @@ impl Buffer {
     /// Allocates the whole capacity, unless there is already space after `end`.
     fn allocate_beyond(&mut self, end: usize) {
         if end >= self.bytes.len() && self.bytes.len() < self.capacity {
-            let mut bytes = std::mem::take(&mut self.bytes).into_vec();
-            bytes.resize(self.capacity, 0);
-            self.bytes = bytes.into_boxed_slice();
+            self.resize(self.capacity);
         }
+    }
+
+    fn resize(&mut self, length: usize) {
+        let mut bytes = std::mem::take(&mut self.bytes).into_vec();
+        bytes.resize(length, 0);
+        self.bytes = bytes.into_boxed_slice();
+    }
+
+    fn move_cleared_ahead(&mut self) {
+        let cleared = self.start..self.start + std::mem::take(&mut self.cleared);
+        self.start = cleared.end;
+        self.ahead
+            .extend_from_slice(self.bytes.get(cleared).unwrap_or_default());
     }
 }
 
@@ -204,15 +241,13 @@ mod tests {
     }
 
     #[test]
-    fn exchange_accepts_any_length_that_fits() {
+    fn a_reserved_buffer_shrinks_when_it_is_empty() {
         let mut buffer = Buffer::new(8);
-        buffer.push(b"xabcdef");
-        buffer.consume(1);
-        assert!(buffer.exchange(2, b"1234"));
-        assert_eq!(buffer.filled(), b"1234cdef");
-        assert!(!buffer.exchange(1, b"123") && !buffer.exchange(9, b""));
-        assert!(buffer.exchange(8, b"z"));
-        assert_eq!(buffer.filled(), b"z");
+        buffer.reserve(20);
+        assert_eq!(buffer.push(&[1; 30]), 20);
+        buffer.discard(22);
+        assert_eq!(buffer.push(b"0123456789"), 8);
+        assert_eq!(buffer.rest(), b"234567");
     }
 
     #[test]
@@ -251,7 +286,6 @@ mod tests {
 
         let long = vec![7; capacity + 1];
         assert_eq!(Buffer::lazy(capacity).push(&long), capacity);
-        assert!(Buffer::lazy(capacity).exchange(0, &long[1..]));
     }
 
     #[test]

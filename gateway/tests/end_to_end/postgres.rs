@@ -3,6 +3,7 @@
 pub(crate) mod administration;
 pub(crate) mod batches;
 mod blockers;
+mod conversations;
 mod escapes;
 mod failover;
 mod fatal_errors;

@@ -1,14 +1,12 @@
 //! PostgreSQL's parsers, fed by fuzzers: see [`crate::fuzz`].
 
-use super::relay::from_client::{Form, FromClient, Stop};
-use super::relay::from_server::FromServer;
-use super::relay::idle::{Idle, Transaction};
-use super::relay::read_only::ReadOnly;
-use super::relay::ticket_injection::TicketInjection;
+use super::relay::{Answer, Options, Passes, Phase, Relay, Request};
 use super::wire::messages;
 use super::wire::startup::Startup;
-use super::wire::statement::{SETTING, Verdict, judge};
-use crate::backend::fuzz_input::{Flow, PIECES_BYTES_MAX, two_sides};
+use super::wire::statement::{Quoting, SETTING, Verdict, judge};
+use crate::backend::fuzz_input::two_sides;
+use crate::fence::refusal::Refusal;
+use crate::net::buffer::Buffer;
 
 /// Fuzzes a start-up packet without its length. The packet encoded for the server must parse again
 /// and contain no ticket.
@@ -35,284 +33,87 @@ pub(crate) fn statement(input: &[u8]) {
     }
 }
 
-/// Fuzzes a session. The input is an options byte, then records: one byte (the highest bit selects
-/// the side, the others give a length) and that side's data. Ordinary messages must pass unchanged,
-/// the same messages must be intercepted however the input is chunked, and a session with an
-/// unanswered query must not be idle.
+/// Fuzzes the relay of a session. The input is an options byte, then records: one byte (the highest
+/// bit selects the side, the others give a length) and that side's data. Whatever the two sides
+/// send, the relay must write only well-formed messages.
 pub(crate) fn dialog(input: &[u8]) {
-    let whole = talk(input, usize::MAX);
-    if input.len() <= PIECES_BYTES_MAX {
-        assert_eq!(talk(input, 1), whole, "byte by byte");
-    }
-}
-
-/// A fuzzed session: both directions as the relay drives them, with a fake fence whose answer is
-/// fixed.
-struct Talk<'a> {
-    from_client: FromClient,
-    from_server: FromServer,
-    idle: Idle,
-    injection: TicketInjection,
-    read_only: ReadOnly,
-    up: Flow<'a>,
-    down: Flow<'a>,
-    /// Whether the fake fence admits all tickets or refuses them all.
-    takes: bool,
-    carried: String,
-    /// Counts the queries sent to the server; `readies` counts the server's ReadyForQuery messages.
-    queries: Count,
-    readies: Count,
-    /// For each message that the gateway intercepted, its offset in the client's bytes and a
-    /// description.
-    stops: Vec<(usize, String)>,
-}
-
-/// Runs a fuzzed session, and returns the client's messages that the gateway intercepted.
-fn talk(input: &[u8], step: usize) -> Vec<(usize, String)> {
-    let Some((&options, records)) = input.split_first() else {
-        return Vec::new();
+    let Some((&bits, records)) = input.split_first() else {
+        return;
     };
+    let options = Options {
+        shares_backend: bits & 1 != 0,
+        read_only: bits & 4 != 0,
+        fences_connection: bits & 8 != 0,
+        observes: bits & 16 != 0,
+    };
+    let mut relay = Relay::new(options, Quoting::default(), b"", b"");
+    if options.shares_backend {
+        relay.log_in_with("ticket", passes());
+    }
     let (said, pieces) = two_sides(records);
-    let [client, server] = &said;
-    let mut talk = Talk {
-        from_client: FromClient::new(b""),
-        from_server: FromServer::new(b""),
-        idle: Idle::default(),
-        injection: TicketInjection::default(),
-        read_only: ReadOnly::new(options & 4 != 0),
-        up: Flow::new(client),
-        down: Flow::new(server),
-        takes: options & 2 == 0,
-        carried: String::new(),
-        queries: Count::of(b"QF"),
-        readies: Count::of(b"Z"),
-        stops: Vec::new(),
-    };
-    if options & 1 != 0 {
-        talk.injection.carry("{a} 1:ff");
-    }
+    let mut unread = said.each_ref().map(Vec::as_slice);
+    let [mut up, mut down] = [Framing::default(), Framing::default()];
     for (side, count) in pieces {
-        if talk.say(side, count, step).is_none() {
-            break;
-        }
-    }
-    talk.stops
-}
-
-impl Talk<'_> {
-    /// Delivers `count` bytes from one side, `step` at a time. Returns `None` if the session ends.
-    fn say(&mut self, side: usize, mut count: usize, step: usize) -> Option<()> {
-        while count > 0 {
-            let most = count.min(step);
-            count -= most;
-            if side == 0 {
-                self.up.read(&mut self.from_client.buffer, most);
-                self.settle()?;
-            } else {
-                self.down.read(&mut self.from_server.buffer, most);
-                self.hear()?;
-            }
-        }
-        // Let the relay act only after a whole record of fuzzed server data. Its next step depends
-        // on the server's progress, and must not depend on chunking.
-        self.settle()
-    }
-
-    /// Forwards the server's output to the client.
-    fn hear(&mut self) -> Option<()> {
+        let read = [&mut relay.up, &mut relay.down][side].push(&unread[side][..count]);
+        unread[side] = &unread[side][read..];
         loop {
-            self.scan_server()?;
-            self.readies.walk(self.from_server.buffer.cleared());
-            if !self.down.write(&mut self.from_server.buffer) {
-                return Some(());
+            relay.advance();
+            let has_moved = up.write(&mut relay.up) | down.write(&mut relay.down);
+            match relay.phase() {
+                Phase::Asking(request) => relay.answer(answer(request, bits & 2 == 0)),
+                Phase::Dismissed(_) | Phase::Broken(_) => return,
+                _ if has_moved => {}
+                _ => break,
             }
         }
-    }
-
-    /// Drives the fuzzed session until more input is needed from client or server. Returns `None`
-    /// if the session ends.
-    fn settle(&mut self) -> Option<()> {
-        loop {
-            self.scan_client();
-            self.scan_server()?;
-            self.queries.walk(self.from_client.buffer.cleared());
-            self.readies.walk(self.from_server.buffer.cleared());
-            let sent = self.up.write(&mut self.from_client.buffer);
-            let answered = self.down.write(&mut self.from_server.buffer);
-            if self.idle.is_idle() {
-                assert!(
-                    self.queries.seen <= self.readies.seen,
-                    "idle with a query unanswered"
-                );
-            }
-            if self.injection.sync_due() && self.from_client.is_between_messages() {
-                self.injection.synced();
-            }
-            if !self.stop()? && !sent && !answered {
-                return Some(());
-            }
+        if bits & 32 != 0 {
+            relay.pin_idle_transaction();
         }
-    }
-
-    fn scan_client(&mut self) {
-        let (client, idle) = (&mut self.from_client, &mut self.idle);
-        let before = client.buffer.filled().len();
-        client.scan(idle, &self.carried, &self.injection, &mut self.read_only);
-        // Count the bytes that the scan has discarded, which are the remainder of a removed
-        // message.
-        self.up.gone += before - client.buffer.filled().len();
-    }
-
-    fn scan_server(&mut self) -> Option<()> {
-        let (server, idle) = (&mut self.from_server, &mut self.idle);
-        let before = server.buffer.filled().len();
-        let scanned = server.scan(idle, &mut self.injection, &mut self.read_only);
-        // Count the bytes that the scan has removed, which are answers to the gateway's own
-        // messages.
-        self.down.gone += before - server.buffer.filled().len();
-        scanned.ok()
-    }
-
-    /// Handles the client's message at which the scan has stopped. Returns whether there was one to
-    /// handle.
-    fn stop(&mut self) -> Option<bool> {
-        let is_idle = self.idle.is_idle() && self.from_server.buffer.filled().is_empty();
-        let (total, form, tickets) = match self.from_client.stopped() {
-            None => return Some(false),
-            // Only the relay makes the scan stop at a `BEGIN`.
-            Some(Stop::Violation(_) | Stop::Begin(_) | Stop::BehindBegin) => return None,
-            Some(&Stop::Inject { kind, total, .. }) => {
-                if !self.idle.is_idle() {
-                    return Some(false);
-                }
-                let transaction = self.idle.transaction();
-                self.injection.put_in_front(transaction, kind);
-                self.from_client.let_through(total, kind, &mut self.idle);
-                return Some(true);
-            }
-            Some(Stop::Reset) => {
-                if !is_idle {
-                    return Some(false);
-                }
-                self.carried.clear();
-                self.from_client.finish_reset();
-                return Some(true);
-            }
-            Some(Stop::Defer(statement, total)) => {
-                let (statement, total) = (statement.clone(), *total);
-                self.stops.push((self.up.gone, format!("{statement:?}")));
-                self.up.gone += total;
-                self.from_client.defer(statement, total);
-                return Some(true);
-            }
-            Some(&Stop::Describe(_, total)) => {
-                self.take_out(total);
-                return Some(true);
-            }
-            Some(Stop::Present(message)) => {
-                let passes = vec!["{}".to_owned(); message.tickets.len()];
-                let rewritten = message.rewrite(&passes, "", &[], None);
-                self.stops.push((self.up.gone, format!("{rewritten:?}")));
-                let (total, kind) = (message.total, message.kind());
-                self.from_client.let_through(total, kind, &mut self.idle);
-                return Some(true);
-            }
-            Some(Stop::Settle) => {
-                if !is_idle {
-                    return Some(false);
-                }
-                let transaction = self.idle.transaction();
-                if transaction == Transaction::None {
-                    self.read_only.decide(!self.carried.is_empty());
-                }
-                self.read_only.settle(transaction == Transaction::Failed);
-                self.from_client.look_again();
-                return Some(true);
-            }
-            Some(Stop::Refuse(refused)) => (refused.total, refused.form.clone(), None),
-            Some(Stop::Show(presented)) if self.idle.is_unit_boundary() => {
-                if !is_idle {
-                    return Some(false);
-                }
-                (
-                    presented.total,
-                    presented.form.clone(),
-                    Some(presented.tickets.clone()),
-                )
-            }
-            Some(Stop::Show(presented)) => (presented.total, presented.form.clone(), None),
-        };
-        self.stops
-            .push((self.up.gone, format!("{form:?} {tickets:?}")));
-        match (tickets.filter(|_| self.takes), form) {
-            (Some(tickets), Form::Query) => {
-                self.carried = tickets;
-                self.take_out(total);
-            }
-            (Some(tickets), form) => {
-                let kind = match form {
-                    Form::Parse(name) if self.from_client.can_remember(&name) => {
-                        self.from_client.remember(&name, &tickets);
-                        b'P'
-                    }
-                    _ => b'B',
-                };
-                self.carried = tickets;
-                self.from_client.let_through(total, kind, &mut self.idle);
-            }
-            (None, Form::Bind(_)) => return None,
-            // A refused ticket is replaced by a message of the same type, which makes the server
-            // raise the refusal.
-            (None, form) => {
-                self.take_out(total);
-                let is_query = form == Form::Query;
-                self.queries.seen += usize::from(is_query);
-                self.idle.sent(if is_query { b'Q' } else { b'P' });
-            }
-        }
-        Some(true)
-    }
-
-    fn take_out(&mut self, total: usize) {
-        let before = self.from_client.buffer.filled().len();
-        self.from_client.take_out(total);
-        self.up.gone += before - self.from_client.buffer.filled().len();
     }
 }
 
-/// Counts messages of some types in a stream.
-struct Count {
-    of: &'static [u8],
-    seen: usize,
-    header: Vec<u8>,
-    passing: usize,
+fn passes() -> Passes {
+    Passes {
+        text: "{a} 1:ff".into(),
+        can_pin: true,
+    }
 }
 
-impl Count {
-    fn of(of: &'static [u8]) -> Count {
-        Count {
-            of,
-            seen: 0,
-            header: Vec::new(),
-            passing: 0,
-        }
+/// Answers for a fence that admits all tickets, or none.
+fn answer(request: &Request, admits: bool) -> Answer {
+    let result = admits
+        .then(passes)
+        .ok_or(Refusal::Unavailable("fuzzed".into()));
+    match request {
+        Request::Recall(_) => Answer::Recalled(result.ok()),
+        Request::Admit(tickets) if admits => Answer::Admitted(vec![passes(); tickets.len()], None),
+        Request::Admit(_) => Answer::Admitted(Vec::new(), result.err()),
+        Request::Register(_) => Answer::Registered(result),
+        Request::Check => Answer::Checked(result.map(drop)),
     }
+}
 
-    fn walk(&mut self, mut bytes: &[u8]) {
-        while let Some((&first, rest)) = bytes.split_first() {
-            if self.passing > 0 {
-                let here = self.passing.min(bytes.len());
-                self.passing -= here;
-                bytes = &bytes[here..];
-                continue;
+/// Follows the messages that the relay writes to one side.
+#[derive(Default)]
+struct Framing {
+    /// The number of unwritten bytes of the current message.
+    rest: usize,
+}
+
+impl Framing {
+    /// Takes the approved bytes of a buffer, and returns whether there were any.
+    fn write(&mut self, buffer: &mut Buffer) -> bool {
+        let has_bytes = !buffer.all_sent();
+        while !buffer.all_sent() {
+            if self.rest == 0 {
+                let header = messages::header(buffer.cleared()).ok().flatten();
+                self.rest = header.expect("a message begins with a valid header").total;
             }
-            self.header.push(first);
-            bytes = rest;
-            if let Ok(Some(header)) = messages::header(&self.header) {
-                self.seen += usize::from(self.of.contains(&header.kind));
-                self.passing = header.total - self.header.len();
-                self.header.clear();
-            }
+            let count = self.rest.min(buffer.cleared().len());
+            self.rest -= count;
+            buffer.sent(count);
         }
+        assert_eq!(self.rest > 0, buffer.is_passing(), "a length is wrong");
+        has_bytes
     }
 }

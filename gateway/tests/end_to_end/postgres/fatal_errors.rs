@@ -14,7 +14,7 @@ async fn a_backend_terminated_during_a_query_of_the_gateway_gives_one_error() {
     let blocker = bed.admin().await;
     let mut old = in_transaction(&bed, &gateway).await;
 
-    // After `LOCK TABLE`, the gateway announces the tickets of an idle session by a query of its
+    // After `LOCK TABLE`, the gateway pins the tickets of an idle session by a query of its
     // own. Lock the catalog of functions, so that this query is still in flight when the backend
     // is terminated.
     blocker

@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
 use gateway::config::Upstream;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 
 use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
 use crate::common::stall::Stall;
 use crate::common::tamper::Misspelling;
-use crate::common::{Bed, Running, granted, ticket, until};
+use crate::common::{Bed, Running, granted, ticket};
 use crate::postgres::batches::{Gate, START, WRITE, forbid_single_admissions};
 use crate::postgres::transaction_fence::ways;
 use crate::postgres::transaction_tickets::{PRESENT, bind_values, local, run};
@@ -35,7 +37,6 @@ fn openings(ticket: &str) -> Vec<Vec<Flight>> {
         vec![([query(BEGIN), unnamed.clone(), sync()].concat(), 2)],
         vec![(pbe(BEGIN), 0), (unnamed.clone(), 0), unit(&[])],
         vec![unit(&[&pbe(BEGIN), &pbe(&set), &pbe("SHOW fence.ticket")])],
-        // In the remaining transactions, a rollback by the gateway would lose or repeat work.
         vec![unit(&[&pbe(BEGIN), &unnamed, &pbe(WRITE)])],
         vec![simple(&format!("{BEGIN}; {set}; {WRITE}; commit; {BEGIN}"))],
         vec![
@@ -44,6 +45,11 @@ fn openings(ticket: &str) -> Vec<Vec<Flight>> {
             simple(&set),
         ],
     ]
+}
+
+fn calls_set_config(opening: &[Flight]) -> bool {
+    let calls = |(bytes, _): &Flight| String::from_utf8_lossy(bytes).contains(PRESENT);
+    opening.iter().any(calls)
 }
 
 /// Runs a transaction, and returns all answers, with their passes and tokens left out.
@@ -108,8 +114,17 @@ async fn a_remembered_pass_changes_no_answer() {
                 admin.batch_execute(reset).await.unwrap();
                 let mut raw = holder(&bed, gateway, lock).await;
                 admin.batch_execute(event).await.unwrap();
-                let said = transaction(&mut raw, &opening).await;
-                let expected = transaction(&mut bed.raw(gateway).await, &plain).await;
+                if event == lose_era && calls_set_config(&opening) {
+                    // The pin misses the pass, which the gateway then forgets.
+                    let said = transaction(&mut raw, &opening).await;
+                    assert!(said.contains(&"FN004".to_owned()), "{said:?}");
+                }
+                let mut said = transaction(&mut raw, &opening).await;
+                let mut expected = transaction(&mut bed.raw(gateway).await, &plain).await;
+                // The pin refuses at the Execute, and an admission already at the Bind.
+                for answers in [&mut said, &mut expected] {
+                    answers.retain(|it| is_valid || (it != "2" && it != "T"));
+                }
                 assert_eq!(said, expected, "{lock}, {event}, opening {number}");
                 let has = |answer: &str| said.iter().any(|it| it == answer);
                 assert_eq!((has("done UPDATE 1"), has("FN001")), (is_valid, !is_valid));
@@ -209,26 +224,53 @@ async fn work_waits_for_a_begin_that_was_answered_early() {
 }
 
 #[tokio::test]
-async fn a_presentation_reaches_the_server_during_its_admission() {
+async fn set_config_needs_no_admission_while_its_pass_is_remembered() {
     let bed = Bed::new().await;
     let stall = Stall::start(bed.server.address().parse().unwrap()).await;
-    let (gateway, admin) = (
-        gateway_through(&bed, stall.address).await,
-        bed.admin().await,
-    );
+    let gateway = gateway_through(&bed, stall.address).await;
     let mut raw = holder(&bed, gateway.address, "orders/kept").await;
-    let arrived = "select from pg_stat_activity where pid = $1 and query like '%fence.ticket%'";
-    for opening in &openings(&ticket("orders/kept", 5))[..7] {
-        // Only the admission contains the lock's name as plain text.
-        stall.hold("orders/kept");
-        let pid = raw.pid;
-        let (said, ()) = tokio::join!(transaction(&mut raw, opening), async {
-            stall.holds_one().await;
-            until(async || admin.query(arrived, &[&pid]).await.unwrap().len() == 1).await;
-            stall.release().await;
-        });
+    // Only an admission contains the lock's name as plain text.
+    stall.hold("orders/kept");
+    for opening in openings(&ticket("orders/kept", 5))
+        .iter()
+        .filter(|it| calls_set_config(it))
+    {
+        let said = transaction(&mut raw, opening).await;
         assert!(said.contains(&"done COMMIT".to_owned()), "{said:?}");
     }
+}
+
+#[tokio::test]
+async fn a_statement_that_waits_for_its_admission_can_be_cancelled_and_is_not_idle() {
+    let bed = Bed::new().await;
+    let gate = Gate::before(&bed, "admit_many", START, 10).await;
+    let gateway = bed.gateway().await;
+    let (mut raw, mut clock) = (
+        bed.raw(gateway.address).await,
+        bed.raw(gateway.address).await,
+    );
+    let begin = "begin; set local idle_in_transaction_session_timeout = '2s'";
+    let work = format!("{}; {WRITE}; commit", local("orders/1", 10));
+    raw.outcome(&[query(begin), query(&work), query("rollback")].concat(), 1)
+        .await;
+    gate.reached().await;
+    clock.ask(begin).await;
+    assert!(clock.until(1).await[0].starts_with("error 25P03"));
+    let request = [
+        &16_u32.to_be_bytes()[..],
+        &80_877_102_u32.to_be_bytes(),
+        &raw.key,
+    ]
+    .concat();
+    let mut other = TcpStream::connect(gateway.address).await.unwrap();
+    other.write_all(&request).await.unwrap();
+    let cancelled = "error 57014 canceling statement due to user request";
+    assert_eq!(
+        raw.until(2).await,
+        [cancelled, "ready E", "done ROLLBACK", "ready I"]
+    );
+    gate.open().await;
+    assert_eq!(run(&mut raw, &["begin", &work]).await, "ok ok");
 }
 
 #[tokio::test]

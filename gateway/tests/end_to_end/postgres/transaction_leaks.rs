@@ -355,7 +355,7 @@ async fn a_prepared_transaction_is_refused_or_awaited() {
         let long = format!(
             "begin; {}; select '{}'; prepare transaction 'p'",
             write("p"),
-            "x".repeat(40_000)
+            "x".repeat(gateway::limits::STATEMENT_LOOK_BYTES)
         );
         let said = say(&mut a, &[&long]).await;
         assert_eq!(said.last().unwrap(), "done PREPARE TRANSACTION");

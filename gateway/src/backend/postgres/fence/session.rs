@@ -186,17 +186,6 @@ impl Session {
         self.gateway.server.fence_connections
     }
 
-    /// Whether each transaction must pin the session's passes.
-    pub(crate) fn pins_session_tickets(&self) -> bool {
-        self.pins() && self.injects() && self.fences_connection()
-    }
-
-    /// Whether each transaction should call `fence_api.announce` with the session's passes, so that
-    /// its row locks cannot block the next holder. Safety does not depend on it.
-    pub(crate) fn announces_session_tickets(&self) -> bool {
-        self.pins() && self.injects() && !self.fences_connection() && !self.observes()
-    }
-
     /// Admits tickets for one transaction, and leaves the session's own tickets as they are.
     /// Returns their passes in the format of `fence.admit`, and the verified tickets.
     pub(crate) async fn admit_for_transaction(

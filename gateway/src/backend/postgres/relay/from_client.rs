@@ -1,450 +1,344 @@
-//! The client's side of a relay: scans message headers in the read buffer, releases bytes for
-//! forwarding to the server, and stops at messages that the gateway must act on. No I/O.
-//!
-//! Only the beginnings of Query, Parse and Bind messages are inspected. All other messages, known
-//! or not, are forwarded by length.
+//! Handles the client's next message: waits until the relay knows enough, and then forwards,
+//! rewrites or refuses it. A message that has to wait is handled again from the start, so each step
+//! before a [`Wait`] records what it has done.
 
-use self::inspection::{Look, bound_statement, look, looked_at, statement_text};
-use super::announcement::Announcer;
-use super::idle::Idle;
-use super::local_tickets::{Deferred, Presentation};
-use super::prepared::{Prepared, PreparedStatements};
-use super::read_only::ReadOnly;
-use super::ticket_injection::{self, TicketInjection};
-use crate::backend::postgres::wire::messages::{self, Header, c_string};
-use crate::backend::postgres::wire::statement::control::{Control, Kind};
-use crate::limits::RELAY_BUFFER_BYTES;
-use crate::net::buffer::Buffer;
+use super::expected::{Fate, Mark, Mode, Sent, Unit};
+use super::inspection::{Bind, Inspection, Message, Objection, Target};
+use super::own_messages::Denial;
+use super::prepared::Prepared;
+use super::transaction::{Status, Step};
+use super::{Held, Phase, Relay, Wait};
+use crate::backend::postgres::wire::messages::frontend::{
+    BIND, CLOSE, COPY_DATA, COPY_DONE, COPY_FAIL, DESCRIBE, EXECUTE, FLUSH, FUNCTION_CALL, PARSE,
+    QUERY, SYNC, TERMINATE,
+};
+use crate::backend::postgres::wire::messages::{self, HEADER_BYTES, Header, Severity};
+use crate::backend::postgres::wire::statement::control::Kind;
+use crate::limits::{HOLDER_MESSAGE_BYTES_MAX, STATEMENT_LOOK_BYTES};
 
-mod additions;
-mod inspection;
-pub(super) mod opening;
+/// The text that a shared backend gets in place of a prepared `SET fence.ticket`.
+const NOTHING_PRESENTED: &[u8] = b"set fence.ticket to default";
 
-/// The reason why the scan of a client's input stopped at a message. The relay handles that message
-/// once all earlier bytes are sent.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Stop {
-    Show(SessionTickets),
-    /// A `BEGIN` that the gateway answers without waiting for the server.
-    Begin(opening::Begin),
-    /// A message that has to wait until the server has answered such a `BEGIN`.
-    BehindBegin,
-    /// A Query or Bind that may present tickets for one transaction.
-    Present(Presentation),
-    /// The Parse of a statement that may present tickets for one transaction, and its length.
-    Defer(Deferred, usize),
-    /// A Describe for a ticket statement that the server has not received yet. Contains the
-    /// gateway's answer and the message's length.
-    Describe(Vec<u8>, usize),
-    /// The client has reset its session, which still has tickets that were not given at login.
-    Reset,
-    /// The gateway refuses the client's message.
-    Refuse(Refused),
-    /// A message of this type and length may need messages of the gateway in front of it.
-    Inject {
-        kind: u8,
-        total: usize,
-        /// Whether a transaction may begin with the message, and lack the session's tickets.
-        may_begin: bool,
-    },
-    /// A new unit of messages begins, and the gateway must first make the session read-only or
-    /// writable.
-    Settle,
-    /// The client's bytes violate the protocol.
-    Violation(String),
-}
-
-/// Session tickets presented in a message.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct SessionTickets {
-    pub(crate) tickets: String,
-    pub(crate) form: Form,
-    /// Length in bytes of the message that presents the tickets.
-    pub(crate) total: usize,
-}
-
-/// The kinds of message that present tickets, with the prepared statement's name.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
-    Query,
-    Parse(Vec<u8>),
-    Bind(Vec<u8>),
-}
-
-/// A message that is refused because of its text.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Refused {
-    pub(crate) why: Why,
-    pub(crate) form: Form,
-    pub(crate) total: usize,
-}
-
-/// Why a statement is refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Why {
-    Misplaced,
-    Prepared,
-    ReadOnly,
-}
-
-/// Bytes received from the client and not yet sent to the server.
-#[derive(Debug)]
-pub(crate) struct FromClient {
-    pub(crate) buffer: Buffer,
-    pub(crate) announcer: Announcer,
-    /// Bytes of a removed message that have not arrived yet and must be discarded.
-    dropping: usize,
-    stop: Option<Stop>,
-    prepared: PreparedStatements,
-    /// The tickets that the session was given at login, to which a reset returns it.
-    login_tickets: String,
-    reset: Reset,
-    end: PipelinedEnd,
-    /// The effects on transaction and session of the messages forwarded since the last call of
-    /// [`FromClient::take_control`].
-    control: Control,
-    /// Whether the session has presented tickets for a transaction before.
-    expects_tickets: bool,
-    /// The text of the `BEGIN` that the gateway has answered, while no statement has followed it.
-    only_begin: Option<String>,
-}
-
-/// The gateway's progress in dropping a session's tickets after `RESET ALL` or `DISCARD ALL`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reset {
-    None,
-    /// The client has reset its session, so its tickets must be dropped before its next unit of
-    /// messages.
-    Due,
-    /// The client has reset its session within a transaction, so the next message is forwarded
-    /// before the tickets are dropped.
-    Postponed,
-    /// The session's tickets have just been dropped for a reset, so the next message can be
-    /// forwarded.
-    Done,
-}
-
-/// The progress of a `COMMIT` or `ROLLBACK` within a unit of the extended protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PipelinedEnd {
-    None,
-    Bound,
-    /// The `COMMIT` or `ROLLBACK` has been executed, so the next message may begin another
-    /// transaction.
-    Executed,
-}
-
-impl FromClient {
-    /// Creates the scanner with the bytes that the client has already sent during its login.
-    pub(crate) fn new(ahead: &[u8]) -> FromClient {
-        FromClient {
-            buffer: Buffer::holding(ahead, RELAY_BUFFER_BYTES),
-            announcer: Announcer::default(),
-            dropping: 0,
-            stop: None,
-            prepared: PreparedStatements::default(),
-            login_tickets: String::new(),
-            reset: Reset::None,
-            end: PipelinedEnd::None,
-            control: Control::default(),
-            expects_tickets: false,
-            only_begin: None,
+impl Relay {
+    pub(super) fn read_client(&mut self) -> Result<(), Wait> {
+        if self.expected.mode() == Mode::NeedsSync && self.up.is_between_messages() {
+            self.send_sync(Fate::Forwarded);
         }
-    }
-
-    pub(crate) fn with_login_tickets(mut self, tickets: &str) -> FromClient {
-        tickets.clone_into(&mut self.login_tickets);
-        self
-    }
-
-    pub(crate) fn login_tickets(&self) -> &str {
-        &self.login_tickets
-    }
-
-    /// Returns the reason why the scan stopped at a message, once all bytes before that message
-    /// have been sent.
-    pub(crate) fn stopped(&self) -> Option<&Stop> {
-        self.stop.as_ref().filter(|_| self.buffer.all_sent())
-    }
-
-    /// Whether the scan has reached a message that the gateway must act on, even if earlier bytes
-    /// are still unsent.
-    pub(crate) fn will_stop(&self) -> bool {
-        self.stop.is_some()
-    }
-
-    /// Forwards the client's message at which the scan stopped, and resumes the scan.
-    pub(crate) fn let_through(&mut self, total: usize, kind: u8, idle: &mut Idle) {
-        self.stop = None;
-        let header = Header { kind, total };
-        self.pass(header, self.control_of(header), idle);
-    }
-
-    /// Forwards the message that presented tickets ([`Stop::Present`]) with `bytes` in place of its
-    /// start, and resumes the scan.
-    pub(crate) fn let_through_as(&mut self, message: &Presentation, bytes: &[u8], idle: &mut Idle) {
-        self.stop = None;
-        let (kind, total) = (message.kind(), message.total);
-        let header = Header { kind, total };
-        self.record(header, self.control_of(header), idle);
-        self.buffer.consume(message.replaced_bytes());
-        self.buffer.put_ahead(bytes);
-        self.buffer.pass((total - message.replaced_bytes()) as u64);
-    }
-
-    /// Withholds the Parse of a statement that may present tickets ([`Stop::Defer`]), and resumes
-    /// the scan. The server gets the statement with each Bind.
-    pub(crate) fn defer(&mut self, statement: Deferred, total: usize) {
-        let name = statement.name.clone();
-        self.prepared
-            .insert(&name, Prepared::LocalTickets(statement));
-        self.take_out(total);
-    }
-
-    /// Resumes the scan after a session reset ([`Stop::Reset`]) without dropping the tickets yet.
-    /// The scan stops again before the next unit.
-    pub(crate) fn postpone_reset(&mut self) {
-        (self.stop, self.reset) = (None, Reset::Postponed);
-    }
-
-    /// Resumes the scan after a session reset ([`Stop::Reset`]), once the session's tickets have
-    /// been dropped.
-    pub(crate) fn finish_reset(&mut self) {
-        (self.stop, self.reset) = (None, Reset::Done);
-    }
-
-    /// Returns the effects on transaction and session of the messages forwarded since the last
-    /// call.
-    pub(crate) fn take_control(&mut self) -> Control {
-        std::mem::take(&mut self.control)
-    }
-
-    /// Discards the client's message at which the scan stopped, and resumes the scan.
-    pub(crate) fn take_out(&mut self, total: usize) {
-        self.stop = None;
-        if self.reset == Reset::Done {
-            self.reset = Reset::None;
-        }
-        let here = total.min(self.buffer.filled().len());
-        self.buffer.consume(here);
-        self.dropping = total - here;
-    }
-
-    /// Resumes the scan at the client's message where it stopped, and inspects that message again.
-    pub(crate) fn look_again(&mut self) {
-        self.stop = None;
-    }
-
-    /// Whether the session has room to remember one more prepared statement that contains a ticket.
-    pub(crate) fn can_remember(&self, name: &[u8]) -> bool {
-        self.prepared.has_room_for(name)
-    }
-
-    /// Remembers that a prepared statement holds a ticket.
-    pub(crate) fn remember(&mut self, name: &[u8], tickets: &str) {
-        let held = Prepared::SessionTickets {
-            tickets: tickets.to_owned(),
-            is_fresh: true,
+        let header = match messages::header(self.up.rest()) {
+            Ok(header) => header.ok_or(Wait::Client)?,
+            Err(error) => return self.violation(error.to_string()),
         };
-        self.prepared.insert(name, held);
+        if self.up.is_backlogged() || self.down.is_backlogged() {
+            return Err(Wait::Server);
+        }
+        // If the gateway's messages in front of a Query fail, the server would skip this one too.
+        self.await_mark(Mark::BeforeQuery)?;
+        let is_full =
+            self.expected.is_full() || self.statements.is_full() || self.portals.is_full();
+        if is_full && self.expected.mode() != Mode::Copying {
+            self.await_answers()?;
+        }
+        match header.kind {
+            QUERY | FUNCTION_CALL | PARSE | BIND | DESCRIBE | EXECUTE | CLOSE => {
+                match self.expected.mode() {
+                    Mode::Skipping => self.up.discard(header.total as u64),
+                    _ => self.request(header)?,
+                }
+                self.held = Held::default();
+            }
+            SYNC => self.sync(header)?,
+            COPY_DATA | COPY_DONE | COPY_FAIL => {
+                self.await_copy()?;
+                if header.kind != COPY_DATA {
+                    self.expected.end_copy();
+                }
+                self.up.pass(header.total as u64);
+            }
+            TERMINATE => {
+                self.up.pass(header.total as u64);
+                self.phase = Phase::Terminated;
+            }
+            _ => self.up.pass(header.total as u64),
+        }
+        if self.expected.unit() == Unit::Empty
+            && let Some(read_only) = &mut self.read_only
+        {
+            read_only.end_unit();
+        }
+        Ok(())
     }
 
-    /// Forgets a prepared statement whose name is being reused.
-    pub(crate) fn forget(&mut self, name: &[u8]) {
-        self.prepared.remove(name);
+    /// Waits until the server has answered every message.
+    pub(super) fn await_answers(&mut self) -> Result<(), Wait> {
+        if self.expected.oldest().is_none() {
+            return Ok(());
+        }
+        if self.expected.mode() == Mode::Copying {
+            // The server waits for data, and would fail at the client's next message.
+            let reason = b"the client sent another request before the end of its data\0";
+            self.up.insert(&messages::message(COPY_FAIL, reason));
+            self.expected.end_copy();
+        }
+        if self.expected.take_flush() {
+            self.up.insert(&messages::message(FLUSH, b""));
+        }
+        Err(Wait::Server)
     }
 
-    /// Whether the server has received only complete messages.
-    pub(crate) fn is_between_messages(&self) -> bool {
-        self.buffer.all_sent() && !self.buffer.is_passing()
-    }
-
-    /// Scans the buffered input. `carried` contains the session's current tickets, and `injection`
-    /// tracks whether its transaction has them.
-    pub(crate) fn scan(
-        &mut self,
-        idle: &mut Idle,
-        carried: &str,
-        injection: &TicketInjection,
-        read_only: &mut ReadOnly,
-    ) {
-        while self.stop.is_none() {
-            if self.dropping > 0 {
-                let here = self.dropping.min(self.buffer.filled().len());
-                self.buffer.consume(here);
-                self.dropping -= here;
-                if self.dropping > 0 {
-                    return;
-                }
-            }
-            if !idle.has_room() {
-                return;
-            }
-            let rest = self.buffer.rest();
-            let header = match messages::header(rest) {
-                Ok(Some(header)) => header,
-                Ok(None) => return,
-                Err(error) => {
-                    self.stop = Some(Stop::Violation(error.to_string()));
-                    return;
-                }
-            };
-            let at_boundary = idle.is_unit_boundary();
-            let found = look(header, rest, &self.prepared, carried, at_boundary);
-            if matches!(found, Look::More) {
-                return;
-            }
-            if idle.has_hidden_units() && !found.may_present() {
-                self.stop = Some(Stop::BehindBegin);
-                return;
-            }
-            let runs = ticket_injection::begins_unit(header.kind);
-            let begins = runs && at_boundary;
-            let control = self.control_of(header);
-            if begins && self.must_reset(control, carried) {
-                self.stop = Some(Stop::Reset);
-                return;
-            }
-            let presentation = match found {
-                Look::Stop(stop) => {
-                    self.stop = Some(stop);
-                    return;
-                }
-                Look::Present(presentation) => Some(presentation),
-                Look::Pass | Look::More => None,
-            };
-            let follows_end = runs && self.end == PipelinedEnd::Executed && injection.is_on();
-            let may_begin = (begins && injection.is_due(idle)) || follows_end;
-            self.announcer.observe(idle);
-            if begins && read_only.is_due() && !self.asks(header, read_only) {
-                self.stop = Some(Stop::Settle);
-            } else if let Some(refused) = self.look_closer(header, begins, read_only) {
-                self.stop = Some(Stop::Refuse(refused));
-            } else if let Some(presentation) = presentation {
-                self.stop = Some(Stop::Present(presentation));
-            } else if may_begin || self.needs_additions(header, control) {
-                let Header { kind, total } = header;
-                self.stop = Some(Stop::Inject {
-                    kind,
-                    total,
-                    may_begin,
-                });
-            } else if control.kind == Kind::Begin
-                && !read_only.is_on()
-                && let Some(begin) = self.find_begin(idle)
-            {
-                self.stop = Some(Stop::Begin(begin));
-            } else {
-                self.pass(header, control, idle);
-            }
+    /// Waits until the server has answered the entries of one kind.
+    pub(super) fn await_mark(&mut self, mark: Mark) -> Result<(), Wait> {
+        match self.expected.has(mark) {
+            true => self.await_answers(),
+            false => Ok(()),
         }
     }
 
-    /// Whether the session's tickets must be dropped before a message that begins a unit.
-    fn must_reset(&mut self, control: Control, carried: &str) -> bool {
-        if carried == self.login_tickets {
-            self.reset = Reset::None;
-            return false;
-        }
-        match self.reset {
-            Reset::None => control.resets_first,
-            Reset::Due => true,
-            Reset::Postponed | Reset::Done => false,
-        }
-    }
-
-    /// Whether this message is the client's first query and asks whether the server accepts writes.
-    fn asks(&self, Header { kind, total }: Header, read_only: &mut ReadOnly) -> bool {
-        read_only.asks(statement_text(kind, total, self.buffer.rest()))
-    }
-
-    /// Returns a refusal if the message could let a read-only session write to unguarded objects.
-    fn look_closer(
+    /// Reads a request from `bytes`, once its first `limit` bytes have arrived.
+    pub(super) fn look_at(
         &self,
-        Header { kind, total }: Header,
-        begins: bool,
-        read_only: &mut ReadOnly,
-    ) -> Option<Refused> {
-        if !read_only.is_on() {
-            return None;
-        }
-        if begins {
-            read_only.begin_unit();
-        }
-        let message = self.buffer.rest();
-        let form = match kind {
-            b'Q' | b'F' => Form::Query,
-            b'P' => Form::Parse(c_string(looked_at(total, message)?)?.0.to_vec()),
-            _ => return None,
+        header: Header,
+        bytes: &[u8],
+        limit: usize,
+    ) -> Result<(Message, Option<Objection>), Wait> {
+        let end = header.total.min(HEADER_BYTES + limit);
+        let inspection = Inspection {
+            head: bytes.get(HEADER_BYTES..end).ok_or(Wait::Client)?,
+            is_whole: end == header.total,
+            quoting: self.quoting,
+            statements: &self.statements,
+            portals: &self.portals,
         };
-        let text = statement_text(kind, total, message);
-        let why = Why::ReadOnly;
-        read_only
-            .refuses(text)
-            .then_some(Refused { why, form, total })
+        Ok(inspection.read(header.kind))
     }
 
-    /// Returns the next message's effects on transaction and session, judged by its text or by the
-    /// statement that it binds.
-    fn control_of(&self, Header { kind, total }: Header) -> Control {
-        let message = self.buffer.rest();
-        if kind != b'B' {
-            return statement_text(kind, total, message).map_or_else(Control::default, Control::of);
-        }
-        let name = looked_at(total, message).and_then(bound_statement);
-        self.prepared.control(name.unwrap_or_default())
-    }
-
-    /// Forwards the next message unchanged.
-    fn pass(&mut self, header: Header, control: Control, idle: &mut Idle) {
-        self.follow(header, control);
-        self.record(header, control, idle);
-        self.buffer.pass(header.total as u64);
-    }
-
-    /// Records that the next message goes to the server.
-    fn record(&mut self, Header { kind, total }: Header, control: Control, idle: &mut Idle) {
-        idle.sent(kind);
-        self.only_begin.take_if(|_| !b"CHS".contains(&kind));
-        let message = self.buffer.rest();
-        let body = looked_at(total, message).unwrap_or_default();
-        if let Some(text) = statement_text(kind, total, message) {
-            self.prepared.deallocate(text);
-        }
-        match (kind, body) {
-            (b'P', named) => {
-                let (name, _) = c_string(named).unwrap_or_default();
-                self.prepared.parsed(name, control);
+    /// Sends a request to the server, with the pins that it needs.
+    pub(super) fn forward(&mut self, header: Header, message: Message) {
+        match message {
+            Message::Query(query) => return self.forward_query(header, &query),
+            Message::Parse { name, meaning } => return self.forward_parse(header, &name, meaning),
+            Message::Bind(bind) => return self.forward_bind(header, bind),
+            Message::SessionTickets(_) => {
+                self.forget_unnamed();
+                self.expect(Sent::Query, Step::Nothing);
             }
-            (b'B', _) => self
-                .prepared
-                .bound(bound_statement(body).unwrap_or_default()),
-            (b'C', [b'S', named @ ..]) => {
-                let (name, _) = c_string(named).unwrap_or_default();
-                self.prepared.remove(name);
+            Message::FunctionCall => {
+                self.pin_before(Step::Run(Kind::Query), &Fate::BeforeQuery);
+                self.expect(Sent::Query, Step::Run(Kind::Query));
             }
-            _ => {}
+            Message::Execute { portal, meaning } => {
+                return self.forward_execute(header, &portal, &meaning);
+            }
+            Message::Describe(target) => {
+                let fate = match target {
+                    Target::Statement(name) => match self.statements.get(&name) {
+                        Prepared::LocalTickets { statement, .. } => Fate::Replaced(statement),
+                        _ => Fate::Forwarded,
+                    },
+                    Target::Portal(_) => Fate::Forwarded,
+                };
+                self.expected.push(Sent::Describe, Step::Nothing, fate);
+            }
+            Message::Close(target) => {
+                let position = self.expect(Sent::Close, Step::Nothing);
+                let (names, name) = match target {
+                    Target::Statement(name) => (&mut self.statements, name),
+                    Target::Portal(name) => (&mut self.portals, name),
+                };
+                names.set(position, &name, Prepared::ORDINARY);
+            }
         }
-        // A Parse message has no effect on the transaction, because it only prepares its statement.
-        let control = if kind == b'P' {
-            Control::default()
-        } else {
-            control
+        self.up.pass(header.total as u64);
+    }
+
+    /// Records that the next message drops the unnamed statement, even if that message fails.
+    pub(super) fn forget_unnamed(&mut self) {
+        if self.statements.may_know(b"") {
+            let position = self.expect(Sent::Marker, Step::Nothing);
+            self.statements.set(position, b"", Prepared::ORDINARY);
+        }
+    }
+
+    fn request(&mut self, header: Header) -> Result<(), Wait> {
+        if self.needs_exact_state() {
+            self.await_mark(Mark::UnitEnd)?;
+        }
+        let (message, objection) = self.inspect(header)?;
+        if objection == Some(Objection::LongName) {
+            return self.violation("the name of a prepared statement is too long".into());
+        }
+        if !message.tickets().is_empty() || self.is_in_doubt(&message) {
+            self.await_mark(Mark::UnitEnd)?;
+        }
+        // The client's work must not run if a `BEGIN` or a setting of the gateway fails.
+        if self.expected.has(Mark::Aside) && message.runs(|kind| kind != Kind::Setting) {
+            return Err(Wait::Server);
+        }
+        let registration = self.register_session_tickets(&message)?;
+        if let (Message::SessionTickets(_), Some(result)) = (&message, &registration) {
+            return self.answer_session_tickets(header, message, result);
+        }
+        self.reset_session_tickets(&message)?;
+        let denial = match (registration, objection) {
+            (Some(Err(refusal)), _) => Some(Denial::Fence(refusal)),
+            (_, Some(Objection::TwoPhase)) => Some(Denial::TwoPhase),
+            (_, Some(_)) => Some(Denial::MISPLACED),
+            _ => self
+                .enforce_read_only(header)?
+                .or_else(|| self.denial(&message)),
         };
-        self.control.add(control);
-        self.reset = match self.reset {
-            Reset::Done => Reset::None,
-            Reset::None if !control.resets => Reset::None,
-            _ => Reset::Due,
+        if let Some(denial) = denial.filter(|denial| self.enforces(denial)) {
+            return self.refuse(header, &denial);
+        }
+        self.admit(&message)?;
+        self.make_routine_atomic(&message)?;
+        self.bind_ticket_portals(header);
+        self.note_for_read_only(header);
+        if !self.begin_early(&message) {
+            self.forward(header, message);
+        }
+        Ok(())
+    }
+
+    /// Reads the start of the next request, or all of it if tickets or pins depend on the rest.
+    fn inspect(&mut self, header: Header) -> Result<(Message, Option<Objection>), Wait> {
+        let (message, objection) = self.look_at(header, self.up.rest(), STATEMENT_LOOK_BYTES)?;
+        let is_long = header.total > HEADER_BYTES + STATEMENT_LOOK_BYTES;
+        let matters = || {
+            let places_pins = header.kind == QUERY && self.may_need_pin(self.expected.forecast());
+            places_pins || message.may_present() || objection == Some(Objection::Misplaced)
         };
-        self.end = match (kind, self.end) {
-            (b'B', _) if control.ends || control.rolls_back_to => PipelinedEnd::Bound,
-            (b'E', PipelinedEnd::Bound) => PipelinedEnd::Executed,
-            (b'D', PipelinedEnd::Bound) | (b'H', _) => self.end,
-            _ => PipelinedEnd::None,
+        if is_long && header.total <= HOLDER_MESSAGE_BYTES_MAX && matters() {
+            self.up.reserve(header.total);
+            return self.look_at(header, self.up.rest(), header.total);
+        }
+        Ok((message, objection))
+    }
+
+    /// Whether the meaning of a request depends on the success of an earlier unit.
+    fn is_in_doubt(&self, message: &Message) -> bool {
+        let (names, name) = match message {
+            Message::Bind(Bind {
+                statement: name, ..
+            })
+            | Message::Describe(Target::Statement(name)) => (&self.statements, name),
+            Message::Execute { portal, .. } => (&self.portals, portal),
+            _ => return false,
         };
+        names.is_in_doubt(name, self.expected.unit_start())
+    }
+
+    /// Returns the reason, if any, why the session's state forbids a request.
+    fn denial(&self, message: &Message) -> Option<Denial> {
+        if let Message::Parse { name, meaning } = message
+            && meaning.has_tickets()
+            && !self.statements.has_room_for_tickets(name)
+        {
+            return Some(Denial::TOO_MANY_STATEMENTS);
+        }
+        if message.tickets().is_empty() {
+            if self.held.is_cancelled && !message.may_present() {
+                return Some(Denial::Cancelled);
+            }
+            if let Some(refusal) = self.session.refusal()
+                && message.runs(|kind| kind.is_work() || kind == Kind::Lock)
+            {
+                return Some(Denial::Fence(refusal.clone()));
+            }
+        }
+        self.cannot_pin(message)
+    }
+
+    fn forward_parse(&mut self, header: Header, name: &[u8], meaning: Prepared) {
+        if self.expected.forecast().status == Status::Open {
+            // A Parse locks the statement's tables, with which a paused holder could block others.
+            self.pin_before(meaning.step(), &Fate::Dropped);
+        }
+        let replacement = match &meaning {
+            Prepared::LocalTickets { statement, .. } => Some(statement.placeholder()),
+            Prepared::SessionTickets { .. } if self.options.shares_backend => {
+                Some(NOTHING_PRESENTED)
+            }
+            _ => None,
+        };
+        match replacement {
+            Some(text) => self.replace(header, &messages::parse(name, text)),
+            None => self.up.pass(header.total as u64),
+        }
+        if name.is_empty() {
+            self.forget_unnamed();
+        }
+        let position = self.expect(Sent::Parse, Step::Nothing);
+        self.statements.set(position, name, meaning);
+    }
+
+    fn forward_bind(&mut self, header: Header, bind: Bind) {
+        if let Prepared::LocalTickets {
+            statement,
+            on_server,
+        } = &bind.meaning
+        {
+            return self.present_in_bind(header, &bind, statement, on_server.as_deref());
+        }
+        self.pin_before(bind.meaning.step(), &Fate::Dropped);
+        self.up.pass(header.total as u64);
+        let position = self.expect(Sent::Bind, Step::Nothing);
+        let meaning = match bind.meaning {
+            Prepared::SessionTickets { tickets, .. } => {
+                let is_fresh = false;
+                let used = Prepared::SessionTickets { tickets, is_fresh };
+                self.statements.set(position, &bind.statement, used);
+                Prepared::Runs(Step::Run(Kind::Setting))
+            }
+            meaning => meaning,
+        };
+        self.portals.set(position, &bind.portal, meaning);
+    }
+
+    fn forward_execute(&mut self, header: Header, portal: &[u8], meaning: &Prepared) {
+        self.pin_before(meaning.step(), &Fate::Dropped);
+        let step = self.qualify(meaning.step(), self.expected.forecast());
+        self.up.pass(header.total as u64);
+        let position = self.expect(Sent::Execute, step);
+        if let Prepared::Deallocates(_, dropped) = meaning {
+            self.statements.deallocate(position, dropped);
+        }
+        // A portal has its effect only once. A further Execute can only fetch rows.
+        self.portals.set(position, portal, Prepared::ORDINARY);
+        self.pin_behind(step);
+    }
+
+    fn sync(&mut self, header: Header) -> Result<(), Wait> {
+        self.await_copy()?;
+        if header.total != HEADER_BYTES {
+            return self.violation(messages::BadLength(SYNC).to_string());
+        }
+        if self.expected.mode() == Mode::Copying {
+            self.up.discard(header.total as u64);
+            return Ok(());
+        }
+        self.end_own_block();
+        self.up.pass(header.total as u64);
+        self.expect(Sent::Sync, Step::Nothing);
+        Ok(())
+    }
+
+    /// Waits until it is known whether the server has begun a `COPY FROM STDIN`. The server ignores
+    /// a Sync during the `COPY`, but answers it if the `COPY` has just failed, and the gateway
+    /// could not tell which happened. So the server never gets such a Sync.
+    fn await_copy(&mut self) -> Result<(), Wait> {
+        match self.expected.mode() {
+            Mode::Copying => Ok(()),
+            _ => self.await_mark(Mark::Copy),
+        }
+    }
+
+    /// Ends the session because the client has violated the protocol.
+    fn violation(&mut self, reason: String) -> Result<(), Wait> {
+        if !self.up.all_sent() {
+            return Err(Wait::Server);
+        }
+        let error = messages::error(Severity::Fatal, "08P01", &reason, None, None);
+        self.dismiss(&error, reason);
+        Ok(())
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,56 +1,40 @@
-//! Tickets for one transaction: finds them in a client's message, and rewrites the message so that
-//! the server receives their passes instead. No I/O.
-//!
-//! The gateway admits the tickets as in transaction mode, on its own connection, and holds the
-//! message until that admission is committed. It then forwards the client's own statement with the
-//! passes as the value of `fence.ticket`, where the trigger reads them. The server therefore ends
-//! the tickets exactly as it ends any local setting: at commit, at rollback, and at a rollback to
-//! an earlier savepoint. Safety does not depend on the gateway's view of the transaction.
+//! Finds the tickets for one transaction in a client's message, and builds the edits that replace
+//! them by their passes.
 //!
 //! Parsing a `SELECT` takes the snapshot of a `REPEATABLE READ` transaction, and many drivers wait
 //! for the description of a statement before they send its parameters. A snapshot that is older
-//! than the admission could miss the previous holder's last writes. So the gateway answers Parse
-//! and Describe of these statements itself, and sends the Parse to the server with each Bind.
+//! than the admission could miss the previous holder's last writes. So the server gets a placeholder
+//! for such a statement, and its real text at the first Bind. The gateway describes it itself.
 
 use std::ops::Range;
 
-use crate::backend::postgres::wire::messages::{self, HEADER_BYTES, c_string};
+use super::Passes;
+use super::pinning::PIN;
+use crate::backend::postgres::wire::messages::{self, backend, c_string, frontend};
+use crate::backend::postgres::wire::statement::control::Kind;
 use crate::backend::postgres::wire::statement::local::{self, Argument, Statement, TEXT_OID};
 
 /// The value of `fence.ticket` in a transaction without tickets.
-pub(crate) const NO_PASSES: &str = "{}";
+pub(super) const NO_PASSES: &str = "{}";
 
-/// A prepared statement that may present tickets. The server does not have it before its first
-/// Bind.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Deferred {
-    pub(crate) name: Vec<u8>,
+/// A prepared statement that may present tickets.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct TicketStatement {
     text: Vec<u8>,
     /// The end of the Parse message: the number of declared parameter types, and their OIDs.
     types: Vec<u8>,
-}
-
-/// A Query or Bind message that may present tickets.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Presentation {
-    /// The start of the message's body, as far as the gateway inspects it for tickets.
-    head: Vec<u8>,
-    /// Length of the whole Query or Bind message in bytes.
-    pub(crate) total: usize,
-    /// The prepared statement that the message binds; `None` for a Query.
-    pub(crate) statement: Option<Deferred>,
-    pub(crate) tickets: Vec<Presented>,
+    parsed: Vec<Statement>,
 }
 
 /// One assignment to `fence.ticket`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Presented {
-    pub(crate) text: String,
-    pub(crate) is_local: bool,
-    /// Whether this assignment to `fence.ticket` is in the first statement of its message.
-    pub(crate) is_first: bool,
+pub(super) struct Presented {
+    pub(super) text: String,
+    pub(super) is_local: bool,
+    /// Whether the assignment is a call of `set_config`, rather than a `SET LOCAL`.
+    pub(super) is_in_select: bool,
     /// The position of the assignment's statement in the SQL text.
-    pub(crate) statement: Range<usize>,
+    pub(super) statement: Range<usize>,
     source: Source,
 }
 
@@ -59,29 +43,69 @@ pub(crate) struct Presented {
 enum Source {
     /// The position of a string literal in the statement's text, including its quotes.
     Literal(Range<usize>),
-    /// The position of a parameter value in the body of a Bind, including its length prefix.
-    Parameter(Range<usize>),
+    /// A parameter's index, and its position in the body of a Bind, including its length prefix.
+    Parameter(usize, Range<usize>),
 }
 
 /// A range of bytes and their replacement.
-type Edit = (Range<usize>, Vec<u8>);
+pub(super) type Edit = (Range<usize>, Vec<u8>);
 
-impl Deferred {
-    /// Reads the complete body of a Parse message.
-    pub(crate) fn read(body: &[u8]) -> Option<Deferred> {
-        let (name, rest) = c_string(body)?;
-        let (text, types) = c_string(rest)?;
-        Some(Deferred {
-            name: name.to_vec(),
+/// The changes to a statement's text, and to the body of its Bind.
+#[derive(Debug, Default)]
+pub(super) struct Edits {
+    pub(super) in_text: Vec<Edit>,
+    pub(super) in_bind: Vec<Edit>,
+}
+
+impl TicketStatement {
+    /// Reads the body of a Parse message, behind the statement's name.
+    pub(super) fn read(body: &[u8]) -> Option<TicketStatement> {
+        let (text, types) = c_string(body)?;
+        Some(TicketStatement {
             text: text.to_vec(),
             types: types.to_vec(),
+            parsed: local::find(text),
         })
     }
 
+    pub(super) fn kind(&self) -> Kind {
+        let mut assignments = self.parsed.iter().flat_map(|it| &it.assignments);
+        match assignments.any(|it| it.column.is_some()) {
+            true => Kind::Query,
+            false => Kind::Setting,
+        }
+    }
+
+    /// Returns a statement that takes no snapshot, and that a failed transaction treats like this
+    /// one.
+    pub(super) fn placeholder(&self) -> &'static [u8] {
+        match self.kind() {
+            Kind::Query => b"show server_version",
+            _ => b"reset lockd_placeholder",
+        }
+    }
+
+    /// Returns the tickets that this statement presents with the parameters of a Bind.
+    pub(super) fn tickets_in(&self, bind: &[u8]) -> Vec<Presented> {
+        let values: Vec<_> = messages::bound_ranges(bind).collect();
+        presented(&self.parsed, bind, &values)
+    }
+
+    pub(super) fn edited(&self, edits: Vec<Edit>) -> Vec<u8> {
+        edited(&self.text, edits)
+    }
+
+    /// Builds the Parse of an edited text, with the parameter types that the client has declared.
+    pub(super) fn parse(&self, name: &[u8], text: &[u8]) -> Vec<u8> {
+        messages::message(
+            frontend::PARSE,
+            &[name, b"\0", text, b"\0", &self.types].concat(),
+        )
+    }
+
     /// Builds the server's answer to a Describe of this statement.
-    pub(crate) fn description(&self) -> Vec<u8> {
-        let statements = local::find(&self.text);
-        let assignments = || statements.iter().take(1).flat_map(|it| &it.assignments);
+    pub(super) fn description(&self) -> Vec<u8> {
+        let assignments = || self.parsed.iter().take(1).flat_map(|it| &it.assignments);
         let (declared, _) = self.types.get(2..).unwrap_or_default().as_chunks::<4>();
         let mut types: Vec<u32> = declared
             .iter()
@@ -106,101 +130,55 @@ impl Deferred {
             columns.extend([name, &origin[..], &TEXT_OID.to_be_bytes(), &layout].concat());
         }
         let row = match names.is_empty() {
-            true => messages::message(b'n', b""),
-            false => messages::message(b'T', &columns),
+            true => messages::message(backend::NO_DATA, b""),
+            false => messages::message(backend::ROW_DESCRIPTION, &columns),
         };
-        [messages::message(b't', &parameters), row].concat()
-    }
-}
-
-impl Presentation {
-    /// How many messages [`Presentation::rewrite`] puts in front of a Bind.
-    pub(crate) const MESSAGES_BEFORE_BIND: usize = 2;
-
-    pub(crate) fn of_query(head: &[u8], total: usize) -> Presentation {
-        let text = c_string(head).map_or(head, |(text, _)| text);
-        Presentation {
-            tickets: presented(&local::find(text), &[], &[]),
-            head: head.to_vec(),
-            total,
-            statement: None,
-        }
-    }
-
-    pub(crate) fn of_bind(head: &[u8], total: usize, statement: &Deferred) -> Presentation {
-        let values: Vec<_> = messages::bound_ranges(head).collect();
-        Presentation {
-            tickets: presented(&local::find(&statement.text), head, &values),
-            head: head.to_vec(),
-            total,
-            statement: Some(statement.clone()),
-        }
-    }
-
-    /// Returns the message's type byte: that of a Query or of a Bind.
-    pub(crate) fn kind(&self) -> u8 {
-        if self.statement.is_some() { b'B' } else { b'Q' }
-    }
-
-    /// Returns the inspected part of the SQL text that the message runs.
-    pub(crate) fn text(&self) -> &[u8] {
-        match &self.statement {
-            Some(statement) => &statement.text,
-            None => c_string(&self.head).map_or(&self.head[..], |(text, _)| text),
-        }
-    }
-
-    /// How many bytes of the client's message [`Presentation::rewrite`] replaces.
-    pub(crate) fn replaced_bytes(&self) -> usize {
-        HEADER_BYTES + self.head.len()
-    }
-
-    /// Builds the start of the message with `passes` in place of the tickets, in their order, and
-    /// with `insertions` at their offsets in the SQL text.
-    ///
-    /// Only for a Query: `prefix` goes in front of the text, and `refusal` replaces the statement
-    /// of the first tickets that have no passes.
-    pub(crate) fn rewrite(
-        &self,
-        passes: &[String],
-        prefix: &str,
-        insertions: &[(usize, String)],
-        refusal: Option<&str>,
-    ) -> Vec<u8> {
-        let inserted = |(offset, text): &(usize, String)| (*offset..*offset, text.clone().into());
-        let mut in_text: Vec<Edit> = insertions.iter().map(inserted).collect();
-        let mut in_bind: Vec<Edit> = Vec::new();
-        for (presented, passes) in self.tickets.iter().zip(passes) {
-            match presented.source.clone() {
-                Source::Literal(range) => in_text.push((range, format!("'{passes}'").into())),
-                Source::Parameter(range) => {
-                    let length = u32::try_from(passes.len()).unwrap_or(u32::MAX);
-                    in_bind.push((range, [&length.to_be_bytes(), passes.as_bytes()].concat()));
-                }
-            }
-        }
-        if let (Some(refusal), Some(refused)) = (refusal, self.tickets.get(passes.len())) {
-            in_text.push((refused.statement.clone(), refusal.into()));
-        }
-        let Some(Deferred { name, text, types }) = &self.statement else {
-            let head = [prefix.as_bytes(), &edited(&self.head, in_text)].concat();
-            return self.message_start(&head);
-        };
-        let parse = [name, &b"\0"[..], &edited(text, in_text), b"\0", types].concat();
         [
-            messages::close_statement(name),
-            messages::message(b'P', &parse),
-            self.message_start(&edited(&self.head, in_bind)),
+            messages::message(backend::PARAMETER_DESCRIPTION, &parameters),
+            row,
         ]
         .concat()
     }
+}
 
-    /// Builds the start of the rewritten message: a new header, followed by `head`. The rest of the
-    /// message follows unchanged.
-    fn message_start(&self, head: &[u8]) -> Vec<u8> {
-        let length = 4 + head.len() + (self.total - self.replaced_bytes());
-        let length = u32::try_from(length).unwrap_or(u32::MAX);
-        [&[self.kind()], &length.to_be_bytes()[..], head].concat()
+/// Returns the tickets that the statements of a Query present.
+pub(super) fn in_query(text: &[u8]) -> Vec<Presented> {
+    presented(&local::find(text), &[], &[])
+}
+
+/// Collects the edits that replace the tickets of one statement by their passes, and that give a
+/// `SELECT` its pins as a `WHERE` clause.
+pub(super) fn substitute(tickets: &[Presented], passes: &[Passes], edits: &mut Edits) {
+    let mut keyword = "where";
+    for (presented, passes) in tickets.iter().zip(passes) {
+        let value = if passes.text.is_empty() {
+            NO_PASSES
+        } else {
+            &passes.text
+        };
+        let argument = match presented.source.clone() {
+            Source::Literal(range) => {
+                let literal = format!("'{value}'");
+                edits.in_text.push((range, literal.clone().into()));
+                literal
+            }
+            Source::Parameter(index, range) => {
+                let length = u32::try_from(value.len()).unwrap_or(u32::MAX);
+                edits
+                    .in_bind
+                    .push((range, [&length.to_be_bytes(), value.as_bytes()].concat()));
+                format!("${}", index + 1)
+            }
+        };
+        if presented.is_in_select && passes.can_pin {
+            // The line break ends a comment at the end of the statement.
+            let (end, clause) = (
+                presented.statement.end,
+                format!("\n{keyword} {PIN}({argument})"),
+            );
+            edits.in_text.push((end..end, clause.into()));
+            keyword = "and";
+        }
     }
 }
 
@@ -211,7 +189,7 @@ fn presented(statements: &[Statement], bind: &[u8], values: &[Range<usize>]) -> 
         Argument::Literal(value, range) => Some((value.clone(), Source::Literal(range.clone()))),
         Argument::Parameter(index, _) => {
             let range = values.get(*index)?;
-            let source = Source::Parameter(range.start - 4..range.end);
+            let source = Source::Parameter(*index, range.start - 4..range.end);
             Some((bind.get(range.clone())?.to_vec(), source))
         }
     };
@@ -226,7 +204,7 @@ fn presented(statements: &[Statement], bind: &[u8], values: &[Range<usize>]) -> 
             found.push(Presented {
                 text: String::from_utf8_lossy(&value).into_owned(),
                 is_local: is_local.is_some_and(|(value, _)| local::is_true(&value)),
-                is_first: statement.is_first,
+                is_in_select: assignment.column.is_some(),
                 statement: statement.span.clone(),
                 source,
             });
@@ -236,7 +214,7 @@ fn presented(statements: &[Statement], bind: &[u8], values: &[Range<usize>]) -> 
 }
 
 /// Applies replacements to a byte string. Of two that overlap, the one that starts first wins.
-fn edited(bytes: &[u8], mut edits: Vec<Edit>) -> Vec<u8> {
+pub(super) fn edited(bytes: &[u8], mut edits: Vec<Edit>) -> Vec<u8> {
     edits.sort_by_key(|(range, _)| range.start);
     let (mut result, mut position) = (Vec::new(), 0);
     for (range, replacement) in edits {
@@ -253,46 +231,4 @@ fn edited(bytes: &[u8], mut edits: Vec<Edit>) -> Vec<u8> {
 fn count(number: usize) -> Vec<u8> {
     let number = u16::try_from(number).unwrap_or(u16::MAX);
     number.to_be_bytes().to_vec()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::backend::postgres::wire::messages::{close_statement, message, parse, query};
-
-    fn of_query(text: &str) -> Presentation {
-        let bytes = query(text);
-        Presentation::of_query(&bytes[HEADER_BYTES..], bytes.len())
-    }
-
-    #[test]
-    fn passes_replace_each_ticket_of_a_query() {
-        let text = |a: &str, b: &str| {
-            format!("set local fence.ticket = '{a}'; select set_config('fence.ticket','{b}',true)")
-        };
-        let passes = ["{1}".to_owned(), "{2}".to_owned()];
-        let rewritten = of_query(&text("a", "bbbbbb")).rewrite(&passes, "", &[], None);
-        assert_eq!(rewritten, query(&text("{1}", "{2}")));
-    }
-
-    #[test]
-    fn a_refusal_replaces_only_its_own_statement() {
-        let presentation = of_query("begin; set local fence.ticket = 'a'; commit");
-        let rewritten = presentation.rewrite(&[], "first; ", &[], Some("refuse"));
-        assert_eq!(rewritten, query("first; begin; refuse; commit"));
-    }
-
-    #[test]
-    fn a_bind_is_sent_with_its_statement_and_passes() {
-        let prepared = parse(b"s", "select set_config('fence.ticket', $1, true)");
-        let statement = Deferred::read(&prepared[HEADER_BYTES..]).unwrap();
-        let head = b"\0s\0\0\0\0\x01\0\0\0\x01a\0\0";
-        let presentation = Presentation::of_bind(head, HEADER_BYTES + head.len(), &statement);
-        assert_eq!(presentation.tickets[0].text, "a");
-        let bind = message(b'B', b"\0s\0\0\0\0\x01\0\0\0\x03{1}\0\0");
-        assert_eq!(
-            presentation.rewrite(&["{1}".to_owned()], "", &[], None),
-            [close_statement(b"s"), prepared, bind].concat()
-        );
-    }
 }

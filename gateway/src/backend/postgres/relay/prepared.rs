@@ -1,124 +1,186 @@
-//! Tracks a session's prepared statements that present tickets or control its transaction. No I/O.
+//! Remembers a session's prepared statements or portals, except for those of ordinary queries.
+//!
+//! A Parse, Bind or Close may fail or be skipped. So its change stays pending until the server has
+//! answered it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
 
-use super::local_tickets::Deferred;
-use crate::backend::postgres::wire::statement::control::{self, Control, Deallocation, Kind};
-use crate::limits::TICKET_STATEMENTS_MAX;
+use super::expected::Position;
+use super::local_tickets::TicketStatement;
+use super::transaction::Step;
+use crate::backend::postgres::wire::messages::significant;
+use crate::backend::postgres::wire::statement::control::{Deallocation, Kind};
+use crate::limits::{PENDING_NAMES_MAX, REMEMBERED_NAMES_MAX, TICKET_STATEMENTS_MAX};
 
-/// A prepared statement that the gateway acts on at each Bind.
-#[derive(Debug)]
-pub(crate) enum Prepared {
-    /// A prepared `SET fence.ticket`, which presents tickets for the session.
+/// The meaning of a prepared statement or portal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Prepared {
+    Runs(Step),
+    Deallocates(Kind, Deallocation),
+    /// A `SET fence.ticket`, which presents tickets for the session.
     SessionTickets {
-        tickets: String,
-        /// Whether the tickets were just presented by the Parse message, so that the first Bind
-        /// need not present them again.
+        tickets: Arc<str>,
+        /// Whether the Parse has just presented the tickets, so that the first Bind need not.
         is_fresh: bool,
     },
-    LocalTickets(Deferred),
-    Control(Control),
+    /// A statement that may present tickets for one transaction.
+    LocalTickets {
+        statement: Arc<TicketStatement>,
+        /// The rewritten text that the server has under this name, unless it has a placeholder.
+        on_server: Option<Arc<[u8]>>,
+    },
 }
 
-/// Prepared statements by name, at most [`TICKET_STATEMENTS_MAX`].
+impl Prepared {
+    /// The meaning of every name that is not remembered.
+    pub(super) const ORDINARY: Prepared = Prepared::Runs(Step::Run(Kind::Query));
+
+    pub(super) fn step(&self) -> Step {
+        match self {
+            Prepared::Runs(step) => *step,
+            Prepared::Deallocates(kind, _) => Step::Run(*kind),
+            Prepared::SessionTickets { .. } => Step::Run(Kind::Setting),
+            Prepared::LocalTickets { statement, .. } => Step::UnpinnedTicket(statement.kind()),
+        }
+    }
+
+    pub(super) fn has_tickets(&self) -> bool {
+        matches!(
+            self,
+            Prepared::SessionTickets { .. } | Prepared::LocalTickets { .. }
+        )
+    }
+}
+
 #[derive(Debug, Default)]
-pub(crate) struct PreparedStatements {
-    by_name: HashMap<Vec<u8>, Prepared>,
-    /// Whether a statement that is no query was not remembered, for lack of room.
+pub(super) struct Names {
+    confirmed: BTreeMap<Vec<u8>, Prepared>,
+    pending: VecDeque<Change>,
+    /// Whether a name was not remembered for lack of room, so that an absent one may mean anything.
     is_incomplete: bool,
 }
 
-impl PreparedStatements {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.by_name.is_empty()
-    }
+#[derive(Debug)]
+struct Change {
+    position: Position,
+    /// `None` stands for all names but the empty one.
+    name: Option<Vec<u8>>,
+    meaning: Prepared,
+}
 
-    pub(crate) fn get(&self, name: &[u8]) -> Option<&Prepared> {
-        self.by_name.get(name)
+impl Change {
+    fn concerns(&self, name: &[u8]) -> bool {
+        self.name.as_ref().map_or(!name.is_empty(), |it| it == name)
     }
+}
 
-    /// Whether there is room to remember a prepared statement of this name.
-    pub(crate) fn has_room_for(&self, name: &[u8]) -> bool {
-        self.by_name.len() < TICKET_STATEMENTS_MAX || self.by_name.contains_key(name)
-    }
-
-    pub(crate) fn insert(&mut self, name: &[u8], prepared: Prepared) {
-        self.by_name.insert(name.to_vec(), prepared);
-    }
-
-    pub(crate) fn remove(&mut self, name: &[u8]) {
-        self.by_name.remove(name);
-    }
-
-    /// Records the Parse of a statement without tickets.
-    pub(crate) fn parsed(&mut self, name: &[u8], control: Control) {
-        self.remove(name);
-        if control == Control::default() {
-            return;
-        }
-        // Half of the capacity for remembered statements is reserved for statements with tickets,
-        // and a quarter for statements that end a transaction or reset the session.
-        let is_important = control.ends || control.rolls_back_to || control.resets;
-        let room = TICKET_STATEMENTS_MAX
-            / if is_important || name.is_empty() {
-                2
-            } else {
-                4
-            };
-        match self.by_name.len() < room {
-            true => self.insert(name, Prepared::Control(control)),
-            false => self.is_incomplete = true,
+impl Names {
+    /// Returns the meaning of a name, if all pending changes succeed.
+    pub(super) fn get(&self, name: &[u8]) -> Prepared {
+        let name = significant(name);
+        let pending = self.last_change(name).map(|change| &change.meaning);
+        match pending.or_else(|| self.confirmed.get(name)) {
+            Some(meaning) => meaning.clone(),
+            None if self.is_incomplete && !name.is_empty() => {
+                Prepared::Runs(Step::Run(Kind::Unknown))
+            }
+            None => Prepared::ORDINARY,
         }
     }
 
-    /// Returns the effects of running the prepared statement of this name.
-    pub(crate) fn control(&self, name: &[u8]) -> Control {
-        match self.get(name) {
-            Some(Prepared::Control(control)) => *control,
-            Some(Prepared::SessionTickets { .. }) => Control {
-                kind: Kind::WithoutSnapshot,
-                ..Control::default()
-            },
-            // Like `LOCK TABLE`, an unknown statement must not get a snapshot in front of it.
-            _ if self.is_incomplete => Control {
-                kind: Kind::Lock,
-                ..Control::default()
-            },
-            _ => Control::default(),
-        }
+    /// Whether the meaning of a name depends on a message before `unit_start`, which may fail
+    /// although the current unit runs.
+    pub(super) fn is_in_doubt(&self, name: &[u8], unit_start: Position) -> bool {
+        let change = self.last_change(significant(name));
+        change.is_some_and(|change| change.position < unit_start)
     }
 
-    /// Returns the names of the deferred statements that a `DEALLOCATE` in `text` names.
-    pub(crate) fn deferred_dropped_by(&self, text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
-        let is_deferred = |name: &[u8]| matches!(self.get(name), Some(Prepared::LocalTickets(_)));
-        control::deallocations(text).filter_map(move |deallocation| match deallocation {
-            Deallocation::One(name) if !name.is_empty() && is_deferred(&name) => Some(name),
-            _ => None,
-        })
+    /// Whether a name may mean something other than an ordinary query.
+    pub(super) fn may_know(&self, name: &[u8]) -> bool {
+        let is_notable = |it: &Change| it.concerns(name) && it.meaning != Prepared::ORDINARY;
+        self.confirmed.contains_key(name) || self.pending.iter().any(is_notable)
     }
 
-    /// Records that the client has bound this prepared statement.
-    pub(crate) fn bound(&mut self, name: &[u8]) {
-        if let Some(Prepared::SessionTickets { is_fresh, .. }) = self.by_name.get_mut(name) {
-            *is_fresh = false;
-        }
-    }
-
-    /// Forgets the prepared statements that SQL commands in `text` drop. Statements that present
-    /// session tickets are kept: if the command failed, a later Bind would otherwise leave the
-    /// session under its previous tickets.
-    pub(crate) fn deallocate(&mut self, text: &[u8]) {
-        if self.by_name.is_empty() {
-            return;
-        }
-        for deallocation in control::deallocations(text) {
-            self.by_name.retain(|name, prepared| {
-                let is_dropped = match &deallocation {
-                    Deallocation::All => !name.is_empty(),
-                    Deallocation::One(dropped) => dropped == name,
-                };
-                !is_dropped || matches!(prepared, Prepared::SessionTickets { .. })
+    /// Records that the message at `position` gives a name this meaning.
+    pub(super) fn set(&mut self, position: Position, name: &[u8], meaning: Prepared) {
+        let name = significant(name);
+        if meaning != Prepared::ORDINARY || self.may_know(name) {
+            self.pending.push_back(Change {
+                position,
+                name: Some(name.to_vec()),
+                meaning,
             });
         }
+    }
+
+    /// Records that the statement at `position` drops prepared statements.
+    pub(super) fn deallocate(&mut self, position: Position, deallocation: &Deallocation) {
+        match deallocation {
+            Deallocation::One(name) => self.set(position, name, Prepared::ORDINARY),
+            Deallocation::All => self.pending.push_back(Change {
+                position,
+                name: None,
+                meaning: Prepared::ORDINARY,
+            }),
+        }
+    }
+
+    /// Forgets the changes of messages that have failed or were skipped.
+    pub(super) fn discard(&mut self, failed: &Range<Position>) {
+        self.pending.retain(|it| !failed.contains(&it.position));
+    }
+
+    /// Applies the changes of the messages before `answered`.
+    pub(super) fn confirm(&mut self, answered: Position) {
+        while self
+            .pending
+            .front()
+            .is_some_and(|it| it.position < answered)
+            && let Some(Change { name, meaning, .. }) = self.pending.pop_front()
+        {
+            let Some(name) = name else {
+                self.confirmed.retain(|name, _| name.is_empty());
+                self.is_incomplete = false;
+                continue;
+            };
+            self.confirmed.remove(&name);
+            if meaning == Prepared::ORDINARY {
+                continue;
+            }
+            let has_room = self.confirmed.len() < REMEMBERED_NAMES_MAX;
+            if has_room || name.is_empty() || meaning.has_tickets() {
+                self.confirmed.insert(name, meaning);
+            } else {
+                self.is_incomplete = true;
+            }
+        }
+    }
+
+    /// Forgets the confirmed names, as the end of a transaction does with portals.
+    pub(super) fn clear(&mut self) {
+        if !self.confirmed.is_empty() {
+            self.confirmed.clear();
+        }
+        self.is_incomplete = false;
+    }
+
+    /// Whether the server has to answer before more changes are recorded.
+    pub(super) fn is_full(&self) -> bool {
+        self.pending.len() >= PENDING_NAMES_MAX
+    }
+
+    /// Whether there is room for a statement of this name that presents tickets.
+    pub(super) fn has_room_for_tickets(&self, name: &[u8]) -> bool {
+        // The pending changes are not counted, because they have a limit of their own.
+        let is_kept =
+            |name: &[u8], it: &Prepared| it.has_tickets() && self.last_change(name).is_none();
+        let with_tickets = || self.confirmed.iter().filter(|(name, it)| is_kept(name, it));
+        name.is_empty() || with_tickets().count() < TICKET_STATEMENTS_MAX
+    }
+
+    fn last_change(&self, name: &[u8]) -> Option<&Change> {
+        self.pending.iter().rfind(|change| change.concerns(name))
     }
 }

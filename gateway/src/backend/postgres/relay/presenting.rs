@@ -1,23 +1,24 @@
-//! The relay's steps for tickets that last one transaction, and for `RESET ALL`. `local_tickets`
-//! explains the design.
+//! Has a transaction's tickets admitted, and forwards the Query or Bind with their passes and pins.
+//!
+//! The gateway admits tickets on a connection of its own, so that the client's rollback cannot undo
+//! the admission. It then forwards the client's statement with the passes as the value of
+//! `fence.ticket`. The server therefore ends the tickets as it ends any local setting.
 
-use super::Relay;
-use super::announcement::Plan;
-use super::from_client::Form;
-use super::idle::Transaction;
-use super::local_tickets::{Deferred, NO_PASSES, Presentation, Presented};
-use super::opening::Guessing;
-use super::own_messages::Turn;
-use crate::backend::postgres::wire::messages::{self, Severity};
+use std::sync::Arc;
+
+use super::expected::{Fate, Mark, Sent};
+use super::inspection::{Bind, Message, Query};
+use super::local_tickets::{self, Edit, Edits, Presented, TicketStatement};
+use super::own_messages::Denial;
+use super::pinning::UNREADABLE;
+use super::prepared::Prepared;
+use super::transaction::{Progress, Status, Step};
+use super::{Passes, Relay, Request, Wait};
+use crate::backend::postgres::wire::messages::{self, HEADER_BYTES, Header, frontend};
+use crate::backend::postgres::wire::statement::control::{Kind, Statement, may_keep_rows_locked};
 use crate::fence::refusal::Refusal;
-use crate::fence::set::TicketSet;
-use crate::net::legs::End;
 
-const UNCOUNTABLE: Refusal = Refusal::Misplaced(
-    "the gateway cannot match the server's answers to this session's requests; connect again",
-);
-
-const FOR_SESSION: Refusal = Refusal::Misplaced(
+const FOR_SESSION: Denial = Denial::misplaced(
     "set_config presents tickets only for one transaction (is_local = true); pass true as its \
      third argument",
 );
@@ -27,154 +28,220 @@ const AFTER_SNAPSHOT: Refusal = Refusal::Misplaced(
      present the ticket before the first query",
 );
 
+/// The progress of the admission of the tickets in the client's next message.
+#[derive(Debug, Default)]
+pub(super) enum Admission {
+    #[default]
+    NotAsked,
+    NotRemembered,
+    /// The passes of the first presentations, and the refusal of the next one.
+    Done(Vec<Passes>, Option<Refusal>),
+}
+
 impl Relay {
-    /// Answers the Parse of a statement that may present tickets, without forwarding it. Returns
-    /// `false` if the server's earlier answers must arrive first.
-    pub(super) async fn defer(&mut self, statement: Deferred, total: usize) -> Result<bool, End> {
-        let form = Form::Parse(statement.name.clone());
-        let refusal = match self.turn().await? {
-            Turn::Wait => return Ok(false),
-            Turn::Skipping => return Ok(self.pass_on(total, &form)),
-            Turn::Unknown => UNCOUNTABLE,
-            Turn::Ready if self.from_client.can_remember(&statement.name) => {
-                self.from_client.defer(statement, total);
-                self.legs.tell_client(&messages::message(b'1', b"")).await?;
-                return Ok(true);
+    /// Waits for the passes of the tickets that a message presents for its transaction.
+    pub(super) fn admit(&mut self, message: &Message) -> Result<(), Wait> {
+        let status = self.expected.forecast().status;
+        let is_futile = status == Status::Failed && matches!(message, Message::Bind(_));
+        match (&self.held.admission, message.tickets()) {
+            (Admission::Done(..), _) | (_, []) => return Ok(()),
+            _ if is_futile || self.held.is_cancelled => return Ok(()),
+            // The pin in the same statement checks remembered passes.
+            (Admission::NotAsked, [only]) if only.is_local && only.is_in_select => {
+                return Err(Wait::Fence(Request::Recall(only.text.clone())));
             }
-            Turn::Ready => super::TOO_MANY_STATEMENTS,
-        };
-        let raising = messages::raising_refusal(&refusal);
-        self.raise(total, &form, &raising).await
+            _ => {}
+        }
+        // The admission might wait for this session's own earlier work, or end it.
+        self.await_mark(Mark::Slow)?;
+        if status != Status::Outside {
+            // Any message stops the server's `idle_in_transaction_session_timeout`.
+            self.up.insert(&messages::message(frontend::FLUSH, b""));
+        }
+        let local = message.tickets().iter().take_while(|it| it.is_local);
+        let tickets = local.map(|it| it.text.clone()).collect();
+        Err(Wait::Fence(Request::Admit(tickets)))
     }
 
-    /// Answers the Describe of a ticket statement that the server has not received yet. Returns
-    /// `false` if the server's earlier answers must arrive first.
-    pub(super) async fn describe(&mut self, answer: &[u8], total: usize) -> Result<bool, End> {
-        match self.turn().await? {
-            Turn::Wait => return Ok(false),
-            Turn::Skipping | Turn::Unknown => {
-                self.from_client.let_through(total, b'D', &mut self.idle);
-            }
-            Turn::Ready => {
-                self.from_client.take_out(total);
-                self.legs.tell_client(answer).await?;
-            }
-        }
-        Ok(true)
-    }
-
-    /// Admits the tickets of a Query or Bind, and forwards the message with their passes. Returns
-    /// `false` if the server's earlier answers must arrive first.
-    pub(super) async fn present(&mut self, message: Presentation) -> Result<bool, End> {
-        let name = message.statement.as_ref().map(|it| it.name.clone());
-        let form = name.map_or(Form::Query, Form::Bind);
-        match self.turn().await? {
-            Turn::Wait => return Ok(false),
-            Turn::Skipping => return Ok(self.pass_on(message.total, &form)),
-            Turn::Unknown if form == Form::Query && message.tickets.is_empty() => {
-                return Ok(self.pass_on(message.total, &form));
-            }
-            Turn::Unknown => {
-                let raising = messages::raising_refusal(&UNCOUNTABLE);
-                return self.raise(message.total, &form, &raising).await;
-            }
-            Turn::Ready => {}
-        }
-        let guess = match self.guess(&message).await? {
-            Guessing::Wait => return Ok(false),
-            Guessing::Sent(guess) => Some(guess),
-            Guessing::Impossible => None,
-        };
-        let (mut passes, mut sets, mut raising) = (Vec::new(), Vec::new(), None);
-        for presented in &message.tickets {
-            match self.exchange_for_passes(presented).await {
-                Ok((its_passes, set)) => {
-                    passes.push(its_passes);
-                    sets.push(set);
-                    self.from_client.expect_tickets();
-                }
-                Err(refusal) => {
-                    // Do not count the refusal here: it is counted when the server's error passes
-                    // through the gateway.
-                    raising = Some(messages::raising_refusal(&refusal));
-                    break;
-                }
-            }
-        }
-        match guess {
-            Some(guess) if guess.is_right(&passes) => return Ok(true),
-            Some(guess) => self.undo(&message, *guess).await?,
-            None => {}
-        }
-        self.hear_hidden_units().await?;
-        if let Some(raising) = raising.as_ref().filter(|_| form != Form::Query) {
-            return self.raise(message.total, &form, raising).await;
-        }
-        self.forward(&message, &passes, &sets, raising.as_deref());
-        Ok(true)
-    }
-
-    /// Restores the tickets that the session had at its login, after `RESET ALL` or `DISCARD ALL`.
-    /// Returns `false` if the server's earlier answers must arrive first.
-    pub(super) async fn reset(&mut self) -> Result<bool, End> {
-        if !self.idle.is_idle() || !self.from_server.is_silent() {
-            return Ok(false);
-        }
-        let login = self.from_client.login_tickets().to_owned();
-        let transaction = self.idle.transaction();
-        if transaction != Transaction::None {
-            // The open transaction may have locked the session's rows in the fence, so its tickets
-            // cannot be removed yet. Meanwhile an empty `SET LOCAL fence.ticket` hides them from
-            // the triggers.
-            let hides = login.is_empty() && self.injection.progress.tickets.is_empty();
-            if hides && transaction == Transaction::Open {
-                let hide = format!("set local fence.ticket = '{NO_PASSES}'");
-                self.run_aside(&hide).await?;
-            }
-            self.from_client.postpone_reset();
-            return Ok(true);
-        }
-        // If the login's tickets are stale by now, the session continues without tickets.
-        if let Err(refusal) = self.session.show(&login).await
-            && self.session.is_unsettled()
+    /// Forwards a Query, with passes in place of its tickets and with the pins that it needs.
+    pub(super) fn forward_query(&mut self, header: Header, query: &Query) {
+        // Separate messages keep the positions in the server's errors right. But outside a block,
+        // PostgreSQL 18 would not commit the Query behind them.
+        if let Some(first) = query.statements.first()
+            && query.tickets_of(first).is_empty()
+            && self.expected.forecast().status == Status::Open
         {
-            let error = messages::refusal(Severity::Fatal, &refusal);
-            self.tell_fatal(&error).await?;
-            return Err(End::Dismissed(refusal.to_string()));
+            self.pin_before(Step::Run(first.kind), &Fate::BeforeQuery);
         }
-        self.carry_tickets();
-        self.read_only.presented();
-        self.from_client.finish_reset();
-        Ok(true)
-    }
-
-    /// Admits tickets for one transaction. Returns the passes that the server gets in their place,
-    /// and the verified tickets.
-    async fn exchange_for_passes(
-        &mut self,
-        presented: &Presented,
-    ) -> Result<(String, TicketSet), Refusal> {
-        let admitted = match presented.is_local {
-            true => self.session.admit_for_transaction(&presented.text).await,
-            false => Err(FOR_SESSION),
-        };
-        let none = || (NO_PASSES.to_owned(), TicketSet::default());
-        match admitted {
-            Ok((_, set)) if set.is_empty() => Ok(none()),
-            Err(refusal) if self.session.observes() => {
-                self.session.client.refused(&refusal, "");
-                Ok(none())
+        self.forget_unnamed();
+        let mut edits = Edits::default();
+        let rest = match self.edit_query(query, &mut edits) {
+            Ok(()) if query.has_unread_rest => Step::Run(Kind::Unknown),
+            Ok(()) => Step::Nothing,
+            Err(refusal) => {
+                edits.in_text.push(refusal);
+                Step::Nothing
             }
-            admitted => admitted,
+        };
+        self.expect(Sent::Query, rest);
+        self.forward_edited(header, edits.in_text);
+    }
+
+    /// Forwards the Bind of a statement that may present tickets. The server gets the statement's
+    /// real text first, unless it has that text already.
+    pub(super) fn present_in_bind(
+        &mut self,
+        header: Header,
+        bind: &Bind,
+        statement: &Arc<TicketStatement>,
+        on_server: Option<&[u8]>,
+    ) {
+        if self.expected.forecast().status == Status::Failed {
+            // The server refuses to parse this too, with the error that the client expects.
+            return self.raise(header, &UNREADABLE.statement());
+        }
+        let (passes, denial) = self.take_admission(&bind.tickets);
+        if let Some(denial) = denial {
+            return self.raise(header, &denial.statement());
+        }
+        let mut edits = Edits::default();
+        let step = self.present(&bind.tickets, &passes, &mut edits);
+        for text in self.preliminaries(&passes) {
+            self.run(&text, &[], Step::Nothing, &Fate::Dropped);
+        }
+        let text = statement.edited(edits.in_text);
+        if on_server != Some(&text) {
+            let name = &bind.statement;
+            let meaning = |on_server| Prepared::LocalTickets {
+                statement: Arc::clone(statement),
+                on_server,
+            };
+            let closed = self.send(
+                Sent::Close,
+                &messages::close_statement(name),
+                &Fate::Dropped,
+            );
+            self.statements.set(closed, name, meaning(None));
+            let parsed = self.send(Sent::Parse, &statement.parse(name, &text), &Fate::Dropped);
+            self.statements
+                .set(parsed, name, meaning(Some(text.into())));
+        }
+        self.forward_edited(header, edits.in_bind);
+        let position = self.expect(Sent::Bind, Step::Nothing);
+        self.portals
+            .set(position, &bind.portal, Prepared::Runs(step));
+    }
+
+    /// Records the statements of a Query, and collects the changes to its text. Stops at a statement
+    /// that must not run, and returns the edit that refuses it.
+    fn edit_query(&mut self, query: &Query, edits: &mut Edits) -> Result<(), Edit> {
+        let (passes, denial) = self.take_admission(&query.tickets);
+        for (number, statement) in query.statements.iter().enumerate() {
+            let (start, own) = (statement.span.start, query.tickets_of(statement));
+            let mut step = Step::Run(statement.kind);
+            if let Some(tickets) = query.tickets.get(own.clone()).filter(|it| !it.is_empty()) {
+                let Some(passes) = passes.get(own) else {
+                    let denial = denial.unwrap_or(FOR_SESSION);
+                    return Err((statement.span.clone(), denial.statement().into()));
+                };
+                // Further on in a Query, the pin reports a snapshot that is too old.
+                for text in self.preliminaries(passes).iter().filter(|_| number == 0) {
+                    self.insert_statement(edits, start, format!("{text}; "), Step::Nothing);
+                }
+                step = self.present(tickets, passes, edits);
+            }
+            self.pin_around(statement, step, edits);
+        }
+        match query.statements.last() {
+            Some(last) if query.has_unread_rest && self.may_need_pin(self.expected.forecast()) => {
+                let refusal = format!("{}; ", UNREADABLE.statement());
+                Err((last.span.start..last.span.start, refusal.into()))
+            }
+            _ => Ok(()),
         }
     }
 
-    /// Returns the statements that the server must run before the client's statement sets the
-    /// transaction's tickets.
-    fn preliminaries(&self) -> Vec<String> {
-        let progress = &self.injection.progress;
-        let mut statements = Vec::new();
-        if progress.has_snapshot && !self.session.observes() {
+    /// Records one statement of a Query, and puts a pin before or behind it if it needs one.
+    fn pin_around(&mut self, statement: &Statement, step: Step, edits: &mut Edits) {
+        let before = self.expected.forecast();
+        // A Query of several statements is a block, in which a procedure cannot commit.
+        let may_commit = matches!(step, Step::Run(Kind::Routine | Kind::Unknown));
+        let locks_rows = || {
+            let body = self.up.rest().get(HEADER_BYTES..).unwrap_or_default();
+            body.get(statement.span.clone())
+                .is_some_and(may_keep_rows_locked)
+        };
+        let is_due =
+            self.needs_pin_before(step, before) && (!self.only_announces(before) || locks_rows());
+        if is_due || (may_commit && self.needs_block(before)) {
+            let text = format!("{}; ", self.pin_in_text());
+            self.insert_statement(edits, statement.span.start, text, Step::Pin);
+        }
+        let step = self.qualify(step, self.expected.forecast());
+        let position = self.expect(Sent::Statement, step);
+        if let Some(dropped) = &statement.deallocation {
+            self.statements.deallocate(position, dropped);
+        }
+        if self.needs_pin_behind(step, self.expected.forecast()) {
+            // The line break ends a comment at the end of the client's statement.
+            let text = format!("\n; {}", self.pin_in_text());
+            self.insert_statement(edits, statement.span.end, text, Step::Pin);
+        }
+    }
+
+    fn insert_statement(&mut self, edits: &mut Edits, offset: usize, text: String, step: Step) {
+        edits.in_text.push((offset..offset, text.into()));
+        self.expected.push(Sent::Statement, step, Fate::Dropped);
+    }
+
+    /// Returns the passes of a message's first presentations, and the denial of the next one.
+    fn take_admission(&mut self, tickets: &[Presented]) -> (Vec<Passes>, Option<Denial>) {
+        let (mut passes, denial) = match std::mem::take(&mut self.held.admission) {
+            _ if self.held.is_cancelled => return (Vec::new(), Some(Denial::Cancelled)),
+            Admission::Done(passes, Some(refusal)) => (passes, Denial::Fence(refusal)),
+            Admission::Done(passes, None) if passes.len() < tickets.len() => (passes, FOR_SESSION),
+            Admission::Done(passes, None) => return (passes, None),
+            Admission::NotAsked | Admission::NotRemembered => return (Vec::new(), None),
+        };
+        if self.enforces(&denial) {
+            return (passes, Some(denial));
+        }
+        passes.resize(tickets.len(), Passes::default());
+        (passes, None)
+    }
+
+    /// Collects the edits that put passes into one statement, and returns the statement's step.
+    fn present(&mut self, tickets: &[Presented], passes: &[Passes], edits: &mut Edits) -> Step {
+        let (Some(presented), Some(last)) = (tickets.last(), passes.last()) else {
+            return Step::Run(Kind::Query);
+        };
+        local_tickets::substitute(tickets, passes, edits);
+        self.is_holder = true;
+        self.session.forget_refusal();
+        let is_pinned = last.can_pin && !last.text.is_empty() && !self.options.observes;
+        match (presented.is_in_select, is_pinned) {
+            (true, true) => Step::PinnedTicket,
+            (true, false) => Step::UnpinnedTicket(Kind::Query),
+            (false, true) => Step::Ticket,
+            (false, false) => Step::UnpinnedTicket(Kind::Setting),
+        }
+    }
+
+    /// Returns the statements that the server must run before a statement presents these passes.
+    fn preliminaries(&mut self, passes: &[Passes]) -> Vec<String> {
+        let (state, mut statements) = (self.expected.forecast(), Vec::new());
+        let Some(passes) = passes.last().filter(|it| !it.text.is_empty()) else {
+            return statements;
+        };
+        if state.progress < Progress::Snapshot {
+            self.early_passes.clone_from(&passes.text);
+        } else if !state.has_tickets {
+            self.early_passes.clear();
+        }
+        // Tickets may be presented again, as after a rollback to a savepoint.
+        let is_early = |pass: &str| self.early_passes.contains(pass);
+        let is_late = state.progress == Progress::Snapshot && !passes.each().all(is_early);
+        if is_late && !self.options.observes {
             let keeps_snapshot = "pg_catalog.current_setting('transaction_isolation') \
                                   IN ('repeatable read', 'serializable')";
             statements.push(messages::raising_refusal_if(
@@ -182,70 +249,29 @@ impl Relay {
                 &AFTER_SNAPSHOT,
             ));
         }
-        if self.read_only.is_closed() && progress.transaction == Transaction::Open {
+        let is_read_only = self.read_only.as_ref().is_some_and(|it| it.is_closed());
+        if is_read_only && state.status == Status::Open {
             statements.push("SET TRANSACTION READ WRITE".to_owned());
         }
         statements
     }
 
-    fn plan_announcements(&mut self, message: &Presentation, sets: &[TicketSet]) -> Plan {
-        if self.session.observes() {
-            return Plan::default();
-        }
-        let announcer = &mut self.from_client.announcer;
-        announcer.observe(&self.idle);
-        announcer.plan(message, sets, self.injection.progress.transaction)
-    }
-
-    /// Sends the client's rewritten message, preceded by the session's own tickets and the
-    /// gateway's preparatory statements, whose answers are hidden from the client.
-    pub(super) fn forward(
-        &mut self,
-        message: &Presentation,
-        passes: &[String],
-        sets: &[TicketSet],
-        raising: Option<&str>,
-    ) {
-        let is_first = message.tickets.first().is_some_and(|it| it.is_first);
-        let has_tickets = sets.last().is_some_and(|set| !set.is_empty());
-        let preliminaries = match is_first && has_tickets {
-            true => self.preliminaries(),
-            false => Vec::new(),
+    /// Forwards the client's next message with changes to the inspected part of its body.
+    fn forward_edited(&mut self, header: Header, edits: Vec<Edit>) {
+        let Some(end) = edits
+            .iter()
+            .map(|(range, _)| HEADER_BYTES + range.end)
+            .max()
+        else {
+            return self.up.pass(header.total as u64);
         };
-        let plan = self.plan_announcements(message, sets);
-        let (transaction, kind) = (self.injection.progress.transaction, message.kind());
-        let front = self.injection.put_in_front(transaction, kind);
-        let mut bytes = front.unwrap_or_default();
-        let (mut own, mut prefix) = (Vec::new(), String::new());
-        if message.statement.is_some() {
-            own.extend(
-                preliminaries
-                    .iter()
-                    .flat_map(|it| messages::own_statement(it)),
-            );
-            self.injection
-                .hide_answers(Presentation::MESSAGES_BEFORE_BIND);
-        } else {
-            own.extend(self.from_client.placeholders(message.text()));
-            prefix.extend(preliminaries.iter().map(|it| format!("{it}; ")));
-            self.injection.hide_tags_of_query(preliminaries.len());
-            self.injection.hide_announcements(plan.statements);
+        let head = self.up.rest().get(HEADER_BYTES..end).unwrap_or_default();
+        let head = local_tickets::edited(head, edits);
+        let length = u32::try_from(4 + head.len() + header.total - end).unwrap_or(u32::MAX);
+        for part in [&[header.kind][..], &length.to_be_bytes(), &head] {
+            self.up.insert(part);
         }
-        own.extend(
-            plan.in_front
-                .iter()
-                .flat_map(|it| messages::own_statement(it)),
-        );
-        self.injection.hide_answers(own.len());
-        bytes.extend(own.concat());
-        bytes.extend(message.rewrite(passes, &prefix, &plan.insertions, raising));
-        self.from_client
-            .let_through_as(message, &bytes, &mut self.idle);
-        self.injection
-            .progress
-            .sent(self.from_client.take_control());
-        if let Some(tickets) = sets.last() {
-            self.injection.progress.tickets = tickets.clone();
-        }
+        self.up.discard(end as u64);
+        self.up.pass((header.total - end) as u64);
     }
 }

@@ -5,7 +5,8 @@ use std::io;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::messages;
+use super::messages::{self, backend};
+use super::statement::Quoting;
 use crate::limits::LOGIN_MESSAGE_BYTES_MAX;
 use crate::net::stream::Stream;
 
@@ -13,6 +14,9 @@ use crate::net::stream::Stream;
 pub(crate) struct LoggedIn {
     /// The process ID of the server's backend, if the server reported one.
     pub(crate) pid: Option<i32>,
+    /// The process ID and the secret with which the client cancels a statement.
+    pub(crate) cancel_key: Vec<u8>,
+    pub(crate) quoting: Quoting,
     /// Whether the server reports the role as a superuser.
     pub(crate) superuser: bool,
     /// Bytes that the client has already sent after its login.
@@ -44,7 +48,13 @@ pub(crate) async fn relay(
     loop {
         if login.take_from_server(&mut from_server, client).await? {
             return Ok(LoggedIn {
-                pid: login.pid,
+                pid: login
+                    .cancel_key
+                    .first_chunk()
+                    .copied()
+                    .map(i32::from_be_bytes),
+                cancel_key: login.cancel_key,
+                quoting: login.quoting,
                 superuser: login.superuser,
                 client_ahead: from_client,
                 server_ahead: from_server,
@@ -69,7 +79,8 @@ pub(crate) async fn relay(
 
 #[derive(Default)]
 struct Login {
-    pid: Option<i32>,
+    cancel_key: Vec<u8>,
+    quoting: Quoting,
     superuser: bool,
     said_error: bool,
 }
@@ -89,7 +100,7 @@ impl Login {
             let Some(message) = rest.get(..header.total) else {
                 break;
             };
-            if header.kind == b'Z' {
+            if header.kind == backend::READY_FOR_QUERY {
                 ready = Some(header.total);
                 break;
             }
@@ -101,11 +112,14 @@ impl Login {
             }
             let body = message.get(messages::HEADER_BYTES..).unwrap_or_default();
             match header.kind {
-                b'K' => self.pid = body.first_chunk::<4>().copied().map(i32::from_be_bytes),
-                b'S' => self.superuser |= body == b"is_superuser\0on\0",
+                backend::BACKEND_KEY => self.cancel_key = body.to_vec(),
+                backend::PARAMETER_STATUS => {
+                    self.superuser |= body == b"is_superuser\0on\0";
+                    self.quoting.reported(body);
+                }
                 _ => {}
             }
-            self.said_error = header.kind == b'E';
+            self.said_error = header.kind == backend::ERROR;
             whole += header.total;
         }
         if let Some(message) = bytes.get(..whole).filter(|message| !message.is_empty()) {

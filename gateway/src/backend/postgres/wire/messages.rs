@@ -9,6 +9,46 @@ use crate::telemetry;
 /// Bytes of a message's type and length.
 pub(crate) const HEADER_BYTES: usize = 5;
 
+/// Longest name of a role, statement, portal or column, bytes. The server truncates longer ones.
+pub(crate) const NAME_BYTES_MAX: usize = 63;
+
+/// The types of a client's messages.
+pub(crate) mod frontend {
+    pub(crate) const BIND: u8 = b'B';
+    pub(crate) const CLOSE: u8 = b'C';
+    pub(crate) const COPY_DATA: u8 = b'd';
+    pub(crate) const COPY_DONE: u8 = b'c';
+    pub(crate) const COPY_FAIL: u8 = b'f';
+    pub(crate) const DESCRIBE: u8 = b'D';
+    pub(crate) const EXECUTE: u8 = b'E';
+    pub(crate) const FLUSH: u8 = b'H';
+    pub(crate) const FUNCTION_CALL: u8 = b'F';
+    pub(crate) const PARSE: u8 = b'P';
+    pub(crate) const QUERY: u8 = b'Q';
+    pub(crate) const SYNC: u8 = b'S';
+    pub(crate) const TERMINATE: u8 = b'X';
+}
+
+/// The types of a server's messages.
+pub(crate) mod backend {
+    pub(crate) const BACKEND_KEY: u8 = b'K';
+    pub(crate) const BIND_COMPLETE: u8 = b'2';
+    pub(crate) const CLOSE_COMPLETE: u8 = b'3';
+    pub(crate) const COMMAND_COMPLETE: u8 = b'C';
+    pub(crate) const COPY_IN: u8 = b'G';
+    pub(crate) const EMPTY_QUERY: u8 = b'I';
+    pub(crate) const ERROR: u8 = b'E';
+    pub(crate) const NO_DATA: u8 = b'n';
+    pub(crate) const NOTICE: u8 = b'N';
+    pub(crate) const NOTIFICATION: u8 = b'A';
+    pub(crate) const PARAMETER_DESCRIPTION: u8 = b't';
+    pub(crate) const PARAMETER_STATUS: u8 = b'S';
+    pub(crate) const PARSE_COMPLETE: u8 = b'1';
+    pub(crate) const PORTAL_SUSPENDED: u8 = b's';
+    pub(crate) const READY_FOR_QUERY: u8 = b'Z';
+    pub(crate) const ROW_DESCRIPTION: u8 = b'T';
+}
+
 /// A message's type and its whole length in bytes, header included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
@@ -47,14 +87,11 @@ pub(crate) fn message(kind: u8, body: &[u8]) -> Vec<u8> {
 
 /// Builds a ReadyForQuery message that reports no open transaction.
 pub(crate) fn ready() -> Vec<u8> {
-    message(b'Z', b"I")
+    message(backend::READY_FOR_QUERY, b"I")
 }
 
-/// The answer to a `SET` that the gateway has executed itself.
-pub(crate) fn set_done() -> Vec<u8> {
-    let mut bytes = message(b'C', b"SET\0");
-    bytes.extend_from_slice(&ready());
-    bytes
+pub(crate) fn command_complete(tag: &str) -> Vec<u8> {
+    message(backend::COMMAND_COMPLETE, &[tag.as_bytes(), b"\0"].concat())
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +128,7 @@ pub(crate) fn error(
         body.push(0);
     }
     body.push(0);
-    message(b'E', &body)
+    message(backend::ERROR, &body)
 }
 
 /// Encodes a refusal of the fence as an ErrorResponse.
@@ -110,6 +147,14 @@ pub(crate) fn is_fatal(fields: &[u8]) -> bool {
     // A server may translate the severity in `S`, and a pooler may omit the untranslated `V`.
     let mut fields = fields.split(|&b| b == 0);
     fields.any(|field| matches!(field, b"VFATAL" | b"VPANIC" | b"SFATAL" | b"SPANIC"))
+}
+
+/// Returns one field of an ErrorResponse, or nothing if it is missing.
+pub(crate) fn error_field(fields: &[u8], name: u8) -> &[u8] {
+    let mut fields = fields.split(|&b| b == 0);
+    fields
+        .find_map(|it| it.strip_prefix(&[name]))
+        .unwrap_or_default()
 }
 
 /// A refusal of the fence that the server has sent to a client.
@@ -230,56 +275,43 @@ pub(crate) fn query(text: &str) -> Vec<u8> {
     let mut body = Vec::with_capacity(text.len() + 1);
     body.extend_from_slice(text.as_bytes());
     body.push(0);
-    message(b'Q', &body)
+    message(frontend::QUERY, &body)
 }
 
-/// Builds a Parse for a statement without parameters.
-pub(crate) fn parse(name: &[u8], text: &str) -> Vec<u8> {
-    let mut body = Vec::with_capacity(name.len() + text.len() + 4);
-    body.extend_from_slice(name);
-    body.push(0);
-    body.extend_from_slice(text.as_bytes());
-    body.extend_from_slice(&[0, 0, 0]);
-    message(b'P', &body)
+/// Builds a Parse that declares no parameter types.
+pub(crate) fn parse(name: &[u8], text: &[u8]) -> Vec<u8> {
+    message(frontend::PARSE, &[name, b"\0", text, &[0; 3]].concat())
 }
 
-/// Builds a Bind for a statement without parameters.
-pub(crate) fn bind(portal: &[u8], statement: &[u8]) -> Vec<u8> {
-    message(b'B', &[portal, b"\0", statement, b"\0", &[0; 6]].concat())
+/// Builds a Bind with parameters and results in the text format.
+pub(crate) fn bind(portal: &[u8], statement: &[u8], values: &[&str]) -> Vec<u8> {
+    let mut body = [portal, b"\0", statement, &[0; 3]].concat();
+    body.extend(
+        u16::try_from(values.len())
+            .unwrap_or(u16::MAX)
+            .to_be_bytes(),
+    );
+    for value in values {
+        body.extend(u32::try_from(value.len()).unwrap_or(u32::MAX).to_be_bytes());
+        body.extend(value.as_bytes());
+    }
+    body.extend([0; 2]);
+    message(frontend::BIND, &body)
 }
 
 /// Builds an Execute without a row limit.
 pub(crate) fn execute(portal: &[u8]) -> Vec<u8> {
-    message(b'E', &[portal, &[0; 5]].concat())
+    message(frontend::EXECUTE, &[portal, &[0; 5]].concat())
 }
-
-/// Builds the messages that run a statement of the gateway's own. Each has one answer, besides
-/// rows.
-pub(crate) fn own_statement(statement: &str) -> [Vec<u8>; 6] {
-    [
-        // Close the gateway's prepared statement first, because a cancelled run may have left it
-        // behind.
-        close_statement(OWN_STATEMENT),
-        parse(OWN_STATEMENT, statement),
-        bind(OWN_STATEMENT, OWN_STATEMENT),
-        execute(OWN_STATEMENT),
-        close_portal(OWN_STATEMENT),
-        close_statement(OWN_STATEMENT),
-    ]
-}
-
-/// Name of the prepared statement and portal for the gateway's own statements. The client may still
-/// need its unnamed ones.
-const OWN_STATEMENT: &[u8] = b"lockd_setting";
 
 /// Builds a Close for a prepared statement, which need not exist.
 pub(crate) fn close_statement(name: &[u8]) -> Vec<u8> {
-    message(b'C', &[b"S", name, b"\0"].concat())
+    message(frontend::CLOSE, &[b"S", name, b"\0"].concat())
 }
 
 /// Builds a Close for a portal, which need not exist.
 pub(crate) fn close_portal(name: &[u8]) -> Vec<u8> {
-    message(b'C', &[b"P", name, b"\0"].concat())
+    message(frontend::CLOSE, &[b"P", name, b"\0"].concat())
 }
 
 /// Returns the complete values in the body of a Bind. A null is returned as an empty value.
@@ -308,9 +340,14 @@ pub(crate) fn bound_ranges(body: &[u8]) -> impl Iterator<Item = Range<usize>> {
     (0..count(values)).map_while(next)
 }
 
+/// Returns the part of a name that the server uses.
+pub(crate) fn significant(name: &[u8]) -> &[u8] {
+    name.get(..NAME_BYTES_MAX).unwrap_or(name)
+}
+
 /// Splits off the text before the next zero byte.
 pub(crate) fn c_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let end = bytes.iter().position(|&b| b == 0)?;
+    let end = memchr::memchr(0, bytes)?;
     Some((bytes.get(..end)?, bytes.get(end + 1..)?))
 }
 

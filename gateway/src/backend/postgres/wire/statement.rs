@@ -1,9 +1,12 @@
 //! Classifies a statement's text: it presents a ticket, is refused, or (nearly always) passes
-//! through. Inspects only the beginning of each statement; the database keeps stale writers out
-//! regardless of their SQL.
+//! through. `control` tells a statement's effect on its transaction.
+
+pub(crate) use self::scanner::Quoting;
+use self::scanner::{Scanner, spans};
 
 pub(crate) mod control;
 pub(crate) mod local;
+mod scanner;
 
 /// The classification of a message's SQL text: whether it presents tickets, is refused, or is
 /// forwarded.
@@ -75,15 +78,8 @@ pub(crate) fn ends_transaction(text: &[u8]) -> bool {
 /// Whether a text is only `SHOW transaction_read_only`, which drivers send to find a primary server
 /// (`targetServerType`, `target_session_attrs`).
 pub(crate) fn asks_for_read_only(text: &[u8]) -> bool {
-    shows(text, "transaction_read_only")
-}
-
-/// Whether a text is only the `SHOW` of this setting.
-pub(crate) fn shows(text: &[u8], setting: &str) -> bool {
     let mut rest = Scanner(text);
-    rest.word().eq_ignore_ascii_case(b"show")
-        && rest.word().eq_ignore_ascii_case(setting.as_bytes())
-        && rest.is_at_end()
+    rest.keyword("show") && rest.keyword("transaction_read_only") && rest.is_at_end()
 }
 
 /// The setting that carries tickets.
@@ -92,8 +88,11 @@ pub(crate) const SETTING: &str = "fence.ticket";
 /// Classifies the inspected part of the text of a Query or Parse message.
 pub(crate) fn judge(text: &[u8]) -> Verdict<'_> {
     let mut found = Verdict::Pass;
-    for (number, statement) in statements(text).enumerate() {
-        match judge_one(statement) {
+    for (number, span) in spans(text).enumerate() {
+        match judge_one(text.get(span.start..).unwrap_or_default()) {
+            Verdict::Pass if hides_ticket(text.get(span).unwrap_or_default()) => {
+                return Verdict::Misplaced;
+            }
             Verdict::Pass => {}
             Verdict::Local => found = Verdict::Local,
             Verdict::Ticket(_) if number > 0 => return Verdict::Misplaced,
@@ -101,29 +100,6 @@ pub(crate) fn judge(text: &[u8]) -> Verdict<'_> {
         }
     }
     found
-}
-
-/// For each statement in an SQL text, yields the rest of the text from that statement's start.
-fn statements(text: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let next = |rest: &Scanner<'_>| without_ends(rest.0).contains(&b';');
-    let scanners = std::iter::successors(Some(Scanner(text)), move |rest| {
-        let mut rest = *rest;
-        // Nearly all queries are a single statement, which one fast search for a semicolon detects.
-        (next(&rest) && rest.skip_statement()).then_some(rest)
-    });
-    scanners.map(|mut rest| {
-        rest.skip_blanks();
-        rest.0
-    })
-}
-
-/// Trims trailing semicolons and white space.
-fn without_ends(text: &[u8]) -> &[u8] {
-    let mut text = text.trim_ascii_end();
-    while let [rest @ .., b';'] = text {
-        text = rest.trim_ascii_end();
-    }
-    text
 }
 
 /// Classifies one statement. This is a hot path: it allocates only for `set_config` and tickets.
@@ -135,17 +111,10 @@ fn judge_one(text: &[u8]) -> Verdict<'_> {
     }
     let second_is = |mut rest: Scanner<'_>, word: &[u8]| rest.word().eq_ignore_ascii_case(word);
     let first_is = |word: &[u8]| first.eq_ignore_ascii_case(word);
-    let names_setting = || {
-        let (head, _) = text.split_at(text.len().min(200));
-        head.windows(SETTING.len())
-            .any(|part| part.eq_ignore_ascii_case(SETTING.as_bytes()))
-    };
-    let configures = second_is(rest, b"set_config") || second_is(rest, b"pg_catalog.set_config");
-    if first_is(b"select") && configures {
+    if first_is(b"select") && is_set_config({ rest }.word()) {
         return match local::parse(text) {
             Some(statement) if statement.sets_session_tickets() => Verdict::Misplaced,
             Some(statement) if statement.may_present_tickets() => Verdict::Local,
-            None if names_setting() => Verdict::Misplaced,
             _ => Verdict::Pass,
         };
     }
@@ -158,14 +127,37 @@ fn judge_one(text: &[u8]) -> Verdict<'_> {
     }
 }
 
+/// Whether a statement calls `set_config('fence.ticket', ..)`. In a form that the gateway does not
+/// rewrite, the server would accept the ticket, and nothing would be fenced.
+fn hides_ticket(statement: &[u8]) -> bool {
+    let names_setting = |quote: usize| {
+        let name = statement.get(quote + 1..quote + 1 + SETTING.len());
+        name.is_some_and(local::is_setting)
+    };
+    if !memchr::memchr_iter(b'\'', statement).any(names_setting) {
+        return false;
+    }
+    let mut rest = Scanner(statement);
+    while let Some(token) = rest.token() {
+        if is_set_config(token) {
+            while rest.symbol(b"(") || rest.keyword("cast") || rest.keyword("e") {}
+            if rest.string().is_some_and(local::is_setting) {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+fn is_set_config(word: &[u8]) -> bool {
+    scanner::is_one_of(word, &["set_config", "pg_catalog.set_config"])
+}
+
 /// Classifies a `SET` or `RESET` statement. `rest` is its text after that keyword.
 fn judge_set<'a>(reset: bool, mut rest: Scanner<'a>, statement: &[u8]) -> Verdict<'a> {
-    let mut name = rest.identifier();
-    let is_local = name.eq_ignore_ascii_case(b"local");
-    if is_local || name.eq_ignore_ascii_case(b"session") {
-        name = rest.identifier();
-    }
-    if !local::is_setting(name) {
+    let is_local = rest.keyword("local");
+    rest.keyword("session");
+    if !rest.ticket_setting() {
         return Verdict::Pass;
     }
     if is_local {
@@ -185,164 +177,6 @@ fn judge_set<'a>(reset: bool, mut rest: Scanner<'a>, statement: &[u8]) -> Verdic
     match tickets {
         Some(tickets) if rest.is_at_end() => Verdict::Ticket(tickets),
         _ => Verdict::Misplaced,
-    }
-}
-
-/// A scanner for SQL words. Finds no word where the text is truncated or not understood.
-#[derive(Clone, Copy)]
-struct Scanner<'a>(&'a [u8]);
-
-impl<'a> Scanner<'a> {
-    fn skip(&mut self, count: usize) {
-        self.0 = self.0.get(count..).unwrap_or_default();
-    }
-
-    /// Skips white space and comments.
-    fn skip_blanks(&mut self) {
-        loop {
-            self.0 = self.0.trim_ascii_start();
-            if self.0.starts_with(b"--") {
-                let end = self.0.iter().position(|&b| b == b'\n');
-                self.skip(end.unwrap_or(self.0.len()));
-            } else if self.0.starts_with(b"/*") {
-                self.skip_comment();
-            } else {
-                return;
-            }
-        }
-    }
-
-    /// Skips a `/* .. */` comment, which may nest.
-    fn skip_comment(&mut self) {
-        let mut depth = 0_usize;
-        loop {
-            match self.0 {
-                [b'/', b'*', ..] => {
-                    depth += 1;
-                    self.skip(2);
-                }
-                [b'*', b'/', ..] => {
-                    depth -= 1;
-                    self.skip(2);
-                    if depth == 0 {
-                        return;
-                    }
-                }
-                [] => return,
-                _ => self.skip(1),
-            }
-        }
-    }
-
-    /// Reads the next word, dots included. Returns an empty slice if no word follows.
-    fn word(&mut self) -> &'a [u8] {
-        self.skip_blanks();
-        let part = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_' || *b == b'.' || *b >= 0x80;
-        let end = self.0.iter().position(|b| !part(b)).unwrap_or(self.0.len());
-        let (word, rest) = self.0.split_at(end);
-        self.0 = rest;
-        word
-    }
-
-    /// Reads the next word, or the text between the next double quotes.
-    fn identifier(&mut self) -> &'a [u8] {
-        self.quoted(b'"').unwrap_or_else(|| self.word())
-    }
-
-    /// Reads the text of the next string literal.
-    fn string(&mut self) -> Option<&'a [u8]> {
-        self.quoted(b'\'')
-    }
-
-    /// Reads a quoted text. Returns `None` if it contains a doubled quote, which no ticket or
-    /// setting name does.
-    fn quoted(&mut self, quote: u8) -> Option<&'a [u8]> {
-        self.skip_blanks();
-        let inner = self.0.strip_prefix(&[quote])?;
-        let (text, rest) = inner.split_at(inner.iter().position(|&b| b == quote)?);
-        let rest = rest.get(1..).filter(|rest| !rest.starts_with(&[quote]))?;
-        self.0 = rest;
-        Some(text)
-    }
-
-    /// Reads `= '...'` or `TO '...'`. DEFAULT yields an empty text.
-    fn assigned_text(&mut self) -> Option<&'a str> {
-        self.skip_blanks();
-        if self.0.first() == Some(&b'=') {
-            self.skip(1);
-        } else if !self.word().eq_ignore_ascii_case(b"to") {
-            return None;
-        }
-        self.skip_blanks();
-        if self.0.first() != Some(&b'\'') {
-            return self.word().eq_ignore_ascii_case(b"default").then_some("");
-        }
-        std::str::from_utf8(self.string()?).ok()
-    }
-
-    fn is_at_end(&mut self) -> bool {
-        self.skip_blanks();
-        while self.0.first() == Some(&b';') {
-            self.skip(1);
-            self.skip_blanks();
-        }
-        self.0.is_empty()
-    }
-
-    /// Skips past the next unquoted `;`. Returns `false` if there is none.
-    fn skip_statement(&mut self) -> bool {
-        loop {
-            self.skip_blanks();
-            match self.0 {
-                [] => return false,
-                [b';', ..] => {
-                    self.skip(1);
-                    return true;
-                }
-                [b'\'', ..] => self.skip_quoted(b'\'', false),
-                [b'"', ..] => self.skip_quoted(b'"', false),
-                [b'e' | b'E', b'\'', ..] => {
-                    self.skip(1);
-                    self.skip_quoted(b'\'', true);
-                }
-                [b'$', ..] => self.skip_dollar_quoted(),
-                _ => {
-                    // Skip a whole word, so that an identifier's final E is not taken for the
-                    // prefix of an escape string (`E'..'`).
-                    if self.word().is_empty() {
-                        self.skip(1);
-                    }
-                }
-            }
-        }
-    }
-
-    fn skip_quoted(&mut self, quote: u8, escapes: bool) {
-        self.skip(1);
-        while let Some(&byte) = self.0.first() {
-            self.skip(if escapes && byte == b'\\' { 2 } else { 1 });
-            if byte == quote {
-                return;
-            }
-        }
-    }
-
-    /// Skips `$tag$ .. $tag$`, or only the dollar sign if it begins no such string.
-    fn skip_dollar_quoted(&mut self) {
-        let tag_part = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_' || *b >= 0x80;
-        let inner = self
-            .0
-            .iter()
-            .skip(1)
-            .position(|b| !tag_part(b))
-            .unwrap_or(0);
-        if self.0.get(inner + 1) != Some(&b'$') {
-            return self.skip(1);
-        }
-        let (tag, _) = self.0.split_at(inner + 2);
-        self.skip(tag.len());
-        let end = self.0.windows(tag.len()).position(|window| window == tag);
-        self.skip(end.map_or(self.0.len(), |end| end + tag.len()));
     }
 }
 
@@ -374,6 +208,8 @@ mod tests {
             "update t set a = 1; set fence.ticket = 'a'",
             "set local fence.ticket = $1",
             "select set_config('fence.ticket', t, true) from tickets",
+            "select now(), set_config('fence.ticket', $1, true)",
+            "with t as (select set_config('fence.ticket', $1, true)) update u set a = 1",
             "set fence.ticket = $1",
             "set fence.ticket = a",
             "set fence.ticket = 'it''s'",

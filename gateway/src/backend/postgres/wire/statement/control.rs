@@ -1,139 +1,213 @@
-//! Recognises the statements that end a transaction, take its snapshot, reset the session or drop
-//! prepared statements.
+//! Classifies statements by their effect on the transaction and the session.
 
-use super::{Scanner, local, statements, without_ends};
+use std::ops::Range;
 
-/// The effects of a message on its transaction and session, judged by its text.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Control {
-    /// A statement commits or rolls back the whole transaction.
-    pub(crate) ends: bool,
-    /// A statement rolls back to a savepoint.
-    pub(crate) rolls_back_to: bool,
-    /// A statement is `RESET ALL` or `DISCARD ALL`.
-    pub(crate) resets: bool,
-    /// The first statement is `RESET ALL` or `DISCARD ALL`.
-    pub(crate) resets_first: bool,
-    /// A statement is `DEALLOCATE`.
-    pub(crate) deallocates: bool,
-    /// The kind of the first statement.
+use super::scanner::{Scanner, is_one_of, spans, without_ends};
+use crate::backend::postgres::wire::messages::significant;
+use crate::limits::QUERY_STATEMENTS_MAX;
+
+/// One statement of a Query.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Statement {
+    /// The statement's position in the text, without its semicolon.
+    pub(crate) span: Range<usize>,
     pub(crate) kind: Kind,
+    pub(crate) deallocation: Option<Deallocation>,
 }
 
-/// The effect of one statement on its transaction's snapshot, locks and tickets.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Takes a snapshot, and runs in any transaction.
-    #[default]
+    /// A statement that reads or writes rows.
     Query,
-    /// Takes a snapshot, and may have to run outside a transaction block, as `VACUUM` does.
-    Other,
-    Begin,
-    End,
-    RollbackTo,
-    /// Changes the transaction's `fence.ticket`, or may do so.
-    Unset,
+    /// Any statement that has no other kind. Some cannot run in a transaction block.
+    Utility,
+    /// `COPY .. FROM STDIN`.
+    CopyIn,
+    /// `DO` or `CALL`, which can commit outside a transaction block.
+    Routine,
+    /// `NOTIFY`, which has an effect but takes no snapshot.
+    Notify,
     /// `LOCK TABLE`, which takes no snapshot.
     Lock,
-    WithoutSnapshot,
+    /// A statement that takes no snapshot and has no effect on other sessions, such as `SET`.
+    Setting,
+    /// `SET LOCAL fence.ticket` without a ticket, which returns to the session's tickets.
+    Unset,
+    Begin,
+    /// `COMMIT` or `ROLLBACK`.
+    End,
+    /// `COMMIT AND CHAIN` or `ROLLBACK AND CHAIN`.
+    Chain,
+    Savepoint,
+    RollbackTo,
+    ResetAll,
+    DiscardAll,
+    CloseAll,
+    Deallocate,
+    /// `VACUUM`, which changes no data and cannot share its transaction.
+    Vacuum,
+    /// A statement that the gateway could not read.
+    Unknown,
 }
 
 /// The prepared statements that an SQL command drops.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Deallocation {
     All,
     One(Vec<u8>),
 }
 
-impl Control {
-    pub(crate) fn of(text: &[u8]) -> Control {
-        let mut control = Control::default();
-        for (number, statement) in statements(text).enumerate() {
-            let mut rest = Scanner(statement);
-            let first = rest.word();
-            if number == 0 {
-                control.kind = Kind::of(statement);
-            }
-            control.deallocates |= is_one_of(first, &["deallocate"]);
-            if is_one_of(first, &["commit", "end", "abort", "rollback"]) {
-                // A rollback to a savepoint has the form `ROLLBACK [ WORK | TRANSACTION ] TO`.
-                let is_partial = (0..2).any(|_| is_one_of(rest.word(), &["to"]));
-                control.rolls_back_to |= is_partial;
-                control.ends |= !is_partial;
-            } else if is_one_of(first, &["reset", "discard"]) && is_one_of(rest.word(), &["all"]) {
-                control.resets = true;
-                control.resets_first |= number == 0;
-            }
-        }
-        control
-    }
-
-    /// Merges in the effects that a later message has on transaction and session.
-    pub(crate) fn add(&mut self, later: Control) {
-        self.ends |= later.ends;
-        self.rolls_back_to |= later.rolls_back_to;
-        self.resets |= later.resets;
-    }
-}
-
 impl Kind {
+    /// Whether a statement of this kind may have an effect that a commit makes permanent.
+    pub(crate) fn is_work(self) -> bool {
+        use Kind::{CopyIn, Notify, Query, Routine, Unknown, Utility};
+        matches!(self, Query | Utility | CopyIn | Routine | Notify | Unknown)
+    }
+
+    pub(crate) fn controls_transaction(self) -> bool {
+        use Kind::{Begin, Chain, End, RollbackTo, Savepoint};
+        matches!(self, Begin | End | Chain | Savepoint | RollbackTo)
+    }
+
+    pub(crate) fn resets(self) -> bool {
+        matches!(self, Kind::ResetAll | Kind::DiscardAll)
+    }
+
     fn of(statement: &[u8]) -> Kind {
         let mut rest = Scanner(statement);
-        let first = rest.word();
-        if is_one_of(first, &QUERIES) || statement.starts_with(b"(") {
-            Kind::Query
-        } else if is_one_of(first, &["begin", "start"]) {
-            Kind::Begin
-        } else if is_one_of(first, &["commit", "end", "abort", "rollback"]) {
-            match (0..2).any(|_| is_one_of(rest.word(), &["to"])) {
-                true => Kind::RollbackTo,
-                false => Kind::End,
+        let (word, mut buffer) = (rest.word(), [0; "deallocate".len()]);
+        let Some(first) = buffer.get_mut(..word.len()) else {
+            return Kind::Utility;
+        };
+        first.copy_from_slice(word);
+        first.make_ascii_lowercase();
+        match &*first {
+            b"begin" | b"start" => Kind::Begin,
+            b"commit" | b"end" | b"abort" | b"rollback" => {
+                let _ = rest.keyword("work") || rest.keyword("transaction");
+                if rest.keyword("to") {
+                    Kind::RollbackTo
+                } else if rest.keyword("and") && rest.keyword("chain") {
+                    Kind::Chain
+                } else {
+                    Kind::End
+                }
             }
-        } else if is_one_of(first, &["lock"]) {
-            Kind::Lock
-        } else if is_one_of(first, &WITHOUT_SNAPSHOT) {
-            let second = rest.word();
-            let unsets = match is_one_of(first, &["reset"]) {
-                true => is_one_of(second, &["all"]),
-                false => is_one_of(second, &["local"]) && local::is_setting(rest.identifier()),
-            };
-            if unsets {
-                Kind::Unset
-            } else {
-                Kind::WithoutSnapshot
+            b"savepoint" => Kind::Savepoint,
+            b"do" | b"call" => Kind::Routine,
+            b"copy" if reads_from_client(rest) => Kind::CopyIn,
+            b"notify" => Kind::Notify,
+            b"lock" => Kind::Lock,
+            b"vacuum" => Kind::Vacuum,
+            b"deallocate" => Kind::Deallocate,
+            b"reset" if rest.keyword("all") => Kind::ResetAll,
+            b"discard" if rest.keyword("all") => Kind::DiscardAll,
+            b"close" if rest.keyword("all") => Kind::CloseAll,
+            b"set" if rest.keyword("local") && rest.ticket_setting() => Kind::Unset,
+            b"set" | b"reset" | b"show" | b"release" | b"listen" | b"unlisten" | b"checkpoint" => {
+                Kind::Setting
             }
-        } else {
-            Kind::Other
+            // A query in parentheses has no first word.
+            b"" | b"select" | b"insert" | b"update" | b"delete" | b"with" | b"merge"
+            | b"values" | b"table" | b"copy" | b"declare" | b"fetch" | b"execute" | b"explain" => {
+                Kind::Query
+            }
+            _ => Kind::Utility,
+        }
+    }
+
+    /// Classifies a statement of which only the start is known.
+    fn of_start(start: &[u8]) -> Kind {
+        let mut rest = Scanner(start);
+        let is_certain =
+            !is_one_of(rest.word(), &["copy", "close", "discard"]) && !rest.0.is_empty();
+        match Kind::of(start) {
+            kind if is_certain && kind.is_work() => kind,
+            _ => Kind::Unknown,
         }
     }
 }
 
-/// The first words of the statements of [`Kind::Query`].
-const QUERIES: [&str; 12] = [
-    "select", "update", "insert", "delete", "with", "merge", "values", "table", "copy", "declare",
-    "execute", "explain",
-];
+/// Returns the statements of a Query, and whether more may follow. In that case the last one is
+/// the statement in which the reading stopped.
+pub(crate) fn read(text: &[u8], is_whole: bool) -> (Vec<Statement>, bool) {
+    let mut statements = Vec::new();
+    for span in spans(text) {
+        let is_cut = !is_whole && span.end == text.len();
+        let (kind, deallocation) = classify(text.get(span.clone()).unwrap_or_default(), !is_cut);
+        statements.push(Statement {
+            span,
+            kind,
+            deallocation,
+        });
+        if is_cut || statements.len() == QUERY_STATEMENTS_MAX {
+            return (statements, true);
+        }
+    }
+    if !is_whole {
+        // The text ends between two statements, perhaps within a comment.
+        let start = statements.last().map_or(0, |last| last.span.end + 1);
+        statements.push(Statement {
+            span: start..text.len(),
+            kind: Kind::Unknown,
+            deallocation: None,
+        });
+    }
+    (statements, !is_whole)
+}
 
-/// The first words of the remaining statements for which PostgreSQL's `PlannedStmtRequiresSnapshot`
-/// is false, and that of an empty statement.
-const WITHOUT_SNAPSHOT: [&str; 12] = [
-    "set",
-    "reset",
-    "show",
-    "savepoint",
-    "release",
-    "fetch",
-    "move",
-    "listen",
-    "unlisten",
-    "notify",
-    "checkpoint",
-    "",
-];
+/// Classifies the text of a Parse, which has at most one statement.
+pub(crate) fn read_first(text: &[u8], is_whole: bool) -> (Kind, Option<Deallocation>) {
+    let mut rest = Scanner(text);
+    match rest.is_at_end() && is_whole {
+        true => (Kind::Setting, None),
+        false => classify(rest.0, is_whole),
+    }
+}
 
-/// Returns the offset and the kind of each statement in a message.
-pub(crate) fn kinds(text: &[u8]) -> impl Iterator<Item = (usize, Kind)> {
-    statements(text).map(|statement| (text.len() - statement.len(), Kind::of(statement)))
+fn classify(statement: &[u8], is_whole: bool) -> (Kind, Option<Deallocation>) {
+    match if is_whole {
+        Kind::of(statement)
+    } else {
+        Kind::of_start(statement)
+    } {
+        Kind::DiscardAll => (Kind::DiscardAll, Some(Deallocation::All)),
+        Kind::Deallocate => (Kind::Deallocate, Some(deallocation(statement))),
+        kind => (kind, None),
+    }
+}
+
+fn deallocation(statement: &[u8]) -> Deallocation {
+    let mut rest = Scanner(statement);
+    rest.word();
+    rest.keyword("prepare");
+    match rest.quoted(b'"') {
+        Some(name) => Deallocation::One(significant(name).to_vec()),
+        None if rest.keyword("all") => Deallocation::All,
+        None => Deallocation::One(significant(rest.word()).to_ascii_lowercase()),
+    }
+}
+
+/// Whether a statement is a `COPY` or has a locking clause. Other statements outside a transaction
+/// block cannot wait for their client with rows locked, unless they fire a guard first.
+pub(crate) fn may_keep_rows_locked(statement: &[u8]) -> bool {
+    let mut rest = Scanner(statement);
+    let mut is_found = rest.keyword("copy");
+    while !is_found && let Some(token) = rest.token() {
+        is_found =
+            is_one_of(token, &["for"]) && is_one_of(rest.word(), &["update", "share", "no", "key"]);
+    }
+    is_found
+}
+
+/// Whether a `COPY` has `FROM STDIN`, for which the server also accepts `FROM STDOUT`.
+fn reads_from_client(mut rest: Scanner<'_>) -> bool {
+    while let Some(token) = rest.token() {
+        if is_one_of(token, &["from"]) && (rest.keyword("stdin") || rest.keyword("stdout")) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns the command tag if a text is only a valid `BEGIN` or `START TRANSACTION`, without
@@ -170,88 +244,85 @@ const TRANSACTION_MODES: [&[&str]; 7] = [
     &["not", "deferrable"],
 ];
 
-/// Whether a text looks like a `COPY` or has a locking clause. Other statements outside a
-/// transaction block cannot wait for their client with rows locked, unless they fire a guard first.
-pub(crate) fn may_keep_rows_locked(text: &[u8]) -> bool {
-    let words = || {
-        let words = text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
-        words.filter(|word| !word.is_empty())
-    };
-    let is_clause = |(first, second)| {
-        is_one_of(first, &["for"]) && is_one_of(second, &["update", "share", "no", "key"])
-    };
-    words().take(1).any(|word| is_one_of(word, &["copy"]))
-        || words().zip(words().skip(1)).any(is_clause)
-}
-
-/// Returns the effect of each `DEALLOCATE` and `DISCARD ALL` in a message.
-pub(crate) fn deallocations(text: &[u8]) -> impl Iterator<Item = Deallocation> {
-    statements(text).filter_map(|statement| {
-        let mut rest = Scanner(statement);
-        let first = rest.word();
-        if !is_one_of(first, &["deallocate", "discard"]) {
-            return None;
-        }
-        let mut ahead = rest;
-        if is_one_of(ahead.word(), &["prepare"]) {
-            rest = ahead;
-        }
-        let name = match rest.quoted(b'"') {
-            Some(name) => name.to_vec(),
-            None => match rest.word() {
-                name if is_one_of(name, &["all"]) => return Some(Deallocation::All),
-                name => name.to_ascii_lowercase(),
-            },
-        };
-        is_one_of(first, &["deallocate"]).then_some(Deallocation::One(name))
-    })
-}
-
-fn is_one_of(word: &[u8], keywords: &[&str]) -> bool {
-    let is = |keyword: &&str| word.eq_ignore_ascii_case(keyword.as_bytes());
-    keywords.iter().any(is)
-}
-
 #[cfg(test)]
 mod tests {
+    use super::Kind::*;
     use super::*;
 
+    fn kinds(text: &str, is_whole: bool) -> Vec<Kind> {
+        let (statements, _) = read(text.as_bytes(), is_whole);
+        statements.iter().map(|it| it.kind).collect()
+    }
+
     #[test]
-    fn rollback_to_a_savepoint_ends_no_transaction() {
-        for (text, ends, rolls_back_to) in [
-            ("ROLLBACK", true, false),
-            ("rollback and chain", true, false),
-            ("rollback to s; update t set a = 1", false, true),
-            ("rollback work to savepoint s", false, true),
-            ("rollback; to", true, false),
-            ("update t set a = 'commit'; end", true, false),
-            ("select ';commit'", false, false),
+    fn statements_are_split_and_classified_as_the_server_does() {
+        for (text, expected) in [
+            (
+                "ROLLBACK; rollback and chain; end and no chain",
+                &[End, Chain, End][..],
+            ),
+            (";; rollback work to savepoint s ; -- done", &[RollbackTo]),
+            ("select ';commit'; (table t)", &[Query, Query]),
+            ("select 1 -- a\r; rollback to s", &[Query, RollbackTo]),
+            ("select 1;\x0brollback to s", &[Query, RollbackTo]),
+            (
+                "select a$b$; rollback to s; select $b$;$b$",
+                &[Query, RollbackTo, Query],
+            ),
+            ("select 1$b$;$b$; commit", &[Query, End]),
+            ("select e'a''\\'; end'; commit", &[Query, End]),
+            ("select e'a'\n'\\'; end'; commit", &[Query, End]),
+            ("select 'a\\'; commit", &[Query, End]),
+            (
+                "create rule r as on insert to t do (notify a; notify b); end",
+                &[Utility, End],
+            ),
+            (
+                "create function f() returns int begin atomic select case when a then 1 end; end; end",
+                &[Utility, End],
+            ),
+            (
+                "create procedure p() begin atomic end; end",
+                &[Utility, End],
+            ),
+            (
+                "create view v as select begin atomic from t; end",
+                &[Utility, End],
+            ),
+            ("copy t from stdin; copy t to stdout", &[CopyIn, Query]),
+            (
+                "close all;\nunlisten *;\nRESET ALL;",
+                &[CloseAll, Setting, ResetAll],
+            ),
+            (
+                "set local \"fence\" . ticket to default; reset role",
+                &[Unset, Setting],
+            ),
         ] {
-            let control = Control::of(text.as_bytes());
-            let found = (control.ends, control.rolls_back_to);
-            assert_eq!(found, (ends, rolls_back_to), "{text}");
+            assert_eq!(kinds(text, true), expected, "{text}");
         }
     }
 
     #[test]
-    fn resets_are_found_in_any_statement() {
-        for (text, resets, first) in [
-            ("DISCARD ALL", true, true),
-            ("close all;\nunlisten *;\nRESET ALL;", true, false),
-            ("reset search_path", false, false),
-            ("discard plans", false, false),
+    fn a_statement_that_is_cut_off_is_unknown_unless_it_is_certainly_work() {
+        for (text, last) in [
+            ("begin; insert into t values ('", Query),
+            ("begin; rollback ", Unknown),
+            ("begin; rollb", Unknown),
+            ("begin; /* ", Unknown),
         ] {
-            let control = Control::of(text.as_bytes());
-            let found = (control.resets, control.resets_first);
-            assert_eq!(found, (resets, first), "{text}");
+            assert_eq!(kinds(text, false), [Begin, last], "{text}");
         }
     }
 
     #[test]
     fn deallocations_name_their_statements() {
         let text = b"deallocate A; DEALLOCATE PREPARE \"B\"; discard temp; deallocate all";
-        let found: Vec<_> = deallocations(text).collect();
+        let found = read(text, true)
+            .0
+            .into_iter()
+            .filter_map(|it| it.deallocation);
         let (a, b) = (Deallocation::One("a".into()), Deallocation::One("B".into()));
-        assert_eq!(found, [a, b, Deallocation::All]);
+        assert_eq!(found.collect::<Vec<_>>(), [a, b, Deallocation::All]);
     }
 }

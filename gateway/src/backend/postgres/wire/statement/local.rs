@@ -11,15 +11,14 @@
 
 use std::ops::Range;
 
-use super::{SETTING, Scanner, statements};
+use super::SETTING;
+use super::scanner::{Scanner, spans};
+use crate::backend::postgres::wire::messages::NAME_BYTES_MAX;
 
 /// Type OIDs of PostgreSQL.
 pub(crate) const TEXT_OID: u32 = 25;
 const VARCHAR_OID: u32 = 1043;
 const BOOL_OID: u32 = 16;
-
-/// Longest column name, bytes. The server truncates longer ones.
-const NAME_BYTES_MAX: usize = 63;
 
 /// Most parentheses around one argument.
 const NESTING_MAX: usize = 8;
@@ -29,8 +28,6 @@ const NESTING_MAX: usize = 8;
 pub(crate) struct Statement {
     /// The statement's position in the message's text, without the semicolon.
     pub(crate) span: Range<usize>,
-    /// No other statement precedes this one in its message.
-    pub(crate) is_first: bool,
     pub(crate) assignments: Vec<Assignment>,
 }
 
@@ -54,12 +51,12 @@ pub(crate) enum Argument {
 
 /// Returns the statements of a message that may set `fence.ticket` for one transaction.
 pub(crate) fn find(text: &[u8]) -> Vec<Statement> {
-    let parsed = statements(text).enumerate().filter_map(|(number, rest)| {
+    let parsed = spans(text).filter_map(|span| {
         let parser = Parser {
-            rest: Scanner(rest),
+            rest: Scanner(text.get(span.start..)?),
             length: text.len(),
         };
-        parser.statement(number == 0)
+        parser.statement()
     });
     parsed.filter(Statement::may_present_tickets).collect()
 }
@@ -70,7 +67,7 @@ pub(super) fn parse(text: &[u8]) -> Option<Statement> {
         rest: Scanner(text),
         length: text.len(),
     };
-    parser.statement(true)
+    parser.statement()
 }
 
 /// Whether a value names the setting that carries tickets.
@@ -115,13 +112,13 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    fn statement(mut self, is_first: bool) -> Option<Statement> {
+    fn statement(mut self) -> Option<Statement> {
         let start = self.position();
-        let assignments = if self.keyword(b"set") {
+        let assignments = if self.rest.keyword("set") {
             vec![self.set_local()?]
-        } else if self.keyword(b"select") {
+        } else if self.rest.keyword("select") {
             let mut calls = vec![self.set_config()?];
-            while self.symbol(b",") {
+            while self.rest.symbol(b",") {
                 calls.push(self.set_config()?);
             }
             calls
@@ -129,17 +126,13 @@ impl Parser<'_> {
             return None;
         };
         let span = start..self.position();
-        matches!(self.rest.0, [] | [b';', ..]).then_some(Statement {
-            span,
-            is_first,
-            assignments,
-        })
+        matches!(self.rest.0, [] | [b';', ..]).then_some(Statement { span, assignments })
     }
 
     fn set_local(&mut self) -> Option<Assignment> {
-        self.keyword(b"local").then_some(())?;
-        let name = self.rest.identifier().to_vec();
-        (self.symbol(b"=") || self.keyword(b"to")).then_some(())?;
+        self.rest.keyword("local").then_some(())?;
+        let name = self.rest.ticket_setting().then(|| SETTING.into())?;
+        (self.rest.symbol(b"=") || self.rest.keyword("to")).then_some(())?;
         Some(Assignment {
             name: Argument::Literal(name, 0..0),
             value: self.string()?,
@@ -149,12 +142,13 @@ impl Parser<'_> {
     }
 
     fn set_config(&mut self) -> Option<Assignment> {
-        (self.keyword(b"set_config") || self.keyword(b"pg_catalog.set_config")).then_some(())?;
+        (self.rest.keyword("set_config") || self.rest.keyword("pg_catalog.set_config"))
+            .then_some(())?;
         let name = self.argument(b"(", TEXT_OID)?;
         let value = self.argument(b",", TEXT_OID)?;
         let is_local = self.argument(b",", BOOL_OID)?;
-        self.symbol(b")").then_some(())?;
-        self.keyword(b"as");
+        self.rest.symbol(b")").then_some(())?;
+        self.rest.keyword("as");
         self.rest.skip_blanks();
         let is_quoted = self.rest.0.starts_with(b"\"");
         let mut column = match self.rest.identifier() {
@@ -173,7 +167,7 @@ impl Parser<'_> {
 
     /// Parses the separator `before` and an argument, whose type is `oid` unless it has a cast.
     fn argument(&mut self, before: &[u8], oid: u32) -> Option<Argument> {
-        self.symbol(before).then_some(())?;
+        self.rest.symbol(before).then_some(())?;
         Some(match self.expression(NESTING_MAX)? {
             (Argument::Parameter(index, _), cast) => {
                 Argument::Parameter(index, cast.unwrap_or(oid))
@@ -184,18 +178,18 @@ impl Parser<'_> {
 
     /// Parses a value with its parentheses and casts, and returns the type of the innermost cast.
     fn expression(&mut self, depth: usize) -> Option<(Argument, Option<u32>)> {
-        let is_cast = self.keyword(b"cast");
-        let (argument, mut cast) = if self.symbol(b"(") {
+        let is_cast = self.rest.keyword("cast");
+        let (argument, mut cast) = if self.rest.symbol(b"(") {
             let (argument, mut cast) = self.expression(depth.checked_sub(1)?)?;
             if is_cast {
-                self.keyword(b"as").then_some(())?;
+                self.rest.keyword("as").then_some(())?;
                 cast = cast.or(Some(self.type_name()?));
             }
-            self.symbol(b")").then_some((argument, cast))?
+            self.rest.symbol(b")").then_some((argument, cast))?
         } else {
             (self.value().filter(|_| !is_cast)?, None)
         };
-        while self.symbol(b"::") {
+        while self.rest.symbol(b"::") {
             cast = cast.or(Some(self.type_name()?));
         }
         Some((argument, cast))
@@ -205,7 +199,7 @@ impl Parser<'_> {
         match self.rest.word().to_ascii_lowercase().as_slice() {
             b"text" => Some(TEXT_OID),
             b"varchar" => Some(VARCHAR_OID),
-            b"character" => self.keyword(b"varying").then_some(VARCHAR_OID),
+            b"character" => self.rest.keyword("varying").then_some(VARCHAR_OID),
             b"bool" | b"boolean" => Some(BOOL_OID),
             _ => None,
         }
@@ -213,13 +207,13 @@ impl Parser<'_> {
 
     fn value(&mut self) -> Option<Argument> {
         let start = self.position();
-        if self.symbol(b"$") {
+        if self.rest.symbol(b"$") {
             let number: u16 = std::str::from_utf8(self.rest.word()).ok()?.parse().ok()?;
             return Some(Argument::Parameter(number.checked_sub(1)?.into(), 0));
         }
-        for word in [&b"true"[..], b"false"] {
-            if self.keyword(word) {
-                return Some(Argument::Literal(word.to_vec(), start..start + word.len()));
+        for word in ["true", "false"] {
+            if self.rest.keyword(word) {
+                return Some(Argument::Literal(word.into(), start..start + word.len()));
             }
         }
         self.string()
@@ -235,26 +229,6 @@ impl Parser<'_> {
         }
         let span = start..self.length - self.rest.0.len();
         Some(Argument::Literal(value.to_vec(), span))
-    }
-
-    /// Skips the next word if it is `keyword`.
-    fn keyword(&mut self, keyword: &[u8]) -> bool {
-        let mut ahead = self.rest;
-        let is_next = ahead.word().eq_ignore_ascii_case(keyword);
-        if is_next {
-            self.rest = ahead;
-        }
-        is_next
-    }
-
-    /// Skips `symbol` if it is next.
-    fn symbol(&mut self, symbol: &[u8]) -> bool {
-        self.rest.skip_blanks();
-        let is_next = self.rest.0.starts_with(symbol);
-        if is_next {
-            self.rest.skip(symbol.len());
-        }
-        is_next
     }
 
     /// Skips white space and comments, and returns the offset of the next token.
@@ -275,7 +249,6 @@ mod tests {
         let [found] = &find(text.as_bytes())[..] else {
             panic!("one statement presents tickets");
         };
-        assert!(!found.is_first);
         assert_eq!(
             &text[found.span.clone()],
             "SET LOCAL \"fence.ticket\" TO 'a b'"

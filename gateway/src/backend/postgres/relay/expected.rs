@@ -1,0 +1,343 @@
+//! The queue of the answers that the server owes, and the state of the transaction at both ends of
+//! that queue. Sees message types, never bytes.
+//!
+//! After an error the server skips the rest of the unit. So a forecast of the transaction's state is
+//! exact for the next message of the same unit: if the forecast is wrong, that message never runs.
+//! Across units a forecast may be wrong, and the relay waits wherever that would matter.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::local_tickets::TicketStatement;
+use super::transaction::{Savepoints, Status, Step, Transaction};
+use crate::backend::postgres::wire::messages::backend;
+use crate::backend::postgres::wire::statement::control::Kind;
+use crate::limits::UNANSWERED_MESSAGES_MAX;
+
+/// The number of an entry among all entries that a session's queue has had.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position(u64);
+
+/// A message, or one statement of a Query, that the server has not answered yet.
+#[derive(Clone, Debug)]
+pub(super) struct Entry {
+    pub(super) sent: Sent,
+    pub(super) step: Step,
+    pub(super) fate: Fate,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sent {
+    Parse,
+    Bind,
+    Describe,
+    Execute,
+    Close,
+    Sync,
+    /// One statement of the Query whose entry follows.
+    Statement,
+    /// A Query or FunctionCall. Its step stands for all statements that have no entry.
+    Query,
+    /// No message: this entry is complete as soon as the server gets to it.
+    Marker,
+}
+
+/// The treatment of an entry's answers. Notices and notifications always reach the client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Fate {
+    Forwarded,
+    /// The client gets the description of this statement instead.
+    Replaced(Arc<TicketStatement>),
+    /// The client gets only an error, which it takes for the answer to its next message.
+    Dropped,
+    /// Dropped, in front of a Query. After an error the server waits for a Sync that the client
+    /// will not send.
+    BeforeQuery,
+    /// Dropped, in a unit for which the client expects no answer. An error ends the session.
+    Aside,
+}
+
+/// The way in which the server will treat the next message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Mode {
+    #[default]
+    Normal,
+    /// The server reads the data of a `COPY`, and ignores a Sync.
+    Copying,
+    /// The server discards all messages up to the client's next Sync.
+    Skipping,
+    /// The server discards all messages up to a Sync, which the gateway has to send.
+    NeedsSync,
+}
+
+/// The content of the unit that the client has not ended yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Unit {
+    #[default]
+    Empty,
+    /// The unit has only prepared, described or closed statements.
+    Prepares,
+    Runs,
+    /// The gateway has opened a transaction block in this unit, and has to end it.
+    InOwnBlock,
+}
+
+/// The kinds of entry for which a later message may have to wait.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Mark {
+    /// The end of a unit whose failure would make the forecast wrong.
+    UnitEnd,
+    Aside,
+    BeforeQuery,
+    /// A statement that may begin a `COPY FROM STDIN`.
+    Copy,
+    /// A statement that may take long, or end a transaction.
+    Slow,
+    Reset,
+    /// A step at which a savepoint lies between a ticket and its pin.
+    SavepointBeforePin,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Expected {
+    entries: VecDeque<Entry>,
+    /// The position of the oldest entry.
+    front: Position,
+    /// For each [`Mark`], the position behind its newest entry.
+    marks: [Position; 7],
+    /// The server will send the answers before this position without a further Flush.
+    flushed: Position,
+    mode: Mode,
+    unit: Unit,
+    /// The state as of the server's last answer.
+    transaction: Transaction,
+    /// Caches the result of applying all entries to `transaction`.
+    forecast: Transaction,
+}
+
+impl Entry {
+    /// Whether a server message of this type is the last one for this entry.
+    pub(super) fn ends_with(&self, kind: u8) -> bool {
+        use backend::*;
+        match self.sent {
+            Sent::Parse => kind == PARSE_COMPLETE,
+            Sent::Bind => kind == BIND_COMPLETE,
+            Sent::Close => kind == CLOSE_COMPLETE,
+            Sent::Describe => matches!(kind, ROW_DESCRIPTION | NO_DATA),
+            Sent::Execute => matches!(kind, COMMAND_COMPLETE | EMPTY_QUERY | PORTAL_SUSPENDED),
+            Sent::Statement => kind == COMMAND_COMPLETE,
+            Sent::Sync | Sent::Query => kind == READY_FOR_QUERY,
+            Sent::Marker => false,
+        }
+    }
+
+    fn ends_unit(&self) -> bool {
+        matches!(self.sent, Sent::Sync | Sent::Query)
+    }
+
+    fn apply_to(&self, transaction: &mut Transaction) {
+        transaction.apply(self.step);
+        if self.ends_unit() {
+            transaction.end_unit(transaction.status);
+        }
+    }
+}
+
+impl Expected {
+    /// Records a message that goes to the server, and returns the position of its entry.
+    pub(super) fn push(&mut self, sent: Sent, step: Step, fate: Fate) -> Position {
+        let (position, entry) = (self.back(), Entry { sent, step, fate });
+        entry.apply_to(&mut self.forecast);
+        self.mark(&entry, Position(position.0 + 1));
+        self.unit = match sent {
+            Sent::Sync | Sent::Query => Unit::Empty,
+            Sent::Bind | Sent::Execute if entry.fate == Fate::Forwarded || step.is_work() => {
+                self.unit.max(Unit::Runs)
+            }
+            _ => self.unit.max(Unit::Prepares),
+        };
+        self.mode = Mode::Normal;
+        self.entries.push_back(entry);
+        self.pass_markers();
+        position
+    }
+
+    /// Makes the relay drop all outstanding answers, which belong to one complete unit.
+    pub(super) fn set_aside(&mut self) {
+        for entry in &mut self.entries {
+            entry.fate = Fate::Aside;
+        }
+        self.marks[Mark::Aside as usize] = self.back();
+        self.marks[Mark::UnitEnd as usize] = self.front;
+    }
+
+    pub(super) fn enter_own_block(&mut self) {
+        self.unit = Unit::InOwnBlock;
+    }
+
+    /// Returns whether the server needs a Flush to send all outstanding answers. If so, the caller
+    /// has to send one.
+    pub(super) fn take_flush(&mut self) -> bool {
+        let back = self.back();
+        std::mem::replace(&mut self.flushed, back) < back
+    }
+
+    /// Records the last answer to the oldest entry, and returns its step.
+    pub(super) fn complete(&mut self) -> Step {
+        let step = self.pop().map_or(Step::Nothing, |entry| entry.step);
+        self.transaction.apply(step);
+        self.pass_markers();
+        step
+    }
+
+    /// Records a ReadyForQuery.
+    pub(super) fn ready(&mut self, status: Status) {
+        while let Some(entry) = self.pop() {
+            if entry.ends_unit() {
+                self.transaction.apply(entry.step);
+                break;
+            }
+        }
+        self.transaction.end_unit(status);
+        self.pass_markers();
+        if !self.has(Mark::UnitEnd) {
+            self.forecast = self.transaction;
+            for entry in &self.entries {
+                entry.apply_to(&mut self.forecast);
+            }
+        }
+    }
+
+    /// Records an error, and returns the positions of the entries that now have no effect.
+    pub(super) fn fail(&mut self) -> Range<Position> {
+        let first = self.front;
+        let Some(failed) = self.entries.front() else {
+            return first..first;
+        };
+        let resumes_at = match failed.sent {
+            Sent::Statement | Sent::Query => Sent::Query,
+            _ => Sent::Sync,
+        };
+        let otherwise = match failed.fate {
+            Fate::BeforeQuery => Mode::NeedsSync,
+            _ => Mode::Skipping,
+        };
+        while self.oldest().is_some_and(|it| it.sent != resumes_at) {
+            self.pop();
+        }
+        self.mode = match self.entries.is_empty() {
+            true => otherwise,
+            false => Mode::Normal,
+        };
+        first..self.front
+    }
+
+    /// Records a CopyInResponse.
+    pub(super) fn begin_copy(&mut self) {
+        self.mode = Mode::Copying;
+    }
+
+    /// Records a CopyDone or CopyFail.
+    pub(super) fn end_copy(&mut self) {
+        if self.mode != Mode::Copying {
+            return;
+        }
+        // The server has ignored each Flush during the `COPY`.
+        (self.mode, self.flushed) = (Mode::Normal, self.marks[Mark::UnitEnd as usize]);
+        let is_last = self.marks[Mark::Copy as usize].0 == self.front.0 + 1;
+        if is_last && self.oldest().is_some_and(|it| it.sent != Sent::Query) {
+            self.marks[Mark::Copy as usize] = self.front;
+        }
+    }
+
+    pub(super) fn oldest(&self) -> Option<&Entry> {
+        self.entries.front()
+    }
+
+    /// Whether an entry of this kind is unanswered.
+    pub(super) fn has(&self, mark: Mark) -> bool {
+        self.marks[mark as usize] > self.front
+    }
+
+    /// Returns the position before which every entry is answered.
+    pub(super) fn answered(&self) -> Position {
+        self.front
+    }
+
+    /// Returns the position at which the current unit begins.
+    pub(super) fn unit_start(&self) -> Position {
+        self.marks[Mark::UnitEnd as usize]
+    }
+
+    /// Whether the server will send a ReadyForQuery without further input.
+    pub(super) fn awaits_ready(&self) -> bool {
+        self.has(Mark::UnitEnd) && self.mode == Mode::Normal
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.entries.len() >= UNANSWERED_MESSAGES_MAX
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.entries.is_empty() && self.unit == Unit::Empty && self.mode == Mode::Normal
+    }
+
+    pub(super) fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    pub(super) fn unit(&self) -> Unit {
+        self.unit
+    }
+
+    /// Returns the transaction's state as of the server's last answer.
+    pub(super) fn transaction(&self) -> Transaction {
+        self.transaction
+    }
+
+    /// Returns the state in which the next message will run, if no unanswered message fails.
+    pub(super) fn forecast(&self) -> Transaction {
+        self.forecast
+    }
+
+    fn mark(&mut self, entry: &Entry, behind: Position) {
+        let mut set = |mark: Mark| self.marks[mark as usize] = behind;
+        match entry.fate {
+            Fate::Aside => set(Mark::Aside),
+            Fate::BeforeQuery => set(Mark::BeforeQuery),
+            _ if entry.ends_unit() => set(Mark::UnitEnd),
+            _ => {}
+        }
+        if let Step::Run(kind) = entry.step {
+            match kind {
+                Kind::CopyIn | Kind::Unknown => set(Mark::Copy),
+                Kind::ResetAll | Kind::DiscardAll => set(Mark::Reset),
+                _ => {}
+            }
+            if !matches!(kind, Kind::Begin | Kind::Setting | Kind::Savepoint) {
+                set(Mark::Slow);
+            }
+        }
+        if self.forecast.savepoints == Savepoints::BeforePin {
+            set(Mark::SavepointBeforePin);
+        }
+        if entry.ends_unit() {
+            self.flushed = behind;
+        }
+    }
+
+    fn back(&self) -> Position {
+        Position(self.front.0 + self.entries.len() as u64)
+    }
+
+    fn pop(&mut self) -> Option<Entry> {
+        self.entries.pop_front().inspect(|_| self.front.0 += 1)
+    }
+
+    fn pass_markers(&mut self) {
+        while self.oldest().is_some_and(|it| it.sent == Sent::Marker) {
+            self.pop();
+        }
+    }
+}

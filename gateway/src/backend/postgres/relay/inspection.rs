@@ -1,0 +1,251 @@
+//! Reads the start of a client's request, and says what the request means. Changes nothing.
+
+use std::sync::Arc;
+
+use lockd_protocol::ticket;
+
+use super::Quoting;
+use super::local_tickets::{self, Presented, TicketStatement};
+use super::prepared::{Names, Prepared};
+use super::transaction::Step;
+use crate::backend::postgres::wire::messages::{bound_values, c_string, frontend};
+use crate::backend::postgres::wire::statement::control::{self, Kind, Statement};
+use crate::backend::postgres::wire::statement::{Verdict, judge, local};
+use crate::limits::TICKET_STATEMENT_BYTES_MAX;
+
+/// A message of a client that the server answers, other than Sync.
+#[derive(Debug)]
+pub(super) enum Message {
+    Query(Query),
+    /// A Query that is only `SET fence.ticket`.
+    SessionTickets(String),
+    FunctionCall,
+    Parse {
+        name: Vec<u8>,
+        meaning: Prepared,
+    },
+    Bind(Bind),
+    Describe(Target),
+    Execute {
+        portal: Vec<u8>,
+        meaning: Prepared,
+    },
+    Close(Target),
+}
+
+#[derive(Debug)]
+pub(super) struct Query {
+    pub(super) statements: Vec<Statement>,
+    /// Whether further statements may follow, which the gateway could not read.
+    pub(super) has_unread_rest: bool,
+    pub(super) tickets: Vec<Presented>,
+}
+
+#[derive(Debug)]
+pub(super) struct Bind {
+    pub(super) portal: Vec<u8>,
+    pub(super) statement: Vec<u8>,
+    pub(super) meaning: Prepared,
+    pub(super) tickets: Vec<Presented>,
+}
+
+#[derive(Debug)]
+pub(super) enum Target {
+    Statement(Vec<u8>),
+    Portal(Vec<u8>),
+}
+
+/// A reason to refuse a message that lies in the message itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Objection {
+    /// The message presents a ticket in a form that the gateway does not accept.
+    Misplaced,
+    TwoPhase,
+    /// A name is so long that the gateway cannot see the content behind it.
+    LongName,
+}
+
+/// The start of a message's body, and the session's state that gives it its meaning.
+pub(super) struct Inspection<'a> {
+    pub(super) head: &'a [u8],
+    /// Whether `head` is the whole body.
+    pub(super) is_whole: bool,
+    pub(super) quoting: Quoting,
+    pub(super) statements: &'a Names,
+    pub(super) portals: &'a Names,
+}
+
+impl Message {
+    /// Returns the tickets that the message presents for one transaction.
+    pub(super) fn tickets(&self) -> &[Presented] {
+        match self {
+            Message::Query(Query { tickets, .. }) | Message::Bind(Bind { tickets, .. }) => tickets,
+            _ => &[],
+        }
+    }
+
+    /// Whether the message belongs to a statement that may present tickets.
+    pub(super) fn may_present(&self) -> bool {
+        match self {
+            Message::Parse { meaning, .. } | Message::Bind(Bind { meaning, .. }) => {
+                meaning.has_tickets()
+            }
+            _ => !self.tickets().is_empty(),
+        }
+    }
+
+    /// Whether any statement that the message binds or runs passes a test.
+    pub(super) fn runs(&self, test: impl Fn(Kind) -> bool) -> bool {
+        match self {
+            Message::Query(query) => {
+                let is_other = |it: &&Statement| query.tickets_of(it).next().is_none();
+                let mut others = query.statements.iter().filter(is_other);
+                others.any(|it| test(it.kind)) || (query.has_unread_rest && test(Kind::Unknown))
+            }
+            Message::FunctionCall => test(Kind::Query),
+            Message::Bind(Bind { meaning, .. }) | Message::Execute { meaning, .. } => {
+                matches!(meaning.step(), Step::Run(kind) if test(kind))
+            }
+            _ => false,
+        }
+    }
+}
+
+impl Query {
+    /// Returns the indexes of the tickets that one of this Query's statements presents.
+    pub(super) fn tickets_of(&self, statement: &Statement) -> std::ops::Range<usize> {
+        let before = |end| self.tickets.partition_point(|it| it.statement.start < end);
+        before(statement.span.start)..before(statement.span.start + 1)
+    }
+}
+
+impl Inspection<'_> {
+    /// Reads a request of this type. A malformed one gets a harmless meaning, because the server
+    /// will refuse it.
+    pub(super) fn read(&self, kind: u8) -> (Message, Option<Objection>) {
+        let name = |bytes| until_zero(bytes).to_vec();
+        let target = || match self.head {
+            [b'S', rest @ ..] => Target::Statement(name(rest)),
+            [_, rest @ ..] | rest @ [] => Target::Portal(name(rest)),
+        };
+        let message = match kind {
+            frontend::QUERY => return self.query(),
+            frontend::PARSE => return self.parse(),
+            frontend::BIND => return self.bind(),
+            frontend::DESCRIBE => Message::Describe(target()),
+            frontend::CLOSE => Message::Close(target()),
+            frontend::EXECUTE => {
+                let portal = name(self.head);
+                let meaning = self.portals.get(&portal);
+                Message::Execute { portal, meaning }
+            }
+            _ => Message::FunctionCall,
+        };
+        (message, None)
+    }
+
+    fn query(&self) -> (Message, Option<Objection>) {
+        let whole = until_zero(self.head);
+        let text = self.quoting.readable(whole);
+        let is_whole = self.is_whole && text.len() == whole.len();
+        let (statements, has_unread_rest) = control::read(text, is_whole);
+        let (mut tickets, mut objection) = (Vec::new(), None);
+        match judge(whole) {
+            Verdict::Pass => {}
+            Verdict::Ticket(tickets) if is_whole => {
+                return (Message::SessionTickets(tickets.to_owned()), None);
+            }
+            Verdict::Local => {
+                tickets = local_tickets::in_query(whole);
+                let unread = statements.last().filter(|_| has_unread_rest);
+                if let (Some(unread), Some(last)) = (unread, tickets.last())
+                    && last.statement.start >= unread.span.start
+                {
+                    (tickets, objection) = (Vec::new(), Some(Objection::Misplaced));
+                }
+            }
+            Verdict::Ticket(_) | Verdict::Misplaced => objection = Some(Objection::Misplaced),
+            Verdict::Prepared => objection = Some(Objection::TwoPhase),
+        }
+        let query = Query {
+            statements,
+            has_unread_rest,
+            tickets,
+        };
+        (Message::Query(query), objection)
+    }
+
+    fn parse(&self) -> (Message, Option<Objection>) {
+        let named = c_string(self.head);
+        let (name, rest) = named.unwrap_or_default();
+        let text = until_zero(rest);
+        let is_short = self.is_whole && self.head.len() <= TICKET_STATEMENT_BYTES_MAX;
+        let with_tickets = match judge(text) {
+            _ if named.is_none() && !self.is_whole => Err(Objection::LongName),
+            Verdict::Pass => Ok(None),
+            Verdict::Ticket(tickets) if is_short => Ok(Some(Prepared::SessionTickets {
+                tickets: tickets.into(),
+                is_fresh: true,
+            })),
+            Verdict::Local if is_short => {
+                Ok(
+                    TicketStatement::read(rest).map(|it| Prepared::LocalTickets {
+                        statement: Arc::new(it),
+                        on_server: None,
+                    }),
+                )
+            }
+            Verdict::Ticket(_) | Verdict::Local | Verdict::Misplaced => Err(Objection::Misplaced),
+            Verdict::Prepared => Err(Objection::TwoPhase),
+        };
+        let objection = with_tickets.as_ref().err().copied();
+        let meaning = with_tickets.ok().flatten().unwrap_or_else(|| {
+            match control::read_first(text, text.len() < rest.len()) {
+                (kind, Some(dropped)) => Prepared::Deallocates(kind, dropped),
+                (kind, None) => Prepared::Runs(Step::Run(kind)),
+            }
+        });
+        let name = name.to_vec();
+        (Message::Parse { name, meaning }, objection)
+    }
+
+    fn bind(&self) -> (Message, Option<Objection>) {
+        let (portal, rest) = c_string(self.head).unwrap_or_default();
+        let statement = c_string(rest).map(|(name, _)| name);
+        let meaning = self.statements.get(statement.unwrap_or_default());
+        let (tickets, objection) = match &meaning {
+            _ if statement.is_none() && !self.is_whole => (Vec::new(), Some(Objection::LongName)),
+            Prepared::LocalTickets { statement, .. } => (statement.tickets_in(self.head), None),
+            _ if binds_ticket(self.head) => (Vec::new(), Some(Objection::Misplaced)),
+            _ => (Vec::new(), None),
+        };
+        let bind = Bind {
+            portal: portal.to_vec(),
+            statement: statement.unwrap_or_default().to_vec(),
+            meaning,
+            tickets,
+        };
+        (Message::Bind(bind), objection)
+    }
+}
+
+/// Returns the SQL text in the start of the body of a Query or Parse.
+pub(super) fn statement_text(kind: u8, head: &[u8]) -> Option<&[u8]> {
+    match kind {
+        frontend::QUERY => Some(until_zero(head)),
+        frontend::PARSE => Some(until_zero(c_string(head)?.1)),
+        _ => None,
+    }
+}
+
+fn until_zero(bytes: &[u8]) -> &[u8] {
+    c_string(bytes).map_or(bytes, |(text, _)| text)
+}
+
+/// Whether a Bind's parameters contain the setting's name and a ticket, as for `set_config($1, $2,
+/// ..)`.
+fn binds_ticket(body: &[u8]) -> bool {
+    let prefix = ticket::PREFIX.as_bytes();
+    let is_ticket = |value: &[u8]| value.trim_ascii_start().starts_with(prefix);
+    bound_values(body).any(local::is_setting) && bound_values(body).any(is_ticket)
+}

@@ -1,0 +1,217 @@
+//! Places the pin: the call that locks a transaction's passes and checks them. No work of a
+//! transaction with tickets may run or commit without it.
+//!
+//! - `SELECT set_config(..)` gets the pin as its `WHERE` clause, so ticket and pin end together.
+//! - The pin takes the transaction's snapshot, after which `SET TRANSACTION` fails. So after `SET
+//!   LOCAL` it is *due*, and goes in front of the first work. If the transaction has already done
+//!   work, the pin follows the ticket at once.
+//! - A rollback to a savepoint between ticket and pin makes the pin due again. The gateway's
+//!   statement reads the passes from the setting, so it never pins a ticket that was rolled back.
+//! - A procedure could commit, and continue without its pin. So it always runs in a block.
+//! - If the gateway cannot read a statement that could part a ticket from its pin, it refuses it.
+//!
+//! In transaction mode, the pin of a session's tickets is due at the start of each transaction.
+
+use super::expected::{Fate, Mark, Unit};
+use super::inspection::Message;
+use super::local_tickets::NO_PASSES;
+use super::own_messages::Denial;
+use super::transaction::{Pin, Progress, Savepoints, Status, Step, Transaction};
+use super::{Phase, Relay, Wait};
+use crate::backend::postgres::wire::statement::control::Kind;
+
+/// The function that pins passes.
+pub(super) const PIN: &str = "fence_api.pin";
+
+/// The function that only makes a transaction known to the fence, so that it can be ended if it
+/// blocks a successor. Session tickets get this one unless they fence their whole connection.
+const ANNOUNCE: &str = "fence_api.announce";
+
+pub(super) const UNREADABLE: Denial = Denial::misplaced(
+    "the gateway cannot read this statement, and so cannot fence it: the message is longer than 16 \
+     MiB, the session's settings make its backslashes ambiguous, or the session has too many \
+     prepared statements; present the ticket with set_config, in a message of its own",
+);
+
+const NEEDS_BLOCK: Denial = Denial::misplaced(
+    "under a ticket, a fast-path function call needs BEGIN first, and so does a pipeline in which a \
+     simple query or a transaction command follows DO or CALL",
+);
+
+impl Relay {
+    /// Whether the client is idle with tables locked and no pin, so that a successor could not find
+    /// it. If that lasts, the shell calls [`Relay::pin_idle_transaction`].
+    pub(crate) fn idles_without_pin(&self) -> bool {
+        let now = self.expected.transaction();
+        let has_locks = now.status == Status::Open && now.progress >= Progress::Locked;
+
+        has_locks && self.is_pin_due(now) && self.phase == Phase::Relaying && self.is_idle()
+    }
+
+    /// Handles the timer of [`Relay::idles_without_pin`].
+    pub(crate) fn pin_idle_transaction(&mut self) {
+        if self.idles_without_pin() && self.up.is_between_messages() {
+            self.send_pin(&Fate::Aside);
+            self.send_sync(Fate::Aside);
+        }
+    }
+
+    /// Whether the next request must wait for the outcome of earlier units. If not, each state in
+    /// which those units can end has its pin, and keeps it at every rollback to a savepoint.
+    pub(super) fn needs_exact_state(&self) -> bool {
+        self.may_need_pin(self.expected.forecast())
+            || self.expected.transaction().savepoints == Savepoints::BeforePin
+            || self.expected.has(Mark::SavepointBeforePin)
+            || !self.session.passes().text.is_empty()
+    }
+
+    /// Whether statements that present no ticket can make a pin necessary in this state.
+    pub(super) fn may_need_pin(&self, state: Transaction) -> bool {
+        let is_loose = state.pin != Pin::Held || state.savepoints == Savepoints::BeforePin;
+        (state.has_tickets && is_loose) || self.pins_session()
+    }
+
+    /// Whether the work of a transaction needs a pin.
+    pub(super) fn is_fenced(&self, state: Transaction) -> bool {
+        state.has_tickets || self.pins_session()
+    }
+
+    pub(super) fn needs_pin_before(&self, step: Step, state: Transaction) -> bool {
+        if self.only_announces(state) && !matches!(step, Step::Run(Kind::Query | Kind::CopyIn)) {
+            return false;
+        }
+        // Table locks survive an error in a later savepoint, so their pin has to survive it too.
+        let keeps_locks = step == Step::Run(Kind::Savepoint) && state.progress >= Progress::Locked;
+        self.is_pin_due(state) && state.status != Status::Failed && (step.is_work() || keeps_locks)
+    }
+
+    /// Whether the gateway's statement would put the next one into a transaction block for the sake
+    /// of [`ANNOUNCE`] alone. That must not change the statement's result.
+    pub(super) fn only_announces(&self, state: Transaction) -> bool {
+        !self.is_fenced(state) && state.status == Status::Outside
+    }
+
+    /// Whether a pin has to follow a step at once. `state` is the state after that step.
+    pub(super) fn needs_pin_behind(&self, step: Step, state: Transaction) -> bool {
+        let changes_tickets =
+            matches!(step, Step::Ticket | Step::Run(Kind::Unset | Kind::ResetAll));
+        changes_tickets
+            && self.is_pin_due(state)
+            && !self.only_announces(state)
+            && state.progress >= Progress::Notified
+    }
+
+    /// Whether a procedure could commit the transaction that has its pin.
+    pub(super) fn needs_block(&self, state: Transaction) -> bool {
+        self.is_fenced(state) && state.status == Status::Outside
+    }
+
+    /// Distinguishes the savepoints that lie between a ticket and its pin.
+    pub(super) fn qualify(&self, step: Step, state: Transaction) -> Step {
+        match step {
+            Step::Run(Kind::Savepoint) if self.is_pin_due(state) => Step::SavepointBeforePin,
+            step => step,
+        }
+    }
+
+    /// Sends the pin, if the client's next message needs one for this step.
+    pub(super) fn pin_before(&mut self, step: Step, fate: &Fate) {
+        if self.needs_pin_before(step, self.expected.forecast()) {
+            self.send_pin(fate);
+        }
+    }
+
+    /// Sends the pin, if it has to follow the Execute that was just forwarded.
+    pub(super) fn pin_behind(&mut self, step: Step) {
+        if self.needs_pin_behind(step, self.expected.forecast()) {
+            self.send_pin(&Fate::Dropped);
+        }
+    }
+
+    /// Returns the statement that pins the current tickets, for use in the text of a Query.
+    pub(super) fn pin_in_text(&self) -> String {
+        self.pin_statement(&format!("'{}'", self.session_argument()))
+    }
+
+    /// Returns the denial of a request that might run without its pin.
+    pub(super) fn cannot_pin(&self, message: &Message) -> Option<Denial> {
+        let state = self.expected.forecast();
+        if !self.is_fenced(state) {
+            return None;
+        }
+        let is_own_block = self.expected.unit() == Unit::InOwnBlock;
+        match message {
+            Message::Query(_) => is_own_block.then_some(NEEDS_BLOCK),
+            Message::FunctionCall => {
+                (is_own_block || self.needs_block(state)).then_some(NEEDS_BLOCK)
+            }
+            _ if message.runs(|kind| kind == Kind::Unknown) => {
+                let is_unsafe = self.may_need_pin(state) || self.needs_block(state);
+                (is_unsafe || is_own_block).then_some(UNREADABLE)
+            }
+            _ => (is_own_block && message.runs(Kind::controls_transaction)).then_some(NEEDS_BLOCK),
+        }
+    }
+
+    /// Opens a transaction block for a `DO` or `CALL` of the extended protocol. The server then
+    /// refuses a `COMMIT` in it, as PostgreSQL 18 does in any pipeline.
+    pub(super) fn make_routine_atomic(&mut self, message: &Message) -> Result<(), Wait> {
+        if self.needs_block(self.expected.forecast())
+            && !matches!(message, Message::Query(_))
+            && message.runs(|kind| kind == Kind::Routine)
+        {
+            // If the server skipped this `BEGIN`, the later `COMMIT` could end a block of the client.
+            self.await_answers()?;
+            self.run("BEGIN", &[], Step::Run(Kind::Begin), &Fate::Dropped);
+            self.expected.enter_own_block();
+        }
+        Ok(())
+    }
+
+    /// Ends the block of [`Relay::make_routine_atomic`], in front of the client's Sync.
+    pub(super) fn end_own_block(&mut self) {
+        if self.expected.unit() == Unit::InOwnBlock {
+            // After an error, this Sync ends the skipping, and the `COMMIT` rolls back.
+            self.send_sync(Fate::Dropped);
+            self.run("COMMIT", &[], Step::Run(Kind::End), &Fate::Dropped);
+        }
+    }
+
+    fn is_pin_due(&self, state: Transaction) -> bool {
+        state.pin != Pin::Held && (state.has_tickets || self.has_session_passes())
+    }
+
+    fn pins_session(&self) -> bool {
+        self.options.fences_connection && self.has_session_passes()
+    }
+
+    fn has_session_passes(&self) -> bool {
+        let passes = self.session.passes();
+        passes.can_pin && !passes.text.is_empty() && !self.options.observes
+    }
+
+    fn send_pin(&mut self, fate: &Fate) {
+        // A pooler may keep the statement's text for other clients, so the passes are a parameter.
+        let passes = self.session_argument();
+        self.run(&self.pin_statement("$1"), &[&passes], Step::Pin, fate);
+    }
+
+    /// Returns the session's tickets for [`PIN`], or without their secret passes for [`ANNOUNCE`].
+    fn session_argument(&self) -> String {
+        let text = &self.session.passes().text;
+        match text.split_once(' ') {
+            Some((_, tickets)) if !self.pins_session() => format!("{NO_PASSES} {tickets}"),
+            _ => text.clone(),
+        }
+    }
+
+    /// Builds the statement that pins the transaction's own passes, or else those of the session.
+    fn pin_statement(&self, session_passes: &str) -> String {
+        let own = "pg_catalog.current_setting('fence.ticket', true)";
+        let otherwise = if self.pins_session() { PIN } else { ANNOUNCE };
+        format!(
+            "select case when pg_catalog.starts_with({own}, '{{') then {PIN}({own}) \
+             else {otherwise}({session_passes}) end"
+        )
+    }
+}

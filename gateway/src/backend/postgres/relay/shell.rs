@@ -1,0 +1,309 @@
+//! The I/O around a [`Relay`]: moves its bytes, asks the fence, and runs its timer.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::AsyncReadExt;
+use tokio::time::{Instant, Sleep};
+
+use super::cancels::Waiting;
+use super::own_messages::TWO_PHASE;
+use super::{Answer, Event, Options, Passes, Phase, Relay, Request};
+use crate::backend::postgres::fence::session::Session;
+use crate::backend::postgres::wire::login::LoggedIn;
+use crate::backend::postgres::wire::messages::{self, Severity};
+use crate::fence::refusal::Refusal;
+use crate::limits::{TRANSACTION_TICKETS_MAX, UNBLOCK_PAUSE_MAX, UNBLOCK_PAUSE_MIN};
+use crate::net::legs::{Allowed, End, Legs, Silent};
+use crate::net::stream::Stream;
+
+/// Timeout for reading the server's last messages after its connection has broken.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A session's two connections, and the relay between them.
+pub(crate) struct Shell {
+    legs: Legs,
+    relay: Relay,
+    session: Session,
+    cancel_key: Vec<u8>,
+    /// The tickets whose remembered passes the session has used since it was last at rest.
+    recalled: Vec<String>,
+    /// The state that the timer measures, and the timer's current pause.
+    stall: Option<(Stall, Duration)>,
+    timer: Pin<Box<Sleep>>,
+}
+
+/// A state of a holder's session on which the gateway acts if it lasts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stall {
+    /// A statement is unanswered. It may wait for a stale holder without a pin, which an admission
+    /// can miss.
+    Unanswered,
+    IdleWithoutPin,
+}
+
+impl Shell {
+    pub(crate) fn new(client: Stream, server: Stream, login: LoggedIn, session: Session) -> Shell {
+        let options = Options {
+            observes: session.observes(),
+            read_only: session.is_read_only_without_tickets(),
+            shares_backend: session.injects(),
+            fences_connection: session.fences_connection(),
+        };
+        let down = [messages::ready(), login.server_ahead].concat();
+        let mut relay = Relay::new(options, login.quoting, &login.client_ahead, &down);
+        relay.log_in_with(&session.carried, passes(&session, session.passes()));
+        Shell {
+            legs: Legs::new(client, server),
+            relay,
+            session,
+            cancel_key: login.cancel_key,
+            recalled: Vec::new(),
+            stall: None,
+            timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+        }
+    }
+
+    /// Relays until the session ends, sends the client any final message, and cleans up.
+    pub(crate) async fn run(mut self) -> End {
+        let end = loop {
+            match poll_fn(|cx| self.poll_relay(cx)).await {
+                Ok(Some(request)) => Box::pin(self.ask(request)).await,
+                Ok(None) => {
+                    if let Err(refusal) = self.session.recheck().await {
+                        self.dismiss(&refusal);
+                    }
+                }
+                Err(end) => break end,
+            }
+        };
+        if let Err(error) = self.finish(&end).await {
+            tracing::debug!(%error, "cannot forward the last messages to the client");
+        }
+        self.legs.close().await;
+        self.session.end();
+        end
+    }
+
+    /// Moves bytes until the relay has a request for the fence. Returns `None` if the session's
+    /// tickets must be checked against a failback before more of its input reaches the server.
+    fn poll_relay(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Request>, End>> {
+        let mut silent = Silent::default();
+        loop {
+            self.advance()?;
+            let has_input = !self.relay.up.all_sent();
+            if has_input && !self.session.observes() && self.session.needs_recheck() {
+                return Poll::Ready(Ok(None));
+            }
+            let allowed = Allowed {
+                hear_client: true,
+                end_server: self.relay.may_close_server(),
+                at_rest: self.relay.is_at_rest(),
+            };
+            self.session.note_rest(allowed.at_rest);
+            if allowed.at_rest {
+                self.recalled.clear();
+            }
+            self.set_timer();
+            let (up, down) = (&mut self.relay.up, &mut self.relay.down);
+            if self
+                .legs
+                .poll_move(cx, up, down, allowed, &mut silent)?
+                .is_ready()
+            {
+                continue;
+            }
+            match self.relay.phase() {
+                Phase::Asking(request) if !has_input => {
+                    return Poll::Ready(Ok(Some(request.clone())));
+                }
+                _ => ready!(self.poll_timer(cx)),
+            }
+        }
+    }
+
+    /// Advances the relay, and handles the outputs that need no waiting.
+    fn advance(&mut self) -> Result<(), End> {
+        loop {
+            self.relay.advance();
+            while let Some(event) = self.relay.poll_event() {
+                self.report(event);
+            }
+            let answer = match self.relay.phase() {
+                Phase::Asking(Request::Recall(tickets)) => self.recall(tickets.clone()),
+                Phase::Dismissed(reason) => return Err(End::Dismissed(reason.clone())),
+                Phase::Broken(error) => return Err(End::ServerBroke(io::Error::other(*error))),
+                _ => return Ok(()),
+            };
+            self.relay.answer(answer);
+        }
+    }
+
+    fn report(&mut self, event: Event) {
+        if matches!(event, Event::RefusedByServer(_) | Event::Conflict) {
+            for tickets in self.recalled.drain(..) {
+                self.session.forget_passes(&tickets);
+            }
+        }
+        let client = &self.session.client;
+        match event {
+            Event::Fenced => self.session.gateway.telemetry.count_fenced_transaction(),
+            Event::Refused(refusal) => client.refused(&refusal, ""),
+            Event::RefusedTwoPhase => client.refused_by_server(TWO_PHASE),
+            Event::RefusedByServer(refused) => client.refused_by_server(refused.as_refusal()),
+            Event::Conflict => {}
+        }
+    }
+
+    fn recall(&mut self, tickets: String) -> Answer {
+        let has_room = self.recalled.len() < TRANSACTION_TICKETS_MAX;
+        let Some(remembered) = self.session.remembered(&tickets).filter(|_| has_room) else {
+            return Answer::Recalled(None);
+        };
+        self.session.note_local(&remembered.1);
+        if !self.recalled.contains(&tickets) {
+            self.recalled.push(tickets);
+        }
+        Answer::Recalled(Some(passes(&self.session, &remembered.0)))
+    }
+
+    async fn ask(&mut self, request: Request) {
+        let key = self.cancel_key.clone();
+        let mut waiting = Waiting::new(&key);
+        let answer = match request {
+            Request::Recall(tickets) => self.recall(tickets),
+            Request::Admit(tickets) => tokio::select! {
+                answer = admit(&mut self.session, &tickets) => answer,
+                () = waiting.cancelled() => {
+                    self.relay.cancel();
+                    Answer::Admitted(Vec::new(), None)
+                }
+            },
+            // A registration runs to its end, or the session's tickets would be unknown.
+            Request::Register(tickets) => match self.session.show(&tickets).await {
+                Err(refusal) if self.session.is_unsettled() && !self.session.observes() => {
+                    self.session.client.refused(&refusal, "");
+                    return self.dismiss(&refusal);
+                }
+                Err(refusal) => Answer::Registered(Err(refusal)),
+                Ok(()) => Answer::Registered(Ok(passes(&self.session, self.session.passes()))),
+            },
+            Request::Check if self.session.is_current().await => Answer::Checked(Ok(())),
+            Request::Check => Answer::Checked(self.session.renew().await.map(drop)),
+        };
+        if waiting.finish() {
+            self.relay.cancel();
+        }
+        self.relay.answer(answer);
+    }
+
+    /// Starts the timer when a stall begins.
+    fn set_timer(&mut self) {
+        let stall = match self.session.has_tickets() && !self.session.observes() {
+            true if self.relay.idles_without_pin() => Some(Stall::IdleWithoutPin),
+            true if !self.relay.is_idle() => Some(Stall::Unanswered),
+            _ => None,
+        };
+        if stall != self.stall.map(|(stall, _)| stall) {
+            self.stall = stall.map(|stall| (stall, UNBLOCK_PAUSE_MIN));
+            if stall.is_some() {
+                self.timer
+                    .as_mut()
+                    .reset(Instant::now() + UNBLOCK_PAUSE_MIN);
+            }
+        }
+    }
+
+    fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some((stall, pause)) = &mut self.stall else {
+            return Poll::Pending;
+        };
+        ready!(self.timer.as_mut().poll(cx));
+        *pause = (2 * *pause).min(UNBLOCK_PAUSE_MAX);
+        self.timer.as_mut().reset(Instant::now() + *pause);
+        match stall {
+            Stall::Unanswered => self.session.unblock(),
+            Stall::IdleWithoutPin => self.relay.pin_idle_transaction(),
+        }
+        Poll::Ready(())
+    }
+
+    fn dismiss(&mut self, refusal: &Refusal) {
+        let error = messages::refusal(Severity::Fatal, refusal);
+        self.relay.dismiss(&error, refusal.to_string());
+    }
+
+    /// Forwards the last messages to the client, with the reason for an end that it does not expect.
+    async fn finish(&mut self, end: &End) -> Result<(), End> {
+        let is_expected = self.legs.client_ended() || *self.relay.phase() == Phase::Terminated;
+        match end {
+            End::Client | End::ClientBroke(_) => return Ok(()),
+            End::Server | End::ServerBroke(_) => {
+                self.drain_server().await?;
+                if !is_expected {
+                    self.relay.server_closed();
+                }
+            }
+            End::Stopping => {
+                let text = "the gateway is stopping, or has stopped using this server";
+                let hint = Some("Connect again.");
+                let error = messages::error(Severity::Fatal, "57P01", text, None, hint);
+                self.relay.dismiss(&error, text.to_owned());
+            }
+            End::Dismissed(_) => {}
+        }
+        self.flush_to_client().await
+    }
+
+    /// Forwards the server's remaining output. A server sends its reason before it closes, but the
+    /// gateway's write may have failed before it read that.
+    async fn drain_server(&mut self) -> Result<(), End> {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        while self.relay.read_server().is_ok() {
+            if !self.relay.down.all_sent() {
+                self.flush_to_client().await?;
+                continue;
+            }
+            let read = self.legs.server.read(self.relay.down.room());
+            match tokio::time::timeout_at(deadline, read).await {
+                Ok(Ok(count)) if count > 0 => self.relay.down.advance(count),
+                _ => break,
+            }
+        }
+        Ok(())
+    }
+
+    async fn flush_to_client(&mut self) -> Result<(), End> {
+        let down = &mut self.relay.down;
+        while !down.all_sent() {
+            self.legs.tell_client(down.cleared()).await?;
+            down.sent(down.cleared().len());
+        }
+        Ok(())
+    }
+}
+
+async fn admit(session: &mut Session, tickets: &[String]) -> Answer {
+    let mut admitted = Vec::new();
+    for text in tickets {
+        match session.admit_for_transaction(text).await {
+            Ok((text, _)) => admitted.push(passes(session, &text)),
+            Err(refusal) if session.observes() => {
+                session.client.refused(&refusal, "");
+                admitted.push(passes(session, ""));
+            }
+            Err(refusal) => return Answer::Admitted(admitted, Some(refusal)),
+        }
+    }
+    Answer::Admitted(admitted, None)
+}
+
+fn passes(session: &Session, text: &str) -> Passes {
+    Passes {
+        text: text.to_owned(),
+        can_pin: session.pins(),
+    }
+}

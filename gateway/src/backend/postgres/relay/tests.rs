@@ -1,0 +1,211 @@
+//! Tests of the relay's limits, and of the steps that the random conversations do not assert.
+
+use super::conversations::{World, passes};
+use super::*;
+use crate::backend::postgres::wire::messages::{bind, execute, frontend, message, parse, query};
+use crate::limits::{
+    HOLDER_MESSAGE_BYTES_MAX, REMEMBERED_NAMES_MAX, TICKET_STATEMENTS_MAX, UNANSWERED_MESSAGES_MAX,
+};
+
+const WRITE: &str = "insert into t default values";
+const PRESENT: &[u8] = b"select set_config('fence.ticket', $1, true)";
+const LOOSE: &str = "begin; set local fence.ticket = 'a'; savepoint s";
+
+fn world() -> World {
+    World::new(1, Options::default())
+}
+
+fn sync() -> Vec<u8> {
+    message(frontend::SYNC, b"")
+}
+
+fn run(name: &[u8], values: &[&str]) -> Vec<u8> {
+    [bind(b"", name, values), execute(b"")].concat()
+}
+
+fn unnamed(sql: &str) -> Vec<u8> {
+    [parse(b"", sql.as_bytes()), run(b"", &[])].concat()
+}
+
+/// Sends messages, and returns the codes of the errors that they cause.
+fn errors(world: &mut World, messages: &[Vec<u8>]) -> String {
+    let answers = world.exchange(&messages.concat(), usize::MAX);
+    Vec::from_iter(answers.iter().filter_map(|it| it.strip_prefix('E'))).join(" ")
+}
+
+/// Lets a relay read messages, and answers nothing.
+fn offer(relay: &mut Relay, messages: &[Vec<u8>]) {
+    relay.up.push(&messages.concat());
+    relay.advance();
+}
+
+#[test]
+fn pipelines_without_tickets_pass_unchanged_and_at_once() {
+    let unit = [unnamed("begin"), unnamed(WRITE), unnamed("commit"), sync()].concat();
+    let (mut world, sent) = (world(), [unit.clone(), query(WRITE), unit]);
+    offer(&mut world.relay, &sent);
+    assert_eq!(world.relay.up.cleared(), sent.concat());
+}
+
+#[test]
+fn a_transaction_with_remembered_passes_needs_no_wait_and_no_parse() {
+    let mut world = world();
+    assert_eq!(
+        errors(
+            &mut world,
+            &[parse(b"p", PRESENT), run(b"p", &["a"]), sync()]
+        ),
+        ""
+    );
+    let sent = |ticket| {
+        [
+            unnamed("begin"),
+            run(b"p", &[ticket]),
+            sync(),
+            query(WRITE),
+            query("commit"),
+        ]
+    };
+    offer(&mut world.relay, &sent("b"));
+    assert_eq!(
+        *world.relay.phase(),
+        Phase::Asking(Request::Recall("b".into()))
+    );
+    world.relay.answer(Answer::Recalled(passes("b").ok()));
+    world.relay.advance();
+    assert_eq!(world.relay.up.cleared(), sent("{b} 1:ff").concat());
+}
+
+#[test]
+fn a_cancel_during_the_admission_fails_the_transaction() {
+    let mut world = world();
+    offer(
+        &mut world.relay,
+        &[query(&format!("{LOOSE}; {WRITE}; commit"))],
+    );
+    world.relay.cancel();
+    assert_eq!(world.exchange(b"", usize::MAX), ["CBEGIN", "E57014", "ZE"]);
+}
+
+#[test]
+fn a_refused_session_ticket_stops_all_work_only_if_it_fences_the_connection() {
+    for (fences_connection, expected) in [(true, "FN004 FN004 FN004"), (false, "FN004")] {
+        for end in ["set fence.ticket = 'a'", "reset fence.ticket", "reset all"] {
+            let mut world = World::new(
+                1,
+                Options {
+                    fences_connection,
+                    ..Options::default()
+                },
+            );
+            let sent = [
+                query("set fence.ticket = 'stale'"),
+                query(WRITE),
+                unnamed(WRITE),
+                sync(),
+            ];
+            assert_eq!(errors(&mut world, &sent), expected);
+            assert_eq!(errors(&mut world, &[query(end), query(WRITE)]), "");
+        }
+    }
+}
+
+#[test]
+fn a_reset_drops_session_tickets_after_a_skipped_query() {
+    let mut world = world();
+    let failing = unnamed("select no_such_column");
+    let sent = [
+        query("set fence.ticket = 'a'"),
+        failing,
+        query("reset all"),
+        sync(),
+    ];
+    assert_eq!(errors(&mut world, &sent), "42703");
+    assert!(!world.relay.session.is_empty());
+    offer(&mut world.relay, &[query("reset all")]);
+    assert_eq!(
+        *world.relay.phase(),
+        Phase::Asking(Request::Register(String::new()))
+    );
+}
+
+#[test]
+fn an_unreadable_query_is_refused_only_if_it_could_lose_the_pin() {
+    let too_long = " ".repeat(HOLDER_MESSAGE_BYTES_MAX);
+    let firm = "begin; select set_config('fence.ticket', 'a', true); savepoint s";
+    for comment in [&too_long, "\\'"] {
+        for (opening, is_refused) in [(LOOSE, true), (firm, false)] {
+            let mut world = world();
+            world
+                .relay
+                .quoting
+                .reported(b"standard_conforming_strings\0off\0");
+            assert_eq!(errors(&mut world, &[query(opening)]), "");
+            offer(
+                &mut world.relay,
+                &[query(&format!("{WRITE} /*{comment}*/; rollback to s"))],
+            );
+            let forwarded = String::from_utf8_lossy(world.relay.up.cleared());
+            assert_eq!(
+                (forwarded.is_empty(), forwarded.contains("FN005")),
+                (false, is_refused)
+            );
+        }
+    }
+}
+
+#[test]
+fn a_forgotten_statement_is_refused_only_if_it_could_lose_the_pin() {
+    let mut world = world();
+    let names = (0..REMEMBERED_NAMES_MAX).map(|it| parse(it.to_string().as_bytes(), b"begin"));
+    let sent = Vec::from_iter(names.chain([parse(b"r", b"rollback to s"), sync()]));
+    assert_eq!(errors(&mut world, &sent), "");
+    for (opening, expected) in [(LOOSE, "FN005"), ("rollback; begin; savepoint s", "")] {
+        let sent = [
+            query(opening),
+            query(WRITE),
+            run(b"r", &[]),
+            unnamed(WRITE),
+            sync(),
+        ];
+        assert_eq!(errors(&mut world, &sent), expected);
+    }
+}
+
+#[test]
+fn the_number_of_ticket_statements_is_bounded() {
+    let mut world = world();
+    for number in 0..=TICKET_STATEMENTS_MAX {
+        let refused = errors(
+            &mut world,
+            &[parse(number.to_string().as_bytes(), PRESENT), sync()],
+        );
+        assert_eq!(refused == "FN005", number == TICKET_STATEMENTS_MAX);
+    }
+    let sent = [
+        message(frontend::CLOSE, b"S7\0"),
+        parse(b"p", PRESENT),
+        sync(),
+    ];
+    assert_eq!(errors(&mut world, &sent), "");
+}
+
+#[test]
+fn a_full_queue_asks_the_server_for_its_answers() {
+    let mut relay = world().relay;
+    for _ in 0..=UNANSWERED_MESSAGES_MAX {
+        relay.up.sent(relay.up.cleared().len());
+        offer(&mut relay, &[execute(b"")]);
+    }
+    assert_eq!(*relay.phase(), Phase::Waiting);
+    assert_eq!(relay.up.cleared(), message(frontend::FLUSH, b""));
+}
+
+#[test]
+fn an_impossible_length_or_name_ends_the_session() {
+    for sent in [b"Q\0\0\0\0".to_vec(), parse(&vec![b'n'; 100_000], b"")] {
+        let mut world = world();
+        assert_eq!(errors(&mut world, &[sent]), "08P01");
+        assert!(matches!(world.relay.phase(), Phase::Dismissed(_)) && world.forwarded.is_empty());
+    }
+}

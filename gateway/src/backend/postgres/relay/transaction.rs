@@ -1,0 +1,179 @@
+//! The state of a session's transaction, and the steps that change it.
+
+use crate::backend::postgres::wire::statement::control::Kind;
+
+/// A session's transaction, as far as the placement of tickets and pins depends on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Transaction {
+    pub(super) status: Status,
+    pub(super) progress: Progress,
+    pub(super) savepoints: Savepoints,
+    pub(super) pin: Pin,
+    pub(super) portals: Portals,
+    /// Whether the client has presented tickets that need a pin. A rollback to a savepoint may have
+    /// removed them since, which only the server knows.
+    pub(super) has_tickets: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Status {
+    /// No transaction block is open. Statements share a transaction up to the end of their unit.
+    #[default]
+    Outside,
+    Open,
+    /// The transaction block has failed, and awaits its rollback.
+    Failed,
+}
+
+/// The most that a transaction has done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Progress {
+    #[default]
+    Nothing,
+    /// The transaction has locked a table, which takes no snapshot.
+    Locked,
+    /// The transaction has an effect to commit, but no snapshot.
+    Notified,
+    Snapshot,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Savepoints {
+    #[default]
+    None,
+    /// A rollback to any savepoint keeps the pins of the tickets that it keeps.
+    Pinned,
+    /// A savepoint lies between a ticket and its pin. A rollback to it keeps only the ticket.
+    BeforePin,
+}
+
+/// Whether the tickets under which the next statement would run are pinned.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Pin {
+    #[default]
+    Never,
+    Held,
+    /// The transaction has taken a pin, but may have lost it or changed its tickets.
+    Outdated,
+}
+
+/// The state of the portals that carry a session's tickets in transaction mode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Portals {
+    #[default]
+    Missing,
+    Bound,
+    /// The portals were bound after a savepoint, so a rollback to it closes them.
+    BoundInSavepoint,
+}
+
+/// The effect of one message or statement on its transaction, if it succeeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Nothing,
+    Run(Kind),
+    /// A `SAVEPOINT` while a pin is due.
+    SavepointBeforePin,
+    /// A `SET LOCAL fence.ticket`, whose pin has to follow.
+    Ticket,
+    /// A `set_config` that has its pin in its `WHERE` clause.
+    PinnedTicket,
+    /// A presentation that needs no pin, in a statement of this kind.
+    UnpinnedTicket(Kind),
+    /// The gateway's own statement that pins the current tickets.
+    Pin,
+    BindPortals,
+}
+
+impl Step {
+    /// Whether the step may have an effect that a stale holder must not have.
+    pub(super) fn is_work(self) -> bool {
+        matches!(self, Step::Run(kind) if kind.is_work())
+    }
+
+    pub(super) fn presents(self) -> bool {
+        matches!(
+            self,
+            Step::Ticket | Step::PinnedTicket | Step::UnpinnedTicket(_)
+        )
+    }
+}
+
+impl Transaction {
+    pub(super) fn apply(&mut self, step: Step) {
+        match step {
+            Step::Nothing => {}
+            Step::Run(kind) | Step::UnpinnedTicket(kind) => self.run(kind),
+            Step::SavepointBeforePin => self.savepoints = Savepoints::BeforePin,
+            Step::Ticket => {
+                // The server accepts no ticket in a failed transaction.
+                if self.status == Status::Failed {
+                    self.status = Status::Open;
+                }
+                self.has_tickets = true;
+                self.outdate_pin();
+            }
+            Step::PinnedTicket | Step::Pin => {
+                self.has_tickets |= step == Step::PinnedTicket;
+                (self.pin, self.progress) = (Pin::Held, Progress::Snapshot);
+            }
+            Step::BindPortals if self.savepoints == Savepoints::None => {
+                self.portals = Portals::Bound;
+            }
+            Step::BindPortals => self.portals = Portals::BoundInSavepoint,
+        }
+    }
+
+    /// Ends a unit, after which the server has this status.
+    pub(super) fn end_unit(&mut self, status: Status) {
+        if status == Status::Outside {
+            *self = Transaction::default();
+        }
+        self.status = status;
+    }
+
+    fn run(&mut self, kind: Kind) {
+        match kind {
+            Kind::Setting => {}
+            Kind::Begin if self.status == Status::Failed => {}
+            Kind::Begin => self.status = Status::Open,
+            Kind::End => *self = Transaction::default(),
+            Kind::Chain => {
+                *self = Transaction::default();
+                self.status = Status::Open;
+            }
+            Kind::Savepoint => self.savepoints = self.savepoints.max(Savepoints::Pinned),
+            Kind::RollbackTo => self.roll_back_to_savepoint(),
+            Kind::Unset | Kind::ResetAll => self.outdate_pin(),
+            Kind::Lock => self.progress = self.progress.max(Progress::Locked),
+            Kind::Notify => self.progress = self.progress.max(Progress::Notified),
+            Kind::CloseAll | Kind::DiscardAll | Kind::Vacuum => {
+                (self.portals, self.progress) = (Portals::Missing, Progress::Snapshot);
+            }
+            Kind::Query
+            | Kind::Utility
+            | Kind::CopyIn
+            | Kind::Routine
+            | Kind::Deallocate
+            | Kind::Unknown => {
+                self.progress = Progress::Snapshot;
+            }
+        }
+    }
+
+    fn roll_back_to_savepoint(&mut self) {
+        self.status = Status::Open;
+        if self.portals == Portals::BoundInSavepoint {
+            self.portals = Portals::Missing;
+        }
+        if self.savepoints == Savepoints::BeforePin {
+            self.outdate_pin();
+        }
+    }
+
+    fn outdate_pin(&mut self) {
+        if self.pin == Pin::Held {
+            self.pin = Pin::Outdated;
+        }
+    }
+}

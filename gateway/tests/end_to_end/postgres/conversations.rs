@@ -1,0 +1,83 @@
+//! The relay's random conversations, against the real server: directly, which checks the model, and
+//! through the gateway. `CONVERSATIONS` and `CONVERSATIONS_FIRST` select the seeds.
+
+use gateway::config::{FenceMode, Upstream};
+
+use self::model::Model;
+use self::script::{Flight, generate, in_words, seeds, story};
+use crate::common::raw::{Raw, query};
+use crate::common::{Bed, ticket};
+
+#[path = "../../../src/backend/postgres/relay/conversations/model.rs"]
+mod model;
+#[path = "../../../src/backend/postgres/relay/conversations/script.rs"]
+mod script;
+
+/// The table refuses a row whose transaction has passes, but holds no advisory lock.
+const TABLE: &str = "
+    create function is_pinned() returns boolean language sql as $$
+      select coalesce(nullif(current_setting('fence.ticket', true), ''),
+                      current_setting('application_name')) not like '{_%}%'
+          or exists (select from pg_locks where pid = pg_backend_pid() and locktype = 'advisory') $$;
+    create unlogged table t (a int check (is_pinned())) with (autovacuum_enabled = off);
+    grant all on t to app";
+
+/// Returns the first flight's answers that differ from the model's.
+async fn first_difference(raw: &mut Raw, flights: &[Flight]) -> Option<Vec<String>> {
+    let cleaned = raw
+        .outcome(&query("deallocate all; delete from t"), 1)
+        .await;
+    assert!(cleaned[1].starts_with("done DELETE"), "{cleaned:?}");
+    for Flight { bytes, answers } in flights {
+        raw.send(bytes).await;
+        let mut received = Vec::new();
+        while received.len() < answers.len() {
+            let (kind, body) = raw.receive().await.unwrap_or_default();
+            received.extend(in_words(kind, &body));
+            if !answers.starts_with(&received) {
+                return Some(received);
+            }
+        }
+    }
+    None
+}
+
+#[tokio::test]
+async fn the_server_and_the_gateway_answer_as_the_model_does() {
+    let bed = Bed::new().await;
+    bed.admin().await.batch_execute(TABLE).await.unwrap();
+    let plain = bed.gateway().await;
+    let pinning = bed
+        .gateway_with(|config| {
+            if let Upstream::Postgres(postgres) = &mut config.upstream {
+                (postgres.mode, postgres.fence_connections) = (FenceMode::Transaction, true);
+            }
+        })
+        .await;
+    let [a, b, session] = ["a", "b", "session"].map(|lock| ticket(lock, 5));
+    let login = [
+        ("user", "app"),
+        ("database", &bed.database),
+        ("fence.ticket", &session),
+        ("application_name", "{session}"),
+    ];
+    let mut direct = bed.raw(bed.server.address()).await;
+    let mut relayed = [
+        bed.raw(plain.address).await,
+        Raw::connect(pinning.address, &login).await,
+    ];
+    for seed in seeds(200) {
+        let (mut model, has_session_ticket) = (Model::default(), seed % 4 == 0);
+        if has_session_ticket {
+            model.session_passes = "{session}".into();
+        }
+        let is_comparable = |it: &Model| !it.gateway_differs && !it.versions_differ;
+        let flights = generate(seed, model, &[&a, &a, &b, &b, ""], is_comparable);
+        let relayed = &mut relayed[usize::from(has_session_ticket)];
+        for (route, raw) in [("directly", &mut direct), ("through the gateway", relayed)] {
+            if let Some(answers) = first_difference(raw, &flights).await {
+                panic!("seed {seed}, {route}: {answers:?}\n{}", story(&flights));
+            }
+        }
+    }
+}
