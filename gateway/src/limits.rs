@@ -206,8 +206,21 @@ pub const MYSQL_VERSION_MIN: (u32, u32) = (8, 0);
 /// failed.
 pub const MYSQL_BATCH_PAUSE: Duration = Duration::from_secs(5);
 
-/// Most calls in flight that check kept registrations in MariaDB. Each needs a connection.
-pub const MYSQL_CHECK_CALLS_MAX: usize = 8;
+/// Pause between two polls for the successors of a gateway's holders in MariaDB.
+pub const MYSQL_POLL_PAUSE: Duration = Duration::from_millis(20);
+
+/// Pause after a failed poll or release in MariaDB. Each failed call costs a connection.
+pub const MYSQL_RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// How long a successor in MariaDB waits for the gateways of older holders to release them, before
+/// it ends their connections. A session waits equally long for its own release.
+pub const MYSQL_RELEASE_GRACE: Duration = Duration::from_secs(1);
+
+/// How long a MariaDB connection keeps only repeated tickets, after a successor has waited for it.
+pub const MYSQL_CONTENTION_TIME: Duration = Duration::from_secs(10);
+
+/// Least time between a MariaDB session's checks whether an old fence has been upgraded.
+pub const MYSQL_UPGRADE_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long a MariaDB connection keeps the registration of its last transaction for the next one.
 pub const MYSQL_KEEP_TIME: Duration = Duration::from_secs(1);

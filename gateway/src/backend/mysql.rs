@@ -1,19 +1,20 @@
-//! MariaDB behind the gateway, with the row fence.
+//! MariaDB behind the gateway, with its fence.
 //!
 //! A session's bytes are relayed unchanged, one upstream connection per client connection. The
 //! gateway watches only for a ticket being presented, and then registers the session under that
-//! ticket, over its own connections. A trigger on each guarded table keeps stale writers out. A
-//! paused, killed or faulty gateway can do no harm there, provided that it keeps two rules: input
-//! after a ticket is held until the ticket is registered, and tickets change only when the session
-//! is idle.
+//! ticket, over its own connections. A successor is admitted only when that registration has been
+//! released or its connection is gone (`sql/binding.sql`), and a trigger on each guarded table
+//! refuses writers without a current one. A paused or killed gateway can do no harm, provided that
+//! it keeps two rules: input after a ticket is held until the ticket is registered, and a
+//! registration is released only when its session is idle and has no uncommitted work under it.
 //!
 //! From the outside in: [`Gateway`] accepts connections, `login` connects them to the server using
 //! the parsers in `handshake`, and `relay` moves the bytes that `dialog` lets through. `dialog`
 //! scans the packets of both sides with `command` and `response`. `session` presents tickets to the
 //! fence through [`admin`], which also kills older holders that block a holder's statement.
 //! `transaction` detects when a transaction's tickets expire, and `keeping` whether their
-//! registration stays for the next transaction. The files in `sql/` are the fence itself,
-//! which `script` and `guard` assemble for [`install`].
+//! registration stays for the next transaction. `loss` refuses work whose tickets were lost. The
+//! files in `sql/` are the fence itself, which `script` and `guard` assemble for [`install`].
 
 use std::sync::Arc;
 
@@ -56,6 +57,8 @@ pub type Gateway = gateway::Gateway<Mysql>;
 /// The MariaDB-specific state of a gateway.
 pub struct Mysql {
     allow_superusers: bool,
+    /// Whether a session's own tickets fence all of its work, and not only guarded tables.
+    fences_connections: bool,
     /// The name of the gateway's own account. No client may log in under it.
     own_account: String,
     /// The guard rules' patterns of schemas.
@@ -90,6 +93,7 @@ impl Fenced for Mysql {
         Ok(Mysql {
             tenants: of_tenants.map(|rule| rule.schema.clone()).collect(),
             allow_superusers: mysql.allow_superusers,
+            fences_connections: mysql.fence_connections,
             own_account: mysql.user.clone(),
             target: login::target(mysql, mysql.tls)?,
             encrypted: match mysql.tls == UpstreamTls::Disable && !mysql.forbids_tls {
@@ -215,7 +219,10 @@ impl Gateway {
         let client = Client::new(Arc::clone(&self.telemetry), who);
         let writer = Writer::new(login.connection, port);
         let mut session = Session::new(Arc::clone(&self), writer, client);
-        let mut welcome = session.identify(&mut login.server, login.dialect).await;
+        let mut welcome = match login.tickets {
+            Some(_) => session.identify(&mut login.server, login.dialect).await,
+            None => session.welcome(&mut login.server, login.dialect).await,
+        };
         if let (Ok(()), Some(tickets)) = (&welcome, &login.tickets) {
             welcome = session.show(tickets).await.map_err(Unwelcome::Refusal);
         }

@@ -9,16 +9,18 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 use self::dialog::{Dialog, Held};
+use self::loss::{Cause, Loss, Span};
+use self::scope::Scope;
 use self::tenants::Tenants;
 use self::transaction::{Duty, Tickets};
 use super::fence::session::Session;
 use super::wire::command::{Prepared, Special};
 use super::wire::login::LoggedIn;
 use super::wire::messages::{self, Refused, Unwelcome};
-use super::wire::response::{IN_TRANSACTION, Violation, report_transaction};
+use super::wire::response::{Violation, report_transaction};
 use super::wire::{packet, probe};
 use crate::fence::refusal::Refusal;
 use crate::limits::{CLEAR_PAUSE_MAX, DRAIN_LOCK_TIMEOUT};
@@ -27,6 +29,9 @@ use crate::telemetry::health::Changes;
 
 pub(super) mod dialog;
 mod keeping;
+mod loss;
+mod releasing;
+mod scope;
 pub(super) mod tenants;
 mod tickets;
 pub(super) mod transaction;
@@ -44,6 +49,12 @@ pub(super) struct Relay {
     admitted_early: Option<Result<(), Refusal>>,
     /// The timer after which a kept registration is released.
     kept_until: Option<Pin<Box<Sleep>>>,
+    /// Until this time, the session expects successors that would wait for a kept registration.
+    contended_until: Option<Instant>,
+    /// Whether the triggers have been told to ignore the session's registration.
+    is_disowned: bool,
+    /// The tickets that a reset restores: those of the login, if they fence the connection.
+    login_tickets: String,
 }
 
 /// A backoff timer that runs while a holder's statement awaits its answer.
@@ -81,6 +92,7 @@ impl Relay {
         let mut dialog = Dialog::new(login.dialect, &login.client_ahead, &ahead);
         dialog.own_account = Some(session.gateway.server.own_account.clone());
         dialog.transaction.is_mariadb = login.is_mariadb;
+        dialog.scope = Scope::new(session.can_bind());
         let mut findings = session.gateway.health.changes();
         dialog.tenants = Tenants::new(session.gateway.server.tenants.iter(), &login.schema);
         dialog.tenants.set_unguarded(&findings.open_tenants());
@@ -88,11 +100,17 @@ impl Relay {
             findings,
             legs: Legs::new(login.client, login.server),
             dialog,
+            login_tickets: login
+                .tickets
+                .filter(|_| session.gateway.server.fences_connections)
+                .unwrap_or_default(),
             session,
             patience: Patience::default(),
             suspended: None,
             admitted_early: None,
             kept_until: None,
+            contended_until: None,
+            is_disowned: false,
         }
     }
 
@@ -105,7 +123,12 @@ impl Relay {
             tracing::debug!(%error, "cannot forward the server's last packets to the client");
         }
         self.legs.close().await;
-        self.session.end();
+        // The server may not have noticed the end yet. A successor needs the registration to end a
+        // connection that can still commit, or holds locks.
+        let is_done = self.dialog.is_at_rest() && !self.dialog.transaction.locks_tables();
+        if is_done || !self.session.is_bound() {
+            self.session.end();
+        }
         end
     }
 
@@ -122,20 +145,7 @@ impl Relay {
                 return End::ServerBroke(io::Error::other(violation));
             }
             if let Some((refused, sequence)) = self.dialog.refused() {
-                match &refused {
-                    Refused::Misplaced => self.session.client.refused(&messages::MISPLACED, ""),
-                    Refused::Tickets(refusal) => self.session.client.refused(refusal, ""),
-                    Refused::Unguarded(schema) => {
-                        let reason = format!(
-                            "a table of {schema} is not under guard; wait for the end of its \
-                             restore, or run `gateway install`"
-                        );
-                        self.session
-                            .client
-                            .refused(&Refusal::Unavailable(reason), "");
-                    }
-                    _ => {}
-                }
+                self.note_refused(&refused);
                 let answer = messages::refused(sequence, refused);
                 if let Err(end) = self.legs.tell_client(&answer).await {
                     return end;
@@ -171,12 +181,47 @@ impl Relay {
         }
     }
 
+    fn note_refused(&mut self, refused: &Refused) {
+        let refusal = match refused {
+            Refused::Misplaced => {
+                let transaction = &self.dialog.transaction;
+                let is_manual = self.dialog.answers() > 0 && !transaction.autocommits();
+                if (transaction.has_begun() || is_manual) && !self.has_transaction_tickets() {
+                    self.lose(Cause::Refused);
+                }
+                messages::MISPLACED
+            }
+            Refused::Tickets(refusal) => refusal.clone(),
+            Refused::Lost(_) => Refusal::NoTicket {
+                resource: "any table".into(),
+                wanted: "the lock whose ticket the session has lost".into(),
+                presented: Vec::new(),
+            },
+            Refused::Unguarded(schema) => Refusal::Unavailable(format!(
+                "a table of {schema} is not under guard; wait for the end of its restore, or run \
+                 `gateway install`"
+            )),
+            _ => return,
+        };
+        self.session.client.refused(&refusal, "");
+    }
+
     fn scan(&mut self) -> Result<(), Violation> {
         if self.findings.has_changed() {
             let unguarded = self.findings.open_tenants();
             self.dialog.tenants.set_unguarded(&unguarded);
         }
-        self.dialog.scan()
+        let is_fenced = self.session.is_bound() && self.dialog.transaction.tickets != Tickets::Kept;
+        self.dialog.allows_xa = !is_fenced && !self.session.gateway.has_rules();
+        let scanned = self.dialog.scan();
+        // Tickets for one transaction are counted when they are presented.
+        if std::mem::take(&mut self.dialog.transaction.has_ended)
+            && self.suspended.is_none()
+            && !self.session.set.is_empty()
+        {
+            self.session.gateway.telemetry.count_fenced_transaction();
+        }
+        scanned
     }
 
     /// Whether a holder's input is waiting, and its tickets must be checked against a failback
@@ -195,8 +240,11 @@ impl Relay {
             match self.poll_move(cx, &mut silent) {
                 Poll::Ready(moved) => moved?,
                 Poll::Pending if !self.dialog.is_answering() => {
-                    ready!(self.poll_keep_time(cx));
-                    self.dialog.interpose(Duty::Release);
+                    if self.dialog.is_within_client_packet() {
+                        return Poll::Pending;
+                    }
+                    let duty = ready!(self.poll_release(cx));
+                    self.dialog.interpose(duty);
                 }
                 Poll::Pending => {
                     if !self.session.carries() {
@@ -220,7 +268,7 @@ impl Relay {
             end_server: !self.dialog.is_answering(),
             at_rest: self.dialog.is_at_rest(),
         };
-        self.session.client.note_rest(allowed.at_rest);
+        self.session.note_rest(allowed.at_rest);
         let Dialog {
             from_client,
             from_server,
@@ -240,7 +288,7 @@ impl Relay {
     async fn settle(&mut self, held: Held, special: Special) -> Result<(), End> {
         let admitted_early = self.admitted_early.take();
         let was_begin = std::mem::take(&mut self.dialog.keeping.is_begin_deferred);
-        let Some(status) = held.done else {
+        if held.done.is_none() {
             self.dialog.settle(true);
             self.dialog.keeping.failed();
             if was_begin {
@@ -250,34 +298,32 @@ impl Relay {
             }
             if admitted_early.is_some() {
                 self.dialog.transaction.tickets = Tickets::Expired;
-                self.release().await;
+                self.release().await?;
+            }
+            match special {
+                Special::Show(_) => self.lose_own_tickets(),
+                Special::ShowForTransaction(_) => self.lose(Cause::Refused),
+                Special::Reset | Special::ChangeUser => {}
             }
             return Ok(());
-        };
+        }
         let outcome = match special {
-            Special::Show(_) if status & IN_TRANSACTION != 0 => Err(Refusal::Misplaced(
-                "a transaction is open; use SET @fence_transaction_ticket within one",
-            )),
-            Special::Show(tickets) => {
-                self.forget_transaction_tickets();
-                self.session.show(&tickets).await
-            }
+            Special::Show(tickets) => self.show_for_connection(&tickets).await,
             Special::ShowForTransaction(tickets) => match admitted_early {
                 Some(outcome) => outcome,
                 None => self.show_for_transaction(&tickets).await?,
             },
-            Special::Reset if self.dialog.transaction.tickets == Tickets::Kept => {
-                self.forget_session();
-                Ok(())
-            }
             Special::Reset => {
-                self.forget_transaction_tickets();
-                self.forget_session();
-                self.session.unregister().await
+                self.forget_session().await?;
+                match self.dialog.transaction.tickets {
+                    Tickets::Kept if self.login_tickets.is_empty() => Ok(()),
+                    _ => self.show_for_connection(&self.login_tickets.clone()).await,
+                }
             }
             Special::ChangeUser => return self.changed_user(held).await,
         };
         let Err(refusal) = outcome else {
+            self.reclaim().await?;
             return self.acknowledge(held).await;
         };
         self.session.client.refused(&refusal, "");
@@ -308,44 +354,77 @@ impl Relay {
         // Flush the server's answer first, so that the client does not wait while the tickets are
         // updated.
         self.legs.tell_client(&[]).await?;
-        let (server, dialect) = (&mut self.legs.server, self.dialog.dialect);
         match duty {
             Duty::Begin => {
-                let begun = probe::begin(server, dialect).await;
-                begun.map_err(End::ServerBroke)?;
+                self.execute("start transaction").await?;
                 self.dialog.transaction.begun();
                 self.dialog.keeping.is_begin_deferred = false;
             }
             Duty::AskStatus => {
-                let status = probe::status(server, dialect).await;
+                let status = probe::status(&mut self.legs.server, self.dialog.dialect).await;
                 let status = status.map_err(End::ServerBroke)?;
                 self.dialog.keeping.succeeded(status);
-                if self.dialog.transaction.status_after_error(status) {
-                    self.keep_or_release().await;
+                let had_tickets = self.has_transaction_tickets();
+                let transaction = &mut self.dialog.transaction;
+                let must_release = transaction.status_after_error(status);
+                if had_tickets
+                    && transaction.tickets == Tickets::Expired
+                    && transaction.may_be_victim
+                {
+                    self.dialog.loss = Some(Loss::new(Cause::RolledBack, Span::Open));
+                }
+                if must_release {
+                    self.keep_or_release().await?;
                 }
             }
             Duty::DeferBegin => {
                 let answer = self.dialog.defer_begin();
                 self.legs.tell_client(&answer).await?;
             }
-            Duty::Release => self.keep_or_release().await,
-            Duty::ReleaseOrRefuse => self.dialog.objection = self.release_for_command().await.err(),
-            Duty::StopKeeping => self.dialog.objection = self.stop_keeping().await.err(),
+            Duty::Release => self.keep_or_release().await?,
+            Duty::ReleaseOrRefuse => self.release_for_command().await?,
+            Duty::SetMarker => {
+                self.execute(probe::SET_MARKER).await?;
+                self.dialog.transaction.marker_set();
+            }
+            Duty::CheckMarker => {
+                if self.check_marker().await? {
+                    self.keep_or_release().await?;
+                }
+            }
+            Duty::Yield => self.yield_to_successor().await?,
+            Duty::Abandon => self.abandon().await?,
+            Duty::SetScope => {
+                self.execute(scope::SET).await?;
+                self.dialog.scope.is_due = false;
+            }
         }
         Ok(())
     }
 
+    /// Runs a statement of the gateway's own in the idle session, and returns the status flags.
+    async fn execute(&mut self, sql: &str) -> Result<u16, End> {
+        let done = probe::execute(&mut self.legs.server, sql, self.dialog.dialect).await;
+        done.map_err(End::ServerBroke)
+    }
+
     /// Forgets the state that the server drops when it resets a session.
-    fn forget_session(&mut self) {
+    async fn forget_session(&mut self) -> Result<(), End> {
         self.dialog.transaction.reset();
         self.dialog.prepared = Prepared::default();
         self.dialog.tenants.reset();
+        self.dialog.loss = None;
+        self.dialog.scope = Scope::new(self.session.can_bind());
+        if self.is_disowned {
+            self.execute(releasing::DISOWN).await?;
+        }
+        Ok(())
     }
 
     /// Drops the session's tickets after a change of user, and checks that the new account is
     /// allowed.
     async fn changed_user(&mut self, held: Held) -> Result<(), End> {
-        self.forget_session();
+        self.forget_session().await?;
         self.forget_transaction_tickets();
         let given = self.session.unregister().await;
         // Log the user as unknown, because the gateway has not parsed the name of the new account.
@@ -353,14 +432,22 @@ impl Relay {
         let welcome = match given {
             Ok(()) => {
                 self.session
-                    .identify(&mut self.legs.server, self.dialog.dialect)
+                    .welcome(&mut self.legs.server, self.dialog.dialect)
                     .await
             }
             Err(refusal) => Err(Unwelcome::Refusal(refusal)),
         };
+        self.dialog.scope = Scope::new(self.session.can_bind());
+        let welcome = match welcome {
+            Ok(()) => self
+                .show_for_connection(&self.login_tickets.clone())
+                .await
+                .map_err(Unwelcome::Refusal),
+            refused => refused,
+        };
         let Err(unwelcome) = welcome else {
             self.dialog.settle(true);
-            return Ok(());
+            return self.reclaim().await;
         };
         self.dialog.settle(false);
         let (answer, reason) = messages::unwelcome(held.sequence, &unwelcome);

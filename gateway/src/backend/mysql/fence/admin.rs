@@ -4,13 +4,14 @@
 //! The calls for one session take effect in order: they follow each other (`links`), or share
 //! a batch with other sessions (`batches`). Each call is one statement and one transaction, so a
 //! call whose answer was lost is simply repeated. Separate connections wait for older writers, end
-//! the writers that block them, check kept registrations (`kept`), and sweep old marks
-//! (`sweeping`).
+//! the writers that block them, look for successors (`watches`), retry releases (`releases`), and
+//! sweep old marks (`sweeping`).
 
 mod batches;
-mod kept;
 mod links;
+mod releases;
 mod sweeping;
+mod watches;
 
 use std::sync::Arc;
 
@@ -21,8 +22,9 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use self::batches::{Batches, Request};
-use self::kept::Checks;
 use self::links::{Link, Links};
+pub(crate) use self::watches::Watch;
+use self::watches::Watches;
 use crate::admission::steps::Fence;
 use crate::backend::mysql::wire::connection::{ask, cut, field, first, no_row, server_error};
 use crate::config::MysqlConfig;
@@ -34,6 +36,9 @@ use crate::limits::{
 use crate::net::upstream::CallError;
 pub use crate::telemetry::Mark;
 use crate::telemetry::Telemetry;
+
+const ADMIT: &str = "call fence.admit(?, ?, ?, ?, ?, ?, ?)";
+const ADMIT_MORE: &str = "call fence.admit_more(?, ?, ?, ?, ?, ?, ?)";
 
 /// A connection that serves a client, as the server knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +61,9 @@ pub(crate) enum Purpose {
     Replace,
     /// The tickets extend the registration, whose row the open transaction has locked.
     Add,
-    /// The connection has kept a registration of the same tickets, which serves if it is current.
+    /// The tickets replace the registration's for guards, and all of them bind the connection.
+    Retain,
+    /// The connection has kept a binding registration of the same tickets.
     Reuse,
 }
 
@@ -72,15 +79,16 @@ pub(crate) struct Identity {
     /// neither.
     pub(crate) user: Option<String>,
     pub(crate) server: Option<Vec<u8>>,
-    /// Whether the installed fence spares connections that only keep a registration.
-    pub(crate) allows_keeping: bool,
+    /// Whether the installed fence has binding registrations.
+    pub(crate) binds: bool,
 }
 
 /// The pool of the gateway's own connections.
 pub struct Admin {
-    /// The connections for `sessions`, `drains` and `checks`.
+    /// The connections for `sessions`, `drains`, `releaser` and `watches`.
     links: Arc<Links>,
-    checks: Arc<Checks>,
+    watches: Arc<Watches>,
+    releaser: Mutex<Link>,
     /// The sequences of calls on behalf of sessions, chosen by the session's connection number.
     sessions: Vec<Mutex<Link>>,
     batches: Arc<Batches>,
@@ -109,7 +117,8 @@ impl Admin {
         let links = Arc::new(Links::new(config));
         Admin {
             batches: Arc::new(Batches::new(Links::new(config))),
-            checks: Arc::new(Checks::new(Arc::clone(&links))),
+            watches: Arc::new(Watches::new(Arc::clone(&links))),
+            releaser: Mutex::default(),
             links,
             sessions: places().collect(),
             drains: places().collect(),
@@ -133,7 +142,7 @@ impl Admin {
             excess: field(row, 3)?,
             user: field(row, 4).ok(),
             server: field(row, 5).ok(),
-            allows_keeping: field(row, 6).unwrap_or(false),
+            binds: field(row, 7).unwrap_or(false),
             thread: Thread {
                 connection,
                 boot: field(row, 2)?,
@@ -162,11 +171,7 @@ impl Admin {
         registration: i64,
         skip: bool,
     ) -> Result<(), CallError> {
-        let request = Request {
-            thread,
-            registration,
-            ticket: None,
-        };
+        let request = Request::release(thread, registration);
         // A release with `skip` is not batched: its session may still be writing, and that
         // session's row locks would make the whole batch fail.
         if !skip && self.in_batch(request).await?.is_some() {
@@ -299,7 +304,13 @@ impl Admin {
         let mut live = self.links.take(&mut link).await?;
         let waiter = live.thread.connection;
         let parameters = admit_parameters(applicant.thread, set, 0, EVICT_WAIT_SECONDS);
-        let waiting = ask(&mut live.conn, applicant.procedure(), parameters);
+        // A refusal by `fence.admit` would drop the tickets that must be retained.
+        let sql = if applicant.purpose == Purpose::Replace {
+            ADMIT
+        } else {
+            ADMIT_MORE
+        };
+        let waiting = ask(&mut live.conn, sql, parameters);
         let waiting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, waiting);
         let (drained, ended) = self.evict_for(waiter, set, waiting).await?;
         drained
@@ -361,22 +372,16 @@ impl Admin {
         // The caller stops waiting as soon as nothing blocks it, which is often before this call
         // returns. Cancelling would close a connection that the server may refuse to replace.
         let links = Arc::clone(&self.evictions);
+        let telemetry = Arc::clone(&self.telemetry);
         let call = tokio::spawn(async move {
             let ended = links.call(&mut evictor.link, sql, parameters).await;
             evictor.looked = Some(Instant::now());
-            ended
+            let ended: i32 = first(&ended?)?;
+            telemetry.count_ended_connections(ended.unsigned_abs().into());
+            Ok(ended)
         });
         let ended = call.await;
-        first(&ended.map_err(|error| CallError::Broken(error.to_string()))??)
-    }
-}
-
-impl Applicant {
-    fn procedure(self) -> &'static str {
-        match self.purpose {
-            Purpose::Add => "call fence.admit_more(?, ?, ?, ?, ?, ?, ?)",
-            Purpose::Replace | Purpose::Reuse => "call fence.admit(?, ?, ?, ?, ?, ?, ?)",
-        }
+        ended.map_err(|error| CallError::Broken(error.to_string()))?
     }
 }
 
@@ -401,57 +406,46 @@ impl Fence for Admin {
         registration: i64,
     ) -> Result<Admitted, CallError> {
         let Applicant { thread, purpose } = applicant;
-        if purpose == Purpose::Reuse && self.checks.is_current(thread, set.tickets().len()).await {
+        if purpose == Purpose::Reuse {
             return Ok(Admitted::Done);
         }
-        if let [ticket] = set.tickets()
-            && purpose != Purpose::Add
-            && registration != 0
-        {
-            let request = Request {
-                thread,
-                registration,
-                ticket: Some(ticket.clone()),
-            };
-            if let Some(admitted) = self.in_batch(request).await? {
-                return Ok(admitted);
+        let batched = async {
+            match set.tickets() {
+                [ticket] if purpose == Purpose::Replace && registration != 0 => {
+                    let ticket = Some(ticket.clone());
+                    self.in_batch(Request {
+                        thread,
+                        registration,
+                        ticket,
+                    })
+                    .await
+                }
+                _ => Ok(None),
             }
-        }
-        // Admit with a lock wait of zero, because `evict` does the waiting for older writers.
-        let parameters = admit_parameters(thread, set, registration, 0);
-        let rows = self
-            .call(thread.connection, applicant.procedure(), parameters)
-            .await?;
-        let row = rows.first().ok_or_else(no_row)?;
-        let presented = || -> Result<VerifiedTicket, CallError> {
-            let lock = LockName::from_bytes(&field::<Vec<u8>>(row, 1)?);
-            Ok(VerifiedTicket {
-                lock: lock.map_err(|error| CallError::Server(error.to_string()))?,
-                token: token(field(row, 2)?),
-            })
         };
-        match field::<String>(row, 0)?.as_str() {
-            "ok" => Ok(Admitted::Done),
-            "advanced" => Ok(Admitted::Advanced),
-            "busy" => Ok(Admitted::Busy),
-            "unseeded" => Ok(Admitted::Unseeded),
-            "gone" => Ok(Admitted::Gone),
-            "unknown" => Ok(Admitted::Unknown(Era(field(row, 4)?), presented()?)),
-            "stale" => {
-                let VerifiedTicket {
-                    lock,
-                    token: presented,
-                } = presented()?;
-                Ok(Admitted::Stale {
-                    lock,
-                    presented,
-                    needed: token(field(row, 3)?),
-                })
+        let batched = async { tokio::join!(self.release_kept_below(set), batched).1 };
+        if let Some(admitted) = Box::pin(batched).await? {
+            return Ok(admitted);
+        }
+        let sql = if purpose == Purpose::Add {
+            ADMIT_MORE
+        } else {
+            ADMIT
+        };
+        let mut has_waited = false;
+        loop {
+            // Admit with a lock wait of zero, because `evict` waits for older guarded writes.
+            let parameters = admit_parameters(thread, set, registration, 0);
+            let rows = self.call(thread.connection, sql, parameters).await?;
+            let row = rows.first().ok_or_else(no_row)?;
+            // Earlier versions of the fence lack this column.
+            let awaits_release = field(row, 5).unwrap_or(false);
+            match admitted(row)? {
+                Admitted::Busy if awaits_release => Box::pin(self.await_older(thread, set)).await?,
+                Admitted::Done if has_waited => return Ok(Admitted::Advanced),
+                other => return Ok(other),
             }
-            other => Err(CallError::Server(format!(
-                "the procedure fence.admit returned the unknown status {other:?}; run `gateway \
-                 check`"
-            ))),
+            has_waited = true;
         }
     }
 
@@ -505,6 +499,40 @@ impl Fence for Admin {
         self.call(thread.connection, sql, parameters)
             .await
             .map(drop)
+    }
+}
+
+/// Reads the answer of `fence.admit`.
+fn admitted(row: &Row) -> Result<Admitted, CallError> {
+    let presented = || -> Result<VerifiedTicket, CallError> {
+        let lock = LockName::from_bytes(&field::<Vec<u8>>(row, 1)?);
+        Ok(VerifiedTicket {
+            lock: lock.map_err(|error| CallError::Server(error.to_string()))?,
+            token: token(field(row, 2)?),
+        })
+    };
+    match field::<String>(row, 0)?.as_str() {
+        "ok" => Ok(Admitted::Done),
+        "advanced" => Ok(Admitted::Advanced),
+        "busy" => Ok(Admitted::Busy),
+        "unseeded" => Ok(Admitted::Unseeded),
+        "gone" => Ok(Admitted::Gone),
+        "unknown" => Ok(Admitted::Unknown(Era(field(row, 4)?), presented()?)),
+        "stale" => {
+            let VerifiedTicket {
+                lock,
+                token: presented,
+            } = presented()?;
+            Ok(Admitted::Stale {
+                lock,
+                presented,
+                needed: token(field(row, 3)?),
+            })
+        }
+        other => Err(CallError::Server(format!(
+            "the procedure fence.admit returned the unknown status {other:?}; run `gateway \
+             check`"
+        ))),
     }
 }
 

@@ -1,11 +1,15 @@
 //! Identifies a MariaDB session by its thread in the server, and admits that thread to the fence.
 //! Relays nothing.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, Sleep};
 
-use super::admin::{Applicant, Identity, Purpose, Thread};
+use super::admin::{Applicant, Identity, Purpose, Thread, Watch};
 use crate::admission::session;
 use crate::backend::mysql::wire::messages::{self, Unwelcome};
 use crate::backend::mysql::wire::probe;
@@ -13,12 +17,16 @@ use crate::backend::mysql::wire::response::Dialect;
 use crate::backend::mysql::{Gateway, Mysql};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
+use crate::limits::{DRAIN_LOCK_TIMEOUT, MYSQL_RELEASE_GRACE, MYSQL_UPGRADE_PAUSE};
 use crate::net::stream::Stream;
 use crate::net::upstream::CallError;
 
-/// The sequence numbers of a session's admissions begin above this value. An odd number tells the
-/// fence that the registration may be kept after its transaction: see `fence.is_keepable`.
-const REGISTRATION_BASE: i64 = 1 << 62;
+/// The sequence numbers of a session's admissions begin above this value. Their lowest bits are
+/// flags: see `fence.is_binding` and `fence.retains`.
+const REGISTRATION_BASE: i64 = 3 << 61;
+const FLAGS: i64 = 7;
+const BINDING: i64 = 2;
+const RETAINS: i64 = 4;
 
 /// The fencing state of a client's session in front of MariaDB or MySQL.
 pub(crate) type Session = session::Session<Writer>;
@@ -29,20 +37,29 @@ pub(crate) struct Writer {
     connection: u32,
     /// The gateway's local port for the connection; `None` for a Unix socket.
     port: Option<u16>,
-    /// The server thread that serves this connection; `None` until it is identified.
-    thread: Option<Thread>,
+    /// The server thread that serves this connection, or the reason to refuse its tickets.
+    thread: Result<Thread, Refusal>,
+    identified_at: Instant,
     /// The sequence number of the session's latest request for admission.
     registration: i64,
     /// Whether the fence may hold tickets for this session.
     carries: bool,
-    /// Whether the installed fence supports kept registrations.
-    allows_keeping: bool,
-    /// Whether the admission in progress asks for a registration that may be kept.
-    wants_to_keep: bool,
-    /// The tickets of an ended transaction that are still registered.
-    kept: Option<TicketSet>,
+    /// Whether the installed fence supports binding registrations.
+    can_bind: bool,
+    /// Whether the admission in progress is for one transaction.
+    is_for_transaction: bool,
+    binding: Option<Binding>,
+    /// The result of a release that is still being retried. Dropping it ends the retries.
+    releasing: Option<oneshot::Receiver<()>>,
     /// The task that kills older holders that block this session.
     clearing: Option<JoinHandle<()>>,
+}
+
+/// A binding registration whose admission has succeeded.
+struct Binding {
+    watch: Watch,
+    /// The reason to release the registration, and the time that an open transaction has left.
+    revocation: Option<(Refusal, Pin<Box<Sleep>>)>,
 }
 
 impl Writer {
@@ -50,19 +67,21 @@ impl Writer {
         Writer {
             connection,
             port,
-            thread: None,
+            thread: Err(unidentified()),
+            identified_at: Instant::now(),
             registration: REGISTRATION_BASE,
             carries: false,
-            allows_keeping: false,
-            wants_to_keep: false,
-            kept: None,
+            can_bind: false,
+            is_for_transaction: false,
+            binding: None,
+            releasing: None,
             clearing: None,
         }
     }
 
     /// Returns the session's server thread if the fence may hold tickets for it.
     fn registered(&self) -> Option<Thread> {
-        self.thread.filter(|_| self.carries)
+        self.thread.as_ref().ok().copied().filter(|_| self.carries)
     }
 
     /// Whether `identity` describes this session's connection. The connection was opened before the
@@ -94,19 +113,28 @@ impl Writer {
         gateway: &Gateway,
         set: &TicketSet,
         purpose: Purpose,
+        binds: bool,
     ) -> Result<(), Refusal> {
-        let Some(thread) = self.thread else {
-            return Err(Refusal::Unavailable(
-                "the gateway could not identify this session on the server; connect again".into(),
-            ));
-        };
-        let next_even = (self.registration | 1) + 1;
-        self.registration = next_even + i64::from(self.wants_to_keep);
+        if !binds && !gateway.has_rules() {
+            return Err(Refusal::UNFENCED_CONNECTION);
+        }
+        let thread = self.thread.clone()?;
+        let binds = binds && self.can_bind;
+        let retains = matches!(purpose, Purpose::Add | Purpose::Retain);
+        let flags = i64::from(binds) * BINDING + i64::from(retains) * RETAINS;
+        self.registration = (self.registration | FLAGS) + 1 + flags;
         self.carries = true;
         let applicant = Applicant { thread, purpose };
         gateway
             .admit(&gateway.admin, applicant, set, self.registration)
-            .await
+            .await?;
+        if binds && self.binding.is_none() {
+            self.binding = Some(Binding {
+                watch: gateway.admin.watch(thread),
+                revocation: None,
+            });
+        }
+        Ok(())
     }
 }
 
@@ -114,15 +142,17 @@ impl session::Writer for Writer {
     type Server = Mysql;
 
     async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
-        let purpose = match self.kept.take() {
-            Some(kept) if kept == *set && self.wants_to_keep => Purpose::Reuse,
-            _ => Purpose::Replace,
+        let binds = self.is_for_transaction || gateway.server.fences_connections;
+        self.binding.take_if(|it| !(binds && it.watch.reuse(set)));
+        let purpose = match self.binding {
+            Some(_) => Purpose::Reuse,
+            None => Purpose::Replace,
         };
-        self.admit(gateway, set, purpose).await
+        self.admit(gateway, set, purpose, binds).await
     }
 
     async fn release(&mut self, gateway: &Gateway) -> Result<(), CallError> {
-        self.kept = None;
+        self.binding = None;
         if let Some(thread) = self.registered() {
             let admin = &gateway.admin;
             admin.unregister(thread, self.registration, false).await?;
@@ -150,25 +180,81 @@ impl Session {
         self.writer.carries
     }
 
-    /// Like [`Session::show`], but reuses a kept registration of the same tickets, and allows
-    /// [`Session::keep`] afterwards.
-    pub(crate) async fn show_to_keep(&mut self, text: &str) -> Result<(), Refusal> {
-        self.writer.wants_to_keep = self.writer.allows_keeping;
+    pub(crate) fn can_bind(&self) -> bool {
+        self.writer.can_bind
+    }
+
+    /// Whether a successor waits for this session's release, or ends its connection.
+    pub(crate) fn is_bound(&self) -> bool {
+        self.writer.binding.is_some()
+    }
+
+    /// Like [`Session::show`], for tickets that fence a whole transaction.
+    pub(crate) async fn show_for_transaction(&mut self, text: &str) -> Result<(), Refusal> {
+        self.writer.is_for_transaction = true;
         let presented = self.show(text).await;
-        self.writer.wants_to_keep = false;
+        self.writer.is_for_transaction = false;
         presented
     }
 
-    /// Whether the registration of the current tickets may stay after their transaction.
-    pub(crate) fn is_keepable(&self) -> bool {
-        self.writer.registration % 2 == 1 && !self.set.is_empty()
+    /// Ends the session's tickets, and leaves their registration in the fence, unless it cannot be
+    /// reused. Returns whether it did. The caller must then forward no statement that uses a table
+    /// until it has presented tickets or unregistered.
+    pub(crate) fn keep(&mut self) -> bool {
+        let registration = self.writer.registration;
+        let Some(binding) = self
+            .writer
+            .binding
+            .as_ref()
+            .filter(|_| registration & RETAINS == 0)
+        else {
+            return false;
+        };
+        binding
+            .watch
+            .keep(std::mem::take(&mut self.set), registration);
+        self.carries_nothing();
+        true
     }
 
-    /// Ends the session's tickets, and leaves their registration in the fence. The caller must
-    /// forward no statement that uses a table until it has presented tickets or unregistered.
-    pub(crate) fn keep(&mut self) {
-        self.writer.kept = Some(std::mem::take(&mut self.set));
+    /// Releases the binding registration of a session that is idle and has no uncommitted work.
+    /// Returns `false` if that takes too long, and continues in the background.
+    pub(crate) async fn unbind(&mut self) -> bool {
         self.carries_nothing();
+        self.writer.binding = None;
+        let Some(thread) = self.writer.registered() else {
+            return true;
+        };
+        self.writer.carries = false;
+        let (gateway, registration) = (Arc::clone(&self.gateway), self.writer.registration);
+        let (done, released) = oneshot::channel();
+        tokio::spawn(async move {
+            while !gateway.admin.try_release(thread, registration).await && !done.is_closed() {}
+            // The session may have ended.
+            let _ = done.send(());
+        });
+        let released = self.writer.releasing.insert(released);
+        tokio::time::timeout(MYSQL_RELEASE_GRACE, released).await == Ok(Ok(()))
+    }
+
+    /// Is ready while the session must give its registration up. A session that `is_working` first
+    /// gets some time to commit.
+    pub(crate) fn poll_revocation(&mut self, cx: &mut Context<'_>, is_working: bool) -> Poll<()> {
+        let Some(Binding { watch, revocation }) = &mut self.writer.binding else {
+            return Poll::Pending;
+        };
+        if revocation.is_none() {
+            let reason = ready!(watch.poll_notice(cx));
+            *revocation = Some((reason, Box::pin(tokio::time::sleep(DRAIN_LOCK_TIMEOUT))));
+        }
+        match revocation {
+            Some((_, grace)) if is_working => grace.as_mut().poll(cx),
+            _ => Poll::Ready(()),
+        }
+    }
+
+    pub(crate) fn take_revocation(&mut self) -> Option<Refusal> {
+        Some(self.writer.binding.as_mut()?.revocation.take()?.0)
     }
 
     /// Whether the open transaction has written, which locks the session's row in the fence so that
@@ -180,18 +266,20 @@ impl Session {
         }
     }
 
-    /// Adds tickets to a transaction that has already written. If this fails, the transaction keeps
-    /// its earlier tickets.
-    pub(crate) async fn add(&mut self, text: &str) -> Result<(), Refusal> {
+    /// Admits tickets beside the session's earlier ones, which stay even if this fails.
+    pub(crate) async fn extend(&mut self, text: &str, purpose: Purpose) -> Result<(), Refusal> {
         let set = self.gateway.tickets.read(text).await?;
         let is_kept = |old| set.tickets().contains(old);
-        if !self.set.tickets().iter().all(is_kept) {
+        if purpose == Purpose::Add && !self.set.tickets().iter().all(is_kept) {
             return Err(messages::AFTER_WRITE);
         }
-        self.writer.admit(&self.gateway, &set, Purpose::Add).await?;
+        self.writer
+            .admit(&self.gateway, &set, purpose, true)
+            .await?;
         self.client.carries(&set);
         text.clone_into(&mut self.carried);
-        self.set = set;
+        let earlier = std::mem::replace(&mut self.set, set);
+        self.note_local(&earlier);
         Ok(())
     }
 
@@ -227,6 +315,27 @@ impl Session {
         }));
     }
 
+    /// Decides whether a session that has just logged in is served. Without guard rules, the fence
+    /// is not asked until the session presents a ticket.
+    pub(crate) async fn welcome(
+        &mut self,
+        server: &mut Stream,
+        dialect: Dialect,
+    ) -> Result<(), Unwelcome> {
+        (self.writer.thread, self.writer.can_bind) = (Err(unidentified()), false);
+        match self.gateway.has_rules() {
+            true => self.identify(server, dialect).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Whether [`Session::identify`] should precede the next admission.
+    pub(crate) fn needs_identity(&self) -> bool {
+        let writer = &self.writer;
+        let may_be_upgraded = || writer.identified_at.elapsed() >= MYSQL_UPGRADE_PAUSE;
+        !writer.can_bind && !writer.carries && (writer.thread.is_err() || may_be_upgraded())
+    }
+
     /// Identifies this session's server thread, and checks that its account may be served. Asks on
     /// the session's own connection too, because on another server the same connection number may
     /// belong to another client.
@@ -235,10 +344,25 @@ impl Session {
         server: &mut Stream,
         dialect: Dialect,
     ) -> Result<(), Unwelcome> {
+        let identity = self.identity(server, dialect).await;
+        self.writer.identified_at = Instant::now();
+        self.writer.can_bind = identity.as_ref().is_ok_and(|it| it.binds);
+        self.writer.thread = match &identity {
+            Ok(identity) => Ok(identity.thread),
+            Err(Unwelcome::Refusal(refusal)) => Err(refusal.clone()),
+            Err(_) => Err(messages::OF_SUPERUSER),
+        };
+        identity.map(drop)
+    }
+
+    async fn identity(
+        &mut self,
+        server: &mut Stream,
+        dialect: Dialect,
+    ) -> Result<Identity, Unwelcome> {
         let Session {
             gateway, writer, ..
         } = self;
-        writer.thread = None;
         let identity = gateway.admin.identify(u64::from(writer.connection)).await;
         let identity = identity.map_err(|error| Unwelcome::Refusal(error.into()))?;
         let identity = match identity {
@@ -255,11 +379,24 @@ impl Session {
         if identity.user.as_ref() == Some(&gateway.server.own_account) {
             return Err(Unwelcome::OwnAccount);
         }
-        if let Some(rights) = identity.excess.filter(|_| !gateway.server.allow_superusers) {
+        if let Some(rights) = identity
+            .excess
+            .clone()
+            .filter(|_| !gateway.server.allow_superusers)
+        {
             return Err(Unwelcome::Superuser(rights));
         }
-        writer.thread = Some(identity.thread);
-        writer.allows_keeping = identity.allows_keeping;
-        Ok(())
+        if !identity.binds && !gateway.has_rules() {
+            let reason = "the installed fence is too old to work without guard rules; run \
+                          `gateway install`";
+            return Err(Unwelcome::Refusal(Refusal::Unavailable(reason.into())));
+        }
+        Ok(identity)
     }
+}
+
+fn unidentified() -> Refusal {
+    Refusal::Unavailable(
+        "the gateway could not identify this session on the server; connect again".into(),
+    )
 }

@@ -2,14 +2,16 @@
 //! goes to the server only when the previous answer is complete, so a session that presents a
 //! ticket is idle by construction. Pipelined commands wait in the client's buffer. No I/O.
 
-use super::keeping::{Command, Keeping};
+mod commands;
+
+use super::keeping::Keeping;
+use super::loss::Loss;
+use super::scope::Scope;
 use super::tenants::Tenants;
-use super::transaction::{Duty, Effect, Transaction};
-use crate::backend::mysql::wire::command::{
-    CHANGE_USER, LAST_PREPARED, Look, PREPARE, Prepared, Special, look, query,
-};
+use super::transaction::{Duty, Transaction};
+use crate::backend::mysql::wire::command::{Prepared, Special};
 use crate::backend::mysql::wire::messages::{Fenced, Refused};
-use crate::backend::mysql::wire::packet::{self, Fields, HEADER_BYTES, Header, PAYLOAD_MAX};
+use crate::backend::mysql::wire::packet::{self, HEADER_BYTES, Header, PAYLOAD_MAX};
 use crate::backend::mysql::wire::response::{
     self, Dialect, LOOK_BYTES, Response, Taken, Violation,
 };
@@ -74,12 +76,16 @@ pub(crate) struct Dialog {
     pub(crate) dialect: Dialect,
     pub(crate) transaction: Transaction,
     pub(crate) keeping: Keeping,
+    pub(crate) loss: Option<Loss>,
+    pub(crate) scope: Scope,
     pub(crate) prepared: Prepared,
     pub(crate) tenants: Tenants,
     /// The reason to refuse the command that waits for the gateway, whose task has failed.
     pub(crate) objection: Option<Refused>,
     /// The name of the gateway's own account, to which no client may switch by a change of user.
     pub(crate) own_account: Option<String>,
+    /// Whether neither a guard rule nor a ticket stands against XA transactions.
+    pub(crate) allows_xa: bool,
     turn: Turn,
     special: Option<Special>,
     /// The tickets of the command in flight, if their admission need not wait for its answer.
@@ -112,7 +118,7 @@ impl Dialog {
             from_client: Side::new(client_ahead),
             from_server: Side::new(server_ahead),
             dialect,
-            own_account: None,
+            own_account: None, allows_xa: false,
             turn: Turn::Client,
             special: None,
             early: None,
@@ -130,6 +136,8 @@ impl Dialog {
             prepared: Prepared::default(),
             tenants: Tenants::default(),
             objection: None,
+            loss: None,
+            scope: Scope::default(),
         }
     }
 
@@ -290,142 +298,6 @@ impl Dialog {
         }
     }
 
-    /// Handles a command's first packet. Returns `false` if more bytes are needed, or the gateway
-    /// must act first.
-    fn command(&mut self, header: Header) -> bool {
-        let rest = self.from_client.buffer.rest();
-        let wanted = header.payload.min(STATEMENT_LOOK_BYTES);
-        let code = rest.get(HEADER_BYTES).copied();
-        let needed = match code {
-            Some(PREPARE | CHANGE_USER | 0x02 | 0x03) => wanted,
-            _ => wanted.min(1 + LAST_PREPARED.len()),
-        };
-        let Some(payload) = rest.get(HEADER_BYTES..HEADER_BYTES + needed) else {
-            return false;
-        };
-        let own = self.own_account.as_deref().map(str::as_bytes);
-        let looked = match payload {
-            [CHANGE_USER, login @ ..] if own.is_some() && Fields(login).text() == own => {
-                Look::Refuse(Refused::OwnAccount)
-            }
-            [code, id @ ..] if self.last_is_refused && id == LAST_PREPARED => match code {
-                // The server does not answer COM_STMT_SEND_LONG_DATA and COM_STMT_CLOSE.
-                0x18 | 0x19 => {
-                    self.drop(header);
-                    return true;
-                }
-                // These commands use a prepared statement: execute, reset, fetch, and bulk execute.
-                0x17 | 0x1a | 0x1c | 0xfa => Look::Refuse(Refused::NotPrepared),
-                _ => look(payload, self.dialect),
-            },
-            _ => look(payload, self.dialect),
-        };
-        let is_whole = header.payload == payload.len();
-        let command = Command {
-            payload,
-            is_whole,
-            dialect: self.dialect,
-        };
-        let effects = || self.prepared.effects(payload, is_whole, self.dialect);
-        let tenant = self.tenants.unguarded_in(payload, self.dialect);
-        let tenant = tenant.filter(|_| effects().any(Effect::may_write));
-        let objection = self.objection.take().or(tenant.map(Refused::Unguarded));
-        let looked = match (looked, objection) {
-            (_, Some(why)) => Look::Refuse(why),
-            (looked @ Look::Pass(Some(_), _), None) => {
-                let duty = self
-                    .keeping
-                    .duty_before(command, effects(), &self.transaction);
-                if let Some(duty) = duty.or_else(|| self.transaction.duty_before(effects())) {
-                    self.turn = Turn::Gateway(duty);
-                    return false;
-                }
-                match self.transaction.send(effects()) {
-                    true => looked,
-                    false => Look::Refuse(Refused::PastTransaction),
-                }
-            }
-            (looked, None) => looked,
-        };
-        if code == Some(PREPARE) {
-            self.last_is_refused = matches!(looked, Look::Refuse(_));
-        }
-        match looked {
-            Look::Refuse(why) => {
-                self.refused = Some(why);
-                self.drop(header);
-            }
-            Look::Pass(response, special) => {
-                if response.is_some()
-                    && self
-                        .keeping
-                        .sent(command, special.as_ref(), &self.transaction)
-                    && let Some(Special::ShowForTransaction(tickets)) = &special
-                {
-                    self.early = Some(tickets.clone());
-                }
-                self.special = special;
-                self.prepared.sent(payload, is_whole);
-                self.tenants.sent(payload, self.dialect);
-                if let Some(response) = response {
-                    self.turn = Turn::Server(response);
-                    if self.keeping.is_begin_deferred {
-                        self.overwrite_with_begin(header);
-                    }
-                }
-                self.from_client.pass(header);
-            }
-        }
-        true
-    }
-
-    /// Turns a repeated presentation into the deferred `BEGIN`, padded with spaces. The name of the
-    /// ticket variable alone is longer than that statement.
-    fn overwrite_with_begin(&mut self, header: Header) {
-        let begin = query("start transaction", self.dialect).into_iter();
-        let packet = self.from_client.buffer.rest_mut();
-        let payload = packet.iter_mut().skip(HEADER_BYTES).take(header.payload);
-        for (byte, new) in payload.zip(begin.chain(std::iter::repeat(b' '))) {
-            *byte = new;
-        }
-    }
-
-    /// Begins to discard the packets of a refused command.
-    fn drop(&mut self, header: Header) {
-        self.dropping = Some(header.total());
-        self.dropped_at = header.sequence;
-        self.from_client.continued = header.is_continued();
-    }
-
-    /// Discards a refused command. Returns `true` once all of its packets are gone.
-    fn drop_on(&mut self) -> bool {
-        if !self.from_client.buffer.all_sent() {
-            // Before the refused command is discarded, any earlier command that needs no answer
-            // must be forwarded.
-            return false;
-        }
-        while let Some(left) = self.dropping {
-            let here = left.min(self.from_client.buffer.filled().len());
-            self.from_client.buffer.consume(here);
-            self.dropping = Some(left - here);
-            if here < left {
-                return false;
-            }
-            if !self.from_client.continued {
-                self.dropping = None;
-                return true;
-            }
-            let Some(header) = packet::header(self.from_client.buffer.filled()) else {
-                self.dropping = Some(0);
-                return false;
-            };
-            self.dropping = Some(header.total());
-            self.dropped_at = header.sequence;
-            self.from_client.continued = header.is_continued();
-        }
-        true
-    }
-
     fn scan_server(&mut self) -> Result<(), Violation> {
         while self.held.is_none() {
             let rest = self.from_server.buffer.rest();
@@ -491,12 +363,18 @@ impl Dialog {
                 Taken::Ask => Turn::Login,
                 _ => Turn::Server(response),
             };
-            if matches!(taken, Taken::Done(Some(_))) && self.transaction.is_unreported() {
+            if matches!(taken, Taken::Done(Some(_))) && self.hides_transaction() {
                 response::report_transaction(self.from_server.buffer.rest_mut());
             }
             self.from_server.pass(header);
         }
         Ok(())
+    }
+
+    /// Whether the client has a transaction to end, of which the server may not know.
+    fn hides_transaction(&self) -> bool {
+        let awaits_rollback = |loss: &Loss| loss.awaits_rollback(&self.transaction);
+        self.transaction.is_unreported() || self.loss.as_ref().is_some_and(awaits_rollback)
     }
 
     /// Records the last packet of an answer, and returns the party that acts next.
@@ -505,6 +383,14 @@ impl Dialog {
         let duty = match last {
             Taken::Done(Some(status)) => {
                 self.keeping.succeeded(status);
+                if self.transaction.rolls_back_to_savepoint() {
+                    self.loss.take_if(|loss| loss.ends_at_savepoint());
+                }
+                if let Some(loss) = &mut self.loss
+                    && status & response::IN_TRANSACTION != 0
+                {
+                    loss.begun();
+                }
                 self.transaction.succeeded(status).then_some(Duty::Release)
             }
             Taken::Failed => self

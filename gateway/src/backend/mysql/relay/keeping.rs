@@ -4,11 +4,11 @@
 //! transaction. The fence would accept any write under it. So until tickets are presented again,
 //! only commands that certainly use no table are forwarded; all others wait for a release.
 //!
-//! Presenting the same tickets takes one round trip, in which the fence confirms that they are
-//! current. `BEGIN` shares that trip: the gateway answers it, and later sends it in place of the
-//! `SET`, whose variable has that value already. The server never has two commands in flight.
+//! Presenting the same tickets again shares one round trip with `BEGIN`: the gateway answers that,
+//! and later sends it in place of the `SET`, whose variable has that value already. The server
+//! never has two commands in flight.
 
-use super::transaction::{Duty, Effect, Tickets, Transaction};
+use super::transaction::{Duty, Tickets, Transaction};
 use crate::backend::mysql::wire::command::{Special, is_plain_begin, uses_no_table};
 use crate::backend::mysql::wire::response::{Dialect, IN_TRANSACTION, SETTINGS};
 
@@ -22,8 +22,8 @@ pub(crate) struct Command<'a> {
 
 #[derive(Debug, Default)]
 pub(crate) struct Keeping {
-    /// Whether the fence knows the current tickets' registration as one that may be kept.
-    pub(crate) is_keepable: bool,
+    /// The tickets of the session's last transaction that had any.
+    last_tickets: String,
     /// Whether the session has used tables since its last tickets expired; `None` before that.
     did_other_work: Option<bool>,
     /// Whether the client has an answer to a `BEGIN` that the server has not executed yet.
@@ -35,22 +35,19 @@ pub(crate) struct Keeping {
 }
 
 impl Keeping {
-    /// Whether the next registration should be kept. If a session alternates fenced and other work,
-    /// keeping would only make that work wait for the release.
-    pub(crate) fn is_worthwhile(&self) -> bool {
-        self.did_other_work != Some(true)
+    /// Records the end of a transaction, and returns whether its tickets are worth keeping. If a
+    /// session alternates fenced and other work, keeping would only make that work wait for the
+    /// release. If its locks are contended, successors in other gateways would wait for a poll.
+    pub(crate) fn tickets_expired(&mut self, tickets: &str, is_contended: bool) -> bool {
+        let is_repeated = self.last_tickets == tickets;
+        tickets.clone_into(&mut self.last_tickets);
+        self.did_other_work.replace(false) != Some(true) && (is_repeated || !is_contended)
     }
 
-    /// Records the end of a transaction with tickets.
-    pub(crate) fn tickets_expired(&mut self) {
-        self.did_other_work = Some(false);
-    }
-
-    /// Returns the task that must precede a command with these statements.
+    /// Returns the task that must precede a command.
     pub(crate) fn duty_before(
         &self,
         command: Command<'_>,
-        mut effects: impl Iterator<Item = Effect>,
         transaction: &Transaction,
     ) -> Option<Duty> {
         match transaction.tickets {
@@ -63,11 +60,6 @@ impl Keeping {
             Tickets::Kept => {
                 is_plain_begin(command.payload, command.dialect).then_some(Duty::DeferBegin)
             }
-            // The server does not report who holds table locks, so a successor would take a paused
-            // holder for a connection that only keeps its registration.
-            Tickets::Valid if self.is_keepable => effects
-                .any(|effect| effect == Effect::LockTables)
-                .then_some(Duty::StopKeeping),
             _ => None,
         }
     }
@@ -111,7 +103,7 @@ impl Keeping {
 }
 
 impl Command<'_> {
-    fn may_use_table(self) -> bool {
+    pub(super) fn may_use_table(self) -> bool {
         !uses_no_table(self.payload, self.is_whole, self.dialect)
     }
 }

@@ -1,68 +1,54 @@
-//! Admits a session's tickets for one transaction, and keeps or releases their registration when
-//! the transaction has ended.
-
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
-
-use tokio::time::Instant;
+//! Admits the tickets that a session presents, for one transaction or for the connection, and
+//! records their loss if they are refused.
 
 use super::Relay;
+use super::loss::{Cause, Loss, Span};
 use super::transaction::{Isolation, Tickets};
-use crate::backend::mysql::wire::messages::{self, Refused};
-use crate::backend::mysql::wire::probe;
+use crate::backend::mysql::fence::admin::Purpose;
+use crate::backend::mysql::wire::{messages, probe};
 use crate::fence::refusal::Refusal;
-use crate::limits::{EVICT_WAIT_SECONDS, MYSQL_KEEP_TIME};
 use crate::net::legs::End;
 
 impl Relay {
+    /// Replaces the session's own tickets.
+    pub(super) async fn show_for_connection(&mut self, tickets: &str) -> Result<(), Refusal> {
+        let outcome = if self.dialog.transaction.has_begun() {
+            Err(Refusal::Misplaced(
+                "a transaction is open; use SET @fence_transaction_ticket within one",
+            ))
+        } else {
+            self.forget_transaction_tickets();
+            self.dialog.loss = None;
+            self.identify_for(tickets).await;
+            self.session.show(tickets).await
+        };
+        if outcome.is_err() && !tickets.is_empty() {
+            self.lose_own_tickets();
+        }
+        outcome
+    }
+
     /// Replaces the session's own tickets by these, until the current or next transaction ends.
     pub(super) async fn show_for_transaction(
         &mut self,
         tickets: &str,
     ) -> Result<Result<(), Refusal>, End> {
-        let used_at = self.dialog.transaction.used_at();
-        let is_carried = self.session.carried == tickets;
-        if is_carried && !tickets.is_empty() && self.dialog.transaction.tickets == Tickets::Expired
-        {
-            // The fence still has these tickets, and table locks may block a new admission.
-            self.dialog.transaction.tickets = Tickets::Valid;
-            return Ok(Ok(()));
-        }
-        if is_carried && used_at.is_some() {
-            return Ok(Ok(()));
-        }
-        let sees_latest_commits = match used_at {
-            None | Some(Isolation::ReadCommitted) => true,
-            Some(Isolation::MayKeepSnapshot) => false,
-            Some(Isolation::OfSession) => {
-                let asked = probe::reads_committed(&mut self.legs.server, self.dialog.dialect);
-                asked.await.map_err(End::ServerBroke)?
+        let had_tickets = self.has_transaction_tickets();
+        let outcome = self.admit_for_transaction(tickets).await?;
+        match &outcome {
+            Ok(()) => {
+                self.dialog.loss = None;
+                self.dialog.transaction.forget_marker();
+                if !had_tickets && self.has_transaction_tickets() {
+                    self.session.gateway.telemetry.count_fenced_transaction();
+                }
             }
-        };
-        if !sees_latest_commits {
-            return Ok(Err(messages::AFTER_SNAPSHOT));
+            Err(Refusal::Stale { .. }) => self.lose(Cause::Refused),
+            // The transaction continues under its earlier tickets, or has asked for none.
+            Err(_) if had_tickets && self.has_transaction_tickets() || tickets.is_empty() => {}
+            Err(_) => self.lose(Cause::Refused),
         }
-        let is_writing = match used_at {
-            Some(_) => self.session.is_writing().await,
-            None => Ok(false),
-        };
-        let own = self.session.carried.clone();
-        let has_own = !self.suspended.as_ref().unwrap_or(&own).is_empty();
-        let locks_tables = self.dialog.transaction.locks_tables();
-        let keeps = self.dialog.keeping.is_worthwhile() && !has_own && !locks_tables;
-        let presented = match is_writing {
-            Ok(false) if keeps => self.session.show_to_keep(tickets).await,
-            Ok(false) => self.session.show(tickets).await,
-            Ok(true) => self.session.add(tickets).await,
-            Err(refusal) => return Ok(Err(refusal)),
-        };
-        self.suspended.get_or_insert(own);
-        self.dialog.keeping.is_keepable = self.session.is_keepable();
-        match has_own || self.session.carries() {
-            true => self.dialog.transaction.tickets = Tickets::Valid,
-            false => self.forget_transaction_tickets(),
-        }
-        Ok(presented)
+        Ok(outcome)
     }
 
     /// Admits tickets while the server answers the command that presents them.
@@ -72,80 +58,91 @@ impl Relay {
         Ok(())
     }
 
-    /// Registers the transaction's tickets again, as ones that will not be kept.
-    pub(super) async fn stop_keeping(&mut self) -> Result<(), Refused> {
-        self.dialog.keeping.is_keepable = false;
-        let tickets = self.session.carried.clone();
-        self.session.show(&tickets).await.map_err(Refused::Tickets)
+    pub(super) fn has_transaction_tickets(&self) -> bool {
+        self.dialog.transaction.tickets == Tickets::Valid && !self.session.set.is_empty()
     }
 
-    /// Keeps the registration of expired tickets if the session holds no locks. Releases any other
-    /// registration whose transaction has ended.
-    pub(super) async fn keep_or_release(&mut self) {
-        let transaction = &mut self.dialog.transaction;
-        if transaction.tickets == Tickets::Expired {
-            self.dialog.keeping.tickets_expired();
-            let may_hold_locks = transaction.locks_tables() || transaction.used_at().is_some();
-            if self.session.is_keepable() && !may_hold_locks {
-                self.session.keep();
-                transaction.tickets = Tickets::Kept;
-                self.kept_until = Some(Box::pin(tokio::time::sleep(MYSQL_KEEP_TIME)));
-                return;
-            }
-        }
-        self.release().await;
-    }
-
-    /// Becomes ready once, when a registration has been kept for [`MYSQL_KEEP_TIME`].
-    pub(super) fn poll_keep_time(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let (Tickets::Kept, Some(timer)) = (self.dialog.transaction.tickets, &mut self.kept_until)
-        else {
-            return Poll::Pending;
+    /// Records the loss of the transaction's tickets.
+    pub(super) fn lose(&mut self, cause: Cause) {
+        let span = match self.dialog.transaction.has_begun() {
+            true => Span::Open,
+            false => Span::Next,
         };
-        ready!(timer.as_mut().poll(cx));
-        self.kept_until = None;
-        Poll::Ready(())
+        self.dialog.loss.get_or_insert(Loss::new(cause, span));
     }
 
-    /// Releases expired or kept tickets for a waiting command, or returns that command's refusal.
-    pub(super) async fn release_for_command(&mut self) -> Result<(), Refused> {
-        // A successor that waits for older writers has locked the kept registrations too. An
-        // attempt waits for a second, so these outlast the successor's wait.
-        let deadline = Instant::now() + Duration::from_secs(u64::from(EVICT_WAIT_SECONDS) + 1);
-        for _ in 0..=EVICT_WAIT_SECONDS {
-            self.release().await;
-            if self.dialog.transaction.tickets != Tickets::Kept || Instant::now() >= deadline {
-                break;
-            }
+    /// Records that the session's own tickets were refused.
+    pub(super) fn lose_own_tickets(&mut self) {
+        if self.session.gateway.server.fences_connections {
+            self.dialog.loss = Some(Loss::new(Cause::Refused, Span::Connection));
         }
-        let transaction = &self.dialog.transaction;
-        match transaction.tickets {
-            Tickets::Expired if transaction.locks_tables() => Err(Refused::UnderTableLocks),
-            Tickets::Expired | Tickets::Kept => Err(Refused::NotReleased),
-            Tickets::None | Tickets::Valid => Ok(()),
-        }
-    }
-
-    /// Replaces expired or kept tickets by the session's own. If the fence cannot be changed, their
-    /// state stays, and the next command that may write tries again.
-    pub(super) async fn release(&mut self) {
-        let own = self.suspended.as_deref().unwrap_or_default();
-        let is_carried = match self.dialog.transaction.tickets {
-            Tickets::None | Tickets::Valid => return,
-            Tickets::Expired => self.session.carried == own && !self.session.is_unsettled(),
-            Tickets::Kept => false,
-        };
-        if !is_carried && let Err(refusal) = self.session.show(own).await {
-            self.session.client.refused(&refusal, "");
-            if self.session.is_unsettled() {
-                return;
-            }
-        }
-        self.forget_transaction_tickets();
     }
 
     pub(super) fn forget_transaction_tickets(&mut self) {
         self.suspended = None;
         self.dialog.transaction.tickets = Tickets::None;
+    }
+
+    async fn admit_for_transaction(&mut self, tickets: &str) -> Result<Result<(), Refusal>, End> {
+        self.identify_for(tickets).await;
+        let transaction = &self.dialog.transaction;
+        let (state, used_at) = (transaction.tickets, transaction.used_at());
+        let is_bound = self.session.is_bound();
+        let is_continued = state == Tickets::Valid && transaction.is_open();
+        let is_carried = self.session.carried == tickets;
+        if is_carried && !tickets.is_empty() && state == Tickets::Expired {
+            // The fence still has these tickets, and table locks may block a new admission.
+            self.dialog.transaction.tickets = Tickets::Valid;
+            return Ok(Ok(()));
+        }
+        let is_settled = is_bound || tickets.is_empty() || !self.session.can_bind();
+        if is_carried && is_settled && (used_at.is_some() || is_bound && is_continued) {
+            return Ok(Ok(()));
+        }
+        if !is_carried && !self.sees_latest_commits(used_at).await? {
+            return Ok(Err(messages::AFTER_SNAPSHOT));
+        }
+        let is_writing = match used_at {
+            Some(_) => self.session.is_writing().await,
+            None => Ok(false),
+        };
+        let own = self.session.carried.clone();
+        let has_own = !self.suspended.as_ref().unwrap_or(&own).is_empty();
+        // Work that was done under earlier tickets stays fenced by them.
+        let continues = is_continued || state == Tickets::None;
+        let retains = is_bound && continues && (used_at.is_some() || !tickets.is_empty());
+        let presented = match is_writing {
+            Ok(true) => self.session.extend(tickets, Purpose::Add).await,
+            Ok(false) if retains => self.session.extend(tickets, Purpose::Retain).await,
+            Ok(false) => self.session.show_for_transaction(tickets).await,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        self.suspended.get_or_insert(own);
+        match has_own || self.session.carries() {
+            true => self.dialog.transaction.tickets = Tickets::Valid,
+            false => self.forget_transaction_tickets(),
+        }
+        Ok(presented)
+    }
+
+    async fn sees_latest_commits(&mut self, used_at: Option<Isolation>) -> Result<bool, End> {
+        match used_at {
+            None | Some(Isolation::ReadCommitted) => Ok(true),
+            Some(Isolation::MayKeepSnapshot) => Ok(false),
+            Some(Isolation::OfSession) => {
+                let asked = probe::reads_committed(&mut self.legs.server, self.dialog.dialect);
+                asked.await.map_err(End::ServerBroke)
+            }
+        }
+    }
+
+    /// Identifies the session if its login did not, or the fence may have been upgraded since.
+    async fn identify_for(&mut self, tickets: &str) {
+        if !tickets.is_empty() && self.session.needs_identity() {
+            let (server, dialect) = (&mut self.legs.server, self.dialog.dialect);
+            // The admission reports a failure.
+            let _ = Box::pin(self.session.identify(server, dialect)).await;
+            self.dialog.scope.is_due = self.session.can_bind();
+        }
     }
 }

@@ -6,8 +6,8 @@
 //!
 //! With autocommit off, the server reports a transaction only once a table was used, and drivers
 //! skip `COMMIT` and `ROLLBACK` until then. So the gateway reports an open transaction from the
-//! presentation on. It sends `START TRANSACTION` only before a statement whose effect it cannot
-//! predict, because that would forbid `SET TRANSACTION`, and drop savepoints and table locks.
+//! presentation on. Before a statement whose effect it cannot predict, it sets a savepoint as a
+//! marker. `START TRANSACTION` would forbid `SET TRANSACTION`, and drop savepoints and table locks.
 
 use crate::backend::mysql::wire::response::{AUTOCOMMIT, IN_TRANSACTION};
 
@@ -17,6 +17,8 @@ pub(crate) enum Effect {
     /// The statement reads no table and is not a transaction by itself: a plain `SET`, a ping.
     Neutral,
     Savepoint,
+    ReleaseSavepoint,
+    RollbackTo,
     /// The statement switches autocommit on, which commits, or off.
     Autocommit(bool),
     Isolation(Isolation),
@@ -26,8 +28,8 @@ pub(crate) enum Effect {
     },
     LockTables,
     UnlockTables,
-    /// The statement ends the transaction: `COMMIT` or `ROLLBACK`.
-    End,
+    Commit,
+    Rollback,
     /// The statement commits the transaction implicitly, as most DDL does.
     Commits,
     /// The statement is a query, which cannot commit an open transaction.
@@ -89,13 +91,27 @@ pub(crate) enum Duty {
     Release,
     /// Removes expired or kept tickets for a command that waits, and must be refused if that fails.
     ReleaseOrRefuse,
-    /// Opens the transaction in the server: for a deferred `BEGIN`, or so that the server's status
-    /// shows the end of the tickets' transaction.
+    /// Sends a deferred `BEGIN` to the server.
     Begin,
     /// Answers the client's `BEGIN`, which reaches the server with the next command.
     DeferBegin,
-    /// Registers the transaction's tickets again, as ones that will not be kept.
-    StopKeeping,
+    SetMarker,
+    CheckMarker,
+    /// Gives the registration up for a successor.
+    Yield,
+    /// Rolls back a transaction that has lost its tickets.
+    Abandon,
+    SetScope,
+}
+
+/// The state of the savepoint that shows whether a command has ended an unreported transaction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Marker {
+    #[default]
+    None,
+    Set,
+    /// The command is over. The check waits until it matters, because it clears the warnings.
+    Unchecked,
 }
 
 /// The state of a session's transaction between two commands, or as predicted for the end of a
@@ -107,7 +123,6 @@ struct State {
     /// The open transaction may have read or written a table.
     used: bool,
     isolation: Isolation,
-    has_savepoint: bool,
     locks_tables: bool,
 }
 
@@ -126,6 +141,7 @@ struct Command {
     chains: bool,
     /// The command has written with autocommit off, which opens a transaction for most tables.
     may_have_opened: bool,
+    rolls_back_to_savepoint: bool,
     /// The command's last word on the next transaction's isolation level.
     level: Level,
 }
@@ -145,6 +161,11 @@ pub(crate) struct Transaction {
     command: Command,
     /// Whether the last error has ended the transaction, unless the server reports an open one.
     may_have_ended: bool,
+    /// Whether the last error may have made the server roll back unasked.
+    pub(crate) may_be_victim: bool,
+    /// Whether a transaction has ended since this flag was last cleared.
+    pub(crate) has_ended: bool,
+    marker: Marker,
     pub(crate) tickets: Tickets,
     pub(crate) is_mariadb: bool,
 }
@@ -165,6 +186,15 @@ impl Transaction {
         self.state.open
     }
 
+    pub(crate) fn autocommits(&self) -> bool {
+        self.state.autocommit
+    }
+
+    /// Whether the command in flight rolls back to a savepoint.
+    pub(crate) fn rolls_back_to_savepoint(&self) -> bool {
+        self.command.rolls_back_to_savepoint
+    }
+
     pub(crate) fn locks_tables(&self) -> bool {
         self.state.locks_tables
     }
@@ -176,11 +206,7 @@ impl Transaction {
 
     /// Returns the task that must precede a command with these statements.
     pub(crate) fn duty_before(&self, mut effects: impl Iterator<Item = Effect>) -> Option<Duty> {
-        let State {
-            has_savepoint,
-            locks_tables,
-            ..
-        } = self.state;
+        let locks_tables = self.state.locks_tables;
         if self.tickets == Tickets::Expired {
             // A query can write through a stored function. Under `LOCK TABLES` it still comes from
             // the holder, and refusing it would refuse all reads of the locked tables.
@@ -191,17 +217,51 @@ impl Transaction {
             };
             return effects.any(may_write).then_some(Duty::ReleaseOrRefuse);
         }
-        let may_begin = self.is_unreported() && !has_savepoint && !locks_tables;
-        if !may_begin {
+        if !self.is_unreported() {
             return None;
         }
-        let decides = |effect: &Effect| {
-            matches!(
-                effect,
-                Effect::Other | Effect::Begin { .. } | Effect::LockTables | Effect::Isolation(_)
-            )
-        };
-        (effects.find(decides) == Some(Effect::Other)).then_some(Duty::Begin)
+        match self.marker {
+            Marker::None => effects
+                .any(|effect| matches!(effect, Effect::Other | Effect::HiddenIsolation))
+                .then_some(Duty::SetMarker),
+            Marker::Set => None,
+            Marker::Unchecked => match (effects.next(), effects.next()) {
+                (Some(Effect::Neutral | Effect::Commit | Effect::Rollback), None) => None,
+                _ => Some(Duty::CheckMarker),
+            },
+        }
+    }
+
+    pub(crate) fn marker_set(&mut self) {
+        self.marker = Marker::Set;
+    }
+
+    pub(crate) fn has_unchecked_marker(&self) -> bool {
+        self.marker == Marker::Unchecked && self.is_unreported()
+    }
+
+    pub(crate) fn forget_marker(&mut self) {
+        self.marker = Marker::None;
+    }
+
+    /// Records whether the marker still existed. Returns whether tickets must be released now.
+    pub(crate) fn marker_checked(&mut self, was_found: bool) -> bool {
+        self.forget_marker();
+        if !was_found {
+            self.state.isolation = self.state.isolation.or_of_session();
+        }
+        self.take_status(0, !was_found)
+    }
+
+    /// Records the gateway's own `ROLLBACK`. Returns whether tickets must be released now.
+    pub(crate) fn rolled_back(&mut self, status: u16) -> bool {
+        self.state.isolation = Isolation::OfSession;
+        self.take_status(status, true)
+    }
+
+    /// Records that the gateway has replaced the open transaction by an empty one.
+    pub(crate) fn undone(&mut self) {
+        self.state.used = false;
     }
 
     /// Records that the gateway has sent `START TRANSACTION`.
@@ -242,6 +302,7 @@ impl Transaction {
         let is_switched_on = !before.autocommit && status & AUTOCOMMIT != 0;
         let ended = match is_open {
             true => command.chains,
+            false if self.marker == Marker::Set => command.ends || is_switched_on,
             false => command.ends || before.open || command.after.open || is_switched_on,
         };
         if ended && !is_open {
@@ -260,10 +321,13 @@ impl Transaction {
     /// [`Transaction::status_after_error`].
     pub(crate) fn failed(&mut self, may_roll_back: bool) -> bool {
         let (command, state) = (std::mem::take(&mut self.command), &mut self.state);
-        self.may_have_ended = state.open || command.after.open || command.ends || may_roll_back;
+        let has_opened = command.after.open && self.marker != Marker::Set;
+        self.may_have_ended = state.open || has_opened || command.ends || may_roll_back;
+        let is_own_end = command.statements == 1 && command.level == Level::Restored;
+        self.may_be_victim =
+            may_roll_back && !is_own_end && (state.open || has_opened || !state.autocommit);
         state.used |= command.runs;
         if command.statements > 1 {
-            state.has_savepoint |= command.after.has_savepoint;
             state.locks_tables |= command.after.locks_tables;
         }
         if command.after.isolation != state.isolation {
@@ -289,7 +353,11 @@ impl Transaction {
         state.autocommit = status & AUTOCOMMIT != 0;
         state.open = status & IN_TRANSACTION != 0;
         state.used &= state.open;
-        state.has_savepoint &= !ended && !state.autocommit;
+        self.has_ended |= ended;
+        self.marker = match self.marker {
+            Marker::Set | Marker::Unchecked if !ended && !state.open => Marker::Unchecked,
+            _ => Marker::None,
+        };
         let expires = ended && self.tickets == Tickets::Valid;
         if expires {
             self.tickets = Tickets::Expired;
@@ -321,7 +389,10 @@ impl Effect {
                 | Effect::Autocommit(_)
                 | Effect::Isolation(_)
                 | Effect::UnlockTables
-                | Effect::End
+                | Effect::ReleaseSavepoint
+                | Effect::RollbackTo
+                | Effect::Commit
+                | Effect::Rollback
         )
     }
 }
@@ -335,10 +406,10 @@ impl Command {
             state.isolation = state.isolation.or_of_session();
         }
         self.statements += 1;
-        self.runs |= !effect.is_inert() || effect == Effect::End;
+        self.runs |= !effect.is_inert() || matches!(effect, Effect::Commit | Effect::Rollback);
         match effect {
-            Effect::Neutral => {}
-            Effect::Savepoint => state.has_savepoint = true,
+            Effect::Neutral | Effect::Savepoint | Effect::ReleaseSavepoint => {}
+            Effect::RollbackTo => self.rolls_back_to_savepoint = true,
             Effect::Autocommit(is_on) => {
                 self.ends |= is_on && !state.autocommit;
                 state.autocommit = is_on;
@@ -366,7 +437,7 @@ impl Command {
                 self.ends |= is_open && state.locks_tables;
                 state.locks_tables = false;
             }
-            Effect::End => {
+            Effect::Commit | Effect::Rollback => {
                 (self.ends, self.chains, self.level) = (true, true, Level::Restored);
                 (state.open, state.used, self.may_have_opened) = (false, false, false);
             }
@@ -395,139 +466,4 @@ impl Command {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::backend::mysql::wire::statement::effects;
-
-    const IDLE: u16 = AUTOCOMMIT;
-    const OPEN: u16 = AUTOCOMMIT | IN_TRANSACTION;
-    const MANUAL_IDLE: u16 = 0;
-    const MANUAL_OPEN: u16 = IN_TRANSACTION;
-
-    fn run(transaction: &mut Transaction, (text, status): (&str, u16)) -> bool {
-        assert!(transaction.send(effects(text.as_bytes())), "{text}");
-        transaction.succeeded(status)
-    }
-
-    fn with_tickets(status: u16) -> Transaction {
-        let mut transaction = Transaction::default();
-        run(&mut transaction, ("set @a = 1", status));
-        transaction.tickets = Tickets::Valid;
-        transaction
-    }
-
-    #[test]
-    fn tickets_expire_with_the_last_step_only() {
-        let cases: [(u16, &[(&str, u16)]); 10] = [
-            (
-                IDLE,
-                &[("set names utf8mb4", IDLE), ("delete from t", IDLE)],
-            ),
-            (IDLE, &[("select @a", IDLE), ("select 1", IDLE)]),
-            (IDLE, &[("begin", OPEN), ("do 1", OPEN), ("commit", IDLE)]),
-            (IDLE, &[("call begins()", OPEN), ("rollback", IDLE)]),
-            (OPEN, &[("rollback work to a", OPEN), ("begin", OPEN)]),
-            (OPEN, &[("commit and chain", OPEN)]),
-            (
-                OPEN,
-                &[("create temporary table t", OPEN), ("drop table t", IDLE)],
-            ),
-            (MANUAL_OPEN, &[("set autocommit = 1", IDLE)]),
-            (
-                MANUAL_IDLE,
-                &[("select now()", MANUAL_IDLE), ("rollback", MANUAL_IDLE)],
-            ),
-            (
-                MANUAL_IDLE,
-                &[("begin", MANUAL_OPEN), ("call commits()", MANUAL_IDLE)],
-            ),
-        ];
-        for (status, steps) in cases {
-            let mut transaction = with_tickets(status);
-            for (at, step) in steps.iter().enumerate() {
-                assert_eq!(
-                    run(&mut transaction, *step),
-                    at + 1 == steps.len(),
-                    "{steps:?}"
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn tickets_are_released_only_after_the_tables_are_unlocked() {
-        let mut transaction = with_tickets(MANUAL_IDLE);
-        let duty = |it: &Transaction, text: &str| it.duty_before(effects(text.as_bytes()));
-        assert!(!run(&mut transaction, ("lock tables t write", MANUAL_OPEN)));
-        assert!(!run(&mut transaction, ("commit", MANUAL_IDLE)));
-        assert_eq!(duty(&transaction, "select count(*) from t"), None);
-        let write = duty(&transaction, "delete from t");
-        assert_eq!(write, Some(Duty::ReleaseOrRefuse));
-        assert!(run(&mut transaction, ("unlock tables", MANUAL_IDLE)));
-    }
-
-    #[test]
-    fn no_statement_may_follow_the_end_in_one_command() {
-        for (status, text, allowed) in [
-            (OPEN, "commit; delete from t", false),
-            (OPEN, "alter table t add a int; delete from t", false),
-            (IDLE, "delete from t; delete from u", false),
-            (IDLE, "begin; delete from t; delete from u; commit;", true),
-            (OPEN, "commit; set autocommit = 1", true),
-            (MANUAL_OPEN, "set autocommit = on; delete from t", false),
-            (MANUAL_IDLE, "delete from t; begin; delete from u", false),
-            (IDLE, "create procedure p() begin do 1; do 2; end", true),
-        ] {
-            let sent = with_tickets(status).send(effects(text.as_bytes()));
-            assert_eq!(sent, allowed, "{text}");
-            assert!(Transaction::default().send(effects(text.as_bytes())));
-        }
-    }
-
-    #[test]
-    fn an_error_expires_tickets_only_if_it_rolled_back() {
-        for (status, expired) in [(OPEN, false), (IDLE, true)] {
-            let mut transaction = with_tickets(OPEN);
-            transaction.send([Effect::Other]);
-            assert!(transaction.failed(false));
-            assert_eq!(transaction.status_after_error(status), expired);
-        }
-    }
-
-    #[test]
-    fn a_possible_snapshot_is_reported_with_its_level() {
-        let read = ("select v from t", OPEN);
-        let next_only = ("set transaction isolation level read committed", IDLE);
-        let too_late = (
-            "set session transaction isolation level read committed",
-            OPEN,
-        );
-        let begin = ("begin", OPEN);
-        let snapshot = (
-            "start transaction /*!40100 with consistent snapshot */",
-            OPEN,
-        );
-        let cases: [(&[_], Option<Isolation>); 7] = [
-            (&[begin, ("savepoint a", OPEN), ("select 1", OPEN)], None),
-            (&[begin, read, ("commit and chain", OPEN)], None),
-            (&[snapshot], Some(Isolation::OfSession)),
-            (
-                &[begin, ("set @a = (select v from t)", OPEN)],
-                Some(Isolation::OfSession),
-            ),
-            (&[next_only, begin, read], Some(Isolation::ReadCommitted)),
-            (
-                &[next_only, begin, ("commit", IDLE), begin, read],
-                Some(Isolation::OfSession),
-            ),
-            (&[begin, read, too_late], Some(Isolation::MayKeepSnapshot)),
-        ];
-        for (steps, expected) in cases {
-            let mut transaction = Transaction::default();
-            for step in steps {
-                run(&mut transaction, *step);
-            }
-            assert_eq!(transaction.used_at(), expected, "{steps:?}");
-        }
-    }
-}
+mod tests;

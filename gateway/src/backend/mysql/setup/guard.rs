@@ -15,8 +15,8 @@ const ROW_FAILS: &str = include_str!("../sql/guard_row_fails.sql");
 
 /// An SQL expression that describes the writer's tickets at the end of an `FN002` message.
 const PRESENTED: &str = "coalesce(concat('only tickets of other locks: ', \
-    cast(replace(trim(x'0a' from carried), x'0a', x'2c20') as char character set utf8mb4)), \
-    'none')";
+    cast(replace(trim(x'0a' from nullif(carried, x'')), x'0a', x'2c20') \
+    as char character set utf8mb4)), 'none')";
 
 /// The events that fire a row trigger.
 pub(crate) const EVENTS: [&str; 3] = ["insert", "update", "delete"];

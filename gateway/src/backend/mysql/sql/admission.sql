@@ -4,9 +4,9 @@
 -- their writers, and records the tickets for the connection. With number 0 it records nothing, and
 -- only waits until the connection's row could be inserted. With adds, the connection's transaction
 -- has locked that row, and the set extends its tickets. One transaction; idempotent; any gateway
--- may call it.
+-- may call it. While other connections are bound by lower tokens, it only raises the marks.
 create or replace definer = fence_owner@localhost procedure fence.advance(
-    locks varbinary(8192), tokens varbinary(400), n int, p bigint unsigned, p_boot bigint,
+    locks varbinary(16500), tokens varbinary(1400), n int, p bigint unsigned, p_boot bigint,
     p_number bigint, wait_s int, adds boolean)
   modifies sql data sql security definer
 proc: begin
@@ -16,9 +16,12 @@ proc: begin
   declare v_token bigint;
   declare v_needed, v_started, v_base bigint;
   declare serial bigint unsigned default uuid_short();
-  declare advances, closes, checked boolean default false;
+  declare advances, closes, checked, awaits_release boolean default false;
+  declare binds boolean default fence.is_binding(p_number);
+  declare replaces boolean default not adds and not fence.retains(p_number);
   /*!80000 declare writers int; */
   declare answer varchar(10) default null;
+  if wait_s > 0 then call fence.await_older(locks, tokens, n, p); end if;
   -- This procedure locks rows first and reads them afterwards, which is correct only if each
   -- statement sees the commits made while it waited.
   set session innodb_lock_wait_timeout = /*M! wait_s */ /*!80000 greatest(wait_s, 1) */,
@@ -26,20 +29,8 @@ proc: begin
   set transaction isolation level read committed;
   start transaction;
   work: begin
-    declare exit handler for 1205 /*!80000 , 3572 */ begin
-      if checked then
-        -- Raise the marks although older writers are still busy, so that no session can be admitted
-        -- with a lower token.
-        set i = 1;
-        while i <= n do
-          update fence.hw h set h.token = fence.nth_token(tokens, i), h.seen_era = v_era
-           where h.lck = fence.nth(locks, i, '\n') and h.token < fence.nth_token(tokens, i);
-          set i = i + 1;
-        end while;
-      end if;
-      set answer = 'busy';
-    end;
-    declare exit handler for 1213 set answer = 'busy';
+    declare exit handler for 1205 /*!80000 , 3572 */ set answer = 'busy';
+    declare exit handler for 1213 set answer = 'busy', checked = false;
 
     select fence.whole() into latest;
     select b.nonce, b.started into v_nonce, v_started from fence.boot b where b.one = latest;
@@ -47,6 +38,11 @@ proc: begin
       from fence.era e where e.boot = v_nonce order by e.one desc limit 1;
     if v_nonce is null or v_nonce <> p_boot then set answer = 'gone'; leave work; end if;
     if v_era is null then set answer = 'unseeded'; leave work; end if;
+
+    -- Two connections that exchange their locks would otherwise wait for each other's release.
+    if replaces and p_number <> 0 then
+      update fence.held force index (primary) set binding = false where connection = p and binding;
+    end if;
 
     -- Lock the marks, sorted by lock name as everywhere else. The whole set of tickets is checked
     -- before any lower token is shut out.
@@ -77,17 +73,20 @@ proc: begin
       elseif m_seen <> v_era and v_token <= v_horizon then set answer = 'unknown';
       elseif m_token <> v_token or m_drained <> v_token or m_seen <> v_era then
         set advances = true;
+        select awaits_release or count(*) > 0 into awaits_release from fence.held h
+         where h.lck = v_lock and h.token < v_token and h.binding and h.connection <> p;
         set closes = closes or (m_token > 0 and m_token < v_token);
       end if;
       set i = i + 1;
     end while;
-    if answer = 'stale' and not adds then
+    if answer = 'stale' and replaces then
       -- The client must not continue under its earlier tickets.
       delete from fence.session where connection = p;
       delete from fence.held where connection = p;
     end if;
     if answer is not null then leave work; end if;
     set checked = true;
+    if awaits_release then set answer = 'busy'; leave work; end if;
 
     set i = 1;
     while i <= n and advances do
@@ -115,6 +114,10 @@ proc: begin
          where below.lck = v_lock and s.stale
            and s.connection not in (select pr.id from information_schema.processlist pr);
       end if;
+      if not replaces then
+        -- The connection succeeds itself, and no binding token may stay below `drained`.
+        update fence.held set token = v_token where connection = p and lck = v_lock and binding;
+      end if;
       update fence.hw h set h.token = v_token, h.drained = v_token, h.seen_era = v_era
        where h.lck = v_lock;
       set i = i + 1;
@@ -133,12 +136,12 @@ proc: begin
         values (p, 0, true, '', 0) on duplicate key update connection = p;
       delete from fence.session where connection = p and number = 0;
     else
-      delete from fence.held where connection = p;
+      if replaces then delete from fence.held where connection = p; end if;
       delete from fence.added where connection = p;
       insert into fence.session
           (connection, boot, stale, carried, number, server, started, serial_min, serial_max)
-        values (p, p_boot, false, concat('\n', locks, '\n'), p_number, fence.here(), v_started,
-          serial, fence.serial_max(serial))
+        values (p, p_boot, false, if(n = 0, '', concat('\n', locks, '\n')), p_number, fence.here(),
+          v_started, serial, fence.serial_max(serial))
         on duplicate key update boot = p_boot, stale = false, carried = values(carried),
           number = p_number, at_lock = null, at_shown = null, at_needed = null,
           server = values(server), started = v_started, serial_min = serial,
@@ -146,20 +149,30 @@ proc: begin
     end if;
     set i = 1;
     while i <= n and p_number <> 0 do
-      insert into fence.held values (p, fence.nth(locks, i, '\n'), fence.nth_token(tokens, i))
-        on duplicate key update token = token;
+      insert into fence.held (connection, lck, token, binding)
+        values (p, fence.nth(locks, i, '\n'), fence.nth_token(tokens, i), binds)
+        on duplicate key update binding = binding or binds;
       set i = i + 1;
     end while;
     set answer = if(closes, 'advanced', 'ok');
   end work;
+  -- Raise the marks although older holders remain, so that no session can be admitted with a lower
+  -- token, and their gateways learn of the successor.
+  set i = 1;
+  while i <= n and checked and answer = 'busy' do
+    update fence.hw h set h.token = fence.nth_token(tokens, i), h.seen_era = v_era
+     where h.lck = fence.nth(locks, i, '\n') and h.token < fence.nth_token(tokens, i);
+    set i = i + 1;
+  end while;
   commit;
-  select answer, v_lock as at_lock, v_token as at_shown, v_needed as at_needed, v_era as era;
+  select answer, v_lock as at_lock, v_token as at_shown, v_needed as at_needed, v_era as era,
+    awaits_release and checked as awaits_release;
 end
 //
 
 -- Replaces the tickets of a connection.
 create or replace definer = fence_owner@localhost procedure fence.admit(
-    locks varbinary(8192), tokens varbinary(400), n int, p bigint unsigned, p_boot bigint,
+    locks varbinary(16500), tokens varbinary(1400), n int, p bigint unsigned, p_boot bigint,
     p_number bigint, wait_s int)
   modifies sql data sql security definer
   call fence.advance(locks, tokens, n, p, p_boot, p_number, wait_s, false)
@@ -167,7 +180,7 @@ create or replace definer = fence_owner@localhost procedure fence.admit(
 
 -- Adds tickets to a connection whose open transaction has already written under its current ones.
 create or replace definer = fence_owner@localhost procedure fence.admit_more(
-    locks varbinary(8192), tokens varbinary(400), n int, p bigint unsigned, p_boot bigint,
+    locks varbinary(16500), tokens varbinary(1400), n int, p bigint unsigned, p_boot bigint,
     p_number bigint, wait_s int)
   modifies sql data sql security definer
   call fence.advance(locks, tokens, n, p, p_boot, p_number, wait_s, true)
@@ -199,7 +212,7 @@ end
 -- tickets are all current are spared. MySQL without its performance schema does not report lock
 -- waits, so there any writer counts as a blocker.
 create or replace definer = fence_owner@localhost procedure fence.evict(
-    locks varbinary(8192), tokens varbinary(400), n int, waiter bigint unsigned)
+    locks varbinary(16500), tokens varbinary(1400), n int, waiter bigint unsigned)
   modifies sql data sql security definer
 begin
   declare ended int default 0;
@@ -333,71 +346,6 @@ begin
 end
 //
 
--- Refuses a write from an AFTER trigger, when the row is already written. Within a stored function
--- or another trigger, a handler could catch the error and keep the row. No handler runs once the
--- statement is killed, so the trigger calls this function and fence.stop in one expression; the
--- client gets the first error.
-create or replace definer = fence_owner@localhost function fence.refuse(
-    code char(5), told varchar(128), in_schema varchar(64), in_table varchar(64)) returns int
-  no sql sql security definer
-begin
-  case code
-    when 'FN001' then signal sqlstate 'FN001' set mysql_errno = 1644, message_text = told,
-      schema_name = in_schema, table_name = in_table;
-    when 'FN002' then signal sqlstate 'FN002' set mysql_errno = 1644, message_text = told,
-      schema_name = in_schema, table_name = in_table;
-    else signal sqlstate 'FN004' set mysql_errno = 1644, message_text = told,
-      schema_name = in_schema, table_name = in_table;
-  end case;
-  return 1;
-end
-//
-create or replace definer = fence_owner@localhost function fence.stop() returns int
-  no sql sql security definer
-begin
-  kill query connection_id();
-  return 1;
-end
-//
-
--- Whether a refused row could survive the failure of its statement. With unique and foreign key
--- checks off, MariaDB inserts into an empty table or partition without undo for the single
--- statement. Only a rollback of the whole transaction removes the row then.
-create or replace definer = fence_owner@localhost function fence.may_keep_row() returns boolean
-  no sql sql security definer
-  return /*M! @@in_transaction and not @@unique_checks and not @@foreign_key_checks */
-    /*!80000 false */
-//
-create or replace definer = fence_owner@localhost function fence.disconnect() returns int
-  no sql sql security definer
-begin
-  kill connection connection_id();
-  return 1;
-end
-//
-
--- Frees a trigger's name for this table. Trigger names are unique in a schema, and after a table
--- was rebuilt and renamed its triggers stay with the old copy. Drops the trigger there, and returns
--- a note for the administrator.
-drop procedure if exists fence.take_over
-//
-create procedure fence.take_over(
-    in_schema varchar(64), in_table varchar(64), in_trigger varchar(64))
-  modifies sql data sql security invoker
-begin
-  declare elsewhere varchar(64);
-  select max(g.event_object_table) into elsewhere from information_schema.triggers g
-   where g.trigger_schema = in_schema and g.trigger_name = in_trigger
-     and g.event_object_table <> in_table;
-  if elsewhere is not null then
-    /*M! execute immediate concat('drop trigger `', replace(in_schema, '`', '``'), '`.`',
-      replace(in_trigger, '`', '``'), '`'); */
-    select concat(in_schema, '.', elsewhere, ' had the guard of ', in_table,
-      ' and has none any more: drop it, or add a guard rule for it') as note;
-  end if;
-end
-//
-
 -- Removes a session's tickets. The call names the number of their admission, so that a late call
 -- cannot remove newer tickets. With skip, does not wait for the connection's open transaction.
 create or replace definer = fence_owner@localhost procedure fence.give_back(
@@ -444,13 +392,14 @@ begin
     from fence.boot b where b.one = fence.latest() and b.server = fence.here();
   select e.era into v_era from fence.era e where e.boot = v_nonce order by e.one desc limit 1;
   if v_era is null then
+    call fence.end_all_bound();
     -- Clear the tables in a separate transaction, because fence.era is a MEMORY table until its
     -- migration ends: with GTIDs, MySQL does not let one transaction change both MEMORY and InnoDB
     -- tables.
     delete from fence.session;
     delete from fence.added;
     delete from fence.held;
-    insert into fence.held values (0, '', 0);
+    insert into fence.held (connection, lck, token) values (0, '', 0);
     replace into fence.hw
       values ('', 0, /*M! (select t.table_id from information_schema.innodb_sys_tables t
         where t.name = 'fence/hw') */ /*!80000 0 */, fence.fresh());

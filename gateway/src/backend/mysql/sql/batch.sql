@@ -24,7 +24,7 @@ begin
   declare v_lock varbinary(256);
   declare v_server varbinary(300);
   declare v_marks, v_made datetime;
-  declare is_this_start, has_added boolean;
+  declare is_this_start, has_added, awaits_release boolean;
   set session innodb_lock_wait_timeout = /*M! 0 */ /*!80000 1 */,
     session lock_wait_timeout = /*M! 0 */ /*!80000 1 */, session time_zone = '+00:00';
   set transaction isolation level read committed;
@@ -84,6 +84,15 @@ begin
           from fence.hw where lck = v_lock for update /*!80000 nowait */;
         if v_token < v_floor or v_token < m_token or (m_seen <> v_era and v_token <= v_horizon) then
           leave request;
+        end if;
+        -- No lower token can be registered while the mark's row is locked, so a non-locking read
+        -- finds all lower tokens. Starting the scan at the token in `drained` skips the deleted
+        -- rows that an open snapshot keeps in the index.
+        select min(h.token), max(h.binding) into v_lowest, awaits_release
+          from fence.held h force index (held_lock)
+         where h.lck = v_lock and h.token >= m_drained and h.token < v_token and h.connection <> p;
+        if awaits_release then
+          leave request;
         elseif m_token is null then
           insert into fence.hw values (v_lock, v_token, v_token, v_era);
         elseif m_drained <> v_token or m_seen <> v_era then
@@ -103,13 +112,9 @@ begin
           delete from fence.held where connection = p;
           if has_added then delete from fence.added where connection = p; end if;
         end if;
-        insert into fence.held values (p, v_lock, v_token);
+        insert into fence.held (connection, lck, token, binding)
+          values (p, v_lock, v_token, fence.is_binding(p_number));
 
-        -- No lower token can be registered while the mark's row is locked, so a non-locking read
-        -- finds all lower tokens. Starting the scan at the token in `drained` skips the deleted
-        -- rows that an open snapshot keeps in the index.
-        select min(h.token) into v_lowest from fence.held h
-         where h.lck = v_lock and h.token >= m_drained;
         if v_lowest < v_token then
           /*!80000 select count(*) into found
             from fence.held h straight_join fence.session s force index (primary)

@@ -64,3 +64,7 @@ grant execute on procedure fence.remove_orphans to {user}@'%'
 //
 grant execute on procedure fence.check_kept to {user}@'%'
 //
+grant execute on procedure fence.end_older to {user}@'%'
+//
+grant execute on procedure fence.overtaken to {user}@'%'
+//

@@ -5,7 +5,7 @@
          and ({is_added});
     end if;
     if is_added is not true then
-      set told = left({no_ticket}, 128);
+      set told = concat(left({no_ticket}, 120), ' (FN002)');
       {refuse_uncovered};
     end if;
   end if;

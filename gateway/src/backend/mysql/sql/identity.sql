@@ -11,14 +11,14 @@ create or replace definer = fence_owner@localhost function fence.fresh() returns
 
 -- Returns the value at a position of a delimited list, counted from 1.
 create or replace definer = fence_owner@localhost function fence.nth(
-    list varbinary(8192), at int, separated_by varbinary(1)) returns varbinary(8192)
+    list varbinary(16500), at int, separated_by varbinary(1)) returns varbinary(16500)
   deterministic no sql sql security definer
   return substring_index(substring_index(list, separated_by, at), separated_by, -1)
 //
 -- Returns the token at a position of a comma-separated list, as an integer: a comparison with text
 -- would round it.
 create or replace definer = fence_owner@localhost function fence.nth_token(
-    list varbinary(8192), at int) returns bigint
+    list varbinary(16500), at int) returns bigint
   deterministic no sql sql security definer
   return cast(fence.nth(list, at, ',') as signed)
 //
@@ -165,7 +165,11 @@ begin
   select fence.excess(pr.user) into excess from information_schema.processlist pr where pr.id = p;
   select pr.host, excess is not null as superuser,
          (select b.nonce from fence.boot b where b.one = fence.latest()) as boot, excess,
-         pr.user, fence.here(), true as allows_keeping
+         pr.user, fence.here(), true as allows_keeping,
+         -- This grant is the last step of an upgrade, and each gateway's account needs its own.
+         exists (select 1 from mysql.procs_priv r
+           where r.db = 'fence' and r.routine_name = 'overtaken'
+             and locate(cast(concat(r.user, '@') as binary), cast(user() as binary)) = 1) as binds
     from information_schema.processlist pr where pr.id = p;
 end
 //

@@ -1,5 +1,5 @@
--- Registrations that a gateway keeps after their transaction, for the next one with the same
--- tickets. To triggers and admissions they are ordinary registrations.
+-- Registrations that a gateway of 0.3.0 keeps after their transaction, for the next one with the
+-- same tickets. To triggers and admissions they are ordinary registrations.
 
 -- Whether a gateway may keep the registration with this sequence number. Such numbers are odd and
 -- above 2^62; gateways that keep nothing count from 1. A column for this flag would need an ALTER

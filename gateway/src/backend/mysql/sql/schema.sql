@@ -55,7 +55,7 @@ create table if not exists fence.session (
   connection bigint unsigned not null primary key,
   boot bigint not null,
   stale boolean not null default false,
-  carried varbinary(8192) not null,
+  carried varbinary(16500) not null,
   number bigint not null,
   at_lock varbinary(256),
   at_shown bigint,
@@ -68,11 +68,12 @@ create table if not exists fence.session (
 //
 -- One row for each ticket of each connection, for finding the connections with a lower token.
 -- Guarded writes never touch this table. A TRUNCATE is detected because the row of connection 0 is
--- gone.
+-- gone. binding: see binding.sql.
 create table if not exists fence.held (
   connection bigint unsigned not null,
   lck varbinary(256) not null,
   token bigint not null,
+  binding boolean not null default false /*M! invisible */ /*!80023 invisible */,
   primary key (connection, lck),
   key held_lock (lck, token)
 ) engine = InnoDB
@@ -84,7 +85,7 @@ create table if not exists fence.added (
   base bigint not null,
   number bigint not null,
   boot bigint not null,
-  carried varbinary(8192) not null,
+  carried varbinary(16500) not null,
   primary key (connection, base, number)
 ) engine = InnoDB
 //
@@ -158,7 +159,7 @@ create or replace definer = fence_owner@localhost function fence.serial_max(seri
     least(64, unix_timestamp() - cast((serial >> 24) & 4294967295 as signed)))) << 24) - 1
 //
 
--- Adds the new columns to the tables of versions 2 and 3, with defaults that keep admitted sessions
+-- Adds the new columns to the tables of earlier versions, with defaults that keep admitted sessions
 -- valid. The columns are invisible, so the old procedures continue to work. Version 2 updated a
 -- single row in fence.boot, and stored its time in the server's time zone.
 drop procedure if exists fence.upgrade
@@ -199,7 +200,7 @@ begin
       select '', 0, /*M! (select t.table_id from information_schema.innodb_sys_tables t
           where t.name = 'fence/hw') */ /*!80000 0 */, b.era
         from fence.boot b where b.marks = before_it;
-    replace into fence.held values (0, '', 0);
+    replace into fence.held (connection, lck, token) values (0, '', 0);
     insert into fence.era (boot, era, horizon) select b.nonce, b.era, b.horizon
       from fence.boot b where b.marks = before_it and b.era <> 0;
     insert into fence.boot select b.one + 1, b.nonce, b.server, b.era, b.horizon, made
@@ -232,6 +233,21 @@ begin
       fence.started(), hidden);
     prepare fence_step from @fence_step;
     execute fence_step;
+  end if;
+  if not exists (select 1 from information_schema.columns c where c.table_schema = 'fence'
+      and c.table_name = 'held' and c.column_name = 'binding') then
+    set @fence_step =
+      concat('alter table fence.held add binding boolean not null default false', hidden);
+    prepare fence_step from @fence_step;
+    execute fence_step;
+  end if;
+  if exists (select 1 from information_schema.columns c where c.table_schema = 'fence'
+      and c.table_name = 'session' and c.character_octet_length = 8192) then
+    alter table fence.session modify carried varbinary(16500) not null;
+  end if;
+  if exists (select 1 from information_schema.columns c where c.table_schema = 'fence'
+      and c.table_name = 'added' and c.character_octet_length = 8192) then
+    alter table fence.added modify carried varbinary(16500) not null;
   end if;
 end
 //

@@ -178,7 +178,15 @@ impl Prepared {
 fn effects_of(text: &[u8], is_whole: bool) -> impl Iterator<Item = Effect> {
     // If only the beginning of the text was inspected, assume that the rest may do anything.
     effects(text).map(move |effect| match effect {
-        Effect::Neutral | Effect::Query { .. } | Effect::Write if !is_whole => Effect::Other,
+        Effect::Neutral
+        | Effect::RollbackTo
+        | Effect::ReleaseSavepoint
+        | Effect::Query { .. }
+        | Effect::Write
+            if !is_whole =>
+        {
+            Effect::Other
+        }
         effect => effect,
     })
 }

@@ -26,8 +26,10 @@ pub(crate) enum Refused {
     UnderTableLocks,
     /// The command may write, and expired tickets could not be released.
     NotReleased,
-    /// The transaction's tickets had to be admitted again for the command, and were refused.
+    /// The transaction's tickets have been revoked.
     Tickets(Refusal),
+    /// The command's tickets were lost, with the reason and the remedy.
+    Lost(&'static str),
     /// The command may write to this tenant's schema, in which a table lacks its guard.
     Unguarded(String),
     Xa,
@@ -69,6 +71,11 @@ pub(crate) const AFTER_WRITE: Refusal = Refusal::Misplaced(
      earlier ones too",
 );
 
+pub(crate) const OF_SUPERUSER: Refusal = Refusal::Misplaced(
+    "this account could switch the fence off; use one with rights on single databases, or set \
+     `allow_superusers = true` in the gateway's configuration",
+);
+
 /// Encodes a refusal of the fence as an error packet.
 pub(crate) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
     let hint = match refusal {
@@ -88,12 +95,17 @@ pub(crate) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
         Refused::Misplaced => refusal(sequence, &MISPLACED),
         Refused::PastTransaction => refusal(sequence, &PAST_TRANSACTION),
         Refused::Tickets(why) => refusal(sequence, &why),
+        Refused::Lost(reason) => {
+            let text = format!("the statement was not run, because {reason} (FN002)");
+            packet::error(sequence, FENCE, "FN002", &text)
+        }
         Refused::UnderTableLocks => packet::error(
             sequence,
             FENCE,
             "FN002",
             "the transaction that had the tickets has ended, and this session still locks a \
-             guarded table. Present the tickets again, or send UNLOCK TABLES before other writes.",
+             guarded table. Present the tickets again, or send UNLOCK TABLES before other writes. \
+             (FN002)",
         ),
         Refused::NotReleased => packet::error(
             sequence,
@@ -101,12 +113,12 @@ pub(crate) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
             "FN004",
             "the statement was not run, because the tickets of this session's last transaction \
              could not be released (does another session hold LOCK TABLES .. WRITE on a guarded \
-             table?). Try again.",
+             table?). Try again. (FN004)",
         ),
         Refused::Unguarded(schema) => {
             let text = format!(
                 "the statement was not run, because a table of {schema} is not under guard. Wait \
-                 for the end of its restore, or ask the operator to run `gateway install`."
+                 for the end of its restore, or ask the operator to run `gateway install`. (FN004)"
             );
             packet::error(sequence, FENCE, "FN004", &text)
         }
@@ -114,8 +126,8 @@ pub(crate) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
             sequence,
             NOT_SUPPORTED,
             "0A000",
-            "XA transactions are refused on a server under guard: a prepared one outlives the \
-             session whose ticket covers it. Commit in one phase.",
+            "XA transactions are refused under a ticket, and on a server under guard: a prepared \
+             one outlives the session whose ticket covers it. Commit in one phase.",
         ),
         Refused::Replication => packet::error(
             sequence,

@@ -14,6 +14,9 @@ use crate::net::stream::Stream;
 
 const PING: u8 = 0x0e;
 
+/// Sets a savepoint, which disappears with its transaction.
+pub(crate) const SET_MARKER: &str = "savepoint fence_marker";
+
 /// Queries the session's isolation level. The limit overrides `sql_select_limit`, and the cast
 /// overrides `character_set_results`.
 const ISOLATION: &str =
@@ -52,11 +55,18 @@ pub(crate) async fn reads_committed(server: &mut Stream, dialect: Dialect) -> io
     Ok(level.is_some_and(|level| level.starts_with(b"READ-")))
 }
 
-/// Opens a transaction.
-pub(crate) async fn begin(server: &mut Stream, dialect: Dialect) -> io::Result<()> {
-    let answer = query(server, "start transaction", dialect).await?;
-    let refused = || io::Error::other("the server refused START TRANSACTION");
-    answer.status.map(drop).ok_or_else(refused)
+/// Runs a statement that must succeed, and returns the session's status flags.
+pub(crate) async fn execute(server: &mut Stream, sql: &str, dialect: Dialect) -> io::Result<u16> {
+    let answer = query(server, sql, dialect).await?;
+    answer
+        .status
+        .ok_or_else(|| io::Error::other(format!("the server refused `{sql}`")))
+}
+
+/// Removes the savepoint of [`SET_MARKER`], and returns whether it still existed.
+pub(crate) async fn take_marker(server: &mut Stream, dialect: Dialect) -> io::Result<bool> {
+    let answer = query(server, "release savepoint fence_marker", dialect).await?;
+    Ok(answer.status.is_some())
 }
 
 /// Returns the first value of a query's last row, or `None` if the server refuses the query.

@@ -29,11 +29,12 @@ pub(crate) const TRANSACTION_VARIABLE: &str = "fence_transaction_ticket";
 /// Classifies the inspected part of a statement's text.
 pub(crate) fn judge(text: &[u8]) -> Verdict<'_> {
     let mut rest = Scanner(text);
-    let mut alone = true;
+    let (mut alone, mut without_ticket) = (true, Verdict::Pass);
     loop {
         rest.skip_blanks();
         match judge_one(rest.0) {
             Verdict::Pass => {}
+            Verdict::Xa => without_ticket = Verdict::Xa,
             Verdict::Ticket(_) | Verdict::TransactionTicket(_) if !alone => {
                 return Verdict::Misplaced;
             }
@@ -42,7 +43,7 @@ pub(crate) fn judge(text: &[u8]) -> Verdict<'_> {
         alone = false;
         // Nearly all queries are a single statement, which one fast search for a semicolon detects.
         if !rest.0.contains(&b';') || !rest.skip_statement() {
-            return Verdict::Pass;
+            return without_ticket;
         }
     }
 }
@@ -229,9 +230,11 @@ fn effect(text: &[u8]) -> Effect {
             false => Effect::UnlockTables,
         }
     } else if is("rollback") && (is_one_of(second, &["to"]) || is_one_of(rest.word(), &["to"])) {
-        Effect::Neutral
-    } else if is("commit") || is("rollback") {
-        Effect::End
+        Effect::RollbackTo
+    } else if is("commit") {
+        Effect::Commit
+    } else if is("rollback") {
+        Effect::Rollback
     } else if is_one_of(first, &COMMITS) {
         let head = [second, rest.word(), rest.word()];
         match head
@@ -243,7 +246,9 @@ fn effect(text: &[u8]) -> Effect {
         }
     } else if is("savepoint") {
         Effect::Savepoint
-    } else if is_one_of(first, &["release", "use"])
+    } else if is("release") {
+        Effect::ReleaseSavepoint
+    } else if is("use")
         || is("show") && is_one_of(second, &["warnings", "errors"])
         || Scanner(text).is_at_end() && !has_code_in_comment(text)
     {

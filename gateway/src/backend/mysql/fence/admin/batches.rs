@@ -29,6 +29,16 @@ pub(super) struct Request {
     pub(super) ticket: Option<VerifiedTicket>,
 }
 
+impl Request {
+    pub(super) fn release(thread: Thread, registration: i64) -> Request {
+        Request {
+            thread,
+            registration,
+            ticket: None,
+        }
+    }
+}
+
 /// The outcome of one admission or release in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reply {

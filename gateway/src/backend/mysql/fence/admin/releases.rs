@@ -1,0 +1,92 @@
+//! The two sides of a handover between binding registrations: an old holder's release, and its
+//! successor's wait, which ends the connections that are not released in time.
+
+use std::future::poll_fn;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Admin, Request, Thread, Watch, lists};
+use crate::backend::mysql::wire::connection::{field, first, no_row};
+use crate::fence::set::TicketSet;
+use crate::limits::{MYSQL_POLL_PAUSE, MYSQL_RELEASE_GRACE, MYSQL_RETRY_PAUSE};
+use crate::net::upstream::CallError;
+
+impl Admin {
+    /// Begins to watch a connection's binding registration.
+    pub(crate) fn watch(&self, thread: Thread) -> Watch {
+        self.watches.add(thread)
+    }
+
+    /// Tries once to release a registration whose admission was answered, and returns whether it is
+    /// gone. Pauses after a failure. A backup blocks all releases, so only one at a time waits in
+    /// the server, on a connection that logins do not need.
+    pub(crate) async fn try_release(&self, thread: Thread, registration: i64) -> bool {
+        if let Ok(Some(_)) = self.in_batch(Request::release(thread, registration)).await {
+            return true;
+        }
+        let Ok(mut link) = timeout(MYSQL_RETRY_PAUSE, self.releaser.lock()).await else {
+            return false;
+        };
+        let sql = "call fence.give_back(?, ?, ?, false)";
+        let parameters = (thread.connection, thread.boot, registration).into();
+        let Err(error) = self.links.call(&mut link, sql, parameters).await else {
+            return true;
+        };
+        tracing::debug!(%error, "cannot release a session's tickets yet; retrying");
+        sleep(MYSQL_RETRY_PAUSE).await;
+        false
+    }
+
+    /// Releases this gateway's kept registrations with lower tokens. All requests are queued at the
+    /// first poll, so they can share a batch with the admission. If one fails, its session is told
+    /// by its watch.
+    pub(super) async fn release_kept_below(&self, set: &TicketSet) {
+        let release = |(thread, number)| Box::pin(self.in_batch(Request::release(thread, number)));
+        let displaced = self.watches.displace(set).into_iter();
+        let mut calls: Vec<_> = displaced.map(release).collect();
+        poll_fn(|cx| {
+            calls.retain_mut(|call| call.as_mut().poll(cx).is_pending());
+            match calls.is_empty() {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }
+        })
+        .await;
+    }
+
+    /// Waits until no other connection is bound by a lower token. The marks must have been raised.
+    /// The admission's timeout bounds the wait.
+    pub(super) async fn await_older(
+        &self,
+        thread: Thread,
+        set: &TicketSet,
+    ) -> Result<(), CallError> {
+        self.watches.hurry();
+        let (begun, (locks, tokens, count)) = (Instant::now(), lists(set));
+        let (mut pause, mut counted) = (Duration::from_millis(1), 0);
+        loop {
+            sleep(pause).await;
+            let ends = begun.elapsed() >= MYSQL_RELEASE_GRACE;
+            let sql = "call fence.end_older(?, ?, ?, ?, ?)";
+            let parameters = (&locks, &tokens, count, thread.connection, ends);
+            let rows = self.call(thread.connection, sql, parameters).await?;
+            // A connection is killed in every round until it is gone.
+            let ended: u64 = field(rows.first().ok_or_else(no_row)?, 1)?;
+            if ended > counted {
+                self.telemetry.metrics.evictions.inc();
+                self.telemetry.count_ended_connections(ended - counted);
+                tracing::info!(
+                    ended,
+                    "terminated the sessions of old holders that blocked a newer ticket"
+                );
+                counted = ended;
+            }
+            if first::<u64>(&rows)? == 0 {
+                return Ok(());
+            }
+            pause = (begun.elapsed() / 4).min(MYSQL_POLL_PAUSE);
+        }
+    }
+}
