@@ -2,6 +2,10 @@
 //! and their remedies. Reads through procedures of the fence, because the gateway's own account
 //! sees little; changes nothing.
 
+mod bypasses;
+
+use std::collections::HashSet;
+
 use mysql_async::{Conn, Params, Row};
 
 use super::guard::{self, EVENTS, Trigger, is_own_schema};
@@ -10,7 +14,7 @@ use crate::backend::mysql::fence::primary::{self, Settings};
 use crate::backend::mysql::wire::connection::{self, field, server_error};
 use crate::config::{MysqlConfig, UpstreamTls};
 use crate::net::upstream::CallError;
-use crate::rules::{TableLock, TableRule, rule_for};
+use crate::rules::{TableRule, rule_for};
 use crate::telemetry::findings::{Finding, Severity};
 
 /// The oldest version of the fence that this gateway can serve with.
@@ -37,9 +41,6 @@ const REQUIRE_TLS: &str = "set `required = true` in the section [tls]";
 const SIGNALLED: &str = "[1644]";
 
 const INSTALL: &str = "run `gateway install`";
-
-/// Privileges that can change a table's content or drop its triggers without firing a trigger.
-const AROUND_TABLE: &str = "DROP,ALTER,TRIGGER,DELETE HISTORY";
 
 /// Privileges on the fence's schema that only the fence's own accounts should have.
 const OVER_FENCE: &str = "INSERT,UPDATE,DELETE,CREATE,DROP,ALTER,TRIGGER,EXECUTE,CREATE ROUTINE,\
@@ -74,6 +75,7 @@ pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
         for row in &checked.rows("call fence.look_at_guarded()", ()).await? {
             checked.ever_guarded.push((field(row, 0)?, field(row, 1)?));
         }
+        let mut tables = Vec::new();
         for rule in &config.guards {
             let has_tenants = rule.has_schema_pattern();
             for (rule, is_new) in checked.tables_of(rule, &config.guards).await? {
@@ -84,10 +86,13 @@ pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
                 }
                 if is_table {
                     checked.key_columns(&rule).await?;
-                    checked.cascades(&rule, &config.guards).await?;
-                    checked.table_rights(&rule).await?;
+                    tables.push(rule);
                 }
             }
+        }
+        if !tables.is_empty() {
+            checked.cascades(&tables, &config.guards).await?;
+            checked.table_rights(&tables).await?;
         }
         checked.forgotten(&config.guards).await?;
     }
@@ -167,7 +172,11 @@ impl Checked {
             "this gateway is for version {VERSION} of the fence, and the schema fence has {found:?}"
         );
         match self.version {
-            VERSION => {}
+            VERSION => self.own_grants(config).await?,
+            ..VERSION if config.guards.is_empty() => {
+                self.problem(other, "run `gateway install` of this version");
+                return Ok(false);
+            }
             ..VERSION_MIN => {
                 self.problem(other, "run `gateway install` of this version");
                 return Ok(false);
@@ -181,6 +190,20 @@ impl Checked {
             }
         }
         Ok(self.fence_tables(&field::<Option<String>>(row, 3)?.unwrap_or_default()))
+    }
+
+    /// Notices a fence that only another configuration has upgraded, for its own account.
+    async fn own_grants(&mut self, config: &MysqlConfig) -> Outcome<()> {
+        let sql = "call fence.end_older('', '', 0, 0, false)";
+        if self.rows_if_installed(sql, ()).await?.is_none() {
+            let what = format!(
+                "the account {} lacks this version's rights in the fence, so tickets protect only \
+                 guarded tables",
+                config.user
+            );
+            self.harmless(what, INSTALL);
+        }
+        Ok(())
     }
 
     /// Checks the fence's tables, given as `name engine,name engine`. Returns whether none is
@@ -406,61 +429,14 @@ impl Checked {
         Ok(())
     }
 
-    /// Checks that the parent of each cascading foreign key has the same guard, because cascaded
-    /// changes fire no trigger.
-    async fn cascades(&mut self, rule: &TableRule, rules: &[TableRule]) -> Outcome<()> {
-        let sql = "call fence.look_at_cascades(?, ?)";
-        let rows = self.rows(sql, (&rule.schema, &rule.table)).await?;
-        for row in &rows {
-            let (key, schema): (String, String) = (field(row, 0)?, field(row, 1)?);
-            // The parent table's name is hidden if the fence's owner has no privilege on it, which
-            // means that it is unguarded.
-            let parent: Option<String> = field(row, 2)?;
-            let parent = parent.unwrap_or_else(|| "(another table)".to_owned());
-            let columns: Option<String> = field(row, 3)?;
-            let lock = across(&rule.lock, &columns.unwrap_or_default());
-            let of_parent = rule_for(rules, &schema, &parent).map(|parent| &parent.lock);
-            if !of_parent
-                .zip(lock.as_ref())
-                .is_some_and(|(parent, lock)| is_as_strict(parent, lock))
-            {
-                self.problem(
-                    format!(
-                        "a write to {schema}.{parent} changes {rule} through the foreign key \
-                         {key}, which fires no trigger"
-                    ),
-                    format!(
-                        "add a guard rule with the same lock for {schema}.{parent}, or let the \
-                         key RESTRICT"
-                    ),
-                );
-            }
-        }
-        Ok(())
-    }
-
-    async fn table_rights(&mut self, rule: &TableRule) -> Outcome<()> {
-        let sql = "call fence.look_at_rights(?, ?, ?)";
-        let parameters = (&rule.schema, &rule.table, AROUND_TABLE);
-        let rows = self.rows(sql, parameters).await?;
-        for row in &rows {
-            let (grantee, scope): (String, String) = (field(row, 0)?, field(row, 1)?);
-            let rights: String = field(row, 2)?;
-            let what = format!(
-                "{grantee} can go around the guard of {rule} (TRUNCATE, ALTER, DROP): {rights} \
-                 on {scope}"
-            );
-            let remedy = format!("revoke {rights} on {scope} from {grantee};");
-            self.findings.push(Finding::note(what, Some(remedy)));
-        }
-        Ok(())
-    }
-
     /// Reports tables whose guard rule was removed from the configuration, because their triggers
     /// still refuse writes.
     async fn forgotten(&mut self, rules: &[TableRule]) -> Outcome<()> {
+        let named: HashSet<_> = rules.iter().map(|it| (&it.schema, &it.table)).collect();
         for guarded in std::mem::take(&mut self.ever_guarded) {
-            if rules.iter().any(|rule| names(rule, &guarded)) {
+            if named.contains(&(&guarded.0, &guarded.1))
+                || rules.iter().any(|rule| names(rule, &guarded))
+            {
                 continue;
             }
             let (schema, table) = guarded;
@@ -491,26 +467,4 @@ fn names(rule: &TableRule, (schema, table): &(String, String)) -> bool {
     let mut lower = rule.in_schema(&rule.schema.to_lowercase());
     lower.table = lower.table.to_lowercase();
     lower.matches(&schema.to_lowercase(), &table.to_lowercase())
-}
-
-/// Whether every lock holder that may write to the `parent` table may also write to the `child`
-/// table.
-fn is_as_strict(parent: &TableLock, child: &TableLock) -> bool {
-    let migration = parent.migration_lock();
-    parent.to_string() == child.to_string()
-        && (migration.is_none() || migration == child.migration_lock())
-}
-
-/// Returns the lock that a parent table needs so that cascades change child rows only under their
-/// own lock. `columns` pairs each column of the foreign key with the column that it references.
-fn across(lock: &TableLock, columns: &str) -> Option<TableLock> {
-    let TableLock::OfRow(lock) = lock else {
-        return Some(lock.clone());
-    };
-    let columns: Vec<_> = columns.split('\n').collect();
-    let referred = |name: &str| {
-        let mut pairs = columns.chunks_exact(2);
-        pairs.find_map(|pair| (pair.first() == Some(&name)).then(|| pair.last().copied())?)
-    };
-    lock.named_by(referred).map(TableLock::OfRow)
 }

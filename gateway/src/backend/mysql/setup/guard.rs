@@ -126,7 +126,7 @@ pub(crate) fn grant_on_pattern(rule: &TableRule) -> String {
 /// Returns the statements that install a trigger on MariaDB or MySQL, replacing any old one. MySQL
 /// cannot replace a trigger, so a copy guards the table in the meantime.
 pub(crate) fn replace(rule: &TableRule, event: &str) -> Vec<String> {
-    let mut statements = renewal(rule, event, &[], false);
+    let mut statements = renewal(rule, event, &[], |_| true, false);
     let stand_in = name(&rule.table, STAND_IN, event);
     let drop_stand_in = drop_trigger(&rule.schema, &stand_in);
     let create_stand_in = create(rule, event, &stand_in, "");
@@ -136,10 +136,12 @@ pub(crate) fn replace(rule: &TableRule, event: &str) -> Vec<String> {
 }
 
 /// Returns the fewest statements that bring the `present` triggers up to date for one event.
+/// `may_be_taken` tells whether another table may have a trigger of a given name.
 pub(crate) fn renewal(
     rule: &TableRule,
     event: &str,
     present: &[Trigger],
+    may_be_taken: impl Fn(&str) -> bool,
     is_mariadb: bool,
 ) -> Vec<String> {
     let [guard, stand_in] = [GUARD, STAND_IN].map(|prefix| name(&rule.table, prefix, event));
@@ -150,7 +152,9 @@ pub(crate) fn renewal(
         let names = [&rule.schema, &rule.table, &guard].map(|name| literal(name));
         // The trigger does not name its schema, so that a dump can be loaded into another one.
         statements.push(format!("use {}", identifier(&rule.schema)));
-        statements.push(format!("call fence.take_over({})", names.join(", ")));
+        if old.is_none() && may_be_taken(&guard) {
+            statements.push(format!("call fence.take_over({})", names.join(", ")));
+        }
         if is_mariadb {
             statements.push(create(rule, event, &guard, "or replace "));
         } else {

@@ -4,6 +4,8 @@
 //! The server may be in use. All checks come first, unchanged objects are left alone, and a guarded
 //! table is never without its triggers.
 
+use std::collections::{BTreeSet, HashSet};
+
 use mysql_async::Row;
 
 use super::administrator::Administrator;
@@ -20,6 +22,14 @@ use crate::telemetry::findings::{Finding, Severity};
 /// has to drop a routine to replace it, and calls fail in between.
 const INSTALLED: &str = "select routine_comment from information_schema.routines \
                          where routine_schema = 'fence' and routine_comment <> ''";
+
+const TRIGGER_NAMES: &str =
+    "select trigger_name from information_schema.triggers where event_object_schema = ?";
+
+/// The note for a table that gets its first guard.
+const SIDE_EFFECTS: &str = "a guard is a trigger, so on a guarded table drivers do not get the id \
+    of LAST_INSERT_ID(expression) (use SELECT LAST_INSERT_ID()), and REPLACE counts an unchanged \
+    row twice. Tables without a rule are not affected";
 
 const FENCE: &str = "the schema fence";
 
@@ -134,9 +144,16 @@ async fn guard_all(
             admin.change(&rule.to_string(), &statement).await?;
         }
     }
+    // MariaDB reads all triggers of a schema to find one by its name, so they are listed once.
+    let mut taken = HashSet::new();
+    for schema in tables.iter().map(|it| &it.schema).collect::<BTreeSet<_>>() {
+        let names: Vec<String> = admin.rows(TRIGGER_NAMES, (schema,)).await?;
+        taken.extend(names.iter().map(|name| (schema, name.to_lowercase())));
+    }
     let (mut notes, mut new) = (Vec::new(), Vec::new());
     for rule in tables {
-        if let Err(error) = guard_one(admin, rule, &mut notes, &mut new).await {
+        let is_taken = |name: &str| taken.contains(&(&rule.schema, name.to_lowercase()));
+        if let Err(error) = guard_one(admin, rule, is_taken, &mut notes, &mut new).await {
             for (table, undo) in new {
                 if let Err(error) = admin.change(&table, &undo).await {
                     tracing::warn!(
@@ -157,6 +174,7 @@ async fn guard_all(
         );
         admin.change(FENCE, &record).await?;
     }
+    notes.extend((!new.is_empty()).then(|| SIDE_EFFECTS.to_owned()));
     Ok(notes)
 }
 
@@ -164,6 +182,7 @@ async fn guard_all(
 async fn guard_one(
     admin: &mut Administrator,
     rule: &TableRule,
+    is_taken: impl Fn(&str) -> bool,
     notes: &mut Vec<String>,
     new: &mut Vec<(String, String)>,
 ) -> Result<(), InstallError> {
@@ -171,7 +190,7 @@ async fn guard_one(
     let rows: Vec<Row> = admin.rows(look, (&rule.schema, &rule.table)).await?;
     let present = Trigger::all(&rows)?;
     for event in EVENTS {
-        for statement in guard::renewal(rule, event, &present, admin.is_mariadb) {
+        for statement in guard::renewal(rule, event, &present, &is_taken, admin.is_mariadb) {
             notes.extend(admin.change(&table, &statement).await?);
         }
         if present.is_empty() {

@@ -64,6 +64,12 @@ grant execute on procedure fence.remove_orphans to {user}@'%'
 //
 grant execute on procedure fence.check_kept to {user}@'%'
 //
+grant execute on procedure fence.look_at_keys to {user}@'%'
+//
+grant execute on procedure fence.look_at_cascading to {user}@'%'
+//
+grant execute on procedure fence.look_at_table_rights to {user}@'%'
+//
 grant execute on procedure fence.end_older to {user}@'%'
 //
 grant execute on procedure fence.overtaken to {user}@'%'

@@ -45,6 +45,42 @@ begin
 end
 //
 
+-- Like fence.look_at_rights for a JSON array of [schema, table], with each table's position. The
+-- server lists all grants for any query, so one call serves all tables.
+create or replace definer = fence_owner@localhost procedure fence.look_at_table_rights(
+    requests mediumtext, wanted varchar(400))
+  reads sql data sql security definer
+begin
+  select granted.grantee, granted.scope, granted.rights, r.position
+    from (
+      select held.grantee, held.scope, held.pattern, held.in_schema, held.in_table, group_concat(
+               distinct held.privilege_type order by held.privilege_type separator ', ') as rights
+        from (
+          select u.grantee, '*.*' as scope, u.privilege_type, '%' as pattern, null as in_schema,
+                 null as in_table
+            from information_schema.user_privileges u
+          union all
+          select s.grantee, concat('`', s.table_schema, '`.*'), s.privilege_type, s.table_schema,
+                 null, null
+            from information_schema.schema_privileges s
+          union all
+          select t.grantee, concat('`', t.table_schema, '`.`', t.table_name, '`'),
+                 t.privilege_type, null, t.table_schema, t.table_name
+            from information_schema.table_privileges t
+        ) held
+       where find_in_set(held.privilege_type, wanted)
+         and held.grantee <> '''fence_owner''@''localhost'''
+       group by held.grantee, held.scope, held.pattern, held.in_schema, held.in_table
+    ) granted
+    join json_table(requests, '$[*]' columns (position for ordinality,
+      in_schema varchar(64) character set utf8mb4 collate utf8mb4_bin path '$[0]',
+      in_table varchar(64) character set utf8mb4 collate utf8mb4_bin path '$[1]')) r
+      on r.in_schema like granted.pattern
+      or r.in_schema = granted.in_schema and r.in_table = granted.in_table
+   order by r.position, granted.grantee, granted.scope;
+end
+//
+
 -- Lists the tables on which the fence's triggers were ever installed, including dropped ones. It
 -- reads the grants of the fence's owner, which is fast, whereas the server scans all tables to find
 -- triggers.
@@ -56,18 +92,22 @@ begin
 end
 //
 
--- Describes a table or view, with one row for each trigger of the fence.
+-- Describes a table or view, in one row and one more for each trigger of the fence. MariaDB opens
+-- all tables of the server unless a WHERE clause names one; a join's ON clause does not count.
 create or replace definer = fence_owner@localhost procedure fence.look_at_table(
     in_schema varchar(64), in_table varchar(64))
   reads sql data sql security definer
 begin
-  select t.engine, g.event_manipulation, g.action_statement, g.definer, g.action_timing,
-         t.table_type, g.trigger_name
-    from information_schema.tables t
-    left join information_schema.triggers g
-      on g.event_object_schema = in_schema and g.event_object_table = in_table
-     and g.trigger_name like 'fenc%'
+  declare v_engine, v_type varchar(64);
+  select max(t.engine), max(t.table_type) into v_engine, v_type from information_schema.tables t
    where t.table_schema = in_schema and t.table_name = in_table;
+  select v_engine, g.event_manipulation, g.action_statement, g.definer, g.action_timing, v_type,
+         g.trigger_name
+    from information_schema.triggers g
+   where g.event_object_schema = in_schema and g.event_object_table = in_table
+     and g.trigger_name like 'fenc%'
+  union all select v_engine, null, null, null, null, v_type, null from dual
+   where v_type is not null;
 end
 //
 
@@ -153,6 +193,39 @@ begin
      and not (r.delete_rule in ('RESTRICT', 'NO ACTION')
        and r.update_rule in ('RESTRICT', 'NO ACTION'))
    group by r.constraint_name, r.unique_constraint_schema, r.referenced_table_name; */
+end
+//
+
+-- Lists the schema, table and name of all cascading foreign keys. With fence.look_at_keys, this
+-- replaces fence.look_at_cascades, which in MariaDB reads all keys of the server for each table.
+create or replace definer = fence_owner@localhost procedure fence.look_at_cascading()
+  reads sql data sql security definer
+begin
+  /*M! select convert(cast(cast(substring_index(f.for_name, '/', 1) as binary)
+           as char character set filename) using utf8mb4),
+         convert(cast(cast(substring_index(f.for_name, '/', -1) as binary)
+           as char character set filename) using utf8mb4),
+         substring_index(f.id, '/', -1)
+    from information_schema.innodb_sys_foreign f where f.type & 15 <> 0; */
+  /*!80000 select r.constraint_schema, r.table_name, substring_index(r.constraint_name, '/', -1)
+    from information_schema.referential_constraints r
+   where not (r.delete_rule in ('RESTRICT', 'NO ACTION')
+     and r.update_rule in ('RESTRICT', 'NO ACTION')); */
+end
+//
+
+-- Describes a table's foreign keys as fence.look_at_cascades does, but may include any of them.
+create or replace definer = fence_owner@localhost procedure fence.look_at_keys(
+    in_schema varchar(64), in_table varchar(64))
+  reads sql data sql security definer
+begin
+  /*M! select k.constraint_name, k.referenced_table_schema, k.referenced_table_name,
+         group_concat(k.column_name, char(10), k.referenced_column_name separator '\n')
+    from information_schema.key_column_usage k
+   where k.table_schema = in_schema and k.table_name = in_table
+     and k.referenced_table_name is not null
+   group by k.constraint_name, k.referenced_table_schema, k.referenced_table_name; */
+  /*!80000 call fence.look_at_cascades(in_schema, in_table); */
 end
 //
 

@@ -115,7 +115,9 @@ impl Dialog {
             }
             _ => match (look(payload, self.dialect), payload) {
                 // A prepared statement could run later, under tickets.
-                (Look::Refuse(Refused::Xa), [0x03, ..]) if self.allows_xa => Look::Pass(Some(Response::Result), None),
+                (Look::Refuse(Refused::Xa), [0x03, ..]) if self.allows_xa => {
+                    Look::Pass(Some(Response::Result), None)
+                }
                 (looked, _) => looked,
             },
         })

@@ -1,0 +1,151 @@
+//! Finds the ways to change a guarded table without firing its triggers: cascading foreign keys and
+//! privileges. The server reads all of its keys or grants for any such query, so they are fetched
+//! once. An earlier version's fence can only be asked table by table.
+
+use std::collections::HashMap;
+
+use mysql_async::{Params, Row};
+
+use super::{Checked, Outcome};
+use crate::backend::mysql::wire::connection::field;
+use crate::net::upstream::CallError;
+use crate::rules::{TableLock, TableRule, rule_for};
+use crate::telemetry::findings::Finding;
+
+/// Privileges that can change a table's content or drop its triggers without firing a trigger.
+const AROUND_TABLE: &str = "DROP,ALTER,TRIGGER,DELETE HISTORY";
+
+impl Checked {
+    /// Checks that the parent of each cascading foreign key has the same guard, because cascaded
+    /// changes fire no trigger.
+    pub(super) async fn cascades(
+        &mut self,
+        tables: &[TableRule],
+        rules: &[TableRule],
+    ) -> Outcome<()> {
+        let listed = self
+            .rows_if_installed("call fence.look_at_cascading()", ())
+            .await?;
+        let lower = |row: &Row, at| field::<String>(row, at).map(|name| name.to_lowercase());
+        let mut cascading: HashMap<_, Vec<_>> = HashMap::new();
+        for row in listed.iter().flatten() {
+            cascading
+                .entry((lower(row, 0)?, lower(row, 1)?))
+                .or_default()
+                .push(lower(row, 2)?);
+        }
+        for rule in tables {
+            let name = (&rule.schema, &rule.table);
+            let keys = match cascading.get(&(name.0.to_lowercase(), name.1.to_lowercase())) {
+                Some(names) => {
+                    // The list has each name from its last slash on.
+                    let is_listed =
+                        |key: String| names.iter().any(|it| key.rsplit('/').next() == Some(it));
+                    let mut keys = self.rows("call fence.look_at_keys(?, ?)", name).await?;
+                    keys.retain(|key| lower(key, 0).map_or(true, is_listed));
+                    keys
+                }
+                None if listed.is_some() => continue,
+                None => self.rows("call fence.look_at_cascades(?, ?)", name).await?,
+            };
+            self.parents(rule, &keys, rules)?;
+        }
+        Ok(())
+    }
+
+    fn parents(&mut self, rule: &TableRule, keys: &[Row], rules: &[TableRule]) -> Outcome<()> {
+        for row in keys {
+            let (key, schema): (String, String) = (field(row, 0)?, field(row, 1)?);
+            // The parent table's name is hidden if the fence's owner has no privilege on it, which
+            // means that it is unguarded.
+            let parent: Option<String> = field(row, 2)?;
+            let parent = parent.unwrap_or_else(|| "(another table)".to_owned());
+            let columns: Option<String> = field(row, 3)?;
+            let lock = across(&rule.lock, &columns.unwrap_or_default());
+            let of_parent = rule_for(rules, &schema, &parent).map(|parent| &parent.lock);
+            if !of_parent
+                .zip(lock.as_ref())
+                .is_some_and(|(parent, lock)| is_as_strict(parent, lock))
+            {
+                self.problem(
+                    format!(
+                        "a write to {schema}.{parent} changes {rule} through the foreign key \
+                         {key}, which fires no trigger"
+                    ),
+                    format!(
+                        "add a guard rule with the same lock for {schema}.{parent}, or let the \
+                         key RESTRICT"
+                    ),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn table_rights(&mut self, tables: &[TableRule]) -> Outcome<()> {
+        let names: Vec<_> = tables.iter().map(|it| [&it.schema, &it.table]).collect();
+        let parameters = (serde_json::json!(names).to_string(), AROUND_TABLE);
+        let sql = "call fence.look_at_table_rights(?, ?)";
+        if let Some(rows) = self.rows_if_installed(sql, parameters).await? {
+            for row in &rows {
+                if let Some(rule) = tables.get(field::<usize>(row, 3)?.wrapping_sub(1)) {
+                    self.findings.push(excess_right(rule, row)?);
+                }
+            }
+            return Ok(());
+        }
+        for rule in tables {
+            let parameters = (&rule.schema, &rule.table, AROUND_TABLE);
+            for row in &self
+                .rows("call fence.look_at_rights(?, ?, ?)", parameters)
+                .await?
+            {
+                self.findings.push(excess_right(rule, row)?);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn rows_if_installed(
+        &mut self,
+        sql: &str,
+        parameters: impl Into<Params> + Send,
+    ) -> Outcome<Option<Vec<Row>>> {
+        match self.rows(sql, parameters).await {
+            Err(CallError::NotInstalled { .. }) => Ok(None),
+            rows => rows.map(Some),
+        }
+    }
+}
+
+fn excess_right(rule: &TableRule, row: &Row) -> Outcome<Finding> {
+    let (grantee, scope): (String, String) = (field(row, 0)?, field(row, 1)?);
+    let rights: String = field(row, 2)?;
+    let what = format!(
+        "{grantee} can go around the guard of {rule} (TRUNCATE, ALTER, DROP): {rights} on {scope}"
+    );
+    let remedy = format!("revoke {rights} on {scope} from {grantee};");
+    Ok(Finding::note(what, Some(remedy)))
+}
+
+/// Whether every lock holder that may write to the `parent` table may also write to the `child`
+/// table.
+fn is_as_strict(parent: &TableLock, child: &TableLock) -> bool {
+    let migration = parent.migration_lock();
+    parent.to_string() == child.to_string()
+        && (migration.is_none() || migration == child.migration_lock())
+}
+
+/// Returns the lock that a parent table needs so that cascades change child rows only under their
+/// own lock. `columns` pairs each column of the foreign key with the column that it references.
+fn across(lock: &TableLock, columns: &str) -> Option<TableLock> {
+    let TableLock::OfRow(lock) = lock else {
+        return Some(lock.clone());
+    };
+    let columns: Vec<_> = columns.split('\n').collect();
+    let referred = |name: &str| {
+        let mut pairs = columns.chunks_exact(2);
+        pairs.find_map(|pair| (pair.first() == Some(&name)).then(|| pair.last().copied())?)
+    };
+    lock.named_by(referred).map(TableLock::OfRow)
+}
