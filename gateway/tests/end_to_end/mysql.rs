@@ -17,3 +17,4 @@ mod topology;
 mod transaction_tickets;
 mod transparency;
 mod upgrade;
+mod without_rules;

@@ -99,16 +99,14 @@ async fn a_kept_lock_costs_one_commit_and_a_new_lock_two() {
     };
     assert_eq!(commits(admin, new_lock).await, 2);
 
-    // The check adds one call with one statement. The SET does not reach the server.
-    let mut owner = bed.app(&gateway).await;
-    run_all(&mut owner, &[&bed.show(&[("orders/1", 5)])]).await;
-    for (name, more) in [("Questions", 1), ("Queries", 2)] {
-        let plain = async || run_all(&mut owner, &["begin", WRITE, "commit"]).await;
-        let plain = cost(admin, name, plain).await;
-        let kept = cost(admin, name, async || transact(&mut app, set).await).await;
-        println!("{name}: {plain} with a session ticket, {kept} with a kept registration");
-        assert_eq!(kept, plain + more, "{name}");
-    }
+    // A successor in the same gateway releases the kept registration in its own batch.
+    let mut other = bed.app(&gateway).await;
+    let handover = async || {
+        token += 1;
+        std::mem::swap(&mut app, &mut other);
+        transact(&mut app, &present(&bed, &[("orders/2", token)])).await;
+    };
+    assert_eq!(commits(admin, handover).await, 2);
 }
 
 #[tokio::test]
@@ -136,10 +134,8 @@ async fn connections_under_one_lock_need_no_further_admission() {
 }
 
 #[tokio::test]
-async fn begin_and_the_check_share_one_round_trip() {
+async fn a_kept_ticket_needs_no_call_and_shares_a_round_trip_with_begin() {
     let bed = MysqlBed::alone().await;
-    bed.mutate(&[("select r.place", "select r.place, get_lock('checked', 0)")])
-        .await;
     let stall = Stall::start(([127, 0, 0, 1], bed.mysql().port).into()).await;
     let gateway = bed.gateway_with(|config| {
         if let Upstream::Mysql(mysql) = &mut config.upstream {
@@ -152,17 +148,21 @@ async fn begin_and_the_check_share_one_round_trip() {
     let mut admin = bed.admin().await;
     stall.hold("start transaction");
     // Sent in one flight, these statements leave no idle time in which the registration expires.
-    let flight = [set, WRITE, "start transaction", set].map(query).concat();
+    let flight = [set, WRITE, "start transaction", set, "commit", set]
+        .map(query)
+        .concat();
     app.one(&flight).await;
     for _ in 0..2 {
         assert_eq!(read_packet(&mut app.stream).await[0], 0);
     }
-    // BEGIN has been answered and has not reached the server, and yet the check arrives there.
+    // BEGIN has been answered and has not reached the server. From now on, any call would block.
     stall.holds_one().await;
-    until(async || number(&mut admin, "select is_used_lock('checked') is not null").await == 1)
-        .await;
+    run_all(&mut admin, &["lock tables fence.hw write"]).await;
     stall.release().await;
     assert_eq!(read_packet(&mut app.stream).await[..2], [0, 1]);
+    for _ in 0..2 {
+        assert_eq!(read_packet(&mut app.stream).await[0], 0);
+    }
 }
 
 #[tokio::test]
@@ -255,6 +255,14 @@ async fn a_kept_ticket_is_refused_when_presented_after_a_successor_or_a_sweep() 
         let set = &present(&bed, &[("orders/1", token)]);
         transact(&mut app, set).await;
         run_all(&mut conn, &[event]).await;
+        if event != successor {
+            // No higher token was admitted, so the ticket serves until the gateway's next poll.
+            until(async || {
+                run_all(&mut app, &["rollback"]).await;
+                run(&mut app, set).await.is_err()
+            })
+            .await;
+        }
         run_all(&mut app, &["begin"]).await;
         assert_eq!(code(&mut app, set).await, "FN001", "{event}");
         assert_eq!(code(&mut app, WRITE).await, "FN002", "{event}");

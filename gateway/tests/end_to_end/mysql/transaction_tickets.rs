@@ -378,7 +378,10 @@ async fn a_blocked_release_ends_no_session_and_lets_no_write_pass() {
     };
     run_all(&mut admin, &[MANUAL, block]).await;
     run_all(&mut app, &["commit", "select 1"]).await;
-    assert_eq!(code(&mut app, WRITE).await, "FN004");
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
+    app.reset().await.unwrap();
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
+    run_all(&mut app, &["update free set n = 1"]).await;
     run_all(&mut admin, &["rollback", "unlock tables"]).await;
     assert_eq!(code(&mut app, WRITE).await, "FN002");
 }
@@ -397,7 +400,10 @@ async fn a_refusal_tells_no_ticket_from_tickets_of_other_locks() {
     let set = present(&bed, &[("ж", 5), ("🔒", 6)]);
     for write in [WRITE, "update free set n = 1"] {
         let (state, text) = refused(run(&mut app, write).await);
-        assert!(state == "FN002" && text.ends_with("and has none"), "{text}");
+        assert!(
+            state == "FN002" && text.ends_with("and has none (FN002)"),
+            "{text}"
+        );
         run(&mut app, &set).await.unwrap();
         let (state, text) = refused(run(&mut app, write).await);
         assert!(state == "FN002" && text.contains(&others), "{text}");

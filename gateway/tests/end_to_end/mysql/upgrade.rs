@@ -7,10 +7,13 @@ use gateway::backend::mysql::{install, uninstall};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
+use super::transaction_tickets::present;
 use crate::common::mysql::{MysqlBed, is_mysql, number, refused, run, run_all, start_server};
+use crate::common::until;
 
 const VERSION_2: &str = include_str!("../released/mysql_fence_8254c1e.sql");
 const VERSION_3: &str = include_str!("../released/mysql_fence_a261fdc.sql");
+const VERSION_5: &str = include_str!("../released/mysql_fence_39728f5d.sql");
 
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
     where table_schema = 'fence' and engine <> 'InnoDB'";
@@ -69,6 +72,29 @@ async fn version_2_is_upgraded_under_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn version_3_is_upgraded_under_load() {
     upgrade_under_load(VERSION_3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn version_5_is_upgraded_under_load() {
+    upgrade_under_load(VERSION_5).await;
+}
+
+#[tokio::test]
+async fn an_open_connection_fences_whole_transactions_after_the_upgrade() {
+    let bed = MysqlBed::alone().await;
+    install_released(&bed, VERSION_5).await;
+    bed.begin_era().await;
+    let gateway = bed.gateway().await;
+    let (mut app, set) = (bed.app(&gateway).await, present(&bed, &[("orders/1", 5)]));
+    let mut is_whole = async || {
+        run_all(&mut app, &["begin", &set, "update orders set n = n + 1"]).await;
+        let is_whole = number(&mut app, "select @fence_scope is not null").await == 1;
+        run_all(&mut app, &["commit"]).await;
+        is_whole
+    };
+    assert!(!is_whole().await);
+    bed.install().await;
+    until(is_whole).await;
 }
 
 #[tokio::test]
@@ -190,7 +216,9 @@ async fn rebuilt_table_inherits_the_old_tables_guard() {
     let root = bed.server.url("root", "mysql");
     let notes = install::install(&bed.mysql(), Some(&root)).await.unwrap();
     assert!(
-        notes.len() == 1 && notes[0].what.contains("orders_old"),
+        notes.len() == 2
+            && notes[0].what.contains("orders_old")
+            && notes[1].what.contains("LAST_INSERT_ID"),
         "{notes:?}"
     );
     let mut app = bed.bypass().await;

@@ -1,0 +1,247 @@
+//! Tickets that fence whole transactions and connections, on tables without a guard rule.
+
+mod bystanders;
+mod flood;
+mod losses;
+
+use gateway::config::{MysqlConfig, Upstream};
+use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, Opts, OptsBuilder};
+
+use super::transaction_tickets::present;
+use crate::common::mysql::{MysqlBed, code, number, refused, run, run_all};
+use crate::common::mysql_raw::{RawMysql, query};
+use crate::common::stall::Stall;
+use crate::common::{Running, until};
+
+const WRITE: &str = "update free set n = n + 1 where id = 1";
+const MANUAL: &str = "set autocommit = 0";
+const READ_COMMITTED: &str = "set session transaction isolation level read committed";
+
+async fn serve_with(bed: &MysqlBed, change: impl FnOnce(&mut MysqlConfig)) -> Running {
+    bed.gateway_with(|config| {
+        if let Upstream::Mysql(mysql) = &mut config.upstream {
+            mysql.guards.clear();
+            change(mysql);
+        }
+    })
+    .await
+}
+
+async fn serve(bed: &MysqlBed) -> Running {
+    serve_with(bed, |_| {}).await
+}
+
+fn job(bed: &MysqlBed, token: u64) -> String {
+    present(bed, &[("job", token)])
+}
+
+/// Returns the number of committed writes, once no transaction holds their row.
+async fn writes(bed: &MysqlBed) -> i64 {
+    number(
+        &mut bed.admin().await,
+        "select n from free where id = 1 for update",
+    )
+    .await
+}
+
+async fn until_gone(bed: &MysqlBed, connection: u32) {
+    let mut admin = bed.admin().await;
+    let sql =
+        format!("select count(*) from information_schema.processlist where id = {connection}");
+    until(async || number(&mut admin, &sql).await == 0).await;
+}
+
+#[tokio::test]
+async fn a_statement_in_transit_has_no_effect_after_the_successors_admission() {
+    let bed = MysqlBed::new().await;
+    let stall = Stall::start(([127, 0, 0, 1], bed.mysql().port).into()).await;
+    let far = serve_with(&bed, |mysql| mysql.port = stall.address.port()).await;
+    let near = serve(&bed).await;
+    for (token, first, late) in [
+        (10, WRITE, "commit /* late */"),
+        (20, "do 1", "alter table free drop column n /* late */"),
+    ] {
+        let mut old = bed.app(&far).await;
+        run_all(&mut old, &["begin", &job(&bed, token), first]).await;
+        stall.hold("/* late */");
+        let overtaking = async {
+            stall.holds_one().await;
+            run_all(&mut bed.app(&near).await, &[&job(&bed, token + 1)]).await;
+            stall.release().await;
+        };
+        assert!(tokio::join!(run(&mut old, late), overtaking).0.is_err());
+        assert_eq!(writes(&bed).await, 0);
+    }
+}
+
+#[tokio::test]
+async fn a_statement_stays_fenced_after_its_client_has_hung_up() {
+    let bed = MysqlBed::new().await;
+    let stall = Stall::start(([127, 0, 0, 1], bed.mysql().port).into()).await;
+    let gateway = serve_with(&bed, |mysql| mysql.port = stall.address.port()).await;
+    let mut old = RawMysql::connect(gateway.address, &bed.database, 0).await;
+    old.one(&query("begin")).await;
+    old.one(&query(&job(&bed, 5))).await;
+    stall.hold("/* late */");
+    assert_eq!(
+        old.one(&[WRITE, "commit /* late */"].map(query).concat())
+            .await[0],
+        0
+    );
+    stall.holds_one().await;
+    rustix::net::sockopt::set_socket_linger(&old.stream, Some(std::time::Duration::ZERO)).unwrap();
+    drop(old);
+    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    stall.release().await;
+    assert_eq!(writes(&bed).await, 0);
+}
+
+#[tokio::test]
+async fn replaced_tickets_still_fence_their_transaction() {
+    let bed = MysqlBed::new().await;
+    let gateway = serve(&bed).await;
+    for (token, second) in [
+        (10, present(&bed, &[("other", 5)])),
+        (20, present(&bed, &[])),
+    ] {
+        let mut old = bed.app(&gateway).await;
+        run_all(
+            &mut old,
+            &[READ_COMMITTED, "begin", &job(&bed, token), WRITE, &second],
+        )
+        .await;
+        run_all(&mut bed.app(&gateway).await, &[&job(&bed, token + 1)]).await;
+        assert!(run(&mut old, "commit").await.is_err());
+        assert_eq!(writes(&bed).await, 0);
+    }
+}
+
+#[tokio::test]
+async fn the_last_of_64_tickets_with_long_names_fences_the_transaction() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let names: Vec<_> = (0..64).map(|it| format!("orders/{it:0235}")).collect();
+    let tickets: Vec<_> = names.iter().map(|it| (it.as_str(), 1 << 40)).collect();
+    let mut old = bed.app(&gateway).await;
+    run_all(
+        &mut old,
+        &[
+            "begin",
+            &present(&bed, &tickets),
+            WRITE,
+            "delete from orders",
+        ],
+    )
+    .await;
+    run_all(
+        &mut bed.app(&gateway).await,
+        &[&present(&bed, &[(&names[63], 1 << 41)])],
+    )
+    .await;
+    assert!(run(&mut old, "commit").await.is_err());
+    assert_eq!(writes(&bed).await, 0);
+}
+
+#[tokio::test]
+async fn a_new_era_ends_the_holders_whose_registrations_it_deletes() {
+    let bed = MysqlBed::alone().await;
+    let gateway = serve(&bed).await;
+    let mut old = bed.app(&gateway).await;
+    run_all(&mut old, &["begin", &job(&bed, 5), WRITE]).await;
+    run_all(&mut bed.admin().await, &["truncate fence.hw"]).await;
+    bed.begin_era().await;
+    until_gone(&bed, old.id()).await;
+    assert_eq!(writes(&bed).await, 0);
+}
+
+#[tokio::test]
+async fn an_earlier_gateways_admission_waits_for_bound_connections() {
+    let bed = MysqlBed::new().await;
+    let gateway = serve(&bed).await;
+    let (mut old, mut admin) = (bed.app(&gateway).await, bed.admin().await);
+    run_all(&mut old, &["begin", &job(&bed, 5), WRITE]).await;
+    let (lock, id, boot) = (bed.lock("job"), admin.id(), bed.boot().await);
+    for (number, wait, expected) in [(1, 0, "busy"), (0, 5, "ok")] {
+        let admit = format!("call fence.admit('{lock}', '6', 1, {id}, {boot}, {number}, {wait})");
+        let row: mysql_async::Row = admin.query_first(admit).await.unwrap().unwrap();
+        assert_eq!(row.get::<String, _>(0).unwrap(), expected);
+    }
+    assert!(run(&mut old, "commit").await.is_err());
+    assert_eq!(writes(&bed).await, 0);
+}
+
+#[tokio::test]
+async fn a_connections_ticket_needs_its_key_and_then_survives_a_reset() {
+    let bed = MysqlBed::new().await;
+    let plain = serve(&bed).await;
+    let (state, text) = refused(run(&mut bed.app(&plain).await, &bed.show(&[("job", 5)])).await);
+    assert!(
+        state == "FN005" && text.contains("fence_connections"),
+        "{text}"
+    );
+
+    let gateway = serve_with(&bed, |mysql| mysql.fence_connections = true).await;
+    let opts = OptsBuilder::from_opts(Opts::from_url(&bed.url("app", gateway.address)).unwrap());
+    let opts = opts
+        .prefer_socket(false)
+        .connect_attribute("fence_ticket", bed.tickets(&[("job", 5)]));
+    let mut old = Conn::new(opts.clone()).await.unwrap();
+    old.reset().await.unwrap();
+    let named_lock = "select get_lock(database(), 0)";
+    run_all(
+        &mut old,
+        &[WRITE, &present(&bed, &[("inner", 3)]), WRITE, named_lock],
+    )
+    .await;
+    let mut next = bed.app(&plain).await;
+    run_all(&mut next, &[&job(&bed, 6)]).await;
+    assert_eq!(number(&mut next, named_lock).await, 1);
+    for _ in 0..2 {
+        assert_eq!(code(&mut old, WRITE).await, "FN001");
+        run_all(&mut old, &["rollback"]).await;
+    }
+    assert_eq!(refused(Conn::new(opts).await).0, "FN001");
+    assert_eq!(code(&mut old, &bed.show(&[("job", 5)])).await, "FN001");
+    assert_eq!(code(&mut old, WRITE).await, "FN002");
+    run_all(&mut old, &[&bed.show(&[]), WRITE]).await;
+    assert_eq!(writes(&bed).await, 3);
+}
+
+#[tokio::test]
+async fn only_a_gateway_reports_the_scope() {
+    let bed = MysqlBed::new().await;
+    let gateway = serve(&bed).await;
+    let sql = "SELECT @fence_scope";
+    for (mut conn, scope) in [
+        (bed.app(&gateway).await, Some("transaction")),
+        (bed.bypass().await, None),
+    ] {
+        for _ in 0..2 {
+            let prepared = conn.prep(sql).await.unwrap();
+            run_all(&mut conn, &["begin", &job(&bed, 5)]).await;
+            let found: Option<String> = conn.exec_first(prepared, ()).await.unwrap().unwrap();
+            assert_eq!(found.as_deref(), scope);
+            conn.reset().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_procedure_can_set_its_isolation_level_and_leave_warnings() {
+    let bed = MysqlBed::new().await;
+    let gateway = serve(&bed).await;
+    let procedure = format!(
+        "create procedure p() begin set transaction isolation level serializable;
+           start transaction; {WRITE}; commit; signal sqlstate '01000'; end"
+    );
+    run_all(&mut bed.admin().await, &[&procedure]).await;
+    let mut app = bed.app(&gateway).await;
+    run_all(&mut app, &[MANUAL, &job(&bed, 5), "call p()"]).await;
+    let warning: Option<(String, u32, String)> = app.query_first("show warnings").await.unwrap();
+    assert_eq!(warning.unwrap().1, 1642);
+    // The procedure's commit has ended the ticket, so a successor does not concern this session.
+    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    run_all(&mut app, &[WRITE, "commit"]).await;
+    assert_eq!(writes(&bed).await, 2);
+}
