@@ -63,11 +63,16 @@ impl Loss {
     }
 
     /// Whether answers must report an open transaction, without which drivers skip `ROLLBACK`.
+    /// Clients recognise a deadlock by the server's status, so that stays as it is.
     pub(crate) fn awaits_rollback(&self, transaction: &Transaction) -> bool {
+        self.cause != Cause::RolledBack && self.is_of_transaction(transaction)
+    }
+
+    fn is_of_transaction(&self, transaction: &Transaction) -> bool {
         self.span == Span::Open || self.span == Span::Next && !transaction.autocommits()
     }
 
-    /// Whether a rollback to a savepoint ends the loss. No savepoint can be set during a loss, so
+    /// Whether a rollback to a savepoint ends the loss. No savepoint can be set after a refusal, so
     /// each precedes the refused tickets.
     pub(crate) fn ends_at_savepoint(&self) -> bool {
         self.cause == Cause::Refused && !self.is_of_connection()
@@ -126,7 +131,7 @@ impl Loss {
             (Some(_), _) => pass_if(self.is_reported),
             (_, Effect::Rollback) if !self.is_of_connection() => Verdict::EndAndPass,
             (_, Effect::Commit) => Verdict::EndAndRefuse,
-            (_, Effect::Savepoint) => Verdict::Refuse,
+            (_, Effect::Savepoint) if self.cause != Cause::RolledBack => Verdict::Refuse,
             (_, Effect::RollbackTo | Effect::ReleaseSavepoint) => {
                 pass_if(is_harmless && !matches!(self.cause, Cause::Undone(_)))
             }
@@ -139,7 +144,7 @@ impl Loss {
                     false => Verdict::Refuse,
                 }
             }
-            _ if self.awaits_rollback(transaction) => pass_if(is_harmless),
+            _ if self.is_of_transaction(transaction) => pass_if(is_harmless),
             _ if !is_harmless => Verdict::EndAndRefuse,
             // With autocommit, even `SELECT 1` would have used the tickets up.
             (_, Effect::Query { .. } | Effect::Write) => Verdict::EndAndPass,

@@ -119,7 +119,7 @@ async fn the_victim_of_a_deadlock_must_end_its_transaction() {
         assert_eq!(code(&mut app, WRITE).await, "FN002");
         run_all(&mut app, &["do 0"]).await;
         let status = app.last_ok_packet().unwrap().status_flags();
-        assert!(status.contains(StatusFlags::SERVER_STATUS_IN_TRANS));
+        assert!(!status.contains(StatusFlags::SERVER_STATUS_IN_TRANS));
         assert_eq!(code(&mut app, "commit").await, "FN002");
         run_all(&mut app, &[WRITE, "commit"]).await;
     }
