@@ -1,5 +1,6 @@
 //! Tenants of a pattern are restored and created while the gateway serves the others.
 
+use gateway::backend::mysql::check::check;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 
@@ -51,4 +52,33 @@ async fn a_tenant_without_its_guard_stops_no_other_tenant() {
     run_all(&mut restored, &[&ticket, write]).await;
     run(&mut other, "commit").await.unwrap();
     assert_eq!(number(&mut admin, "select count(*) from bills").await, 3);
+}
+
+#[tokio::test]
+async fn each_tenant_adds_the_same_work_to_a_check() {
+    let mut bed = MysqlBed::alone().await;
+    bed.add_rule("tenant_*.bills", "bills/%");
+    let (mut admin, mut costs) = (bed.admin().await, Vec::new());
+    // The server answers a query of its catalog by filling a temporary table.
+    let rows_written = async |admin: &mut mysql_async::Conn| -> i64 {
+        let rows = admin.query::<(String, i64), _>("show global status like 'Handler%write'");
+        rows.await.unwrap().iter().map(|row| row.1).sum()
+    };
+    for tenant in 0..4 {
+        let schema: [&str; 3] = [
+            &format!("create database tenant_{tenant}"),
+            &format!(
+                "create table tenant_{tenant}.bills (id int primary key, parent int,
+                   foreign key (parent) references tenant_{tenant}.bills (id) on delete cascade)"
+            ),
+            &format!("grant all on tenant_{tenant}.* to app@'%'"),
+        ];
+        run_all(&mut admin, &schema).await;
+        bed.install().await;
+        let before = rows_written(&mut admin).await;
+        let findings = check(&bed.mysql()).await.unwrap();
+        assert!(findings.iter().all(|it| !it.opens), "{findings:#?}");
+        costs.push(rows_written(&mut admin).await - before);
+    }
+    assert!(costs[3] - costs[2] <= costs[1] - costs[0], "{costs:?}");
 }

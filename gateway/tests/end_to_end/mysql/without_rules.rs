@@ -162,6 +162,8 @@ async fn an_earlier_gateways_admission_waits_for_bound_connections() {
     let (mut old, mut admin) = (bed.app(&gateway).await, bed.admin().await);
     run_all(&mut old, &["begin", &job(&bed, 5), WRITE]).await;
     let (lock, id, boot) = (bed.lock("job"), admin.id(), bed.boot().await);
+    // A session on another server may have the same number.
+    run_all(&mut admin, &[&format!("call fence.identify({})", old.id())]).await;
     for (number, wait, expected) in [(1, 0, "busy"), (0, 5, "ok")] {
         let admit = format!("call fence.admit('{lock}', '6', 1, {id}, {boot}, {number}, {wait})");
         let row: mysql_async::Row = admin.query_first(admit).await.unwrap().unwrap();

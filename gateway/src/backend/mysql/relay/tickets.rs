@@ -103,8 +103,8 @@ impl Relay {
             return Ok(Err(messages::AFTER_SNAPSHOT));
         }
         let is_writing = match used_at {
-            Some(_) => self.session.is_writing().await,
-            None => Ok(false),
+            Some(_) if state != Tickets::Kept => self.session.is_writing().await,
+            _ => Ok(false),
         };
         let own = self.session.carried.clone();
         let has_own = !self.suspended.as_ref().unwrap_or(&own).is_empty();

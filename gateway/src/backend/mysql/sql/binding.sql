@@ -44,7 +44,10 @@ begin
     select d.connection from fence.held d force index (held_lock)
       straight_join fence.hw h on h.lck = d.lck
      where d.lck = v_lock and d.token < below and d.token < h.token and d.binding
-       and d.connection <> p;
+       and d.connection <> p
+       -- Until an era has begun, the rows name the connections of another run or server.
+       and (select e.boot from fence.era e order by e.one desc limit 1)
+         = (select b.nonce from fence.boot b order by b.one desc limit 1);
   declare continue handler for not found set no_more = true;
   set session innodb_lock_wait_timeout = /*M! 0 */ /*!80000 1 */;
   set remaining = 0, killed = 0;

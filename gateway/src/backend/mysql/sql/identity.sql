@@ -155,8 +155,8 @@ begin
   end if;
   -- Delete an earlier connection's rows only if fence.held has any. A DELETE of a missing row could
   -- wait for a gap lock, and in MySQL any access to fence.session waits for a lock on a guarded
-  -- table.
-  select count(*) into found from fence.held h where h.connection = p;
+  -- table. Binding rows stay, because the caller's session may have reached another server.
+  select not max(h.binding) into found from fence.held h where h.connection = p;
   if found > 0 then
     delete from fence.session where connection = p;
     delete from fence.held where connection = p;

@@ -82,3 +82,21 @@ async fn a_backup_lock_stops_neither_reads_nor_logins() {
     )
     .await;
 }
+
+#[tokio::test]
+async fn a_registration_of_an_earlier_run_ends_no_connection_with_its_number() {
+    let bed = MysqlBed::alone().await;
+    let (mut admin, mut bystander) = (bed.admin().await, bed.bypass().await);
+    let (id, boot, binding) = (bystander.id(), bed.boot().await, (3_i64 << 61) + 2);
+    let restart: [&str; 6] = [
+        &format!("call fence.admit('job', '5', 1, {id}, {boot}, {binding}, 0)"),
+        "update fence.hw set token = 6 where lck = 'job'",
+        "update fence.session set started = started - 1",
+        "update fence.boot set started = started - 1",
+        "call fence.identify(connection_id())",
+        "call fence.end_older('job', '6', 1, 0, true)",
+    ];
+    run_all(&mut admin, &restart).await;
+    bed.begin_era().await;
+    run_all(&mut bystander, &[WRITE]).await;
+}
