@@ -13,14 +13,23 @@
 
   <properties>
     <module.name>lockd.tests</module.name>
+    <spring-boot.version>4.2.0</spring-boot.version>
+    <mybatis.version>3.5.19</mybatis.version>
   </properties>
 
   <dependencyManagement>
     <dependencies>
       <dependency>
+        <groupId>org.junit</groupId>
+        <artifactId>junit-bom</artifactId>
+        <version>6.1.3</version>
+        <type>pom</type>
+        <scope>import</scope>
+      </dependency>
+      <dependency>
         <groupId>org.springframework.boot</groupId>
         <artifactId>spring-boot-dependencies</artifactId>
-        <version>4.2.0</version>
+        <version>${spring-boot.version}</version>
         <type>pom</type>
         <scope>import</scope>
       </dependency>
@@ -92,6 +101,12 @@
       <scope>test</scope>
     </dependency>
     <dependency>
+      <groupId>org.mybatis</groupId>
+      <artifactId>mybatis</artifactId>
+      <version>${mybatis.version}</version>
+      <scope>test</scope>
+    </dependency>
+    <dependency>
       <groupId>p6spy</groupId>
       <artifactId>p6spy</artifactId>
       <version>3.9.1</version>
@@ -114,4 +129,54 @@
       </plugin>
     </plugins>
   </build>
+
+  <profiles>
+    <!-- Tests the same jars with the oldest libraries that docs/java.md names. -->
+    <profile>
+      <id>oldest</id>
+      <properties>
+        <spring-boot.version>3.2.0</spring-boot.version>
+        <shedlock.version>5.0.0</shedlock.version>
+        <mybatis.version>3.5.0</mybatis.version>
+      </properties>
+      <dependencyManagement>
+        <dependencies>
+          <dependency>
+            <groupId>org.postgresql</groupId>
+            <artifactId>postgresql</artifactId>
+            <version>42.2.29</version>
+          </dependency>
+          <dependency>
+            <groupId>org.mariadb.jdbc</groupId>
+            <artifactId>mariadb-java-client</artifactId>
+            <version>2.7.6</version>
+          </dependency>
+          <dependency>
+            <groupId>com.mysql</groupId>
+            <artifactId>mysql-connector-j</artifactId>
+            <version>8.0.33</version>
+          </dependency>
+        </dependencies>
+      </dependencyManagement>
+      <build>
+        <directory>${project.basedir}/target/oldest</directory>
+        <plugins>
+          <plugin>
+            <artifactId>maven-compiler-plugin</artifactId>
+            <configuration>
+              <compilerArgs combine.self="override"/>
+              <testIncludes>
+                <include>**/JpaTest.java</include>
+                <include>**/LockRegistryTest.java</include>
+                <include>**/MySqlDriversTest.java</include>
+                <include>**/OutcomeTest.java</include>
+                <include>**/ShedLockTest.java</include>
+                <include>**/StrictTest.java</include>
+              </testIncludes>
+            </configuration>
+          </plugin>
+        </plugins>
+      </build>
+    </profile>
+  </profiles>
 </project>

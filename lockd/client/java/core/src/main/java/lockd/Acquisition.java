@@ -202,7 +202,10 @@ final class Acquisition {
     private long poll(long now) {
       engine.checkNotClosed();
       outcome = call.outcome.getNow(null);
-      if (outcome instanceof Frame.Granted granted) {
+      if (outcome instanceof Frame.Granted && !session.isAlive(now)) {
+        // The process was frozen between the grant's arrival and this thread's turn.
+        outcome = Plain.SESSION_ENDED;
+      } else if (outcome instanceof Frame.Granted granted) {
         Hold created = new Hold(request, session, call, grants(granted));
         engine.holds.add(created);
         hold = created;

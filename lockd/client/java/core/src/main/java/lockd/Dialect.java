@@ -37,10 +37,24 @@ enum Dialect {
   MYSQL {
     @Override
     boolean present(Connection connection, String tickets) throws SQLException {
-      try (Statement statement = connection.createStatement()) {
+      // A parameter keeps the tickets from tracers. The gateway needs them in the text, so the
+      // driver must fill it in: MySQL's does so for every SET, and MariaDB's after this comment.
+      boolean isMariaDb = connection.getMetaData().getDriverName().startsWith("MariaDB");
+      try (PreparedStatement statement =
+          connection.prepareStatement((isMariaDb ? "/*client prepare*/" : "") + SET_TICKET + "?")) {
+        statement.setString(1, tickets);
         // Avoid executeUpdate, which MySQL's driver refuses on a read-only connection.
-        statement.execute("SET @fence_transaction_ticket = '" + tickets + "'");
+        statement.execute();
         // A gateway reports the accepted tickets as affected rows. A bare server reports none.
+        return statement.getUpdateCount() > 0;
+      } catch (SQLException e) {
+        if (!SqlErrors.is(FenceRefusal.MISPLACED, e)) {
+          throw e;
+        }
+      }
+      // The driver may have prepared it on the server. The gateway repeats any other refusal.
+      try (Statement statement = connection.createStatement()) {
+        statement.execute(SET_TICKET + "'" + tickets + "'");
         return statement.getUpdateCount() > 0;
       }
     }
@@ -93,6 +107,7 @@ enum Dialect {
   };
 
   private static final String SET_CONFIG = "SELECT set_config('fence.ticket', ?, true)";
+  private static final String SET_TICKET = "SET @fence_transaction_ticket = ";
 
   private static final int LOCK_WAIT_TIMEOUT = 1205;
 
@@ -115,6 +130,16 @@ enum Dialect {
 
   /** Presents the tickets until the transaction ends. Returns whether a gateway accepted them. */
   abstract boolean present(Connection connection, String tickets) throws SQLException;
+
+  /** Asks the gateway, in a transaction that has tickets. Its policy `observe` counts as yes. */
+  boolean fencesWholeTransactions(Connection connection) throws SQLException {
+    String scope = this == POSTGRESQL ? "current_setting('fence.scope', true)" : "@fence_scope";
+    try (Statement statement = connection.createStatement();
+        ResultSet result = statement.executeQuery("SELECT " + scope)) {
+      String answer = result.next() ? result.getString(1) : null;
+      return "transaction".equals(answer) || "observe".equals(answer);
+    }
+  }
 
   /** Sends COMMIT or ROLLBACK and returns true, unless the driver's method ends the tickets. */
   boolean end(Connection connection, String command) throws SQLException {

@@ -217,7 +217,8 @@ final class Engine {
 
   /** Returns how long a caller without an answer may sleep. Throws if it should give up. */
   long patience(long now, long giveUpAt, String action) {
-    long left = giveUpAt - now;
+    // A frozen process could not hear the cell, so the timeout starts again at the thaw.
+    long left = Math.max(giveUpAt, clock.thawedAt + timeout) - now;
     if (stopped.isDone()) {
       throw closed();
     } else if (dialer.isRejected() || left <= 0 && dialer.isRejectedWhereReachable()) {

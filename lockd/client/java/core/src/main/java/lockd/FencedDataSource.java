@@ -21,15 +21,38 @@ import javax.sql.DataSource;
  *   <li>A commit that returns has stored the work. {@link Outcome#of} tells the effect of an error.
  * </ul>
  *
- * <p>A thread without locks presents nothing, and the gateway refuses its writes to guarded tables.
+ * <p>A thread without locks presents nothing, and needs no cell. Only a guard rule refuses its
+ * writes.
  */
 public final class FencedDataSource implements DataSource, Closeable {
   private final Lockd client;
   private final DataSource pool;
+  private final Coverage coverage;
 
-  FencedDataSource(Lockd client, DataSource pool) {
+  FencedDataSource(Lockd client, DataSource pool, Coverage.Mode mode) {
+    this.coverage = new Coverage(client, mode);
     this.client = client;
     this.pool = pool;
+  }
+
+  /**
+   * Returns a data source for the same pool that does not rely on guard rules. It refuses a
+   * holder's work that it cannot fence, as behind an older gateway, where this one only logs a
+   * warning. It ignores shared locks. From now on the client ignores {@link TimedLock#bindWhile}.
+   */
+  public FencedDataSource strict() {
+    client.isStrict = true;
+    return new FencedDataSource(client, pool, Coverage.Mode.STRICT);
+  }
+
+  /**
+   * Returns a {@link #strict} data source for tests on a database without a gateway. It refuses
+   * work after a loss and counts {@link Guard#fencedTransactions}, but sends no tickets, and so
+   * cannot stop a paused holder.
+   */
+  public FencedDataSource forTestsWithoutGateway() {
+    client.isStrict = true;
+    return new FencedDataSource(client, pool, Coverage.Mode.WITHOUT_GATEWAY);
   }
 
   @Override
@@ -87,7 +110,7 @@ public final class FencedDataSource implements DataSource, Closeable {
 
   private Connection borrow(Transactions.Action connect) throws SQLException {
     try {
-      return JdbcProxy.wrap(client, (Connection) connect.run());
+      return JdbcProxy.wrap(coverage, (Connection) connect.run());
     } catch (SQLException e) {
       throw client.threadLocks().outcome().precede(e);
     }

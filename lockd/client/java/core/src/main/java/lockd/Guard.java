@@ -104,23 +104,32 @@ public final class Guard implements AutoCloseable {
    */
   public <T> T call(Callable<T> work) throws Exception {
     ThreadLocks thread = client.threadLocks();
-    return hold.runTask(thread, () -> lend(thread, work));
+    return hold.runTask(
+        thread,
+        () -> {
+          check();
+          return thread.with(List.of(this), work::call);
+        });
   }
 
-  private <T> T lend(ThreadLocks thread, Callable<T> work) throws Exception {
-    check();
-    if (thread != home) {
-      home.changeOwner();
-    }
-    thread.borrowed.add(this);
-    try {
-      return work.call();
-    } finally {
-      thread.borrowed.remove(this);
-      if (!isClosed.get()) {
-        keepForJpa(thread);
-      }
-    }
+  /**
+   * Returns a task that has this guard's tickets on any thread: see {@link Lockd#lend(Callable)}.
+   */
+  public <T> Callable<T> lend(Callable<T> task) {
+    return client.bind(List.of(this), task);
+  }
+
+  /** Is {@link #lend(Callable)} for a task without a result. */
+  public Runnable lend(Runnable task) {
+    return client.bind(List.of(this), task);
+  }
+
+  /**
+   * Returns the number of transactions and auto-commit statements that have presented this lock. A
+   * test can assert with it that a job uses the fenced data source.
+   */
+  public long fencedTransactions() {
+    return hold.fencedTransactions.get();
   }
 
   /**
@@ -176,7 +185,7 @@ public final class Guard implements AutoCloseable {
     }
   }
 
-  private void keepForJpa(ThreadLocks thread) {
+  void keepForJpa(ThreadLocks thread) {
     if (client.hasFence) {
       Jpa.keep(hold, thread);
     }

@@ -6,6 +6,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Consumer;
 import lockd.LockLostException.Reason;
 import lockd.Session.Loss;
@@ -20,6 +21,7 @@ final class Hold {
 
   final Wants wants;
   final List<Grant> grants;
+  final AtomicLong fencedTransactions = new AtomicLong();
   private final Lockd client;
   private final Engine engine;
   private final Session session;
@@ -110,6 +112,12 @@ final class Hold {
 
   int countTickets() {
     return (int) grants.stream().filter(grant -> !grant.shared()).count();
+  }
+
+  void countTransaction() {
+    if (countTickets() > 0) {
+      fencedTransactions.incrementAndGet();
+    }
   }
 
   long remainingMillis() {

@@ -56,9 +56,9 @@ final class JdbcProxy implements InvocationHandler {
     this.proxy = Proxy.newProxyInstance(getClass().getClassLoader(), new Class<?>[] {type}, this);
   }
 
-  static Connection wrap(Lockd client, Connection connection) throws SQLException {
+  static Connection wrap(Coverage coverage, Connection connection) throws SQLException {
     try {
-      Transactions transactions = new Transactions(client, connection);
+      Transactions transactions = new Transactions(coverage, connection);
       return (Connection)
           new JdbcProxy(transactions, Connection.class, connection, null, null).proxy;
     } catch (SQLException | Error e) {
@@ -84,7 +84,10 @@ final class JdbcProxy implements InvocationHandler {
     return switch (method.getName()) {
       case "equals" -> self == first;
       case "hashCode" -> System.identityHashCode(self);
-      case "unwrap" -> ((Class<?>) first).isInstance(self) ? self : transactions.unwrap(call);
+      case "unwrap" ->
+          ((Class<?>) first).isInstance(self)
+              ? self
+              : transactions.unwrap(call, parent == null || target instanceof Statement);
       case "execute", "executeQuery", "executeUpdate", "executeLargeUpdate" -> {
         SqlText text = first instanceof String it ? new SqlText(it) : textOrUnseen();
         yield transactions.execute((Statement) target, text, () -> executeAndKeepWarnings(call));
@@ -130,6 +133,7 @@ final class JdbcProxy implements InvocationHandler {
       throws SQLException {
     if (method.equals("addBatch")) {
       call.run();
+      transactions.addedToBatch();
       if (first instanceof String text) {
         batch.add(text);
       }

@@ -11,6 +11,9 @@ final class LeaseClock {
   /** A smaller difference between the two clocks is noise from reading one after the other. */
   private static final long JUMP_MIN_MS = 50;
 
+  /** The engine reads this clock every second, so a longer gap means a frozen process. */
+  private static final long FREEZE_MIN_MS = 2000;
+
   private static final int READS_MAX = 4;
 
   private final LongSupplier monotonic;
@@ -18,6 +21,9 @@ final class LeaseClock {
   private long lastMonotonic;
   private long lastWall;
   private long now;
+
+  /** The time at which the last freeze of this process ended. Any thread may read it. */
+  volatile long thawedAt;
 
   LeaseClock() {
     this(() -> Math.floorDiv(System.nanoTime(), 1_000_000), System::currentTimeMillis);
@@ -54,7 +60,11 @@ final class LeaseClock {
     long passed = after - lastMonotonic;
     lastWall += wallPassed;
     lastMonotonic += passed;
-    now += wallPassed > passed + JUMP_MIN_MS ? wallPassed : passed;
+    long step = wallPassed > passed + JUMP_MIN_MS ? wallPassed : passed;
+    now += step;
+    if (step >= FREEZE_MIN_MS) {
+      thawedAt = now;
+    }
     return now;
   }
 }

@@ -8,6 +8,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.TreeMap;
+import java.util.concurrent.Callable;
 import javax.sql.DataSource;
 import lockd.Wants.Kind;
 import lockd.Wants.Mode;
@@ -32,6 +33,9 @@ public final class Lockd implements AutoCloseable {
 
   /** Whether any transaction can present this client's tickets. */
   volatile boolean hasFence;
+
+  /** Whether this client has a strict data source. */
+  volatile boolean isStrict;
 
   private Lockd(Engine engine) {
     this.engine = engine;
@@ -95,11 +99,42 @@ public final class Lockd implements AutoCloseable {
   /**
    * Wraps a pool of connections to a gateway for PostgreSQL, MariaDB or MySQL. Each transaction on
    * the result presents the tickets of the locks that its thread holds from this client, and no
-   * others. See {@link FencedDataSource}.
+   * others. New programs add {@link FencedDataSource#strict}.
    */
   public FencedDataSource fence(DataSource pool) {
     hasFence = true;
-    return new FencedDataSource(this, Objects.requireNonNull(pool));
+    return new FencedDataSource(this, Objects.requireNonNull(pool), Coverage.Mode.WARNS);
+  }
+
+  /**
+   * Returns a task that runs on any thread with the locks that the calling thread has now. Once one
+   * of them is lost or released, the task's statements are refused.
+   */
+  public <T> Callable<T> lend(Callable<T> task) {
+    return bind(threadLocks().active(), task);
+  }
+
+  /** Is {@link #lend(Callable)} for a task without a result, and fits Spring's TaskDecorator. */
+  public Runnable lend(Runnable task) {
+    return bind(threadLocks().active(), task);
+  }
+
+  /**
+   * Runs work without the tickets of the calling thread's locks, for example to record their loss.
+   * The locks stay held, and a transaction that already has their tickets keeps them.
+   */
+  public <T, E extends Exception> T withoutLocks(Work<T, E> work) throws E {
+    return threadLocks().withoutLocks(work);
+  }
+
+  /** Is {@link #withoutLocks(Work)} for work without a result. */
+  public <E extends Exception> void withoutLocks(Task<E> task) throws E {
+    threadLocks()
+        .withoutLocks(
+            () -> {
+              task.run();
+              return null;
+            });
   }
 
   /** Returns the state of the connection to the cell, without waiting. */
@@ -138,6 +173,23 @@ public final class Lockd implements AutoCloseable {
     return threads.get().ofRunningTask();
   }
 
+  <T> Callable<T> bind(List<Guard> guards, Callable<T> task) {
+    Objects.requireNonNull(task);
+    return () -> threadLocks().with(guards, task::call);
+  }
+
+  Runnable bind(List<Guard> guards, Runnable task) {
+    Objects.requireNonNull(task);
+    return () ->
+        threadLocks()
+            .with(
+                guards,
+                () -> {
+                  task.run();
+                  return null;
+                });
+  }
+
   private LockRequest one(String name, Mode mode, int permits) {
     return new LockRequest(this, new Wants(Kind.ONE, List.of(new Wants.Want(name, mode, permits))));
   }
@@ -155,6 +207,20 @@ public final class Lockd implements AutoCloseable {
       each.addAll(lock.wants.each());
     }
     return new LockRequest(this, new Wants(kind, each));
+  }
+
+  /** Work with a result, whose checked exception keeps its type. */
+  @FunctionalInterface
+  public interface Work<T, E extends Exception> {
+    /** Does the work. */
+    T run() throws E;
+  }
+
+  /** Work without a result, whose checked exception keeps its type. */
+  @FunctionalInterface
+  public interface Task<E extends Exception> {
+    /** Does the work. */
+    void run() throws E;
   }
 
   /** The settings of a client. */

@@ -86,6 +86,8 @@ public final class ReentrantView implements Lock {
     if (entry != null) {
       entry.guard.check();
       entry.count++;
+      // Code in `withoutLocks` that takes the lock again needs its ticket.
+      entry.guard.home.setAside.remove(entry.guard);
     }
     return entry != null;
   }

@@ -16,6 +16,9 @@ final class SqlErrors {
   /** The standard's SQLSTATE for an invalid transaction state. */
   static final String INVALID_STATE = "25000";
 
+  /** The SQLSTATE for work that lockd refuses because it would not be fenced. */
+  static final String CANNOT_FENCE = "55000";
+
   /** Limits a search, because causes can form a cycle. */
   private static final int CAUSES_MAX = 16;
 
@@ -25,7 +28,7 @@ final class SqlErrors {
   /** MariaDB's error for a killed connection. Its state is also that of a cancelled statement. */
   private static final int CONNECTION_KILLED = 1927;
 
-  private static final Pattern TICKET = Pattern.compile("\\blk\\d+\\.[\\w.-]+");
+  private static final Pattern TICKET = Pattern.compile("\\blk\\d+\\.[\\w.-]{16,}");
 
   private SqlErrors() {}
 
@@ -71,12 +74,15 @@ final class SqlErrors {
     return new SQLNonTransientException(
         "no gateway accepted the tickets, so writes would not be fenced: connect the pool to"
             + " lockd's gateway, not to the database",
-        "55000");
+        CANNOT_FENCE);
   }
 
   static SQLException lost(LockLostException loss) {
     return new SQLNonTransientException(
-        loss.getMessage() + " (FN001)", FenceRefusal.STALE.sqlState(), loss);
+        loss.getMessage()
+            + ". To record the failure, or for unrelated work, use Lockd.withoutLocks (FN001)",
+        FenceRefusal.STALE.sqlState(),
+        loss);
   }
 
   /** Reports a transaction that cannot commit. It is transient if its cause was a conflict. */
@@ -94,8 +100,8 @@ final class SqlErrors {
   static SQLException endsTransaction(SQLException cause) {
     String text =
         "under a lock, lockd runs each statement in a transaction, which a procedure or DO block"
-            + " cannot end: remove its COMMIT and ROLLBACK, or call it through the unwrapped pool"
-            + " if it writes no guarded table. The error was: ";
+            + " cannot end: remove its COMMIT and ROLLBACK, or call it in Lockd.withoutLocks. The"
+            + " error was: ";
     return new SQLNonTransientException(text + cause.getMessage(), state(cause), cause);
   }
 

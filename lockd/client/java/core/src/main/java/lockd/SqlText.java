@@ -46,6 +46,8 @@ final class SqlText {
 
   private static final Pattern CALL = Pattern.compile("\\b(\\w++)[\"`]?\\s*+\\(");
 
+  private static final Pattern MAINTENANCE = Pattern.compile("(?i)vacuum|reindex|cluster|discard");
+
   /** PostgreSQL's strings, quoted names and comments. */
   private static final Pattern QUOTED =
       Pattern.compile(
@@ -90,6 +92,11 @@ final class SqlText {
             : matcher.group(1).replaceAll("[\"`]", "").toLowerCase(Locale.ROOT);
   }
 
+  /** Stands for a batch of these texts, which counts as a write. */
+  static SqlText ofBatch(List<String> texts) {
+    return new SqlText(WRITE.text + ";" + String.join("\n;", texts));
+  }
+
   boolean beginsOrEnds() {
     return kind == Kind.BEGIN || kind == Kind.END;
   }
@@ -108,9 +115,19 @@ final class SqlText {
     return Arrays.stream(parts).filter(it -> !it.isBlank()).map(SqlText::new).toList();
   }
 
-  /** Returns whether PostgreSQL may end the transaction's tickets at this statement. */
-  boolean endsOrRollsBack() {
-    return kind == Kind.END || kind == Kind.ROLLBACK_TO;
+  /** Returns whether the text continues after a statement that may end PostgreSQL's tickets. */
+  boolean continuesAfterEnd() {
+    List<SqlText> parts = parts();
+    return parts.stream()
+        .limit(Math.max(0, parts.size() - 1))
+        .anyMatch(part -> part.kind == Kind.END || part.kind == Kind.ROLLBACK_TO);
+  }
+
+  /** Returns whether this is one statement that cannot write rows of the application. */
+  boolean isMaintenance() {
+    return !hasSeveral()
+        && (kind == Kind.DDL
+            || MAINTENANCE.matcher(text).region(start(text), text.length()).lookingAt());
   }
 
   /** Returns whether a COMMIT may follow the first statement of the text. */

@@ -14,8 +14,11 @@ final class ThreadLocks {
   /** The guards that this thread has acquired, and that are neither closed nor detached. */
   final List<Guard> guards = new CopyOnWriteArrayList<>();
 
-  /** The guards in whose {@link Guard#call} this thread runs. They stay here even if closed. */
+  /** The guards that were lent to the running task. They stay here even if closed. */
   final List<Guard> borrowed = new ArrayList<>();
+
+  /** The {@link #guards} that {@link Lockd#withoutLocks} has set aside. */
+  final List<Guard> setAside = new ArrayList<>();
 
   /** The pins with which this thread's open transactions keep locks held. */
   final List<Hold.Pin> pins = new CopyOnWriteArrayList<>();
@@ -61,8 +64,36 @@ final class ThreadLocks {
         guard.detach();
       }
     }
+    active.removeAll(setAside);
     active.addAll(borrowed);
     return active;
+  }
+
+  /** Runs work with these guards too. */
+  <T, E extends Exception> T with(List<Guard> lent, Lockd.Work<T, E> work) throws E {
+    lent.stream().filter(guard -> guard.home != this).forEach(guard -> guard.home.changeOwner());
+    borrowed.addAll(lent);
+    try {
+      return work.run();
+    } finally {
+      lent.forEach(borrowed::remove);
+      // Even a closed guard joins the unflushed changes, which are then refused.
+      lent.forEach(guard -> guard.keepForJpa(this));
+    }
+  }
+
+  /** Runs work with only the guards that it acquires or borrows itself. */
+  <T, E extends Exception> T withoutLocks(Lockd.Work<T, E> work) throws E {
+    List<Guard> lent = List.copyOf(borrowed);
+    List<Guard> own = guards.stream().filter(guard -> !setAside.contains(guard)).toList();
+    try {
+      setAside.addAll(own);
+      borrowed.clear();
+      return work.run();
+    } finally {
+      setAside.removeAll(own);
+      borrowed.addAll(lent);
+    }
   }
 
   /** Returns the outcome of the transactions under this thread's locks. */

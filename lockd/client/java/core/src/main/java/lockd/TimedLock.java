@@ -58,6 +58,10 @@ public final class TimedLock {
   /** Acquires the lock if it is free, and the {@code atLeastFor} of its last run has passed. */
   public static Optional<TimedLock> tryAcquire(
       Lockd client, String name, Duration atMostFor, Duration atLeastFor) {
+    // An earlier run on this thread may have left the lock to expire.
+    client.threadLocks().guards.stream()
+        .filter(earlier -> earlier.name().equals(name) && !earlier.isHeld())
+        .forEach(Guard::detach);
     long now = System.currentTimeMillis();
     long expireAt = now + millis(atMostFor);
     long keepUntil = now + millis(atLeastFor);
@@ -76,10 +80,13 @@ public final class TimedLock {
 
   /**
    * Prepares for a caller that may hand the lock over or never unlock it. The acquiring thread
-   * loses the ticket once the condition is false before one of its statements.
+   * loses the ticket once the condition is false before one of its statements. Prefer {@link
+   * Guard#detach}: a client with a {@linkplain FencedDataSource#strict strict} data source ignores
+   * the condition.
    */
   public void bindWhile(BooleanSupplier isHoldersWork) {
-    guard.scope = Objects.requireNonNull(isHoldersWork);
+    Objects.requireNonNull(isHoldersWork);
+    guard.scope = () -> client.isStrict || isHoldersWork.getAsBoolean();
   }
 
   /** Counts both times from now, under the same token. Returns false if the lock is not held. */

@@ -16,9 +16,7 @@ import java.util.Map;
  * <i>fenced</i> from its first statement under a lock. Not thread-safe.
  */
 final class Transaction {
-  /** The gateway's limit. */
-  private static final int TICKETS_MAX = 16;
-
+  private final Coverage coverage;
   private final Connection connection;
 
   /** The acquisitions that stay held until this transaction ends. */
@@ -38,6 +36,13 @@ final class Transaction {
   /** The tickets that are known to be in force. */
   private String presented = "";
 
+  /** The number of the first {@link #ticketed} acquisitions that have counted this transaction. */
+  private int counted;
+
+  /** The reason why a pinned acquisition has no ticket, or null. */
+  private Coverage.Gap gap;
+
+  private int ticketsMax;
   private boolean hasPresented;
   private boolean hasRun;
   private boolean hasWritten;
@@ -60,7 +65,9 @@ final class Transaction {
   /** The gateway's refusal of a stale ticket, which prevents the commit even if it was caught. */
   private SQLException stale;
 
-  Transaction(Connection connection) {
+  Transaction(Coverage coverage, Connection connection) {
+    this.coverage = coverage;
+    this.ticketsMax = coverage.expectedTicketsMax();
     this.connection = connection;
   }
 
@@ -137,6 +144,17 @@ final class Transaction {
     }
     addKeptTickets(sql);
     present();
+    // The check is a query, after which a snapshot could take no further tickets.
+    if (counted > 0 && (sql.kind == SqlText.Kind.QUERY || sql.mayWrite())) {
+      ticketsMax = coverage.check(connection, dialect);
+      if (gap == Coverage.Gap.TOO_MANY && takesLateTickets()) {
+        addKeptTickets(sql);
+        present();
+      }
+    }
+    if (gap != null && sql.mayWrite()) {
+      reportGap();
+    }
   }
 
   private void present() throws SQLException {
@@ -144,10 +162,10 @@ final class Transaction {
     if (tickets.equals(presented)) {
       return;
     }
-    hasPresented = true;
+    hasPresented = coverage.mode != Coverage.Mode.WITHOUT_GATEWAY;
     boolean isAccepted;
     try {
-      isAccepted = dialect.present(connection, tickets);
+      isAccepted = !hasPresented || dialect.present(connection, tickets);
     } catch (SQLException e) {
       throw SqlErrors.withoutTickets(e);
     }
@@ -155,6 +173,9 @@ final class Transaction {
       throw SqlErrors.noGateway();
     }
     presented = tickets;
+    for (; counted < ticketed.size(); counted++) {
+      ticketed.get(counted).countTransaction();
+    }
   }
 
   /** Notes a statement that was sent, whether or not it has succeeded. */
@@ -248,15 +269,10 @@ final class Transaction {
       lost.addSuppressed(cause);
       return lost;
     }
-    if (SqlErrors.is(FenceRefusal.NO_TICKET, error) && ticketed.size() < pins.size()) {
-      Hold missing = pins.keySet().stream().filter(it -> !ticketed.contains(it)).findFirst().get();
-      String why =
-          Boolean.FALSE.equals(takesLateTickets)
-              ? "it was taken after the transaction's first read: take it first, or use READ"
-                  + " COMMITTED"
-              : "a transaction can have " + TICKETS_MAX + " tickets: commit more often";
-      String text = error.getMessage() + ". Lock " + missing.wants + " has no ticket here, as ";
-      error = new SQLNonTransientException(text + why, error.getSQLState(), error);
+    if (SqlErrors.is(FenceRefusal.NO_TICKET, error) && gap != null && !withoutTicket().isEmpty()) {
+      String text =
+          error.getMessage() + "; " + gap.text + " (" + withoutTicket().get(0).wants + ")";
+      error = new SQLNonTransientException(text, error.getSQLState(), error);
     }
     return FenceRefusal.of(error).isPresent() ? outcomeOfLocks().attachTo(error) : error;
   }
@@ -310,24 +326,50 @@ final class Transaction {
    * fail a transaction that has changed nothing under these locks.
    */
   private void addKeptTickets(SqlText sql) throws SQLException {
+    gap = null;
     if (ticketed.size() == pins.size() || hasRun && !sql.mayWrite()) {
       return;
     }
-    if (hasRun && takesLateTickets == null) {
-      takesLateTickets =
-          connection.getTransactionIsolation() <= Connection.TRANSACTION_READ_COMMITTED;
-    }
     int count = ticketed.stream().mapToInt(Hold::countTickets).sum();
-    List<Hold> kept = new ArrayList<>(pins.keySet());
+    List<Hold> kept = new ArrayList<>(withoutTicket());
     // A lock that other transactions have written under is the least likely to be needed here.
     kept.sort(Comparator.comparing(Hold::outcome));
     for (Hold hold : kept) {
-      boolean fits = count + hold.countTickets() <= TICKETS_MAX;
-      if (fits && (!hasRun || takesLateTickets) && !ticketed.contains(hold)) {
+      // Such locks also leave room for the locks that the transaction may still take.
+      int limit = hold.outcome() == Outcome.ROLLED_BACK ? ticketsMax : Coverage.OLD_TICKETS_MAX;
+      if (hasRun && !takesLateTickets()) {
+        gap = Coverage.Gap.AFTER_SNAPSHOT;
+      } else if (count + hold.countTickets() > limit) {
+        gap = Coverage.Gap.TOO_MANY;
+      } else {
         ticketed.add(hold);
         count += hold.countTickets();
       }
     }
+  }
+
+  boolean takesLateTickets() throws SQLException {
+    if (takesLateTickets == null) {
+      takesLateTickets =
+          connection.getTransactionIsolation() <= Connection.TRANSACTION_READ_COMMITTED;
+    }
+    return takesLateTickets;
+  }
+
+  /** A job may store any number of items in inner transactions, each under the item's lock. */
+  private void reportGap() throws SQLException {
+    if (gap == Coverage.Gap.TOO_MANY
+        && withoutTicket().stream().allMatch(hold -> hold.outcome() != Outcome.ROLLED_BACK)) {
+      coverage.warn(gap);
+    } else {
+      coverage.report(gap);
+    }
+  }
+
+  private List<Hold> withoutTicket() {
+    return pins.keySet().stream()
+        .filter(it -> it.countTickets() > 0 && !ticketed.contains(it))
+        .toList();
   }
 
   /** Returns the outcome of the earlier transactions under this transaction's locks. */

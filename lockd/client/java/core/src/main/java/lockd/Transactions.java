@@ -4,7 +4,6 @@ import java.sql.BatchUpdateException;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.SQLNonTransientException;
-import java.sql.Savepoint;
 import java.sql.Statement;
 import java.util.Arrays;
 import java.util.List;
@@ -34,6 +33,7 @@ final class Transactions {
   }
 
   private final Lockd client;
+  private final Coverage coverage;
   private final Connection connection;
   private final boolean isBorrowedByJpa = JpaBorrower.isOnStack();
 
@@ -50,14 +50,16 @@ final class Transactions {
 
   private boolean isBegunBySql;
   private boolean isDiscarded;
+  private boolean isUnwrapped;
 
   /** Whether the open transaction is lockd's own, around an auto-commit statement. */
   private boolean isAlone;
 
-  Transactions(Lockd client, Connection connection) throws SQLException {
-    this.client = client;
+  Transactions(Coverage coverage, Connection connection) throws SQLException {
+    this.client = coverage.client;
+    this.coverage = coverage;
     this.connection = connection;
-    this.open = new Transaction(connection);
+    this.open = new Transaction(coverage, connection);
     noteJpaTransaction();
   }
 
@@ -91,6 +93,10 @@ final class Transactions {
           } else if (sql.kind == SqlText.Kind.SETTINGS) {
             // SET TRANSACTION must precede every query, including the one that presents tickets.
             return action.run();
+          } else if (sql.continuesAfterEnd() && Dialect.of(connection) == Dialect.POSTGRESQL) {
+            coverage.report(Coverage.Gap.AFTER_END);
+          } else if (sql.kind == SqlText.Kind.ROLLBACK_TO && !sql.hasSeveral()) {
+            return rollback(sql.savepoint, action);
           }
           return connection.getAutoCommit()
               ? executeInAutoCommit(statement, sql, action)
@@ -108,15 +114,33 @@ final class Transactions {
           if (!isUnderLock()) {
             return execute(statement, sql, action);
           }
+          MySqlBatches batches = new MySqlBatches(this, connection);
           List<SqlText> each = texts.stream().map(SqlText::new).toList();
           sql = each.stream().filter(SqlText::beginsOrEnds).findFirst().orElse(sql);
-          if (sql.beginsOrEnds() || Dialect.of(connection) != Dialect.MYSQL) {
+          if (sql.beginsOrEnds()) {
             return execute(statement, sql, action);
+          } else if (Dialect.of(connection) != Dialect.MYSQL) {
+            return execute(statement, texts.isEmpty() ? sql : SqlText.ofBatch(texts), action);
           } else if (each.stream().anyMatch(SqlText::mayEndTickets)) {
-            long[] counts = executeOneByOne(statement, texts);
+            long[] counts = batches.executeOneByOne(statement, texts);
             return isLarge ? counts : Arrays.stream(counts).mapToInt(it -> (int) it).toArray();
           }
-          return execute(statement, sql, sql.mayEndTickets() ? action : () -> watchBatch(action));
+          return execute(
+              statement, sql, sql.mayEndTickets() ? action : () -> batches.watch(action, isAlone));
+        });
+  }
+
+  /** Keeps the caller's locks for a batch, which MyBatis for example sends only at the commit. */
+  void addedToBatch() throws SQLException {
+    exclusively(
+        () -> {
+          ThreadLocks caller = client.threadLocks();
+          for (Guard guard : coverage.guards(caller)) {
+            if (!connection.getAutoCommit()) {
+              open.keep(guard.hold, caller);
+            }
+          }
+          return null;
         });
   }
 
@@ -124,7 +148,12 @@ final class Transactions {
     return exclusively(
         () -> {
           try {
-            open.beginCommit(client.threadLocks().active());
+            if (mayHaveUnseenWrites()) {
+              // The driver's object may have written. Tickets also fence the statements before
+              // them.
+              presentIfInTransaction(SqlText.UNSEEN, () -> null);
+            }
+            open.beginCommit(coverage.guards(client.threadLocks()));
           } catch (SQLException e) {
             throw rolledBack(e);
           }
@@ -166,12 +195,12 @@ final class Transactions {
         });
   }
 
-  Object rollback(Savepoint savepoint, Action action) throws SQLException {
+  Object rollback(Object savepoint, Action action) throws SQLException {
     return exclusively(
         () -> {
-          watch(action);
+          Object result = watch(action);
           open.rolledBackTo(savepoint);
-          return null;
+          return result;
         });
   }
 
@@ -179,7 +208,7 @@ final class Transactions {
     return exclusively(
         () -> {
           // JDBC commits the open transaction when autocommit is switched on.
-          if (autoCommit && open.isFenced()) {
+          if (autoCommit && (open.isFenced() || mayHaveUnseenWrites())) {
             commit();
           }
           connection.setAutoCommit(autoCommit);
@@ -202,9 +231,14 @@ final class Transactions {
   }
 
   /** Presents tickets before the caller gets an object of the driver, as it needs for COPY. */
-  Object unwrap(Action action) throws SQLException {
+  Object unwrap(Action action, boolean canSend) throws SQLException {
     return exclusively(
         () -> {
+          if (canSend && isUnderLock() && connection.getAutoCommit()) {
+            coverage.report(Coverage.Gap.UNWRAPPED);
+            open.checkLocks(coverage.guards(client.threadLocks()));
+          }
+          isUnwrapped |= canSend;
           Object own = presentIfInTransaction(SqlText.UNSEEN, action);
           open.expose();
           return own;
@@ -270,7 +304,15 @@ final class Transactions {
       return true;
     }
     ThreadLocks thread = client.threadLocks();
-    return !thread.active().isEmpty() || !thread.unflushed.isEmpty();
+    return !coverage.guards(thread).isEmpty() || !thread.unflushed.isEmpty();
+  }
+
+  private boolean mayHaveUnseenWrites() throws SQLException {
+    return isUnwrapped
+        && !open.isFenced()
+        && isUnderLock()
+        && !connection.getAutoCommit()
+        && (coverage.isStrict() || open.takesLateTickets());
   }
 
   private void noteJpaTransaction() throws SQLException {
@@ -314,7 +356,8 @@ final class Transactions {
       throws SQLException {
     int fetchSize = statement == null ? 0 : statement.getFetchSize();
     Dialect dialect = Dialect.of(connection);
-    if (dialect == Dialect.MYSQL && sql.kind == SqlText.Kind.QUERY && fetchSize != 0) {
+    boolean streams = dialect == Dialect.MYSQL && sql.kind == SqlText.Kind.QUERY && fetchSize != 0;
+    if (streams && !(coverage.isStrict() && sql.mayWrite())) {
       // No COMMIT can follow a result that is still streaming. Presenting the tickets before the
       // query shuts out earlier holders, and only a function that writes needs more.
       executeAlone(null, 0, SqlText.LOOKUP, () -> null);
@@ -338,8 +381,10 @@ final class Transactions {
         return executeAlone(statement, fetchSize, sql, action);
       } else if (!SqlErrors.state(e).equals(NEEDS_AUTO_COMMIT)) {
         throw e;
+      } else if (!sql.isMaintenance()) {
+        coverage.report(Coverage.Gap.OUTSIDE_TRANSACTION);
       }
-      // Such statements write no rows, so they need no ticket.
+      // Statements such as VACUUM write no rows, so they need no ticket.
       return action.run();
     }
   }
@@ -385,56 +430,6 @@ final class Transactions {
     return Outcome.COMMITTED.attachTo(batch);
   }
 
-  /** A driver reports one error for a batch, which can hide a deadlock. A savepoint shows it. */
-  private Object watchBatch(Action batch) throws SQLException {
-    Dialect.send(connection, "SAVEPOINT lockd_batch");
-    try {
-      return batch.run();
-    } catch (BatchUpdateException e) {
-      try {
-        Dialect.send(connection, "RELEASE SAVEPOINT lockd_batch");
-      } catch (SQLException gone) {
-        open.rolledBackAt(e);
-        throw SqlErrors.withoutRows(e);
-      }
-      // A refusal rolls back the whole transaction of an auto-commit batch.
-      throw isAlone && FenceRefusal.of(e).isPresent() ? SqlErrors.withoutRows(e) : e;
-    }
-  }
-
-  /** Runs a batch in which a statement may commit, so that the next one gets tickets again. */
-  private long[] executeOneByOne(Statement statement, List<String> texts) throws SQLException {
-    statement.clearBatch();
-    long[] counts = new long[texts.size()];
-    Arrays.fill(counts, Statement.EXECUTE_FAILED);
-    SQLException failure = null;
-    int firstUncommitted = 0;
-    for (int i = 0; i < counts.length && !open.wasRolledBack(); i++) {
-      String text = texts.get(i);
-      SqlText sql = new SqlText(text);
-      try {
-        counts[i] = (Long) execute(statement, sql, () -> statement.executeLargeUpdate(text));
-        firstUncommitted = sql.kind == SqlText.Kind.DDL ? i + 1 : firstUncommitted;
-      } catch (SQLException e) {
-        failure = failure == null ? e : failure;
-      }
-    }
-    if (open.wasRolledBack()) {
-      Arrays.fill(counts, firstUncommitted, counts.length, Statement.EXECUTE_FAILED);
-      failure = failure == null ? open.rollbackError() : failure;
-    }
-    if (failure == null) {
-      return counts;
-    }
-    var batch =
-        new BatchUpdateException(
-            failure.getMessage(), failure.getSQLState(), failure.getErrorCode(), counts, failure);
-    boolean hasCommitted = firstUncommitted > 0 || connection.getAutoCommit();
-    throw hasCommitted && SqlErrors.reportsRows(batch)
-        ? Outcome.COMMITTED.and(Outcome.of(failure)).attachTo(batch)
-        : batch;
-  }
-
   private void restore(Statement statement, int fetchSize) {
     try {
       connection.setAutoCommit(true);
@@ -451,7 +446,7 @@ final class Transactions {
   /** Checks the locks, presents the tickets that the transaction lacks, and runs the action. */
   private Object fenced(SqlText sql, Action action) throws SQLException {
     ThreadLocks caller = client.threadLocks();
-    open.join(caller, caller.active());
+    open.join(caller, coverage.guards(caller));
     boolean isSent = false;
     try {
       open.presentBefore(sql);
@@ -527,7 +522,7 @@ final class Transactions {
   private void forget() {
     lastOutcome = open.outcomeOfLocks();
     open.releaseLocks();
-    open = new Transaction(connection);
+    open = new Transaction(coverage, connection);
     if (jpaThread != null) {
       jpaThread.jpaConnections.remove(this);
       jpaThread = null;

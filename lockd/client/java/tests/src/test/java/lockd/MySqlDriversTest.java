@@ -7,6 +7,7 @@ import static lockd.Interpreter.numbers;
 import static lockd.Interpreter.send;
 import static org.junit.jupiter.api.Assertions.assertArrayEquals;
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -24,6 +25,7 @@ import java.sql.Statement;
 import java.util.Arrays;
 import java.util.List;
 import java.util.concurrent.Future;
+import javax.sql.DataSource;
 import org.flywaydb.core.Flyway;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
@@ -117,6 +119,19 @@ class MySqlDriversTest {
       assertEquals(1062, statement.getWarnings().getErrorCode());
       statement.execute("select 1");
       assertEquals(null, statement.getWarnings());
+    }
+  }
+
+  @Test
+  void ticketIsAParameterAlsoWithServerSideStatementsAndReadOnly() throws Exception {
+    pool.setJdbcUrl(pool.getJdbcUrl() + "&useServerPrepStmts=true");
+    Tracer tracer = new Tracer();
+    try (Guard guard = lock.acquire();
+        Connection db = client.fence(tracer.wrap(DataSource.class, pool)).getConnection()) {
+      append(db, order, 1);
+      db.setReadOnly(true);
+      assertEquals(List.of(1L), numbers(db, "select 1"));
+      assertFalse(tracer.texts.toString().contains(guard.tickets()));
     }
   }
 

@@ -57,6 +57,29 @@ class ThreadsTest {
   }
 
   @Test
+  void acquisitionInFlightSurvivesAFreezeBeyondItsTimeout() throws Exception {
+    try (Cell slow = new Cell();
+        Lockd client = slow.connect()) {
+      for (Programs.Running node : slow.nodes) {
+        node.signal("STOP");
+      }
+      // Only the client's clock jumps, so the cell may still grant the old session's request.
+      Future<Guard> waiter = spawn(client.shared("in-flight")::acquire);
+      until(() -> client.engine.apply(now -> client.engine.session(now).hasPending()));
+      Field clock = Engine.class.getDeclaredField("clock");
+      Field lastWall = LeaseClock.class.getDeclaredField("lastWall");
+      Field.setAccessible(new Field[] {clock, lastWall}, true);
+      synchronized (client.engine) {
+        lastWall.set(clock.get(client.engine), System.currentTimeMillis() - 3_600_000);
+      }
+      for (Programs.Running node : slow.nodes) {
+        node.signal("CONT");
+      }
+      assertTrue(waiter.get().isHeld());
+    }
+  }
+
+  @Test
   void clientWorksAfterTheHeapWasFull() throws Exception {
     assertTrue(runInOwnJvm("-Xmx16m", FullHeap.class).contains("all locks are free"));
   }
