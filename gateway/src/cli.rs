@@ -172,13 +172,15 @@ pub fn run(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> ExitC
     if !matches!(cli.command, Command::Serve { .. }) {
         logging::start(LogFormat::Text, LOGGED, None);
     }
-    match cli.command.run() {
+    let code = match cli.command.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { code, message }) => {
-            eprintln!("gateway: {message}");
+            logging::say_as("gateway", message);
             ExitCode::from(code)
         }
-    }
+    };
+    logging::finish();
+    code
 }
 
 impl Command {
@@ -187,9 +189,7 @@ impl Command {
             Command::Serve { config } => {
                 let config = Config::load(&config)?;
                 logging::start(config.log_format, LOGGED, traced(&config));
-                let served = process::serve(&config);
-                logging::finish();
-                Ok(served?)
+                Ok(process::serve(&config)?)
             }
             Command::Dev(args) => args.run(),
             Command::Install {

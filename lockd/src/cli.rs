@@ -145,11 +145,9 @@ fn run(command: Command) -> ExitCode {
         #[cfg(target_os = "linux")]
         Command::Exec(args) => Err(lock::exec::run(&args)),
     };
+    let code = result.unwrap_or_else(Failure::report);
     lockd_runtime::logging::finish();
-    match result {
-        Ok(code) => code,
-        Err(failure) => failure.report(),
-    }
+    code
 }
 
 /// Runs an async subcommand on a new single-threaded runtime.

@@ -149,6 +149,7 @@ impl Metrics {
         };
         metrics.register();
         metrics.register_use();
+        lockd_runtime::logging::register_metrics(&mut metrics.registry);
         metrics.register_limit();
         metrics.register_sweep();
         if kind == "http" {

@@ -1,10 +1,16 @@
-//! The bounds of sockets and monitoring endpoints, as named constants with their units.
+//! The bounds of sockets, logs and monitoring endpoints, as named constants with their units.
 
 use std::time::Duration;
 
 /// The listen backlog of a Unix socket: how many connections the kernel keeps until they are
 /// accepted.
 pub const LISTEN_QUEUE: i32 = 1024;
+
+/// Maximum size of the log lines that wait for a slow reader, bytes.
+pub const LOG_QUEUE_BYTES_MAX: usize = 1 << 20;
+
+/// How long an exiting program waits for its last log lines to be read.
+pub const LOG_FLUSH_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum size of a monitoring response that is read from another program, bytes.
 pub const MONITORING_ANSWER_BYTES_MAX: usize = 16 << 20;

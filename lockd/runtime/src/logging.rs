@@ -1,10 +1,18 @@
 //! The log of a long-running program: lines on stderr, as text or JSON.
 //! With the feature `otlp` also its traces.
+//!
+//! The reader of a pipe, socket or terminal can stall, so lines for those pass through a queue.
+//! A regular file is written directly, and loses no line when the process is killed.
+
+mod queue;
 
 use std::fmt::Display;
-use std::io::{IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _, Write};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use lockd_protocol::CellId;
+use prometheus_client::metrics::counter::Counter;
+use rustix::fs::{FileType, fstat};
 use serde::{Deserialize, Serialize};
 use tracing::Level;
 use tracing_subscriber::filter::{FilterExt as _, Targets};
@@ -12,7 +20,15 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt};
 
+use crate::limits::LOG_FLUSH_TIME_MAX;
+use queue::Queue;
+
 pub use lockd_protocol::spans::AUDIT;
+
+/// The queue in front of stderr, once logging has started and if stderr needs one.
+static QUEUE: OnceLock<Option<Arc<Queue>>> = OnceLock::new();
+
+static DROPPED_LINES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// How the lines of a log are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -44,9 +60,10 @@ pub struct Traced {
 pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
     let filter = filter.or(Targets::new().with_target(AUDIT, Level::INFO));
+    QUEUE.get_or_init(start_queue);
     let log = fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
+        .with_writer(|| Stderr)
+        .with_ansi(io::stderr().is_terminal());
     let log = match format {
         LogFormat::Text => log.boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),
@@ -79,13 +96,61 @@ pub fn start_traces(traced: Traced) {
 /// Writes a line to stderr. Unlike `eprintln!`, this does not panic on a closed pipe or terminal,
 /// so the program can keep supervising.
 pub fn say(text: impl Display) {
-    let line = format!("lockd: {text}\n");
-    let _ = std::io::stderr().write_all(line.as_bytes());
+    say_as("lockd", text);
 }
 
-/// Flushes the remaining traces. Call this before the program exits.
+/// Like [`say`], for a program of another name.
+pub fn say_as(program: &str, text: impl Display) {
+    let _ = Stderr.write_all(format!("{program}: {text}\n").as_bytes());
+}
+
+/// Adds the count of dropped log lines to a program's metrics.
+pub fn register_metrics(registry: &mut prometheus_client::registry::Registry) {
+    let help = "Log lines that were dropped because stderr was not read or could not be written";
+    registry.register("dropped_log_lines", help, DROPPED_LINES.clone());
+}
+
+/// Flushes the remaining traces and log lines. Call this last before the program exits.
 pub fn finish() {
     traces::finish();
+    if let Some(Some(queue)) = QUEUE.get() {
+        queue.flush(LOG_FLUSH_TIME_MAX);
+    }
+}
+
+/// Returns `None` if stderr is a regular file, or no thread can be started.
+fn start_queue() -> Option<Arc<Queue>> {
+    if FileType::from_raw_mode(fstat(io::stderr()).ok()?.st_mode) == FileType::RegularFile {
+        return None;
+    }
+    let queue = Queue::start(io::stderr(), DROPPED_LINES.clone()).ok()?;
+    let (shared, print_panic) = (Arc::clone(&queue), std::panic::take_hook());
+    // A panic may end the process, and the usual hook would wait for a stalled reader for ever.
+    std::panic::set_hook(Box::new(move |panic| {
+        match shared.flush(LOG_FLUSH_TIME_MAX) {
+            true => print_panic(panic),
+            false => shared.push(format!("{panic}\n").as_bytes()),
+        }
+    }));
+    Some(queue)
+}
+
+/// Writes to stderr, through the queue if there is one. Each write is one whole line.
+struct Stderr;
+
+impl Write for Stderr {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if let Some(Some(queue)) = QUEUE.get() {
+            queue.push(line);
+        } else if io::stderr().write_all(line).is_err() {
+            DROPPED_LINES.inc();
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 type Layer = Box<dyn tracing_subscriber::Layer<Registry> + Send + Sync>;

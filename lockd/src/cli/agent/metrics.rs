@@ -102,6 +102,7 @@ impl Metrics {
 
     fn registry(&self) -> Registry {
         let mut all = Registry::with_prefix("lockd_agent");
+        lockd_runtime::logging::register_metrics(&mut all);
         let help = "Open connections from programs to this agent";
         all.register("connections", help, self.connections.clone());
         let help = "Connections from programs that this agent has accepted";

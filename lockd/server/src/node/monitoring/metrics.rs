@@ -43,6 +43,7 @@ pub(super) fn registry(metrics: &Metrics, shared: &Shared) -> Registry {
     let help = "TCP connections that this node relays to the leader now";
     all.register("relayed_connections", help, shared.relays.clone());
     register_peers(&mut all, metrics);
+    lockd_runtime::logging::register_metrics(&mut all);
     let help = "Duration of a write to the replicated log, including its sync to disk";
     let writes = shared.log_writes.clone();
     all.register_with_unit("log_write", help, Unit::Seconds, writes);
