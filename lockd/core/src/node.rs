@@ -283,6 +283,10 @@ impl Core {
     pub fn damaged(&mut self, now: Time, slot: Slot) {
         self.damage_found(1);
         self.replica.handle(now, Input::Damaged(slot));
+        // The only member has no peer to fetch the entry from, so it saves its state instead.
+        if self.membership.members.len() == 1 && self.compaction.needs(slot) {
+            self.compaction.snapshot_damaged();
+        }
     }
 
     /// Reports that the last snapshot is unreadable and must be replaced.

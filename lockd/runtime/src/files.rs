@@ -174,11 +174,14 @@ pub enum Kind {
 
 impl Kind {
     /// Detects whether a configuration file is a client's, a node's or a gateway's, from the fields
-    /// that are unique to each.
+    /// that are unique to each. A file with a syntax error is judged by its single lines.
     #[must_use]
     pub fn of(text: &str) -> Option<Kind> {
-        let fields: toml::Table = toml::from_str(text).ok()?;
-        let has = |field| fields.contains_key(field);
+        let fields = toml::from_str::<toml::Table>(text);
+        let has = |field| match &fields {
+            Ok(fields) => fields.contains_key(field),
+            Err(_) => line_of(text, field).is_some() || text.contains(&format!("\n[[{field}]]")),
+        };
         match (has("nodes"), has("member") || has("data"), has("listen")) {
             (true, false, false) => Some(Kind::Client),
             (false, true, _) => Some(Kind::Node),
@@ -279,5 +282,17 @@ mod tests {
         );
         assert_eq!(Kind::of("listen = \"x\"\n[cell]"), Some(Kind::Gateway));
         assert_eq!(Kind::of("ca = 1"), None);
+    }
+
+    #[test]
+    fn kind_is_detected_despite_a_syntax_error() {
+        for (text, kind) in [
+            ("metrics = 127.0.0.1:9188\ndata = \"d\"", Kind::Node),
+            ("listen = \"x\"\ndata: d\n[[member]]", Kind::Node),
+            ("nodes = [a:1]", Kind::Client),
+            ("listen = x\n[store]\ndata = \"d\"", Kind::Gateway),
+        ] {
+            assert_eq!(Kind::of(text), Some(kind), "{text}");
+        }
     }
 }

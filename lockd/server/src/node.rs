@@ -93,6 +93,12 @@ pub enum ServeError {
     /// The node's Paxos log cannot be opened.
     #[error("the node's log cannot be used: {0}")]
     Store(StoreError),
+    /// The cell's only member has lost a part of its log, or its snapshot.
+    #[error(
+        "{data}: the log or the snapshot is damaged, and the cell has no other node to repair it \
+         from: replace the cell with `lockd restore`"
+    )]
+    OnlyCopyDamaged { data: PathBuf },
     /// The operating system denies access to the node's files.
     #[error(
         "{0}. The disk has not failed: check the owner and the permissions of the data directory, \
@@ -327,6 +333,15 @@ fn make_core(config: &NodeConfig, store: &FileStore, signer: Signer) -> Result<C
     };
     let replica = Replica::new(paxos_config, recovered, clock::now())?;
     let status = replica.status();
+    let is_alone = status
+        .membership
+        .members
+        .iter()
+        .eq([&paxos::NodeId(config.node)]);
+    if is_alone && status.damaged.is_some() {
+        let data = config.data.clone();
+        return Err(ServeError::OnlyCopyDamaged { data });
+    }
     tracing::info!(
         node = config.node,
         epoch = status.membership.epoch.0,

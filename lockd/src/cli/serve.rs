@@ -67,11 +67,14 @@ pub fn exit_code(error: &ServeError) -> u8 {
         | ServeError::Revoked { .. } => exit::NOT_ITSELF,
         ServeError::Store(
             StoreError::Missing { .. }
+            | StoreError::Vanished { .. }
             | StoreError::Copied { .. }
             | StoreError::WrongCell { .. }
             | StoreError::WrongNode { .. },
         ) => exit::NOT_ITSELF,
-        ServeError::Store(StoreError::Damaged { .. }) => exit::DISK_FAILED,
+        ServeError::Store(StoreError::Damaged { .. }) | ServeError::OnlyCopyDamaged { .. } => {
+            exit::DISK_FAILED
+        }
         ServeError::Fatal(Fatal::Diverged { .. }) => exit::DISK_FAILED,
         ServeError::Fatal(Fatal::Removed { .. }) => exit::REMOVED,
         _ => exit::OTHER,

@@ -37,7 +37,7 @@ impl Process {
         Process::with_stderr(command, writer.into())
     }
 
-    fn with_stderr(mut command: Command, stderr: Stdio) -> Process {
+    pub(crate) fn with_stderr(mut command: Command, stderr: Stdio) -> Process {
         let name = format!("{command:?}");
         command.stdout(Stdio::piped()).stderr(stderr);
         Process(process::Process::spawn_without_log(&name, &mut command).unwrap())

@@ -34,6 +34,7 @@ mod own_authority;
 mod owners;
 mod restore_inputs;
 mod revocation;
+mod self_checks;
 mod session_contract;
 mod several_cells;
 mod snapshots;

@@ -27,6 +27,12 @@ pub enum StoreError {
         /// The directory in which no log store was found.
         path: PathBuf,
     },
+    /// A file of the open store is no longer at its path.
+    #[error(
+        "{}: this file was deleted, moved or replaced while the node ran, so a restart would \
+         forget the node's votes; put the original back, or replace this node", path.display()
+    )]
+    Vanished { path: PathBuf },
     /// A log store already exists in the directory where a new one was to be created.
     #[error(
         "{}: exists already; a store is created once only, so give a new data directory",

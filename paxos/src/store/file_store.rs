@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 use crate::membership::Membership;
 use crate::peer_memory::PeerMemory;
 use crate::store::error::StoreError;
-use crate::store::files::Files;
+use crate::store::files::{DataFile as _, Files};
 use crate::store::identity::{IDENTITY_FILE, Record, StoreLocation, is_temporary};
 use crate::store::index::{self, Index};
 use crate::store::marker::Marker;
@@ -231,6 +231,42 @@ impl<F: Files> FileStore<F> {
             frames,
         }
         .write(&self.files)
+    }
+
+    /// Checks that a restart would find the identity file and the log. Writes to an open file still
+    /// succeed after its deletion, so call this periodically, off the log's thread.
+    ///
+    /// # Errors
+    /// [`StoreError::Vanished`]. Other failures to open a file prove nothing, and are ignored.
+    pub fn check_files(&self) -> Result<(), StoreError> {
+        let vanished = |name: &str| StoreError::Vanished {
+            path: self.files.path(name),
+        };
+        if self.files.open(IDENTITY_FILE).is_err_and(is_absent) {
+            return Err(vanished(IDENTITY_FILE));
+        }
+        let copy = |it: &index::Segment<_>| (it.sequence, Arc::clone(&it.handle));
+        let segments: Vec<_> = self.index().segments().map(copy).collect();
+        for (sequence, handle) in segments {
+            let name = segment::name(sequence);
+            let found = self.files.open(&name);
+            let is_other = found.and_then(|file| Ok(file.inode()? != handle.inode()?));
+            // The writer may have removed the segment meanwhile, from the index first.
+            let is_needed = || self.index().segments().any(|it| it.sequence == sequence);
+            if is_other.unwrap_or_else(is_absent) && is_needed() {
+                return Err(vanished(&name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the slot of the snapshot that the log continues from, if its file is gone.
+    #[must_use]
+    pub fn missing_snapshot(&self) -> Option<Slot> {
+        let slot = self.snapshot()?.slot;
+        let is_missing = !self.snapshots.list().ok()?.contains(&slot);
+        // The writer may have replaced the snapshot meanwhile.
+        (is_missing && self.snapshot()?.slot == slot).then_some(slot)
     }
 
     /// Returns how many frames were ever written durably. Truncation never lowers the count, so it
@@ -465,6 +501,10 @@ fn refuse_as_copy<F: Files>(files: &F, sign: Option<&'static str>) -> Result<(),
         }),
         None => Ok(()),
     }
+}
+
+fn is_absent(error: std::io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
 fn unfinished<F: Files>(files: &F) -> StoreError {

@@ -5,7 +5,7 @@
 //! making snapshots is then in proportion to the work of writing the log, and the disk holds a
 //! small multiple of the state.
 //!
-//! A snapshot is copied from memory only to replace a damaged one. A copy would be cheaper than the
+//! A snapshot is copied from memory only to replace damaged data. A copy would be cheaper than the
 //! replay, but would turn a corruption of memory into the base of all later checks.
 
 use paxos::{Ballot, Entry, EntryKind, Epoch, Membership, Slot, SnapshotMeta, Time};
@@ -40,6 +40,8 @@ pub struct Compact {
     pub base: Base,
     /// The last log slot that the new snapshot includes.
     pub to: Slot,
+    /// The ballot under which the entry at `to` was first proposed.
+    pub origin: Ballot,
     /// The approximate size of the log entries after `base`, used to pace the making of the
     /// snapshot.
     pub log_bytes: u64,
@@ -169,6 +171,7 @@ impl Compaction {
         Some(Compact {
             base,
             to: slot,
+            origin,
             log_bytes,
             membership,
             digest: (is_small && !self.mending).then(|| state.digest()),
@@ -181,6 +184,11 @@ impl Compaction {
             self.newest.as_ref().map_or(0, |meta| meta.bytes),
             self.bytes,
         )
+    }
+
+    /// Returns whether a restart would read the log entry at `slot`.
+    pub(super) fn needs(&self, slot: Slot) -> bool {
+        self.newest.as_ref().is_none_or(|meta| meta.slot < slot)
     }
 
     /// Marks the last snapshot as damaged. Returns whether the damage is new.

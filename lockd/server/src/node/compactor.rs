@@ -20,7 +20,7 @@ use lockd_core::node::replay::Replay;
 use lockd_core::state::State;
 use lockd_core::state::snapshot::{Decoder, SnapshotError};
 use paxos::store::{FileStore, Files, LogStore as _, StoreError};
-use paxos::{Epoch, Membership, Slot, SnapshotMeta};
+use paxos::{Ballot, Epoch, Membership, Slot, SnapshotMeta};
 
 use super::report::{Done, Reports};
 use super::worker::Worker;
@@ -185,17 +185,15 @@ pub(super) fn compact<F: Files>(
     // another leader's undecided proposals.
     let durable = order.to.min(store.numbers().decided);
     read_log(store, &mut replay, durable, pace)?;
-    let whole = replay.slot == order.to;
-    if whole
-        && order
-            .digest
-            .is_some_and(|digest| digest != replay.state.digest())
+    if let Some(in_memory) = order.digest
+        && let Some(on_disk) = digest_at(store, &replay, order.to, order.origin)?
+        && in_memory != on_disk
     {
         return Err(Stop::Diverged(order.to));
     }
     // The snapshot request carries the cell's membership as of the last slot requested. That
     // membership also holds for an earlier slot only if the cell is still in its first epoch.
-    let known = whole || order.membership.epoch == Epoch::FIRST;
+    let known = replay.slot == order.to || order.membership.epoch == Epoch::FIRST;
     let membership = replay.membership.take();
     let membership = membership.or_else(|| known.then_some(order.membership));
     match membership {
@@ -204,6 +202,33 @@ pub(super) fn compact<F: Files>(
         }
         _ => Err(Stop::Overtaken),
     }
+}
+
+/// Returns the digest of the state after the decided entry (`to`, `origin`), or `None` if the disk
+/// does not have the entries between `replay` and that one yet.
+///
+/// The disk records a decision only with its next write, which a quiet cell does not make. But a
+/// leader never removes an entry, so its proposals before a decided one are decided too.
+fn digest_at<F: Files>(
+    store: &FileStore<F>,
+    replay: &Replay,
+    to: Slot,
+    origin: Ballot,
+) -> Result<Option<u128>, Stop> {
+    if replay.slot == to {
+        return Ok(Some(replay.state.digest()));
+    }
+    let mut ahead = Replay::at(replay.slot, replay.origin, None, replay.state.clone());
+    while ahead.slot < to {
+        let entries = store
+            .read(ahead.slot.next(), to, COMPACT_STEP_BYTES)?
+            .entries;
+        if entries.is_empty() || entries.iter().any(|entry| entry.origin != origin) {
+            return Ok(None);
+        }
+        entries.iter().try_for_each(|entry| ahead.apply(entry))?;
+    }
+    Ok(Some(ahead.state.digest()))
 }
 
 fn read_snapshot<F: Files>(

@@ -1,6 +1,7 @@
 //! The thread that rewrites the store's marker file, which records the log's progress, and reports
 //! the log's length. The marker lets a node detect at its next start that its files were replaced
-//! by older ones; the length lets its peers detect a rollback of the whole disk.
+//! by older ones; the length lets its peers detect a rollback of the whole disk. The thread also
+//! notices when files of the store are deleted.
 //!
 //! No acknowledgement waits for this thread, and it takes a small part of the disk's time.
 
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Instant;
 
+use paxos::Slot;
 use paxos::store::FileStore;
 use tokio::sync::watch;
 
@@ -39,8 +41,10 @@ fn work(
     let mut marked = store.numbers();
     let mut pause = MARKER_INTERVAL;
     let (mut ends, mut warned) = (false, false);
+    let mut missing_snapshot = None;
     while !ends {
         ends = inbox.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
+        report_deleted_files(store, reports, &mut missing_snapshot);
         let numbers = store.numbers();
         if numbers == marked {
             continue;
@@ -62,5 +66,18 @@ fn work(
             Err(_) => {}
         }
         pause = MARKER_INTERVAL.max(begun.elapsed() * MARKER_PART);
+    }
+}
+
+/// Stops the node if its log is gone, and has a deleted snapshot rebuilt. `reported` is the missing
+/// snapshot of the previous call.
+fn report_deleted_files(store: &FileStore, reports: &Reports, reported: &mut Option<Slot>) {
+    if let Err(error) = store.check_files() {
+        return reports.put(Done::Failed(error));
+    }
+    let missing = store.missing_snapshot();
+    if std::mem::replace(reported, missing) != missing && missing.is_some() {
+        tracing::warn!("this node's last snapshot was deleted; the node will write a new one");
+        reports.put(Done::SnapshotDamaged);
     }
 }

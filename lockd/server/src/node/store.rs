@@ -97,8 +97,8 @@ pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileSt
             %file,
             offset,
             slot,
-            "a record on this node's disk is damaged; the other nodes have a copy, from which this \
-             node will try to repair it"
+            "a record on this node's disk is damaged; the node will try to repair it from the \
+             other nodes"
         );
     }
     if report.harmless + report.untold > 0 {

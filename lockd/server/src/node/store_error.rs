@@ -47,6 +47,7 @@ pub(super) fn refused(error: StoreError) -> ServeError {
 pub(super) fn failed(error: StoreError) -> ServeError {
     match errno_of(&error) {
         Some(errno) if DENIALS.contains(&errno) => ServeError::Denied(error),
+        _ if matches!(error, StoreError::Vanished { .. }) => ServeError::Store(error),
         _ => ServeError::Disk(error),
     }
 }

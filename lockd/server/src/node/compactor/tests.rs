@@ -110,6 +110,7 @@ impl Bench {
             log_bytes: 0,
             base,
             to: self.end(),
+            origin: ORIGIN,
             membership: self.membership.clone(),
             digest: Some(self.state().digest()),
         }
@@ -195,6 +196,28 @@ fn state_that_diverges_from_the_log_is_detected() {
         matches!(stopped, Err(Stop::Diverged(Slot(50)))),
         "{stopped:?}"
     );
+}
+
+#[test]
+fn divergence_is_detected_before_the_last_decision_is_recorded() {
+    let mut bench = Bench::new();
+    (0..5).for_each(|_| bench.open(1));
+    let mut order = bench.order(Base::Nothing);
+    order.digest = Some(1);
+    let stopped = bench.compact(order);
+    assert!(
+        matches!(stopped, Err(Stop::Diverged(Slot(5)))),
+        "{stopped:?}"
+    );
+}
+
+#[test]
+fn stored_proposal_of_an_earlier_leader_is_no_divergence() {
+    let mut bench = Bench::new();
+    (0..5).for_each(|_| bench.open(1));
+    let mut order = bench.order(Base::Nothing);
+    (order.digest, order.origin.round) = (Some(1), 2);
+    assert_eq!(bench.compact(order).expect("made").slot, Slot(4));
 }
 
 #[test]
