@@ -263,9 +263,12 @@ impl LockBuilder {
     }
 }
 
-/// Submits the acquisition, and once more in a new session if the cell answers that the session had
-/// already ended. A client does not notice the session's end earlier if its clocks stood still, as
-/// they can in a frozen virtual machine.
+/// Submits the acquisition, and once more in a new session if its session expires before the cell
+/// has answered.
+///
+/// A check before the request cannot replace this. A process may be frozen with the request in
+/// flight, or wake with less than a round trip of its lease left; and if its clocks stood still,
+/// only the cell knows that the lease has ended.
 async fn submit(
     session: Arc<Session>,
     acquire: Acquire,
@@ -274,17 +277,40 @@ async fn submit(
 ) -> Result<LockGuard, AcquireError> {
     check(&acquire)?;
     let (queued, times) = counting(queued);
-    let mut may_retry = true;
-    loop {
+    let once = || {
         let queued = (queued.clone(), times.clone());
-        match attempt(Arc::clone(&session), acquire.clone(), wait, queued).await {
-            // Retry only if the acquisition was never queued: otherwise it has lost its place in
-            // the queue, which the caller must learn.
-            Err(AcquireError::SessionLost(LostReason::SessionEnded(
-                EndReason::Expired | EndReason::Unknown,
-            ))) if may_retry && *times.borrow() == 0 => may_retry = false,
-            outcome => return outcome,
-        }
+        attempt(Arc::clone(&session), acquire.clone(), wait, queued)
+    };
+    let clock = &session.shared.clock;
+    let begun = clock.now();
+    let first = once().await;
+    // An acquisition that was queued has lost its place, which the caller must learn.
+    if !first.as_ref().is_err_and(is_expiry) || *times.borrow() > 0 {
+        return first;
+    }
+    let Some(limit) = time_limit(wait, session.shared.request_timeout) else {
+        return once().await;
+    };
+    let left = limit.saturating_sub(clock.now().since(begun));
+    clock.timeout(left, once()).await.unwrap_or(first)
+}
+
+fn is_expiry(error: &AcquireError) -> bool {
+    matches!(
+        error,
+        AcquireError::SessionLost(
+            LostReason::LeaseRanOut
+                | LostReason::SessionEnded(EndReason::Expired | EndReason::Unknown)
+        )
+    )
+}
+
+/// Returns how long an acquisition may go without the cell's final answer.
+fn time_limit(wait: Wait, request_timeout: Duration) -> Option<Duration> {
+    match wait {
+        Wait::Try => Some(request_timeout),
+        Wait::For(span) => Some(span.saturating_add(request_timeout)),
+        Wait::Forever => None,
     }
 }
 
@@ -316,13 +342,7 @@ async fn attempt(
     let shared = &pending.session.shared;
     let dial_history = shared.dial_history.clone();
     let explain = |error| dial_history.explain_acquire(error);
-    let patience = shared.request_timeout;
-    let limit = match wait {
-        Wait::Try => Some(patience),
-        Wait::For(span) => Some(span.saturating_add(patience)),
-        Wait::Forever => None,
-    };
-    let answered = match limit {
+    let answered = match time_limit(wait, shared.request_timeout) {
         None => (&mut answer).await,
         Some(within) => tokio::select! {
             biased;

@@ -208,6 +208,27 @@ async fn an_unnoticed_expiry_is_retried_in_a_new_session() {
     let acquiring = opened.begin().await;
     assert_eq!(opened.operations().len(), 1);
     opened.expire();
+    grant_in_a_new_session(opened, acquiring).await;
+}
+
+#[tokio::test]
+async fn a_lease_that_ends_before_the_answer_is_retried_in_a_new_session() {
+    let mut opened = Opened::new();
+    let acquiring = opened.begin().await;
+    let command = opened.commands.try_recv().expect("submitted");
+    let lease = opened.sessions.slots[&SLOT].lease.as_ref().expect("open");
+    let deadline = lease.last_deadline();
+    let thawed = deadline.before(Duration::from_micros(1));
+    opened.sessions.take_command(thawed, command);
+    assert_eq!(opened.operations().len(), 1);
+    opened.sessions.drive(deadline, SLOT, Input::Tick);
+    grant_in_a_new_session(opened, acquiring).await;
+}
+
+async fn grant_in_a_new_session(
+    mut opened: Opened,
+    acquiring: JoinHandle<Result<LockGuard, AcquireError>>,
+) {
     tokio::task::yield_now().await;
     opened.accept_open();
     let granted = Granted {
