@@ -3,8 +3,9 @@
     import lockd
 
     client = lockd.Client()
-    with client.lock("orders/42", wait=5) as lock, lock.fenced(engine) as session:
-        ...  # one transaction, which the database refuses if the lock has a newer holder
+    lockd.fence(engine)
+    with client.lock("orders/42", wait=5):
+        ...  # the database refuses these transactions once the lock has a newer holder
 
 Methods that wait have an async twin whose name begins with `a`; `with` and `async with` take the
 same locks.
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from lockd._acquisition import Acquisition
 from lockd._client import Client, connect
+from lockd._context import without_locks
 from lockd._election import Election, Leader
 from lockd._errors import (
     Deadlock,
@@ -29,6 +31,7 @@ from lockd._errors import (
     TimedOut,
     UnknownError,
 )
+from lockd._fence import fence
 from lockd._fenced import Fenced
 from lockd._lock import Lock
 from lockd._lost import Lost
@@ -57,6 +60,8 @@ __all__ = [
     "Waiter",
     "Who",
     "connect",
+    "fence",
+    "without_locks",
 ]
 
 if TYPE_CHECKING:

@@ -7,10 +7,11 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
+from lockd._context import Binding
 from lockd._decorator import decorate
 from lockd._errors import Error, widen_outcome
 from lockd._fencing import Fencing
-from lockd._hold import Hold, check_not_deferred
+from lockd._hold import Hold, check_not_deferred, take_deferred
 from lockd._lock import Lock
 from lockd._refusals import is_stale, lock_lost_and_driver_error, may_be_fence
 from lockd._waiting import current_actor, wait, wait_async
@@ -101,6 +102,7 @@ class Acquisition(Fencing):
     def __enter__(self) -> Lock:
         with self._entering():
             self._hold = self._acquire()
+        self._binding = Binding(self._hold, self._hold.turn)
         return Lock(self._hold)
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
@@ -122,6 +124,7 @@ class Acquisition(Fencing):
     async def __aenter__(self) -> Lock:
         with self._entering():
             self._hold = await self._acquire_async()
+        self._binding = Binding(self._hold, self._hold.turn)
         return Lock(self._hold)
 
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
@@ -143,16 +146,24 @@ class Acquisition(Fencing):
     def _names(self) -> str:
         return ", ".join([*self._wanted.names, *self._wanted.shared])
 
+    @property
+    def _identity(self) -> object:
+        _, names, shared, is_any = self._wanted
+        return set(names), set(shared), is_any, self._options.get("owner")
+
     def _acquire(self) -> Hold:
         session = self._sessions.get()
-        return self._granted(wait(self._request(session)), session)
+        kept = take_deferred(session, self._identity)
+        return kept or self._granted(wait(self._request(session)), session)
 
     async def _acquire_async(self) -> Hold:
         session = await self._sessions.get_async()
-        return self._granted(await wait_async(self._request(session)), session)
+        kept = take_deferred(session, self._identity)
+        return kept or self._granted(await wait_async(self._request(session)), session)
 
     def _granted(self, held: _lockd.Held, session: _lockd.Session) -> Hold:
         hold = Hold(held, session, self._sessions)
+        hold.request = self._identity
         hold.waits_for_release = self._options.get("wait_for_release", True)
         return hold
 
@@ -208,5 +219,8 @@ class Acquisition(Fencing):
         hold, self._hold = self._hold, None
         if hold is None:
             raise RuntimeError(f"the block of lock {self._names} was not entered: use `with`")
+        binding = self._binding
+        del self._binding
         self._block.release()
+        binding.close()
         return hold

@@ -16,7 +16,7 @@ from lockd._hold import release_all, release_all_async
 from lockd._implicit_nesting import find_opener, is_caller
 from lockd._refusals import is_stale, may_be_fence, outcome_of_failed_commit, stopped_by_fence
 from lockd._scope import Scope, current_subjects
-from lockd._tickets import ticket_set
+from lockd._tickets import presentable
 from lockd._waiting import current_actor
 
 if TYPE_CHECKING:
@@ -69,10 +69,7 @@ class Transaction:
         self.hooks.callback(_OPEN.pop, _key(handle), None)
 
     def tickets(self) -> str:
-        """Return the tickets to present. They are empty for the locks of a test cell."""
-        holds = [hold for hold in self.holds if not hold.is_test]
-        # A reentrant lock has the same token in each of its holds.
-        return ticket_set({(hold.name, hold.tokens[hold.name]): hold for hold in holds}.values())
+        return presentable(self.holds)
 
     def check(self) -> None:
         """Raise `LockLost` if one of the locks is lost."""
@@ -131,6 +128,9 @@ def _key(target: object) -> object:
 class Block:
     """One `with lock.fenced(..)` block. A nested block joins the transaction of the outer one."""
 
+    is_explicit = True
+    is_committing = False
+
     def __init__(self, hold: Hold, target: Target) -> None:
         hold.check(Outcome.ROLLED_BACK)
         self.hold = hold
@@ -145,6 +145,7 @@ class Block:
             new.hooks.callback(_OPEN.pop, _key(target.source), None)
         self.target = self.transaction.handle if self.is_nested else target.source
         self.outcome = Outcome.ROLLED_BACK
+        self._wrapped_commits = hold.wrapped_commits
         self.is_running = True
         # Whether the program's code in the block has ended without an exception.
         self.is_complete = False
@@ -190,6 +191,8 @@ class Block:
     def add_outcome(self, error: Exception) -> None:
         """Add the outcome to an error of lockd, or of a callback that ran after the commit."""
         widen_outcome(error, self.outcome)
+        if self.hold.wrapped_commits != self._wrapped_commits:
+            widen_outcome(error, self.hold.outcome)
         if self._has_final_commit:
             vars(error).setdefault("outcome", self.outcome)
 

@@ -49,9 +49,7 @@ def decorate(
     for name in names:
         _check_fields(name, outer)
 
-    layers = _layers(function)
-    lazy = _LAZY if any(map(_is_generator, layers)) else ()
-    pending = Awaitable if any(map(inspect.iscoroutinefunction, layers)) else Coroutine
+    lazy, lazy_or_pending = _unfinished_results(function)
 
     def bind(args: Any, kwargs: Any) -> dict[str, object]:
         bound = outer.bind(*args, **kwargs)
@@ -67,12 +65,12 @@ def decorate(
     def locked(*args: Any, **kwargs: Any) -> Any:
         arguments = bind(args, kwargs)
         with acquisition(arguments) as lock:
-            return _finished(call(arguments, lock), (*lazy, pending))
+            return _finished(call(arguments, lock), lazy_or_pending)
 
     async def locked_async(*args: Any, **kwargs: Any) -> Any:
         arguments = bind(args, kwargs)
         async with acquisition(arguments) as lock:
-            return _finished(await call(arguments, lock), (*lazy, Coroutine))
+            return _finished(await call(arguments, lock), lazy)
 
     wrapper: Any = locked_async if inspect.iscoroutinefunction(function) else locked
     functools.update_wrapper(wrapper, function)
@@ -80,6 +78,30 @@ def decorate(
     wrapper.__signature__ = outer
     decorated: Callable[..., Any] = wrapper
     return decorated
+
+
+def run_within(function: Any, context: Callable[[], AbstractContextManager[None]]) -> Any:
+    """Wrap a function or coroutine function, so that each call runs inside `context()`."""
+    if not callable(function):
+        raise TypeError(f"pass a function, not {type(function).__name__}")
+    lazy, lazy_or_pending = _unfinished_results(function)
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with context():
+            return _finished(function(*args, **kwargs), lazy_or_pending)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        with context():
+            return _finished(await function(*args, **kwargs), lazy)
+
+    return functools.wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
+
+
+def _unfinished_results(function: Any) -> tuple[tuple[type, ...], tuple[type, ...]]:
+    """Return the types that show that the body has not run, after an `await` and after a call."""
+    layers = _layers(function)
+    lazy = (*_LAZY, Coroutine) if any(map(_is_generator, layers)) else (Coroutine,)
+    return lazy, (*lazy, Awaitable) if any(map(inspect.iscoroutinefunction, layers)) else lazy
 
 
 def _is_generator(function: object) -> bool:

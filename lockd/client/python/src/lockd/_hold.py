@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
+import mmap
+from functools import cached_property
 from typing import TYPE_CHECKING, Protocol
 
+from lockd import _lockd
 from lockd._errors import Deadlock, Error, Outcome, lock_lost
 from lockd._lost import Lost
 from lockd._scope import Scope
@@ -22,12 +26,21 @@ if TYPE_CHECKING:
 # How long to wait for the cell when asking whether a lock is still held.
 QUERY_SECONDS_MAX = 3.0
 
+# The position of the mode in a decoded ticket, and its value for a shared lock.
+_MODE_AT = 37
+_SHARED = 1
+
 # Locks whose release waits for the end of a transaction, each with the scope that released it.
 _DEFERRED: dict[Hold, Scope] = {}
 
 
 class Pin(Protocol):
     """Work in an open transaction, which defers the release of its lock."""
+
+    # Whether the work is a `fenced` block, rather than a transaction on a wrapped pool.
+    is_explicit: bool
+    # Whether a wrapped pool's commit is in flight.
+    is_committing: bool
 
     def running_outcome(self) -> Outcome | None:
         """Return the outcome of this work, if it is a `fenced` block around the running code."""
@@ -46,15 +59,64 @@ class Hold:
         self.is_test = sessions.test is not None
         self.is_released = False
         self.waits_for_release = True
-        # Whether `show` has presented the ticket on some connection.
+        # Whether `show` or a wrapped pool has presented the ticket on some connection.
         self.is_shown = False
-        # The state of the work under this lock. It is unknown once the program has the ticket.
-        self.outcome = Outcome.ROLLED_BACK
+        self._outcome = Outcome.ROLLED_BACK
+        self.fenced_transactions = 0
+        # The number of transactions on wrapped pools that may have committed.
+        self.wrapped_commits = 0
+        # The number of times that the lock was taken again while its release was deferred.
+        self.turn = 0
+        # The lock names and the owner of the acquisition.
+        self.request: object = None
+        self._generation = _lockd.generation()
+        # A byte of shared memory, which tells forked processes of the release.
+        self._shared_end: mmap.mmap | None = None
         self.session = session
         # This reference keeps the sessions alive, so that they are closed at exit while a lock
         # still uses them.
         self._sessions = sessions
         self._pins: set[Pin] = set()
+
+    @property
+    def outcome(self) -> Outcome:
+        """The state of the work under this lock. It is unknown once the program has the ticket."""
+        is_in_flight = any(pin.is_committing for pin in self._pins.copy())
+        return Outcome.UNKNOWN if is_in_flight else self._outcome
+
+    @outcome.setter
+    def outcome(self, outcome: Outcome) -> None:
+        self._outcome = outcome
+
+    @cached_property
+    def permits_writes(self) -> bool:
+        return not all(map(is_shared, self.held.ticket.split()))
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the lock belongs to a process that has forked this one."""
+        return self._generation != _lockd.generation()
+
+    def share_with_child(self) -> None:
+        self.expose()
+        if self._shared_end is None:
+            self._shared_end = mmap.mmap(-1, 1)
+
+    def has_ended(self, turn: int) -> bool:
+        """Return whether the program has released the lock since it took it in this turn."""
+        has_parent_ended = self._shared_end is not None and bool(self._shared_end[0])
+        return self.is_released or turn != self.turn or has_parent_ended
+
+    def take_again(self) -> bool:
+        """Cancel a release that only the caller's own transactions on wrapped pools defer."""
+        pins = self._pins.copy()
+        if not pins or any(pin.is_explicit or not pin.is_callers() for pin in pins):
+            return False
+        self.check_not_lost(self.outcome)
+        _DEFERRED.pop(self).close()
+        self.turn += 1
+        self.is_released, self._shared_end = False, None
+        return True
 
     def check(self, outcome: Outcome | None = None) -> None:
         """Raise `LockLost` unless the lock is held.
@@ -74,7 +136,7 @@ class Hold:
 
     def expose(self) -> None:
         """Note that the ticket may be used outside of `fenced`, where no commit is observed."""
-        if self.outcome is Outcome.ROLLED_BACK:
+        if self._outcome is Outcome.ROLLED_BACK:
             self.outcome = Outcome.UNKNOWN
 
     @contextlib.contextmanager
@@ -102,6 +164,10 @@ class Hold:
     def _begin_release(self) -> bool:
         """Return whether the caller must now release the lock and await the confirmation."""
         self.is_released = True
+        if self.is_inherited:
+            return False
+        if self._shared_end is not None:
+            self._shared_end[0] = 1
         if self._pins and self not in _DEFERRED:
             _DEFERRED[self] = Scope(self)
         # Read the pins again, because another thread may have ended the transaction meanwhile.
@@ -123,9 +189,14 @@ class Hold:
         self._pins.discard(pin)
         return self.is_released and not self._pins
 
-    def is_kept_by_caller(self) -> bool:
+    def is_kept_by_caller(self, *, has_released: bool) -> bool:
         """Return whether the running code is inside a transaction that keeps this lock."""
-        return any(pin.is_callers() for pin in self._pins.copy())
+        return any(
+            (has_released or pin.is_callers())
+            if pin.is_explicit
+            else (has_released and pin.is_callers())
+            for pin in self._pins.copy()
+        )
 
     def is_taken_away(self) -> bool:
         """Ask the cell, because the database may notice a new holder before this client does."""
@@ -146,14 +217,27 @@ class Hold:
         return found is None or all(it.token != self.tokens[self.name] for it in found.holders)
 
 
+def is_shared(ticket: str) -> bool:
+    return base64.urlsafe_b64decode(ticket.partition(".")[2] + "==")[_MODE_AT] == _SHARED
+
+
+def take_deferred(session: Session, request: object) -> Hold | None:
+    """Return the lock of an equal request, if the caller's open transaction has kept it."""
+    for hold, scope in _DEFERRED.copy().items():
+        is_same = hold.session is session and hold.request == request
+        if is_same and scope.is_current() and hold.take_again():
+            return hold
+    return None
+
+
 def check_not_deferred(session: Session, names: Iterable[str]) -> None:
     """Refuse a wait for a lock that only the caller's own open transaction keeps."""
     for hold, scope in _DEFERRED.copy().items():
         is_wanted = hold.session is session and any(it in hold.tokens for it in names)
-        if is_wanted and (scope.is_current() or hold.is_kept_by_caller()):
+        if is_wanted and hold.is_kept_by_caller(has_released=scope.is_current()):
             raise Deadlock(
-                f"lock {hold.name} is kept until the enclosing transaction ends, because `fenced` "
-                "used it there: acquire it once for the whole transaction"
+                f"lock {hold.name} is kept until the enclosing transaction ends, because it has "
+                "fenced work there: acquire it once for the whole transaction"
             )
 
 
@@ -161,10 +245,10 @@ def check_not_deferred(session: Session, names: Iterable[str]) -> None:
 # find cannot have affected its writes.
 
 
-def release_all(holds: list[Hold]) -> None:
+def release_all(holds: list[Hold], *, waits: bool = True) -> None:
     for hold in holds:
         with contextlib.suppress(Error):
-            hold.release()
+            hold.release(waits=waits)
 
 
 async def release_all_async(holds: list[Hold]) -> None:

@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, overload
 
 from lockd import _drivers
+from lockd._context import F, lending, without_locks
+from lockd._decorator import run_within
 from lockd._fencing import Fencing
 from lockd._refusals import hiding_tickets
 from lockd._waiting import wait, wait_async
 
 if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
     from lockd._hold import Hold
 
 
 class Lock(Fencing):
     """A held lock, or several that were acquired together.
 
-    The program can be paused just after any check of the lock. So write in `lock.fenced(..)`, or
-    compare the token where the data is.
+    The program can be paused just after any check of the lock. So write through a wrapped pool or
+    in `lock.fenced(..)`, or compare the token where the data is.
     """
 
     def __init__(self, hold: Hold) -> None:
         self._hold = hold
         self._held = hold.held
+        self._turn = hold.turn
         self.lost = hold.lost
         # The fencing token of each lock.
         self.tokens = dict(hold.tokens)
@@ -48,6 +53,24 @@ class Lock(Fencing):
         """Which permit of a semaphore this is, counted from 0."""
         return self._held.slot
 
+    @property
+    def fenced_transactions(self) -> int:
+        """The number of this process's SQL transactions that have presented the lock."""
+        return self._hold.fenced_transactions
+
+    @overload
+    def lend(self) -> AbstractContextManager[None]: ...
+    @overload
+    def lend(self, function: F) -> F: ...
+    def lend(self, function: Any = None) -> Any:
+        """Bind the lock for wrapped pools, in a `with` block or in each call of a function.
+
+        Use it for other threads, and after `acquire()`. It neither keeps nor releases the lock.
+        """
+        if function is None:
+            return lending(self._hold, self._turn)
+        return run_within(function, self.lend)
+
     def show(self, connection: object) -> None:
         """Present the ticket for the rest of a connection's session. Prefer `fenced`.
 
@@ -61,7 +84,7 @@ class Lock(Fencing):
         if not self._hold.is_test:
             self._hold.is_shown = True
             self._hold.expose()
-            with hiding_tickets():
+            with hiding_tickets(), without_locks():
                 driver.show(connection, self._hold)
 
     async def ashow(self, connection: object) -> None:
@@ -73,7 +96,7 @@ class Lock(Fencing):
         if not self._hold.is_test:
             self._hold.is_shown = True
             self._hold.expose()
-            with hiding_tickets():
+            with hiding_tickets(), without_locks():
                 await driver.show_async(connection, self._hold)
 
     def check(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import traceback
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -51,6 +52,11 @@ _TICKET = re.compile(r"\blk1\.[\w.-]+")
 def is_stale(error: BaseException) -> bool:
     """Return whether the fence has refused a stale ticket (FN001)."""
     return any(map(_is_stale, _driver_errors(error)))
+
+
+def is_misplaced(error: BaseException) -> bool:
+    """Return whether the fence has refused tickets that come too late, or are too many (FN005)."""
+    return any(sqlstate_of(it) == "FN005" or "(FN005)" in str(it) for it in _driver_errors(error))
 
 
 def may_be_fence(error: BaseException) -> bool:
@@ -111,12 +117,17 @@ def _combine(own: Error, error: BaseException) -> BaseException:
 
 
 @contextmanager
-def hiding_tickets() -> Iterator[None]:
-    """Remove tickets from a library's errors, which may quote a statement and its parameters."""
+def hiding_tickets(*, clears_frames: bool = False) -> Iterator[None]:
+    """Remove tickets from a library's errors, which may quote a statement and its parameters.
+
+    `clears_frames` also clears the driver's local variables, which crash reporters record.
+    """
     try:
         yield
     except Exception as error:
         for found in _driver_errors(error):
+            if clears_frames:
+                traceback.clear_frames(found.__traceback__)
             found.args = _hide(found.args)
             # SQLAlchemy builds its message from these attributes.
             for name in vars(found).keys() & {"statement", "params"}:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import base64
 from typing import TYPE_CHECKING
+
+from lockd._hold import is_shared
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from lockd._hold import Hold
-
-_PREFIX = "lk1."
-# The position of the mode in a decoded ticket, and its value for a shared lock.
-_MODE_AT = 37
-_SHARED = 1
 
 
 class Secret(str):
@@ -31,9 +27,11 @@ def ticket_set(holds: Iterable[Hold]) -> Secret:
     If all tickets are shared they stay in the set, so that the gateway's refusal names the cause.
     """
     tickets = [ticket for hold in holds for ticket in hold.held.ticket.split()]
-    return Secret(" ".join([it for it in tickets if not _is_shared(it)] or tickets))
+    return Secret(" ".join([it for it in tickets if not is_shared(it)] or tickets))
 
 
-def _is_shared(ticket: str) -> bool:
-    decoded = base64.urlsafe_b64decode(ticket.removeprefix(_PREFIX) + "==")
-    return decoded[_MODE_AT] == _SHARED
+def presentable(holds: Iterable[Hold]) -> Secret:
+    """Return the tickets for a transaction. They are empty for the locks of a test cell."""
+    # A reentrant lock has the same token in each of its holds.
+    real = {(hold.name, hold.tokens[hold.name]): hold for hold in holds if not hold.is_test}
+    return ticket_set(real.values())

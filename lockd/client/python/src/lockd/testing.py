@@ -36,8 +36,8 @@ _LOSS_SECONDS_MAX = 30
 class Cell:
     """Three real nodes in memory, without network, files or certificates.
 
-    No gateway accepts its tickets. So `lock.fenced(..)` runs its transaction without presenting
-    them, on any database, and still rolls back if the lock is lost.
+    No gateway accepts its tickets. So wrapped pools and `lock.fenced(..)` present none, work on
+    any database, and still refuse the work of a lost lock.
     """
 
     def __init__(self) -> None:

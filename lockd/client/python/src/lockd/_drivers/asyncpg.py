@@ -47,11 +47,6 @@ class _Link(Link):
     def _observe(self, record: Any) -> None:
         self._has_seen_commit |= sql.may_commit_in_postgres(record.query)
 
-    def status(self) -> Status:
-        if self.connection.is_closed():
-            return Status.CLOSED
-        return Status.UNREPORTED if self.connection.is_in_transaction() else Status.IDLE
-
     def placeholder(self, position: int) -> str:
         return f"${position}"
 

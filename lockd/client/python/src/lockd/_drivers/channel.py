@@ -10,11 +10,13 @@ from __future__ import annotations
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING
 
+from lockd._carried import Carried
 from lockd._drivers import package_of, sql
 from lockd._drivers.link import Status, run
 from lockd._drivers.versions import require_supported
 from lockd._errors import Error, Outcome
 from lockd._refusals import hiding_tickets, unknown_commit
+from lockd._tickets import presentable
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -34,11 +36,20 @@ class Channel:
         self.is_fenced = False
         # Whether the transaction must not commit, because a rollback to a savepoint has failed.
         self.is_doomed = False
+        # On a wrapped connection, the wrapper and this channel present each other's locks.
+        fence = getattr(link.driver_connection(), "lockd_fence", None)
+        self.carried: Carried = fence.carried if fence else Carried()
+        self._is_wrapped = fence is not None
 
     async def present(self) -> None:
         """Present the current tickets, in a new transaction unless one is open."""
-        with hiding_tickets():
-            await self._present(self.transaction.tickets())
+        holds, carried = self.transaction.holds, self.carried
+        if self._is_wrapped:
+            holds = list(dict.fromkeys([*holds, *carried.wanted()]))
+            carried.invite(self.transaction)
+        with hiding_tickets(clears_frames=True):
+            await self._present(presentable(holds))
+        carried.note_presented(holds)
         self.is_fenced = True
 
     async def add(self) -> None:
@@ -107,6 +118,8 @@ class Channel:
     async def finish(self, outcome: Outcome) -> None:
         """Record the end of the transaction, and release the locks that only it has kept."""
         self.is_fenced = self.is_doomed = False
+        if not self._is_wrapped:
+            self.carried.leave()
         await self.link.release(self.transaction.finish(outcome))
 
     async def _present(self, tickets: str) -> None:
@@ -204,6 +217,7 @@ class _Savepoint:
                 await channel.notice_end()
             with suppress(Exception):
                 if self._made_at == channel.transaction.ended:
+                    channel.carried.is_in_doubt = True
                     await channel.link.execute(f"ROLLBACK TO {self._name}")
                 else:
                     # The current transaction began in this block, so it has no other work.

@@ -141,6 +141,7 @@ class PostgresChannel(Channel):
         passes = Secret(await link.execute(*query))
         sql.require(sql.postgres_accepted(passes))
         self._passes.append(passes)
+        self.carried.passes = passes
         self._note_begin()
 
     def _note_begin(self) -> None:

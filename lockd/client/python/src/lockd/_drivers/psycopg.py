@@ -164,7 +164,7 @@ def _following(connection: Any, block: Block) -> ExitStack:
         channel.is_fenced &= block.outcome is not Outcome.COMMITTED or connection.closed
         return original()
 
-    original_wait = connection.wait
+    original_wait = unwrapped(connection).wait
 
     def wait(operation: object, *arguments: object, **options: object) -> object:
         # psycopg has no hook for statements, but every cursor passes a generator to this method.
@@ -177,8 +177,8 @@ def _following(connection: Any, block: Block) -> ExitStack:
         commit=intercept(connection.commit, commit),
         rollback=intercept(connection.rollback, rollback),
         close=close,
-        wait=wait,
     )
+    followed.hooks.enter_context(sql.replacing(unwrapped(connection), wait=wait))
     followed.hooks.enter_context(hooks)
     return followed.hooks
 

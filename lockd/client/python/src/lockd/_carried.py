@@ -1,0 +1,137 @@
+"""The locks that have joined a wrapped connection's transaction, and stay held until it ends."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Protocol
+
+from lockd._context import bound
+from lockd._errors import Outcome, lock_lost
+from lockd._hold import release_all
+from lockd._waiting import current_actor
+
+if TYPE_CHECKING:
+    import threading
+    from collections.abc import Iterable
+
+    from lockd._errors import LockLost
+    from lockd._hold import Hold
+
+
+class Joined:
+    """Defers the release of locks. It refers to no connection, so that one can be collected."""
+
+    is_explicit = False
+
+    def __init__(self) -> None:
+        self.holds: list[Hold] = []
+        self.is_committing = False
+        self._actor: asyncio.Task[object] | threading.Thread | None = None
+
+    def join(self, holds: Iterable[Hold], *, pins: bool = True) -> None:
+        self._actor = current_actor()
+        for hold in holds:
+            if hold not in self.holds:
+                self.holds.append(hold)
+                hold.is_shown = True
+                if pins and not hold.is_inherited:
+                    hold.pin(self)
+
+    def leave(self) -> list[Hold]:
+        """Return the locks that are due for release."""
+        holds, self.holds, self._actor = self.holds, [], None
+        return [hold for hold in holds if hold.unpin(self)]
+
+    def abandon(self) -> None:
+        """Leave without waiting for the cell, as a finalizer must."""
+        release_all(self.leave(), waits=False)
+
+    def running_outcome(self) -> Outcome | None:
+        return None
+
+    def is_callers(self) -> bool:
+        # A child task that has ended, such as that of `wait_for`, has worked for its parent.
+        actor = self._actor
+        return actor is current_actor() or (isinstance(actor, asyncio.Task) and actor.done())
+
+
+class Guest(Protocol):
+    """A source of locks besides the context: a `fenced` block, or a session's unflushed changes."""
+
+    @property
+    def holds(self) -> list[Hold]: ...
+
+
+class Carried(Joined):
+    """The fencing state of one connection's current transaction."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.guests: list[Guest] = []
+        self.leave()
+
+    def leave(self) -> list[Hold]:
+        self.presented: list[Hold] = []
+        # PostgreSQL's value of `fence.ticket` after the last presentation.
+        self.passes = ""
+        # Whether the server may have dropped the presented tickets.
+        self.is_in_doubt = False
+        self.has_writes = self.has_failed = self.is_committing = False
+        # A joined lock for which a statement was refused. The rest of its work must not commit.
+        self.refused: Hold | None = None
+        return super().leave()
+
+    def invite(self, guest: Guest) -> None:
+        """Add a guest, and forget those that have ended."""
+        self.guests = [*(it for it in self.guests if it.holds and it is not guest), guest]
+
+    def wanted(self) -> list[Hold]:
+        """Return the locks for the caller's next statement, or refuse that statement."""
+        bindings = bound()
+        guests = [hold for guest in self.guests for hold in guest.holds if hold.permits_writes]
+        holds = list(dict.fromkeys([*self.holds, *guests, *(it.hold for it in bindings)]))
+        _check_not_lost(holds)
+        for binding in bindings:
+            if binding.is_released:
+                if binding.hold in self.holds:
+                    self.refused = binding.hold
+                raise refusal([binding.hold], "it was released before this work ended")
+        return holds
+
+    def check_commit(self) -> None:
+        _check_not_lost(self.holds)
+        if self.refused:
+            raise refusal([self.refused], "it was released before this transaction ended")
+
+    def note_presented(self, holds: list[Hold]) -> None:
+        for hold in holds:
+            hold.fenced_transactions += hold not in self.presented
+        self.presented, self.is_in_doubt = holds, False
+
+    def record(self, outcome: Outcome) -> None:
+        if outcome is Outcome.ROLLED_BACK:
+            return
+        for hold in self.holds:
+            hold.wrapped_commits += 1
+            if self.has_writes:
+                hold.outcome = outcome
+            else:
+                hold.expose()
+
+
+def refusal(holds: list[Hold], reason: str) -> LockLost:
+    """Build the error for work whose lock has ended. Its outcome covers all the caller's locks."""
+    outcomes = {hold.outcome for hold in [*holds, *(it.hold for it in bound())]}
+    widest = (it for it in (Outcome.UNKNOWN, Outcome.COMMITTED) if it in outcomes)
+    return lock_lost(
+        f"lock {', '.join(hold.name for hold in holds)}: {reason} (to record a failure or start "
+        "unrelated work, use `with lockd.without_locks()`)",
+        next(widest, Outcome.ROLLED_BACK),
+    )
+
+
+def _check_not_lost(holds: list[Hold]) -> None:
+    for hold in holds:
+        # A forked process does not hear from the cell, so it leaves this check to the gateway.
+        if not hold.is_inherited and (reason := hold.lost.reason) is not None:
+            raise refusal([hold], reason)

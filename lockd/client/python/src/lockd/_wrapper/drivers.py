@@ -1,0 +1,37 @@
+"""Chooses the wrapper for a driver's connection."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Any
+
+from lockd import _drivers
+from lockd._drivers.versions import require_supported
+from lockd._errors import InvalidArgument
+from lockd._wrapper import dbapi
+from lockd._wrapper.fence import Fence
+from lockd._wrapper.mysql import MysqlFence
+from lockd._wrapper.wire import SqliteWire, Wire
+
+
+def wrap(connection: Any) -> Any:
+    """Return the object to use in place of a connection. Its `lockd_fence` is the `Fence`."""
+    if hasattr(connection, "lockd_fence"):
+        return connection
+    package = _drivers.package_of(connection)
+    require_supported(package)
+    if package in ("psycopg", "psycopg2"):
+        return import_module(f"lockd._wrapper.{package}").wrap(connection)
+    if package in _drivers.MYSQL:
+        return dbapi.MysqlConnection(connection, MysqlFence(Wire(connection)))
+    if hasattr(connection, "executescript"):
+        return dbapi.Connection(connection, Fence(SqliteWire(connection)))
+    raise InvalidArgument(
+        f"lockd cannot wrap {type(connection)}: use psycopg, psycopg2, PyMySQL or mysqlclient"
+    )
+
+
+def prepare_psycopg2(parameters: dict[str, Any]) -> None:
+    """Change the arguments of `psycopg2.connect`, so that its result needs no proxy."""
+    require_supported("psycopg2")
+    import_module("lockd._wrapper.psycopg2").set_factory(parameters)

@@ -1,0 +1,266 @@
+"""Decides what precedes and follows each call on a wrapped connection.
+
+The steps are coroutines for the reason that `link` gives. The driver's errors pass unchanged,
+because pools and ORMs recognize a broken connection by them.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from lockd._carried import Carried, refusal
+from lockd._context import bound
+from lockd._drivers import sql
+from lockd._drivers.link import Status, run
+from lockd._errors import InvalidArgument, LockLost, NoGateway, Outcome
+from lockd._refusals import hiding_tickets, is_misplaced, is_stale, outcome_of_failed_commit
+from lockd._tickets import presentable
+from lockd._wrapper.statements import COMMITS, HARMLESS, POSTGRES, Kind, combined
+
+if TYPE_CHECKING:
+    from lockd._hold import Hold
+    from lockd._wrapper.wire import Wire
+
+_VERIFIED = "lockd_fences_transactions"
+
+
+class Fence:
+    """One connection. This base class serves SQLite, for the locks of a test cell."""
+
+    dialect = POSTGRES
+
+    def __init__(self, wire: Wire, carried: Carried | None = None) -> None:
+        self.wire = wire
+        self.carried = carried or Carried()
+        if carried is None:
+            weakref.finalize(self, self.carried.abandon).atexit = False
+        # Whether the statements are the pool's own checks.
+        self.is_paused = False
+        # Whether the transaction is a test's, which spans many jobs and never commits.
+        self.is_in_test = False
+        # Whether the connection was closed without its pool's knowledge.
+        self.is_broken = False
+
+    def call(self, statement: object, *, is_batch: bool = False) -> Call:
+        """Return the context for a driver's call that sends a statement, or one of a `Kind`."""
+        return Call(self, statement, is_batch=is_batch)
+
+    def is_needed(self) -> bool:
+        carried = self.carried
+        has_guests = carried.guests and any(guest.holds for guest in carried.guests)
+        return bool(carried.presented or has_guests or (not self.is_paused and bound()))
+
+    def kind_of(self, statement: object) -> Kind:
+        if isinstance(statement, Kind):
+            return statement
+        text = self.wire.text(statement)
+        return Kind.WRITE if text is None else self._combine(self.dialect.kinds(text))
+
+    def is_open(self) -> bool:
+        """Return whether a transaction is open."""
+        return self.wire.status() not in (Status.IDLE, Status.CLOSED)
+
+    def observe(self, statement: object) -> None:
+        """Note a successful call, with or without a lock."""
+
+    async def before(self, call: Call) -> None:
+        if self.carried.presented and not self.is_open():
+            await self._finish(Outcome.UNKNOWN)
+        if call.kind in COMMITS:
+            await self._before_commit()
+        elif call.kind not in HARMLESS and not self.is_paused and (holds := self.carried.wanted()):
+            if call.kind is Kind.SCRIPT:
+                raise cannot_fence("a string whose statements are not all in one transaction")
+            if await self._prepare(call):
+                await self._join(call, holds)
+
+    async def after(self, call: Call, error: BaseException | None) -> None:
+        """Follow a call that has reached the driver."""
+        carried, kind = self.carried, call.kind
+        carried.has_failed |= error is not None
+        carried.is_in_doubt |= kind is Kind.MAY_DROP_TICKETS
+        if call.is_short:
+            await self._end_short(error)
+        elif kind in COMMITS or kind is Kind.ROLLBACK:
+            if self._has_ended(call, error):
+                await self._finish(self._outcome(error))
+            carried.is_committing = False
+        elif not self.is_open():
+            await self._finish(self._outcome(error))
+        elif self.is_in_test:
+            carried.record(Outcome.COMMITTED)
+            carried.holds.clear()
+        else:
+            carried.is_committing = False
+
+    async def roll_back(self, *, is_short: bool) -> None:
+        """End the transaction without replacing the error that has caused this."""
+        self.is_broken = True
+        try:
+            with suppress(Exception):
+                if not is_short:
+                    await self.wire.rollback()
+                if is_short or self.is_open():
+                    await self.wire.execute("ROLLBACK")
+                self.observe(Kind.ROLLBACK)
+                self.is_broken = False
+        finally:
+            if self.is_broken:
+                with suppress(Exception):
+                    self.wire.close()
+            await self._finish(Outcome.ROLLED_BACK)
+
+    async def _join(self, call: Call, holds: list[Hold]) -> None:
+        carried = self.carried
+        is_new = not set(holds) <= set(carried.presented)
+        if is_new or carried.is_in_doubt or not self._is_verified(holds):
+            try:
+                with hiding_tickets(clears_frames=True):
+                    await self._present(call, presentable(holds), is_new=is_new)
+            except Exception as error:
+                carried.is_in_doubt = True
+                if is_stale(error):
+                    raise refusal(holds, "the fence has refused a stale ticket") from error
+                if is_misplaced(error):
+                    raise InvalidArgument(
+                        f"lock {holds[-1].name} cannot join this transaction: take the lock before "
+                        f"the transaction's first read, or end the transaction first ({error})"
+                    ) from error
+                raise
+            carried.note_presented(holds)
+        carried.join(holds, pins=not self.is_in_test)
+        carried.has_writes |= call.kind not in (Kind.QUERY, Kind.SAVEPOINT, Kind.LOCK)
+        carried.is_committing = not (call.is_short or self.is_open())
+
+    async def _before_commit(self) -> None:
+        try:
+            self.carried.check_commit()
+        except LockLost:
+            await self.roll_back(is_short=False)
+            raise
+        self.carried.is_committing = self.wire.status() not in (Status.FAILED, Status.CLOSED)
+
+    async def _end_short(self, error: BaseException | None) -> None:
+        """End the transaction that an autocommit statement was given."""
+        if error is not None and not self._has_taken_effect(error):
+            await self.roll_back(is_short=True)
+            return
+        await self._before_commit()
+        try:
+            await self.wire.execute("COMMIT")
+        except BaseException as failure:
+            self.carried.record(outcome_of_failed_commit(failure))
+            if self.is_open():
+                await self.roll_back(is_short=True)
+            await self._finish(Outcome.ROLLED_BACK)
+            raise
+        await self._finish(Outcome.COMMITTED)
+
+    def _outcome(self, error: BaseException | None) -> Outcome:
+        if not self.carried.is_committing:
+            return Outcome.ROLLED_BACK
+        if error is not None:
+            return outcome_of_failed_commit(error)
+        is_unsure = self.carried.has_failed and not self.wire.reports_failure
+        return Outcome.UNKNOWN if is_unsure else Outcome.COMMITTED
+
+    async def _finish(self, outcome: Outcome) -> None:
+        self.carried.record(outcome)
+        await self.wire.release(self.carried.leave())
+
+    def _is_verified(self, holds: list[Hold]) -> bool:
+        return all(hold.is_test for hold in holds) or _VERIFIED in self.wire.notes()
+
+    async def _verify(self, query: str) -> bool:
+        """Ask once whether the gateway fences whole transactions. Return whether it was asked."""
+        if _VERIFIED in self.wire.notes():
+            return False
+        if self.wire.text(await self.wire.execute(query)) not in ("transaction", "observe"):
+            raise NoGateway(
+                "this gateway does not fence whole transactions, which a wrapped pool needs: "
+                "upgrade the gateway, and run its `gateway install`"
+            )
+        self.wire.notes()[_VERIFIED] = True
+        return True
+
+    def _combine(self, kinds: list[Kind]) -> Kind:
+        return combined(kinds)
+
+    def _has_ended(self, call: Call, error: BaseException | None) -> bool:
+        """Judge a commit or rollback, which a driver may refuse or ignore, and a server chain."""
+        return not self.is_open() or (error is None and not isinstance(call.statement, Kind))
+
+    def _has_taken_effect(self, error: BaseException) -> bool:
+        """Return whether autocommit would have kept the work of a call that ended in this way."""
+        return isinstance(error, (Exception, GeneratorExit)) and self.wire.status() is Status.OPEN
+
+    async def _prepare(self, call: Call) -> bool:  # noqa: ARG002
+        """Begin a short transaction if necessary. Return whether the locks join now."""
+        return True
+
+    async def _present(self, call: Call, tickets: str, *, is_new: bool) -> None:  # noqa: ARG002
+        if tickets:
+            raise sql.no_gateway("SQLite")
+
+
+class Call:
+    """A `with` or `async with` block around one call of the driver."""
+
+    def __init__(self, fence: Fence, statement: object, *, is_batch: bool) -> None:
+        self._fence = fence
+        self.statement = statement
+        self.is_batch = is_batch
+        # The kind is determined only if a lock is involved.
+        self.kind: Kind | None = None
+        # Whether the fence has begun a transaction for this call.
+        self.is_short = False
+
+    async def __aenter__(self) -> None:
+        fence = self._fence
+        # Threads or tasks that share the connection must not enter each other's short transactions.
+        await fence.wire.take_turn()
+        try:
+            if fence.is_needed():
+                self.kind = fence.kind_of(self.statement)
+                await fence.before(self)
+        except BaseException:
+            try:
+                if self.is_short:
+                    await fence.roll_back(is_short=True)
+            finally:
+                fence.wire.end_turn()
+            raise
+
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        fence = self._fence
+        try:
+            if error is None:
+                fence.observe(self.statement)
+            if self.kind is not None:
+                await fence.after(self, error)
+        finally:
+            fence.wire.end_turn()
+
+    def __enter__(self) -> None:
+        run(self.__aenter__())
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        run(self.__aexit__(kind, error, traceback))
+
+
+def cannot_fence(what: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"a wrapped pool cannot fence {what}: to run it without the lock's protection, put it in "
+        "`with lockd.without_locks()`"
+    )
+
+
+def _before_fork() -> None:
+    for binding in bound():
+        binding.hold.share_with_child()
+
+
+os.register_at_fork(before=_before_fork)

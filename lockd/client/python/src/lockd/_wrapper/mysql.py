@@ -1,0 +1,84 @@
+"""Presents a wrapped connection's tickets to MariaDB and MySQL.
+
+These servers can end a transaction without a sign. So the tickets are presented again after each
+error and each unusual statement, and in autocommit mode before every statement.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+
+from lockd._drivers import sql
+from lockd._drivers.link import Status
+from lockd._errors import Outcome
+from lockd._tickets import presentable
+from lockd._wrapper.fence import Call, Fence
+from lockd._wrapper.statements import MYSQL, Kind, combined
+
+# Spares most statements without a lock the full analysis.
+_ORDINARY = re.compile(r"\s*(?:select|insert|update|delete)", re.IGNORECASE)
+
+
+class MysqlFence(Fence):
+    dialect = MYSQL
+    # Whether the program has sent BEGIN. Not all drivers report an open transaction.
+    _has_begun = False
+
+    def is_open(self) -> bool:
+        is_alive = self.wire.status() is not Status.CLOSED
+        return is_alive and (self._has_begun or not self.wire.is_autocommit())
+
+    def observe(self, statement: object) -> None:
+        if isinstance(statement, Kind) or not _ORDINARY.match(self.wire.text(statement) or ""):
+            kind = self.kind_of(statement)
+            if kind in (Kind.COMMIT_AND_BEGIN, Kind.COMMIT, Kind.ROLLBACK, Kind.DDL):
+                self._has_begun = kind is Kind.COMMIT_AND_BEGIN
+
+    async def after(self, call: Call, error: BaseException | None) -> None:
+        carried = self.carried
+        is_unusual = call.kind in (Kind.DDL, Kind.MAY_COMMIT)
+        if is_unusual or (error is not None and self._has_begun):
+            carried.record(Outcome.UNKNOWN)
+        if call.kind is Kind.DDL and error is None and not call.is_short:
+            await self._finish(Outcome.COMMITTED)
+            return
+        carried.is_in_doubt |= is_unusual or error is not None or self._has_begun
+        is_pending = isinstance(error, Exception) and not (call.is_short or self.is_open())
+        if is_pending and presentable(carried.holds):
+            # A call that has failed in the driver has not used up its tickets.
+            await self._restore("")
+        await super().after(call, error)
+
+    def _combine(self, kinds: list[Kind]) -> Kind:
+        kind = combined(kinds)
+        return Kind.SCRIPT if len(kinds) > 1 and kind is Kind.WRITE and not self.is_open() else kind
+
+    def _has_ended(self, call: Call, error: BaseException | None) -> bool:
+        return error is None or isinstance(call.statement, Kind) or not self.is_open()
+
+    def _has_taken_effect(self, error: BaseException) -> bool:
+        return isinstance(error, Exception) and self.wire.status() is not Status.CLOSED
+
+    async def _prepare(self, call: Call) -> bool:
+        if call.is_batch and not self.is_open():
+            call.is_short = True
+            await self.wire.execute("BEGIN")
+        return True
+
+    async def _present(self, call: Call, tickets: str, *, is_new: bool) -> None:  # noqa: ARG002
+        if not tickets:
+            return
+        statement = sql.mysql_for_transaction(tickets)
+        try:
+            sql.require(sql.mysql_accepted(await self.wire.execute(statement)))
+            if await self._verify("SELECT @fence_scope") and self.wire.is_autocommit():
+                await self.wire.execute(statement)
+        except Exception:
+            # After a refusal, the gateway would refuse the connection's other work too.
+            await self._restore(presentable(self.carried.holds))
+            raise
+
+    async def _restore(self, tickets: str) -> None:
+        with suppress(Exception):
+            await self.wire.execute(sql.mysql_for_transaction(tickets))

@@ -1,0 +1,61 @@
+"""Presents a wrapped connection's tickets to PostgreSQL."""
+
+from __future__ import annotations
+
+from lockd._drivers import sql
+from lockd._drivers.link import Status
+from lockd._refusals import sqlstate_of
+from lockd._tickets import Secret
+from lockd._wrapper.fence import Call, Fence, cannot_fence
+from lockd._wrapper.statements import Kind
+
+# The SQLSTATEs of a statement such as VACUUM, and of a procedure that commits, in a transaction.
+_NEEDS_AUTOCOMMIT = ("25001", "2D000")
+# Unlike a SELECT, a SHOW does not take the transaction's snapshot.
+_SHOW_LEVEL = "SHOW transaction_isolation"
+
+
+class PostgresFence(Fence):
+    async def after(self, call: Call, error: BaseException | None) -> None:
+        await super().after(call, error)
+        if call.is_short and error is not None and sqlstate_of(error) in _NEEDS_AUTOCOMMIT:
+            raise cannot_fence(f"a statement that needs autocommit ({error})") from error
+
+    async def _prepare(self, call: Call) -> bool:
+        wire = self.wire
+        if not self.carried.presented or self.carried.is_in_doubt:
+            await wire.synchronize()
+        status = wire.status()
+        # Where no ticket is presented, the statement fails by itself or cannot write.
+        if status in (Status.FAILED, Status.CLOSED):
+            return False
+        if status is Status.IDLE and wire.is_autocommit():
+            if call.kind in (Kind.SAVEPOINT, Kind.LOCK):
+                return False
+            await self._begin_short(call)
+        elif call.kind is Kind.LOCK and not self.carried.presented:
+            # A program that locks a table first expects its snapshot to follow that lock.
+            return await wire.execute(_SHOW_LEVEL) not in ("repeatable read", "serializable")
+        return True
+
+    async def _present(self, call: Call, tickets: str, *, is_new: bool) -> None:
+        wire, carried = self.wire, self.carried
+        if not tickets:
+            return
+        # The gateway refuses to accept tickets again after a snapshot, so look before presenting.
+        if is_new or await wire.execute("SHOW fence.ticket") != carried.passes:
+            query = sql.postgres_for_transaction(wire.placeholder(1))
+            passes = Secret(await wire.execute(query, tickets))
+            if wire.status() is Status.IDLE:
+                # Some drivers overlook a COMMIT statement, and then begin no transaction.
+                await self._begin_short(call)
+                passes = Secret(await wire.execute(query, tickets))
+            sql.require(sql.postgres_accepted(passes))
+            carried.passes = passes
+        await self._verify("SELECT current_setting('fence.scope', true)")
+
+    async def _begin_short(self, call: Call) -> None:
+        if self.wire.is_pipelining():
+            raise cannot_fence("a pipeline in autocommit mode that is outside `transaction()`")
+        call.is_short = True
+        await self.wire.execute("BEGIN")

@@ -1,0 +1,124 @@
+"""Subclasses of psycopg2's connections and cursors, because its C functions reject proxies."""
+
+from __future__ import annotations
+
+import functools
+from contextlib import ExitStack
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from lockd._wrapper import dbapi
+from lockd._wrapper.postgres import PostgresFence
+from lockd._wrapper.statements import Kind
+from lockd._wrapper.wire import Wire
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+_extensions = import_module("psycopg2.extensions")
+_BaseConnection: Any = _extensions.connection
+_BaseCursor: Any = _extensions.cursor
+
+
+def set_factory(parameters: dict[str, Any]) -> None:
+    factory = parameters.get("connection_factory") or _BaseConnection
+    parameters["connection_factory"] = _combined(factory, _Connection)
+
+
+def wrap(connection: Any) -> Any:
+    fence = PostgresFence(_Wire(connection))
+    if not isinstance(connection, _Connection):
+        # The connection is older than the wrapper, or the program's own function has made it.
+        return dbapi.Connection(connection, fence)
+    connection.lockd_fence = fence
+    return connection
+
+
+class _Wire(Wire):
+    reports_failure = True
+
+    def is_autocommit(self) -> bool:
+        return super().is_autocommit() and not getattr(self.connection, "lockd_is_entered", False)
+
+    async def rollback(self) -> None:
+        _BaseConnection.rollback(self.connection)
+
+
+def _sending(base: Any, name: str, kind: Kind | None = None) -> Any:
+    method = getattr(base, name)
+
+    def send(self: Any, *arguments: object, **options: object) -> object:
+        fence = getattr(self.connection if base is _BaseCursor else self, "lockd_fence", None)
+        if fence is None:
+            return method(self, *arguments, **options)
+        with fence.call(kind or dbapi.statement_in(arguments, options)):
+            return method(self, *arguments, **options)
+
+    return send
+
+
+class _Cursor(_BaseCursor):  # type: ignore[misc]
+    execute = _sending(_BaseCursor, "execute")
+    callproc = _sending(_BaseCursor, "callproc", Kind.WRITE)
+    copy_expert = _sending(_BaseCursor, "copy_expert")
+    copy_from = _sending(_BaseCursor, "copy_from", Kind.WRITE)
+    copy_to = _sending(_BaseCursor, "copy_to", Kind.QUERY)
+
+    def executemany(self, query: object, vars_list: Iterable[object]) -> None:
+        """Fence each row by itself, because in autocommit mode each row commits by itself."""
+        fence = getattr(self.connection, "lockd_fence", None)
+        if fence is None or not fence.is_needed():
+            super().executemany(query, vars_list)
+            return
+
+        def rows() -> Iterator[object]:
+            for row in vars_list:
+                current.enter_context(fence.call(query))
+                yield row
+                current.close()
+
+        with ExitStack() as current:
+            super().executemany(query, rows())
+
+
+class _Connection(_BaseConnection):  # type: ignore[misc]
+    """Behaves as its base class until `wrap` has given it a fence."""
+
+    # Inside `with connection`, psycopg2 begins a transaction even in autocommit mode.
+    lockd_is_entered = False
+
+    commit = _sending(_BaseConnection, "commit", Kind.COMMIT)
+    rollback = _sending(_BaseConnection, "rollback", Kind.ROLLBACK)
+    tpc_commit = _sending(_BaseConnection, "tpc_commit", Kind.COMMIT)
+    tpc_rollback = _sending(_BaseConnection, "tpc_rollback", Kind.ROLLBACK)
+    lobject = _sending(_BaseConnection, "lobject", Kind.WRITE)
+
+    def cursor(
+        self, name: object = None, cursor_factory: Any = None, *arguments: object, **options: object
+    ) -> Any:
+        factory = _combined(cursor_factory or self.cursor_factory or _BaseCursor, _Cursor)
+        cursor = super().cursor(name, factory, *arguments, **options)
+        needs_proxy = not isinstance(cursor, _Cursor) and hasattr(self, "lockd_fence")
+        return dbapi.Cursor(cursor, self) if needs_proxy else cursor
+
+    def close(self) -> None:
+        super().close()
+        if hasattr(self, "lockd_fence"):
+            self.lockd_fence.carried.abandon()
+
+    def __enter__(self) -> Any:
+        super().__enter__()
+        self.lockd_is_entered = True
+        return self
+
+    def __exit__(self, *failure: object) -> Any:
+        self.lockd_is_entered = False
+        return super().__exit__(*failure)
+
+
+@functools.lru_cache
+def _combined(factory: Any, own: type) -> Any:
+    """Return a class with the methods of the program's factory above those of `own`."""
+    if not isinstance(factory, type) or issubclass(factory, own):
+        return factory
+    return own if issubclass(own, factory) else type(factory.__name__, (factory, own), {})

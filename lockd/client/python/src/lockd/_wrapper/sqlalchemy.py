@@ -1,0 +1,85 @@
+"""Wraps the connections of a SQLAlchemy engine, through the events of its pool.
+
+A connection is wrapped at its first checkout. Its set-up, its pings and its resets are the pool's
+own work, and run without tickets.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sqlalchemy import event
+from sqlalchemy.engine import Engine
+from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
+
+from lockd._drivers.versions import require_supported
+from lockd._errors import InvalidArgument
+from lockd._wrapper import drivers, sqlalchemy_async, sqlalchemy_sessions
+
+_DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pymysql", "mysqldb", "asyncmy", "aiomysql")
+
+
+def install(target: Any) -> None:
+    engine = getattr(target, "sync_engine", target)
+    if not isinstance(engine, Engine):
+        raise TypeError(f"`lockd.fence` cannot wrap {type(target)}: pass its engine")
+    # The engines that `execution_options` returns share their dialect and their pool.
+    dialect = engine.dialect
+    if dialect in sqlalchemy_sessions.wrapped_dialects:
+        return
+    _check(engine)
+    is_shared = isinstance(engine.pool, (StaticPool, SingletonThreadPool))
+    driver, is_async = dialect.driver, dialect.is_async
+
+    def check_out(_: object, record: Any, pooled: Any) -> None:
+        connection = record.dbapi_connection
+        if is_async and not hasattr(connection, "lockd_fence"):
+            connection = sqlalchemy_async.wrap(connection, driver)
+        connection = record.dbapi_connection = pooled.dbapi_connection = drivers.wrap(connection)
+        connection.lockd_fence.is_paused = False
+
+    event.listen(engine, "checkout", check_out)
+    # A connection of a shared pool may still have other users when one returns it.
+    if not is_shared:
+        event.listen(engine, "reset", _pause, insert=True)
+    event.listen(engine, "checkin", _check_in)
+    event.listen(engine, "close", _close)
+    event.listen(engine, "close_detached", _close)
+    if driver == "psycopg2":
+        event.listen(engine, "do_connect", _connect_psycopg2)
+    sqlalchemy_sessions.watch(dialect)
+
+
+def _check(engine: Engine) -> None:
+    require_supported("sqlalchemy")
+    if engine.name != "sqlite" and engine.driver not in _DRIVERS:
+        raise InvalidArgument(
+            f"`lockd.fence` cannot wrap the driver {engine.driver}: use one of "
+            + ", ".join(_DRIVERS)
+        )
+    require_supported(engine.driver)
+    if isinstance(engine.pool, QueuePool) and engine.pool.checkedout():
+        raise InvalidArgument(
+            "this engine has connections in use, which would stay unfenced: call `lockd.fence` "
+            "directly after `create_engine`"
+        )
+
+
+def _connect_psycopg2(_: object, __: object, ___: object, parameters: dict[str, Any]) -> None:
+    drivers.prepare_psycopg2(parameters)
+
+
+def _pause(connection: object, _: object, __: object) -> None:
+    if fence := getattr(connection, "lockd_fence", None):
+        fence.is_paused = True
+        fence.carried.guests.clear()
+
+
+def _check_in(connection: object, record: Any) -> None:
+    if (fence := getattr(connection, "lockd_fence", None)) and fence.is_broken:
+        record.invalidate()
+
+
+def _close(connection: object, *_: object) -> None:
+    if fence := getattr(connection, "lockd_fence", None):
+        fence.carried.abandon()

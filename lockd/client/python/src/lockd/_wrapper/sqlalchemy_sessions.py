@@ -1,0 +1,86 @@
+"""Keeps a lock for the changes that a SQLAlchemy session has not flushed when its block ends."""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import event, exc, orm, util
+
+from lockd._carried import Joined
+from lockd._context import on_unbind
+from lockd._hold import release_all, release_all_async
+from lockd._waiting import current_actor
+
+if TYPE_CHECKING:
+    from lockd._hold import Hold
+
+wrapped_dialects: weakref.WeakSet[object] = weakref.WeakSet()
+
+# Weak references to the sessions that this context has used, each with its thread or task.
+_USED: ContextVar[tuple[tuple[Any, Any], ...]] = ContextVar("lockd_sessions", default=())
+_UNFLUSHED: weakref.WeakKeyDictionary[orm.Session, _Unflushed] = weakref.WeakKeyDictionary()
+
+
+def watch(dialect: object) -> None:
+    wrapped_dialects.add(dialect)
+    if _join_changes not in on_unbind:
+        on_unbind.append(_join_changes)
+        event.listen(orm.Session, "after_transaction_create", _note_use)
+        event.listen(orm.Session, "after_attach", _note_use)
+        event.listen(orm.Session, "before_flush", _before_flush)
+        event.listen(orm.Session, "after_transaction_end", _after_end)
+
+
+class _Unflushed(Joined):
+    def __init__(self, session: orm.Session) -> None:
+        super().__init__()
+        self.finalizer = weakref.finalize(session, self.abandon)
+        self.finalizer.atexit = False
+        self.is_async = False
+
+
+def _note_use(session: orm.Session, _: object) -> None:
+    used, entry = _USED.get(), (weakref.ref(session), weakref.ref(current_actor()))
+    if entry not in used:
+        others = (it for it in used if (other := it[0]()) is not None and other.in_transaction())
+        _USED.set((*others, entry))
+
+
+def _join_changes(hold: Hold) -> None:
+    for reference, actor in _USED.get():
+        session = reference()
+        is_own = session is not None and actor() is current_actor()
+        if is_own and hold.permits_writes and (binds := _changed_binds(session)):
+            if session not in _UNFLUSHED:
+                _UNFLUSHED[session] = _Unflushed(session)
+            _UNFLUSHED[session].is_async = any(it.dialect.is_async for it in binds)
+            _UNFLUSHED[session].join([hold])
+
+
+def _changed_binds(session: orm.Session) -> set[Any]:
+    """Return the wrapped engines and connections to which the next flush will write."""
+    binds = set()
+    for mapper in set(map(orm.object_mapper, [*session.new, *session.dirty, *session.deleted])):
+        with suppress(exc.UnboundExecutionError):
+            binds.add(session.get_bind(mapper))
+    return {it for it in binds if it.dialect in wrapped_dialects}
+
+
+def _before_flush(session: orm.Session, *_: object) -> None:
+    if (unflushed := _UNFLUSHED.get(session)) is None:
+        return
+    for bind in _changed_binds(session):
+        pooled: Any = session.connection(bind_arguments={"bind": bind}).connection
+        pooled.lockd_fence.carried.invite(unflushed)
+
+
+def _after_end(session: orm.Session, ended: orm.SessionTransaction) -> None:
+    if ended.parent is None and (unflushed := _UNFLUSHED.pop(session, None)):
+        unflushed.finalizer.detach()
+        if unflushed.is_async:
+            util.await_only(release_all_async(unflushed.leave()))
+        else:
+            release_all(unflushed.leave())

@@ -1,0 +1,113 @@
+"""Database backends for Django, whose transactions present the tickets of their callers' locks.
+
+    DATABASES["default"]["ENGINE"] = "lockd.django.postgresql"  # or .mysql, or in tests .sqlite3
+
+For another backend, such as PostGIS, put `FenceMixin` first among a `DatabaseWrapper`'s bases.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, suppress
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from lockd._context import bound, without_locks
+from lockd._drivers.versions import require_supported
+from lockd._errors import LockLost
+from lockd._proxy import Proxy, unwrapped
+from lockd._wrapper import drivers
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+__all__ = ["FenceMixin"]
+
+_db = import_module("django.db")
+_atomic = import_module("django.db.transaction").atomic
+require_supported("django")
+
+# Django has no type annotations.
+_Base: Any = object
+
+
+class FenceMixin(_Base):  # type: ignore[misc]
+    """Wraps the driver's connection of a `DatabaseWrapper`."""
+
+    connection: Any
+
+    def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
+        if self.Database.__name__ == "psycopg2":
+            conn_params = dict(conn_params)
+            drivers.prepare_psycopg2(conn_params)
+        return drivers.wrap(super().get_new_connection(conn_params))
+
+    def connect(self) -> None:
+        with without_locks():
+            super().connect()
+
+    def is_usable(self) -> Any:
+        with without_locks(), self._bare_connection():
+            return super().is_usable()
+
+    def create_cursor(self, name: str | None = None) -> Any:
+        if bound():
+            self._notice_test_case()
+        if not (name and self.vendor == "postgresql" and isinstance(self.connection, Proxy)):
+            return super().create_cursor(name)
+        # Django constructs its server-side cursors without asking the connection.
+        with self._bare_connection():
+            cursor = super().create_cursor(name)
+        return self.connection.lockd_cursor(cursor, self.connection)
+
+    def savepoint(self) -> Any:
+        self._notice_test_case()
+        return super().savepoint()
+
+    def set_autocommit(self, *arguments: Any, **options: Any) -> None:
+        if not self.in_atomic_block and (fence := self._fence()):
+            fence.is_in_test = False
+        super().set_autocommit(*arguments, **options)
+
+    def commit(self) -> None:
+        try:
+            super().commit()
+        except LockLost:
+            # `atomic` does this only for a database's error. It discards the `on_commit` callbacks.
+            try:
+                self.rollback()
+            except _db.Error:
+                with suppress(_db.Error):
+                    self.close()
+            raise
+
+    def close(self) -> None:
+        self.validate_thread_sharing()
+        fence = self._fence()
+        try:
+            # Django's pool must get its own connection back.
+            with self._bare_connection():
+                super().close()
+        finally:
+            if fence and (self.connection is None or self.closed_in_transaction):
+                fence.carried.abandon()
+
+    def _fence(self) -> Any:
+        return getattr(self.connection, "lockd_fence", None)
+
+    @contextmanager
+    def _bare_connection(self) -> Iterator[None]:
+        wrapped = self.connection
+        self.connection = bare = unwrapped(wrapped)
+        try:
+            yield
+        finally:
+            if self.connection is bare:
+                self.connection = wrapped
+
+    def _notice_test_case(self) -> None:
+        """Recognize the atomic block of a `TestCase`: only there may a durable block be nested."""
+        fence = self._fence()
+        if not fence or fence.is_in_test or not self.atomic_blocks:
+            return
+        with suppress(RuntimeError), _atomic(self.alias, savepoint=False, durable=True):
+            fence.is_in_test = True

@@ -1,0 +1,1 @@
+"""The value `lockd.django.mysql` of Django's setting `ENGINE`."""

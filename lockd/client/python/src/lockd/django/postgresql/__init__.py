@@ -1,0 +1,1 @@
+"""The value `lockd.django.postgresql` of Django's setting `ENGINE`."""

@@ -1,0 +1,1 @@
+"""The value `lockd.django.sqlite3` of Django's setting `ENGINE`."""

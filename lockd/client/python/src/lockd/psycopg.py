@@ -1,0 +1,44 @@
+"""psycopg's pools, whose transactions present the tickets of their callers' locks.
+
+    from lockd.psycopg import ConnectionPool  # in place of psycopg_pool's
+
+The callbacks `configure`, `check` and `reset` get the bare connection.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import psycopg_pool
+
+from lockd._drivers.versions import require_supported
+from lockd._proxy import Proxy
+from lockd._wrapper.drivers import wrap
+
+__all__ = ["AsyncConnectionPool", "ConnectionPool"]
+
+require_supported("psycopg_pool")
+
+
+class ConnectionPool(psycopg_pool.ConnectionPool):
+    def getconn(self, timeout: float | None = None) -> Any:
+        return wrap(super().getconn(timeout))
+
+    def putconn(self, conn: Any) -> None:
+        super().putconn(_returned(conn))
+
+
+class AsyncConnectionPool(psycopg_pool.AsyncConnectionPool):
+    async def getconn(self, timeout: float | None = None) -> Any:
+        return wrap(await super().getconn(timeout))
+
+    async def putconn(self, conn: Any) -> None:
+        await super().putconn(_returned(conn))
+
+
+def _returned(connection: Any) -> Any:
+    """Return the bare connection, and free its locks: the pool rolls its transaction back."""
+    if not isinstance(connection, Proxy):
+        return connection
+    connection.lockd_fence.carried.abandon()
+    return connection.lockd_target

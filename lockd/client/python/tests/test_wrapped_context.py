@@ -1,0 +1,199 @@
+"""Which code runs under a lock, on SQLite with the test cell."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import gc
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+import django.db.transaction
+import django.test
+import pytest
+import sqlalchemy
+from libraries import PATIENCE, django_alias
+from sqlalchemy import orm, text
+from test_fenced_postgres import Base, Order
+
+import lockd
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from lockd.testing import Cell
+
+pytestmark = pytest.mark.usefixtures("lockd_cell")
+client = lockd.Client()
+
+
+@pytest.fixture
+def engine(tmp_path: Path) -> Iterator[sqlalchemy.Engine]:
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop", pool_pre_ping=True)
+    Base.metadata.create_all(engine)
+    yield lockd.fence(lockd.fence(engine))
+    engine.dispose()
+
+
+@pytest.fixture
+def connection(engine: sqlalchemy.Engine) -> Iterator[Any]:
+    alias = django_alias(0, ENGINE="lockd.django.sqlite3", NAME=engine.url.database)
+    with closing(django.db.connections[alias]) as connection:
+        yield connection
+
+
+def put(engine: sqlalchemy.Engine, order: int) -> None:
+    with orm.Session(engine) as session, session.begin():
+        session.add(Order(id=order))
+
+
+def rows(engine: sqlalchemy.Engine) -> list[int]:
+    with engine.connect() as connection:
+        return list(connection.scalars(text("select id from orders order by id")))
+
+
+def test_a_lost_lock_refuses_only_its_own_work(lockd_cell: Cell, engine: sqlalchemy.Engine) -> None:
+    with pytest.raises(lockd.LockLost), client.lock("job"):
+        put(engine, 1)
+        lockd_cell.lose("job")
+        engine.connect().close()
+        with pytest.raises(lockd.LockLost, match="without_locks") as caught:
+            put(engine, 0)
+        lockd.without_locks(put)(engine, 2)
+    put(engine, 3)
+    assert (caught.value.outcome, rows(engine)) == (lockd.Outcome.COMMITTED, [1, 2, 3])
+
+
+def test_a_task_that_outlives_its_lock_is_refused(engine: sqlalchemy.Engine) -> None:
+    async def later(order: int) -> None:
+        await may_continue.wait()
+        put(engine, order)
+
+    async def main() -> None:
+        nonlocal may_continue
+        may_continue = asyncio.Event()
+        async with client.lock("job") as lock:
+            await asyncio.to_thread(put, engine, 1)
+            sibling = asyncio.ensure_future(later(0))
+            with lockd.without_locks():
+                unrelated = asyncio.ensure_future(later(2))
+        may_continue.set()
+        with pytest.raises(lockd.LockLost, match="released"):
+            await sibling
+        await unrelated
+        assert lock.fenced_transactions == 1
+
+    may_continue: Any = None
+    asyncio.run(main())
+    assert rows(engine) == [1, 2]
+
+
+def test_a_lock_is_lent_to_a_thread_for_one_call(engine: sqlalchemy.Engine) -> None:
+    lock = client.lock("job").acquire()
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(lock.lend(put), engine, 1).result()
+        thread.submit(put, engine, 2).result()
+        lock.release()
+        assert isinstance(thread.submit(lock.lend(put), engine, 0).exception(), lockd.LockLost)
+    assert (lock.fenced_transactions, rows(engine)) == (1, [1, 2])
+
+
+def test_blocks_may_end_out_of_order_and_elsewhere(engine: sqlalchemy.Engine) -> None:
+    first, second = client.lock("first"), client.lock("second")
+    locks = first.__enter__(), second.__enter__()
+    first.__exit__(None, None, None)
+    put(engine, 1)
+    contextvars.Context().run(second.__exit__, None, None, None)
+    put(engine, 2)
+    assert [lock.fenced_transactions for lock in locks] == [0, 1]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("change", ["add", "set", "delete"])
+def test_unflushed_changes_keep_their_lock(
+    lockd_cell: Cell, engine: sqlalchemy.Engine, change: str, is_lost: bool
+) -> None:
+    put(engine, 1)
+    with orm.Session(engine) as session:
+        order = session.get(Order, 1)
+        with client.lock("job") as lock:
+            if change == "set":
+                order.id = 2
+            else:
+                getattr(session, change)(order if change == "delete" else Order(id=2))
+        assert client.who("job") is not None
+        if is_lost:
+            lockd_cell.lose("job")
+            with pytest.raises(lockd.LockLost):
+                session.commit()
+        else:
+            session.commit()
+            assert (client.who("job"), lock.fenced_transactions) == (None, 1)
+    assert (rows(engine) == [1]) == is_lost
+
+
+def test_a_forgotten_session_does_not_keep_its_lock(engine: sqlalchemy.Engine) -> None:
+    with client.lock("job"):
+        session = orm.Session(engine)
+        session.execute(text("insert into orders (id) values (1)"))
+        session.add(Order(id=2))
+    del session
+    gc.collect()
+    with client.lock("job", wait=PATIENCE, owner="the next"):
+        assert rows(engine) == []
+
+
+def test_a_lock_in_another_threads_transaction_is_not_taken_again(
+    engine: sqlalchemy.Engine,
+) -> None:
+    with ThreadPoolExecutor(1) as thread, engine.connect() as connection:
+        with client.lock("job") as lock:
+            write = lock.lend(lambda: connection.execute(text("delete from orders")))
+            thread.submit(write).result()
+        with pytest.raises(lockd.NotAvailable):
+            client.lock("job", wait=0).acquire()
+        assert isinstance(thread.submit(write).exception(), lockd.LockLost)
+        with pytest.raises(lockd.LockLost, match="released"):
+            connection.commit()
+
+
+def test_a_refused_commit_discards_its_callbacks(
+    lockd_cell: Cell, engine: sqlalchemy.Engine, connection: Any
+) -> None:
+    called = []
+    with pytest.raises(lockd.LockLost), django.db.transaction.atomic(connection.alias):
+        with client.lock("job"):
+            connection.cursor().execute("insert into orders (id) values (1)")
+            connection.on_commit(lambda: called.append(1))
+        lockd_cell.lose("job")
+    with django.db.transaction.atomic(connection.alias):
+        connection.on_commit(lambda: called.append(2))
+    assert (called, rows(engine)) == ([2], [])
+
+
+def test_a_django_test_case_keeps_no_lock(lockd_cell: Cell, connection: Any) -> None:
+    case: Any = type("Case", (django.test.TestCase,), {"databases": {connection.alias}})
+    atomics = case._enter_atomics()  # noqa: SLF001
+    with pytest.raises(lockd.LockLost, match="without_locks"), client.lock("job"):
+        connection.cursor().execute("delete from orders")
+        lockd_cell.lose("job")
+        connection.cursor().execute("delete from orders")
+    with django.db.transaction.atomic(connection.alias), client.lock("job", wait=0) as lock:
+        connection.cursor().execute("delete from orders")
+    assert (client.who("job"), lock.fenced_transactions) == (None, 1)
+    case._rollback_atomics(atomics)  # noqa: SLF001
+
+
+def test_only_an_idle_engine_with_a_known_driver_is_wrapped(tmp_path: Path) -> None:
+    with pytest.raises(TypeError, match=r"lockd\.django"):
+        lockd.fence(django.db.connection)
+    with pytest.raises(TypeError, match="pass its engine"):
+        lockd.fence(orm.sessionmaker())
+    with pytest.raises(lockd.InvalidArgument, match="pg8000"):
+        lockd.fence(sqlalchemy.create_engine("postgresql+pg8000://"))
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/busy")
+    with engine.connect(), pytest.raises(lockd.InvalidArgument, match="in use"):
+        lockd.fence(engine)
+    engine.dispose()

@@ -1,0 +1,181 @@
+"""The shared scenarios and random programs for wrapped pools, on a table without a guard rule."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import wrapped_libraries
+from contract import FIRST_UNRELATED_ROW, Administrator, DirectRun, Result, Step, Undo
+from libraries import ORDERS, PATIENCE, unaware
+from test_contract import CONTRACT, FIRST, PROGRAMS, administrator, server, table  # noqa: F401
+
+import lockd
+
+if TYPE_CHECKING:
+    from conftest import Cell
+    from databases import Server
+
+# The fixtures above are parameters of the tests below.
+# ruff: noqa: F811
+
+KINDS = wrapped_libraries.ALL
+pytestmark = [pytest.mark.timeout(300 + PROGRAMS), pytest.mark.parametrize("kind", KINDS)]
+
+
+class PoolRun(DirectRun):
+    """One run without lockd."""
+
+    # The records and the program's committed rows at the step `lose` or `stale`.
+    note: tuple[list[str], list[int]] | None = None
+
+    async def run(self, program: str) -> Result:
+        result = await super().run(program)
+        if result.ending not in ("ok", "raised"):
+            result.ending = "failed"
+        return result
+
+    async def main(self, steps: list[Step]) -> None:
+        await self.steps(steps)
+
+    async def steps(self, steps: list[Step]) -> None:
+        for step in steps:
+            if self.handle is None and step.kind in ("put", "try", "batch", "reuse", "read"):
+                await self.within(self.library.statement(), [step])
+            else:
+                await super().steps([step])
+
+    async def within(self, block: Any, steps: list[Step]) -> None:
+        try:
+            async with block as self.handle:
+                await self.steps(steps)
+        finally:
+            self.handle = None
+
+    async def request(self, step: Step) -> None:
+        async with self.library.statement() as handle:
+            await self.insert(handle, step)
+
+    async def must_succeed(self, request: Any, step: Step) -> None:
+        self.result.unrelated += step.rows
+        await request
+
+    def own_rows(self) -> list[int]:
+        rows = self.administrator.rows(self.table, self.base)
+        return [row for row in rows if row < FIRST_UNRELATED_ROW]
+
+    async def step_tx(self, step: Step) -> None:
+        await self.within(self.library.ordinary(), step.inner)
+
+    async def step_abort(self, step: Step) -> None:
+        with suppress(Undo):
+            await self.within(self.library.ordinary(), [*step.inner, Step("leave", [], [])])
+
+    async def step_leave(self, _: Step) -> None:
+        raise Undo
+
+    async def step_bare(self, step: Step) -> None:
+        await self.must_succeed(self.library.unrelated(self.request(step)), step)
+
+    async def step_free(self, step: Step) -> None:
+        await self.must_succeed(lockd.without_locks(self.request)(step), step)
+
+    async def step_lose(self, _: Step) -> None:
+        self.note = list(self.result.records), self.own_rows()
+
+    step_other, step_stale = step_bare, step_lose
+
+
+class WrappedRun(PoolRun):
+    def __init__(self, library: Any, administrator: Administrator, *place: Any) -> None:
+        super().__init__(library, administrator)
+        self.cell, self.client, self.server = place
+        self.orders: list[int] = []
+
+    def locked(self) -> Any:
+        self.orders.append(next(ORDERS))
+        return self.library.lock(self.client, self.orders[-1])
+
+    async def main(self, steps: list[Step]) -> None:
+        is_complete = False
+        try:
+            with ExitStack() as self.patches:
+                async with self.locked() as self.lock:
+                    await self.steps(steps)
+                    is_complete = True
+        except lockd.Error as error:
+            is_rolled_back = error.outcome is lockd.Outcome.ROLLED_BACK
+            assert not (is_rolled_back and self.own_rows())
+            if not is_complete:
+                raise
+        finally:
+            assert all(self.client.who(f"orders/{it}") is None for it in self.orders)
+
+    async def step_nest(self, step: Step) -> None:
+        async with self.locked():
+            await self.steps(step.inner)
+
+    async def step_other(self, step: Step) -> None:
+        async def request() -> None:
+            async with self.locked():
+                await self.request(step)
+
+        await self.must_succeed(self.library.unrelated(request()), step)
+
+    async def step_lose(self, step: Step) -> None:
+        wrapped_libraries.succeed(self.cell, self.client, self.server, self.lock.name)
+        assert self.lock.lost.wait(PATIENCE)
+        await super().step_lose(step)
+
+    async def step_stale(self, step: Step) -> None:
+        await self.step_lose(step)
+        self.patches.enter_context(unaware())
+
+
+def runs(library: Any, kind: type[PoolRun], programs: list[str], *arguments: Any) -> list[PoolRun]:
+    found = [kind(library, *arguments) for _ in programs]
+
+    async def scenario() -> None:
+        for run, program in zip(found, programs):
+            await run.run(program)
+
+    library.run(scenario())
+    assert found
+    return found
+
+
+def test_each_scenario_has_the_result_in_the_table(
+    cell: Cell, client: lockd.Client, server: Server, administrator: Administrator, kind: Any
+) -> None:
+    rows = table((CONTRACT / "pool-scenarios.txt").read_text())
+    rows = [row for row in rows if row[1] in ("both", server.kind)]
+    programs = [row[2] for row in rows]
+    found = runs(kind(server.port), WrappedRun, programs, administrator, cell, client, server)
+    for (name, _, _, *expected), run in zip(rows, found):
+        lists = [",".join(map(str, it)) or "-" for it in (run.result.records, run.result.rows)]
+        for value, wanted in zip([run.result.ending, *lists], expected):
+            assert wanted == "*" or value in wanted.split("/"), f"{name}: {run.result}"
+
+
+def test_random_programs_commit_nothing_after_the_successor(
+    cell: Cell, client: lockd.Client, server: Server, administrator: Administrator, kind: Any
+) -> None:
+    count = max(1, PROGRAMS // 3 // len(KINDS))
+    seeds = [f"--first={FIRST + count * KINDS.index(kind)}", f"--count={count}"]
+    command = [sys.executable, CONTRACT / "programs.py", "--pool", *seeds]
+    programs = [it for _, it in table(subprocess.check_output(command, text=True))]
+    bare = runs(kind(server.direct, is_wrapped=False), PoolRun, programs, administrator)
+    under = runs(kind(server.port), WrappedRun, programs, administrator, cell, client, server)
+    for program, direct, wrapped in zip(programs, bare, under):
+        result = wrapped.result
+        story = f"{program}\n  directly: {direct.result}\n  wrapped: {result}"
+        assert wrapped.note == direct.note, story
+        if wrapped.note is None:
+            assert result == direct.result, story
+        else:
+            records, rows = wrapped.note
+            assert result.rows == rows + result.unrelated, story
+            assert "ok" not in result.records[len(records) :], story

@@ -1,0 +1,213 @@
+"""Each way to send SQL below a wrapped pool is fenced or refused."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+import django.db
+import psycopg
+import psycopg2.extras
+import psycopg2.sql
+import pytest
+import sqlalchemy
+import wrapped_libraries as wrapped
+from libraries import ORDERS, conninfo, django_alias, written
+from test_fenced_postgres import insert, order, server  # noqa: F401
+
+import lockd
+import lockd.psycopg
+from lockd._wrapper.statements import MYSQL, POSTGRES, Kind, combined
+from lockd._wrapper.wire import Wire
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from conftest import Cell
+    from databases import Server
+
+# The fixtures above are parameters of the tests below.
+# ruff: noqa: F811
+
+COPY = "copy writes (id, token) from stdin"
+
+
+def test_django_fences_raw_calls_callbacks_and_reconnects(
+    client: lockd.Client, server: Server, order: int
+) -> None:
+    pool = {"pool": {"min_size": 1}}
+    engine = {"ENGINE": "lockd.django.postgresql", "CONN_HEALTH_CHECKS": True}
+    connection = django.db.connections[django_alias(server.port, OPTIONS=pool, **engine)]
+    with client.lock(f"orders/{order}"):
+        with connection.cursor() as cursor:
+            with cursor.copy(COPY) as copy:
+                copy.write_row([order, 1])
+            assert list(cursor.stream(f"{insert(order, 2)} returning token")) == [(2,)]
+            cursor.callproc("current_setting", ["fence.ticket"])
+            assert cursor.fetchone()[0].startswith("{")
+        connection.close()
+        with connection.chunked_cursor() as cursor:
+            cursor.execute("select current_setting('fence.ticket')")
+            assert cursor.fetchone()[0].startswith("{")
+        with django.db.transaction.atomic(connection.alias):
+            connection.on_commit(lambda: connection.connection.execute(insert(order, 3)))
+    connection.close()
+    with pytest.raises(django.db.Error, match="needs a ticket"), closing(connection):
+        connection.cursor().execute(insert(order, 0))
+    connection.close_pool()
+    assert written(server, order) == [1, 2, 3]
+
+
+def test_psycopg_pipelines_need_a_transaction(
+    client: lockd.Client, server: Server, order: int
+) -> None:
+    pool = lockd.psycopg.ConnectionPool(conninfo(server.port), min_size=1, open=False)
+    with pool, client.lock(f"orders/{order}"), pool.connection() as connection:
+        with connection.pipeline():
+            for token in (1, 2):
+                connection.execute(insert(order, token)).execute(insert(order, token))
+                connection.commit()
+        connection.autocommit = True
+        with connection.pipeline():
+            with connection.transaction():
+                connection.execute(insert(order, 3))
+            with pytest.raises(lockd.InvalidArgument, match="pipeline"):
+                connection.execute(insert(order, 0))
+        with pytest.raises(lockd.InvalidArgument, match=r"connection\.cursor"):
+            psycopg.ClientCursor(connection).execute(insert(order, 0))
+    assert written(server, order) == [1, 1, 2, 2, 3]
+
+
+def test_psycopg2_keeps_its_types_and_commits_each_row(
+    client: lockd.Client, server: Server, order: int
+) -> None:
+    url = wrapped.SqlAlchemyPsycopg2.url.format(server.port)
+    engine = lockd.fence(sqlalchemy.create_engine(url, isolation_level="AUTOCOMMIT"))
+    with client.lock(f"orders/{order}"), closing(engine.raw_connection()) as pooled:
+        cursor = pooled.cursor(cursor_factory=psycopg2.extras.DictCursor)
+        for context in (cursor, pooled.driver_connection):
+            assert psycopg2.sql.Identifier("a").as_string(context) == '"a"'
+        cursor.copy_expert(COPY, io.StringIO(f"{order}\t1\n"))
+        with pytest.raises(psycopg2.DataError):
+            cursor.executemany(insert(order, "2 / %s"), [[1], [0], [1]])
+        with pytest.raises(KeyError), pooled.driver_connection:
+            cursor.execute(insert(order, 0))
+            raise KeyError
+    engine.dispose()
+    assert written(server, order) == [1, 2]
+
+
+@pytest.mark.parametrize("kind", [wrapped.SqlAlchemyAsyncpg, wrapped.SqlAlchemyAsyncPsycopg])
+def test_the_driver_of_an_async_engine_is_fenced(
+    client: lockd.Client, server: Server, order: int, kind: Any
+) -> None:
+    library = kind(server.port)
+
+    async def scenario() -> None:
+        async with library.lock(client, order), library.statement() as connection:
+            raw = (await connection.get_raw_connection()).driver_connection
+            async with raw.transaction():
+                await raw.execute(insert(order, 1))
+            if kind is wrapped.SqlAlchemyAsyncpg:
+                await raw.copy_records_to_table(
+                    "writes", records=[(order, 2)], columns=["id", "token"]
+                )
+                with pytest.raises(lockd.InvalidArgument, match="prepare"):
+                    await raw.prepare(insert(order, 0))
+            else:
+                async with raw.cursor() as cursor, cursor.copy(COPY) as copy:
+                    await copy.write_row([order, 2])
+
+    library.run(scenario())
+    assert written(server, order) == [1, 2]
+
+
+def test_tasks_on_one_connection_keep_their_statements_apart(
+    client: lockd.Client, server: Server, order: int
+) -> None:
+    library = wrapped.PsycopgAsync(server.port)
+
+    async def scenario() -> None:
+        async with library.lock(client, order), library.statement() as connection:
+            statements = [
+                "select pg_sleep(600)",
+                insert(order, 1),
+                "select 1 / 0",
+                insert(order, 2),
+            ]
+            tasks = [asyncio.ensure_future(connection.execute(it)) for it in statements]
+            await asyncio.sleep(0)
+            tasks[0].cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    library.run(scenario())
+    assert written(server, order) == [1, 2]
+
+
+@pytest.mark.parametrize("kind", [wrapped.Django, wrapped.DjangoMariaDb])
+def test_a_gateway_that_fences_only_guarded_tables_is_refused(
+    client: lockd.Client, servers: Callable[[str], Server], monkeypatch: Any, kind: Any
+) -> None:
+    server, order, text = servers(kind.kind), next(ORDERS), Wire.text
+    library = kind(server.port)
+    # An older gateway leaves the scope unset.
+    monkeypatch.setattr(Wire, "text", lambda wire, it: text(wire, it).replace("transaction", ""))
+
+    async def scenario() -> None:
+        async with library.lock(client, order), library.ordinary() as handle:
+            for _ in range(2):
+                with pytest.raises(lockd.NoGateway, match="upgrade the gateway"):
+                    await library.execute(handle, insert(order))
+
+    library.run(scenario())
+    assert written(server, order) == []
+
+
+def test_a_forked_process_has_the_ticket_until_the_release(
+    cell: Cell, server: Server, order: int
+) -> None:
+    source = f"""
+import multiprocessing, sqlalchemy, warnings
+warnings.simplefilter("ignore", DeprecationWarning)
+engine = lockd.fence(sqlalchemy.create_engine("{wrapped.SqlAlchemy.url.format(server.port)}"))
+def write():
+    with engine.begin() as connection:
+        connection.exec_driver_sql("{insert(order)}")
+with client.lock("orders/{order}") as lock:
+    workers = multiprocessing.get_context("fork").Pool(1)
+    workers.apply(write)
+    lock.check()
+with workers:
+    workers.apply(write)
+"""
+    with cell.python(source) as process:
+        last = process.communicate()[0].splitlines()[-1]
+    assert "it was released" in last
+    assert written(server, order) == [1]
+
+
+@pytest.mark.parametrize(
+    ("dialect", "text", "kind"),
+    [
+        (POSTGRES, "/* a /* commit */ b */ -- end\n SET x = 1;", Kind.SETTING),
+        (POSTGRES, "set x = 1; delete from t", Kind.WRITE),
+        (POSTGRES, "select ';commit', \";end\", $a$ $$;commit $a$, E'\\';commit'", Kind.QUERY),
+        (POSTGRES, "select '\\';commit", Kind.SCRIPT),
+        (POSTGRES, "select a$b$; commit; select $b$", Kind.SCRIPT),
+        (POSTGRES, "create function f() begin atomic select 1; end", Kind.WRITE),
+        (POSTGRES, "create function f() begin atomic select 1; end; end", Kind.SCRIPT),
+        (POSTGRES, "ROLLBACK WORK TO s", Kind.MAY_DROP_TICKETS),
+        (MYSQL, "# x\nset session transaction isolation level serializable", Kind.SETTING),
+        (MYSQL, "set @a = writes()", Kind.MAY_COMMIT),
+        (MYSQL, "set statement a = 1 for delete from t", Kind.MAY_COMMIT),
+        (MYSQL, "/*!50000 drop table t */", Kind.DDL),
+        (MYSQL, "create temporary table t (n int)", Kind.MAY_COMMIT),
+        (MYSQL, "create procedure p() begin commit; end", Kind.DDL),
+        (MYSQL, "create table event (n int); delete from t", Kind.SCRIPT),
+        (MYSQL, "insert into t values ('\\';commit')", Kind.WRITE),
+    ],
+)
+def test_keywords_are_read_outside_quotes_and_comments(dialect: Any, text: str, kind: Kind) -> None:
+    assert combined(dialect.kinds(text)) is kind

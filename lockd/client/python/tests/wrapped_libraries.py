@@ -1,0 +1,157 @@
+"""Each library that has a wrapper. `statement` yields a connection in autocommit mode."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any
+
+import contract_libraries as bare
+import libraries
+import sqlalchemy.ext.asyncio
+from libraries import PATIENCE, conninfo
+
+import lockd
+import lockd.psycopg
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from conftest import Cell
+    from databases import Server
+
+
+class Wrapped:
+    def __init__(self, port: int, *, is_wrapped: bool = True) -> None:
+        super().__init__(port)
+        self.is_wrapped = is_wrapped
+
+
+def pool_options() -> dict[str, Any]:
+    return {"min_size": libraries.POOL_SIZE, "timeout": PATIENCE, "open": False}
+
+
+def engine_options(library: Any) -> dict[str, Any]:
+    size = {"pool_size": libraries.POOL_SIZE, "max_overflow": 0, "pool_timeout": PATIENCE}
+    driver = {"ssl_disabled": True} if "pymysql" in library.url else {}
+    return size | {"isolation_level": "READ COMMITTED", "connect_args": driver}
+
+
+class Psycopg(Wrapped, bare.Psycopg):
+    def open(self) -> None:
+        module = lockd.psycopg if self.is_wrapped else libraries.psycopg_pool
+        pool = module.ConnectionPool(conninfo(self.port), **pool_options())
+        self.pool = self.closing.enter_context(pool)
+
+    @asynccontextmanager
+    async def statement(self) -> AsyncIterator[Any]:
+        with self.pool.connection() as connection:
+            connection.autocommit = True
+            yield connection
+
+
+class PsycopgAsync(Wrapped, bare.PsycopgAsync):
+    """Uses `transaction()` blocks, where the synchronous class calls `commit()`."""
+
+    def opened(self) -> Any:
+        module = lockd.psycopg if self.is_wrapped else libraries.psycopg_pool
+        options = pool_options() | {"kwargs": {"autocommit": True}}
+        return module.AsyncConnectionPool(conninfo(self.port), **options)
+
+    def statement(self) -> Any:
+        return self.pool.connection()
+
+    @asynccontextmanager
+    async def ordinary(self) -> AsyncIterator[Any]:
+        async with self.pool.connection() as connection, connection.transaction() as transaction:
+            yield transaction.connection
+
+    def savepoint(self, handle: Any) -> Any:
+        return handle.transaction()
+
+
+class SqlAlchemy(Wrapped, bare.SqlAlchemy):
+    def open(self) -> None:
+        engine = sqlalchemy.create_engine(self.url.format(self.port), **engine_options(self))
+        self.pool = lockd.fence(engine) if self.is_wrapped else engine
+        self.closing.callback(engine.dispose)
+
+    @asynccontextmanager
+    async def statement(self) -> AsyncIterator[Any]:
+        with self.autocommit() as connection:
+            yield connection
+
+
+class SqlAlchemyPsycopg2(SqlAlchemy):
+    url = libraries.SqlAlchemySession.url
+
+
+class SqlAlchemyMariaDb(SqlAlchemy):
+    kind, url = "mariadb", libraries.SqlAlchemyMariaDb.url
+
+
+class SqlAlchemyAsyncpg(Wrapped, bare.SqlAlchemyAsync):
+    @asynccontextmanager
+    async def opened(self) -> AsyncIterator[Any]:
+        url = self.url.format(self.port)
+        engine = sqlalchemy.ext.asyncio.create_async_engine(url, **engine_options(self))
+        try:
+            yield lockd.fence(engine) if self.is_wrapped else engine
+        finally:
+            await engine.dispose()
+
+    def statement(self) -> Any:
+        return self.pool.execution_options(isolation_level="AUTOCOMMIT").connect()
+
+
+class SqlAlchemyAsyncPsycopg(SqlAlchemyAsyncpg):
+    url = libraries.SqlAlchemy.url
+
+
+class SqlAlchemyAsyncMariaDb(SqlAlchemyAsyncpg):
+    kind, url = "mariadb", libraries.SqlAlchemyAsyncMariaDb.url
+
+
+class Django(Wrapped, bare.Django):
+    def database(self) -> dict[str, Any]:
+        return {"ENGINE": "lockd.django.postgresql"} if self.is_wrapped else {}
+
+    @asynccontextmanager
+    async def statement(self) -> AsyncIterator[Any]:
+        with self.source() as connection:
+            yield connection
+
+
+class DjangoMariaDb(Django):
+    kind = "mariadb"
+
+    def database(self) -> dict[str, Any]:
+        engine = {"ENGINE": "lockd.django.mysql"} if self.is_wrapped else {}
+        return libraries.DjangoMariaDb.database(self) | engine
+
+
+def succeed(cell: Cell, client: lockd.Client, server: Server, name: str) -> None:
+    """Break a lock, and have the gateway admit its next holder."""
+    is_postgres = server.kind == "postgres"
+    port = server.port
+    own = (
+        libraries.psycopg.connect(conninfo(port))
+        if is_postgres
+        else libraries.connect_mariadb(port)
+    )
+    cell.break_lock(name, "--now")
+    with own, client.lock(name, wait=PATIENCE) as lock, lock.fenced(own):
+        pass
+
+
+ALL = [
+    Psycopg,
+    PsycopgAsync,
+    SqlAlchemy,
+    SqlAlchemyPsycopg2,
+    SqlAlchemyMariaDb,
+    SqlAlchemyAsyncpg,
+    SqlAlchemyAsyncPsycopg,
+    SqlAlchemyAsyncMariaDb,
+    Django,
+    DjangoMariaDb,
+]
