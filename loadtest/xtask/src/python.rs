@@ -14,6 +14,15 @@ use crate::{Failure, step, workspace_root};
 /// The file that lists the Python tools and libraries that the checks need.
 const REQUIREMENTS: &str = "tests/requirements.txt";
 
+/// The file that lists the lowest supported version of each library.
+const LOWEST: &str = "tests/requirements-lowest.txt";
+
+/// The pytest marker of the tests that run again with the lowest versions.
+const LOWEST_TESTS: &str = "lowest_versions";
+
+/// The example application.
+const EXAMPLE: &str = "../../../examples/python";
+
 /// The generator of the random programs with which all clients are tested.
 const PROGRAMS: &str = "../contract/programs.py";
 
@@ -52,14 +61,34 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     let package = ["--find-links", &wheels, "lockd"];
     run("pip", &[&install[..], &package].concat())?;
     // Without `--config`, ruff would use its defaults for a file outside of the package.
-    let files = ["--config", "pyproject.toml", ".", PROGRAMS];
+    let files = ["--config", "pyproject.toml", ".", PROGRAMS, EXAMPLE];
     run("ruff", &[&["check"][..], &files].concat())?;
     run("ruff", &[&["format", "--check"][..], &files].concat())?;
     run("mypy", &[])?;
-    run("mypy", &[PROGRAMS])?;
+    run("mypy", &[PROGRAMS, EXAMPLE])?;
     // Checks that the type stub matches the Rust code.
     run("stubtest", &["lockd._lockd", "--ignore-disjoint-bases"])?;
-    run("pytest", &["--quiet"])
+    run("pytest", &["--quiet"])?;
+    check_lowest_versions(&workshop, &environment.join("bin"))
+}
+
+/// Repeats some tests with the lowest supported libraries in front of the environment's own.
+fn check_lowest_versions(newest: &Workshop, tools: &Path) -> Result<(), Failure> {
+    let mut workshop = Workshop {
+        directory: newest.directory.join("lowest"),
+        package: newest.package.clone(),
+        variables: newest.variables.clone(),
+    };
+    workshop.provide(LOWEST, || {
+        let _ = fs::remove_dir_all(&workshop.directory);
+        let target = format!("--target={}", workshop.directory.display());
+        let install = ["install", "--quiet", "--no-deps", &target, "-r", LOWEST];
+        workshop.run(tools.join("pip"), &install, &workshop.package)
+    })?;
+    let path = workshop.directory.clone().into();
+    workshop.variables.push(("PYTHONPATH", path));
+    let tests = ["--quiet", "-m", LOWEST_TESTS];
+    workshop.run(tools.join("pytest"), &tests, &workshop.package)
 }
 
 fn make_environment(environment: &Path) -> Result<(), Failure> {

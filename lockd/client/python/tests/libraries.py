@@ -303,6 +303,8 @@ class DjangoMariaDb(DjangoMaxAge, DjangoAtomicRequests):
 
     def database(self) -> dict[str, Any]:
         pymysql.install_as_MySQLdb()
+        # PyMySQL 1.0 imitates a mysqlclient that is too old for Django.
+        pymysql.version_info = max(pymysql.version_info, (1, 4, 3))
         options = {"ssl_disabled": True}
         return {"ENGINE": "django.db.backends.mysql", "NAME": "shop", "OPTIONS": options}
 
@@ -353,8 +355,9 @@ class Psycopg2(Sync):
 
 class Asyncpg(Async):
     def opened(self) -> Any:
+        reset = {} if asyncpg.__version__.startswith("0.29") else {"reset": self.reset}
         return asyncpg.create_pool(
-            conninfo(self.port), min_size=POOL_SIZE, max_size=POOL_SIZE, reset=self.reset
+            conninfo(self.port), min_size=POOL_SIZE, max_size=POOL_SIZE, **reset
         )
 
     async def reset(self, _: object) -> None:

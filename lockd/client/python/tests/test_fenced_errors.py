@@ -200,6 +200,7 @@ def test_a_redis_error_does_not_quote_the_ticket(
 
 
 @pytest.mark.parametrize("kind", [*contract_libraries.ALL, libraries.Redis])
+@pytest.mark.lowest_versions
 def test_a_stale_second_lock_leaves_the_first_its_transaction(
     cell: Cell, client: lockd.Client, servers: Callable[[str], Server], kind: Any
 ) -> None:
@@ -220,6 +221,7 @@ def test_a_stale_second_lock_leaves_the_first_its_transaction(
 
 
 @pytest.mark.parametrize("is_atomic", [False, True])
+@pytest.mark.lowest_versions
 def test_a_refused_redis_pipeline_is_not_committed(
     cell: Cell, client: lockd.Client, servers: Callable[[str], Server], is_atomic: bool
 ) -> None:

@@ -29,6 +29,7 @@ def shared(server: Server) -> Iterator[redis.Redis]:
         yield shared
 
 
+@pytest.mark.lowest_versions
 def test_only_the_bound_client_has_the_ticket(
     client: lockd.Client, server: Server, shared: redis.Redis
 ) -> None:
@@ -49,6 +50,7 @@ def test_only_the_bound_client_has_the_ticket(
     assert written(server, order) == [1, 2, 3]
 
 
+@pytest.mark.lowest_versions
 def test_a_reconnect_presents_the_ticket_again(client: lockd.Client, shared: redis.Redis) -> None:
     with client.lock("orders/42") as lock, lock.fenced(shared) as bound:
         before = bound.client_id()
@@ -67,6 +69,7 @@ def test_an_inner_lock_is_released_at_once(client: lockd.Client, shared: redis.R
         assert bound.set("order:all", "shipped")
 
 
+@pytest.mark.lowest_versions
 def test_tasks_can_share_the_bound_client(client: lockd.Client, server: Server) -> None:
     order = next(ORDERS)
 

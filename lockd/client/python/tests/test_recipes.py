@@ -10,7 +10,6 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import asyncpg
 import celery.exceptions
 import httpx
 import psycopg
@@ -21,6 +20,7 @@ from libraries import PATIENCE, conninfo
 from programs import program
 
 import lockd
+import lockd.psycopg
 import lockd.testing
 from lockd._lost import holding
 
@@ -108,10 +108,15 @@ def test_one_scheduler_of_celery_runs_and_the_next_one_stands_by(here: Path) -> 
 
 
 def test_a_task_of_celery_is_tried_again_while_another_one_has_the_lock(
-    client: lockd.Client,
+    client: lockd.Client, port: int
 ) -> None:
-    names: dict[str, Any] = {}
-    exec(recipe("Celery").replace("countdown=5", "countdown=0.1"), names)
+    def work() -> None:
+        with lockd.psycopg.ConnectionPool(conninfo(port), min_size=1, open=False) as pool:
+            with pool.connection() as connection:
+                connection.execute("update orders set shipped = true")
+
+    names: dict[str, Any] = {"work": work}
+    exec(recipe("Celery").replace("countdown=5", "countdown=0.1").replace("...", "work()"), names)
     app, ship = names["app"], names["ship"]
     app.conf.update(broker_url="memory://", result_backend="cache+memory://")
     with names["client"], start_worker(app, perform_ping_check=False):
@@ -120,6 +125,7 @@ def test_a_task_of_celery_is_tried_again_while_another_one_has_the_lock(
             with pytest.raises(celery.exceptions.TimeoutError):
                 result.get(timeout=1)
         result.get(timeout=60)
+    assert is_shipped(port)
 
 
 @pytest.fixture
@@ -141,7 +147,7 @@ def is_shipped(port: int) -> bool:
 def test_a_view_of_django_writes_through_the_gateway(
     here: Path, port: int, options: dict[str, object]
 ) -> None:
-    server = {"ENGINE": "django.db.backends.postgresql", "HOST": "127.0.0.1", "PORT": port}
+    server = {"ENGINE": "lockd.django.postgresql", "HOST": "127.0.0.1", "PORT": port}
     database = server | {"NAME": "postgres", "USER": "app"} | options
     settings = {
         "DATABASES": {"default": database},
@@ -195,24 +201,21 @@ def test_the_example_of_the_readme_works(here: Path, port: int) -> None:
 
 def test_the_examples_of_the_python_page_work(port: int) -> None:
     page = GUIDE.with_name("python.md").read_text()
-    first, coroutine, nested, decorator, test = [
+    first, decorator, test, nested = [
         it.partition("```")[0] for it in page.split("```python\n")[1:]
     ]
     names: dict[str, Any] = {"DATABASE_URL": conninfo(port).replace("://", "+psycopg://")}
-
-    async def ship() -> None:
-        async with asyncpg.create_pool(conninfo(port), min_size=1) as pool:
-            await names["ship"](pool, 42)
-
     exec(first, names)
     assert is_shipped(port)
     exec(decorator, names)
     assert not is_shipped(port)
-    exec(coroutine, names)
-    asyncio.run(ship())
-    assert is_shipped(port)
     exec(nested, names)
+    assert is_shipped(port)
     exec(test, names)
+    names["engine"].dispose()
+    names["engine"] = lockd.fence(sqlalchemy.create_engine("sqlite://"))
+    with names["engine"].begin() as db:
+        db.exec_driver_sql("create table orders (id, shipped)")
     with lockd.testing.Cell() as cell:
         names["test_a_lost_lock_stops_the_work"](cell)
     names["client"].close()

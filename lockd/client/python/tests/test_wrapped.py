@@ -39,6 +39,7 @@ async def send(library: Any, block: Any, *statements: str) -> None:
 
 
 @everywhere
+@pytest.mark.lowest_versions
 def test_two_holders_and_a_bystander_share_one_connection(
     client: lockd.Client, server: Server, monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:
@@ -84,6 +85,7 @@ def test_nothing_extra_is_sent_without_an_exclusive_lock(
 
 
 @everywhere
+@pytest.mark.lowest_versions
 def test_a_lock_stays_with_the_transaction_that_it_has_joined(
     client: lockd.Client, server: Server, order: int, kind: Any
 ) -> None:

@@ -112,6 +112,7 @@ def test_blocks_may_end_out_of_order_and_elsewhere(engine: sqlalchemy.Engine) ->
 
 @pytest.mark.parametrize("is_lost", [False, True])
 @pytest.mark.parametrize("change", ["add", "set", "delete"])
+@pytest.mark.lowest_versions
 def test_unflushed_changes_keep_their_lock(
     lockd_cell: Cell, engine: sqlalchemy.Engine, change: str, is_lost: bool
 ) -> None:
@@ -173,6 +174,7 @@ def test_a_refused_commit_discards_its_callbacks(
     assert (called, rows(engine)) == ([2], [])
 
 
+@pytest.mark.lowest_versions
 def test_a_django_test_case_keeps_no_lock(lockd_cell: Cell, connection: Any) -> None:
     case: Any = type("Case", (django.test.TestCase,), {"databases": {connection.alias}})
     atomics = case._enter_atomics()  # noqa: SLF001

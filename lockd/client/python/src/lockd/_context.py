@@ -45,6 +45,7 @@ class Binding:
     def close(self) -> None:
         # Blocks may end out of order, so the token serves only to recognize the context.
         others = tuple(it for it in _BOUND.get() if it is not self)
+        self._has_ended_elsewhere = self not in _BOUND.get()
         try:
             _BOUND.reset(self._token)
         except ValueError:

@@ -7,7 +7,8 @@ The callbacks `configure`, `check` and `reset` get the bare connection.
 
 from __future__ import annotations
 
-from typing import Any
+from types import GenericAlias
+from typing import TYPE_CHECKING, Any
 
 import psycopg_pool
 
@@ -20,20 +21,28 @@ __all__ = ["AsyncConnectionPool", "ConnectionPool"]
 require_supported("psycopg_pool")
 
 
-class ConnectionPool(psycopg_pool.ConnectionPool):
-    def getconn(self, timeout: float | None = None) -> Any:
-        return wrap(super().getconn(timeout))
+if TYPE_CHECKING:
+    # The types of these classes depend on the version of the pool.
+    from psycopg_pool import AsyncConnectionPool, ConnectionPool
+else:
 
-    def putconn(self, conn: Any) -> None:
-        super().putconn(_returned(conn))
+    class ConnectionPool(psycopg_pool.ConnectionPool):
+        __class_getitem__: Any = classmethod(GenericAlias)
 
+        def getconn(self, timeout: float | None = None) -> Any:
+            return wrap(super().getconn(timeout))
 
-class AsyncConnectionPool(psycopg_pool.AsyncConnectionPool):
-    async def getconn(self, timeout: float | None = None) -> Any:
-        return wrap(await super().getconn(timeout))
+        def putconn(self, conn: Any) -> None:
+            super().putconn(_returned(conn))
 
-    async def putconn(self, conn: Any) -> None:
-        await super().putconn(_returned(conn))
+    class AsyncConnectionPool(psycopg_pool.AsyncConnectionPool):
+        __class_getitem__: Any = classmethod(GenericAlias)
+
+        async def getconn(self, timeout: float | None = None) -> Any:
+            return wrap(await super().getconn(timeout))
+
+        async def putconn(self, conn: Any) -> None:
+            await super().putconn(_returned(conn))
 
 
 def _returned(connection: Any) -> Any:

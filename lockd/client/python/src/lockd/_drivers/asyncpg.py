@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from lockd._drivers import Target, sql
 from lockd._drivers.channel import fencing_async
 from lockd._drivers.channel_postgres import PostgresChannel
-from lockd._drivers.link import Link, Status
+from lockd._drivers.link import Link, Status, status_of_asyncpg
 from lockd._shown import claim
 
 if TYPE_CHECKING:
@@ -46,6 +46,9 @@ class _Link(Link):
 
     def _observe(self, record: Any) -> None:
         self._has_seen_commit |= sql.may_commit_in_postgres(record.query)
+
+    def status(self) -> Status:
+        return status_of_asyncpg(self.connection)
 
     def placeholder(self, position: int) -> str:
         return f"${position}"

@@ -156,12 +156,14 @@ def status_of(connection: Any) -> Status:
     package = _drivers.package_of(connection)
     if package in _drivers.MYSQL:
         return Status.UNREPORTED if connection.open else Status.CLOSED
-    if package == "asyncpg":
-        if connection.is_closed():
-            return Status.CLOSED
-        return Status.UNREPORTED if connection.is_in_transaction() else Status.IDLE
     if package not in ("psycopg", "psycopg2"):
         return Status.UNREPORTED
     if connection.closed:
         return Status.CLOSED
     return _LIBPQ.get(connection.info.transaction_status, Status.OPEN)
+
+
+def status_of_asyncpg(connection: Any) -> Status:
+    if connection.is_closed():
+        return Status.CLOSED
+    return Status.UNREPORTED if connection.is_in_transaction() else Status.IDLE

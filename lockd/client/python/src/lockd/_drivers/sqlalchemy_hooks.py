@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 # The key of the `_SessionEvents` in a session's `info`.
 _INFO = "lockd"
 
-_CHANNELS: WeakKeyDictionary[Connection, Channel] = WeakKeyDictionary()
+_FOLLOWERS: WeakKeyDictionary[Connection, Follower] = WeakKeyDictionary()
 
 
 class _Link(Link):
@@ -161,7 +161,7 @@ class Follower:
             session.begin()
         return self._session_connection(bind_arguments, execution_options)
 
-    def _before_statement(self, _: object, __: object, statement: str, *___: object) -> None:
+    def before_statement(self, statement: str) -> None:
         self._is_early = False
         if isinstance(self.channel, MysqlChannel):
             run(self.channel.before(statement))
@@ -186,13 +186,17 @@ class Follower:
             _rollback_impl=lambda: run(channel.rollback()),
         )
         self._hooks.enter_context(hooks)
-        _CHANNELS[connection] = channel
-        self._hooks.callback(_CHANNELS.pop, connection, None)
+        _FOLLOWERS[connection] = self
+        self._hooks.callback(_FOLLOWERS.pop, connection, None)
         if not event.contains(connection.dialect, "handle_error", _handle_error):
             event.listen(connection.dialect, "handle_error", _handle_error, retval=True)
-        listener = connection, "before_cursor_execute", self._before_statement
-        event.listen(*listener)
-        self._hooks.callback(event.remove, *listener)
+        listener = "before_cursor_execute", _before_statement
+        try:
+            event.listen(connection, *listener)
+            self._hooks.callback(event.remove, connection, *listener)
+        except exc.InvalidRequestError:
+            # Early releases of 2.0 cannot listen on a connection of an engine with options.
+            event.listen(connection.engine, *listener)
 
 
 class _SessionEvents:
@@ -265,9 +269,15 @@ def _check_can_be_fenced(connection: Connection) -> None:
         )
 
 
+def _before_statement(connection: Connection, _: object, statement: str, *__: object) -> None:
+    if follower := _FOLLOWERS.get(connection):
+        follower.before_statement(statement)
+
+
 def _handle_error(context: ExceptionContext) -> BaseException | None:
     """Return `LockLost` for the fence's errors in a joined transaction, also after its block."""
-    channel = None if context.connection is None else _CHANNELS.get(context.connection)
+    follower = None if context.connection is None else _FOLLOWERS.get(context.connection)
+    channel = follower.channel if follower else None
     if isinstance(channel, MysqlChannel):
         channel.failed(context.original_exception)
     if channel is None or not channel.transaction.is_joined:

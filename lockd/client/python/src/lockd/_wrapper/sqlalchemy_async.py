@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import util
 
-from lockd._drivers.link import Status, status_of
+from lockd._drivers.link import Status, status_of, status_of_asyncpg
 from lockd._proxy import Proxy
 from lockd._wrapper import dbapi
 from lockd._wrapper.dbapi import sending_async
@@ -58,6 +58,8 @@ class _AdapterWire(Wire):
         inner = self.driver_connection()
         if self._driver == "aiosqlite":
             return Status.OPEN if inner.in_transaction else Status.IDLE
+        if self._driver == "asyncpg":
+            return status_of_asyncpg(inner)
         return status_of(inner)
 
     def notes(self) -> dict[Any, Any]:
@@ -109,6 +111,9 @@ class _OtherDriver(Proxy):
 
 class _AsyncpgWire(Wire):
     is_async = True
+
+    def status(self) -> Status:
+        return status_of_asyncpg(self.connection)
 
     def is_autocommit(self) -> bool:
         return True

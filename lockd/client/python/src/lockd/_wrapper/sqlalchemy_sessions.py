@@ -7,7 +7,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import event, exc, orm, util
+from sqlalchemy import event, orm, util
 
 from lockd._carried import Joined
 from lockd._context import on_unbind
@@ -64,7 +64,8 @@ def _changed_binds(session: orm.Session) -> set[Any]:
     """Return the wrapped engines and connections to which the next flush will write."""
     binds = set()
     for mapper in set(map(orm.object_mapper, [*session.new, *session.dirty, *session.deleted])):
-        with suppress(exc.UnboundExecutionError):
+        # The flush reports a missing bind. An error here would prevent the lock's release.
+        with suppress(Exception):
             binds.add(session.get_bind(mapper))
     return {it for it in binds if it.dialect in wrapped_dialects}
 
