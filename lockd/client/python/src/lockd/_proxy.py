@@ -26,6 +26,13 @@ class Proxy:
     def __delattr__(self, name: str) -> None:
         delattr(self.lockd_target, name)
 
+    def __eq__(self, other: object) -> bool:
+        # A pool's listeners may see a connection before and after it was wrapped.
+        return bool(self.lockd_target == unwrapped(other))
+
+    def __hash__(self) -> int:
+        return hash(self.lockd_target)
+
     def __repr__(self) -> str:
         return repr(self.lockd_target)
 
