@@ -166,6 +166,24 @@ def test_transactions_in_plain_sql_are_fenced(
 
 
 @on_mariadb
+def test_no_ticket_is_left_for_the_next_statement(
+    client: lockd.Client, server: Server, order: int, kind: Any
+) -> None:
+    library = kind(server.port)
+    inert = ["select @@version", "set autocommit = 1", "savepoint s", "set @a = (1)", "nonsense"]
+
+    async def scenario() -> None:
+        async with library.lock(client, order), library.statement() as handle:
+            for statement in [*inert, "select @a, now()"]:
+                with suppress(Exception):
+                    await library.execute(handle, statement)
+                with lockd.without_locks(), pytest.raises(Exception, match="needs a ticket"):
+                    await library.execute(handle, insert(order))
+
+    library.run(scenario())
+
+
+@on_mariadb
 def test_the_work_after_an_implicit_commit_is_fenced(
     client: lockd.Client, server: Server, order: int, kind: Any
 ) -> None:

@@ -174,17 +174,16 @@ class Fence:
     def _is_verified(self, holds: list[Hold]) -> bool:
         return all(hold.is_test for hold in holds) or _VERIFIED in self.wire.notes()
 
-    async def _verify(self, query: str) -> bool:
-        """Ask once whether the gateway fences whole transactions. Return whether it was asked."""
+    async def _verify(self, query: str) -> None:
+        """Ask once whether the gateway fences whole transactions."""
         if _VERIFIED in self.wire.notes():
-            return False
+            return
         if self.wire.text(await self.wire.execute(query)) not in ("transaction", "observe"):
             raise NoGateway(
                 "this gateway does not fence whole transactions, which a wrapped pool needs: "
                 "upgrade the gateway, and run its `gateway install`"
             )
         self.wire.notes()[_VERIFIED] = True
-        return True
 
     def _combine(self, kinds: list[Kind]) -> Kind:
         return combined(kinds)

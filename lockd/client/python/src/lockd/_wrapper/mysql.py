@@ -37,7 +37,7 @@ class MysqlFence(Fence):
 
     async def after(self, call: Call, error: BaseException | None) -> None:
         carried = self.carried
-        is_unusual = call.kind in (Kind.DDL, Kind.MAY_COMMIT)
+        is_unusual = call.kind in (Kind.DDL, Kind.MAY_COMMIT, Kind.SET_AUTOCOMMIT)
         if is_unusual or (error is not None and self._has_begun):
             carried.record(Outcome.UNKNOWN)
         if call.kind is Kind.DDL and error is None and not call.is_short:
@@ -64,16 +64,15 @@ class MysqlFence(Fence):
         if call.is_batch and not self.is_open():
             call.is_short = True
             await self.wire.execute("BEGIN")
-        return True
+        return call.kind is not Kind.SAVEPOINT or self.is_open()
 
     async def _present(self, call: Call, tickets: str, *, is_new: bool) -> None:  # noqa: ARG002
         if not tickets:
             return
-        statement = sql.mysql_for_transaction(tickets)
         try:
-            sql.require(sql.mysql_accepted(await self.wire.execute(statement)))
-            if await self._verify("SELECT @fence_scope") and self.wire.is_autocommit():
-                await self.wire.execute(statement)
+            rows = await self.wire.execute(sql.mysql_for_transaction(tickets))
+            sql.require(sql.mysql_accepted(rows))
+            await self._verify("SELECT @fence_scope")
         except Exception:
             # After a refusal, the gateway would refuse the connection's other work too.
             await self._restore(presentable(self.carried.holds))

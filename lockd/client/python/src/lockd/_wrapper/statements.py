@@ -32,11 +32,12 @@ class Kind(enum.Enum):
     BEGIN = enum.auto()
     ROLLBACK = enum.auto()
     SETTING = enum.auto()
+    SET_AUTOCOMMIT = enum.auto()
     MAY_DROP_TICKETS = enum.auto()
 
 
 COMMITS = (Kind.COMMIT, Kind.COMMIT_AND_BEGIN)
-HARMLESS = (Kind.BEGIN, Kind.ROLLBACK, Kind.SETTING, Kind.MAY_DROP_TICKETS)
+HARMLESS = (Kind.BEGIN, Kind.ROLLBACK, Kind.SETTING, Kind.SET_AUTOCOMMIT, Kind.MAY_DROP_TICKETS)
 _SAFE_IN_SCRIPTS = (Kind.WRITE, Kind.QUERY, Kind.SAVEPOINT, Kind.LOCK, Kind.SETTING)
 
 _COMMENT_BRACKETS = re.compile(r"/\*|\*/")
@@ -68,7 +69,8 @@ class Dialect:
                 is_in_body = False
             previous = word
             if word != ";" or is_in_body:
-                if len(words) < KEYWORDS_MAX:
+                # A statement about variables may call a function anywhere.
+                if len(words) < KEYWORDS_MAX or words[0] == "set" or words[1] == "@":
                     words.append(word)
                 elif is_single:
                     break
@@ -120,10 +122,14 @@ POSTGRES = Dialect(
 
 MYSQL = Dialect(
     r"""(?:--(?=\s)|\#)[^\n]* | /\*M?!\d* | /\*.*?(?:\*/|\Z) | `[^`]*`?
-      | '(?:[^'\\]+|\\.)*'? | "(?:[^"\\]+|\\.)*"? | (?P<word>[\w$]+|[;(])""",
+      | '(?:[^'\\]+|\\.)*'? | "(?:[^"\\]+|\\.)*"? | (?P<word>[\w$]+|[;(@])""",
     compound="begin not |create (?:or replace )?(?:definer .*)?"
     "(?:procedure|function|trigger|event) ",
     other=Kind.MAY_COMMIT,
+    SET_AUTOCOMMIT=r"set(?! statement |.*\().* autocommit",
+    # The gateway would keep the tickets of these statements for the next one, whoever sends it.
+    SETTING=r"(?:set(?! statement | password | default )|select @)(?!.*(?:\(| from | next value ))"
+    "|show|use|release",
     QUERY=r"(?:\( )*select",
     WRITE="insert|update|delete|replace|with",
     SAVEPOINT="savepoint",
@@ -132,7 +138,4 @@ MYSQL = Dialect(
     COMMIT="commit",
     MAY_DROP_TICKETS="rollback(?: work)? to|unlock",
     ROLLBACK="rollback",
-    # A SET may call a function, also behind the words that are read.
-    SETTING=rf"set(?! statement | password | default |.*(?:\(|autocommit)"
-    rf"|(?: \S+){{{KEYWORDS_MAX - 1}}})|show|use|release",
 )
