@@ -164,6 +164,9 @@ impl<'a> Suite<'a> {
     fn python(&self) -> Result<Results, Failure> {
         // Without its sources, the release's own package cannot be imported by accident.
         self.run("rm", &["-r", "src"])?;
+        // One test of 0.3.0 imports a deleted private module, which would fail its whole file.
+        let unimport = "sed -i.old '/^from lockd._drivers.pymysql_status/d' tests/*.py";
+        self.run("sh", &["-c", unimport])?;
         let pytest = self.built("environment")? + "/bin/pytest";
         let options = "--quiet --continue-on-collection-errors --junitxml=results.xml";
         self.test(&format!(r#""$0" {options} "$@""#), &pytest)?;
