@@ -138,6 +138,10 @@ fn install(packages: &[&str]) -> Result<(), Failure> {
     let before = boot::enabled(Path::new("/etc"));
     let is_installed = has("apt-get") && can_be_root() && attempt();
     for link in boot::enabled(Path::new("/etc")).difference(&before) {
+        // `update-rc.d` has also removed the systemd link of its service.
+        if !link.is_symlink() {
+            continue;
+        }
         let command = boot::disabling(link);
         println!("xtask: {}", command.join(" "));
         if !succeeds(as_root("env").args(&command)) {
