@@ -156,6 +156,15 @@ groups:
           runbook_url: docs/monitoring.md#alerts
           summary: The fence does not hold behind the gateway at {{ $labels.instance }}
           description: A stale holder could write. Run `gateway check`, then `gateway install`.
+      - alert: LockdFenceUnchecked
+        expr: lockd_gateway_fence_unchecked == 1 unless lockd_gateway_server_up == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/monitoring.md#alerts
+          summary: The gateway at {{ $labels.instance }} cannot finish its check of the fence
+          description: It would not notice a table without its guard. Its log has the reason.
       - alert: LockdFenceProblem
         expr: lockd_gateway_problems > 0 unless lockd_gateway_fence_open == 1
         for: 10m

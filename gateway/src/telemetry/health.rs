@@ -65,6 +65,10 @@ impl FenceHealth {
     /// Records whether a periodic check could run. `failure` is the reason if it could not.
     pub(crate) fn note_check(&self, failure: Option<String>, telemetry: &Telemetry) {
         let was_unchecked = self.is_unchecked.swap(failure.is_some(), Ordering::SeqCst);
+        telemetry
+            .metrics
+            .fence_unchecked
+            .set(failure.is_some().into());
         if let Some(error) = failure.filter(|_| !was_unchecked) {
             tracing::warn!(
                 error,
@@ -203,9 +207,11 @@ mod tests {
         health.note_check(Some("too many clients".into()), &telemetry);
         health.update(Vec::new(), &telemetry);
         assert_eq!(telemetry.metrics.problems.get(), 1);
+        assert_eq!(telemetry.metrics.fence_unchecked.get(), 1);
         assert_eq!(health.objection(), None);
         health.note_check(None, &telemetry);
         assert_eq!(telemetry.metrics.problems.get(), 0);
+        assert_eq!(telemetry.metrics.fence_unchecked.get(), 0);
     }
 
     #[test]

@@ -88,6 +88,8 @@ pub(crate) struct Metrics {
     pub(super) probe: Gauge<f64, AtomicU64>,
     /// The number of problems that `gateway check` would report.
     pub(crate) problems: Gauge,
+    /// Whether the last periodic check of the fence failed to finish.
+    pub(super) fence_unchecked: Gauge,
     /// Whether writes would bypass the fence.
     pub(crate) fence_open: Gauge,
     /// For an HTTP upstream: whether this is the active gateway.
@@ -142,6 +144,7 @@ impl Metrics {
             primary_unconfirmed: Gauge::default(),
             probe: Gauge::default(),
             problems: Gauge::default(),
+            fence_unchecked: Gauge::default(),
             fence_open: Gauge::default(),
             active: Gauge::default(),
             doubts: Counter::default(),
@@ -214,6 +217,8 @@ impl Metrics {
         all.register_with_unit(name, help, Unit::Seconds, self.expiries.clone());
         let help = "Problems that `gateway check` would report now";
         all.register("problems", help, self.problems.clone());
+        let help = "Whether the last periodic check of the fence failed to finish";
+        all.register("fence_unchecked", help, self.fence_unchecked.clone());
         let help = "Whether the fence has a hole that stale writes could pass, so that the gateway \
                     refuses clients; see `gateway check`";
         all.register("fence_open", help, self.fence_open.clone());

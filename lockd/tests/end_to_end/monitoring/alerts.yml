@@ -25,6 +25,8 @@ tests:
       - { series: 'lockd_gateway_fence_open{instance="gateway:9187"}', values: "0+0x19 1+0x40" }
       - { series: 'lockd_gateway_problems{instance="gateway:9187"}', values: "0+0x19 1+0x40" }
       - { series: 'lockd_gateway_problems{instance="other:9187"}', values: "0+0x19 1+0x40" }
+      - { series: 'lockd_gateway_fence_unchecked{instance="gateway:9187"}', values: "0+0x19 1+0x40" }
+      - { series: 'lockd_gateway_fence_unchecked{instance="other:9187"}', values: "0+0x16 1+0x43" }
       - { series: 'up{job="lockd-gateway", instance="third:9187"}', values: "1+0x19 0+0x40" }
       - { series: 'up{job="lockd-agent", instance="other:9189"}', values: "1+0x19 0+0x40" }
       - { series: 'up{job="lockd", instance="node-2:9188"}', values: "1+0x60" }
@@ -51,6 +53,7 @@ tests:
           - { labels: '{alertname="LockdGatewayDown"}', value: 1 }
           - { labels: '{alertname="LockdGatewayWithoutCell"}', value: 1 }
           - { labels: '{alertname="LockdFenceOpen"}', value: 1 }
+          - { labels: '{alertname="LockdFenceUnchecked"}', value: 1 }
           - { labels: '{alertname="LockdFenceProblem"}', value: 1 }
           - { labels: '{alertname="LockdAgentDown"}', value: 1 }
 
