@@ -129,6 +129,7 @@ struct Server {
 
 impl Server {
     async fn bind(config: &Config) -> Result<(Address, Server), ServeError> {
+        insist(crate::telemetry::advice::findings(config))?;
         let locks = Locks::new(&config.locks)?;
         let following = Following::new(config, None).await;
         let at_primary = pinned(config, following.as_ref());

@@ -7,6 +7,7 @@
 //! `endpoint` serves the monitoring pages. `findings`, `health` and `certificates` report problems
 //! with the fence and with expiring certificates.
 
+pub(crate) mod advice;
 mod carriers;
 pub(crate) mod certificates;
 mod client;

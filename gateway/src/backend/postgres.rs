@@ -241,7 +241,7 @@ impl Gateway {
         loop {
             let gateway = self.at_primary(client.wire_mut()).await?;
             let dialled = tokio::select! {
-                dialled = upstream::dial(&gateway.server.target) => dialled,
+                dialled = upstream::dial_for(&gateway.server.target, client) => dialled,
                 () = self.primary.changed() => continue,
             };
             match dialled {
@@ -360,12 +360,9 @@ impl Gateway {
         server: &mut Stream,
         startup: &Startup,
     ) -> Result<(login::LoggedIn, Option<Reached>), login::LoginError> {
-        server
-            .write_all(&startup.encode())
-            .await
-            .map_err(login::LoginError::Server)?;
-        server.flush().await.map_err(login::LoginError::Server)?;
-        let mut logged_in = login::relay(client, server).await?;
+        let answer = upstream::start_login(&self.server.target, server, &startup.encode()).await;
+        let answer = answer.map_err(login::LoginError::Server)?;
+        let mut logged_in = login::relay(client, server, answer).await?;
         let reached = incarnation::ask(server, &mut logged_in.server_ahead).await?;
         Ok((logged_in, reached))
     }

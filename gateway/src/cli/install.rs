@@ -9,11 +9,16 @@ use crate::backend::postgres;
 use crate::backend::redis;
 use crate::config::{Config, Policy, PostgresConfig, Upstream};
 use crate::rules::TableRule;
+use crate::telemetry::advice;
 use crate::telemetry::findings::Finding;
 
 /// Installs the fence in the configured server, or prints the commands that would.
 pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), Failure> {
-    let upstream = Config::load(file)?.upstream;
+    let config = Config::load(file)?;
+    if !print {
+        print_findings(&advice::findings(&config));
+    }
+    let upstream = config.upstream;
     admin_url::require_configured(admin, &upstream)?;
     match upstream {
         Upstream::Postgres(config) if print => print!("{}", postgres::sql::install(&config)),

@@ -9,13 +9,13 @@ use crate::backend::postgres;
 use crate::config::{Config, HttpConfig, Policy, Upstream};
 use crate::net::topology;
 use crate::process::{self, ServeError};
-use crate::telemetry::certificates;
 use crate::telemetry::findings::{Finding, Severity};
+use crate::telemetry::{advice, certificates};
 
 /// Checks the server, and prints each finding with its remedy.
 pub(super) fn check(file: &Path) -> Result<(), Failure> {
     let config = Config::load(file)?;
-    let expiring = certificates::findings(&config);
+    let of_config = [certificates::findings(&config), advice::findings(&config)].concat();
     let Config {
         upstream, policy, ..
     } = config;
@@ -28,7 +28,7 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
     };
     println!("{}", version::for_server(&upstream));
     let mut findings = runtime()?.block_on(findings(&upstream))?;
-    findings.extend(expiring);
+    findings.extend(of_config);
     print_findings(&findings);
     let problems = findings
         .iter()

@@ -16,7 +16,7 @@ pub(crate) struct MysqlUrl {
     pub(crate) login: Opts,
     /// The URL's comma-separated hosts, if it has several. `login` contains only the first.
     pub(crate) hosts: Option<String>,
-    /// The TLS mode that `require_ssl=true` selects.
+    /// The TLS mode that `require_ssl`, `verify_ca` and `verify_identity` select.
     pub(crate) tls: UpstreamTls,
     /// The system's certificate authorities, if the server is verified.
     pub(crate) ca: Option<PathBuf>,
@@ -28,14 +28,9 @@ impl MysqlUrl {
         let (url, hosts) = with_first_host(url);
         let login = Opts::from_url(&url.replacen("mariadb://", "mysql://", 1))
             .map_err(|error| format!("{error}; {FORM}"))?;
-        let (tls, ca) = match login.ssl_opts() {
-            None => (UpstreamTls::Disable, None),
-            Some(ssl) if ssl.accept_invalid_certs() => (UpstreamTls::Require, None),
-            Some(ssl) if ssl.skip_domain_validation() => {
-                (UpstreamTls::VerifyCa, Some(server::system_authorities()?))
-            }
-            Some(_) => (UpstreamTls::VerifyFull, Some(server::system_authorities()?)),
-        };
+        let tls = tls_mode(&url, &login);
+        let uses_system = tls >= UpstreamTls::VerifyCa && !has(&url, "built_in_roots=false");
+        let ca = uses_system.then(server::system_authorities).transpose()?;
         Ok(MysqlUrl {
             login,
             hosts,
@@ -43,6 +38,25 @@ impl MysqlUrl {
             ca,
         })
     }
+}
+
+/// The driver ignores a request to verify the server unless `require_ssl=true` accompanies it. For
+/// the servers' own clients, such a request implies TLS.
+fn tls_mode(url: &str, login: &Opts) -> UpstreamTls {
+    match login.ssl_opts() {
+        Some(ssl) if ssl.accept_invalid_certs() => UpstreamTls::Require,
+        Some(ssl) if ssl.skip_domain_validation() => UpstreamTls::VerifyCa,
+        Some(_) => UpstreamTls::VerifyFull,
+        None if has(url, "require_ssl=false") => UpstreamTls::Disable,
+        None if has(url, "verify_identity=true") => UpstreamTls::VerifyFull,
+        None if has(url, "verify_ca=true") => UpstreamTls::VerifyCa,
+        None => UpstreamTls::Disable,
+    }
+}
+
+fn has(url: &str, parameter: &str) -> bool {
+    let (_, query) = url.split_once('?').unwrap_or_default();
+    query.split('&').any(|it| it == parameter)
 }
 
 /// Takes a list of hosts out of a URL, because the driver's parser accepts only one.
@@ -62,6 +76,18 @@ fn with_first_host(url: &str) -> (String, Option<String>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn verification_implies_tls() {
+        for (query, tls) in [
+            ("verify_ca=true", UpstreamTls::VerifyCa),
+            ("verify_identity=true", UpstreamTls::VerifyFull),
+            ("verify_ca=true&require_ssl=false", UpstreamTls::Disable),
+        ] {
+            let url = MysqlUrl::parse(&format!("mysql://u@h/d?built_in_roots=false&{query}"));
+            assert_eq!(url.map(|url| (url.tls, url.ca)), Ok((tls, None)));
+        }
+    }
 
     #[test]
     fn tls_parameters_match_the_driver() {

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use percent_encoding::percent_decode_str;
 use tokio_postgres::Config;
+use tokio_postgres::config::SslMode;
 
 use super::TlsFiles;
 use super::server::{self, UpstreamTls};
@@ -19,7 +20,7 @@ const FORM: &str = "write postgres://user:password@host:port/database";
 pub(crate) struct PostgresUrl {
     /// All connection options except TLS.
     pub(crate) login: Config,
-    /// `sslmode`, if it guarantees encryption; `prefer` and weaker modes do not.
+    /// The URL's `sslmode`, if it has one.
     pub(crate) tls: Option<UpstreamTls>,
     /// The file of certificate authorities, from the URL's `sslrootcert` parameter.
     pub(crate) ca: Option<PathBuf>,
@@ -49,13 +50,19 @@ impl PostgresUrl {
         }
         let mut parsed = PostgresUrl::from_login(&format!("{address}?{}", others.join("&")))?;
         parsed.tls = match mode.as_deref() {
-            None | Some("disable" | "allow" | "prefer") => None,
+            None => None,
+            Some("disable") => Some(UpstreamTls::Disable),
+            Some("allow") => Some(UpstreamTls::Allow),
+            Some("prefer") => Some(UpstreamTls::Prefer),
+            // As in libpq, a file of authorities makes `require` verify the server.
+            Some("require") if root.is_some() => Some(UpstreamTls::VerifyCa),
             Some("require") => Some(UpstreamTls::Require),
             Some("verify-ca") => Some(UpstreamTls::VerifyCa),
             Some("verify-full") => Some(UpstreamTls::VerifyFull),
             Some(_) => {
                 return Err(
-                    "sslmode: write disable, prefer, require, verify-ca or verify-full".into(),
+                    "sslmode: write disable, allow, prefer, require, verify-ca or verify-full"
+                        .into(),
                 );
             }
         };
@@ -97,8 +104,10 @@ impl PostgresUrl {
         let login: Config = text.parse().map_err(|error| reason(text, &error))?;
         Ok(PostgresUrl {
             tls: match login.get_ssl_mode() {
-                tokio_postgres::config::SslMode::Require => Some(UpstreamTls::Require),
-                _ => None,
+                SslMode::Disable => Some(UpstreamTls::Disable),
+                // The driver reports `Prefer` for a missing `sslmode` too.
+                SslMode::Prefer => text.contains("sslmode").then_some(UpstreamTls::Prefer),
+                _ => Some(UpstreamTls::Require),
             },
             ca: None,
             identity: None,
@@ -141,8 +150,18 @@ mod tests {
     fn tls_parameters_match_libpq() {
         for (query, tls, ca) in [
             ("", None, None),
-            ("?sslmode=disable", None, None),
-            ("?sslmode=prefer&application_name=x", None, None),
+            ("?sslmode=disable", Some(UpstreamTls::Disable), None),
+            ("?sslmode=allow", Some(UpstreamTls::Allow), None),
+            (
+                "?sslmode=require&sslrootcert=f",
+                Some(UpstreamTls::VerifyCa),
+                Some("f"),
+            ),
+            (
+                "?sslmode=prefer&application_name=x",
+                Some(UpstreamTls::Prefer),
+                None,
+            ),
             (
                 "?application_name=x&sslmode=require",
                 Some(UpstreamTls::Require),
@@ -166,6 +185,8 @@ mod tests {
         }
         let words = PostgresUrl::parse("host=h user=u sslmode=require").unwrap();
         assert_eq!(words.tls, Some(UpstreamTls::Require));
+        let words = PostgresUrl::parse("host=h sslmode=prefer").unwrap();
+        assert_eq!(words.tls, Some(UpstreamTls::Prefer));
     }
 
     #[test]
@@ -177,7 +198,7 @@ mod tests {
                 "verify-full",
             ),
             (
-                "postgres://u@h/d?sslmode=require&sslrootcert=f",
+                "postgres://u@h/d?sslmode=prefer&sslrootcert=f",
                 "sslrootcert",
             ),
             ("postgres://u@h/d?sslcert=f", "sslcert"),

@@ -17,6 +17,14 @@ pub enum UpstreamTls {
     /// The connection to the server is not encrypted.
     #[default]
     Disable,
+    /// The connection is encrypted only if the server refuses the login otherwise. Only the
+    /// `sslmode` of a PostgreSQL URL selects this mode.
+    #[serde(skip)]
+    Allow,
+    /// The connection is encrypted unless the server has no TLS, or refuses the login with it. Only
+    /// a PostgreSQL URL selects this mode.
+    #[serde(skip)]
+    Prefer,
     /// The connection is encrypted, but the server's identity is not verified.
     Require,
     /// The connection is encrypted, and the server's certificate must come from the configured

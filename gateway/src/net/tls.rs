@@ -237,7 +237,7 @@ pub(crate) fn outgoing(
 ) -> Result<Option<(TlsConnector, ServerName<'static>)>, TlsError> {
     let authorities = match mode {
         UpstreamTls::Disable => return Ok(None),
-        UpstreamTls::Require => None,
+        UpstreamTls::Allow | UpstreamTls::Prefer | UpstreamTls::Require => None,
         UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => ca,
     };
     let name = server_name(host)?;

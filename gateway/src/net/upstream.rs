@@ -22,6 +22,7 @@ pub(crate) struct Target {
     /// The kind of server, for messages.
     server: &'static str,
     place: Location,
+    mode: UpstreamTls,
     tls: Option<(TlsConnector, ServerName<'static>)>,
 }
 
@@ -164,6 +165,7 @@ impl Target {
         Ok(Target {
             server,
             place,
+            mode: tls,
             tls: tls::outgoing(tls, host, ca)?,
         })
     }
@@ -188,6 +190,10 @@ impl Target {
     /// Returns the server's address, for messages.
     pub(crate) fn address(&self) -> String {
         self.place.to_string()
+    }
+
+    pub(crate) fn tls_mode(&self) -> UpstreamTls {
+        self.mode
     }
 
     /// Whether connections are encrypted.

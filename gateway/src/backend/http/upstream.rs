@@ -25,7 +25,7 @@ impl Target {
     pub(super) fn new(config: &HttpConfig) -> Result<Target, TlsError> {
         let scheme = match config.tls {
             UpstreamTls::Disable => "http",
-            UpstreamTls::Require | UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => "https",
+            _ => "https",
         };
         let (host, ca) = (&config.host, config.ca.as_deref());
         let place = Location::Tcp(host.clone(), config.port);

@@ -328,8 +328,10 @@ async fn admin_connection_uses_the_tls_mode_of_its_url() {
     let url = bed.server.url("encrypted", &bed.database);
     let verify = |file: &Path| format!("?sslmode=verify-full&sslrootcert={}", file.display());
     for (query, works) in [
-        (String::new(), false),
-        ("?sslmode=prefer".into(), false),
+        (String::new(), true),
+        ("?sslmode=disable".into(), false),
+        ("?sslmode=allow".into(), true),
+        ("?sslmode=prefer".into(), true),
         ("?sslmode=require".into(), true),
         (verify(&files.certificate), true),
         (verify(&others.certificate), false),
@@ -344,7 +346,8 @@ async fn admin_connection_uses_the_tls_mode_of_its_url() {
     for (query, works) in [
         ("?sslmode=require&channel_binding=require", true),
         ("?sslmode=require", true),
-        ("?channel_binding=require", false),
+        ("?channel_binding=require", true),
+        ("?sslmode=disable&channel_binding=require", false),
     ] {
         let done = install(&config, Some(&format!("{url}{query}"))).await;
         assert_eq!(done.is_ok(), works, "{query}: {done:?}");

@@ -165,6 +165,8 @@ async fn channel_binding_needs_the_servers_certificate() {
         (Some(&own), UpstreamTls::Disable, true, true, false),
         (Some(&own), UpstreamTls::Require, true, false, false),
         (Some(&same), UpstreamTls::VerifyFull, true, true, true),
+        (Some(&own), UpstreamTls::Prefer, true, true, false),
+        (None, UpstreamTls::Prefer, true, true, false),
         (None, UpstreamTls::Disable, true, true, false),
         (None, UpstreamTls::Require, true, true, false),
     ] {

@@ -31,6 +31,57 @@ async fn required_tls_refuses_clients_without_it() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn optional_tls_encrypts_the_same_sessions_as_libpq() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = certificate(dir.path());
+    let server = start_server_with(|options| {
+        options.settings.push("ssl = on".into());
+        for (name, file) in [
+            ("server.crt", &files.certificate),
+            ("server.key", &files.key),
+        ] {
+            options.files.push((name, fs::read(file).unwrap()));
+        }
+        options
+            .access
+            .push("hostssl all only_plain,fence_gateway all reject".into());
+        options
+            .access
+            .push("hostnossl all only_tls all reject".into());
+    });
+    let with_tls = Bed::on(Arc::new(server)).await;
+    let roles = "create role only_plain login; create role only_tls login";
+    with_tls.admin().await.batch_execute(roles).await.unwrap();
+    let without_tls = Bed::new().await;
+    let is_encrypted = |url: String| {
+        let psql = lockd_servers::postgres::programs().unwrap().join("psql");
+        let sql = "select ssl from pg_stat_ssl where pid = pg_backend_pid()";
+        let output = Command::new(psql)
+            .args([&url, "-XAtc", sql])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{url}: {output:?}");
+        output.stdout == b"t\n"
+    };
+    for (name, mode) in [
+        ("allow", UpstreamTls::Allow),
+        ("prefer", UpstreamTls::Prefer),
+    ] {
+        for (bed, user) in [
+            (&with_tls, "app"),
+            (&with_tls, "only_plain"),
+            (&with_tls, "only_tls"),
+            (&without_tls, "app"),
+        ] {
+            let gateway = bed.gateway_with(|config| postgres(config).tls = mode).await;
+            let direct = format!("{}?sslmode={name}", bed.server.url(user, &bed.database));
+            let relayed = bed.url(user, gateway.address);
+            assert_eq!(is_encrypted(relayed), is_encrypted(direct), "{name} {user}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn clients_cannot_log_in_as_the_gateway() {
     let bed = Bed::new().await;

@@ -442,6 +442,16 @@ async fn both_legs_may_be_encrypted() {
         "yes",
     ];
     let bed = RedisBed::with(&settings).await;
+    let other = tempfile::tempdir().unwrap();
+    let other = crate::common::certificate(other.path());
+    for (trusted, works) in [(&files, true), (&other, false)] {
+        let mut redis = bed.redis();
+        (redis.port, redis.tls) = (port, UpstreamTls::Require);
+        (redis.ca, redis.identity) = (Some(trusted.certificate.clone()), Some(files.clone()));
+        let admin = crate::common::redis::ROOT.map(|url| url.replace("redis:", "rediss:"));
+        let done = gateway::backend::redis::install::install(&redis, admin.as_deref()).await;
+        assert_eq!(done.is_ok(), works, "{done:?}");
+    }
     for (mode, trusted) in [
         (UpstreamTls::Require, None),
         (UpstreamTls::VerifyCa, Some(&files.certificate)),

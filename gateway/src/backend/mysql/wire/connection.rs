@@ -35,7 +35,7 @@ const ANY_NAME: &str = "NotValidForName";
 pub(crate) fn login(config: &MysqlConfig) -> OptsBuilder {
     let tls = match config.tls {
         UpstreamTls::Disable => None,
-        UpstreamTls::Require => Some(
+        UpstreamTls::Allow | UpstreamTls::Prefer | UpstreamTls::Require => Some(
             SslOpts::default()
                 .with_danger_accept_invalid_certs(true)
                 .with_danger_skip_domain_validation(true),

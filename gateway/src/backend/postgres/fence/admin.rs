@@ -472,8 +472,19 @@ pub(crate) async fn log_in(
     if config.get_channel_binding() == ChannelBinding::Prefer {
         config.channel_binding(ChannelBinding::Disable);
     }
-    let connecting = config.connect_raw(Bounded::new(stream), AsItIs);
-    let (client, connection) = connecting.await.map_err(|error| server_error(&error))?;
+    let was_encrypted = upstream::is_encrypted(&stream);
+    let mut login = config.connect_raw(Bounded::new(stream), AsItIs).await;
+    if login.is_err()
+        && let Some(stream) = upstream::redial(target, was_encrypted).await
+    {
+        // Of two failures, a missing line in `pg_hba.conf` is the less telling one.
+        let no_line = tokio_postgres::error::SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
+        match config.connect_raw(Bounded::new(stream), AsItIs).await {
+            Err(error) if error.code() == Some(&no_line) => {}
+            second => login = second,
+        }
+    }
+    let (client, connection) = login.map_err(|error| server_error(&error))?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
             let error = server_error(&error);

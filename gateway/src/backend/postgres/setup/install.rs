@@ -88,7 +88,7 @@ async fn log_in_by_url(config: &PostgresConfig, url: &str) -> Result<Client, Ins
     } = PostgresUrl::parse(url).map_err(InstallError::Url)?;
     let mut encrypted = config.clone();
     // Use at least the TLS mode that the URL asks for, because a password may be sent.
-    encrypted.tls = config.tls.max(tls.unwrap_or_default());
+    encrypted.tls = config.tls.max(tls.unwrap_or(UpstreamTls::Prefer));
     encrypted.ca = ca.or(encrypted.ca);
     encrypted.identity = identity.or(encrypted.identity);
     if encrypted.tls >= UpstreamTls::VerifyCa && encrypted.ca.is_none() {

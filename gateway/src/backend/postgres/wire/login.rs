@@ -38,12 +38,14 @@ pub(crate) enum LoginError {
     Violation(String),
 }
 
-/// Relays the login messages until the server sends ReadyForQuery.
+/// Relays the login messages until the server sends ReadyForQuery. `from_server` contains the
+/// bytes that were already read from the server.
 pub(crate) async fn relay(
     client: &mut Stream,
     server: &mut Stream,
+    mut from_server: Vec<u8>,
 ) -> Result<LoggedIn, LoginError> {
-    let (mut from_client, mut from_server) = (Vec::new(), Vec::new());
+    let mut from_client = Vec::new();
     let mut login = Login::default();
     loop {
         if login.take_from_server(&mut from_server, client).await? {

@@ -1,12 +1,13 @@
 //! Connections to the PostgreSQL server or a pooler, which have to be asked for TLS.
 
+use std::io;
 use std::path::Path;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::config::PostgresConfig;
+use crate::config::{PostgresConfig, UpstreamTls};
 use crate::net::stream::Stream;
-use crate::net::tls::TlsError;
+use crate::net::tls::{TlsError, server_name};
 use crate::net::upstream::{DialError, Target};
 use crate::net::wire::Location;
 
@@ -20,8 +21,7 @@ pub(crate) fn server(config: &PostgresConfig) -> Result<Target, TlsError> {
 
 fn anonymous(config: &PostgresConfig) -> Result<Target, TlsError> {
     let (host, ca) = (&config.host, config.ca.as_deref());
-    let target = Target::new("PostgreSQL", place(host, config.port), host, config.tls, ca)?;
-    Ok(target.at(config.address))
+    Ok(target(host, config.port, config.tls, ca)?.at(config.address))
 }
 
 /// Returns the address and TLS settings for client sessions: the pooler's if there is one, or else
@@ -31,24 +31,93 @@ pub(crate) fn for_clients(config: &PostgresConfig) -> Result<Target, TlsError> {
         return anonymous(config);
     };
     let (host, ca) = (&pooler.host, pooler.ca.as_deref());
-    Target::new("PostgreSQL", place(host, pooler.port), host, pooler.tls, ca)
+    target(host, pooler.port, pooler.tls, ca)
 }
 
-/// Connects, and negotiates TLS if it is configured.
+fn target(host: &str, port: u16, tls: UpstreamTls, ca: Option<&Path>) -> Result<Target, TlsError> {
+    // As in libpq, the TLS mode does not apply to a Unix socket.
+    let is_plain = host.starts_with('/') || (is_optional(tls) && server_name(host).is_err());
+    let tls = if is_plain { UpstreamTls::Disable } else { tls };
+    Target::new("PostgreSQL", place(host, port), host, tls, ca)
+}
+
+fn is_optional(tls: UpstreamTls) -> bool {
+    matches!(tls, UpstreamTls::Allow | UpstreamTls::Prefer)
+}
+
+/// Connects in the way that the TLS mode tries first.
 pub(crate) async fn dial(target: &Target) -> Result<Stream, DialError> {
+    let mode = target.tls_mode();
+    match connect(target, mode >= UpstreamTls::Prefer).await {
+        Err(DialError::Connect { .. } | DialError::NoTls(_)) if mode == UpstreamTls::Prefer => {
+            connect(target, false).await
+        }
+        dialled => dialled,
+    }
+}
+
+/// Connects for a client's session. Avoids optional TLS if the client is encrypted, because the
+/// client would bind its login to the gateway's certificate, and the server would refuse that.
+pub(crate) async fn dial_for(target: &Target, client: &Stream) -> Result<Stream, DialError> {
+    match client {
+        Stream::Client(_) if is_optional(target.tls_mode()) => connect(target, false).await,
+        _ => dial(target).await,
+    }
+}
+
+/// Connects again after a refused login, with TLS if that login had none and the other way round.
+/// Returns `None` if the TLS mode or the server leaves no such choice.
+pub(crate) async fn redial(target: &Target, was_encrypted: bool) -> Option<Stream> {
+    if !is_optional(target.tls_mode()) {
+        return None;
+    }
+    let stream = connect(target, !was_encrypted).await.ok()?;
+    (is_encrypted(&stream) != was_encrypted).then_some(stream)
+}
+
+pub(crate) fn is_encrypted(server: &Stream) -> bool {
+    matches!(server, Stream::Server(_))
+}
+
+/// Sends a client's start-up packet, and returns the bytes that were read of the answer. Replaces
+/// the connection by [`redial`] if the server refuses it at once, as `pg_hba.conf` may.
+pub(crate) async fn start_login(
+    target: &Target,
+    server: &mut Stream,
+    packet: &[u8],
+) -> io::Result<Vec<u8>> {
+    server.write_all(packet).await?;
+    server.flush().await?;
+    if !is_optional(target.tls_mode()) {
+        return Ok(Vec::new());
+    }
+    let kind = server.read_u8().await?;
+    if kind == b'E'
+        && let Some(other) = redial(target, is_encrypted(server)).await
+    {
+        *server = other;
+        server.write_all(packet).await?;
+        return server.flush().await.map(|()| Vec::new());
+    }
+    Ok(vec![kind])
+}
+
+async fn connect(target: &Target, asks_for_tls: bool) -> Result<Stream, DialError> {
     let failed = |source| target.failed(source);
     let dialling = async {
         let (mut stream, _) = target.connect().await.map_err(failed)?;
-        if target.wants_tls() {
-            let mut request = [0, 0, 0, 8, 0, 0, 0, 0];
-            request[4..].copy_from_slice(&SSL_REQUEST.to_be_bytes());
-            stream.write_all(&request).await.map_err(failed)?;
-            // Read exactly one byte: plaintext after it must not be treated as TLS data.
-            if stream.read_u8().await.map_err(failed)? != b'S' {
-                return Err(DialError::NoTls(target.address()));
-            }
+        if !asks_for_tls {
+            return Ok(Stream::Plain(stream));
         }
-        target.encrypt(stream).await.map_err(failed)
+        let mut request = [0, 0, 0, 8, 0, 0, 0, 0];
+        request[4..].copy_from_slice(&SSL_REQUEST.to_be_bytes());
+        stream.write_all(&request).await.map_err(failed)?;
+        // Read exactly one byte: plaintext after it must not be treated as TLS data.
+        match stream.read_u8().await.map_err(failed)? {
+            b'S' => target.encrypt(stream).await.map_err(failed),
+            b'N' if is_optional(target.tls_mode()) => Ok(Stream::Plain(stream)),
+            _ => Err(DialError::NoTls(target.address())),
+        }
     };
     target.in_time(dialling).await?
 }

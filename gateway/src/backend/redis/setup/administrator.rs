@@ -15,7 +15,7 @@ pub(crate) async fn log_in(
     let mut encrypted = config.clone();
     if url.starts_with("rediss://") {
         // Never send a password in the clear if the URL asks for TLS.
-        encrypted.tls = config.tls.max(UpstreamTls::Require);
+        encrypted.tls = config.tls.max(rediss_mode(config.ca.is_some()));
     }
     let target = &link::target(&encrypted)?;
     let (user, password) = login(url).ok_or_else(|| {
@@ -33,6 +33,16 @@ pub(crate) async fn log_in(
         }
         linked => Ok(linked?),
     }
+}
+
+/// Returns the TLS mode of a `rediss://` URL. `redis-cli` verifies the server's authority, but not
+/// its name.
+fn rediss_mode(has_authorities: bool) -> UpstreamTls {
+    if has_authorities {
+        return UpstreamTls::VerifyCa;
+    }
+    tracing::warn!("rediss:// cannot verify the server without its authorities: set redis.ca");
+    UpstreamTls::Require
 }
 
 /// Returns the user and the still encoded password of a URL.

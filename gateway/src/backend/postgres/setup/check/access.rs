@@ -40,7 +40,7 @@ impl Checked {
         self.sees_access = !lines.is_empty();
         // Ignore the lines for the gateway's own role, because no client can log in as that role.
         lines.retain(|line| line.users != [config.user.as_str()]);
-        let encrypted = config.tls != UpstreamTls::Disable;
+        let encrypted = config.tls >= UpstreamTls::Prefer;
         for line in effective(&lines, encrypted) {
             if WITHOUT_PROOF.contains(&line.method.as_str()) {
                 let (number, users) = (line.number, line.users.join(", "));

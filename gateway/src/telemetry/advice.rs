@@ -1,0 +1,125 @@
+//! Notes on settings that are valid, but probably do not do what their author meant.
+
+use std::collections::BTreeSet;
+
+use crate::config::{Config, Upstream, UpstreamTls};
+use crate::rules::Guard;
+use crate::telemetry::findings::Finding;
+
+/// Returns the notes on a configuration, for `install`, `check` and the start of a gateway.
+pub(crate) fn findings(config: &Config) -> Vec<Finding> {
+    let locks = rule_locks(&config.upstream);
+    let starred = locks.iter().filter(|lock| lock.contains('*'));
+    let stars = starred.map(|lock| literal_star(lock));
+    let tls = [unused_authorities(&config.upstream), plain_sessions(config)];
+    stars.chain(tls.into_iter().flatten()).collect()
+}
+
+/// Returns the distinct locks of the guard rules, as they are written.
+fn rule_locks(upstream: &Upstream) -> BTreeSet<String> {
+    match upstream {
+        Upstream::Postgres(it) => it.guards.iter().map(|rule| rule.lock.to_string()).collect(),
+        Upstream::Mysql(it) => it.guards.iter().map(|rule| rule.lock.to_string()).collect(),
+        Upstream::Redis(it) => it.guards.iter().map(|it| Guard::from(it).locks).collect(),
+        Upstream::Http(it) => it.rules.in_words().map(|(_, lock)| lock).collect(),
+        Upstream::Store(it) => it
+            .rules
+            .in_words()
+            .into_iter()
+            .map(|(_, lock)| lock)
+            .collect(),
+    }
+}
+
+fn literal_star(lock: &str) -> Finding {
+    let prefix = lock.split(['*', '{']).next().unwrap_or_default();
+    Finding::note(
+        format!(
+            "in lock = {lock:?}, `*` is no wildcard: a writer needs a lock with `*` in its name"
+        ),
+        Some(format!(
+            "for all locks that begin with {prefix:?}, write lock = \"{prefix}%\""
+        )),
+    )
+}
+
+/// The servers' own clients verify a server as soon as they are given its authorities.
+fn unused_authorities(upstream: &Upstream) -> Option<Finding> {
+    let (tls, ca) = match upstream {
+        Upstream::Postgres(it) => (it.tls, &it.ca),
+        Upstream::Mysql(it) => (it.tls, &it.ca),
+        Upstream::Redis(it) => (it.tls, &it.ca),
+        Upstream::Http(_) | Upstream::Store(_) => return None,
+    };
+    (ca.is_some() && tls < UpstreamTls::VerifyCa).then(|| {
+        Finding::note(
+            "the server's authorities are configured, but its certificate is not verified",
+            Some("set tls = \"verify-ca\" or \"verify-full\"".to_owned()),
+        )
+    })
+}
+
+fn plain_sessions(config: &Config) -> Option<Finding> {
+    let Upstream::Postgres(postgres) = &config.upstream else {
+        return None;
+    };
+    let prefers_tls = postgres.tls == UpstreamTls::Prefer && postgres.pooler.is_none();
+    (prefers_tls && config.tls.is_some()).then(|| {
+        Finding::note(
+            "despite sslmode=prefer, the sessions of clients that use TLS reach the server \
+             unencrypted, because encryption on both sides breaks SCRAM's channel binding",
+            Some(
+                "use sslmode=require, with the server's certificate and key in [tls] or with \
+                 channel_binding=disable in the clients"
+                    .to_owned(),
+            ),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    const POSTGRES: &str = "[postgres]\nurl = 'postgres://u@h/d?sslmode=prefer'\n";
+
+    fn remedies(server: &str, resource: &str, lock: &str) -> String {
+        let text = format!(
+            "listen = '127.0.0.1:1'\n{server}\n[[guard]]\n{resource}\nlock = '{lock}'\n\
+             [cell]\nclient_config = 'client.toml'"
+        );
+        let config = Config::parse(Path::new("/gateway.toml"), &text).unwrap();
+        findings(&config)
+            .into_iter()
+            .filter_map(|it| it.remedy)
+            .collect()
+    }
+
+    #[test]
+    fn star_in_a_lock_is_pointed_out() {
+        let redis = "[redis]\nhost = 'h'\nuser = 'u'\npassword = 'p'\n\
+                     [[redis.app]]\nname = 'app'\npassword = 'q'";
+        for (server, resource) in [
+            (POSTGRES, "table = 'public.orders'"),
+            ("[mysql]\nurl = 'mysql://u@h/d'", "table = 'orders'"),
+            (redis, "keys = 'orders:*'"),
+            (
+                "[http]\nurl = 'http://h'\nlock = 'gateway'\nsettle = '1s'",
+                "path = '/orders'",
+            ),
+        ] {
+            assert!(remedies(server, resource, "orders/*").contains("\"orders/%\""));
+            assert_eq!(remedies(server, resource, "orders/all"), "");
+        }
+    }
+
+    #[test]
+    fn weaker_encryption_than_expected_is_pointed_out() {
+        let with = |more| remedies(&format!("{POSTGRES}{more}"), "table = 'public.t'", "a");
+        assert!(with("[tls]\ncertificate = 'c'\nkey = 'k'").contains("sslmode=require"));
+        assert!(with("tls = 'require'\nca = 'ca.pem'").contains("verify-ca"));
+        assert_eq!(with("tls = 'verify-ca'\nca = 'ca.pem'"), "");
+    }
+}
