@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::report::print_findings;
+use super::report::{fenced_by, print_findings};
 use super::{Failure, admin_url, nothing_to_install, runtime};
 use crate::backend::mysql;
 use crate::backend::postgres;
@@ -27,8 +27,8 @@ pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), F
             match config.policy {
                 Policy::Require => print_installed(&config.guards),
                 Policy::Observe => println!(
-                    "installed; the fence only OBSERVES {} guard rules, and refuses nothing",
-                    config.guards.len()
+                    "installed; the fence only OBSERVES {}, and refuses nothing",
+                    fenced_by(config.guards.len())
                 ),
             }
         }
@@ -42,7 +42,7 @@ pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), F
         Upstream::Redis(config) => {
             let left_to_do = runtime()?.block_on(redis::install::install(&config, admin))?;
             print_findings(&left_to_do);
-            println!("installed; {} guard rules hold", config.guards.len());
+            print_rules_hold(config.guards.len());
         }
         Upstream::Store(_) | Upstream::Http(_) => return Err(nothing_to_install(file)),
     }
@@ -52,11 +52,17 @@ pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), F
 /// Prints the final status of an installation. A guard rule with a pattern may cover any number of
 /// tables.
 fn print_installed(rules: &[TableRule]) {
-    if rules.iter().any(TableRule::has_schema_pattern) {
-        println!("installed; {} guard rules hold", rules.len());
-    } else {
-        println!("installed; {} tables are under guard", rules.len());
+    match rules.len() {
+        0 => println!("installed; {} are fenced", fenced_by(0)),
+        count if rules.iter().any(TableRule::has_schema_pattern) => print_rules_hold(count),
+        1 => println!("installed; 1 table is under guard"),
+        count => println!("installed; {count} tables are under guard"),
     }
+}
+
+fn print_rules_hold(count: usize) {
+    let hold = if count == 1 { "holds" } else { "hold" };
+    println!("installed; {} {hold}", fenced_by(count));
 }
 
 pub(super) fn into_postgres(

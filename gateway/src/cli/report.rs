@@ -35,10 +35,11 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
         .filter(|finding| finding.severity == Severity::Problem);
     match problems.count() {
         0 => {
+            let fenced = fenced_by(rules);
             match policy {
-                Policy::Require => println!("the fence holds for {rules} guard rules"),
+                Policy::Require => println!("the fence holds for {fenced}"),
                 Policy::Observe => println!(
-                    "the fence only OBSERVES {rules} guard rules, and refuses nothing \
+                    "the fence only OBSERVES {fenced}, and refuses nothing \
                      (policy = \"observe\")"
                 ),
             }
@@ -56,6 +57,15 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
                 message,
             })
         }
+    }
+}
+
+/// Describes the extent of a fence with this number of guard rules.
+pub(super) fn fenced_by(rules: usize) -> String {
+    match rules {
+        0 => "transactions with a ticket".to_owned(),
+        1 => "1 guard rule".to_owned(),
+        _ => format!("{rules} guard rules"),
     }
 }
 
@@ -96,7 +106,8 @@ pub(super) fn settle(file: &Path, lock: Option<String>) -> Result<(), Failure> {
     };
     match ask_http(file, &server, &Question::Settle(lock))? {
         Reply::Settled(ended) => {
-            println!("settled {ended} writes with an unknown outcome");
+            let writes = if ended == 1 { "write" } else { "writes" };
+            println!("settled {ended} {writes} with an unknown outcome");
             Ok(())
         }
         other => Err(unexpected(other)),

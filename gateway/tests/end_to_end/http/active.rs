@@ -246,7 +246,7 @@ async fn commands_report_assumptions_and_errors() {
     for part in [
         "compares no tokens",
         "you vouch that no write takes effect 1s",
-        "1 guard rules",
+        "1 guard rule\n",
     ] {
         assert!(text.contains(part), "{part} is not in {text}");
     }
