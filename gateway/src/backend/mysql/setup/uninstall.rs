@@ -43,6 +43,7 @@ pub fn sql(config: &MysqlConfig) -> String {
     sql
 }
 
+const TRY_RIGHTS: &str = "drop table if exists fence.no_such_table";
 const DROP_SCHEMA: &str = "drop database if exists fence";
 const DROP_OWNER: &str = "drop user if exists fence_owner@localhost";
 
@@ -61,6 +62,8 @@ pub async fn uninstall(
     let config = &Administrator::locate(config, admin_url).await?;
     let mut admin = Administrator::connect(config, admin_url).await?;
     admin.take_turn().await?;
+    // An application's account may be able to drop its tables' triggers, and nothing else.
+    admin.change("the schema fence", TRY_RIGHTS).await?;
     let triggers: Vec<(String, String)> = admin.rows(TRIGGERS, ()).await?;
     for (schema, name) in triggers {
         let table = format!("the table of the trigger {schema}.{name}");
