@@ -3,7 +3,7 @@
 use mysql_async::consts::StatusFlags;
 use mysql_async::prelude::Queryable;
 
-use crate::common::mysql::{MysqlBed, code, is_mysql, refused, run, run_all};
+use crate::common::mysql::{MysqlBed, code, refused, run, run_all};
 use crate::common::mysql_raw::{RawMysql, query};
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
@@ -372,17 +372,14 @@ async fn a_blocked_release_ends_no_session_and_lets_no_write_pass() {
     let gateway = bed.gateway().await;
     let (mut app, mut admin) = (bed.app(&gateway).await, bed.admin().await);
     run_all(&mut app, &["begin", &present(&bed, &[("orders/1", 5)])]).await;
-    let block = match is_mysql() {
-        true => "lock tables stock write",
-        false => "select * from fence.session for update",
-    };
+    let block = "select * from fence.session for update";
     run_all(&mut admin, &[MANUAL, block]).await;
     run_all(&mut app, &["commit", "select 1"]).await;
     assert_eq!(code(&mut app, WRITE).await, "FN002");
     app.reset().await.unwrap();
     assert_eq!(code(&mut app, WRITE).await, "FN002");
     run_all(&mut app, &["update free set n = 1"]).await;
-    run_all(&mut admin, &["rollback", "unlock tables"]).await;
+    run_all(&mut admin, &["rollback"]).await;
     assert_eq!(code(&mut app, WRITE).await, "FN002");
 }
 

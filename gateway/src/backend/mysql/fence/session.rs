@@ -350,7 +350,7 @@ impl Session {
         self.writer.thread = match &identity {
             Ok(identity) => Ok(identity.thread),
             Err(Unwelcome::Refusal(refusal)) => Err(refusal.clone()),
-            Err(_) => Err(messages::OF_SUPERUSER),
+            Err(_) => Err(Refusal::SUPERUSER),
         };
         identity.map(drop)
     }

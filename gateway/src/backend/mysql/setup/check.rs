@@ -401,6 +401,23 @@ impl Checked {
     async fn key_columns(&mut self, rule: &TableRule) -> Outcome<()> {
         for column in guard::columns(&rule.lock) {
             let parameters = (&rule.schema, &rule.table, column);
+            let mut described = None;
+            if self.version >= VERSION_DESCRIBING {
+                described = self
+                    .rows("call fence.look_at_column(?, ?, ?)", parameters)
+                    .await?
+                    .pop();
+            }
+            if let Some(row) = &described {
+                let (data_type, collation): (String, Option<String>) =
+                    (field(row, 0)?, field(row, 1)?);
+                let note = guard::loose_collation(rule, column, &data_type, collation.as_deref());
+                self.findings.extend(note);
+                // Earlier versions of the fence do not say whether the type can name a lock.
+                if field(row, 2).unwrap_or(false) {
+                    continue;
+                }
+            }
             match self
                 .rows("call fence.check_column(?, ?, ?)", parameters)
                 .await
@@ -412,18 +429,6 @@ impl Checked {
                     );
                 }
                 checked => drop(checked?),
-            }
-            if self.version < VERSION_DESCRIBING {
-                continue;
-            }
-            for row in &self
-                .rows("call fence.look_at_column(?, ?, ?)", parameters)
-                .await?
-            {
-                let (data_type, collation): (String, Option<String>) =
-                    (field(row, 0)?, field(row, 1)?);
-                let note = guard::loose_collation(rule, column, &data_type, collation.as_deref());
-                self.findings.extend(note);
             }
         }
         Ok(())

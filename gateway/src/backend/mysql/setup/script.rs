@@ -12,6 +12,10 @@ pub(crate) const VERSION: u32 = 6;
 pub(crate) const KEY_TYPES: &str = "^((tiny|small|medium|big)?int|decimal|uuid|(var)?char|\
     (tiny|medium|long)?text)([(][0-9,]+[)])?( unsigned)?$";
 
+/// The type of a name that is looked up in the catalog. For one in another character set, MariaDB
+/// lists all tables of the server.
+const CATALOG_NAME: &str = "varchar(64) /*M! character set utf8mb3 collate utf8mb3_bin */";
+
 /// The comment of the table `fence.floor`, up to the number of the version.
 pub(crate) const VERSION_PREFIX: &str = "lockd fence, version ";
 
@@ -56,6 +60,7 @@ pub(crate) fn fence(config: &MysqlConfig) -> String {
     let fence = FENCE
         .concat()
         .replace("{version}", &format!("{VERSION_PREFIX}{VERSION}"))
+        .replace("{catalog_name}", CATALOG_NAME)
         .replace("{key_types}", KEY_TYPES);
     for_both_servers(&fence) + &account
 }

@@ -95,7 +95,7 @@ end
 -- Describes a table or view, in one row and one more for each trigger of the fence. MariaDB opens
 -- all tables of the server unless a WHERE clause names one; a join's ON clause does not count.
 create or replace definer = fence_owner@localhost procedure fence.look_at_table(
-    in_schema varchar(64), in_table varchar(64))
+    in_schema {catalog_name}, in_table {catalog_name})
   reads sql data sql security definer
 begin
   declare v_engine, v_type varchar(64);
@@ -122,12 +122,13 @@ begin
 end
 //
 
--- Returns the type and the collation of a column.
+-- Returns the type and the collation of a column, and whether fence.check_column accepts it.
 create or replace definer = fence_owner@localhost procedure fence.look_at_column(
-    in_schema varchar(64), in_table varchar(64), in_column varchar(64))
+    in_schema {catalog_name}, in_table {catalog_name}, in_column varchar(64))
   reads sql data sql security definer
 begin
-  select c.data_type, c.collation_name from information_schema.columns c
+  select c.data_type, c.collation_name, c.column_type regexp '{key_types}'
+    from information_schema.columns c
    where c.table_schema = in_schema and c.table_name = in_table and c.column_name = in_column;
 end
 //
@@ -216,7 +217,7 @@ end
 
 -- Describes a table's foreign keys as fence.look_at_cascades does, but may include any of them.
 create or replace definer = fence_owner@localhost procedure fence.look_at_keys(
-    in_schema varchar(64), in_table varchar(64))
+    in_schema {catalog_name}, in_table {catalog_name})
   reads sql data sql security definer
 begin
   /*M! select k.constraint_name, k.referenced_table_schema, k.referenced_table_name,
@@ -232,7 +233,7 @@ end
 -- Checks that a column can be part of a row's lock name: each value must have one text form,
 -- whatever the settings are, or the lock name would be ambiguous.
 create or replace definer = fence_owner@localhost procedure fence.check_column(
-    in_schema varchar(64), in_table varchar(64), in_column varchar(64))
+    in_schema {catalog_name}, in_table {catalog_name}, in_column varchar(64))
   reads sql data sql security definer
 begin
   declare found, told varchar(300);

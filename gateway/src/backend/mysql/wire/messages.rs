@@ -71,11 +71,6 @@ pub(crate) const AFTER_WRITE: Refusal = Refusal::Misplaced(
      earlier ones too",
 );
 
-pub(crate) const OF_SUPERUSER: Refusal = Refusal::Misplaced(
-    "this account could switch the fence off; use one with rights on single databases, or set \
-     `allow_superusers = true` in the gateway's configuration",
-);
-
 /// Encodes a refusal of the fence as an error packet.
 pub(crate) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
     let hint = match refusal {
