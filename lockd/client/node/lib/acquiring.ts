@@ -8,6 +8,7 @@ import { unlessKept } from './kept.js';
 import { Lock } from './lock.js';
 import { checkCount, checkFlag, checkOptions } from './options.js';
 import type { Wants } from './wants.js';
+import { retake } from './wrapped/retaking.js';
 
 export interface AcquireOptions extends Options {
   /** Gives the wait up, and with it the place in the queue. */
@@ -49,6 +50,10 @@ export async function acquire(
   options: AcquireOptions,
 ): Promise<Lock> {
   const { signal } = options;
+  const again = signal?.aborted || options.owner !== undefined ? undefined : retake(origin, wants);
+  if (again !== undefined) {
+    return new Lock(again);
+  }
   const waiting = cancelling(signal, acquisition, () => acquisition.acquire(options));
   const outcome = await unlessKept(waiting, acquisition, { origin, wants, options });
   if (signal?.aborted) {

@@ -8,7 +8,7 @@ import { checked, DefiniteError, InvalidArgument } from './errors.js';
 import { close, closeAtExit } from './exit.js';
 import type { Origin } from './grant.js';
 import type { Lock } from './lock.js';
-import { type Locked, locked, unlessGenerator } from './locked.js';
+import { type Locked, locked } from './locked.js';
 import { nestingOf } from './nesting.js';
 import { checkCount, checkOptions } from './options.js';
 import { allOf, anyOf, permitOf } from './wants.js';
@@ -103,7 +103,7 @@ export class Client {
     return await acquire(this.#origin, acquisition, wants, options);
   }
 
-  /** Locks as long as `work` runs, and returns what it returns. */
+  /** Locks as long as `work` runs, and returns its result. Wrapped pools fence the work. */
   async withLock<T>(
     name: string,
     options: LockOptions,
@@ -114,7 +114,7 @@ export class Client {
     }
     const lock = await this.lock(name, options);
     try {
-      const result = await unlessGenerator(work(lock));
+      const result = await lock.lend(() => work(lock));
       await lock.endBlock();
       return result;
     } catch (error) {

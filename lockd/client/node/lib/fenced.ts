@@ -1,5 +1,6 @@
 /** Decides whether a call of `fenced` joins an open transaction or begins its own. */
 
+import { underLock } from './context.js';
 import type { TransactionOptions } from './drivers/driver.js';
 import { driverOf } from './drivers/index.js';
 import { connectionBelow } from './drivers/orm.js';
@@ -46,7 +47,7 @@ export async function fenced<T>(
   const { driver, outer } = place;
   if (outer !== undefined) {
     checkOptions('a nested `fenced`', options, []);
-    return await outer.scope.join(grant, () => work(outer.connection));
+    return await underLock(grant, () => outer.scope.join(grant, () => work(outer.connection)));
   }
   if (busy.has(driver.source)) {
     throw new InvalidArgument(
@@ -58,7 +59,7 @@ export async function fenced<T>(
     busy.add(driver.source);
   }
   try {
-    return await new Scope(grant.name, place, work).run(grant, options);
+    return await underLock(grant, () => new Scope(grant.name, place, work).run(grant, options));
   } finally {
     busy.delete(driver.source);
   }

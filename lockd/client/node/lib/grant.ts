@@ -3,6 +3,7 @@
 import { Failure, type Held, type Nesting, type Session } from './binding.js';
 import { checked, LockdError, LockLost, type Outcome } from './errors.js';
 import type { Frame } from './nesting.js';
+import { isRefusal, mayBeFencing } from './refusals.js';
 import type { Wants } from './wants.js';
 
 /** How long the cell may take to say whether a lock is still held, after a database error. */
@@ -22,13 +23,26 @@ export interface Origin {
   kept: Set<Grant>;
 }
 
+/** A transaction of a wrapped pool, which keeps its locks held until it ends. */
+export interface Keeper {
+  keep(grant: Grant): void;
+  mayCommit(): boolean;
+  idleMs(): number;
+}
+
 export class Grant {
   readonly held: Held;
   readonly name: string;
   readonly tokens: ReadonlyMap<string, bigint>;
   /** The tickets that permit writes. No gateway could verify those of a test cell. */
   readonly tickets: string[];
+  /** Whether all of the locks are shared. */
+  readonly isShared: boolean;
   isReleased = false;
+  /** Whether a newer grant has the duty to release `held`. */
+  isTakenAgain = false;
+  /** The number of transactions of wrapped pools that have presented the tickets. */
+  transactions = 0;
   waitsForRelease = true;
   /** The last error that told the program of the lock's loss. */
   told: LockLost | undefined;
@@ -38,6 +52,7 @@ export class Grant {
   readonly wants: Wants;
   /** The blocks whose open transactions carry the tickets. */
   readonly pins = new Set<Frame>();
+  readonly keepers = new Set<Keeper>();
   /** Called once, when the program releases the lock. */
   readonly onRelease = new Set<() => void>();
 
@@ -47,10 +62,20 @@ export class Grant {
     this.wants = wants;
     this.tokens = new Map(held.locks.map((lock) => [lock.name, lock.token]));
     this.name = held.locks[0]?.name ?? '';
-    this.tickets = origin.isTestCell ? [] : writable(held.ticket.split(' '));
+    const all = held.ticket.split(' ');
+    const exclusive = all.filter((ticket) => modeOf(ticket) !== SHARED);
+    this.isShared = exclusive.length === 0;
+    // A gateway refuses a set that has a shared ticket. If all are shared, its refusal says so.
+    this.tickets = origin.isTestCell ? [] : this.isShared ? all : exclusive;
   }
 
-  check(outcome = this.outcome): void {
+  /** Returns the outcome for an error, which must allow for transactions that are still open. */
+  outcomeSoFar(): Outcome {
+    const mayCommit = [...this.keepers].some((it) => it.mayCommit());
+    return this.outcome === 'rolled-back' && mayCommit ? 'unknown' : this.outcome;
+  }
+
+  check(outcome = this.outcomeSoFar()): void {
     const reason = this.held.loss() ?? (this.isReleased ? 'it was released' : null);
     if (reason !== null) {
       throw this.lost(reason, { outcome });
@@ -59,7 +84,7 @@ export class Grant {
 
   lost(reason: string, options: ErrorOptions & { outcome?: Outcome } = {}): LockLost {
     this.told = new LockLost(this.#lossText(reason), options);
-    this.told.outcome = options.outcome ?? this.outcome;
+    this.told.outcome = options.outcome ?? this.outcomeSoFar();
     return this.told;
   }
 
@@ -85,7 +110,10 @@ export class Grant {
       tell();
     }
     this.onRelease.clear();
-    if (this.pins.size > 0) {
+    if (this.isTakenAgain) {
+      return;
+    }
+    if (this.pins.size + this.keepers.size > 0) {
       this.origin.kept.add(this);
       return;
     }
@@ -105,8 +133,11 @@ export class Grant {
 
   async unpin(frame: Frame): Promise<void> {
     this.pins.delete(frame);
-    if (this.pins.size === 0 && this.isReleased) {
-      this.origin.kept.delete(this);
+    await this.releaseIfUnused();
+  }
+
+  async releaseIfUnused(): Promise<void> {
+    if (this.pins.size + this.keepers.size === 0 && this.origin.kept.delete(this)) {
       // A failed release does not change the transaction's outcome. A lock that is not released
       // ends with its lease.
       await this.#sendRelease();
@@ -133,9 +164,19 @@ export function ticketsOf(grants: Iterable<Grant>): string[] {
   return [...new Set([...grants].flatMap((grant) => grant.tickets))];
 }
 
-/** A gateway refuses a set that has a shared ticket. If all are shared, its refusal says so. */
-function writable(tickets: string[]): string[] {
-  const mode = (ticket: string) => Buffer.from(ticket.slice('lk1.'.length), 'base64url')[MODE_AT];
-  const exclusive = tickets.filter((ticket) => mode(ticket) !== SHARED);
-  return exclusive.length > 0 ? exclusive : tickets;
+/** Returns the lock whose loss has caused a database's error, if there is one. */
+export async function lossBehind(
+  cause: unknown,
+  grants: Grant[],
+): Promise<{ grant: Grant; reason: string } | undefined> {
+  const isStale = isRefusal(cause, 'FN001');
+  const ask = (it: Grant) => (isStale && grants.length === 1 ? it.held.loss() : it.inquire());
+  const reasons = isStale || mayBeFencing(cause) ? await Promise.all(grants.map(ask)) : [];
+  const at = reasons.findIndex((it) => it !== null);
+  const grant = grants[at] ?? (isStale ? grants[0] : undefined);
+  return grant && { grant, reason: reasons[at] ?? 'the fence has admitted a newer holder' };
+}
+
+function modeOf(ticket: string): number | undefined {
+  return Buffer.from(ticket.slice('lk1.'.length), 'base64url')[MODE_AT];
 }

@@ -1,17 +1,19 @@
 /**
  * Distributed locks whose late holders cannot write.
  *
- *     import { connect } from 'lockd';
+ *     import { connect, fence } from 'lockd';
  *
  *     const client = await connect();
- *     await client.withLock('orders/42', { wait: 5000 }, (lock) =>
- *       lock.fenced(pool, (db) => db.query('UPDATE orders SET shipped = true WHERE id = 42')),
+ *     const pool = fence(new pg.Pool());
+ *     await client.withLock('orders/42', { wait: 5000 }, () =>
+ *       pool.query('UPDATE orders SET shipped = true WHERE id = 42'),
  *     );
  */
 
 export type { AcquireOptions } from './acquiring.js';
 export type { Code, Holder, Leader, Nesting, Settings, Waiter, Who } from './binding.js';
 export { type Client, connect, type LockOptions, type SeveralOptions } from './client.js';
+export { withoutLocks } from './context.js';
 export type { TransactionOptions } from './drivers/driver.js';
 export type { Database, Fenced } from './drivers/index.js';
 export type { Election } from './election.js';
@@ -20,3 +22,4 @@ export type { Lock } from './lock.js';
 export { currentLock, type Locked } from './locked.js';
 export type { Connection } from './tickets.js';
 export type { Transaction } from './transaction.js';
+export { fence, type Wrappable } from './wrapped/index.js';

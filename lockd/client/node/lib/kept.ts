@@ -7,8 +7,9 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { type Acquisition, Failure, type Options } from './binding.js';
 import { Deadlock } from './errors.js';
 import type { Grant, Origin } from './grant.js';
-import { awaitingNow, type Frame, framesInContext } from './nesting.js';
+import { awaitingNow, framesInContext } from './nesting.js';
 import type { Wants } from './wants.js';
+import { hasWrappedPool } from './wrapped/retaking.js';
 
 const CHECK_INTERVAL_MS = 100;
 
@@ -25,10 +26,12 @@ export async function unlessKept<T>(
   { origin, wants, options }: { origin: Origin; wants: Wants; options: Options },
 ): Promise<T> {
   const inContext = framesInContext();
-  if (inContext.length === 0 && origin.kept.size === 0) {
+  if (inContext.length === 0 && origin.kept.size === 0 && !hasWrappedPool()) {
     return await waiting;
   }
-  const mayBeOwn = (frame: Frame) => frame.isSuspended || inContext.includes(frame);
+  const mayBeOwn = ({ pins, keepers }: Grant) =>
+    [...pins].some((it) => it.isSuspended || inContext.includes(it)) ||
+    [...keepers].some((it) => it.idleMs() > CHECK_INTERVAL_MS);
   const over = new AbortController();
   const stop = () => over.abort(null);
   waiting.then(stop, stop);
@@ -36,14 +39,14 @@ export async function unlessKept<T>(
   while (await sleep(CHECK_INTERVAL_MS, true, { signal: over.signal }).catch(() => false)) {
     const name = keptAgainst(origin, wants, mayBeOwn);
     doubts = name === undefined ? 0 : doubts + 1;
-    const isOwn = (frame: Frame) => awaitingNow([frame]) !== undefined;
+    const isOwn = ({ pins }: Grant) => awaitingNow([...pins]) !== undefined;
     const isTooLong = options.wait === undefined && doubts > DOUBTFUL_CHECKS_MAX;
     if (name !== undefined && (isTooLong || keptAgainst(origin, wants, isOwn) !== undefined)) {
       acquisition.cancel();
       if ((await waiting) instanceof Failure) {
         throw new Deadlock(
           `lock ${name} was released inside a fenced transaction, which keeps it until the ` +
-            'commit: take each lock once in a transaction, or commit first',
+            'commit: take each lock once in a transaction, commit first, or use `reentries`',
         );
       }
     }
@@ -51,14 +54,14 @@ export async function unlessKept<T>(
   return await waiting;
 }
 
-/** Returns a lock that the acquisition cannot get while the selected transactions are open. */
+/** Returns a lock that the acquisition cannot get while the selected locks are kept. */
 function keptAgainst(
   origin: Origin,
   wants: Wants,
-  isSelected: (frame: Frame) => boolean,
+  isSelected: (kept: Grant) => boolean,
 ): string | undefined {
   const blocked = [...wants.holders].filter(([name, holders]) => {
-    const keeps = (grant: Grant) => grant.tokens.has(name) && [...grant.pins].some(isSelected);
+    const keeps = (grant: Grant) => grant.tokens.has(name) && isSelected(grant);
     const kept = [...origin.kept].filter(keeps);
     return kept.length >= holders || kept.some((it) => it.wants.holders.get(name) !== holders);
   });

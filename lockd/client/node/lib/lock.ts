@@ -2,14 +2,17 @@
 
 import { setMaxListeners } from 'node:events';
 import { isPromise } from 'node:util/types';
+import { underLock } from './context.js';
 import type { TransactionOptions } from './drivers/driver.js';
 import type { Database, Fenced } from './drivers/index.js';
 import { checked, InvalidArgument, LockdError, LockLost } from './errors.js';
 import { fenced, placeOf } from './fenced.js';
 import { combined, type Grant } from './grant.js';
-import type { Work } from './scope.js';
+import { unlessGenerator } from './options.js';
+import { unwrapped, type Work } from './scope.js';
 import { type Connection, show } from './tickets.js';
 import { OpenTransactions, type Transaction } from './transaction.js';
+import { hasWrappedPool } from './wrapped/retaking.js';
 
 /** A lock is held until it is released, not until the garbage collector finds it. */
 const held = new Set<Lock>();
@@ -99,6 +102,19 @@ export class Lock {
     this.#grant.check();
   }
 
+  /** The number of transactions in which a wrapped pool has presented this lock, for tests. */
+  get fencedTransactions(): number {
+    return this.#grant.transactions;
+  }
+
+  /**
+   * Binds the lock to `work` and to everything that it starts, so that wrapped pools present its
+   * ticket. `withLock` and `locked` do this by themselves; `await using` cannot.
+   */
+  lend<T>(work: () => T | PromiseLike<T>): Promise<T> {
+    return underLock(this.#grant, () => unlessGenerator(work()));
+  }
+
   /**
    * Runs `work` in a transaction that carries the lock's tickets, on a connection of its own.
    * Commits if `work` resolves, and rolls back if it rejects. Throws `LockLost` if the fence
@@ -186,9 +202,10 @@ export class Lock {
    *
    * @internal
    */
-  withOutcome(error: unknown): unknown {
+  withOutcome(thrown: unknown): unknown {
+    const error = hasWrappedPool() ? unwrapped(thrown) : thrown;
     if (error instanceof LockdError) {
-      error.outcome = combined(error.outcome, this.#grant.outcome);
+      error.outcome = combined(error.outcome, this.#grant.outcomeSoFar());
     }
     return error;
   }

@@ -3,6 +3,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { DefiniteError, InvalidArgument } from './errors.js';
 import type { Lock } from './lock.js';
+import { unlessGenerator } from './options.js';
 
 /** Wraps a function, or decorates an async method (with either kind of decorators). */
 export interface Locked<A extends unknown[]> {
@@ -46,15 +47,4 @@ export function locked<A extends unknown[]>(around: Around): Locked<A> {
     descriptor === undefined
       ? wrap(work)
       : { ...descriptor, value: wrap(descriptor.value) }) as Locked<A>;
-}
-
-/** @internal */
-export function unlessGenerator<T>(result: T): T {
-  if (['next', 'throw'].every((name) => typeof Object(result)[name] === 'function')) {
-    throw new InvalidArgument(
-      'the body of a generator would run after the release of its lock: take the lock inside ' +
-        'the generator, or around the loop that reads it',
-    );
-  }
-  return result;
 }

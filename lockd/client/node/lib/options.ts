@@ -27,3 +27,13 @@ export function checkFlag(name: string, value: unknown): void {
     throw new InvalidArgument(`\`${name}\` must be true or false, not ${String(value)}`);
   }
 }
+
+export function unlessGenerator<T>(result: T): T {
+  if (['next', 'throw'].every((name) => typeof Object(result)[name] === 'function')) {
+    throw new InvalidArgument(
+      'the body of a generator would run after the release of its lock: take the lock inside ' +
+        'the generator, or around the loop that reads it',
+    );
+  }
+  return result;
+}

@@ -26,7 +26,7 @@ const CLOSED_CODES = [
 /** A SQLSTATE, or a code by which Prisma or Postgres.js reports the server's refusal. */
 const ANSWER = /^(?!P1)(?=.*\d)[\dA-Z]{5}$|^TRANSACTION_ROLLED_BACK$/;
 
-const TICKET = /lk1\.[\w-]{16,}/g;
+export const TICKET = /lk1\.[\w-]{16,}/g;
 
 /** MariaDB's `ER_CONNECTION_KILLED` and `ER_QUERY_INTERRUPTED`. */
 const KILLED_NUMBERS = [1927, 1317];

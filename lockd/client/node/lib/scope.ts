@@ -9,9 +9,8 @@ import {
   type Unit,
 } from './drivers/driver.js';
 import { InvalidArgument, LockdError, LockLost, type Outcome, UnknownError } from './errors.js';
-import { combined, type Grant, ticketsOf } from './grant.js';
+import { combined, type Grant, lossBehind, ticketsOf } from './grant.js';
 import { Frame, framesInContext } from './nesting.js';
-import { isRefusal, mayBeFencing } from './refusals.js';
 import { StallLimit } from './stalls.js';
 
 export type Work<T> = (connection: object) => T | Promise<T>;
@@ -229,22 +228,12 @@ export class Scope<T = unknown> implements Block {
     if (cause instanceof LockdError) {
       cause.outcome = combined(cause.outcome, this.#outcome);
     }
-    if (cause instanceof LockLost) {
+    if (cause instanceof LockLost || cause instanceof UnknownError) {
       return cause;
     }
-    const isStale = isRefusal(cause, 'FN001');
-    if (cause instanceof UnknownError || !(isStale || mayBeFencing(cause))) {
-      return this.#limit?.explain(cause) ?? cause;
-    }
-    const grants = [...this.#grants.keys()];
+    const loss = await lossBehind(cause, [...this.#grants.keys()]);
     const options = { cause, outcome: this.#outcome };
-    for (const grant of grants) {
-      const reason = isStale && grants.length === 1 ? grant.held.loss() : await grant.inquire();
-      if (reason !== null) {
-        return grant.lost(reason, options);
-      }
-    }
-    return (isStale && grants[0]?.lost('the fence has admitted a newer holder', options)) || cause;
+    return loss?.grant.lost(loss.reason, options) ?? this.#limit?.explain(cause) ?? cause;
   }
 
   /**
@@ -289,9 +278,9 @@ export class Scope<T = unknown> implements Block {
   }
 }
 
-/** Returns this package's error if Drizzle or TypeORM has wrapped it in the error of a query. */
-function unwrapped(error: unknown): unknown {
-  const { query, cause, driverError } = Object(error) as Record<string, unknown>;
-  const inner = driverError ?? cause;
-  return query !== undefined && inner instanceof LockdError ? inner : error;
+/** Returns this package's error if an ORM has wrapped it in the error of a query. */
+export function unwrapped(error: unknown): unknown {
+  const { query, sql, cause, driverError, original } = Object(error) as Record<string, unknown>;
+  const inner = driverError ?? original ?? cause;
+  return (query ?? sql) !== undefined && inner instanceof LockdError ? inner : error;
 }

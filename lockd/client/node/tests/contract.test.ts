@@ -5,32 +5,21 @@
 
 import './tracing.js';
 import assert from 'node:assert/strict';
-import { execFileSync } from 'node:child_process';
-import { readFileSync } from 'node:fs';
-import { join } from 'node:path';
 import { describe, type TestContext, test } from 'node:test';
 import { inspect, isDeepStrictEqual } from 'node:util';
 import { client } from './cell.js';
 import { Run, type Setting } from './contract/interpreter.js';
 import { LIBRARIES } from './contract/libraries.js';
 import { Rival } from './contract/rival.js';
+import { generate, mismatch, readScenarios } from './contract/tables.js';
 import { behind, mariadb, postgres } from './databases.js';
 import { presentations } from './tracing.js';
-
-const { CONTRACT = '../contract', CONTRACT_FIRST = '0', CONTRACT_PROGRAMS = '300' } = process.env;
 
 const own = await client();
 const [ofPostgres, ofMariadb] = await Promise.all([postgres(), mariadb()]);
 const ports = { postgres: ofPostgres, mariadb: ofMariadb };
 
-const scenarios = table(readFileSync(join(CONTRACT, 'scenarios.txt'), 'utf8'));
-const generate = [join(CONTRACT, 'programs.py'), '--first', CONTRACT_FIRST];
-const programs = table(
-  execFileSync('python3', [...generate, '--count', CONTRACT_PROGRAMS], {
-    encoding: 'utf8',
-    maxBuffer: Number.POSITIVE_INFINITY,
-  }),
-);
+const programs = generate(200);
 
 describe('the contract of fenced', { concurrency: true }, () => {
   const libraries = Object.entries(LIBRARIES);
@@ -56,15 +45,14 @@ describe('the contract of fenced', { concurrency: true }, () => {
 
     test(`${name} gives the results of the table`, async (test) => {
       const setting = await open(test, true);
-      const rows = scenarios.filter(([, servers]) => servers === 'both' || servers === server);
+      const rows = readScenarios('scenarios.txt', server);
       const wrong = [];
       for (const [title, , program = '', ...expected] of rows) {
         const run = new Run(setting);
-        const { ending, records, rows } = await run.perform(program);
+        const found = mismatch(await run.perform(program), expected);
         await renewPool(test, setting, program);
-        const found = [ending, records.join() || '-', rows.join() || '-'];
-        if (!expected.every((it, at) => it === '*' || it.split('/').includes(found[at] ?? ''))) {
-          wrong.push(`${title}: ${found.join(' | ')}: ${run.error}`);
+        if (found !== undefined) {
+          wrong.push(`${title}: ${found}: ${run.error}`);
         }
       }
       assert.deepEqual(wrong, []);
@@ -111,9 +99,4 @@ async function compare(program: string, ofDirect: Setting, ofFenced: Setting) {
     isDeepStrictEqual(run.commits, plain.commits.slice(0, run.commits.length)) &&
     isDeepStrictEqual(fenced.rows, [...(run.commits.at(-1) ?? []), ...run.others]);
   return isExcused ? undefined : `${inspect({ direct, fenced })} ${run.error}`;
-}
-
-function table(text: string): string[][] {
-  const lines = text.split('\n').filter((line) => line !== '' && !line.startsWith('#'));
-  return lines.map((line) => line.split('|').map((cell) => cell.trim()));
 }

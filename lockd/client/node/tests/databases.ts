@@ -38,6 +38,7 @@ export async function postgres(): Promise<number> {
   await start([...serve, '-N', '200'], /ready to accept/, { ...USER, signal: 'SIGINT' });
   const sql = `
     create role app login;
+    grant create on schema public to app;
     create table orders (id bigint primary key, shipped boolean);
     insert into orders values (42, false);
     grant select, update on orders to app;
@@ -69,7 +70,7 @@ export async function postgres(): Promise<number> {
 }
 
 /** The same for MariaDB. */
-export async function mariadb(): Promise<number> {
+export async function mariadb(...settings: string[]): Promise<number> {
   const directory = makeDirectory(USER);
   const port = await freePort();
   const files = ['--no-defaults', `--datadir=${directory}/data`, `--tmpdir=${directory}`];
@@ -82,7 +83,11 @@ export async function mariadb(): Promise<number> {
     `--port=${port}`,
     '--innodb-flush-log-at-trx-commit=0',
   ];
-  await start(['/usr/sbin/mariadbd', ...files, ...listen], /ready for connections/, USER);
+  await start(
+    ['/usr/sbin/mariadbd', ...files, ...listen, ...settings],
+    /ready for connections/,
+    USER,
+  );
   const sql = `
     create database shop;
     create table shop.orders (id bigint primary key, shipped boolean);

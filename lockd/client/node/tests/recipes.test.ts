@@ -1,18 +1,19 @@
-/** The recipes of the manual for BullMQ, Kysely and TypeORM. */
+/** The manual's recipe for BullMQ, and the example application. */
 
 import assert from 'node:assert/strict';
-import { readFile, writeFile } from 'node:fs/promises';
+import { execFile } from 'node:child_process';
+import { once } from 'node:events';
+import { copyFile, readFile, writeFile } from 'node:fs/promises';
 import { join } from 'node:path';
 import { test } from 'node:test';
+import { promisify } from 'node:util';
 import { Queue } from 'bullmq';
-import type { Lock } from 'lockd';
-import { breakLock, client, config } from './cell.js';
+import { breakLock, config } from './cell.js';
 import { freePort, postgres } from './databases.js';
 import { pgPool } from './libraries.js';
 import { start } from './programs.js';
 
 const guide = process.env.GUIDE ?? '../../../docs/node.md';
-const own = await client();
 const gateway = await postgres();
 
 test('jobs of one order run one after the other', async () => {
@@ -40,43 +41,28 @@ test('jobs of one order run one after the other', async () => {
   await queue.close();
 });
 
-interface Recipe {
-  ship(lock: Lock, id: number): Promise<unknown>;
-  close(): Promise<unknown>;
-}
-
-for (const [name, close] of [
-  ['Kysely', 'pool.end()'],
-  ['TypeORM', 'dataSource.destroy()'],
-]) {
-  test(`the recipe for ${name} writes under its lock, and not after a loss`, async (test) => {
-    const pattern = new RegExp(`\n### ${name}.*?\`\`\`js\n(.*?)\`\`\``, 's');
-    const [, source] = pattern.exec(await readFile(guide, 'utf8')) ?? [];
-    const file = join(import.meta.dirname, `${name}.mjs`);
-    await writeFile(file, `${source}\nexport const close = () => ${close};`);
-    const to = { PGHOST: '127.0.0.1', PGPORT: `${gateway}`, PGUSER: 'app', PGDATABASE: 'postgres' };
-    Object.assign(process.env, to);
-    const [recipe, pool] = [(await import(file)) as Recipe, pgPool(gateway)];
-    test.after(() => Promise.all([recipe.close(), pool.end()]));
-    const isShipped = async () => (await pool.query('SELECT shipped FROM orders')).rows[0].shipped;
-    const reset = (lock: Lock) =>
-      lock.fenced(pool, (db) => db.query('UPDATE orders SET shipped = false'));
-
-    await own.withLock('orders/42', {}, (lock) => reset(lock).then(() => recipe.ship(lock, 42)));
-    assert.equal(await isShipped(), true);
-
-    // The holder stalls after its transaction has begun, and a successor writes meanwhile.
-    const lock = await own.lock('orders/42');
-    const stalling = {
-      fenced: (database: typeof pool, work: (connection: object) => unknown) =>
-        lock.fenced(database, async (connection) => {
-          await breakLock(lock.name, '--now');
-          await own.withLock(lock.name, {}, reset);
-          return await work(connection);
-        }),
-    };
-    const loss = { name: 'LockLost', outcome: 'rolled-back' };
-    await assert.rejects(recipe.ship(stalling as unknown as Lock, 42), loss);
-    assert.equal(await isShipped(), false);
-  });
-}
+test("the example refuses its paused holder's write, and requests keep enqueueing", async (test) => {
+  const file = join(import.meta.dirname, 'mail.mjs');
+  await copyFile(join(guide, '../../examples/node/mail.mjs'), file);
+  const to = { PGHOST: '127.0.0.1', PGPORT: `${gateway}`, PGUSER: 'app', PGDATABASE: 'postgres' };
+  const run = (words: string[], PAUSE = '') =>
+    promisify(execFile)(process.execPath, [file, ...words], {
+      env: { ...process.env, ...to, LOCKD_CONFIG: config, PAUSE },
+    });
+  await run(['init']);
+  await run(['enqueue', 'ada']);
+  const [paused, pool] = [run(['drain'], '1'), pgPool(gateway)];
+  test.after(() => Promise.all([paused.child.kill('SIGKILL'), pool.end()]));
+  await once(paused.child.stdout ?? assert.fail(), 'data');
+  await run(['enqueue', 'bob']);
+  await breakLock('send-mail', '--now');
+  const successor = run(['drain']);
+  await successor;
+  paused.child.kill('SIGCONT');
+  await assert.rejects(paused, /another job has taken over/);
+  const { rows } = await pool.query('SELECT sent_by FROM mails');
+  assert.deepEqual(
+    rows.map((it) => it.sent_by),
+    [successor.child.pid, successor.child.pid],
+  );
+});

@@ -92,8 +92,7 @@ export function driverOf(target: unknown): Driver {
   if (found === undefined) {
     throw new InvalidArgument(
       `\`fenced\` does not know a ${object.constructor?.name}: it takes pg, mysql2, knex, ` +
-        'Postgres.js, Drizzle, Prisma, ioredis and redis; the manual has recipes for Kysely and ' +
-        'TypeORM',
+        'Postgres.js, Drizzle, Prisma, ioredis and redis; for other ORMs, wrap the pool with `fence`',
     );
   }
   return found[1](target as never);

@@ -1,5 +1,6 @@
 /** mysql2: a pool or one connection, with callbacks or with promises. */
 
+import { AsyncResource } from 'node:async_hooks';
 import { EventEmitter, errorMonitor } from 'node:events';
 import { InvalidArgument } from '../errors.js';
 import { captured, capturedStatement } from './captured.js';
@@ -118,7 +119,9 @@ export function checkoutOfMysql(
     },
     view(run) {
       restore = sharedWith && reserve(core, sharedWith, run, methodsOf);
-      return viewOf(core, methodsOf(run), run);
+      return viewOf(core, methodsOf(run), (method, text) =>
+        gated(method, (_, send) => run(text, send), refuseEvents),
+      );
     },
     release(isClean) {
       restore?.();
@@ -137,9 +140,14 @@ export function presenting(core: MysqlCore, tickets: string[]): [unknown, unknow
     : [{ sql: PRESENT, namedPlaceholders: true }, { tickets: tickets.join(' ') }];
 }
 
-function viewOf(core: MysqlCore, methods: { query: Method }, run: Run): MysqlCore {
+/** `route` returns the replacement of a method that runs the statement `text`. */
+export function viewOf(
+  core: MysqlCore,
+  methods: { query: Method },
+  route: (method: Method, text: string) => Method,
+): MysqlCore {
   const through = (owner: object, name: string, text: string) =>
-    gated(Reflect.get(owner, name).bind(owner), (_, send) => run(text, send), refuseEvents);
+    route(Reflect.get(owner, name).bind(owner), text);
   const view: MysqlCore = overriding(core, {
     ...methods,
     beginTransaction: (done: unknown) => methods.query('START TRANSACTION', done),
@@ -151,16 +159,19 @@ function viewOf(core: MysqlCore, methods: { query: Method }, run: Run): MysqlCor
     changeUser: (...values: unknown[]) => through(core, 'changeUser', 'ROLLBACK')(...values),
     // A prepared statement keeps its connection, which later carries another holder's tickets.
     prepare: (options: unknown, done: Method) =>
-      core.prepare(options, (error, statement) => {
-        const execute = statement && through(statement, 'execute', statement.query);
-        done(error, statement && Object.create(statement, { execute: { value: execute } }));
-      }),
+      core.prepare(
+        options,
+        AsyncResource.bind((error: unknown, statement?: Prepared) => {
+          const execute = statement && through(statement, 'execute', statement.query);
+          done(error, statement && Object.create(statement, { execute: { value: execute } }));
+        }),
+      ),
   });
   return view;
 }
 
 /** Only the result of a statement without rows has the server's status. */
-function isOpenAfter([rows, fields]: unknown[] = []): boolean | undefined {
+export function isOpenAfter([rows, fields]: unknown[] = []): boolean | undefined {
   const isSeveral = Array.isArray(fields) && (fields[0] == null || Array.isArray(fields[0]));
   const header = isSeveral && Array.isArray(rows) ? rows.at(-1) : rows;
   const status = (header as { serverStatus?: unknown } | undefined)?.serverStatus;
@@ -168,7 +179,7 @@ function isOpenAfter([rows, fields]: unknown[] = []): boolean | undefined {
 }
 
 /** Calls a method that takes a callback, and returns the rows and the fields. */
-function call(method: Method, values: unknown[]): Promise<unknown[]> {
+export function call(method: Method, values: unknown[]): Promise<unknown[]> {
   return new Promise((resolve, reject) => {
     method(...values, (error: unknown, ...result: unknown[]) =>
       error ? reject(error) : resolve(result),
@@ -176,7 +187,11 @@ function call(method: Method, values: unknown[]): Promise<unknown[]> {
   });
 }
 
-function gated(method: Method, run: Run, withoutCallback: (values: unknown[]) => unknown): Method {
+export function gated(
+  method: Method,
+  run: Run,
+  withoutCallback: (values: unknown[]) => unknown,
+): Method {
   return (...values) => {
     const at = values.findIndex((it) => typeof it === 'function');
     if (at < 0) {
@@ -196,13 +211,18 @@ function gated(method: Method, run: Run, withoutCallback: (values: unknown[]) =>
   };
 }
 
-function refuseEvents(): never {
+export function refuseEvents(): never {
   throw new InvalidArgument(
-    'inside `fenced`, this call needs a callback: only `query` streams its rows as events',
+    'under a lock, this call needs a callback: only `query` streams its rows as events',
   );
 }
 
-function stream(core: MysqlCore, query: Method, [sql, values]: unknown[], run: Run): Command {
+export function stream(
+  core: MysqlCore,
+  query: Method,
+  [sql, values]: unknown[],
+  run: Run,
+): Command {
   const { createQuery } = core.constructor as unknown as { createQuery: Method };
   const isCommand = typeof sql === 'object' && sql !== null && 'emit' in sql;
   const create = () =>
@@ -226,6 +246,11 @@ function stream(core: MysqlCore, query: Method, [sql, values]: unknown[], run: R
     command.removeAllListeners('result');
     core.resume();
   };
-  run(command.sql, send, stop).catch((error) => isSent || command.emit('error', error));
+  run(command.sql, send, stop).catch((error) => {
+    if (!isSent) {
+      command.emit('error', error);
+      command.emit('end');
+    }
+  });
   return command;
 }

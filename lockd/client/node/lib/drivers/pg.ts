@@ -2,7 +2,7 @@
 
 import { captured, capturedStatement } from './captured.js';
 import { type Block, type Driver, type Emitter, Watch } from './driver.js';
-import type { Run } from './gate.js';
+import type { Report, Run } from './gate.js';
 import {
   alreadyInTransaction,
   checkPlainOptions,
@@ -94,10 +94,7 @@ export function checkoutOfPg(
       isOpaque: sharedWith !== undefined,
       send: (text) => query(text),
       present: (tickets) => presentLocally({ query }, tickets),
-      inspect: (result) => ({
-        isOpen: client.getTransactionStatus && inTransaction(client),
-        commands: [result].flat().map((it) => (it as { command?: string } | undefined)?.command),
-      }),
+      inspect: (result) => inspectPg(client, result),
       confirm: () => watch.check(),
     },
     view(run) {
@@ -114,8 +111,15 @@ export function checkoutOfPg(
   };
 }
 
+export function inspectPg(client: PgClient, result: unknown): Report {
+  return {
+    isOpen: client.getTransactionStatus && inTransaction(client),
+    commands: [result].flat().map((it) => (it as { command?: string } | undefined)?.command),
+  };
+}
+
 /** Returns pg's `query`, in all its forms, with each statement passing through `run`. */
-function gated(query: Query, run: Run): Query {
+export function gated(query: Query, run: Run): Query {
   return (given, ...rest) => {
     const config = (typeof given === 'string' ? { text: given } : given) as Submittable | null;
     if (config == null) {

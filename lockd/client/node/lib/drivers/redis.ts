@@ -4,6 +4,7 @@
  * connection would have no ticket, and is closed when the block ends.
  */
 
+import { AsyncResource } from 'node:async_hooks';
 import { NoGateway } from '../errors.js';
 import { checkOptions } from '../options.js';
 import { isRefusal, withoutTickets } from '../refusals.js';
@@ -95,7 +96,10 @@ export function nodeRedisPool(pool: NodeRedisPool): Driver {
     wrappable: true,
     transactional: false,
     source: pool,
-    run: (options, block) => pool.execute((client) => nodeRedis(client).run(options, block)),
+    run: (options, block) =>
+      pool.execute(
+        AsyncResource.bind((client: NodeRedis) => nodeRedis(client).run(options, block)),
+      ),
   };
 }
 

@@ -114,6 +114,10 @@ export async function inCallback<T>(
 /** Returns a view of `target` in which `members` replace its own. */
 export function overriding<T extends object>(target: T, members: object): T {
   const view: T = new Proxy(target, {
+    // An application may replace a method by one that calls it, for example to log statements.
+    set: (_, name, value) =>
+      (Object.hasOwn(members, name) && Reflect.set(members, name, value)) ||
+      Reflect.set(target, name, value),
     get(_, name) {
       if (Object.hasOwn(members, name)) {
         return Reflect.get(members, name);

@@ -21,7 +21,7 @@ export interface Result {
   rows: number[];
 }
 
-interface Step {
+export interface Step {
   name: string;
   rows: number[];
   inner: Step[];
@@ -271,12 +271,12 @@ function unrelated(request: () => Promise<unknown>): Promise<unknown> {
   });
 }
 
-async function lose(lock: Lock): Promise<void> {
+export async function lose(lock: Lock): Promise<void> {
   await Promise.all([once(lock.lost, 'abort'), breakLock(lock.name, '--now')]);
 }
 
 /** Consumes `words` up to the parenthesis that closes the current list. */
-function parse(words: string[]): Step[] {
+export function parse(words: string[]): Step[] {
   const steps: Step[] = [];
   for (let word = words.shift(); word !== undefined && word !== ')'; word = words.shift()) {
     const [name = '', rows] = word.replace('(', '').split(':');

@@ -40,8 +40,8 @@ const READ_COMMITTED = { isolationLevel: 'read committed' } as const;
 export const LIBRARIES: Record<string, [Server, (port: number) => Library]> = {
   pg: ['postgres', (port) => erased(ofPg(pgPool(port)))],
   mysql2: ['mariadb', (port) => erased(ofMysql(mysqlPool(port)))],
-  'knex on PostgreSQL': ['postgres', (port) => erased(ofKnex('pg', postgresUrl(port)))],
-  'knex on MariaDB': ['mariadb', (port) => erased(ofKnex('mysql2', mysqlOptions(port)))],
+  'knex on PostgreSQL': ['postgres', (port) => erased(ofKnex(knexPool('pg', postgresUrl(port))))],
+  'knex on MariaDB': ['mariadb', (port) => erased(ofKnex(knexPool('mysql2', mysqlOptions(port))))],
   'Drizzle on PostgreSQL': [
     'postgres',
     (port) => ofDrizzle(drizzleOfPg(pgPool(port)), (result) => (result as pg.QueryResult).rows),
@@ -55,7 +55,7 @@ export const LIBRARIES: Record<string, [Server, (port: number) => Library]> = {
     (port) =>
       ofDrizzle(drizzleOfPostgresJs(postgres(postgresUrl(port), QUIET)), (rows) => rows as Rows),
   ],
-  Prisma: ['postgres', (port) => erased(ofPrisma(port))],
+  Prisma: ['postgres', (port) => erased(ofPrisma(pgPool(port)))],
   'Postgres.js 4': ['postgres', (port) => erased(ofPostgresJs(postgres(postgresUrl(port), QUIET)))],
   'Postgres.js 3': [
     'postgres',
@@ -65,17 +65,17 @@ export const LIBRARIES: Record<string, [Server, (port: number) => Library]> = {
   'mysql2, lowest version': ['mariadb', (port) => erased(ofMysql(mysqlPool(port, lowest.mysql)))],
   'knex, lowest version': [
     'postgres',
-    (port) => erased(ofKnex('pg', postgresUrl(port), lowest.knex)),
+    (port) => erased(ofKnex(knexPool('pg', postgresUrl(port), lowest.knex))),
   ],
 };
 
 const QUIET = { max: 2, onnotice() {} };
 
-export function pgPool(port: number, { Pool }: Pick<typeof pg, 'Pool'> = pg): pg.Pool {
+function pgPool(port: number, { Pool }: Pick<typeof pg, 'Pool'> = pg): pg.Pool {
   return new Pool({ connectionString: postgresUrl(port), max: 2 }).on('error', () => {});
 }
 
-export function mysqlPool(
+function mysqlPool(
   port: number,
   { createPool }: Pick<typeof mysql, 'createPool'> = mysql,
 ): mysql.Pool {
@@ -87,7 +87,7 @@ export function mysqlPool(
   return pool;
 }
 
-function ofPg(pool: pg.Pool): Library<pg.PoolClient> {
+export function ofPg(pool: pg.Pool): Library<pg.PoolClient> {
   const query = async (on: pg.PoolClient, text: string) => (await on.query(text)).rows;
   return {
     ...bySql(() => pool.connect(), query),
@@ -97,7 +97,7 @@ function ofPg(pool: pg.Pool): Library<pg.PoolClient> {
   };
 }
 
-function ofMysql(pool: mysql.Pool): Library<mysql.PoolConnection> {
+export function ofMysql(pool: mysql.Pool): Library<mysql.PoolConnection> {
   const query = async (on: mysql.PoolConnection, text: string) => (await on.query(text))[0] as Rows;
   return {
     ...bySql(() => pool.getConnection(), query),
@@ -108,12 +108,11 @@ function ofMysql(pool: mysql.Pool): Library<mysql.PoolConnection> {
   };
 }
 
-function ofKnex(
-  client: string,
-  connection: string | object,
-  create = knex,
-): Library<knex.Knex.Transaction> {
-  const pool = create({ client, connection, pool: { min: 0, max: 2 }, log: { warn() {} } });
+function knexPool(client: string, connection: string | object, create = knex): knex.Knex {
+  return create({ client, connection, pool: { min: 0, max: 2 }, log: { warn() {} } });
+}
+
+export function ofKnex(pool: knex.Knex): Library<knex.Knex.Transaction> {
   // knex settles at an own commit, while the work still runs.
   const whole = async (on: knex.Knex, work: (on: knex.Knex.Transaction) => Promise<void>) => {
     let working: Promise<void> | undefined;
@@ -141,7 +140,10 @@ interface Drizzle {
   transaction(work: (transaction: Drizzle) => Promise<void>, options?: never): Promise<unknown>;
 }
 
-function ofDrizzle(pool: Drizzle & { $client: { end(): unknown } }, rows: (of: unknown) => Rows) {
+export function ofDrizzle(
+  pool: Drizzle & { $client: { end(): unknown } },
+  rows: (of: unknown) => Rows,
+) {
   return erased<Drizzle>({
     pool,
     options: READ_COMMITTED,
@@ -152,8 +154,8 @@ function ofDrizzle(pool: Drizzle & { $client: { end(): unknown } }, rows: (of: u
   });
 }
 
-function ofPrisma(port: number): Library<Pick<PrismaClient, '$queryRawUnsafe'>> {
-  const adapter = new PrismaPg({ connectionString: postgresUrl(port), max: 2 });
+export function ofPrisma(below: pg.Pool): Library<Pick<PrismaClient, '$queryRawUnsafe'>> {
+  const adapter = new PrismaPg(below, { disposeExternalPool: true });
   const transactionOptions = { maxWait: 120_000, timeout: 120_000 };
   const pool = new PrismaClient({ adapter, transactionOptions });
   const query = (on: Pick<PrismaClient, '$queryRawUnsafe'>, text: string) =>
@@ -202,7 +204,7 @@ function bySql<C extends { release(): void }>(take: () => Promise<C>, query: Lib
 
 let lastSavepoint = 0;
 
-function savepointBy<C>(query: Library<C>['query']): Library<C>['savepoint'] {
+export function savepointBy<C>(query: Library<C>['query']): Library<C>['savepoint'] {
   return async (on, work) => {
     const name = `s${++lastSavepoint}`;
     await query(on, `SAVEPOINT ${name}`);
@@ -217,7 +219,7 @@ function savepointBy<C>(query: Library<C>['query']): Library<C>['savepoint'] {
 }
 
 /** The interpreter passes connections around without knowing their type. */
-function erased<C>(library: Library<C>): Library {
+export function erased<C>(library: Library<C>): Library {
   return library as unknown as Library;
 }
 

@@ -1,0 +1,102 @@
+/** The locks that have joined one transaction of a wrapped connection. It sends nothing. */
+
+import type { LockLost, Outcome } from '../errors.js';
+import { combined, type Grant, type Keeper, ticketsOf } from '../grant.js';
+
+export class Joined implements Keeper {
+  readonly grants = new Set<Grant>();
+  /** The tickets that `fenced` or the application has presented itself. */
+  explicit: string[] = [];
+  hasSavepoint = false;
+  hasWork = false;
+  /** Whether the fence has refused the transaction. */
+  isRefused = false;
+  /** Whether a statement that may commit is in flight. */
+  isCommitting = false;
+  /** The time of the last answer; missing while a statement is in flight. */
+  idleSince: number | undefined;
+
+  #presented: string[] = [];
+  /** The presented tickets that no rollback to a savepoint can remove. */
+  #firm: string[] = [];
+  readonly #counted = new Set<Grant>();
+
+  keep(grant: Grant): void {
+    this.grants.add(grant);
+    grant.keepers.add(this);
+  }
+
+  idleMs(): number {
+    return this.idleSince === undefined ? 0 : performance.now() - this.idleSince;
+  }
+
+  mayCommit(): boolean {
+    const isLost = this.isRefused || [...this.grants].some((it) => it.held.loss() !== null);
+    return this.isCommitting || (this.hasWork && !isLost);
+  }
+
+  tickets(): string[] {
+    return [...new Set([...this.explicit, ...ticketsOf(this.grants)])];
+  }
+
+  lacksTickets(): boolean {
+    return this.tickets().some((it) => !this.#presented.includes(it));
+  }
+
+  notePresented(tickets: string[]): void {
+    this.#presented = tickets;
+    this.#firm = this.hasSavepoint ? this.#firm.filter((it) => tickets.includes(it)) : tickets;
+  }
+
+  noteUndo(): void {
+    this.#presented = this.#firm;
+  }
+
+  noteWork(): void {
+    this.hasWork = true;
+    for (const grant of this.grants) {
+      grant.transactions += Number(!this.#counted.has(grant));
+      this.#counted.add(grant);
+    }
+  }
+
+  /** Throws if a lock is lost, or if one of the caller's is released. */
+  check(bound: readonly Grant[]): void {
+    for (const grant of [...bound, ...this.grants]) {
+      const isReleased = grant.isReleased && bound.includes(grant);
+      const reason = grant.held.loss() ?? (isReleased ? 'it was released' : null);
+      if (reason !== null) {
+        throw refusal(grant, reason, [...bound, ...this.grants]);
+      }
+    }
+  }
+
+  record(outcome: Outcome): void {
+    for (const grant of this.#counted) {
+      grant.outcome = combined(grant.outcome, outcome);
+    }
+  }
+
+  /** Stops keeping these locks, and releases those that the program has released. */
+  async drop(grants = [...this.grants]): Promise<void> {
+    for (const grant of grants) {
+      this.grants.delete(grant);
+      grant.keepers.delete(this);
+    }
+    await Promise.all(grants.map((it) => it.releaseIfUnused()));
+  }
+}
+
+export function refusal(
+  lost: Grant,
+  reason: string,
+  all: Grant[],
+  options?: ErrorOptions,
+): LockLost {
+  const advice = 'work that does not need the lock belongs in `withoutLocks`';
+  return lost.lost(`${reason}; ${advice}`, { ...options, outcome: outcomeOf(all) });
+}
+
+export function outcomeOf(grants: Grant[]): Outcome {
+  return grants.map((it) => it.outcomeSoFar()).reduce(combined, 'rolled-back');
+}

@@ -1,0 +1,192 @@
+/**
+ * Views of mysql2: of the module, a pool and a connection. The originals stay unchanged. The
+ * objects of `mysql2/promise` are mysql2's own, made by `promise()` around a view.
+ */
+
+import type { EventEmitter } from 'node:events';
+import { boundLocks, callDriver } from '../context.js';
+import { captured, capturedStatement } from '../drivers/captured.js';
+import type { Run } from '../drivers/gate.js';
+import {
+  call,
+  gated,
+  isOpenAfter,
+  type MysqlCore,
+  PRESENT,
+  presenting,
+  refuseEvents,
+  stream,
+  viewOf,
+} from '../drivers/mysql.js';
+import { mysqlAccepted } from '../drivers/sql.js';
+import { overriding } from '../drivers/transact.js';
+import { InvalidArgument } from '../errors.js';
+import { refusalOfBegin, Session, type Wire } from './session.js';
+import { type Method, memoized, moduleWith } from './views.js';
+
+type Core = MysqlCore & EventEmitter & Record<'execute' | 'connect' | 'ping' | 'end', Method>;
+
+/** A pool, a cluster of pools, or a cluster's namespace. */
+interface Pool extends Partial<Record<'query' | 'execute' | 'promise' | 'of', Method>> {
+  getConnection: Method;
+  /** The pool that a pool of `mysql2/promise` wraps. */
+  pool?: Pool;
+}
+
+interface Module {
+  createConnection(...values: unknown[]): Core | Promise<{ connection: Core }>;
+  createPool(...values: unknown[]): Pool;
+  createPoolCluster(...values: unknown[]): Pool;
+}
+
+/** After these errors of a read-only server, mysql2's pool replaces the connection. */
+const READ_ONLY = [1290, 1792, 1836];
+
+/** The module's other ways to connect, which would bypass the views. */
+const UNWRAPPED = ['createConnectionPromise', 'createPoolPromise', 'createPoolClusterPromise'];
+
+export const mysqlModule = memoized((module: Module): Module => {
+  const createConnection = (...values: unknown[]) => {
+    const made = callDriver(module.createConnection, values);
+    return 'then' in made
+      ? made.then((it) => connectionOf(it.connection).promise())
+      : connectionOf(made);
+  };
+  const refuse = () => {
+    throw new InvalidArgument('a wrapped mysql2 connects by `createConnection` or `createPool`');
+  };
+  const classes = ['Connection', 'Pool', 'PoolCluster'].filter((name) => name in module);
+  return moduleWith(module, {
+    ...Object.fromEntries(UNWRAPPED.map((name) => [name, refuse])),
+    ...Object.fromEntries(
+      classes.map((name) => [name, new Proxy(Reflect.get(module, name), { construct: refuse })]),
+    ),
+    createConnection,
+    connect: createConnection,
+    createPool: (...values: unknown[]) => mysqlPool(module.createPool(...values)),
+    createPoolCluster: (...values: unknown[]) => mysqlPool(module.createPoolCluster(...values)),
+  });
+});
+
+export const mysqlPool = memoized((pool: Pool): Pool => {
+  if (pool.pool?.promise !== undefined) {
+    return mysqlPool(pool.pool).promise?.() as Pool;
+  }
+  if (pool.promise === undefined && (pool.of === undefined || 'Promise' in pool)) {
+    throw new InvalidArgument('`fence` takes the pools of mysql2, and its clusters with callbacks');
+  }
+  return viewOfPool(pool);
+});
+
+function viewOfPool(pool: Pool): Pool {
+  const statement = (name: 'query' | 'execute', method: Method): Method => {
+    const send: Method = (...values) => sendOnPool(view, name, values);
+    const run: Run = (text, sending) => {
+      const refusal = refusalOfBegin(text, true);
+      return refusal ? Promise.reject(refusal) : sending();
+    };
+    // For a stream, mysql2 makes the command and then calls the view's `getConnection`.
+    const streamed = ([sql, values]: unknown[]) =>
+      method.call(view, capturedStatement(sql), captured(values));
+    const underLock = gated(send, run, name === 'query' ? streamed : refuseEvents);
+    return (...values) =>
+      boundLocks().length > 0 ? underLock(...values) : callDriver(method.bind(pool), values);
+  };
+  const view: Pool = overriding(pool, {
+    getConnection(...values: unknown[]) {
+      const done = values.pop() as Method;
+      const lend = (error: unknown, core?: Core) => done(error, core && connectionOf(core));
+      callDriver(pool.getConnection.bind(pool), [...values, lend]);
+    },
+    releaseConnection: (connection: Core) => connection.release?.(),
+    query: pool.query && statement('query', pool.query),
+    execute: pool.execute && statement('execute', pool.execute),
+    promise: pool.promise && ((...values: unknown[]) => pool.promise?.apply(view, values)),
+    of: pool.of && ((...values: unknown[]) => viewOfPool(pool.of?.(...values) as Pool)),
+  });
+  return view;
+}
+
+function sendOnPool(pool: Pool, name: 'query' | 'execute', values: unknown[]): void {
+  const done = values.pop() as Method;
+  pool.getConnection((failure: unknown, connection: Core) => {
+    if (failure) {
+      return done(failure);
+    }
+    return connection[name](...values, (error: { errno: number } | null, ...result: unknown[]) => {
+      connection[READ_ONLY.includes(error?.errno ?? 0) ? 'destroy' : 'release']?.();
+      done(error, ...result);
+    });
+  });
+}
+
+const connectionOf = memoized((core: Core): Core => {
+  const query = core.query.bind(core);
+  const session = new Session(wireOf(core, query));
+  const through =
+    (method: Method, fixedText?: string): Method =>
+    (...values) => {
+      const text = fixedText ?? String(Object(values[0]).sql ?? values[0]);
+      if (session.letsPass(text)) {
+        return callDriver(method, values);
+      }
+      if (text === PRESENT) {
+        values[1] = { tickets: session.widen(Object(values[1]).tickets) };
+      }
+      const run: Run = (_, send) => session.run(text, send, values[1]);
+      const streamed = () => (method === query ? stream(core, query, values, run) : refuseEvents());
+      return gated(method, run, streamed)(...values);
+    };
+  const plain =
+    (method: Method): Method =>
+    (...values) =>
+      callDriver(method.bind(core), values);
+  const destroy = () => {
+    session.noteClosed();
+    plain(core.destroy)();
+  };
+  const release =
+    core.release &&
+    (() => session.release((isClean) => (isClean ? plain(core.release as Method)() : destroy())));
+  const finish = (done: unknown) => () => {
+    core.end(done);
+    session.noteClosed();
+  };
+  // In a pool, `end` may only release the connection.
+  const end = plain((done) =>
+    release
+      ? session.release((isClean) => {
+          if (!isClean) {
+            destroy();
+          }
+          core.end(done);
+        })
+      : session.afterStatements(finish(done)),
+  );
+  const members = {
+    query: through(query),
+    execute: through(core.execute.bind(core)),
+    connect: plain(core.connect),
+    ping: plain(core.ping),
+    ...{ release, end, destroy, close: destroy, [Symbol.dispose]: release ?? end },
+  };
+  return viewOf(core, members, through) as Core;
+});
+
+function wireOf(core: Core, query: Method): Wire {
+  const send = (statement: unknown) => call(query, [statement]);
+  return {
+    isMysql: true,
+    events: core,
+    send,
+    async present(tickets) {
+      const result = await call(query, presenting(core, tickets));
+      return { isAccepted: mysqlAccepted(result), isOpen: isOpenAfter(result) };
+    },
+    askScope: async () =>
+      String((await send({ sql: 'SELECT @fence_scope', rowsAsArray: true, nestTables: false }))[0]),
+    askIsOpen: async () => isOpenAfter(await send('DO 0')) === true,
+    inspect: (result) => ({ isOpen: isOpenAfter(result as unknown[] | undefined) }),
+    destroy: () => core.destroy(),
+  };
+}

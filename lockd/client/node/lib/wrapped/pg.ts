@@ -1,0 +1,146 @@
+/** Views of node-postgres: of the module, a pool and a client. The originals stay unchanged. */
+
+import type { EventEmitter } from 'node:events';
+import { boundLocks, callDriver } from '../context.js';
+import { captured, capturedStatement } from '../drivers/captured.js';
+import { gated, inspectPg, inTransaction, type PgClient, presentLocally } from '../drivers/pg.js';
+import { presentInPostgres } from '../drivers/sql.js';
+import { overriding } from '../drivers/transact.js';
+import { InvalidArgument } from '../errors.js';
+import { isRefusal } from '../refusals.js';
+import { refusalOfBegin, Session, type Wire } from './session.js';
+import { type Method, memoized, moduleWith } from './views.js';
+
+type Client = PgClient & EventEmitter & { connect: Method };
+type Class<T> = new (options?: { Client?: unknown }) => T;
+type Statement = string | { text?: string; values?: unknown[]; submit?: unknown } | undefined;
+
+interface Pool {
+  connect(...values: unknown[]): Promise<Client>;
+  query: Method;
+}
+
+interface Module {
+  Client: Class<Client>;
+  Pool: Class<Pool>;
+  native?: Module | null;
+}
+
+export const pgModule = memoized((module: Module): Module => {
+  const Client: Class<Client> = new Proxy(module.Client, {
+    construct(target, values, subclass) {
+      if (values[0]?.Client === Client) {
+        throw new InvalidArgument("a plain pool loses its callers' locks: use `fence(pool)`");
+      }
+      return pgClient(Reflect.construct(target, values, subclass));
+    },
+  });
+  return moduleWith(module, {
+    Client,
+    Pool: new Proxy(module.Pool, {
+      construct: (...values) => pgPool(Reflect.construct(...values)),
+    }),
+    get native() {
+      return module.native && pgModule(module.native);
+    },
+  });
+});
+
+export const pgPool = memoized((pool: Pool): Pool => {
+  const take = (...values: unknown[]) => callDriver(pool.connect.bind(pool), values);
+  const connect = (callback?: Method) =>
+    callback === undefined
+      ? take().then(pgClient)
+      : take((error: unknown, client: Client | undefined, release: unknown) => {
+          const view = client && pgClient(client);
+          callback(error, view, view?.release ?? release);
+        });
+  const queryUnderLock = async (given: Statement, values: unknown) => {
+    const refusal = refusalOfBegin(textOf(given), false);
+    const copies = [Object(given).submit ? given : capturedStatement(given), captured(values)];
+    const client = await (refusal ? Promise.reject(refusal) : connect());
+    return await new Promise((resolve, reject) => {
+      (client.query as Method)(...copies, (error: unknown, result: unknown) => {
+        client.release?.(error);
+        return error ? reject(error) : resolve(result);
+      });
+    });
+  };
+  const query = (given: Statement, ...rest: unknown[]) => {
+    if (boundLocks().length === 0 || given == null || typeof given === 'function') {
+      return callDriver(pool.query.bind(pool), [given, ...rest]);
+    }
+    const callback = rest.find((it) => typeof it === 'function') as Method | undefined;
+    const sent = queryUnderLock(given, rest[0] === callback ? undefined : rest[0]);
+    return callback ? void sent.then((result) => callback(undefined, result), callback) : sent;
+  };
+  return overriding(pool, { connect, query });
+});
+
+const pgClient = memoized((client: Client): Client => {
+  const send = client.query.bind(client) as Method;
+  const session = new Session(wireOf(client));
+  const view: Client = overriding(client, {
+    query(given: Statement, ...rest: unknown[]) {
+      if (session.letsPass(textOf(given))) {
+        return callDriver(send, [given, ...rest]);
+      }
+      let values = Array.isArray(rest[0]) ? rest[0] : Object(given).values;
+      if (textOf(given) === presentInPostgres('$1')) {
+        values = [session.widen(values?.[0])];
+        rest.splice(0, Number(typeof rest[0] !== 'function'), values);
+      }
+      return gated(send, (text, sending) => session.run(text, sending, values))(given, ...rest);
+    },
+    connect(...values: unknown[]) {
+      const shown = (result: unknown) => (result === client ? view : result);
+      const [callback] = values as Method[];
+      const done = callback && ((...results: unknown[]) => callback(...results.map(shown)));
+      const connecting = callDriver(client.connect.bind(client), done ? [done] : []);
+      return (connecting as Promise<unknown> | undefined)?.then(shown);
+    },
+    // The pool gives the client a new `release` at each checkout.
+    get release() {
+      const release = client.release as Method | undefined;
+      const giveBack = (error: unknown) => callDriver(release as Method, [error]);
+      return (
+        release &&
+        ((error: unknown) =>
+          error ? giveBack(error) : session.release((isClean) => giveBack(isClean ? error : true)))
+      );
+    },
+  });
+  return view;
+});
+
+function wireOf(client: Client): Wire {
+  return {
+    isMysql: false,
+    events: client,
+    send: (text) => client.query(text),
+    present: async (tickets) => ({ isAccepted: await presentLocally(client, tickets) }),
+    async askScope() {
+      const { rows } = await client.query("SELECT current_setting('fence.scope', true)");
+      return String(Object.values(rows[0] ?? {})[0]);
+    },
+    askIsOpen: () => askIsOpen(client),
+    inspect: (result) => inspectPg(client, result),
+    destroy: () => void client.end().catch(() => {}),
+  };
+}
+
+async function askIsOpen(client: Client): Promise<boolean> {
+  if (client.getTransactionStatus !== undefined) {
+    // The status is outdated while a statement is in flight, and just after an error.
+    await client.query(';');
+    return inTransaction(client);
+  }
+  return await client.query('SAVEPOINT lockd_probe; RELEASE lockd_probe').then(
+    () => true,
+    (error) => !isRefusal(error, '25P01') && (isRefusal(error, '25P02') || Promise.reject(error)),
+  );
+}
+
+function textOf(given: Statement): string {
+  return typeof given === 'string' ? given : String(given?.text ?? '');
+}

@@ -1,0 +1,323 @@
+/** Behaviour of wrapped pools that the contract's programs cannot express. */
+
+import assert from 'node:assert/strict';
+import { AsyncResource } from 'node:async_hooks';
+import { once } from 'node:events';
+import { describe, test } from 'node:test';
+import { fence, type Lock, NoGateway, withoutLocks } from 'lockd';
+import { startCell } from 'lockd/testing';
+import mysql from 'mysql2/promise';
+import pg from 'pg';
+import Cursor from 'pg-cursor';
+import { client } from './cell.js';
+import { lose } from './contract/interpreter.js';
+import { behind, mariadb, postgres } from './databases.js';
+import { countFlights } from './flights.js';
+import { mysqlOptions, postgresUrl } from './libraries.js';
+import { lowest } from './lowest.js';
+import { atEnd } from './programs.js';
+import { loseUnnoticed } from './wrapped/interpreter.js';
+import { ORMS } from './wrapped/orms.js';
+
+const own = await client();
+const [ofPostgres, ofMariadb] = await Promise.all([postgres(), mariadb()]);
+const ports = { postgres: ofPostgres, mariadb: ofMariadb };
+let lastItem = 0;
+
+/** `items` has a guard rule, so a successful insert proves that a ticket was presented. */
+const insert = (table = 'items') => `INSERT INTO ${table} VALUES (${++lastItem})`;
+const locked = <T>(work: (lock: Lock) => T | Promise<T>) =>
+  own.withLock(`items/${++lastItem}`, {}, work);
+const isHeld = async (name: string) => (await own.who(name)).holders.length > 0;
+const REFUSED = { name: 'LockLost', message: /withoutLocks/ };
+
+for (const name of ['pg', 'pg, lowest version', 'mysql2']) {
+  const [server, connect] = ORMS[name] ?? assert.fail(name);
+  const open = async (port = ports[server]) => {
+    const library = await connect({ port, max: 2, wrap: fence });
+    atEnd(() => library.close());
+    return { ...library, send: (text: string, on = library.pool) => library.query(on, text) };
+  };
+
+  describe(name, async () => {
+    const { pool, send, transaction } = await open();
+
+    test('inherited work is refused after the release, and can leave the lock', async () => {
+      const inBlock = await locked(() =>
+        AsyncResource.bind((work: () => Promise<unknown>) => work()),
+      );
+      const work = () => send(insert('plain_items'));
+      await assert.rejects(inBlock(work), REFUSED);
+      await inBlock(() => withoutLocks(work));
+      await work();
+    });
+
+    test('a lent lock counts its transactions, and a shared lock is skipped', async () => {
+      await using lock = await own.lock(`items/${++lastItem}`);
+      await assert.rejects(send(insert()));
+      await own.withLock('rates', { shared: true }, () =>
+        lock.lend(async () => {
+          await send(insert());
+          await transaction(
+            async (on) => void (await Promise.all([send(insert(), on), send(insert(), on)])),
+          );
+        }),
+      );
+      assert.equal(lock.fencedTransactions, 2);
+    });
+
+    test('an open transaction keeps its lock, which only its own context takes again', async () => {
+      const name = `items/${++lastItem}`;
+      const request = AsyncResource.bind(() => own.withLock(name, { wait: 0 }, () => {}));
+      await transaction(async (on) => {
+        for (let round = 0; round < 3; round++) {
+          await own.withLock(name, { wait: 0 }, () => send(insert(), on));
+        }
+        await assert.rejects(request, { code: 'NOT_AVAILABLE' });
+      });
+      assert.equal(await isHeld(name), false);
+    });
+
+    test('a task that takes a kept lock reads only after the commit', async () => {
+      const name = `items/${++lastItem}`;
+      let reading: Promise<unknown[]> | undefined;
+      await transaction(async (on) => {
+        await own.withLock(name, {}, () => send(insert(), on));
+        reading = own.withLock(name, {}, () => send(`SELECT id FROM items WHERE id = ${lastItem}`));
+        await send(server === 'postgres' ? 'SELECT pg_sleep(0.2)' : 'DO SLEEP(0.2)', on);
+      });
+      assert.equal((await reading)?.length, 1);
+    });
+
+    test('a lock joins under REPEATABLE READ only before the snapshot', async () => {
+      const job = (reads: boolean) =>
+        transaction(async (on) => {
+          await (server === 'postgres' &&
+            send('SET TRANSACTION ISOLATION LEVEL REPEATABLE READ', on));
+          await (reads && send('SELECT * FROM items', on));
+          await locked(async () => {
+            for (const text of ['SAVEPOINT a', insert(), 'ROLLBACK TO a', insert()]) {
+              await send(text, on);
+            }
+          });
+        });
+      await job(false);
+      await assert.rejects(job(true), /cannot join this transaction, whose snapshot/);
+    });
+
+    test('the transaction after a chained commit is fenced', async () => {
+      const work = async (on: object) => {
+        for (const text of [insert(), '/* a; b */ COMMIT AND CHAIN', insert()]) {
+          await send(text, on);
+        }
+      };
+      await locked(() => transaction(work));
+    });
+
+    test('`fenced` presents the bound locks beside its own', async () => {
+      const [outer, inner] = [++lastItem, ++lastItem];
+      const text = `INSERT INTO ledger (order_id, token) VALUES (${outer}, 1), (${inner}, 1)`;
+      await using lock = await own.lock(`orders/${inner}`);
+      await own.withLock(`orders/${outer}`, {}, () =>
+        lock.fenced(pool, (on) => send(text, on as object), { isolationLevel: 'repeatable read' }),
+      );
+    });
+
+    test('a loss after a commit has the outcome committed', async () => {
+      const job = locked(async (lock) => {
+        await send(insert());
+        await lose(lock);
+        await send(insert());
+      });
+      await assert.rejects(job, { ...REFUSED, outcome: 'committed' });
+    });
+
+    test('a stale second lock leaves the first one usable', async () => {
+      await locked(async () => {
+        const second = await own.lock(`items/${++lastItem}`);
+        await loseUnnoticed(second);
+        await own.withLock(second.name, {}, () => send(insert()));
+        await assert.rejects(
+          second.lend(() => send(insert())),
+          new RegExp(`lock ${second.name}:`),
+        );
+        await send(insert());
+      });
+    });
+
+    test('a server without a gateway serves only the test cell, until a loss', async () => {
+      const { send } = await open(behind.get(ports[server]));
+      await assert.rejects(
+        locked(() => send(insert('plain_items'))),
+        NoGateway,
+      );
+      assert.deepEqual(await send(`SELECT id FROM plain_items WHERE id = ${lastItem}`), []);
+      await using cell = await startCell();
+      const lock = await (await cell.connect()).lock('job');
+      await lock.lend(() => send(insert('plain_items')));
+      await cell.breakLock('job');
+      await assert.rejects(
+        lock.lend(() => send(insert('plain_items'))),
+        REFUSED,
+      );
+      assert.equal(lock.fencedTransactions, 1);
+    });
+
+    test('only work under a lock takes more round trips', async () => {
+      const counter = await countFlights(ports[server]);
+      const { send, transaction } = await open(counter.port);
+      const count = async () => {
+        counter.flights = 0;
+        await send(insert('plain_items'));
+        const alone = counter.flights;
+        await transaction(async (on) => void (await send(insert('plain_items'), on)));
+        return [alone, counter.flights - alone];
+      };
+      await locked(count);
+      assert.deepEqual(await count(), [1, 3]);
+      assert.deepEqual(await locked(count), [server === 'postgres' ? 4 : 2, 4]);
+    });
+  });
+}
+
+for (const [version, module] of Object.entries({ newest: pg, lowest: lowest.pg })) {
+  describe(`the ${version} module of pg`, () => {
+    const pool = new (fence(module).Pool)({ connectionString: postgresUrl(ofPostgres), max: 1 });
+    atEnd(() => pool.end());
+
+    test('a statement that cannot be fenced names the way out', async () => {
+      for (const text of ['VACUUM items', 'DO $$ BEGIN COMMIT; END $$', `COMMIT; ${insert()}`]) {
+        await assert.rejects(
+          locked(() => pool.query(text)),
+          /cannot be fenced.*withoutLocks/,
+        );
+      }
+      await locked(() => withoutLocks(() => pool.query('VACUUM items')));
+      await assert.rejects(
+        locked(() => pool.query('BEGIN')),
+        /take a connection/,
+      );
+    });
+
+    test('a text with a whole transaction is fenced, whatever it quotes', async () => {
+      const quoted = `SELECT ';commit;', E'\\';commit;', $a$;commit;$a$ AS ";end;" /* /**/;end; */`;
+      const text = `BEGIN ISOLATION LEVEL SERIALIZABLE; ${quoted}; --;end;\n${insert()}; COMMIT;`;
+      const results = [await locked(() => pool.query(text))].flat();
+      assert.deepEqual(
+        results.map((it) => it.command),
+        ['BEGIN', 'SELECT', 'INSERT', 'COMMIT'],
+      );
+    });
+
+    test('callbacks keep their locks in a full pool', async () => {
+      const chain = () =>
+        new Promise((resolve) => {
+          pool.connect((_, db, release) =>
+            db?.query('SELECT 1', () => {
+              release();
+              pool.query(insert(), (error) => resolve(!error));
+            }),
+          );
+        });
+      await using lock = await own.lock(`items/${++lastItem}`);
+      const chains = [chain(), lock.lend(chain), chain(), lock.lend(chain)];
+      assert.deepEqual(await Promise.all(chains), [false, true, false, true]);
+    });
+
+    test('a cursor is fenced, and its error leaves the connection usable', async () => {
+      await locked(async () => {
+        const [db, text] = [await pool.connect(), `${insert()} RETURNING id`];
+        assert.deepEqual(await db.query(new Cursor(text)).read(2), [{ id: lastItem }]);
+        await assert.rejects(db.query(new Cursor(text)).read(2), { code: '23505' });
+        await db.query(insert());
+        db.release();
+      });
+    });
+
+    test('a connection that returns in its transaction passes on no ticket or lock', async () => {
+      const warned = once(process, 'warning');
+      const { name } = await locked(async (lock) => {
+        const db = await pool.connect();
+        await db.query(`BEGIN; ${insert()}`);
+        db.release();
+        return lock;
+      });
+      assert.equal((await warned)[0].code, 'LOCKD_NOT_COMMITTED');
+      await assert.rejects(pool.query(insert()), { code: 'FN002' });
+      await own.withLock(name, {}, () => {});
+    });
+
+    test('a gateway that cannot fence whole transactions is refused', async (test) => {
+      class BehindOldGateway extends module.Client {
+        override query(text: unknown, ...rest: unknown[]): never {
+          const asked = String(text).includes('fence.scope') ? 'SELECT NULL' : text;
+          return Reflect.apply(super.query, this, [asked, ...rest]) as never;
+        }
+      }
+      const old = fence(new module.Pool({ ...pool.options, Client: BehindOldGateway }));
+      test.after(() => old.end());
+      await assert.rejects(
+        locked(() => old.query(insert())),
+        /too old/,
+      );
+    });
+  });
+}
+
+describe('the module of mysql2', () => {
+  const options = { ...mysqlOptions(ofMariadb), multipleStatements: true };
+  const pool = fence(mysql).createPool({ ...options, connectionLimit: 1 });
+  atEnd(() => pool.end());
+
+  test('each way to send a statement is fenced, and leaves no ticket', async (test) => {
+    const single = await fence(mysql).createConnection(options);
+    test.after(() => single.end());
+    const prepared = await single.prepare('INSERT INTO items VALUES (?)');
+    const ways: (() => Promise<unknown>)[] = [
+      () => pool.execute('INSERT INTO items VALUES (?)', [++lastItem]),
+      () => pool.pool.query(`${insert()} RETURNING id`).stream().toArray(),
+      () => prepared.execute([++lastItem]),
+      () => single.query({ sql: insert() }),
+    ];
+    for (const way of ways) {
+      await locked(way);
+      await assert.rejects(way, { sqlState: 'FN002' });
+    }
+  });
+
+  test('a statement that fails before it runs leaves no ticket', async () => {
+    for (const text of ['no SQL', 'SELECT ?']) {
+      await assert.rejects(
+        locked(() => pool.execute(text, text === 'no SQL' ? [] : [undefined as never])),
+      );
+      await assert.rejects(pool.query(insert()), { sqlState: 'FN002' });
+    }
+  });
+
+  test('statements are fenced after an implicit commit, and with autocommit off', async (test) => {
+    const single = await fence(mysql).createConnection(options);
+    test.after(() => single.end());
+    const texts = [
+      ...['BEGIN', insert(), 'CREATE TABLE notes (id int)', insert()],
+      ...['BEGIN', insert(), 'ANALYZE TABLE notes', insert()],
+      ...['BEGIN', insert(), 'BEGIN', insert(), 'COMMIT'],
+      ...['BEGIN', `${insert()}; ${insert()}`, insert(), 'COMMIT'],
+      ...['START TRANSACTION WITH CONSISTENT SNAPSHOT', insert(), 'COMMIT'],
+      ...['SET autocommit = 0', insert(), 'COMMIT', insert(), 'ROLLBACK'],
+    ];
+    await locked(async () => {
+      await assert.rejects(single.query(`${texts[1]}; ${texts[3]}`), /cannot be fenced/);
+      for (const text of texts) {
+        await single
+          .query(text)
+          .catch((error) => assert.fail(`${texts.indexOf(text)}, ${text}: ${error}`));
+      }
+    });
+    assert.deepEqual((await pool.query(`SELECT id FROM items WHERE id = ${lastItem - 1}`))[0], []);
+  });
+});
+
+test('an object that cannot be wrapped is reported', () => {
+  assert.throws(() => fence(new pg.Client() as never), /takes a pool/);
+  assert.throws(() => fence(mysql).createPoolCluster(), /with callbacks/);
+});

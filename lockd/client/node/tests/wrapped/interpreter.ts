@@ -1,0 +1,144 @@
+/** Runs the programs for wrapped pools of `lockd/client/contract`, directly or under a lock. */
+
+import assert from 'node:assert/strict';
+import { AsyncResource } from 'node:async_hooks';
+import { type Client, type Database, type Lock, withoutLocks } from 'lockd';
+import { breakLock } from '../cell.js';
+import { lose, parse, type Result, type Setting, type Step } from '../contract/interpreter.js';
+import { reuse } from '../contract/libraries.js';
+
+class Raised extends Error {}
+class Undo extends Error {}
+
+/** Unrelated requests start in this context. */
+const outside = new AsyncResource('request');
+
+/** The tickets whose loss the addon does not report, as if the cell's notice were late. */
+const unnoticed = new Set<string>();
+const { Held } = await import(new URL('binding.js', import.meta.resolve('lockd')).href);
+const { loss } = Held.prototype;
+Held.prototype.loss = function (this: { ticket: string }) {
+  return unnoticed.has(this.ticket) ? null : loss.call(this);
+};
+
+let lastRun = 0;
+let lastLock = 0;
+
+export async function loseUnnoticed(lock: Lock): Promise<void> {
+  unnoticed.add(lock.ticket);
+  await breakLock(lock.name, '--now');
+}
+
+export class PoolRun {
+  /** The records and the program's own committed rows at its loss. */
+  atLoss: Omit<Result, 'ending'> | undefined;
+  /** The rows of the unrelated requests that were started. */
+  readonly others: number[] = [];
+  error: unknown;
+
+  readonly #setting: Setting;
+  readonly #base = ++lastRun * 1000;
+  readonly #records: string[] = [];
+  #lock: Lock | undefined;
+
+  constructor(setting: Setting) {
+    this.#setting = setting;
+  }
+
+  async perform(program: string): Promise<Result> {
+    let ending: string | undefined;
+    await this.#locked(async (lock) => {
+      this.#lock = lock;
+      await this.#steps(parse(program.split(' ')), this.#setting.library.pool);
+      ending = 'ok';
+    }).catch((error) => {
+      assert(!(error instanceof TypeError), error);
+      this.error = error;
+    });
+    ending ??= this.error instanceof Raised ? 'raised' : 'failed';
+    return { ending, records: this.#records, rows: await this.#committed() };
+  }
+
+  async #steps(steps: Step[], on: Database): Promise<void> {
+    for (const step of steps) {
+      await this.#step(step, on);
+    }
+  }
+
+  async #step({ name, rows, inner }: Step, on: Database): Promise<unknown> {
+    const { library } = this.#setting;
+    const ids = rows.map((row) => this.#base + row);
+    const insert = (into = on) =>
+      library.query(into, `INSERT INTO plain_items VALUES ${ids.map((id) => `(${id})`)}`);
+    const body = async (inside: Database) => {
+      await this.#steps(inner, inside);
+      if (name === 'abort' || name === 'undo') {
+        throw new Undo();
+      }
+    };
+    const unlessUndo = (error: unknown) => error instanceof Undo || Promise.reject(error);
+    this.others.push(...rows.filter((row) => row > 100));
+    switch (name) {
+      case 'put':
+      case 'batch':
+        return await insert();
+      case 'try':
+        return this.#records.push(
+          await insert().then(
+            () => 'ok',
+            () => 'failed',
+          ),
+        );
+      case 'reuse':
+        return await reuse(this.#setting, on, 'plain_items', ids);
+      case 'read': {
+        const range = `id BETWEEN ${this.#base} AND ${this.#base + 99}`;
+        const found = await library.query(on, `SELECT id FROM plain_items WHERE ${range}`);
+        return this.#records.push(`${found.length}`);
+      }
+      case 'tx':
+      case 'abort':
+        return await library.transaction(body).catch(unlessUndo);
+      case 'keep':
+      case 'undo':
+        return await library.savepoint(on, body).catch(unlessUndo);
+      case 'nest':
+        return await this.#locked(() => body(on));
+      case 'other':
+        return await outside.runInAsyncScope(() => this.#locked(() => insert(library.pool)));
+      case 'bare':
+        return await outside.runInAsyncScope(async () => await insert(library.pool));
+      case 'free':
+        return await withoutLocks(insert);
+      case 'lose':
+      case 'stale':
+        return await outside.runInAsyncScope(() =>
+          this.#lose(name === 'lose' ? lose : loseUnnoticed),
+        );
+      case 'raise':
+        throw new Raised();
+      default:
+        throw new TypeError(`unknown step ${name}`);
+    }
+  }
+
+  async #lose(how: typeof lose): Promise<void> {
+    const { client, library } = this.#setting;
+    if (this.#lock !== undefined) {
+      await how(this.#lock);
+      await (client as Client).withLock(this.#lock.name, {}, () =>
+        library.query(library.pool, 'SELECT 1'),
+      );
+    }
+    const rows = (await this.#committed()).filter((row) => row < 100);
+    this.atLoss = { records: [...this.#records], rows };
+  }
+
+  async #locked(work: (lock?: Lock) => Promise<unknown>): Promise<unknown> {
+    return await (this.#setting.client?.withLock(`programs/${++lastLock}`, {}, work) ?? work());
+  }
+
+  #committed(): Promise<number[]> {
+    return this.#setting.rival.rows('plain_items', this.#base);
+  }
+}
