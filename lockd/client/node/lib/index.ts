@@ -23,3 +23,4 @@ export { currentLock, type Locked } from './locked.js';
 export type { Connection } from './tickets.js';
 export type { Transaction } from './transaction.js';
 export { fence, type Wrappable } from './wrapped/index.js';
+export { prismaLocks } from './wrapped/prisma.js';

@@ -4,7 +4,9 @@ import assert from 'node:assert/strict';
 import { AsyncResource } from 'node:async_hooks';
 import { once } from 'node:events';
 import { describe, test } from 'node:test';
-import { fence, type Lock, NoGateway, withoutLocks } from 'lockd';
+import { PrismaPg } from '@prisma/adapter-pg';
+import { PrismaClient } from '@prisma/client';
+import { fence, type Lock, NoGateway, prismaLocks, withoutLocks } from 'lockd';
 import { startCell } from 'lockd/testing';
 import mysql from 'mysql2/promise';
 import pg from 'pg';
@@ -13,7 +15,7 @@ import { client } from './cell.js';
 import { lose } from './contract/interpreter.js';
 import { behind, mariadb, postgres } from './databases.js';
 import { countFlights } from './flights.js';
-import { mysqlOptions, postgresUrl } from './libraries.js';
+import { mysqlOptions, pgPool, postgresUrl } from './libraries.js';
 import { lowest } from './lowest.js';
 import { atEnd } from './programs.js';
 import { loseUnnoticed } from './wrapped/interpreter.js';
@@ -315,6 +317,28 @@ describe('the module of mysql2', () => {
     });
     assert.deepEqual((await pool.query(`SELECT id FROM items WHERE id = ${lastItem - 1}`))[0], []);
   });
+});
+
+test("Prisma's batching gives a request no ticket of a holder", async (test) => {
+  const adapter = new PrismaPg(fence(pgPool(ofPostgres)), { disposeExternalPool: true });
+  const transactionOptions = { maxWait: 120_000, timeout: 120_000 };
+  const prisma = new PrismaClient({ adapter, transactionOptions }).$extends(prismaLocks);
+  test.after(() => prisma.$disconnect());
+  const data = { order_id: ++lastItem, token: 1 };
+  await using lock = await own.lock(`orders/${data.order_id}`);
+  await prisma.$transaction((ofHolder) =>
+    prisma.$transaction(async (ofRequest) => {
+      await Promise.all([
+        lock.lend(() => ofHolder.entry.create({ data })),
+        assert.rejects(async () => await ofRequest.entry.create({ data }), /FN002/),
+      ]);
+    }),
+  );
+  await lock.lend(() =>
+    prisma.$transaction([prisma.entry.create({ data }), prisma.entry.create({ data })]),
+  );
+  assert.equal(await prisma.entry.count({ where: data }), 3);
+  assert.equal(lock.fencedTransactions, 2);
 });
 
 test('an object that cannot be wrapped is reported', () => {

@@ -1,0 +1,30 @@
+/** Keeps Prisma from running one caller's operation under the locks of another. */
+
+import { setImmediate as nextTurn } from 'node:timers/promises';
+import { boundLocks } from '../context.js';
+
+/** The next turn of the event loop for each set of locks. */
+const turns = new Map<object | undefined, Promise<unknown>>();
+
+/**
+ * For `prisma.$extends`, beside a wrapped pool. Prisma dispatches the operations of one tick in the
+ * context of the first, so this gives each set of locks a tick of its own.
+ */
+export const prismaLocks = {
+  name: 'lockd',
+  query: {
+    async $allOperations<A, R>({
+      args,
+      query,
+    }: {
+      args: A;
+      query(args: A): PromiseLike<R>;
+    }): Promise<R> {
+      const locks = boundLocks().length > 0 ? boundLocks() : undefined;
+      const turn = turns.get(locks) ?? nextTurn().then(() => turns.delete(locks));
+      turns.set(locks, turn);
+      await turn;
+      return await query(args);
+    },
+  },
+};
