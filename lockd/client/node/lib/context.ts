@@ -3,14 +3,15 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import type { Grant } from './grant.js';
 
-const context = new AsyncLocalStorage<readonly Grant[]>();
+/** The store is a function, because a logged promise or socket would otherwise show the tickets. */
+const context = new AsyncLocalStorage<(() => readonly Grant[]) | undefined>();
 
 /**
  * Runs `work`, and everything that it starts, without the caller's locks. Use it to record a
  * failure after a loss, and to start background work that outlives a lock.
  */
 export function withoutLocks<T>(work: () => T | PromiseLike<T>): Promise<T> {
-  return context.run([], async () => await work());
+  return context.run(undefined, async () => await work());
 }
 
 /**
@@ -23,12 +24,16 @@ export function underLock<T>(grant: Grant, work: () => T | PromiseLike<T>): Prom
   // One released lock refuses the work. A job that schedules itself would collect them for ever.
   const released = boundLocks().find((it) => it.isReleased);
   const others = boundLocks().filter((it) => it !== grant && (!it.isReleased || it === released));
-  return context.run(grant.isShared ? others : [...others, grant], async () => await work());
+  const locks = grant.isShared ? others : [...others, grant];
+  return context.run(
+    () => locks,
+    async () => await work(),
+  );
 }
 
 /** @internal */
 export function boundLocks(): readonly Grant[] {
-  return context.getStore() ?? [];
+  return context.getStore()?.() ?? [];
 }
 
 /**
@@ -38,12 +43,12 @@ export function boundLocks(): readonly Grant[] {
  * @internal
  */
 export function callDriver<T>(method: (...values: unknown[]) => T, values: unknown[]): T {
-  const locks = boundLocks();
+  const locks = context.getStore();
   const restoring = (callback: unknown) =>
     typeof callback !== 'function'
       ? callback
       : function (this: unknown, ...results: unknown[]) {
           return context.run(locks, () => callback.apply(this, results));
         };
-  return context.run([], () => method(...values.map(restoring)));
+  return context.run(undefined, () => method(...values.map(restoring)));
 }

@@ -13,6 +13,7 @@ import pg from 'pg';
 import Cursor from 'pg-cursor';
 import { client } from './cell.js';
 import { lose } from './contract/interpreter.js';
+import { Rival } from './contract/rival.js';
 import { behind, mariadb, postgres } from './databases.js';
 import { countFlights } from './flights.js';
 import { mysqlOptions, pgPool, postgresUrl } from './libraries.js';
@@ -294,6 +295,27 @@ describe('the module of mysql2', () => {
       );
       await assert.rejects(pool.query(insert()), { sqlState: 'FN002' });
     }
+  });
+
+  test('a statement that uses no table leaves no ticket', async () => {
+    for (const text of ['SELECT 1', 'SELECT @a', 'SET @a = (1)', 'SAVEPOINT a', 'DO 0']) {
+      await locked(() => pool.query(text));
+      await assert.rejects(pool.query(insert()), { sqlState: 'FN002' }, text);
+    }
+  });
+
+  test('work that continues after a deadlock is still fenced', async (test) => {
+    const rival = await Rival.connect('mariadb', behind.get(ofMariadb) as number);
+    test.after(() => rival.close());
+    await locked(async (lock) => {
+      await using db = await pool.getConnection();
+      await db.query('SET TRANSACTION ISOLATION LEVEL READ COMMITTED');
+      await db.beginTransaction();
+      await rival.deadlock((text) => db.query(text).then(() => []));
+      await db.query(insert());
+      assert.equal(lock.fencedTransactions, 2);
+    });
+    await pool.query(insert('plain_items'));
   });
 
   test('statements are fenced after an implicit commit, and with autocommit off', async (test) => {

@@ -84,6 +84,11 @@ export class Script {
     return isOne && this.has('commit', 'rollback') && !this.heads[0]?.includes('chain');
   }
 
+  /** Whether MySQL's gateway certainly counts the text as a transaction, unlike `SELECT @a`. */
+  get usesUpTickets(): boolean {
+    return /^(insert|update|delete|replace)\b|^select [\w`*]/.test(this.heads[0] ?? '');
+  }
+
   /** Whether work follows a statement that can end the tickets. */
   get outlivesTickets(): boolean {
     const end = this.steps.findIndex((it) => it === 'commit' || it === 'rollback');

@@ -190,7 +190,7 @@ export class Session {
     if (!this.#isScopeChecked && joined.tickets().length > 0) {
       requireWholeTransactions(await wire.askScope());
       this.#isScopeChecked = true;
-      // In autocommit, the question has used up the tickets.
+      // In autocommit, the question may have used up the tickets.
       await (this.#isOpen ? undefined : this.#present());
     }
     joined.noteWork();
@@ -227,7 +227,11 @@ export class Session {
       joined.notePresented(explicit);
     }
     const { isOpen, commands } = wire.inspect(result);
+    const isAlone = wire.isMysql && !this.#isOpen && joined.hasWork && joined.tickets().length > 0;
     this.#isOpen = isOpen ?? (await this.#isOpenAfter(script));
+    if (isAlone && !this.#isOpen && !script.usesUpTickets) {
+      await wire.present([]).catch(() => wire.destroy());
+    }
     if (commits || script.has('rollback') || !this.#isOpen) {
       const isUndone = commands
         ? !commands.some((it) => it === 'COMMIT' || it === 'PREPARE')
