@@ -17,6 +17,9 @@ const INNER = [
 /** A terminated session, or the follow-up errors of a stale transaction in PostgreSQL. */
 const SUSPECT_CODES = ['57P01', '40001', '25P02'];
 
+/** An interrupted Redis command, or TypeORM after the end of its idle connection. */
+const SUSPECT_TEXT = /^UNBLOCKED|query runner (was )?already released/i;
+
 const CLOSED_CODES = [
   ...['08000', '08003', '08006', '08007', '57P01', '57P02', '25P03'],
   ...['ECONNRESET', 'EPIPE', 'ETIMEDOUT', 'EHOSTUNREACH', 'PROTOCOL_CONNECTION_LOST', 'P1017'],
@@ -76,7 +79,7 @@ export function withoutTickets<T>(error: T, depth = 0): T {
 /** Whether the fence may have caused the error. Only the state of the lock can confirm it. */
 export function mayBeFencing(error: unknown): boolean {
   const isSuspect = (it: Fields) =>
-    hasCode(it, SUSPECT_CODES) || String(it.message).startsWith('UNBLOCKED');
+    hasCode(it, SUSPECT_CODES) || SUSPECT_TEXT.test(String(it.message));
   return isDisconnection(error) || some(error, isSuspect);
 }
 

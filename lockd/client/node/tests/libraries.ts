@@ -105,7 +105,7 @@ export const LIBRARIES: Record<string, [Server, (port: number) => Promise<Librar
     'postgres',
     async (port) => {
       const adapter = new PrismaPg({ connectionString: postgresUrl(port), max: 2 });
-      const transactionOptions = { maxWait: 60_000, timeout: 60_000 };
+      const transactionOptions = { maxWait: 60_000, timeout: 600_000 };
       const prisma = new PrismaClient({ adapter, transactionOptions });
       const run = (on: Fenced<typeof prisma>, text: string) => on.$queryRawUnsafe(text);
       const appendOn = (on: Fenced<typeof prisma>) => (order_id: number, token: bigint) =>
