@@ -21,7 +21,11 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     let workshop = Workshop::new("go", variables)?;
     // gofmt succeeds even if it lists files that need formatting.
     let format = r#"files=$(gofmt -l .) && echo "$files" && test -z "$files""#;
+    // The test module builds and runs the example.
+    let example = workshop.package.join("../../../examples/go");
     workshop.run("sh", &["-c", format], &workshop.package)?;
+    workshop.run("sh", &["-c", format], &example)?;
+    workshop.run("go", &["vet", "./..."], &example)?;
     for module in [workshop.package.clone(), workshop.package.join("tests")] {
         let go = |arguments: &[&str]| workshop.run("go", arguments, &module);
         go(&["vet", "./..."])?;

@@ -132,6 +132,9 @@ func (c *Client) acquire(
 	if err != nil {
 		return nil, err
 	}
+	if lock := c.retake(ctx, request); lock != nil {
+		return lock, nil
+	}
 	var timeout <-chan time.Time
 	if request.Wait == 0 {
 		timeout = time.After(c.config.Timeout)

@@ -2,8 +2,8 @@
 // refuse the writes of a holder that has lost its lock.
 //
 // [Connect] returns a [Client], which is safe for concurrent use; a program needs one.
-// [Client.Lock] acquires a lock, and [Lock.Fenced] runs a transaction under it. docs/go.md in the
-// repository is the manual.
+// [Open] returns a pool that fences the work of [Client.WithLock]. docs/go.md in the repository
+// is the manual.
 package lockd
 
 import (
@@ -64,23 +64,24 @@ type Client struct {
 
 	// No code of the application runs under mu: no context, connection, error or logger. Such code
 	// may block, or call the client again, and either would stop the renewals.
-	mu       sync.Mutex
-	ended    []cancellation // due when the current step has unlocked mu
-	clock    clock
-	timer    *time.Timer
-	closed   bool
-	link     *link            // nil while disconnected
-	since    time.Time        // when link last changed
-	session  *session.Session // nil until a call needs one
-	openBy   session.Time     // when a session that is still not usable is given up
-	notify   chan error       // tells Connect or Close how the session opened or ended
-	lastID   uint64
-	locks    map[session.ID]*Lock // the session's acquisitions
-	queries  map[uint64]query
-	epoch    uint64
-	nodes    []string // the configured addresses
-	members  []string
-	failures map[string]error // by address, since the last connection
+	mu        sync.Mutex
+	ended     []cancellation // due when the current step has unlocked mu
+	clock     clock
+	timer     *time.Timer
+	closed    bool
+	link      *link            // nil while disconnected
+	since     time.Time        // when link last changed
+	session   *session.Session // nil until a call needs one
+	openBy    session.Time     // when a session that is still not usable is given up
+	notify    chan error       // tells Connect or Close how the session opened or ended
+	lastID    uint64
+	locks     map[session.ID]*Lock // the session's acquisitions
+	lingering map[*Lock]bool       // unlocked, but kept by a transaction of a wrapped pool
+	queries   map[uint64]query
+	epoch     uint64
+	nodes     []string // the configured addresses
+	members   []string
+	failures  map[string]error // by address, since the last connection
 }
 
 // Connect connects with the default [Config].
@@ -99,7 +100,7 @@ func (config Config) Connect(ctx context.Context) (*Client, error) {
 	}
 	opened := make(chan error, 1)
 	c := &Client{config: config, notify: opened, locks: map[session.ID]*Lock{}}
-	c.queries, c.failures = map[uint64]query{}, map[string]error{}
+	c.queries, c.failures, c.lingering = map[uint64]query{}, map[string]error{}, map[*Lock]bool{}
 	if config.Logger != nil {
 		c.records = make(chan slog.Record, maxQueuedRecords)
 	}

@@ -46,10 +46,8 @@ func driverQuery(
 }
 
 // driverText returns the first value of a query's result, or "" for NULL.
-func driverText(
-	ctx context.Context, conn driver.Conn, query string, values ...driver.NamedValue,
-) (text string, err error) {
-	rows, closeRows, err := driverQuery(ctx, conn, query, values...)
+func driverText(ctx context.Context, conn driver.Conn, query string) (text string, err error) {
+	rows, closeRows, err := driverQuery(ctx, conn, query)
 	if err != nil {
 		return "", err
 	}

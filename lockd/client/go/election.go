@@ -71,12 +71,7 @@ func (c *Client) reportCampaign(ctx context.Context, failures int, attributes ..
 func (c *Client) term(
 	ctx context.Context, lock *Lock, lead func(context.Context, *Lock) error,
 ) (lost bool, err error) {
-	defer func() {
-		// Wait for the release even after ctx has ended, since the program may be about to exit.
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.config.Timeout)
-		defer cancel()
-		lock.Unlock(ctx)
-	}()
+	defer lock.unlockAfterWork(ctx)
 	term, cancel := lock.bind(ctx)
 	defer cancel(nil)
 	err = lead(term, lock)

@@ -48,7 +48,8 @@ var (
 	// ErrMisplacedTicket is the gateway's FN005: the transaction already has a snapshot.
 	ErrMisplacedTicket = errors.New("lockd: a ticket cannot be presented here: " +
 		"present it first, before the transaction's other statements")
-	// ErrNoGateway reports a connection that leads to the database itself. The work has not run.
+	// ErrNoGateway reports a connection that leads to the database itself, or a wrapped pool whose
+	// gateway cannot fence whole transactions. The work has not run.
 	ErrNoGateway = errors.New("lockd: no gateway accepted the ticket: connect through a gateway")
 	// ErrCommitUnknown reports a commit that was not confirmed, and may have taken effect.
 	ErrCommitUnknown = errors.New(

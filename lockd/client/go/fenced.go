@@ -14,6 +14,9 @@ import (
 // cleanupTimeout bounds the statements that end a transaction after its context has ended.
 const cleanupTimeout = 5 * time.Second
 
+// inFailedTransaction is PostgreSQL's SQLSTATE for each statement that follows an error.
+const inFailedTransaction = "25P02"
+
 var (
 	// SQLSTATEs with which a server reports that it has not committed.
 	notCommitted = regexp.MustCompile(`^(FN|2|42|P0|40001|40002|40P01)`)
@@ -59,7 +62,6 @@ func endingOfCommit(err error) ending {
 
 // endingOfCheck interprets an error which proves that the transaction has not committed.
 func endingOfCheck(err error) ending {
-	const inFailedTransaction = "25P02"
 	switch code := errorCode(err); {
 	case code == inFailedTransaction || rolledBack.MatchString(err.Error()):
 		const text = "your function ignored a statement's error; return it, or use a savepoint: %w"
@@ -92,6 +94,7 @@ func fenced[Tx any](
 		defer s.letGo(RolledBack)
 		return withOutcome(s.explain(ctx, err, false), RolledBack)
 	}
+	commits := lock.commits.Load()
 	var ended *ending
 	defer func() {
 		if ended == nil { // the work has panicked
@@ -100,13 +103,17 @@ func fenced[Tx any](
 			s.letGo(ended.outcome)
 		}
 	}()
-	if err = s.noteRefusal(s.tx.present(ctx, lock.Ticket())); err == nil {
+	if err = s.noteAnswer(s.tx.present(ctx, lock.Ticket())); err == nil {
 		err = s.perform(s.attach(ctx), run)
 	}
 	interruption := cmp.Or(s.lost(), ctx.Err())
 	result := s.tx.end(ctx, err == nil && interruption == nil)
 	ended = &result
-	return s.report(ctx, err, interruption, result)
+	err = s.report(ctx, err, interruption, result)
+	if OutcomeOf(err) == RolledBack && lock.commits.Load() != commits {
+		return withOutcome(err, Unknown) // the work may have committed through a wrapped pool
+	}
+	return err
 }
 
 // report builds the result of Fenced from the error of the work and the transaction's ending.

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"lockd.invalid/lockd/internal/session"
@@ -29,6 +30,10 @@ type Lock struct {
 	denial   error
 	released chan struct{} // closed once result is set
 	result   error
+
+	presentations atomic.Int64 // see FencedTransactions
+	commits       atomic.Int64 // that wrapped pools have attempted
+	hasJoined     atomic.Bool  // whether an open transaction of a wrapped pool has used the lock
 
 	// The fields below are guarded by Client.mu.
 	id       session.ID
@@ -66,8 +71,9 @@ func (l *Lock) Grants() []Grant { return slices.Clone(l.ticketed()) }
 func (l *Lock) Ticket() string { return tickets(l.ticketed()) }
 
 // Context returns a context that ends when the lock is lost or unlocked; [context.Cause] says why.
-// It has the values of the context under which the lock was acquired.
-func (l *Lock) Context() context.Context { return lockContext{l.ctx, l.cancel, l} }
+// It has the values of the context under which the lock was acquired, and the lock as after
+// [Lock.Lend].
+func (l *Lock) Context() context.Context { return lockContext{l.Lend(l.ctx), l.cancel, l} }
 
 // Err returns nil while the lock is held, and then [ErrLost], [ErrUnlocked] or [ErrClosed]. It
 // reads the clock, so its answer is right even at the first instant after a pause.
@@ -97,9 +103,7 @@ func (l *Lock) Deadline() (deadline time.Time) {
 func (l *Lock) Unlock(ctx context.Context) error {
 	err := l.unlock(ctx)
 	if err != nil {
-		var outcome Outcome
-		l.client.step(func(session.Time) { outcome = l.outcome })
-		err = afterWork(err, outcome)
+		err = afterWork(err, outcomeUnder(l))
 	}
 	return err
 }
@@ -123,6 +127,14 @@ func (l *Lock) SimulateLoss() {
 		l.lose(errorf(ErrLost, "SimulateLoss was called"))
 		l.release(now)
 	})
+}
+
+// unlockAfterWork waits for the release even after ctx has ended, since the program may be about to
+// exit.
+func (l *Lock) unlockAfterWork(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), l.client.config.Timeout)
+	defer cancel()
+	return l.Unlock(ctx)
 }
 
 func (l *Lock) unlock(ctx context.Context) error {
@@ -261,6 +273,7 @@ func (l *Lock) end(cause error, deadline session.Time) {
 	if !isClosed(l.decided) {
 		l.deny(cause)
 	} else if l.ended == nil {
+		delete(l.client.lingering, l)
 		l.ended, l.deadline = l.named(cause), deadline
 		l.client.ended = append(l.client.ended, cancellation{l.cancel, l.annotate(l.ended)})
 		if errors.Is(cause, ErrLost) {
@@ -282,13 +295,22 @@ func (l *Lock) annotate(err error) error {
 	if !errors.Is(err, ErrLost) {
 		return err
 	}
-	return afterWork(err, l.outcome)
+	return afterWork(err, l.outcomeSoFar())
+}
+
+func (l *Lock) outcomeSoFar() Outcome {
+	if l.outcome == RolledBack && l.commits.Load() > 0 {
+		return Unknown
+	}
+	return l.outcome
 }
 
 // requestRelease releases the lock, or leaves that to the last of its open transactions.
 func (l *Lock) requestRelease(now session.Time) (pinned bool) {
 	if l.unlocked = true; l.pins == 0 {
 		l.release(now)
+	} else if l.ended == nil && l.hasJoined.Load() {
+		l.client.lingering[l] = true
 	}
 	return l.pins > 0
 }
@@ -337,9 +359,9 @@ func (l *Lock) inSession() bool {
 	return l.client.locks[l.id] == l
 }
 
-// bind returns a context that ends with ctx or with the lock, and a function that frees it.
+// bind lends the lock to a context that ends with ctx or with the lock. The function frees it.
 func (l *Lock) bind(ctx context.Context) (context.Context, context.CancelCauseFunc) {
-	ctx, cancel := context.WithCancelCause(ctx)
+	ctx, cancel := context.WithCancelCause(l.Lend(ctx))
 	stop := context.AfterFunc(l.ctx, func() { cancel(context.Cause(l.ctx)) })
 	return lockContext{ctx, cancel, l}, func(cause error) {
 		stop()
@@ -373,7 +395,7 @@ func (c lockContext) Err() error {
 // tickets joins the tickets that permit writes, because a gateway refuses a set that has a shared
 // one. If all are shared it keeps them, so that the gateway's refusal names the problem.
 func tickets(grants []Grant) string {
-	writable := slices.ContainsFunc(grants, func(g Grant) bool { return !g.Shared })
+	writable := permitsWrites(grants)
 	var tickets []string
 	for _, grant := range grants {
 		if !grant.Shared || !writable {
@@ -381,6 +403,10 @@ func tickets(grants []Grant) string {
 		}
 	}
 	return strings.Join(tickets, " ")
+}
+
+func permitsWrites(grants []Grant) bool {
+	return slices.ContainsFunc(grants, func(g Grant) bool { return !g.Shared })
 }
 
 func isClosed(signal <-chan struct{}) bool {

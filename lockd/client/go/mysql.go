@@ -124,8 +124,8 @@ func setTransactionTickets(tickets string) string {
 	return "SET @fence_transaction_ticket = '" + tickets + "'"
 }
 
-// checkAccepted reads the answer to setTransactionTickets. A gateway reports the accepted tickets as
-// affected rows, and a bare server reports none.
+// checkAccepted reads the answer to setTransactionTickets. A gateway reports the accepted tickets
+// as affected rows, and a bare server reports none.
 func checkAccepted(result driver.Result, err error) error {
 	if err != nil {
 		return err

@@ -5,7 +5,6 @@ package lockd
 import (
 	"cmp"
 	"errors"
-	"fmt"
 	"regexp"
 )
 
@@ -34,7 +33,8 @@ func (o Outcome) String() string {
 
 // OutcomeOf returns the outcome that an error reports, and [Committed] for nil. The result of
 // [Lock.Fenced] and its relatives concerns that call. A loss from [Lock.Err] and an error of
-// [Lock.Unlock] concern all fenced work under the lock.
+// [Lock.Unlock] concern all fenced work under the lock, as do the result of [Client.WithLock] and
+// lockd's own errors on a wrapped pool. Do not pass other errors, which carry no outcome.
 func OutcomeOf(err error) Outcome {
 	var marked *outcomeError
 	switch {
@@ -116,6 +116,8 @@ type outcomeError struct {
 	outcome Outcome
 }
 
+func (e *outcomeError) Error() string { return e.error.Error() + "; " + advice[e.outcome] }
+
 func (e *outcomeError) Unwrap() error { return e.error }
 
 // withOutcome makes [OutcomeOf] report an outcome. It leaves an error that already does unchanged.
@@ -123,7 +125,10 @@ func withOutcome(err error, outcome Outcome) error {
 	if err == nil || OutcomeOf(err) == outcome {
 		return err
 	}
-	return &outcomeError{fmt.Errorf("%w; %s", err, advice[outcome]), outcome}
+	if marked, ok := err.(*outcomeError); ok {
+		return withOutcome(marked.error, outcome) // replaces the advice
+	}
+	return &outcomeError{err, outcome}
 }
 
 // afterWork is withOutcome for the error of a lock, whose outcome can only advance.

@@ -41,14 +41,15 @@ type scope struct {
 
 	presenting sync.Mutex // orders the calls of add
 
-	mu     sync.Mutex
-	locks  []*Lock
-	stops  []func() bool // for each lock, ends the watch for its loss
-	over   bool          // whether the transaction has ended
-	result Outcome       // set together with over
-	open   bool          // whether the outermost work is running
-	nested int           // joined calls that are running
-	doom   error         // the error of a joined call, which prevents the commit
+	mu      sync.Mutex
+	locks   []*Lock
+	stops   []func() bool // for each lock, ends the watch for its loss
+	counted []*Lock       // the locks whose FencedTransactions include this one
+	over    bool          // whether the transaction has ended
+	result  Outcome       // set together with over
+	open    bool          // whether the outermost work is running
+	nested  int           // joined calls that are running
+	doom    error         // the error of a joined call, which prevents the commit
 }
 
 // add presents a lock's tickets together with the transaction's earlier tickets.
@@ -61,16 +62,12 @@ func (s *scope) add(ctx context.Context, lock *Lock) error {
 			return withOutcome(err, RolledBack)
 		}
 	}
-	var grants []Grant
-	for _, lock := range s.currentLocks() {
-		grants = append(grants, lock.ticketed()...)
-	}
-	err := s.noteRefusal(s.tx.present(ctx, tickets(grants)))
+	err := s.noteAnswer(s.tx.present(ctx, s.tickets()))
 	if err == nil {
 		return nil
 	}
 	if err = s.explain(ctx, err, false); isNew {
-		s.dropLast()
+		s.drop(lock)
 	}
 	return withOutcome(err, RolledBack)
 }
@@ -94,14 +91,32 @@ func (s *scope) keep(lock *Lock) error {
 	return nil
 }
 
-// dropLast undoes the last keep.
-func (s *scope) dropLast() {
+// drop undoes keep.
+func (s *scope) drop(locks ...*Lock) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if last := len(s.locks) - 1; !s.over {
-		s.stops[last]()
-		s.locks[last].unpin(RolledBack)
-		s.locks, s.stops = s.locks[:last], s.stops[:last]
+	for _, lock := range locks {
+		if i := slices.Index(s.locks, lock); i >= 0 && !s.over {
+			s.stops[i]()
+			lock.unpin(RolledBack)
+			s.locks, s.stops = slices.Delete(s.locks, i, i+1), slices.Delete(s.stops, i, i+1)
+		}
+	}
+}
+
+func (s *scope) tickets() string {
+	var grants []Grant
+	for _, lock := range s.currentLocks() {
+		grants = append(grants, lock.ticketed()...)
+	}
+	return tickets(grants)
+}
+
+// announceCommit precedes a commit of a wrapped pool, so that no other goroutine reports a rollback
+// of the locks' work while it is in flight.
+func (s *scope) announceCommit() {
+	for _, lock := range s.currentLocks() {
+		lock.commits.Add(1)
 	}
 }
 
@@ -155,6 +170,22 @@ func (s *scope) veto() error {
 	return cmp.Or(s.doom, lost)
 }
 
+// noteAnswer records the gateway's answer to the tickets of an SQL transaction.
+func (s *scope) noteAnswer(err error) error {
+	if err != nil {
+		return s.noteRefusal(err)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, lock := range s.locks {
+		if !slices.Contains(s.counted, lock) {
+			s.counted = append(s.counted, lock)
+			lock.presentations.Add(1)
+		}
+	}
+	return nil
+}
+
 // noteRefusal ends the transaction's only lock if err, the answer to its tickets, calls them stale.
 // An error of the work proves no such thing, because it may concern another lock.
 func (s *scope) noteRefusal(err error) error {
@@ -164,17 +195,10 @@ func (s *scope) noteRefusal(err error) error {
 	return err
 }
 
-// explain adds the gateway's refusal, or the loss of a lock, to an error. It leaves the outcome to
-// the caller, because a loss has the outcome of the lock's earlier transactions.
+// explain is addCause with hints for the work of Fenced.
 func (s *scope) explain(ctx context.Context, err error, disconnected bool) error {
 	code, locks := errorCode(err), s.currentLocks()
-	refusal := refusals[code]
-	if refusal == ErrStale || disconnected || slices.Contains(maybeFenced, code) {
-		for _, lock := range locks {
-			lock.inquire(ctx)
-		}
-	}
-	if refusal == ErrNoTicket && !errors.Is(err, ErrNoTicket) {
+	if refusals[code] == ErrNoTicket && !errors.Is(err, ErrNoTicket) {
 		var names []string
 		for _, lock := range locks {
 			for _, grant := range lock.grants {
@@ -189,6 +213,19 @@ func (s *scope) explain(ctx context.Context, err error, disconnected bool) error
 		const hint = "%w; lockd has presented the tickets by a query, so SET TRANSACTION comes too " +
 			"late: set this in the options of FencedTx or FencedPgxTx, or before Fence"
 		err = fmt.Errorf(hint, err)
+	}
+	return s.addCause(ctx, err, disconnected)
+}
+
+// addCause adds the gateway's refusal, or the loss of a lock, to an error. It leaves the outcome to
+// the caller, because a loss has the outcome of the lock's earlier transactions.
+func (s *scope) addCause(ctx context.Context, err error, disconnected bool) error {
+	code := errorCode(err)
+	refusal := refusals[code]
+	if refusal == ErrStale || disconnected || slices.Contains(maybeFenced, code) {
+		for _, lock := range s.currentLocks() {
+			lock.inquire(ctx)
+		}
 	}
 	for _, cause := range []error{refusal, s.lost()} {
 		known := errors.Is(err, cause) || (errors.Is(err, ErrLost) && cause != ErrStale)

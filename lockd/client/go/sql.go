@@ -26,7 +26,8 @@ const maxWrappers = 4
 // [OutcomeOf] says what an error means. work may call Commit or Rollback itself.
 //
 // [Lock.Fence] adds further locks to the transaction. So does a call of Fenced with the context of
-// work and the same db. If such a call fails, the whole transaction is rolled back.
+// work and the same db, which is deprecated. If such a call fails, the whole transaction is rolled
+// back.
 func (l *Lock) Fenced(
 	ctx context.Context, db *sql.DB, work func(context.Context, *sql.Tx) error,
 ) error {
@@ -39,6 +40,14 @@ func (l *Lock) FencedTx(
 	work func(context.Context, *sql.Tx) error,
 ) error {
 	begin := func(ctx context.Context, s *scope) (transaction, error) {
+		isWrapped, err := remembered(&wrappedPools, db, func() (bool, error) {
+			return request(ctx, db, func(*wrappedConn) error { return nil })
+		})
+		if err != nil {
+			return nil, err
+		} else if isWrapped {
+			return beginWrapped(ctx, s, db, options)
+		}
 		postgres, err := isPostgres(db, func() (bool, error) {
 			var version string
 			err := db.QueryRowContext(ctx, "SELECT version()").Scan(&version)
@@ -68,11 +77,17 @@ type SQLTx interface {
 // The lock stays held until the transaction ends, even after [Lock.Unlock]. If it is lost before,
 // Commit rolls back and returns [ErrLost]. [OutcomeOf] understands the errors of Commit, and
 // [RefusalOf] those of the statements.
+//
+// On the pool of a plain [sql.Open], Fence depends on unexported fields of database/sql. That use
+// is deprecated in favour of [Open].
 func (l *Lock) Fence(ctx context.Context, tx SQLTx) error {
 	inner := unwrapTx(tx)
 	if inner == nil {
 		const text = "Fence needs a transaction, and %T has no *sql.Tx: begin one, or call Fenced"
 		return errorf(ErrInvalid, text, tx)
+	}
+	if isWrapped, err := fenceWrapped(l.Lend(ctx), inner); isWrapped || err != nil {
+		return err
 	}
 	own := newSQLTransaction(ctx, new(scope), inner)
 	own.scope.tx, own.dialect = own, &callersDialect{tx: inner}
@@ -132,12 +147,8 @@ func (d *callersDialect) present(ctx context.Context, tickets string) (err error
 // identify asks the server without a query, which would give the transaction its snapshot.
 func (d *callersDialect) identify(ctx context.Context) (dialect, error) {
 	postgres, err := isPostgres(poolOf(d.tx), func() (bool, error) {
-		// MySQL knows no such variable, and the error does not affect its transaction.
-		_, err := d.tx.ExecContext(ctx, "SET LOCAL lockd.probe = ''")
-		if code := errorCode(err); code == "HY000" || code == "42000" {
-			return false, nil
-		}
-		return true, err
+		_, err := d.tx.ExecContext(ctx, setProbe)
+		return answersLikePostgres(err)
 	})
 	if err != nil || !postgres {
 		return &mysqlDialect{tx: d.tx}, err
@@ -162,22 +173,38 @@ func (d *callersDialect) finish(
 	return d.server.finish(ctx, conn, tx, commit)
 }
 
-// dialects caches isPostgres. Its keys are weak pointers, so a closed *sql.DB can be collected.
-var dialects sync.Map
+// setProbe takes no snapshot. MySQL knows no such variable, and the error does not affect its
+// transaction.
+const setProbe = "SET LOCAL lockd.probe = 'on'"
+
+// answersLikePostgres interprets the result of setProbe.
+func answersLikePostgres(err error) (bool, error) {
+	if code := errorCode(err); code == "HY000" || code == "42000" {
+		return false, nil
+	}
+	return true, err
+}
+
+// The keys of these caches are weak pointers, so a closed *sql.DB can be collected.
+var postgresPools, wrappedPools sync.Map
 
 // isPostgres asks the server once, because tracing wrappers hide the type of the driver.
 func isPostgres(db *sql.DB, ask func() (bool, error)) (bool, error) {
-	key := weak.Make(db)
-	if postgres, ok := dialects.Load(key); ok {
-		return postgres.(bool), nil
-	}
 	if err := checkVersion(db.Driver()); err != nil {
 		return false, err
 	}
-	postgres, err := ask()
-	if err == nil {
-		dialects.Store(key, postgres)
-		runtime.AddCleanup(db, dialects.Delete, any(key))
+	return remembered(&postgresPools, db, ask)
+}
+
+func remembered(answers *sync.Map, db *sql.DB, ask func() (bool, error)) (bool, error) {
+	key := weak.Make(db)
+	if answer, ok := answers.Load(key); ok {
+		return answer.(bool), nil
 	}
-	return postgres, err
+	answer, err := ask()
+	if err == nil {
+		answers.Store(key, answer)
+		runtime.AddCleanup(db, answers.Delete, any(key))
+	}
+	return answer, err
 }

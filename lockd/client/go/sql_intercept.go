@@ -1,6 +1,6 @@
 // Places an sqlTransaction between a *sql.Tx and its driver. This is the only file that uses
-// unexported fields of another package. It exists for released programs, which call Fenced and Fence
-// on the pool of a plain sql.Open.
+// unexported fields of another package. It exists for released programs, which call Fenced and
+// Fence on the pool of a plain sql.Open.
 //
 // The work gets a real *sql.Tx of the application's pool, because libraries and Tx.Stmt accept
 // nothing else. database/sql has no hook for the end of a transaction, does not tell afterwards
@@ -18,8 +18,8 @@ import (
 	"sync"
 )
 
-var errNotIntercepted = errorf(ErrInvalid, "this Go release hides the end of a transaction, so its "+
-	"lock cannot be kept until then: open the pool with lockd.Open or lockd.NewConnector")
+var errNotIntercepted = errorf(ErrInvalid, "this Go release hides the end of a transaction, so "+
+	"its lock cannot be kept until then: open the pool with lockd.Open or lockd.NewConnector")
 
 type readLocker interface {
 	RLock()

@@ -4,7 +4,6 @@ package lockd
 
 import (
 	"cmp"
-	"database/sql/driver"
 	"fmt"
 	"reflect"
 	"runtime/debug"
@@ -12,13 +11,16 @@ import (
 	"sync"
 )
 
-const pqModule = "github.com/lib/pq"
+const (
+	pqModule    = "github.com/lib/pq"
+	mysqlModule = "github.com/go-sql-driver/mysql"
+)
 
 // lowestVersions omits pgx, which is supported from 5.0.0, and go-redis, whose older versions do
 // not compile with [FencedRedis].
 var lowestVersions = map[string]string{
-	pqModule:                         "v1.10.0",
-	"github.com/go-sql-driver/mysql": "v1.5.0",
+	pqModule:    "v1.10.0",
+	mysqlModule: "v1.5.0",
 }
 
 var outdatedModules = sync.OnceValue(func() map[string]error {
@@ -35,8 +37,8 @@ var outdatedModules = sync.OnceValue(func() map[string]error {
 	return outdated
 })
 
-// checkVersion accepts a driver behind a wrapper, whose module is unknown.
-func checkVersion(d driver.Driver) error { return outdatedModules()[packageOf(d)] }
+// checkVersion takes a driver or its connection. It accepts a wrapper, which hides the module.
+func checkVersion(driver any) error { return outdatedModules()[packageOf(driver)] }
 
 func versionNumbers(version string) []int {
 	numbers := make([]int, 3)

@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -97,6 +98,47 @@ func TestWaiterWhoseSessionExpiresQueuesAgain(t *testing.T) {
 	network.mend()
 	expect(t, lock.Unlock(t.Context()))
 	expect(t, receive(t, waiter))
+}
+
+func TestThawedProcessGetsItsNextLockAtTheFirstTry(t *testing.T) {
+	var all sync.WaitGroup
+	client := connect(t)
+	for i := range 6 {
+		all.Go(func() {
+			name := fmt.Sprint(t.Name(), i)
+			cmd := role("function", sharedCell().config("client"), name)
+			input := must(cmd.StdinPipe())
+			function := start(cmd, syscall.SIGKILL)
+			function.await("waiting")
+			check(function.Process.Signal(syscall.SIGSTOP))
+			must(client.Lock(t.Context(), name)) // granted when the session has expired
+			check(errors.Join(input.Close(), function.Process.Signal(syscall.SIGCONT)))
+			if result := function.await(`result: (.*)\n`); result != "<nil>" {
+				t.Error(result)
+			}
+		})
+	}
+	all.Wait()
+}
+
+func TestAcquisitionInFlightOutlastsTheEndOfItsSession(t *testing.T) {
+	client, network := connectThrough(t, lockd.Config{TTL: time.Second})
+	witness := must(client.Lock(t.Context(), t.Name()))
+	network.cut()
+	result := background(func() error { return failure(client.TryLock(t.Context(), t.Name()+"/2")) })
+	receive(t, witness.Context().Done())
+	network.mend()
+	expect(t, receive(t, result))
+}
+
+// playFunction asks for a free lock when its input ends.
+func playFunction() {
+	ctx := context.Background()
+	client := must(lockd.Config{File: os.Args[1], TTL: time.Second, Timeout: patience}.Connect(ctx))
+	must(client.Lock(ctx, os.Args[2]))
+	fmt.Println("waiting")
+	os.Stdin.Read(make([]byte, 1))
+	fmt.Println("result:", failure(client.TryLock(ctx, os.Args[2]+"/next")))
 }
 
 func TestUnlockIsNotConfirmedWithoutTheCell(t *testing.T) {

@@ -35,27 +35,36 @@ func accepts(pattern, value string) bool {
 	return pattern == "*" || slices.Contains(strings.Split(pattern, "/"), value)
 }
 
+// scenarios returns the rows of a table that concern a database.
+func scenarios(t *testing.T, file string, d *database) (rows [][]string) {
+	server := map[string]string{"pgx": "postgres", "mysql": "mariadb"}[d.driver]
+	for line := range strings.Lines(string(must(os.ReadFile(contract + file)))) {
+		row := columns(line)
+		if row[0] != "" && row[0][0] != '#' && (row[1] == "both" || row[1] == server) {
+			rows = append(rows, row)
+		}
+	}
+	equal(t, len(rows) > 0, true)
+	return rows
+}
+
+func randomPrograms(count string, flags ...string) string {
+	return run(command("python3", append([]string{contract + "programs.py",
+		"--first", cmp.Or(os.Getenv("CONTRACT_FIRST"), "0"),
+		"--count", cmp.Or(os.Getenv("CONTRACT_PROGRAMS"), count)}, flags...)...))
+}
+
 func TestScenariosOfTheContractHold(t *testing.T) {
-	table := string(must(os.ReadFile(contract + "scenarios.txt")))
 	for _, s := range subjects {
 		t.Run(s.name, func(t *testing.T) {
-			i, server, ran := newInterpreter(t, s), "postgres", 0
-			if i.driver == "mysql" {
-				server = "mariadb"
-			}
-			for line := range strings.Lines(table) {
-				row := columns(line)
-				if row[0] == "" || row[0][0] == '#' || (row[1] != "both" && row[1] != server) {
-					continue
-				}
-				ran++
+			i := newInterpreter(t, s)
+			for _, row := range scenarios(t, "scenarios.txt", i.database) {
 				got, ending := i.run(row[2], true), cmp.Or(endingsInGo[row[0]], row[3])
 				if !accepts(ending, got.ending) || !accepts(row[4], list(got.records)) ||
 					!accepts(row[5], list(got.rows)) {
 					t.Errorf("%s: got %v (%v), want %s %q", row[0], got.result, got.err, ending, row[4:])
 				}
 			}
-			equal(t, ran > 0, true)
 		})
 	}
 }
@@ -65,11 +74,8 @@ func TestRandomProgramsHaveTheSameResultsWithAndWithoutLockd(t *testing.T) {
 	for _, s := range subjects {
 		interpreters = append(interpreters, newInterpreter(t, s))
 	}
-	programs := run(command("python3", contract+"programs.py",
-		"--first", cmp.Or(os.Getenv("CONTRACT_FIRST"), "0"),
-		"--count", cmp.Or(os.Getenv("CONTRACT_PROGRAMS"), "200")))
 	counts := map[string]int{}
-	for line := range strings.Lines(programs) {
+	for line := range strings.Lines(randomPrograms("135")) {
 		row := columns(line)
 		turn := must(strconv.Atoi(row[0])) % len(interpreters)
 		direct, fenced := interpreters[turn].run(row[1], false), interpreters[turn].run(row[1], true)

@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -191,6 +192,7 @@ type work func(context.Context, executor) error
 // A pool wraps one database library's connection pool, which has two connections.
 type pool struct {
 	*database
+	library string
 	execute executor
 	fenced  func(context.Context, *lockd.Lock, work) error
 	// serializable runs a fenced transaction with options.
@@ -209,11 +211,24 @@ var libraries = []library{
 	{"pq", postgres, openSQL("postgres", inTx)},
 	{"gorm", postgres, openSQL("pgx", inGorm)},
 	{"mysql", mariadb, openSQL("mysql", inTx)},
+	{"wrapped pgx", postgres, openSQL(wrapped("pgx"), inTx)},
+	{"wrapped mysql", mariadb, openSQL(wrapped("mysql"), inTx)},
+}
+
+// wrapped registers lockd's wrapper around a driver, and returns the new name.
+func wrapped(driver string) string {
+	name := "wrapped " + driver
+	if !slices.Contains(sql.Drivers(), name) {
+		db := must(sql.Open(driver, ""))
+		defer db.Close()
+		sql.Register(name, lockd.NewDriver(db.Driver()))
+	}
+	return name
 }
 
 func (l library) openAt(t *testing.T, port string) pool {
 	p := l.open(t, fmt.Sprintf(l.database().dsn, port))
-	p.database = l.database()
+	p.database, p.library = l.database(), l.name
 	return p
 }
 

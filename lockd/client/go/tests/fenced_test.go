@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -202,7 +203,12 @@ func TestNestedLockJoinsTheTransactionAndIsKeptUntilItsEnd(t *testing.T) {
 		expectLedger(t, p.database, stock, inner)
 
 		// The inner lock's context has outlived its transaction, so this call begins a new transaction.
-		expect(t, p.fenced(context.WithoutCancel(inner.Context()), outer, writing(order, outer)))
+		late := context.WithoutCancel(inner.Context())
+		if strings.HasPrefix(p.library, "wrapped") {
+			expect(t, p.fenced(late, outer, nil), lockd.ErrUnlocked)
+			late = lockd.WithoutLocks(late)
+		}
+		expect(t, p.fenced(late, outer, writing(order, outer)))
 		expect(t, failure(client.Lock(t.Context(), stockName)))
 	})
 }

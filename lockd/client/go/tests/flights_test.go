@@ -4,6 +4,8 @@ package tests
 
 import (
 	"bytes"
+	"context"
+	"database/sql"
 	"fmt"
 	"net"
 	"sync/atomic"
@@ -43,13 +45,14 @@ func (c countedConn) Write(data []byte) (int, error) {
 }
 
 func TestFencedWriteTakesTheDocumentedRoundTrips(t *testing.T) {
-	documented := map[string]int32{"pgxpool": 6, "pgx stdlib": 5, "pq": 5, "gorm": 5, "mysql": 9}
+	documented := map[string]int32{
+		"pgxpool": 6, "pgx stdlib": 5, "pq": 5, "gorm": 5, "mysql": 9,
+		"wrapped pgx": 4, "wrapped mysql": 4,
+	}
 	for _, l := range libraries {
 		t.Run(l.name, func(t *testing.T) {
-			counter := &flightCounter{Listener: must(net.Listen("tcp", "127.0.0.1:0"))}
-			defer counter.Close()
-			go forward(counter, "tcp", "127.0.0.1:"+l.database().gateway)
-			p := l.openAt(t, fmt.Sprint(counter.Addr().(*net.TCPAddr).Port))
+			counter, port := countFlights(t, l.database())
+			p := l.openAt(t, port)
 			order, lock := lockOrder(t, connect(t))
 			for range 2 {
 				counter.flights.Store(0)
@@ -58,4 +61,32 @@ func TestFencedWriteTakesTheDocumentedRoundTrips(t *testing.T) {
 			equal(t, counter.flights.Load(), documented[l.name])
 		})
 	}
+}
+
+func TestWrappedPoolAddsOnlyTheDocumentedRoundTrips(t *testing.T) {
+	forEachDriver(t, func(t *testing.T, j *job) {
+		counter, port := countFlights(t, j.database)
+		db := j.openAt(t, port)
+		flights := func(run func()) int32 {
+			run()
+			counter.flights.Store(0)
+			run()
+			return counter.flights.Load()
+		}
+		count := func(ctx context.Context) [2]int32 {
+			const write = "UPDATE counters SET n = n WHERE id = 0"
+			return [2]int32{flights(func() { must(db.ExecContext(ctx, write)) }), flights(func() {
+				check(transact(ctx, db, nil, func(tx *sql.Tx) error { return failure(tx.Exec(write)) }))
+			})}
+		}
+		equal(t, count(j.ctx), [2]int32{map[string]int32{"pgx": 4, "mysql": 2}[j.driver], 4})
+		equal(t, count(t.Context()), [2]int32{1, 3})
+	})
+}
+
+func countFlights(t *testing.T, d *database) (counter *flightCounter, port string) {
+	counter = &flightCounter{Listener: must(net.Listen("tcp", "127.0.0.1:0"))}
+	t.Cleanup(func() { counter.Close() })
+	go forward(counter, "tcp", "127.0.0.1:"+d.gateway)
+	return counter, fmt.Sprint(counter.Addr().(*net.TCPAddr).Port)
 }

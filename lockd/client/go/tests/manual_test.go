@@ -28,7 +28,8 @@ func documented(heading string) string {
 // raceFlag makes a build reuse the packages that were compiled for these tests.
 func raceFlag() string {
 	info, _ := debug.ReadBuildInfo()
-	return fmt.Sprint("-race=", slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}))
+	race := debug.BuildSetting{Key: "-race", Value: "true"}
+	return fmt.Sprint("-race=", slices.Contains(info.Settings, race))
 }
 
 // build makes a module of one file, runs a script in it, and returns the path of its program.

@@ -117,7 +117,8 @@ func TestStaleSecondLockDoesNotEndTheFirst(t *testing.T) {
 		stale := p.fenced(t.Context(), second, nil)
 		expect(t, stale, lockd.ErrStale)
 		for _, err := range []error{stale, fmt.Errorf("shipping: %v", stale)} {
-			expect(t, p.fenced(t.Context(), first, func(context.Context, executor) error { return err }), err)
+			failing := func(context.Context, executor) error { return err }
+			expect(t, p.fenced(t.Context(), first, failing), err)
 			expect(t, first.Err())
 		}
 	})

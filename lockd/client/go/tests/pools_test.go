@@ -39,7 +39,9 @@ func TestFencedLetsNoStaleOrUnlockedWriteThroughAPool(t *testing.T) {
 }
 
 func TestBareSessionTicketLetsBothThroughAPool(t *testing.T) {
-	forEachLibrary(t, func(t *testing.T, p pool) {
+	forEachServer(t, func(t *testing.T, d *database) {
+		p := openSQL(d.driver, inTx)(t, fmt.Sprintf(d.dsn, d.gateway))
+		p.database = d
 		p.fenced = func(ctx context.Context, lock *lockd.Lock, w work) error {
 			if err := p.execute(fmt.Sprintf(p.bareSet, lock.Ticket())); err != nil {
 				return err

@@ -30,6 +30,8 @@ var subjects = []subject{
 	{"traced pgx", postgres, sqlBlocks(must(otelsql.Register("pgx")), false)},
 	{"mysql", mariadb, sqlBlocks("mysql", false)},
 	{"traced mysql", mariadb, sqlBlocks(must(otelsql.Register("mysql")), false)},
+	{"wrapped pq", postgres, sqlBlocks(wrapped("postgres"), false)},
+	{"wrapped mysql", mariadb, sqlBlocks(wrapped("mysql"), false)},
 }
 
 // blocks runs work on one pool.

@@ -8,7 +8,6 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
-	"path"
 	"strings"
 	"testing"
 
@@ -224,7 +223,7 @@ func TestCommitStatementIsNotTakenForARollback(t *testing.T) {
 		}
 		lasts := []string{"SELECT nothing"}
 		// A broken connection of lib/pq or go-sql-driver reveals nothing about earlier statements.
-		if name := path.Base(t.Name()); name != "pq" && name != "mysql" {
+		if p.library != "pq" && p.library != "mysql" {
 			lasts = append(lasts, disconnect)
 		}
 		for _, last := range lasts {

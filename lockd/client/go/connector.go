@@ -1,0 +1,147 @@
+// The ways to wrap a pool of database/sql. The files connector_*.go implement the wrapper, with the
+// public interfaces of database/sql/driver.
+
+package lockd
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"io"
+	"sync/atomic"
+)
+
+// Open is [sql.Open] for a wrapped pool: see [NewConnector].
+func Open(driverName, dataSourceName string) (*sql.DB, error) {
+	plain, err := sql.Open(driverName, dataSourceName) // the only way to look up a driver
+	if err != nil {
+		return nil, err
+	}
+	defer plain.Close()
+	wrapped, err := wrappedDriver{plain.Driver()}.OpenConnector(dataSourceName)
+	if err != nil {
+		return nil, err
+	}
+	return sql.OpenDB(wrapped), nil
+}
+
+// NewConnector wraps the connector of a gateway for PostgreSQL, MariaDB or MySQL; pass the result
+// to [sql.OpenDB]. Each transaction and autocommit statement then presents the tickets of the locks
+// in its context: see [Lock.Lend]. Work without a lock reaches the driver unchanged.
+//
+// Put a tracer such as otelsql around the result, where it sees no ticket.
+func NewConnector(inner driver.Connector) driver.Connector { return newConnector(inner) }
+
+// NewDriver is [NewConnector] for libraries that take the name of a driver. Pass the result to
+// [sql.Register].
+func NewDriver(inner driver.Driver) driver.Driver { return wrappedDriver{inner} }
+
+// NewTestConnector is [NewConnector] for tests that have no gateway, with any database. It refuses
+// the work of a lock that is known to be lost, and counts [Lock.FencedTransactions]. It presents no
+// ticket, so it does not stop a paused holder.
+func NewTestConnector(inner driver.Connector) driver.Connector {
+	wrapped := newConnector(inner)
+	wrapped.isForTests = true
+	return wrapped
+}
+
+// LendTo returns a wrapped connector whose work always has this lock, for code that passes no
+// context. Pass it to [sql.OpenDB], and close that pool after the work; inner stays open.
+func (l *Lock) LendTo(inner driver.Connector) driver.Connector {
+	wrapped := newConnector(inner)
+	wrapped.locks, wrapped.isBorrowed = withLock(wrapped.locks, l), true
+	return wrapped
+}
+
+// DriverConn returns the driver's own connection for the argument of [sql.Conn.Raw], as pgx's
+// CopyFrom needs. If ctx has locks, the connection must be in a transaction, which DriverConn
+// fences.
+func DriverConn(ctx context.Context, raw any) (any, error) {
+	wrapped, ok := belowTracers(raw).(interface {
+		expose(context.Context) (driver.Conn, error)
+	})
+	if !ok {
+		return raw, nil
+	}
+	return wrapped.expose(ctx)
+}
+
+// hasConnectors spares programs without a wrapped pool the statement with which Fence detects one.
+var hasConnectors atomic.Bool
+
+type connector struct {
+	driver.Connector
+	locks      []*Lock
+	isBorrowed bool
+	isForTests bool
+}
+
+func newConnector(inner driver.Connector) *connector {
+	hasConnectors.Store(true)
+	if wrapped, ok := inner.(*connector); ok {
+		copied := *wrapped
+		return &copied
+	}
+	return &connector{Connector: inner}
+}
+
+func (c *connector) Connect(ctx context.Context) (driver.Conn, error) {
+	inner, err := c.Connector.Connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	conn := &wrappedConn{connector: c, inner: inner}
+	// database/sql keeps a connection after a cancelled transaction only if it is a Validator.
+	if validator, ok := inner.(driver.Validator); ok {
+		return validatedConn{conn, validator}, nil
+	}
+	return conn, nil
+}
+
+// Driver returns a wrapped driver, because tracers open their own pools with it.
+func (c *connector) Driver() driver.Driver { return wrappedDriver{c.Connector.Driver()} }
+
+func (c *connector) Close() error {
+	if closer, ok := c.Connector.(io.Closer); ok && !c.isBorrowed {
+		return closer.Close()
+	}
+	return nil
+}
+
+type wrappedDriver struct{ inner driver.Driver }
+
+func (d wrappedDriver) Open(name string) (driver.Conn, error) {
+	return newConnector(namedConnector{d.inner, name}).Connect(context.Background())
+}
+
+func (d wrappedDriver) OpenConnector(name string) (driver.Connector, error) {
+	var inner driver.Connector = namedConnector{d.inner, name}
+	if opener, ok := d.inner.(driver.DriverContext); ok {
+		var err error
+		if inner, err = opener.OpenConnector(name); err != nil {
+			return nil, err
+		}
+	}
+	return newConnector(inner), nil
+}
+
+type namedConnector struct {
+	driver driver.Driver
+	name   string
+}
+
+func (c namedConnector) Connect(context.Context) (driver.Conn, error) {
+	return c.driver.Open(c.name)
+}
+
+func (c namedConnector) Driver() driver.Driver { return c.driver }
+
+// belowTracers unwraps the connections of otelsql, and of other wrappers with its method Raw.
+func belowTracers(conn any) any {
+	for range maxWrappers {
+		if tracer, ok := conn.(interface{ Raw() driver.Conn }); ok {
+			conn = tracer.Raw()
+		}
+	}
+	return conn
+}

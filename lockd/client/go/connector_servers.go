@@ -1,0 +1,265 @@
+// The statements that a wrapped connection sends by itself, for each kind of server.
+
+package lockd
+
+import (
+	"cmp"
+	"context"
+	"database/sql/driver"
+	"fmt"
+	"strings"
+
+	"lockd.invalid/lockd/internal/sqltext"
+)
+
+// A server has the steps of a wrapped connection that depend on the kind of database.
+type server interface {
+	classify(text string) sqltext.Kind
+	// unsettles reports whether a statement with this result may have ended the tickets, or begun or
+	// ended a transaction.
+	unsettles(kind sqltext.Kind, err error) bool
+	// refresh updates the connection's isOpen, tickets and isUnsure.
+	refresh(ctx context.Context) error
+	present(ctx context.Context, tickets string, sparesSnapshot bool) error
+	// verify checks, once for each connection, that the presented tickets fence the whole transaction.
+	verify(ctx context.Context) error
+	// beginAlone and endAlone surround an autocommit statement and its tickets.
+	beginAlone(ctx context.Context) error
+	endAlone(ctx context.Context, kind sqltext.Kind, err error) error
+}
+
+// PostgreSQL's SQLSTATEs for an unknown setting, and for a procedure that commits in a transaction.
+const (
+	undefinedObject    = "42704"
+	invalidTermination = "2D000"
+)
+
+func identify(ctx context.Context, c *wrappedConn) (server, error) {
+	if c.connector.isForTests {
+		return testServer{}, nil
+	}
+	untraced, _ := belowTracers(c.inner).(driver.Conn)
+	if err := checkVersion(untraced); err != nil {
+		return nil, err
+	}
+	pgx, module := pgConnOf(untraced), packageOf(untraced)
+	postgres := pgx != nil || module == pqModule
+	if !postgres && module != mysqlModule {
+		_, err := driverExec(ctx, untraced, setProbe)
+		if postgres, err = answersLikePostgres(err); err != nil {
+			return nil, err
+		}
+	}
+	if postgres {
+		return &postgresServer{conn: c, untraced: untraced, pgx: pgx}, nil
+	}
+	return &mysqlServer{conn: c, untraced: untraced}, nil
+}
+
+// checkScope reads the gateway's answer to the question whether it fences whole transactions.
+func checkScope(answer string, err error) error {
+	if err != nil || answer == "transaction" || answer == "observe" {
+		return err
+	}
+	return errorf(ErrNoGateway, "this one is too old to fence whole transactions, "+
+		"so upgrade it and run `gateway install`")
+}
+
+type postgresServer struct {
+	conn       *wrappedConn
+	untraced   driver.Conn
+	pgx        pgConn // nil for other drivers
+	passes     string // the gateway's answer to the last tickets
+	isVerified bool
+}
+
+func (*postgresServer) classify(text string) sqltext.Kind { return sqltext.OfPostgres(text) }
+
+func (p *postgresServer) unsettles(kind sqltext.Kind, err error) bool {
+	mayReset := kind == sqltext.Setting && p.conn.tickets != ""
+	// The application's own *sql.Tx reports the effect of an error by itself.
+	mayBeBroken := err != nil && p.conn.isOpen && (p.conn.isFenced || !p.conn.hasTx)
+	return mayReset || mayBeBroken || !kind.KeepsTransaction()
+}
+
+func (p *postgresServer) refresh(ctx context.Context) (err error) {
+	c := p.conn
+	if c.tickets != "" {
+		passes, err := p.show(ctx, showPasses)
+		if err != nil || passes == p.passes {
+			c.isUnsure = err != nil
+			return err
+		}
+		c.tickets = ""
+	}
+	if p.pgx != nil {
+		c.isOpen, c.isUnsure = p.pgx.TxStatus() != idleStatus, false
+		return nil
+	}
+	// A local setting outlasts its statement only in a transaction.
+	var probe string
+	if err = p.exec(ctx, setProbe); err == nil {
+		probe, err = p.show(ctx, "SHOW lockd.probe")
+	}
+	if err == nil {
+		c.isOpen, c.isUnsure = probe != "", false
+	}
+	return err
+}
+
+func (p *postgresServer) present(
+	ctx context.Context, tickets string, sparesSnapshot bool,
+) (err error) {
+	switch {
+	case sparesSnapshot:
+		if err = p.exec(ctx, setLocalTickets(tickets)); err == nil {
+			p.passes, err = p.text(ctx, showPasses)
+		}
+	case p.pgx != nil:
+		p.passes, err = pgConnText(ctx, p.pgx, setTickets, tickets)
+	default:
+		p.passes, err = p.text(ctx, inlineTickets(tickets))
+	}
+	if err == nil && !strings.HasPrefix(p.passes, "{") {
+		return ErrNoGateway
+	}
+	return err
+}
+
+func (p *postgresServer) verify(ctx context.Context) (err error) {
+	if !p.isVerified {
+		err = checkScope(p.text(ctx, "SELECT current_setting('fence.scope', true)"))
+		p.isVerified = err == nil
+	}
+	return err
+}
+
+// beginAlone avoids the driver's BeginTx, with which lib/pq would override a read-only session.
+func (p *postgresServer) beginAlone(ctx context.Context) error {
+	_, err := driverExec(ctx, p.untraced, "BEGIN")
+	return err
+}
+
+func (p *postgresServer) endAlone(ctx context.Context, _ sqltext.Kind, err error) error {
+	if p.conn.isBroken {
+		return cmp.Or(err, ErrRolledBack)
+	}
+	if err = cmp.Or(err, p.conn.scope.lost()); err == nil {
+		if _, err = driverExec(ctx, p.untraced, "COMMIT"); endingOfCommit(err).outcome != Unknown {
+			return err
+		}
+		if isBadConn(err) {
+			err = fmt.Errorf("%v", err) // database/sql would repeat the statement
+		}
+		err = errorf(ErrCommitUnknown, "%w", err)
+	}
+	p.conn.cleanUp(ctx, "ROLLBACK")
+	if code := errorCode(err); code == activeTransaction || code == invalidTermination {
+		return errorf(ErrInvalid, "%w; under a lock each statement runs in a transaction; %s",
+			err, leaveTheLocks)
+	}
+	return err
+}
+
+// show returns a setting. Behind a pooler, another backend may answer that does not know it.
+func (p *postgresServer) show(ctx context.Context, statement string) (string, error) {
+	value, err := p.text(ctx, statement)
+	if errorCode(err) == undefinedObject {
+		return "", nil
+	}
+	return value, err
+}
+
+func (p *postgresServer) text(ctx context.Context, query string) (string, error) {
+	if p.pgx != nil {
+		return pgConnText(ctx, p.pgx, query)
+	}
+	return driverText(ctx, p.untraced, query)
+}
+
+func (p *postgresServer) exec(ctx context.Context, statement string) (err error) {
+	if p.pgx != nil {
+		_, err = pgConnText(ctx, p.pgx, statement)
+	} else {
+		_, err = driverExec(ctx, p.untraced, statement)
+	}
+	return err
+}
+
+// A mysqlServer needs no transaction around an autocommit statement, because the gateway applies
+// tickets to the next statement.
+type mysqlServer struct {
+	conn       *wrappedConn
+	untraced   driver.Conn
+	isVerified bool
+}
+
+func (*mysqlServer) classify(text string) sqltext.Kind { return sqltext.OfMySQL(text) }
+
+func (*mysqlServer) unsettles(kind sqltext.Kind, err error) bool {
+	return err != nil || !kind.KeepsTransaction()
+}
+
+func (m *mysqlServer) refresh(ctx context.Context) error {
+	c := m.conn
+	c.tickets = "" // another transaction may have replaced the fenced one
+	// Outside a transaction SAVEPOINT has no effect, so its release fails.
+	_, err := driverExec(ctx, m.untraced, setSavepoint)
+	if err == nil {
+		_, err = driverExec(ctx, m.untraced, releaseSavepoint)
+	}
+	switch {
+	case err == nil || errorCode(err) == noSuchSavepoint:
+		c.isOpen, c.isUnsure = err == nil, false
+	case RefusalOf(err) == nil || c.isFenced:
+		return err
+	}
+	return nil // after a refusal, the gateway waits for tickets or the end of the transaction
+}
+
+func (m *mysqlServer) present(ctx context.Context, tickets string, _ bool) error {
+	return checkAccepted(driverExec(ctx, m.untraced, setTransactionTickets(tickets)))
+}
+
+func (m *mysqlServer) verify(ctx context.Context) error {
+	if m.isVerified {
+		return nil
+	}
+	tickets := m.conn.tickets
+	m.conn.tickets = "" // in autocommit, the question may use them up
+	if err := checkScope(driverText(ctx, m.untraced, "SELECT @fence_scope")); err != nil {
+		return err
+	}
+	m.isVerified = true
+	err := m.present(ctx, tickets, false)
+	if err == nil {
+		m.conn.tickets = tickets
+	}
+	return err
+}
+
+func (*mysqlServer) beginAlone(context.Context) error { return nil }
+
+// endAlone clears tickets that the statement may not have used, unless it has begun a transaction.
+func (m *mysqlServer) endAlone(ctx context.Context, kind sqltext.Kind, err error) error {
+	if c := m.conn; !c.hasTx && (err != nil || kind != sqltext.Work) {
+		ctx, cancel := forCleanup(ctx)
+		defer cancel()
+		if m.refresh(ctx); !c.isOpen {
+			c.cleanUp(ctx, setTransactionTickets(""))
+		}
+	}
+	return err
+}
+
+// A testServer sends nothing: see [NewTestConnector].
+type testServer struct{}
+
+func (testServer) classify(text string) sqltext.Kind           { return sqltext.OfMySQL(text) }
+func (testServer) unsettles(sqltext.Kind, error) bool          { return false }
+func (testServer) refresh(context.Context) error               { return nil }
+func (testServer) present(context.Context, string, bool) error { return nil }
+func (testServer) verify(context.Context) error                { return nil }
+func (testServer) beginAlone(context.Context) error            { return nil }
+
+func (testServer) endAlone(_ context.Context, _ sqltext.Kind, err error) error { return err }

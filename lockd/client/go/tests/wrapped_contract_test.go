@@ -1,0 +1,211 @@
+// The table and the random programs for wrapped pools. lockd/client/contract explains the steps.
+
+package tests
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+
+	"lockd.invalid/lockd"
+)
+
+// parallelPrograms overlaps the time that stale holders wait for their cell.
+const parallelPrograms = 12
+
+func inParallel(runs []func()) {
+	var all sync.WaitGroup
+	places := make(chan struct{}, parallelPrograms)
+	for _, run := range runs {
+		places <- struct{}{}
+		all.Go(func() {
+			defer func() { <-places }()
+			run()
+		})
+	}
+	all.Wait()
+}
+
+func TestScenariosOfWrappedPoolsHold(t *testing.T) {
+	client := connect(t)
+	var runs []func()
+	for i, u := range poolUsers {
+		for j, row := range scenarios(t, "pool-scenarios.txt", u.database()) {
+			// The short form gives each row to every third library of its server.
+			if i/3 != j%3 && os.Getenv("CONTRACT_PROGRAMS") == "" {
+				continue
+			}
+			runs = append(runs, func() {
+				got := runOnPool(t, u, client, row[2])
+				if got.ending != row[3] || !accepts(row[4], list(got.records)) || list(got.rows) != row[5] {
+					t.Errorf("%s with %s: got %v (%v), want %q", row[0], u.name, got.result, got.err, row[3:])
+				}
+			})
+		}
+	}
+	inParallel(runs)
+}
+
+func TestRandomProgramsOnAWrappedPoolCommitNothingAfterTheSuccessorsAdmission(t *testing.T) {
+	client := connect(t)
+	var runs []func()
+	for line := range strings.Lines(randomPrograms("63", "--pool")) {
+		row := columns(line)
+		u := poolUsers[must(strconv.Atoi(row[0]))%len(poolUsers)]
+		runs = append(runs, func() {
+			direct, fenced := runOnPool(t, u, nil, row[1]), runOnPool(t, u, client, row[1])
+			isRight := direct.String() == fenced.String()
+			if note := fenced.note; note != nil {
+				isRight = fmt.Sprint(direct.note) == note.String() &&
+					slices.Equal(fenced.rows, slices.Concat(note.rows, fenced.unrelated)) &&
+					!slices.Contains(fenced.records[len(note.records):], "ok")
+			}
+			if !isRight {
+				t.Errorf("seed %s with %s: %s\ndirect: %v, noted %v (%v)\nfenced: %v, noted %v (%v)",
+					row[0], u.name, row[1], direct.result, direct.note, direct.err,
+					fenced.result, fenced.note, fenced.err)
+			}
+		})
+	}
+	equal(t, len(runs) > 0, true)
+	inParallel(runs)
+}
+
+// A poolExecution is one run of a program. Its client is nil in the direct run.
+type poolExecution struct {
+	*execution
+	pool    handle
+	network *network // of the outer lock's client
+	note    *result  // taken after the successor's admission
+}
+
+func runOnPool(t *testing.T, u poolUser, client *lockd.Client, program string) *poolExecution {
+	d, db, ctx := u.database(), u.open(client != nil), t.Context()
+	defer db.Close()
+	i := &interpreter{t: t, client: client, database: d, admin: must(sql.Open(d.driver, d.admin))}
+	defer i.admin.Close()
+	e := &poolExecution{pool: u.adapt(db, d), execution: &execution{
+		interpreter: i, table: "plain_items", base: lastRun.Add(1) * rowsPerRun,
+	}}
+	if holder := client; holder != nil {
+		if strings.Contains(program, "stale") {
+			holder, e.network = connectThrough(t, lockd.Config{})
+			defer e.network.mend()
+		}
+		e.lock = must(holder.Lock(ctx, fmt.Sprint("jobs/", e.base)))
+		defer e.lock.UnlockNoWait()
+		ctx = e.lock.Lend(ctx)
+	}
+	steps, _ := parseSteps(strings.Fields(program))
+	switch e.err = e.steps(ctx, e.pool, steps); e.err {
+	case nil:
+		e.ending = "ok"
+	case errWork:
+		e.ending = "raised"
+	default:
+		e.ending = "failed"
+	}
+	e.rows = e.committedRows()
+	isOfLockd := e.err != nil && strings.Contains(e.err.Error(), "lockd:")
+	if isOfLockd && len(ownRows(e.rows)) > 0 && lockd.OutcomeOf(e.err) == lockd.RolledBack {
+		t.Errorf("%s with %s has committed, but reports a rollback: %v", program, u.name, e.err)
+	}
+	return e
+}
+
+func ownRows(rows []int) []int {
+	isUnrelated := func(row int) bool { return row >= firstUnrelatedRow }
+	return slices.DeleteFunc(slices.Clone(rows), isUnrelated)
+}
+
+func (e *poolExecution) steps(ctx context.Context, h handle, steps []step) error {
+	for _, s := range steps {
+		if err := e.step(ctx, h, s); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (e *poolExecution) step(ctx context.Context, h handle, s step) error {
+	tx := txn{
+		exec:     func(text string) error { return h.exec(ctx, text) },
+		execWith: func(text string, values []any) error { return h.exec(ctx, text, values...) },
+		number:   func(query string) (int64, error) { return h.number(ctx, query) },
+	}
+	e.inner++
+	tx = withStatements(tx, e.inner)
+	insert := func(ctx context.Context) error {
+		e.unrelated = append(e.unrelated, s.rows...)
+		return e.pool.exec(ctx, e.insert(s.rows...))
+	}
+	switch s.kind {
+	case "tx":
+		return h.transact(ctx, func(h handle) error { return e.steps(ctx, h, s.inner) })
+	case "abort":
+		err := h.transact(ctx, func(h handle) error { return cmp.Or(e.steps(ctx, h, s.inner), errInner) })
+		if errors.Is(err, errInner) {
+			return nil
+		}
+		return err
+	case "keep", "undo":
+		return tx.savepoint(s.kind == "keep", func(txn) error { return e.steps(ctx, h, s.inner) })
+	case "nest":
+		return e.locked(ctx, func(ctx context.Context) error { return e.steps(ctx, h, s.inner) })
+	case "other":
+		return e.locked(e.t.Context(), insert)
+	case "bare":
+		return insert(e.t.Context())
+	case "free":
+		return insert(lockd.WithoutLocks(ctx))
+	case "lose", "stale":
+		if e.lock != nil {
+			e.handOver(s.kind == "lose")
+		}
+		e.note = &result{records: slices.Clone(e.records), rows: ownRows(e.committedRows())}
+		return nil
+	}
+	return e.execution.step(tx, s)
+}
+
+func (e *poolExecution) locked(ctx context.Context, work func(context.Context) error) error {
+	if e.lock == nil {
+		return work(ctx)
+	}
+	lock := must(e.client.Lock(ctx, fmt.Sprint(e.lock.Name(), "/", e.inner)))
+	defer lock.UnlockNoWait()
+	return work(lock.Lend(ctx))
+}
+
+func (e *poolExecution) handOver(isKnown bool) {
+	if !isKnown {
+		e.network.cut()
+	}
+	check(breakLock(e.lock.Name(), "--now"))
+	if isKnown {
+		receive(e.t, e.lock.Context().Done())
+	}
+	admitSuccessor(e.t, e.client, e.database, e.lock.Name())
+}
+
+func admitSuccessor(t *testing.T, client *lockd.Client, d *database, name string) {
+	next := must(client.Lock(t.Context(), name))
+	defer next.UnlockNoWait()
+	db := must(lockd.Open(d.driver, fmt.Sprintf(d.dsn, d.gateway)))
+	defer db.Close()
+	eventually(t, "the successor is admitted", func() bool {
+		_, err := db.ExecContext(next.Context(), "SELECT 1")
+		if err != nil && !errors.Is(err, lockd.ErrFenceUnavailable) {
+			t.Error(err)
+		}
+		return !errors.Is(err, lockd.ErrFenceUnavailable)
+	})
+}
