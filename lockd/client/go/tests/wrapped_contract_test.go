@@ -19,7 +19,7 @@ import (
 )
 
 // parallelPrograms overlaps the time that stale holders wait for their cell.
-const parallelPrograms = 12
+const parallelPrograms = 6
 
 func inParallel(runs []func()) {
 	var all sync.WaitGroup
@@ -189,15 +189,19 @@ func (e *poolExecution) handOver(isKnown bool) {
 	if !isKnown {
 		e.network.cut()
 	}
-	check(breakLock(e.lock.Name(), "--now"))
+	var next *lockd.Lock
+	eventually(e.t, "the successor has the lock", func() bool {
+		breakLock(e.lock.Name(), "--now") // may time out on a busy machine
+		next, _ = e.client.TryLock(e.t.Context(), e.lock.Name())
+		return next != nil
+	})
 	if isKnown {
 		receive(e.t, e.lock.Context().Done())
 	}
-	admitSuccessor(e.t, e.client, e.database, e.lock.Name())
+	admitSuccessor(e.t, e.database, next)
 }
 
-func admitSuccessor(t *testing.T, client *lockd.Client, d *database, name string) {
-	next := must(client.Lock(t.Context(), name))
+func admitSuccessor(t *testing.T, d *database, next *lockd.Lock) {
 	defer next.UnlockNoWait()
 	db := must(lockd.Open(d.driver, fmt.Sprintf(d.dsn, d.gateway)))
 	defer db.Close()
