@@ -179,13 +179,16 @@ impl<'a> Suite<'a> {
         self.run("sh", &["-c", link, &built])?;
         self.run("npm", &["run", "--if-present", "pretest"])?;
         self.run("cp", &[&format!("{built}/package.json"), "."])?;
-        self.run("npx", &["--no-install", "tsc", "--project", "tests"])?;
+        // With exit code 2, the compiler has found type errors and still written the tests.
+        let compile = "npx --no-install tsc --project tests >results.tsc || test $? = 2";
+        self.run("sh", &["-c", compile])?;
         let options = "--test --test-timeout=1200000 --test-reporter=tap";
         self.test(
             &format!(r#""$0" {options} "$@" built-tests/ >results.tap"#),
             "node",
         )?;
-        Ok(Results::of_tap(&read(&self.package.join("results.tap"))?))
+        let results = Results::of_tap(&read(&self.package.join("results.tap"))?);
+        Ok(results.with_type_errors(&read(&self.package.join("results.tsc"))?))
     }
 
     fn go(&self) -> Result<Results, Failure> {

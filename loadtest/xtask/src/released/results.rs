@@ -55,6 +55,14 @@ impl Results {
         results.without_parents(" > ")
     }
 
+    /// Adds each error of the TypeScript compiler as a failure, named `file(line,column)`.
+    pub(super) fn with_type_errors(mut self, report: &str) -> Results {
+        let errors = report.lines().filter_map(|it| it.split_once(": error TS"));
+        self.failed
+            .extend(errors.map(|(place, _)| place.to_owned()));
+        self
+    }
+
     /// Reads the output of `go test -v`. A test is named `Test/subtest`.
     pub(super) fn of_go(report: &str) -> Result<Results, Failure> {
         if !report.lines().any(|line| line == "PASS" || line == "FAIL")
