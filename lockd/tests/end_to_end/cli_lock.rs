@@ -336,6 +336,27 @@ fn grace_delays_sigkill_and_must_fit_the_lease() {
 }
 
 #[test]
+fn pgoptions_gets_the_tickets_of_nested_commands_after_its_own_settings() {
+    let cell = Cell::start();
+    let lockd = env!("CARGO_BIN_EXE_lockd");
+    let mut command = std::process::Command::new(lockd);
+    command.args(["lock", "a", "b", "--pgoptions", "--", lockd]);
+    command.args(["lock", "c", "--pgoptions", "--", "printenv", "PGOPTIONS"]);
+    command
+        .env("PGOPTIONS", "-c jit=off")
+        .env("LOCKD_CONFIG", &cell.config)
+        .stdin(Stdio::null());
+    let said = cell_said(command);
+    assert_eq!(said.code, 0, "{}", said.err);
+    let mut parts = said.out.trim_end().split(" -c fence.ticket=");
+    assert_eq!(parts.next(), Some("-c jit=off"));
+    let config = lockd_client::ClientConfig::load(&cell.config).expect("readable");
+    let verifier = config.verifier().expect("keys");
+    let locks = parts.map(|ticket| verifier.verify(ticket).expect("genuine").lock.to_string());
+    assert_eq!(Vec::from_iter(locks), ["a", "b", "c"]);
+}
+
+#[test]
 fn ticket_fd_keeps_ticket_out_of_the_environment() {
     let cell = Cell::start();
     let lockd = env!("CARGO_BIN_EXE_lockd");
