@@ -1,14 +1,17 @@
 //! `gateway dev`: a gateway for trying things out. Without flags, a lock service of three nodes
 //! in this process and the embedded store; nothing has to be installed.
 
+mod postgres;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use lockd_protocol::types::Token;
 use lockd_server::dev::DevCell;
+use lockd_server::provision::init::{InitOptions, Predecessor};
 use tempfile::TempDir;
 
-use super::install::into_postgres;
-use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE};
+use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE, uninstall};
 use crate::config::{Config, Upstream};
 use crate::process;
 
@@ -17,13 +20,16 @@ use crate::process;
 pub(super) struct DevArgs {
     /// Your PostgreSQL server in place of the embedded store; the fence is installed there, so
     /// this has to be an administrator: postgres://user:password@host:port/database.
-    #[arg(long, value_name = "URL", requires = "guard", conflicts_with = "http")]
+    #[arg(long, value_name = "URL", conflicts_with = "http")]
     postgres: Option<String>,
+    /// Remove the fence from the database of --postgres, and exit.
+    #[arg(long, requires = "postgres")]
+    uninstall: bool,
     /// Your HTTP server in place of the embedded store, as in http://127.0.0.1:9000.
     #[arg(long, value_name = "URL", requires = "guard")]
     http: Option<String>,
-    /// With --postgres, a table and the locks that cover it, as in public.orders=orders/%; with
-    /// --http, a path, as in /orders/{id}=orders/{id}.
+    /// With --postgres, optionally a table that nobody may write without its locks, as in
+    /// public.orders=orders/%; with --http, a path, as in /orders/{id}=orders/{id}.
     #[arg(long, value_name = "WHAT=LOCK")]
     guard: Vec<String>,
     /// The client.toml of a running lock service, to use instead of starting one in this process.
@@ -44,10 +50,18 @@ impl DevArgs {
             .data
             .clone()
             .unwrap_or_else(|| temporary.path().to_path_buf());
+        let file = data.join("gateway.toml");
+        // The database is prepared before the cell exists, and needs none of its settings.
+        let upstream = Config::parse(&file, &self.config_text(&data, &data)?)?.upstream;
+        let highest = match &upstream {
+            _ if self.uninstall => return uninstall::from(upstream, &file, false, None),
+            Upstream::Postgres(config) => postgres::install(config)?,
+            _ => None,
+        };
         let (client_config, _cell) = match &self.cell {
             Some(file) => (std::path::absolute(file).map_err(failed)?, None),
             None => {
-                let cell = start_cell(self.data.as_ref().map(|data| data.join("cell")))?;
+                let cell = start_cell(self.data.as_ref().map(|data| data.join("cell")), highest)?;
                 println!(
                     "lock service: lockd lock --config {} ..",
                     cell.client_config().display()
@@ -56,11 +70,7 @@ impl DevArgs {
             }
         };
         let text = self.config_text(&client_config, &data)?;
-        let config = Config::parse(&data.join("gateway.toml"), &text)?;
-        if let Upstream::Postgres(postgres) = &config.upstream {
-            into_postgres(postgres, None)?;
-        }
-        Ok(process::serve(&config)?)
+        Ok(process::serve(&Config::parse(&file, &text)?)?)
     }
 
     /// Builds the configuration that is equivalent to these flags.
@@ -87,6 +97,7 @@ impl DevArgs {
             (Some(url), _) => {
                 let url = quoted(url);
                 text += &format!("[postgres]\nurl = {url}\nallow_superusers = true\n");
+                text += &format!("fence_connections = {}\n", self.guard.is_empty());
             }
         }
         let what = match (&self.postgres, &self.http) {
@@ -111,8 +122,16 @@ impl DevArgs {
     }
 }
 
-fn start_cell(dir: Option<PathBuf>) -> Result<DevCell, Failure> {
-    DevCell::start(dir).map_err(failed)
+/// Starts a cell. A new one grants only tokens above `highest`.
+fn start_cell(dir: Option<PathBuf>, highest: Option<Token>) -> Result<DevCell, Failure> {
+    let options = InitOptions {
+        predecessor: highest.map(|token| Predecessor {
+            token,
+            longest_ttl: None,
+        }),
+        ..InitOptions::default()
+    };
+    DevCell::start_with(dir, &options).map_err(failed)
 }
 
 fn failed(error: impl std::fmt::Display) -> Failure {

@@ -12,7 +12,16 @@ use crate::telemetry::findings::Finding;
 
 /// Removes the fence from the configured server, or prints the commands that would.
 pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), Failure> {
-    let upstream = Config::load(file)?.upstream;
+    from(Config::load(file)?.upstream, file, print, admin)
+}
+
+/// Like [`run`], for the server of a configuration that is already loaded from `file`.
+pub(super) fn from(
+    upstream: Upstream,
+    file: &Path,
+    print: bool,
+    admin: Option<&str>,
+) -> Result<(), Failure> {
     admin_url::require_configured(admin, &upstream)?;
     let left = match upstream {
         Upstream::Postgres(config) if print => {

@@ -4,6 +4,7 @@ pub(crate) mod administration;
 pub(crate) mod batches;
 mod blockers;
 mod conversations;
+mod dev;
 mod escapes;
 mod failover;
 mod fatal_errors;

@@ -71,10 +71,18 @@ impl DevCell {
     /// # Errors
     /// See [`DevError`] for the possible causes.
     pub fn start(dir: Option<PathBuf>) -> Result<DevCell, DevError> {
+        DevCell::start_with(dir, &InitOptions::default())
+    }
+
+    /// Like [`DevCell::start`], with these options for a new cell.
+    ///
+    /// # Errors
+    /// See [`DevError`] for the possible causes.
+    pub fn start_with(dir: Option<PathBuf>, options: &InitOptions) -> Result<DevCell, DevError> {
         if let Some(dir) = dir {
             let layout = match existing(&dir)? {
                 Some(layout) => layout,
-                None => init(&dir, &InitOptions::default())?,
+                None => init(&dir, options)?,
             };
             return DevCell::run(layout);
         }
@@ -82,7 +90,7 @@ impl DevCell {
         loop {
             tries += 1;
             let temporary = tempfile::Builder::new().prefix("lockd-dev-").tempdir()?;
-            match DevCell::run(init(temporary.path(), &InitOptions::default())?) {
+            match DevCell::run(init(temporary.path(), options)?) {
                 // Retry with new ports, because another program has taken one that was free a
                 // moment ago.
                 Err(error) if error.is_taken_port() && tries < TRIES_MAX => {}

@@ -1,0 +1,179 @@
+//! `gateway dev --postgres` without guard rules, with `psql` under `lockd lock` and the example for
+//! sqlx.
+
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use lockd_servers::process::Process;
+use lockd_servers::{Server, postgres};
+
+use crate::common::{Bed, PATIENCE, connect};
+
+const GATEWAY: &str = env!("CARGO_BIN_EXE_gateway");
+
+const INVENTORY: &str = "select nspname::text from pg_namespace where nspname !~ '^pg_' \
+                         union all select rolname from pg_roles \
+                         union all select evtname from pg_event_trigger order by 1";
+
+struct Dev {
+    process: Process,
+    cell: String,
+    url: String,
+}
+
+impl Dev {
+    fn start(server: &Server) -> Dev {
+        let mut process = spawn(&mut dev(&server.url("postgres", "postgres")));
+        let first = process.read_line(PATIENCE).unwrap();
+        let cell = first.split(' ').find(|it| it.ends_with("client.toml"));
+        let second = process.read_line(PATIENCE).unwrap();
+        let address = second.strip_prefix("listening on ").unwrap();
+        Dev {
+            process,
+            cell: cell.unwrap().to_owned(),
+            url: format!("postgres://postgres@{address}/postgres"),
+        }
+    }
+
+    /// Starts `psql` under the lock `job`, with its statements on standard input.
+    fn psql(&self) -> Process {
+        let mut lockd = Command::new(Path::new(GATEWAY).with_file_name("lockd"));
+        lockd.args(["lock", "job", "--pgoptions", "--ttl=2s", "--on-lost=ignore"]);
+        lockd.args(["--config", &self.cell, "--"]);
+        lockd.arg(postgres::programs().unwrap().join("psql"));
+        spawn(lockd.args(["-XAtq", "--set=ON_ERROR_STOP=1", &self.url]))
+    }
+
+    /// Stops the gateway, and returns its messages.
+    fn stop(mut self) -> String {
+        self.process.ask_to_stop().unwrap();
+        String::from_utf8(self.process.output(PATIENCE).unwrap().stderr).unwrap()
+    }
+}
+
+fn dev(url: &str) -> Command {
+    let mut command = Command::new(GATEWAY);
+    command.args(["dev", "--listen=127.0.0.1:0", "--postgres", url]);
+    command.env("RUST_LOG", "warn");
+    command
+}
+
+fn spawn(command: &mut Command) -> Process {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    Process::spawn_without_log("the program", command.stderr(Stdio::piped())).unwrap()
+}
+
+/// Gives a program its last line of input, and waits for its end.
+fn finish(mut process: Process, line: &str) -> Output {
+    process.tell(line).unwrap();
+    process.close_input();
+    process.output(PATIENCE).unwrap()
+}
+
+async fn column(server: &Server, query: &str) -> Vec<String> {
+    let admin = connect(&server.url("postgres", "postgres")).await;
+    let rows = admin.query(query, &[]).await.unwrap();
+    rows.iter().map(|row| row.get(0)).collect()
+}
+
+#[tokio::test]
+async fn an_unchanged_program_is_fenced_in_each_run_and_uninstall_leaves_nothing() {
+    let server = postgres::start(&Default::default()).unwrap();
+    column(&server, "create table notes (note text)").await;
+    let before = column(&server, INVENTORY).await;
+    // The second run has a new cell, and finds the marks of the first.
+    for _ in 0..2 {
+        let gateway = Dev::start(&server);
+        let mut paused = gateway.psql();
+        paused
+            .tell("insert into notes values ('first') returning note;")
+            .unwrap();
+        assert_eq!(paused.read_line(PATIENCE).unwrap(), "first");
+        paused.pause().unwrap();
+        finish(gateway.psql(), "insert into notes values ('next');");
+        paused.resume().unwrap();
+        let late = finish(paused, "insert into notes values ('late');");
+        assert!(!late.status.success(), "{late:?}");
+        let request = connect(&gateway.url).await;
+        request
+            .batch_execute("insert into notes values ('request')")
+            .await
+            .unwrap();
+        let notes = column(&server, "delete from notes returning note").await;
+        assert_eq!(notes, ["first", "next", "request"]);
+        let said = gateway.stop();
+        for name in column(&server, INVENTORY).await {
+            assert!(
+                before.contains(&name) || said.contains(&name),
+                "{name}: {said}"
+            );
+        }
+        assert!(said.contains("--uninstall"), "{said}");
+    }
+    let removed = dev(&server.url("postgres", "postgres"))
+        .arg("--uninstall")
+        .output();
+    assert!(removed.unwrap().status.success());
+    assert_eq!(column(&server, INVENTORY).await, before);
+}
+
+#[tokio::test]
+async fn dev_without_rules_leaves_an_installed_fence_alone() {
+    let bed = Bed::new().await;
+    let refused = spawn(&mut dev(&bed.server.url("postgres", &bed.database)));
+    let refused = refused.output(PATIENCE).unwrap();
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(said.contains("already has a fence"), "{said}");
+    let written = bed
+        .bypass()
+        .await
+        .batch_execute("update orders set v = 'x'")
+        .await;
+    assert_eq!(crate::common::refused(written).0, "FN002");
+}
+
+#[tokio::test]
+#[ignore = "builds crates that nothing else here needs"]
+async fn the_sqlx_example_sends_each_mail_once_despite_a_paused_holder() {
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/rust");
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("mail-queue");
+    let mut cargo = Command::new("cargo");
+    cargo
+        .args(["build", "--quiet", "--target-dir"])
+        .arg(&target);
+    assert!(cargo.current_dir(sources).status().unwrap().success());
+    let server = postgres::start(&Default::default()).unwrap();
+    let gateway = Dev::start(&server);
+    let start = |url: &str, arguments: &str| {
+        let mut example = Command::new(target.join("debug/mail-queue"));
+        example
+            .env("DATABASE_URL", url)
+            .env("LOCKD_CONFIG", &gateway.cell);
+        spawn(example.args(arguments.split(' ')))
+    };
+    let run = |arguments| {
+        let output = start(&gateway.url, arguments).output(PATIENCE).unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    run("init");
+    run("enqueue ada");
+    let direct = start(&server.url("postgres", "postgres"), "send");
+    let direct = direct.output(PATIENCE).unwrap();
+    assert!(
+        String::from_utf8_lossy(&direct.stderr).contains("no gateway"),
+        "{direct:?}"
+    );
+
+    let mut paused = start(&gateway.url, "send --confirm");
+    assert!(paused.read_line(PATIENCE).unwrap().ends_with("ada"));
+    paused.pause().unwrap();
+    run("enqueue bob");
+    assert_eq!(run("send"), "sent to ada\nsent to bob\n");
+    paused.resume().unwrap();
+    let late = finish(paused, "");
+    assert!(!late.status.success() && late.stdout.is_empty(), "{late:?}");
+    let tokens = column(&server, "select distinct sent_under::text from mails").await;
+    assert_eq!(tokens.len(), 1, "{tokens:?}");
+    gateway.stop();
+}
