@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use lockd_harness::keeper::{KeepOptions, Kept};
-use lockd_harness::upstream::{Starter, Upstream};
+use lockd_harness::upstream::Upstream;
 
 use crate::driver::{Start, etcd, mariadb, postgres, zookeeper};
 use crate::machine::environment;
@@ -183,7 +183,7 @@ impl Bench {
             .directory
             .join(format!("gateway-{}", self.gateways.len()));
         std::fs::create_dir_all(&directory).map_err(|error| error.to_string())?;
-        let starter = Starter::new(&self.program, route.gateway.0.as_deref(), &directory, locks);
+        let starter = route.gateway.starter(&self.program, &directory, locks);
         let upstream = Upstream::start_with(starter, &route.upstream, &self.program).await;
         let upstream = upstream.map_err(|error| error.to_string())?;
         let paper = Paper::behind(&upstream).await;

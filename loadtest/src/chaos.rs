@@ -11,6 +11,7 @@
 //! - `judge`: checks the histories for violations; `starvation`: measures the machine's overload.
 //! - `report`: the results of many runs; `jobs`: executes runs in parallel.
 //! - `balanced`: the holders behind a TCP balancer.
+//! - `handovers`: delayed commits and writers without a lock, for runs without guard rules.
 //! - `failover`: runs of another kind, in which a database fails over.
 //! - `availability`: runs of a third kind, which compare the gateway's clients with direct ones.
 
@@ -23,6 +24,7 @@ mod director;
 mod disk;
 pub mod failover;
 mod freezer;
+mod handovers;
 pub mod history;
 mod jobs;
 mod joining;
@@ -106,8 +108,8 @@ pub struct ChaosArgs {
     /// How the processes are connected [default: by network namespaces, if available]
     #[arg(long, value_enum)]
     pub network: Option<Way>,
-    /// The data store behind the gateway: `embedded` (its own store) or `postgres` (a private
-    /// server, with --network loopback)
+    /// The data store behind the gateway: `embedded` (its own store), or `postgres` or `mariadb`
+    /// (a private server, with --network loopback)
     #[arg(long, default_value = "embedded")]
     pub upstream: UpstreamChoice,
     /// Print the planned faults without running anything
@@ -117,6 +119,8 @@ pub struct ChaosArgs {
     /// guarantees, to test that the checks notice
     #[arg(long)]
     pub break_locks: bool,
+    #[command(flatten)]
+    pub fence: handovers::FenceArgs,
     #[command(flatten)]
     pub failover: failover::FailoverArgs,
     #[command(flatten)]
@@ -181,6 +185,7 @@ impl ChaosArgs {
         if self.break_locks {
             arguments.push("--break-locks".to_owned());
         }
+        arguments.extend(self.fence.words());
         arguments
     }
 
@@ -199,6 +204,9 @@ impl ChaosArgs {
 /// # Errors
 /// If namespaces were requested but are unavailable, or the options conflict.
 pub fn enter(arguments: &ChaosArgs) -> Result<Way, String> {
+    arguments
+        .fence
+        .require_sql(arguments.upstream.has_transactions())?;
     match (&arguments.upstream, arguments.network) {
         _ if arguments.plan => Ok(Way::Loopback),
         (UpstreamChoice::Embedded, wanted) => Way::enter(wanted),
@@ -300,9 +308,11 @@ async fn run_one(
         directory: directory.path(),
         way,
         upstream: &arguments.upstream,
+        fence: arguments.fence,
         workers: &Worker::all(&arguments.workers)?,
     };
     let mut stage = Stage::set(&setting, plan).await?;
+    let handovers = stage.start_handovers(&setting).await?;
     let mut director = Director::new(&mut stage, plan);
     let outcomes = director.run(tell).await;
     let (mut broken, restore) = (std::mem::take(&mut director.broken), director.restore);
@@ -315,6 +325,7 @@ async fn run_one(
              able to lock and write again by then)"
         ));
     }
+    let handovers = handovers::finish(handovers, |story| broken.push(story)).await;
     broken.extend(
         stage
             .reap_nodes()
@@ -342,6 +353,7 @@ async fn run_one(
         served_after_s: served.ok().map(|served| served.as_secs_f64()),
         starved,
         judgement,
+        handovers,
         workers: collected.work,
         kept,
         repeat: shell_command(arguments.single_run(plan.seed, way)),

@@ -1,5 +1,5 @@
 //! `loadtest trips`: the round trips and syncs for which a fenced transaction waits, and its rate
-//! over links with a delay. Each figure is also measured without lock and gateway.
+//! and CPU time over links with a delay. Each figure is also measured without lock and gateway.
 //!
 //! - `stage`: a database and its gateway, each behind a forwarder.
 //! - `client`: the built-in client, and the worker programs of other languages.
@@ -20,8 +20,9 @@ use lockd_harness::target::ROWS;
 use lockd_servers::cell::OwnCell;
 
 use crate::machine::{self, Machine};
+use crate::run::scene::route::{BUILT_IN, GatewayProgram};
 use client::{Client, Session, Worker};
-use report::{Figures, Row, Trips};
+use report::{Cpu, Figures, Row, Trips};
 use stage::{Stage, Way};
 
 /// Transactions before a measurement. Some drivers prepare a statement at its fifth use.
@@ -67,9 +68,10 @@ pub struct TripsArgs {
     /// contract.
     #[arg(long, value_name = "COMMAND")]
     pub worker: Vec<String>,
-    /// Measure this gateway executable instead of the gateway that is built into this program.
-    #[arg(long, value_name = "PROGRAM")]
-    pub gateway: Option<PathBuf>,
+    /// A `gateway` program to measure, with a server of its own; repeat it to measure several in
+    /// turns. `no-rules` and `no-rules:PROGRAM` configure no guard rule, and leave out Redis.
+    #[arg(long, default_value = BUILT_IN, value_name = "PROGRAM")]
+    pub gateway: Vec<GatewayProgram>,
     /// Write the result as JSON to this file (`-`: to standard output, instead of the table).
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
@@ -119,15 +121,24 @@ pub async fn measure(arguments: &TripsArgs, program: &Path) -> Result<Trips, Str
     }
     let mut trips = Trips::new(arguments, Machine::describe(), disk_sync);
     for &database in &arguments.databases {
-        let starting = Stage::start(arguments, database, program, directory, &cell);
-        let stage = Box::pin(starting).await?;
+        let is_sql = matches!(database, Database::Postgres | Database::Mariadb);
+        let mut stages = Vec::new();
+        for gateway in arguments.gateway.iter().filter(|it| it.has_rules || is_sql) {
+            let home = directory.join(format!("stage-{}-{}", trips.rows.len(), stages.len()));
+            let starting = Stage::start(arguments, database, gateway, program, &home, &cell);
+            stages.push(Box::pin(starting).await?);
+        }
+        if stages.is_empty() {
+            eprintln!("leaving out {}, which needs guard rules", database.name());
+            continue;
+        }
         for client in &mut clients {
-            for mut row in client.rows(database, arguments.connections.into()) {
+            for row in client.rows(database, arguments.connections.into()) {
                 let title = format!("{}, {}", database.name(), row.title());
                 eprintln!("measuring {title}");
-                let filled = Box::pin(fill(&mut row, arguments, &stage, client)).await;
-                filled.map_err(|error| format!("cannot measure {title}: {error}"))?;
-                trips.rows.push(row);
+                let rows = Box::pin(fill(&row, arguments, &stages, client)).await;
+                let rows = rows.map_err(|error| format!("cannot measure {title}: {error}"))?;
+                trips.rows.extend(rows);
             }
         }
     }
@@ -138,13 +149,41 @@ pub async fn measure(arguments: &TripsArgs, program: &Path) -> Result<Trips, Str
     Ok(trips)
 }
 
-/// Counts the trips of a row's transaction, and then measures its rates in alternating rounds.
+/// Fills a copy of an empty row for each stage. All rates are measured in alternating rounds.
 async fn fill(
+    empty: &Row,
+    arguments: &TripsArgs,
+    stages: &[Stage],
+    client: &mut Client,
+) -> Result<Vec<Row>, String> {
+    let mut rows = vec![empty.clone(); stages.len()];
+    let mut turns = Vec::new();
+    for (row, stage) in rows.iter_mut().zip(stages) {
+        row.gateway.clone_from(&stage.gateway);
+        let [direct, fenced] = count_trips(row, arguments, stage, client).await?;
+        turns.push((stage, direct, &mut row.direct));
+        turns.push((stage, fenced, &mut row.fenced));
+    }
+    let duration = match empty.connections {
+        1 => arguments.duration / SINGLE_DURATION_DIVISOR,
+        _ => arguments.duration,
+    };
+    for _ in 0..arguments.rounds {
+        for (stage, session, figures) in &mut turns {
+            add_round(figures, stage, client, session, duration).await?;
+        }
+        turns.reverse();
+    }
+    Ok(rows)
+}
+
+/// Counts the trips of a row's transaction. Returns the direct and the fenced session for the rates.
+async fn count_trips(
     row: &mut Row,
     arguments: &TripsArgs,
     stage: &Stage,
     client: &mut Client,
-) -> Result<(), String> {
+) -> Result<[Session; 2], String> {
     stage.set_delays(Duration::ZERO, Duration::ZERO);
     let mut direct = warm_up(client, row, stage, Way::Direct).await?;
     row.direct = count::at_database(stage, client, &mut direct).await?;
@@ -156,18 +195,7 @@ async fn fill(
         fenced = warm_up(client, row, stage, Way::LocalGateway).await?;
     }
     stage.set_delays(arguments.gateway_delay, arguments.database_delay);
-    let duration = match row.connections {
-        1 => arguments.duration / SINGLE_DURATION_DIVISOR,
-        _ => arguments.duration,
-    };
-    let mut turns = [(direct, &mut row.direct), (fenced, &mut row.fenced)];
-    for _ in 0..arguments.rounds {
-        for (session, Figures { per_s, .. }) in &mut turns {
-            per_s.push(rate(client, session, duration).await?);
-        }
-        turns.reverse();
-    }
-    Ok(())
+    Ok([direct, fenced])
 }
 
 async fn warm_up(
@@ -184,12 +212,23 @@ async fn warm_up(
     Ok(session)
 }
 
-/// Returns transactions per second. The time includes the release and acquisition of a new lock.
-async fn rate(
+/// Measures the rate and the CPU time once. Both include the release and acquisition of a new lock.
+async fn add_round(
+    figures: &mut Figures,
+    stage: &Stage,
     client: &mut Client,
     session: &mut Session,
     duration: Duration,
-) -> Result<f64, String> {
+) -> Result<(), String> {
+    // During the other turns, a gateway may have released the registrations that it kept.
+    client.write(session, Instant::now()).await?;
+    let (servers, worker) = (
+        [stage.keeper.pid(), stage.upstream.gateway_pid()],
+        client.pid(),
+    );
+    let client_cpu = || worker.map_or_else(machine::own_cpu, machine::cpu_of);
+    let [database_before, gateway_before] = servers.map(machine::cpu_of);
+    let client_before = client_cpu();
     let (begun, mut transactions) = (Instant::now(), 0);
     let until = match session.lock {
         Some(Lock::New) => begun,
@@ -199,7 +238,22 @@ async fn rate(
         client.prepare_lock(session).await?;
         transactions += client.write(session, until).await?;
     }
-    Ok(transactions as f64 / begun.elapsed().as_secs_f64())
+    let transactions = transactions as f64;
+    figures
+        .per_s
+        .push(transactions / begun.elapsed().as_secs_f64());
+    let client_after = client_cpu();
+    let [database_after, gateway_after] = servers.map(machine::cpu_of);
+    let us =
+        |after: Duration, before| after.saturating_sub(before).as_secs_f64() * 1e6 / transactions;
+    figures.cpu_us.push(Cpu {
+        database: us(database_after, database_before),
+        gateway: session
+            .lock
+            .map_or(0.0, |_| us(gateway_after, gateway_before)),
+        client: us(client_after, client_before),
+    });
+    Ok(())
 }
 
 fn text(error: impl std::fmt::Display) -> String {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use lockd_harness::actor::{Actor, Answer, Order};
 use lockd_harness::target::{LOCK, Target, TargetError, Writer};
-use lockd_harness::upstream::{Upstream, UpstreamChoice, UpstreamError};
+use lockd_harness::upstream::{Starter, Upstream, UpstreamChoice, UpstreamError};
 use lockd_servers::cell::{CellError, OwnCell};
 use lockd_servers::process::ProcessError;
 use serde::Serialize;
@@ -124,13 +124,11 @@ pub async fn run(
     let nodes = cell.pids().len();
     let up = format!("{nodes} nodes are up, a process each; node {leader} leads");
     timeline.tell(Who::Cell, Tone::Plain, None, up);
-    let upstream = Upstream::start(
-        &arguments.upstream,
-        program,
-        directory,
-        cell.gateway_config(),
-    );
-    let upstream = upstream.await?;
+    let starter = Starter {
+        has_rules: false,
+        ..Starter::new(program, None, directory, cell.gateway_config().into())
+    };
+    let upstream = Box::pin(Upstream::start_with(starter, &arguments.upstream, program)).await?;
     timeline.tell(Who::Gateway, Tone::Plain, None, upstream.describe());
 
     let setting = Setting {

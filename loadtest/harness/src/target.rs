@@ -60,6 +60,15 @@ pub struct Manner {
     pub pipelined: bool,
 }
 
+impl From<TicketScope> for Manner {
+    fn from(scope: TicketScope) -> Manner {
+        Manner {
+            scope,
+            pipelined: false,
+        }
+    }
+}
+
 /// The location of a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -80,6 +89,18 @@ pub enum Target {
 }
 
 impl Target {
+    /// Returns the application's URL, if the record is in an SQL database.
+    #[must_use]
+    pub fn sql_url(&self) -> Option<&str> {
+        match self {
+            Target::Row {
+                connection: url, ..
+            }
+            | Target::MariadbRow { url, .. } => Some(url),
+            Target::Store { .. } | Target::Key { .. } => None,
+        }
+    }
+
     /// Returns a separate record in the same store for `client` (counted from 0), whose lock is
     /// `lock`.
     #[must_use]

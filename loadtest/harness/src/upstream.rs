@@ -21,6 +21,9 @@ use crate::target::{PLAIN_TABLE, ROW, ROWS, TABLE, Target};
 /// The hidden subcommand that runs a gateway.
 pub const GATEWAY_COMMAND: &str = "__gateway";
 
+/// The line of an SQL server's section that takes the place of guard rules.
+pub const WITHOUT_RULES: &str = "fence_connections = true\n";
+
 /// The subcommand with which a `gateway` program serves.
 const SERVE_COMMAND: &str = "serve";
 
@@ -186,25 +189,7 @@ impl Upstream {
         directory: &Path,
         locks: impl Into<Locks>,
     ) -> Result<Upstream, UpstreamError> {
-        let anywhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        Upstream::start_at(anywhere, choice, program, directory, locks).await
-    }
-
-    /// Like [`Upstream::start`], with the gateway listening on `listen`.
-    ///
-    /// # Errors
-    /// [`UpstreamError`].
-    pub async fn start_at(
-        listen: SocketAddr,
-        choice: &UpstreamChoice,
-        program: &Path,
-        directory: &Path,
-        locks: impl Into<Locks>,
-    ) -> Result<Upstream, UpstreamError> {
-        let starter = Starter {
-            listen,
-            ..Starter::new(program, None, directory, locks.into())
-        };
+        let starter = Starter::new(program, None, directory, locks.into());
         Box::pin(Upstream::start_with(starter, choice, program)).await
     }
 
@@ -253,6 +238,16 @@ impl Upstream {
     #[must_use]
     pub fn database_pid(&self) -> Option<u32> {
         self.keeper.as_ref().map(Keeper::pid)
+    }
+
+    /// Returns the administrator's URL for the fence of a private SQL server.
+    #[must_use]
+    pub fn admin_url(&self) -> Option<String> {
+        let server = self.keeper.as_ref()?.url();
+        Some(match &self.database {
+            Some(postgres) => format!("{}/{}", postgres.admin_url(), database::DATABASE),
+            None => server.to_owned(),
+        })
     }
 
     /// Returns an unguarded record as a baseline, or `None` for the embedded store. Creates its
@@ -318,6 +313,8 @@ pub struct Starter {
     pub command: &'static str,
     pub directory: PathBuf,
     pub locks: Locks,
+    /// Whether the table in an SQL database has a guard rule. Other stores always have one.
+    pub has_rules: bool,
 }
 
 impl Starter {
@@ -331,6 +328,7 @@ impl Starter {
             command: gateway.map_or(GATEWAY_COMMAND, |_| SERVE_COMMAND),
             directory: directory.to_owned(),
             locks,
+            has_rules: true,
         }
     }
 
@@ -373,7 +371,7 @@ impl Starter {
     async fn postgres(self, admin_url: &str, what: &str) -> Result<Upstream, UpstreamError> {
         let created = Database::create(admin_url).await;
         let database = created.map_err(UpstreamError::Postgres)?;
-        let settings = database.gateway_settings(&self.lock_pattern());
+        let settings = database.gateway_section() + &self.rule(TABLE);
         match self.guard(&settings, &database.admin_url()).await {
             Ok((gateway, address)) => Ok(Upstream {
                 starter: self,
@@ -385,7 +383,7 @@ impl Starter {
                     id: ROW,
                 },
                 plain: None,
-                description: format!("on {address}, guards {TABLE} of {what}"),
+                description: format!("on {address}, in front of {what}"),
                 database: Some(database),
             }),
             Err(error) => {
@@ -399,9 +397,8 @@ impl Starter {
     async fn mariadb(self, admin_url: &str) -> Result<Upstream, UpstreamError> {
         let created = mariadb::Database::create(admin_url).await;
         let database = created.map_err(UpstreamError::Mariadb)?;
-        let settings = database.gateway_settings(&self.lock_pattern());
+        let settings = database.gateway_section() + &self.rule(mariadb::TABLE);
         let (gateway, address) = self.guard(&settings, &database.admin_url()).await?;
-        let table = mariadb::TABLE;
         Ok(Upstream {
             starter: self,
             gateway,
@@ -409,7 +406,7 @@ impl Starter {
             database: None,
             target: database.target(address),
             plain: Some(database.plain_target()),
-            description: format!("on {address}, guards {table} of a MariaDB server of its own"),
+            description: format!("on {address}, in front of a MariaDB server of its own"),
         })
     }
 
@@ -427,6 +424,17 @@ impl Starter {
             plain: Some(database.plain_target()),
             description: format!("on {address}, guards keys of a Redis server of its own"),
         })
+    }
+
+    /// Returns the lines that follow an SQL server's section in the configuration.
+    fn rule(&self, table: &str) -> String {
+        match self.has_rules {
+            true => format!(
+                "[[guard]]\ntable = {table:?}\nlock = {:?}\n",
+                self.lock_pattern()
+            ),
+            false => WITHOUT_RULES.to_owned(),
+        }
     }
 
     /// Returns the pattern of the locks that cover the guarded records.

@@ -32,7 +32,8 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::failover::database::Database;
+use super::failover::database::{Database, insert_aside};
+use super::handovers::{self, Handovers, Site};
 use super::starvation::Starvation;
 use super::{ChaosArgs, jobs, reason};
 use clients::Clients;
@@ -91,6 +92,8 @@ pub async fn run(arguments: &ChaosArgs, program: &Path) -> Result<Report, String
     if databases.contains(&Database::Patroni) {
         return Err("--availability has no failovers: name postgres instead of patroni".to_owned());
     }
+    let has_redis = databases.iter().any(|it| it.is_redis());
+    arguments.fence.require_sql(!has_redis)?;
     let most = usize::from(arguments.jobs);
     let per_job = seeds.len().div_ceil(most.div_ceil(databases.len())).max(1);
     let shares = |it| seeds.chunks(per_job).map(move |seeds| (it, seeds));
@@ -158,8 +161,8 @@ pub async fn run_job(arguments: &ChaosArgs, program: &Path) -> Result<(), String
             let mut stage = match reusable.take() {
                 Some(stage) => stage,
                 None => {
-                    let resolver = Rc::clone(&resolver);
-                    Box::pin(Stage::start(database, program, gateway, resolver)).await?
+                    let (resolver, fence) = (Rc::clone(&resolver), arguments.fence);
+                    Box::pin(Stage::start(database, fence, program, gateway, resolver)).await?
                 }
             };
             let plan = plan(arguments, database, seed);
@@ -184,6 +187,13 @@ pub async fn run_job(arguments: &ChaosArgs, program: &Path) -> Result<(), String
 async fn execute(stage: &mut Stage, plan: &Plan, run: &mut Run) -> Result<(), String> {
     let mut gateway = stage.start_gateway(plan.topology).await?;
     let clients = Clients::start(stage, &gateway).await?;
+    let site = Site {
+        database: stage.database,
+        cell: stage.cell.client_config().to_owned(),
+        gateways: vec![stage.database.application(gateway.port)],
+        write: insert_aside,
+    };
+    let handovers = (!stage.has_rules).then(|| Handovers::start(site));
     let mut starvation = Starvation::default();
     starvation.sample(gateway.process.pid());
     let mut injector = Injector {
@@ -205,7 +215,9 @@ async fn execute(stage: &mut Stage, plan: &Plan, run: &mut Run) -> Result<(), St
     run.starved = starvation.share();
     let history = clients.stop().await;
     run.judgement = judge::judge(plan, &run.faults, &history);
-    if let Err(wrong) = Box::pin(clients::check_direct_access(stage)).await
+    run.handovers = handovers::finish(handovers, |it| run.judgement.add_violation(it)).await;
+    if stage.has_rules
+        && let Err(wrong) = Box::pin(clients::check_direct_access(stage)).await
         && injected.is_ok()
     {
         run.judgement.add_violation(wrong);
@@ -246,5 +258,6 @@ fn words(arguments: &ChaosArgs, database: Database, seed: u64) -> Vec<String> {
     if let Some(gateway) = gateway {
         add("--gateway", gateway.display().to_string());
     }
+    words.extend(arguments.fence.words());
     words
 }

@@ -6,6 +6,8 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use lockd_harness::names::Named as _;
+use lockd_harness::target::TicketScope;
 use lockd_servers::process::{Process, ProcessError};
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +29,13 @@ const TASKS: &str = "2";
 /// How long a client may take at startup until each of its tasks has held a lock once, before any
 /// fault is injected.
 const START_GRACE: Duration = Duration::from_secs(60);
+
+/// The faults begin after this many grants and writes, so that they meet clients at work however
+/// slow the machine is.
+const WORK_BEFORE_FAULTS: u64 = 25;
+
+/// Interval at which the histories are read until then.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// A kind of client program, called a worker. A chaos run has one client of each kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +69,8 @@ pub(super) struct ClientSettings {
     pub(super) directory: PathBuf,
     pub(super) config: PathBuf,
     pub(super) ttl: Duration,
+    /// The scope of the tickets of this program's own workers.
+    pub(super) scope: TicketScope,
     /// The location of the guarded record, as JSON.
     pub(super) target: String,
 }
@@ -163,7 +174,17 @@ impl Clients {
                 return Err(process.refused(line));
             }
         }
+        let begun = Instant::now();
+        while !clients.have_worked() && begun.elapsed() < START_GRACE {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
         Ok(clients)
+    }
+
+    fn have_worked(&self) -> bool {
+        let mut all = Work::default();
+        self.collect().work.into_values().for_each(|it| all.add(it));
+        all.grants.min(all.writes) >= WORK_BEFORE_FAULTS
     }
 
     pub(super) fn numbers(&self) -> std::ops::RangeInclusive<u8> {
@@ -198,6 +219,10 @@ impl Clients {
         arguments.extend(["--config".as_ref(), settings.config.as_os_str()]);
         arguments.extend(["--history".as_ref(), history.as_os_str()]);
         arguments.extend(["--ttl", &ttl, "--tasks", TASKS].map(OsStr::new));
+        let scope = format!("--scope={}", settings.scope.name());
+        if client.worker.arguments == [WORKER_COMMAND] {
+            arguments.push(scope.as_ref());
+        }
         let log = settings.directory.join(format!("{file}.log"));
         client.lives.push((file, history::now()));
         let mut process = Process::start(&name, &program, &arguments, &log)?;
@@ -261,7 +286,7 @@ impl Clients {
         }
     }
 
-    /// Reads all histories, after [`Clients::finish`].
+    /// Reads all histories, which are complete after [`Clients::finish`].
     pub(super) fn collect(&self) -> Collected {
         let mut collected = Collected::default();
         for client in &self.clients {

@@ -25,7 +25,7 @@ use std::time::Instant;
 
 use lockd_harness::names::Named as _;
 
-use super::ChaosArgs;
+use super::{ChaosArgs, handovers};
 use database::Database;
 use director::Director;
 use judge::{Fault, History};
@@ -75,8 +75,11 @@ pub struct FailoverArgs {
 /// # Errors
 /// If a database or its gateways cannot be set up, or a file cannot be written.
 pub async fn run(arguments: &ChaosArgs, program: &Path) -> Result<Report, String> {
+    let databases = &arguments.failover.databases;
+    let has_redis = databases.iter().any(|it| it.is_redis());
+    arguments.fence.require_sql(!has_redis)?;
     let mut runs = Vec::new();
-    for database in &arguments.failover.databases {
+    for database in databases {
         let run = Box::pin(run_one(arguments, *database, program)).await;
         runs.push(run.map_err(|error| format!("{}: {error}", database.name()))?);
     }
@@ -88,9 +91,10 @@ async fn run_one(arguments: &ChaosArgs, database: Database, program: &Path) -> R
     let directory = tempfile::Builder::new().prefix("lockd-chaos-").tempdir();
     let directory = directory
         .map_err(|error| format!("cannot create a temporary directory: {error}; check TMPDIR"))?;
-    let is_guarded = !arguments.failover.unguarded;
-    let starting = Director::start(database, is_guarded, program, directory.path());
+    let (is_guarded, fence) = (!arguments.failover.unguarded, arguments.fence);
+    let starting = Director::start(database, is_guarded, fence, program, directory.path());
     let mut director = Box::pin(starting).await?;
+    let handovers = fence.no_rules.then(|| director.start_handovers());
     let count = 2 * usize::from(arguments.failover.times);
     let (mut history, mut failed) = (History::default(), None);
     for (fault, number) in FAULTS.into_iter().cycle().zip(1..=count) {
@@ -119,8 +123,11 @@ async fn run_one(arguments: &ChaosArgs, database: Database, program: &Path) -> R
             }
         }
     }
-    drop(director);
     let mut run = Run::new(database, &history, begun.elapsed(), failed);
+    if let Some(judgement) = &mut run.judgement {
+        run.handovers = handovers::finish(handovers, |it| judgement.add_violation(it)).await;
+    }
+    drop(director);
     if !run.passed() {
         let json = serde_json::to_string(&history).map_err(text)?;
         std::fs::write(directory.path().join("history.json"), json).map_err(text)?;

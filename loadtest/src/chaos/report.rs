@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::clients::Work;
 use super::director::Outcome;
+use super::handovers::Tally;
 use super::judge::Judgement;
 use super::network::Way;
 use super::plan::{Kind, Plan};
@@ -36,6 +37,8 @@ pub struct Run {
     /// The result of checking the clients' histories.
     #[serde(flatten)]
     pub judgement: Judgement,
+    /// The results of the handovers, in a run without guard rules.
+    pub(super) handovers: Option<Tally>,
     /// The operation counts of each kind of client program.
     pub workers: BTreeMap<String, Work>,
     /// The directory with histories and logs, which is kept after a violation.
@@ -77,6 +80,7 @@ impl Run {
             starved: None,
             judgement: Judgement::default(),
             workers: BTreeMap::new(),
+            handovers: None,
             kept: None,
             repeat: String::new(),
             failed: Some(why),
@@ -106,9 +110,11 @@ impl Run {
                 share * 100.0
             )
         });
+        let handovers = self.handovers.as_ref();
+        let handovers = handovers.map_or_else(String::new, |it| format!("{it}, "));
         format!(
             "seed {seed}: {fired} of {} faults, {} grants, {} writes, {} stale ones refused, \
-             {served}: {verdict}{starved}",
+             {handovers}{served}: {verdict}{starved}",
             self.faults.len(),
             judged.grants,
             judged.writes,

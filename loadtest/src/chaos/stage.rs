@@ -8,7 +8,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use lockd_client::{ClientConfig, probe};
-use lockd_harness::upstream::{Upstream, UpstreamChoice};
+use lockd_harness::target::TicketScope;
+use lockd_harness::upstream::{Starter, Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
 use lockd_servers::cell::{CellOptions, OwnCell};
 use lockd_servers::process::ProcessError;
@@ -17,6 +18,8 @@ use tokio::time::sleep;
 
 use super::clients::{ClientSettings, Clients, Worker};
 use super::disk::SmallDisk;
+use super::failover::database::Database;
+use super::handovers::{FenceArgs, Handovers, Site};
 use super::joining::{Joined, Joining};
 use super::network::links::{Host, NODES_MAX};
 use super::network::{Network, Way};
@@ -56,6 +59,7 @@ pub(super) struct Setting<'a> {
     pub(super) directory: &'a Path,
     pub(super) way: Way,
     pub(super) upstream: &'a UpstreamChoice,
+    pub(super) fence: FenceArgs,
     pub(super) workers: &'a [Worker],
 }
 
@@ -124,18 +128,21 @@ impl Stage {
         cell.restart().map_err(reason)?;
         cell.leader().await.map_err(reason)?;
         let gateway = network.program(Host::Gateway, &[]).map_err(reason)?;
-        let upstream = Upstream::start_at(
-            network.gateway(),
-            setting.upstream,
-            &gateway,
-            directory,
-            cell.gateway_config(),
-        );
+        let starter = Starter {
+            listen: network.gateway(),
+            has_rules: !setting.fence.no_rules,
+            ..Starter::new(&gateway, None, directory, cell.gateway_config().into())
+        };
+        let upstream = Box::pin(Upstream::start_with(starter, setting.upstream, &gateway));
         let upstream = upstream.await.map_err(reason)?;
         let settings = ClientSettings {
             directory: directory.to_owned(),
             config: cell.client_config().to_owned(),
             ttl: plan.ttl,
+            scope: match setting.fence.no_rules {
+                true => TicketScope::Transaction,
+                false => TicketScope::Session,
+            },
             target: serde_json::to_string(upstream.target()).map_err(reason)?,
         };
         let clients = Clients::start_all(settings, setting.workers, &network).await;
@@ -156,6 +163,32 @@ impl Stage {
             program: program.to_owned(),
             directory: directory.to_owned(),
         })
+    }
+
+    /// Starts the handovers of a run without rules, on other rows of the clients' table.
+    pub(super) async fn start_handovers(
+        &self,
+        setting: &Setting<'_>,
+    ) -> Result<Option<Handovers>, String> {
+        let urls = self
+            .upstream
+            .target()
+            .sql_url()
+            .zip(self.upstream.admin_url());
+        let Some((url, admin_url)) = urls.filter(|_| setting.fence.no_rules) else {
+            return Ok(None);
+        };
+        let database = match setting.upstream {
+            UpstreamChoice::Mariadb => Database::Mariadb,
+            _ => Database::Postgres,
+        };
+        setting.fence.tamper(database, &admin_url).await?;
+        Ok(Some(Handovers::start(Site {
+            database,
+            cell: self.cell.client_config().to_owned(),
+            gateways: vec![url.to_owned()],
+            write: |row| format!("update orders set state = '{row}' where id = 100 + {row} % 900"),
+        })))
     }
 
     pub(super) fn operator(&self) -> Operator {

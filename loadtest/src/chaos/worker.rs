@@ -14,7 +14,7 @@ use clap::Args;
 use lockd_client::LockGuard;
 use lockd_harness::actor;
 use lockd_harness::target::LOCK;
-use lockd_harness::target::{Target, TargetError, Writer};
+use lockd_harness::target::{Target, TargetError, TicketScope, Writer};
 use lockd_harness::terminal::print_line;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
@@ -72,6 +72,9 @@ pub struct WorkerArgs {
     /// The number of concurrent tasks in the client.
     #[arg(long)]
     pub tasks: usize,
+    /// Whether a ticket is presented for the connection or for one transaction.
+    #[arg(long, value_enum, default_value = "session")]
+    pub scope: TicketScope,
 }
 
 /// Replaces this process with the shell command `command`, followed by `flags`. The worker keeps
@@ -104,6 +107,7 @@ pub async fn run(arguments: &WorkerArgs) -> Result<(), String> {
             number,
             recorder: Rc::clone(&recorder),
             target: target.clone(),
+            scope: arguments.scope,
             writer: None,
         };
         let task = task.work(arguments.clone(), finishing.clone(), served.clone());
@@ -140,6 +144,7 @@ struct Task {
     number: usize,
     recorder: Rc<Recorder>,
     target: Target,
+    scope: TicketScope,
     writer: Option<Writer>,
 }
 
@@ -239,7 +244,8 @@ impl Task {
         };
         note(&self.recorder, self.number, What::Writes { token })?;
         let value = token.to_string();
-        let written = timeout(PATIENCE, writer.write_under(ticket, &value)).await;
+        let writing = writer.write_as(self.scope.into(), Some(ticket), &value);
+        let written = timeout(PATIENCE, writing).await;
         match written {
             Ok(Ok(())) => {
                 self.note(What::Written { token })?;

@@ -107,7 +107,7 @@ async fn count(
         trips,
         syncs: total(|work| work.syncs),
         statements: total(|work| work.statements),
-        per_s: Vec::new(),
+        ..Figures::default()
     })
 }
 

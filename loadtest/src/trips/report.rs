@@ -24,9 +24,11 @@ pub struct Trips {
 }
 
 /// One client's transaction, without and with the fence.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub struct Row {
     pub database: Database,
+    /// The value of `--gateway`, unless it is the default.
+    pub gateway: Option<String>,
     /// `built-in`, or the name of a worker's driver.
     pub client: String,
     pub lock: Lock,
@@ -39,7 +41,7 @@ pub struct Row {
     pub trips_to_gateway: u64,
 }
 
-#[derive(Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Figures {
     /// Sequential round trips to the database, until every connection has committed once.
     pub trips: u64,
@@ -49,6 +51,23 @@ pub struct Figures {
     pub statements: Option<u64>,
     /// Transactions per second in each round.
     pub per_s: Vec<f64>,
+    /// CPU time per transaction in each round.
+    pub cpu_us: Vec<Cpu>,
+}
+
+/// CPU time per transaction, in microseconds. The cell's is not included.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Cpu {
+    pub database: f64,
+    pub gateway: f64,
+    /// The built-in client's time includes the forwarders that delay the links.
+    pub client: f64,
+}
+
+impl Cpu {
+    fn total(self) -> f64 {
+        self.database + self.gateway + self.client
+    }
 }
 
 impl Trips {
@@ -69,6 +88,7 @@ impl Row {
     pub(super) fn new(database: Database, client: &str, lock: Lock, connections: usize) -> Row {
         Row {
             database,
+            gateway: None,
             client: client.to_owned(),
             lock,
             connections,
@@ -86,12 +106,13 @@ impl Row {
         }
     }
 
-    fn cells(&self) -> [String; 6] {
+    fn cells(&self) -> [String; 8] {
         let both = |figure: fn(&Figures) -> Option<u64>| {
             let pair = figure(&self.fenced).zip(figure(&self.direct));
             pair.map(|(fenced, direct)| format!("{fenced} ({direct})"))
         };
         let rates = self.fenced.median_per_s().zip(self.direct.median_per_s());
+        let cpu = self.fenced.median_cpu().zip(self.direct.median_cpu());
         let cells = [
             Some(self.trips_to_gateway.to_string()),
             both(|figures| Some(figures.trips)),
@@ -99,12 +120,20 @@ impl Row {
             both(|figures| figures.statements),
             rates.map(|(fenced, direct)| format!("{fenced:.0} ({direct:.0})")),
             rates.map(|(fenced, direct)| format!("{:.2}", fenced / direct)),
+            cpu.map(|(fenced, direct)| format!("{:.0} ({:.0})", fenced.total(), direct.total())),
+            cpu.map(|(it, _)| format!("{:.0}+{:.0}+{:.0}", it.database, it.gateway, it.client)),
         ];
         cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
     }
 }
 
 impl Figures {
+    fn median_cpu(&self) -> Option<Cpu> {
+        let mut rounds = self.cpu_us.clone();
+        rounds.sort_by(|a, b| a.total().total_cmp(&b.total()));
+        rounds.get(rounds.len() / 2).copied()
+    }
+
     fn median_per_s(&self) -> Option<f64> {
         let mut rates = self.per_s.clone();
         rates.sort_by(f64::total_cmp);
@@ -115,11 +144,18 @@ impl Figures {
 impl fmt::Display for Trips {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for rows in self.rows.chunk_by(|a, b| a.database == b.database) {
-            write_line(
-                f,
+            let above = [
+                "trips to",
+                "trips to",
                 "",
-                &["trips to", "trips to", "", "", "transactions", "against"],
-            )?;
+                "",
+                "transactions",
+                "against",
+                "CPU us per",
+                "database+",
+            ];
+            write_cells(f, "", &above)?;
+            writeln!(f)?;
             let header = [
                 "gateway",
                 "database",
@@ -127,10 +163,17 @@ impl fmt::Display for Trips {
                 "statements",
                 "per second",
                 "direct",
+                "transaction",
+                "gateway+client",
             ];
-            write_line(f, &rows[0].database.name(), &header)?;
+            write_cells(f, &rows[0].database.name(), &header)?;
+            writeln!(f)?;
             for row in rows {
-                write_line(f, &format!("  {}", row.title()), &row.cells())?;
+                write_cells(f, &format!("  {}", row.title()), &row.cells())?;
+                match &row.gateway {
+                    Some(gateway) => writeln!(f, "  through {gateway}")?,
+                    None => writeln!(f)?,
+                }
             }
             writeln!(f)?;
         }
@@ -148,14 +191,14 @@ impl fmt::Display for Trips {
     }
 }
 
-fn write_line(
+fn write_cells(
     f: &mut fmt::Formatter<'_>,
     title: &str,
-    cells: &[impl fmt::Display; 6],
+    cells: &[impl fmt::Display; 8],
 ) -> fmt::Result {
     write!(f, "{title:<38}")?;
-    for (cell, width) in cells.iter().zip([8, 9, 6, 11, 14, 8]) {
+    for (cell, width) in cells.iter().zip([8, 9, 6, 11, 14, 8, 12, 16]) {
         write!(f, " {cell:>width$}")?;
     }
-    writeln!(f)
+    Ok(())
 }

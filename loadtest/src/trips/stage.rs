@@ -8,13 +8,14 @@ use std::time::Duration;
 use lockd_client::ClientConfig;
 use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
 use lockd_harness::target::Target;
-use lockd_harness::upstream::{Starter, Upstream, UpstreamChoice};
+use lockd_harness::upstream::{Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
 use lockd_servers::cell::{OwnCell, edit_config};
 
 use super::{Database, TripsArgs, text};
 use crate::bench::servers::reason;
 use crate::forwarder::{Forwarder, Line};
+use crate::run::scene::route::GatewayProgram;
 
 /// The path from a client to the database.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,6 +30,7 @@ pub(super) enum Way {
 
 pub(super) struct Stage {
     pub(super) database: Database,
+    pub(super) gateway: Option<String>,
     pub(super) to_gateway: Rc<Line>,
     pub(super) to_database: Rc<Line>,
     plain: Target,
@@ -43,6 +45,7 @@ impl Stage {
     pub(super) async fn start(
         arguments: &TripsArgs,
         database: Database,
+        gateway: &GatewayProgram,
         program: &Path,
         directory: &Path,
         cell: &OwnCell,
@@ -57,14 +60,14 @@ impl Stage {
             clients: 2 * u64::from(arguments.connections),
             ..KeepOptions::default()
         };
+        std::fs::create_dir(directory).map_err(text)?;
         let keeper = Keeper::start(program, directory, kept, &options).await;
         let keeper = keeper.map_err(reason)?;
         let (to_gateway, to_database) = (Rc::default(), Rc::default());
         let mut admin_url = keeper.url().to_owned();
         let at_database = reroute(&mut admin_url, &to_database).await?;
 
-        let (gateway, locks) = (arguments.gateway.as_deref(), cell.gateway_config().into());
-        let starter = Starter::new(program, gateway, directory, locks);
+        let starter = gateway.starter(program, directory, cell.gateway_config().into());
         let upstream = starter.in_front_of(&choice, &admin_url).await;
         let upstream = upstream.map_err(text)?;
         let plain = upstream.make_plain_table().await.map_err(text)?;
@@ -72,6 +75,7 @@ impl Stage {
         let at_gateway = reroute(url_of(&mut remote), &to_gateway).await?;
         Ok(Stage {
             database,
+            gateway: gateway.name(),
             to_gateway,
             to_database,
             plain: plain.expect("only the embedded store has no unguarded data"),

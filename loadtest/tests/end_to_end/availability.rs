@@ -5,7 +5,9 @@ use std::process::Output;
 
 use serde_json::Value;
 
-use crate::common::{binaries, printed, run};
+use crate::common::{
+    assert_fenced_without_rules, assert_sabotage_is_found, binaries, printed, run,
+};
 
 /// Returns the program's output and the result of its only run.
 fn check(database: &str, seed: &str, faults: &str, more: &[&str]) -> (Output, Value) {
@@ -74,4 +76,30 @@ fn a_gateway_that_drops_its_clients_fails_the_run() {
     let kept = std::path::Path::new(run["kept"].as_str().unwrap());
     assert!(kept.join("history.json").exists());
     std::fs::remove_dir_all(kept).unwrap();
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn without_rules_late_commits_fail_and_bystanders_commit() {
+    for database in ["postgres", "mariadb"] {
+        assert_fenced_without_rules(check(
+            database,
+            "0",
+            "gateway-throttled,server-slow,backup",
+            &["--no-rules"],
+        ));
+    }
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn a_sabotaged_fence_fails_the_run() {
+    for database in ["postgres", "mariadb"] {
+        assert_sabotage_is_found(check(
+            database,
+            "0",
+            "gateway-throttled,server-slow,backup",
+            &["--no-rules", "--sabotage"],
+        ));
+    }
 }

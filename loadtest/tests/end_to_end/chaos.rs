@@ -7,7 +7,7 @@ use std::process::Output;
 
 use serde_json::Value;
 
-use crate::common::{printed, program, run};
+use crate::common::{assert_fenced_without_rules, assert_sabotage_is_found, printed, program, run};
 
 fn chaos(arguments: &[&str]) -> (Output, Value) {
     let arguments = [&["chaos", "--json", "-"], arguments].concat();
@@ -195,4 +195,26 @@ fn holders_behind_a_balancer_keep_their_locks_while_a_node_is_frozen() {
         effect(&json, "balancer-freeze").contains("9 of 9"),
         "{json}"
     );
+}
+
+fn without_rules(database: &str, flags: &[&str]) -> (Output, Value) {
+    let faults = "--faults=client-pause,gateway-kill";
+    let arguments = ["--seed=1", "--duration=2s", faults, "--upstream", database];
+    let (output, json) = chaos(&[&arguments, flags].concat());
+    (output, json["runs"][0].clone())
+}
+
+#[test]
+fn without_rules_late_commits_fail_and_bystanders_commit() {
+    for database in ["postgres", "mariadb"] {
+        assert_fenced_without_rules(without_rules(database, &["--no-rules"]));
+    }
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn a_sabotaged_fence_fails_the_run() {
+    for database in ["postgres", "mariadb"] {
+        assert_sabotage_is_found(without_rules(database, &["--no-rules", "--sabotage"]));
+    }
 }

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
+
 /// Returns the path of the `loadtest` program, which also runs as every node, gateway and client
 /// that it starts.
 pub(crate) fn program() -> &'static Path {
@@ -30,6 +32,37 @@ pub(crate) fn run(arguments: &[&str]) -> Output {
         .args(arguments)
         .output()
         .expect("the program was built together with this test")
+}
+
+/// Runs a measurement, and repeats it for longer if the machine was too busy for a single cycle.
+pub(crate) fn measure(arguments: &[&str]) -> Output {
+    let mut output = run(arguments);
+    for longer in ["--duration=4s", "--duration=16s"] {
+        if printed(&output).contains("raise --duration") {
+            let others = arguments.iter().filter(|it| !it.starts_with("--duration="));
+            output = run(&Vec::from_iter(others.copied().chain([longer])));
+        }
+    }
+    output
+}
+
+/// Asserts that a chaos run without rules has handed locks over, and that the fence did no harm.
+pub(crate) fn assert_fenced_without_rules((output, run): (Output, Value)) {
+    assert!(output.status.success(), "{}", printed(&output));
+    let handovers = &run["handovers"];
+    assert!(handovers["completed"].as_u64() >= Some(2), "{run}");
+    assert_eq!(handovers["stale_writes"], 0);
+    assert_eq!(handovers["disturbed_bystanders"], 0);
+}
+
+/// Asserts that a chaos run with a sabotaged fence has failed for its stale writes.
+pub(crate) fn assert_sabotage_is_found((output, run): (Output, Value)) {
+    assert_eq!(output.status.code(), Some(1), "{}", printed(&output));
+    assert!(
+        run["handovers"]["stale_writes"].as_u64() >= Some(2),
+        "{run}"
+    );
+    std::fs::remove_dir_all(run["kept"].as_str().unwrap()).unwrap();
 }
 
 /// Formats the exit status and output for assertion messages.

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use lockd_servers::{mariadb, postgres, redis};
 use serde_json::Value;
 
-use crate::common::{assert_gone, descendants, printed, program, run};
+use crate::common::{assert_gone, descendants, measure, printed, program, run};
 
 const PEERS: [&str; 15] = [
     "lockd",
@@ -45,7 +45,7 @@ fn json(output: &Output) -> Value {
 
 #[test]
 fn every_peer_is_measured_without_violations() {
-    let output = run(&short(&[
+    let output = measure(&short(&[
         "--clients=3",
         "--workloads=contended",
         "--json=-",
@@ -84,7 +84,7 @@ fn every_peer_is_measured_without_violations() {
 
 #[test]
 fn rounds_alternate_between_peers() {
-    let output = run(&short(&[
+    let output = measure(&short(&[
         "--rounds=2",
         "--peers=redis,redis-getset",
         "--workloads=contended",
@@ -117,7 +117,7 @@ fn rounds_alternate_between_peers() {
 
 #[test]
 fn open_loop_runs_on_each_peer_with_the_workload() {
-    let output = run(&short(&[
+    let output = measure(&short(&[
         "--peers=redis",
         "--workloads=uncontended,semaphore",
         "--clients=2",
@@ -154,7 +154,7 @@ fn double_grant_fails_the_comparison_with_history() {
     let compare = |duration| {
         let load = ["--workloads=contended", "--clients=4", "--hold=1ms"];
         let rest = ["--peers=liar", duration, "--json", file.to_str().unwrap()];
-        let output = run(&short(&[&load[..], &rest].concat()));
+        let output = measure(&short(&[&load[..], &rest].concat()));
         let written = std::fs::read(&file).unwrap_or_else(|_| panic!("{}", printed(&output)));
         let json: Value = serde_json::from_slice(&written).unwrap();
         assert_eq!(json["rows"][0]["rounds"][0]["violations"], 0, "{json}");
@@ -258,7 +258,7 @@ fn user_supplied_servers_are_left_unchanged() {
         runtime.block_on(both)
     };
     let before = inventory();
-    let output = run(&short(&[
+    let output = measure(&short(&[
         "--peers=redis,postgres-for-update,mariadb-insert",
         "--workloads=contended",
         "--clients=2",
@@ -289,7 +289,7 @@ fn user_supplied_servers_are_left_unchanged() {
 
 #[test]
 fn unreachable_server_does_not_stop_the_comparison() {
-    let output = run(&short(&[
+    let output = measure(&short(&[
         "--peers=redis,postgres-advisory",
         "--endpoint=redis=redis://127.0.0.1:1",
         "--endpoint=postgres=postgres://nobody@127.0.0.1:1/x",
@@ -351,7 +351,7 @@ fn wrong_usage_is_refused_with_a_hint() {
         let message = String::from_utf8_lossy(&output.stderr);
         assert!(message.contains(expected), "{arguments:?}: {message}");
     }
-    let output = run(&short(&[
+    let output = measure(&short(&[
         "--peers=redlock",
         "--endpoint=redlock=redis://127.0.0.1:1",
         "--endpoint=lockd=/nonexistent",

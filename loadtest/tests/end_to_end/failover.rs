@@ -4,7 +4,7 @@ use std::process::Output;
 
 use serde_json::Value;
 
-use crate::common::{printed, run};
+use crate::common::{assert_fenced_without_rules, assert_sabotage_is_found, printed, run};
 
 /// Returns the program's output and the result of its only run.
 fn fail_over(database: &str, more: &[&str]) -> (Output, Value) {
@@ -81,5 +81,21 @@ fn options_of_other_faults_are_refused() {
     ] {
         let output = run(&[&["chaos"], wrong].concat());
         assert_eq!(output.status.code(), Some(2), "{}", printed(&output));
+    }
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn without_rules_late_commits_fail_and_bystanders_commit() {
+    for database in ["postgres", "mariadb"] {
+        assert_fenced_without_rules(fail_over(database, &["--no-rules"]));
+    }
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn a_sabotaged_fence_fails_the_run() {
+    for database in ["postgres", "mariadb"] {
+        assert_sabotage_is_found(fail_over(database, &["--no-rules", "--sabotage"]));
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::common::{printed, run};
+use crate::common::{measure, printed, run};
 
 /// Runs a workload for a second, and returns its JSON.
 fn measured(arguments: &[&str]) -> Value {
@@ -11,9 +11,10 @@ fn measured(arguments: &[&str]) -> Value {
 
 fn measured_for(duration: &str, arguments: &[&str]) -> Value {
     let mut all = vec!["run", "--warmup", "200ms", "--json", "-"];
-    all.extend(["--duration", duration]);
+    let duration = format!("--duration={duration}");
+    all.push(&duration);
     all.extend(arguments);
-    let output = run(&all);
+    let output = measure(&all);
     assert!(output.status.success(), "{}", printed(&output));
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", printed(&output)))
 }
@@ -188,6 +189,10 @@ fn fenced_writes_are_measured_on_each_upstream() {
 fn impossible_routes_are_refused_with_the_fix() {
     for (arguments, fix) in [
         (
+            ["--upstream=redis", "--gateway=no-rules"],
+            "needs guard rules",
+        ),
+        (
             ["--upstream=redis", "--ticket-scope=transaction"],
             "give --upstream postgres or mariadb",
         ),
@@ -212,12 +217,14 @@ fn fenced_and_unfenced_writes_alternate_on_every_route() {
     let program = program.to_str().unwrap();
     let words = "compare --workloads fenced-writes,unfenced-writes --peers lockd --clients 2 \
                  --upstream postgres --upstream mariadb --upstream redis --pipeline \
-                 --ticket-scope session,transaction --rounds 1 --warmup 100ms --duration 500ms \
+                 --ticket-scope session,transaction --rounds 1 --warmup 100ms --duration=500ms \
                  --baselines 50ms --json - --gateway";
-    let output = run(&words
-        .split_whitespace()
-        .chain([program])
-        .collect::<Vec<_>>());
+    let output = measure(
+        &words
+            .split_whitespace()
+            .chain([program])
+            .collect::<Vec<_>>(),
+    );
     assert!(output.status.success(), "{}", printed(&output));
     let json: Value = serde_json::from_slice(&output.stdout).unwrap();
     let rows = json["rows"].as_array().unwrap();
@@ -230,6 +237,16 @@ fn fenced_and_unfenced_writes_alternate_on_every_route() {
         assert_eq!(route["gateway"].as_str(), fenced.then_some(program));
         assert_eq!(route["pipelined"], fenced && route["upstream"] != "mariadb");
     }
+}
+
+#[test]
+fn fenced_writes_are_measured_without_rules() {
+    let words = "--workload=fenced-writes --clients=2 --upstream=postgres --gateway=no-rules \
+                 --ticket-scope=transaction --baselines=50ms";
+    let json = measured(&Vec::from_iter(words.split(' ')));
+    assert_measured(&json);
+    assert_eq!(json["route"]["gateway"], "no-rules");
+    assert_eq!(json["special"]["fenced_writes"]["stale"], 0);
 }
 
 #[test]
@@ -360,12 +377,11 @@ fn the_report_goes_to_a_file_and_the_text_to_the_terminal() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("report.json");
     let file_name = file.to_str().unwrap();
-    let output = run(&[
+    let output = measure(&[
         "run",
         "--clients",
         "1",
-        "--duration",
-        "300ms",
+        "--duration=300ms",
         "--json",
         file_name,
     ]);

@@ -46,6 +46,27 @@ fn each_delay_slows_its_leg() {
 }
 
 #[test]
+fn each_gateway_of_a_run_has_its_own_cpu_time() {
+    let gateways = "--gateway=no-rules --gateway=built-in";
+    let rows = measure(&format!(
+        "--databases=postgres --connections=2 --rounds=1 --duration=1ms {gateways}"
+    ));
+    assert_eq!(rows.len(), 6);
+    for (row, gateway) in rows
+        .iter()
+        .zip([Some("no-rules"), None].into_iter().cycle())
+    {
+        assert_eq!(row["gateway"].as_str(), gateway);
+        for part in ["database", "gateway", "client"] {
+            assert!(
+                row["fenced"]["cpu_us"][0][part].as_f64() > Some(0.0),
+                "{row}"
+            );
+        }
+    }
+}
+
+#[test]
 fn worker_that_lists_no_drivers_fails_the_run() {
     let output = run(&["trips", "--worker=echo ready"]);
     let text = printed(&output);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lockd_client::{Client, LockGuard, Wait};
 use lockd_harness::actor::{self, Application};
-use lockd_harness::target::{Target, TargetError, Writer};
+use lockd_harness::target::{Target, TargetError, TicketScope, Writer};
 
 /// The hidden subcommand that runs the demo's application.
 pub const ACTOR_COMMAND: &str = "__actor";
@@ -46,6 +46,10 @@ pub async fn run(arguments: &ActorArgs) -> Result<(), String> {
         lock: arguments.lock.clone(),
         guard: None,
         ticket: String::new(),
+        scope: match target.sql_url() {
+            Some(_) => TicketScope::Transaction,
+            None => TicketScope::Session,
+        },
         writer: writer.map_err(|error| error.to_string())?,
     };
     actor::perform(application, orders).await
@@ -56,6 +60,7 @@ struct Careless {
     lock: String,
     guard: Option<LockGuard>,
     ticket: String,
+    scope: TicketScope,
     writer: Writer,
 }
 
@@ -85,7 +90,8 @@ impl Application for Careless {
     }
 
     async fn write(&mut self, value: &str) -> Result<(), TargetError> {
-        self.writer.write_under(&self.ticket, value).await
+        let (manner, ticket) = (self.scope.into(), Some(self.ticket.as_str()));
+        self.writer.write_as(manner, ticket, value).await
     }
 
     async fn release(&mut self) -> Result<(), String> {

@@ -8,7 +8,7 @@ use tokio_postgres::{Client, NoTls};
 use crate::target::{PLAIN_TABLE, ROWS, TABLE};
 
 /// Name of the demo's database, which must not exist yet.
-const DATABASE: &str = "lockd_demo";
+pub(super) const DATABASE: &str = "lockd_demo";
 
 /// The application's database role.
 const APPLICATION: &str = "lockd_demo_application";
@@ -111,12 +111,11 @@ impl Database {
         Ok(self.url(&self.address))
     }
 
-    /// Returns the settings of a gateway in front of this database.
+    /// Returns this database's section of the gateway's configuration.
     #[must_use]
-    pub fn gateway_settings(&self, lock: &str) -> String {
+    pub fn gateway_section(&self) -> String {
         format!(
-            "[postgres]\nurl = \"postgres://{GATEWAY}:{}@{}/{DATABASE}\"\n\n\
-             [[guard]]\ntable = \"{TABLE}\"\nlock = \"{lock}\"\n",
+            "[postgres]\nurl = \"postgres://{GATEWAY}:{}@{}/{DATABASE}\"\n",
             self.gateway_password, self.address
         )
     }

@@ -71,12 +71,11 @@ impl Database {
         admin.disconnect().await
     }
 
-    /// Returns the settings of a gateway in front of this database.
+    /// Returns this database's section of the gateway's configuration.
     #[must_use]
-    pub(super) fn gateway_settings(&self, lock: &str) -> String {
+    pub(super) fn gateway_section(&self) -> String {
         format!(
-            "[mysql]\nurl = \"mysql://{GATEWAY}:{}@{}/{DATABASE}\"\n\n\
-             [[guard]]\ntable = \"{TABLE}\"\nlock = \"{lock}\"\n",
+            "[mysql]\nurl = \"mysql://{GATEWAY}:{}@{}/{DATABASE}\"\n",
             self.gateway_password, self.address
         )
     }

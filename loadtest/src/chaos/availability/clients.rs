@@ -48,6 +48,7 @@ pub(super) struct Clients {
 
 struct Shared {
     database: Database,
+    has_rules: bool,
     session: Client,
     begun: Instant,
     history: RefCell<History>,
@@ -73,6 +74,7 @@ impl Clients {
         let session = builder.background(Background::CallersRuntime).connect();
         let shared = Rc::new(Shared {
             database: stage.database,
+            has_rules: stage.has_rules,
             session: session.await.map_err(reason)?,
             begun: Instant::now(),
             history: RefCell::default(),
@@ -221,16 +223,17 @@ impl Worker {
 
     fn commands(&self, guard: Option<&LockGuard>) -> Vec<String> {
         let (database, lane) = (self.shared.database, self.role.lane());
-        let (Some(guard), Some(scope)) = (guard, self.role.scope()) else {
-            return vec![match database.is_redis() {
-                true => format!("rpush free:{lane} x"),
-                false => format!("update heads set place = place + 1 where lane = {lane}"),
-            }];
-        };
         let row = LAST_ROW.fetch_add(1, Ordering::Relaxed);
         let write = match database.is_redis() {
             true => format!("rpush log:{lane} {row}"),
             false => format!("insert into log values ({lane}, {row}, '')"),
+        };
+        let (Some(guard), Some(scope)) = (guard, self.role.scope()) else {
+            return vec![match database.is_redis() {
+                true => format!("rpush free:{lane} x"),
+                false if !self.shared.has_rules => write,
+                false => format!("update heads set place = place + 1 where lane = {lane}"),
+            }];
         };
         let present = database.present(scope, &guard.tickets());
         match scope {

@@ -8,38 +8,12 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::stage::Stage;
+use super::stage::{Stage, TENANT_ROWS};
 use crate::chaos::failover::database::Database;
 use crate::chaos::reason;
 
-/// The guard rule for the tenants' tables.
-pub(super) const TENANTS_RULE: &str =
-    "[[guard]]\ntable = \"tenant_*.orders\"\nlock = \"tenants/%\"\n";
-
-/// The number of rows of each tenant. A dump of them is larger than a pipe's buffer, so a backup
-/// whose output nobody reads keeps its transaction open.
-const TENANT_ROWS: usize = 1000;
-
 /// Timeout for a program, once it has all its input.
 const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Creates two tenants with rows, in the SQL databases.
-pub(super) async fn create_tenants(stage: &mut Stage) -> Result<(), String> {
-    if stage.database.is_redis() {
-        return Ok(());
-    }
-    let rows = Vec::from_iter((0..TENANT_ROWS).map(|id| format!("({id}, repeat('x', 200))")));
-    for tenant in ["tenant_a", "tenant_b"] {
-        for statement in [
-            format!("create schema {tenant}"),
-            format!("create table {tenant}.orders (id int primary key, note text)"),
-            format!("insert into {tenant}.orders values {}", rows.join(",")),
-        ] {
-            stage.admin.run(&statement).await?;
-        }
-    }
-    Ok(())
-}
 
 /// Starts a backup of all data. It stalls on its output until [`finish`] reads that.
 pub(super) fn begin_backup(stage: &Stage) -> Result<Child, String> {

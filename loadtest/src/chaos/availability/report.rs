@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::judge::{Judgement, Period};
 use super::plan::{Plan, Topology};
 use crate::chaos::failover::database::Database;
+use crate::chaos::handovers::Tally;
 use crate::chaos::report::STARVED_FROM;
 
 /// The version of the JSON report's schema. It changes when a field is removed or changes its
@@ -34,6 +35,8 @@ pub(super) struct Run {
     pub(super) faults: Vec<Period>,
     #[serde(flatten)]
     pub(super) judgement: Judgement,
+    /// The results of the handovers, in a run without guard rules.
+    pub(super) handovers: Option<Tally>,
     /// The reason why the run ended early.
     pub(super) failed: Option<String>,
     /// The directory with the history and all logs, which is kept unless the run passed.
@@ -76,6 +79,7 @@ impl Run {
             faults: Vec::new(),
             judgement: Judgement::default(),
             failed: None,
+            handovers: None,
             kept: None,
             repeat,
         }
@@ -110,6 +114,9 @@ impl fmt::Display for Run {
                 f,
                 " (the gateway waited for a processor {percent:.0} % of the time)"
             )?;
+        }
+        if let Some(handovers) = &self.handovers {
+            write!(f, "\n  {handovers}")?;
         }
         for (exception, count) in &self.judgement.excepted {
             write!(

@@ -15,12 +15,12 @@ use lockd_servers::process::Process;
 use lockd_servers::redis::sentinel::MASTER;
 use tempfile::TempDir;
 
-use super::dumps;
 use super::plan::Topology;
 use super::resolver::{Answer, NAME, Resolver};
 use crate::chaos::failover::connection::Connection;
 use crate::chaos::failover::database::Database;
 use crate::chaos::failover::keeper::Keeper;
+use crate::chaos::handovers::FenceArgs;
 use crate::chaos::reason;
 use crate::forwarder::{Forwarder, Line};
 
@@ -30,9 +30,17 @@ const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127
 /// The gateway's `password_file`, in the stage's directory.
 const PASSWORD_FILE: &str = "password";
 
+/// The guard rule for the tenants' tables.
+const TENANTS_RULE: &str = "[[guard]]\ntable = \"tenant_*.orders\"\nlock = \"tenants/%\"\n";
+
+/// The number of rows of each tenant. A dump of them is larger than a pipe's buffer, so a backup
+/// whose output nobody reads keeps its transaction open.
+pub(super) const TENANT_ROWS: usize = 1000;
+
 pub(super) struct Stage {
     // Field order matters here, because fields are dropped in declaration order.
     pub(super) database: Database,
+    pub(super) has_rules: bool,
     /// The administrator's connection to the primary, which passes no forwarder.
     pub(super) admin: Connection,
     pub(super) resolver: Rc<Resolver>,
@@ -57,6 +65,7 @@ impl Stage {
     /// Starts the servers and the cell, and installs the fence with the program `gateway` if given.
     pub(super) async fn start(
         database: Database,
+        fence: FenceArgs,
         program: &Path,
         gateway: Option<&Path>,
         resolver: Rc<Resolver>,
@@ -73,6 +82,7 @@ impl Stage {
         let admin_url = database.administrator(keeper.ports.primary);
         let mut stage = Stage {
             database,
+            has_rules: !fence.no_rules,
             admin: Connection::open(&admin_url).await?,
             resolver,
             line: Rc::default(),
@@ -90,9 +100,10 @@ impl Stage {
         stage.write_password("secret")?;
         let settings = stage.settings(Topology::BothHosts);
         stage.starter.configure(&settings).map_err(reason)?;
-        let admin_url = admin_url.replace("127.0.0.1", NAME);
-        let installing = Box::pin(stage.starter.install(&admin_url));
+        let named_url = admin_url.replace("127.0.0.1", NAME);
+        let installing = Box::pin(stage.starter.install(&named_url));
         installing.await.map_err(reason)?;
+        fence.tamper(database, &admin_url).await?;
         Ok(stage)
     }
 
@@ -111,7 +122,25 @@ impl Stage {
             std::fs::write(&file, format!("{rule}\n{rules}")).map_err(reason)?;
             self.admin.run("select pg_reload_conf()").await?;
         }
-        dumps::create_tenants(self).await
+        self.create_tenants().await
+    }
+
+    /// Creates two tenants with rows, in the SQL databases.
+    async fn create_tenants(&mut self) -> Result<(), String> {
+        if self.database.is_redis() {
+            return Ok(());
+        }
+        let rows = Vec::from_iter((0..TENANT_ROWS).map(|id| format!("({id}, repeat('x', 200))")));
+        for tenant in ["tenant_a", "tenant_b"] {
+            for statement in [
+                format!("create schema {tenant}"),
+                format!("create table {tenant}.orders (id int primary key, note text)"),
+                format!("insert into {tenant}.orders values {}", rows.join(",")),
+            ] {
+                self.admin.run(&statement).await?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn start_gateway(&self, topology: Topology) -> Result<Gateway, String> {
@@ -145,10 +174,11 @@ impl Stage {
             _ => "",
         };
         let access = format!("{servers}\npassword_file = {PASSWORD_FILE:?}");
-        let section = self.database.gateway_section(&access, "log");
-        let tenants = match self.database.is_redis() {
+        let guarded = self.has_rules.then_some("log");
+        let section = self.database.gateway_section(&access, guarded);
+        let tenants = match self.database.is_redis() || !self.has_rules {
             true => "",
-            false => dumps::TENANTS_RULE,
+            false => TENANTS_RULE,
         };
         format!("{failover}{section}{tenants}")
     }

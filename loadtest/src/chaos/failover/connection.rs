@@ -24,7 +24,7 @@ impl Connection {
     /// Logs in. The URL's scheme selects the protocol.
     pub(in crate::chaos) async fn open(url: &str) -> Result<Connection, String> {
         let opening = Box::pin(async {
-            if url.starts_with("postgres:") {
+            if url.starts_with("postgres") {
                 let connected = tokio_postgres::connect(url, NoTls).await;
                 let (client, connection) = connected.map_err(postgres_error)?;
                 tokio::spawn(connection);
@@ -32,6 +32,7 @@ impl Connection {
             } else if url.starts_with("mysql:") {
                 // Set `prefer_socket=false`: the driver would otherwise switch to the server's Unix
                 // socket and bypass the gateway.
+                let url = url.split('?').next().unwrap_or(url);
                 let url = format!("{url}?prefer_socket=false");
                 let connected = mysql_async::Conn::from_url(url).await;
                 connected.map(Connection::Mariadb).map_err(text)

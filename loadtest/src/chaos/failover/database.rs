@@ -4,7 +4,7 @@
 //! takes its position from the lane's row in `heads`. That row stays locked until the commit, so
 //! positions are in commit order. In Redis a lane is a list.
 
-use lockd_harness::upstream::Starter;
+use lockd_harness::upstream::{Starter, WITHOUT_RULES};
 use lockd_servers::redis::sentinel::MASTER;
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +75,11 @@ pub(in crate::chaos) fn lock(lane: usize) -> String {
     format!("lanes/{lane}")
 }
 
+/// Builds a statement that inserts a row into the log's table, outside all lanes.
+pub(in crate::chaos) fn insert_aside(row: u32) -> String {
+    format!("insert into log values (-1, {row}, '')")
+}
+
 impl Database {
     pub(in crate::chaos) fn is_redis(self) -> bool {
         matches!(self, Database::Redis | Database::RedisData)
@@ -103,9 +108,8 @@ impl Database {
         format!("{scheme}://{login}@127.0.0.1:{port}/{database}")
     }
 
-    /// Builds the gateways' configuration. Without `is_guarded`, its rule covers only data that
-    /// nobody writes.
-    pub(super) fn gateway_settings(self, ports: &Ports, is_guarded: bool) -> String {
+    /// Builds the gateways' configuration.
+    pub(super) fn gateway_settings(self, ports: &Ports, guarded: Option<&str>) -> String {
         let address = |port: &u16| format!("127.0.0.1:{port}");
         let servers = match self.is_redis() {
             true => {
@@ -117,21 +121,22 @@ impl Database {
                 format!("host = {:?}", hosts.join(","))
             }
         };
-        let guarded = if is_guarded { "log" } else { "unused" };
         self.gateway_section(&format!("{servers}\npassword = \"secret\""), guarded)
     }
 
     /// Builds the server's section and the rule for the table or keys `guarded`. `access` has the
     /// lines that name the servers and the gateway's password.
-    pub(in crate::chaos) fn gateway_section(self, access: &str, guarded: &str) -> String {
+    pub(in crate::chaos) fn gateway_section(self, access: &str, guarded: Option<&str>) -> String {
         let access = format!("{access}\nuser = \"fence_gateway\"");
-        let table = format!("[[guard]]\ntable = \"{guarded}\"\nlock = \"lanes/{{lane}}\"\n");
+        let rule = |table| format!("[[guard]]\ntable = {table:?}\nlock = \"lanes/{{lane}}\"\n");
+        let table = guarded.map_or(WITHOUT_RULES.to_owned(), rule);
         match self {
             Database::Postgres | Database::Patroni => {
                 format!("[postgres]\n{access}\ndatabase = \"postgres\"\n{table}")
             }
             Database::Mariadb => format!("[mysql]\n{access}\ndatabase = \"shop\"\n{table}"),
             Database::Redis | Database::RedisData => {
+                let guarded = guarded.expect("Redis is refused without rules");
                 let fence = match self {
                     Database::RedisData => "fence = \"data\"",
                     _ => "[[redis.app]]\nname = \"app\"\npassword = \"app\"",

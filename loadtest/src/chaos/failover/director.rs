@@ -1,24 +1,24 @@
 //! Starts the servers, a cell, two gateways and the clients, and stages each failover. The gateways
 //! are never signalled or restarted.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
 use lockd_client::Client;
-use lockd_harness::upstream::{GATEWAY_COMMAND, Starter};
+use lockd_harness::upstream::Starter;
 use lockd_servers::cell::OwnCell;
 use lockd_servers::process::Process;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::Connection;
-use super::database::{Database, Entry, LOAD_LANES};
+use super::database::{Database, Entry, LOAD_LANES, insert_aside};
 use super::holder::{self, Holder, Part, Successor, parts};
 use super::judge::{Attempt, Failover, Fault, Outcome};
 use super::keeper::{Keeper, Order};
 use super::load::{LONG_TTL, Load};
 use super::text;
 use super::writer::{Attempts, Grant, RETRY_PAUSE, SERVED_WITHIN, Target, Writer};
+use crate::chaos::handovers::{FenceArgs, Handovers, Site};
 use crate::chaos::history::now;
 
 /// Interval at which the replica is asked whether it has been promoted.
@@ -47,21 +47,18 @@ impl Director {
     pub(super) async fn start(
         database: Database,
         is_guarded: bool,
+        fence: FenceArgs,
         program: &Path,
         directory: &Path,
     ) -> Result<Director, String> {
         let keeper = Keeper::start(database, program, directory).await?;
         let cell = OwnCell::start(program, directory).await.map_err(text)?;
-        let settings = database.gateway_settings(&keeper.ports, is_guarded);
+        let guarded = (!fence.no_rules).then_some(if is_guarded { "log" } else { "unused" });
+        let settings = database.gateway_settings(&keeper.ports, guarded);
         let (mut gateways, mut ports) = (Vec::new(), [0; 2]);
         for (number, port) in (1..).zip(&mut ports) {
-            let starter = Starter {
-                listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
-                program: program.to_owned(),
-                command: GATEWAY_COMMAND,
-                directory: directory.join(format!("gateway-{number}")),
-                locks: cell.gateway_config().into(),
-            };
+            let home = directory.join(format!("gateway-{number}"));
+            let starter = Starter::new(program, None, &home, cell.gateway_config().into());
             std::fs::create_dir(&starter.directory).map_err(text)?;
             starter.configure(&settings).map_err(text)?;
             if gateways.is_empty() {
@@ -71,6 +68,8 @@ impl Director {
             gateways.push(gateway);
             *port = address.port();
         }
+        let admin_url = database.administrator(keeper.ports.primary);
+        fence.tamper(database, &admin_url).await?;
         let target = Target {
             database,
             gateways: ports,
@@ -90,6 +89,18 @@ impl Director {
         };
         director.wait_for_load(0).await?;
         Ok(director)
+    }
+
+    pub(super) fn start_handovers(&self) -> Handovers {
+        let Target {
+            database, gateways, ..
+        } = self.target;
+        Handovers::start(Site {
+            database,
+            cell: self.target.cell.clone(),
+            gateways: gateways.map(|port| database.application(port)).into(),
+            write: insert_aside,
+        })
     }
 
     /// Performs one failover while a lock holder is paused, and returns once the old primary has

@@ -273,10 +273,15 @@ impl<'a> Judge<'a> {
 
 impl Judgement {
     fn violation(&mut self, entry: &Entry, what: &str) {
+        let Entry { lane, token, id } = entry;
+        self.add_violation(format!(
+            "write {id} under token {token} of lane {lane} {what}"
+        ));
+    }
+
+    pub(super) fn add_violation(&mut self, story: String) {
         self.violations += 1;
         if self.stories.len() < STORIES_MAX {
-            let Entry { lane, token, id } = entry;
-            let story = format!("write {id} under token {token} of lane {lane} {what}");
             self.stories.push(story);
         }
     }

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::database::Database;
 use super::judge::{Fault, History, Judge, Judgement, Outage};
+use crate::chaos::handovers::Tally;
 
 /// The version of the JSON report's schema. It changes when a field is removed or changes its
 /// meaning.
@@ -34,7 +35,9 @@ pub(super) struct Run {
     faults: Vec<Times>,
     /// The counts of writes and violations, which are absent if the run ended early.
     #[serde(flatten)]
-    judgement: Option<Judgement>,
+    pub(super) judgement: Option<Judgement>,
+    /// The results of the handovers, in a run without guard rules.
+    pub(super) handovers: Option<Tally>,
     /// The reason why the run ended early.
     failed: Option<String>,
     /// The directory with the history and all logs, which is kept unless the run passed.
@@ -104,6 +107,7 @@ impl Run {
             faults: Fault::value_variants().iter().filter_map(times).collect(),
             judgement: judge.as_ref().map(Judge::judgement),
             failed,
+            handovers: None,
             kept: None,
         }
     }
@@ -150,6 +154,9 @@ impl fmt::Display for Run {
                 f,
                 "    promotion to first write: {time}; {over} over the target of {target} s"
             )?;
+        }
+        if let Some(handovers) = &self.handovers {
+            writeln!(f, "  {handovers}")?;
         }
         if let Some(judged) = &self.judgement {
             write!(f, "{judged}")?;

@@ -1,19 +1,22 @@
 //! The route of a workload's writes: the data store, the gateway program, and the statements.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
 use lockd_harness::names::Named as _;
 use lockd_harness::target::{Manner, TicketScope};
-use lockd_harness::upstream::UpstreamChoice;
+use lockd_harness::upstream::{Locks, Starter, UpstreamChoice};
 use serde::{Deserialize, Serialize};
 
 use crate::run::workload::Workload;
 
 /// The value of `--gateway` for the gateway inside this program.
-const BUILT_IN: &str = "built-in";
+pub const BUILT_IN: &str = "built-in";
+
+/// The value or prefix of `--gateway` for a configuration without guard rules.
+const NO_RULES: &str = "no-rules";
 
 /// Options of the workloads that write. `run` takes one value of each, and `compare` several.
 #[derive(Clone, Debug, clap::Args)]
@@ -30,7 +33,8 @@ pub struct GatewayArgs {
     #[arg(long)]
     pub pipeline: bool,
     /// A `gateway` program to measure, such as an earlier release. It installs its own fence in a
-    /// server of its own. Repeat it in `compare` to measure several in turns.
+    /// server of its own. Repeat it in `compare` to measure several in turns. `no-rules` and
+    /// `no-rules:PROGRAM` configure no guard rule, in PostgreSQL and MariaDB.
     #[arg(long, default_value = BUILT_IN, value_name = "PROGRAM")]
     pub gateway: Vec<GatewayProgram>,
     /// How long `fenced-writes` first measures writes under a kept lock, and plain writes
@@ -39,19 +43,52 @@ pub struct GatewayArgs {
     pub baselines: Option<Duration>,
 }
 
-/// The path of a gateway program to measure; `None` for the gateway built into the load test.
+/// A gateway to measure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GatewayProgram(pub Option<PathBuf>);
+pub struct GatewayProgram {
+    /// The program's path; `None` for the gateway built into the load test.
+    path: Option<PathBuf>,
+    pub has_rules: bool,
+}
+
+impl GatewayProgram {
+    /// Prepares this gateway. `program` is this executable.
+    #[must_use]
+    pub fn starter(&self, program: &Path, directory: &Path, locks: Locks) -> Starter {
+        Starter {
+            has_rules: self.has_rules,
+            ..Starter::new(program, self.path.as_deref(), directory, locks)
+        }
+    }
+
+    /// Returns the value of `--gateway`, unless it is the default.
+    #[must_use]
+    pub fn name(&self) -> Option<String> {
+        match (&self.path, self.has_rules) {
+            (None, true) => None,
+            (None, false) => Some(NO_RULES.to_owned()),
+            (Some(path), true) => Some(path.display().to_string()),
+            (Some(path), false) => Some(format!("{NO_RULES}:{}", path.display())),
+        }
+    }
+}
 
 impl FromStr for GatewayProgram {
     type Err = String;
 
     fn from_str(text: &str) -> Result<GatewayProgram, String> {
-        match text {
-            "" => Err(format!("give the path of a program, or {BUILT_IN}")),
-            BUILT_IN => Ok(GatewayProgram(None)),
-            path => Ok(GatewayProgram(Some(path.into()))),
+        let (program, has_rules) = match text.split_once(':') {
+            Some((NO_RULES, program)) => (program, false),
+            None if text == NO_RULES => (BUILT_IN, false),
+            _ => (text, true),
+        };
+        if program.is_empty() {
+            return Err(format!(
+                "give the path of a program, {BUILT_IN} or {NO_RULES}"
+            ));
         }
+        let path = (program != BUILT_IN).then(|| program.into());
+        Ok(GatewayProgram { path, has_rules })
     }
 }
 
@@ -77,7 +114,7 @@ pub struct RouteSummary {
     pub ticket_scope: TicketScope,
     /// Whether the ticket and the write were sent in one round trip.
     pub pipelined: bool,
-    /// The gateway program, if the writes passed another gateway than the built-in one.
+    /// The value of `--gateway`, if the writes passed another gateway than the default one.
     pub gateway: Option<String>,
 }
 
@@ -101,7 +138,9 @@ impl GatewayArgs {
                 }));
             }
         }
-        routes.retain(|route| route.check().is_ok() || !has_session);
+        let has_scope =
+            |it: &Route| it.manner.scope == TicketScope::Session || it.upstream.has_transactions();
+        routes.retain(|route| has_scope(route) || !has_session);
         routes
     }
 
@@ -113,7 +152,7 @@ impl GatewayArgs {
 }
 
 impl Route {
-    /// Checks that the upstream has the chosen kind of ticket.
+    /// Checks that the upstream has the chosen kind of ticket, and works without rules if asked to.
     ///
     /// # Errors
     /// A message that names the fix.
@@ -123,19 +162,23 @@ impl Route {
                 "{} has no transaction tickets: give --upstream postgres or mariadb",
                 self.upstream.name()
             )),
+            _ if !self.gateway.has_rules && !self.upstream.has_transactions() => Err(format!(
+                "{} needs guard rules: give --upstream postgres or mariadb",
+                self.upstream.name()
+            )),
             _ => Ok(()),
         }
     }
 
     #[must_use]
     pub fn summary(&self, workload: Workload) -> RouteSummary {
-        let passed = self.gateway.0.as_ref();
+        let passed = self.gateway.name();
         let passed = passed.filter(|_| workload == Workload::FencedWrites);
         RouteSummary {
             upstream: self.upstream.name().to_owned(),
             ticket_scope: self.manner.scope,
             pipelined: self.manner.pipelined,
-            gateway: passed.map(|program| program.display().to_string()),
+            gateway: passed,
         }
     }
 }

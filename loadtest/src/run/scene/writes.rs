@@ -232,7 +232,7 @@ async fn writes_late(
         .write_as(manner, Some(&ticket_of(&guard)?), VALUE)
         .await;
     written.map_err(DriverError::new)?;
-    // A session still has its ticket. A transaction without one would be refused in any case.
+    // A session still has its ticket. A transaction must present it again.
     let repeated = (manner.scope == TicketScope::Transaction).then_some(old_ticket.as_str());
     let written = late.write_as(manner, repeated, VALUE).await;
     driver.release(guard).await?;
@@ -258,7 +258,7 @@ async fn write_only<K: 'static>(
     for (mut pen, ticket, kept) in pens {
         let write = async move {
             let mut took = latencies();
-            while Instant::now() < end {
+            while Instant::now() < end || took.is_empty() {
                 let begun = Instant::now();
                 let written = pen.write_as(manner, ticket.as_deref(), VALUE).await;
                 written.map_err(DriverError::new)?;

@@ -1,0 +1,285 @@
+//! Tests the promise of a gateway without guard rules, beside the faults of any kind of run.
+//!
+//! Each round hands a lock over while three transactions are open on one table: the old holder's,
+//! whose commit must fail, and those of two bystanders without a lock, whose commits must succeed.
+//! One bystander has borrowed a connection that presented the old ticket before. A fault that
+//! breaks all connections also breaks the other bystander's, and so is told from the fence's harm.
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use lockd_client::{Background, Client};
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::failover::connection::Connection;
+use super::failover::database::{Database, Scope};
+use super::reason;
+
+/// Pause after each round.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Time in which a server or gateway that stops has ended all its connections.
+const STOPPED_WITHIN: Duration = Duration::from_secs(2);
+
+/// Timeout for the rounds after the last fault.
+const SERVED_WITHIN: Duration = Duration::from_secs(120);
+
+/// The fence's refusals that no fault explains for a writer without a ticket.
+const REFUSALS: [&str; 4] = ["FN001", "FN002", "FN003", "FN005"];
+
+/// A number for the next lock or row, unique among the runs of this process.
+static NEXT: AtomicU32 = AtomicU32::new(0);
+
+/// Options of all kinds of runs.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct FenceArgs {
+    /// Configure no guard rule (PostgreSQL and MariaDB), and add delayed commits and writers
+    /// without a lock
+    #[arg(long, conflicts_with = "unguarded")]
+    pub no_rules: bool,
+    /// With --no-rules: change the fence, so that an admission ignores open transactions. The run
+    /// must then find stale writes, and fail
+    #[arg(long, requires = "no_rules")]
+    pub sabotage: bool,
+}
+
+impl FenceArgs {
+    pub(super) fn words(self) -> impl Iterator<Item = String> {
+        let flags = [(self.no_rules, "--no-rules"), (self.sabotage, "--sabotage")];
+        flags
+            .into_iter()
+            .filter(|it| it.0)
+            .map(|it| it.1.to_owned())
+    }
+
+    /// Refuses `--no-rules` unless all databases of the run are SQL databases.
+    pub(super) fn require_sql(self, is_sql: bool) -> Result<(), String> {
+        match self.no_rules && !is_sql {
+            true => Err(
+                "--no-rules needs PostgreSQL or MariaDB: name one of them with \
+                         --upstream, --failover or --availability"
+                    .to_owned(),
+            ),
+            false => Ok(()),
+        }
+    }
+
+    /// Sabotages the installed fence, if the options ask for that.
+    pub(super) async fn tamper(self, database: Database, admin_url: &str) -> Result<(), String> {
+        if !self.sabotage {
+            return Ok(());
+        }
+        let script = match database {
+            Database::Mariadb => include_str!("handovers/sabotage_mariadb.sql"),
+            _ => include_str!("handovers/sabotage_postgres.sql"),
+        };
+        let changed = Connection::open(admin_url).await?.run(script).await;
+        changed
+            .map(drop)
+            .map_err(|error| format!("cannot sabotage the fence: {error}"))
+    }
+}
+
+/// The results of a run's handovers.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Tally {
+    /// The number of rounds that no fault interrupted.
+    completed: u64,
+    /// The number of commits that succeeded after the next holder's.
+    stale_writes: u64,
+    /// The number of transactions without a lock that the fence refused or ended.
+    disturbed_bystanders: u64,
+    /// A description of each violation.
+    #[serde(skip)]
+    broken: Vec<String>,
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} handovers beside open transactions, {} stale writes, {} disturbed bystanders",
+            self.completed, self.stale_writes, self.disturbed_bystanders
+        )
+    }
+}
+
+/// The servers and the table that the handovers use.
+pub(super) struct Site {
+    pub(super) database: Database,
+    /// The cell's `client.toml`.
+    pub(super) cell: PathBuf,
+    /// The application's URL at each gateway.
+    pub(super) gateways: Vec<String>,
+    /// Builds a statement that writes the row with this number.
+    pub(super) write: fn(u32) -> String,
+}
+
+/// The running handovers. Dropping this value aborts them.
+pub(super) struct Handovers {
+    rounds: Rc<Rounds>,
+    task: JoinSet<()>,
+}
+
+struct Rounds {
+    site: Site,
+    tally: RefCell<Tally>,
+    last_error: RefCell<String>,
+    is_finishing: Cell<bool>,
+}
+
+impl Handovers {
+    /// Starts the rounds on the current `LocalSet`.
+    pub(super) fn start(site: Site) -> Handovers {
+        let rounds = Rc::new(Rounds {
+            site,
+            tally: RefCell::default(),
+            last_error: RefCell::default(),
+            is_finishing: Cell::new(false),
+        });
+        let mut task = JoinSet::new();
+        task.spawn_local(Rc::clone(&rounds).repeat());
+        Handovers { rounds, task }
+    }
+}
+
+/// Waits for one more complete round with each scope of tickets, if the run has handovers. Passes
+/// each violation to `report`.
+pub(super) async fn finish(
+    handovers: Option<Handovers>,
+    mut report: impl FnMut(String),
+) -> Option<Tally> {
+    let Handovers { rounds, mut task } = handovers?;
+    rounds.is_finishing.set(true);
+    let finished = timeout(SERVED_WITHIN, task.join_next()).await;
+    if !matches!(finished, Ok(Some(Ok(())))) {
+        let error = rounds.last_error.take();
+        report(format!(
+            "liveness: no handover completes after the faults: {error}"
+        ));
+    }
+    let mut tally = rounds.tally.take();
+    tally.broken.drain(..).for_each(report);
+    Some(tally)
+}
+
+impl Rounds {
+    async fn repeat(self: Rc<Self>) {
+        let mut due = vec![Scope::Transaction, Scope::Session];
+        for scope in due.clone().into_iter().cycle() {
+            let is_finishing = self.is_finishing.get();
+            match Box::pin(self.hand_over(scope)).await {
+                Ok(()) => due.retain(|it| !is_finishing || *it != scope),
+                Err(error) => drop(self.last_error.replace(error)),
+            }
+            if due.is_empty() {
+                return;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Runs one round, in which the old holder's ticket has this scope.
+    async fn hand_over(&self, scope: Scope) -> Result<(), String> {
+        let builder = Client::builder()
+            .config_file(&self.site.cell)
+            .map_err(reason)?;
+        let session = builder.background(Background::CallersRuntime).connect();
+        let session = session.await.map_err(reason)?;
+        let lock = format!("handovers/{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        let gateways = &self.site.gateways;
+        let [first, second] = [(); 2].map(|()| &gateways[rand::random_range(0..gateways.len())]);
+
+        let mut plain = Connection::open(first).await?;
+        self.note_refusal(self.begin(&mut plain, None).await)?;
+        let old = session
+            .lock(lock.as_str())
+            .acquire()
+            .await
+            .map_err(reason)?;
+        let mut borrowed = self.commit_under(first, &old.tickets()).await?;
+        self.note_refusal(self.begin(&mut borrowed, None).await)?;
+        let mut late = Connection::open(first).await?;
+        self.begin(&mut late, Some((scope, &old.tickets()))).await?;
+        old.release().await.map_err(reason)?;
+
+        let new = session
+            .lock(lock.as_str())
+            .acquire()
+            .await
+            .map_err(reason)?;
+        let successor = self.commit_under(second, &new.tickets()).await?;
+        if late.run("commit").await.is_ok() {
+            let mut tally = self.tally.borrow_mut();
+            tally.stale_writes += 1;
+            tally.broken.push(format!(
+                "fence: a transaction with a {scope:?} ticket of {lock} committed after the next \
+                 holder's"
+            ));
+        }
+        let committed = borrowed.run("commit").await;
+        if committed.is_err() {
+            sleep(STOPPED_WITHIN).await;
+        }
+        self.note_refusal(plain.run("commit").await)?;
+        if let Err(error) = committed {
+            self.note_disturbance(&error);
+        }
+        self.tally.borrow_mut().completed += 1;
+        for connection in [plain, borrowed, late, successor] {
+            connection.close().await;
+        }
+        session.close().await;
+        Ok(())
+    }
+
+    /// Commits a write under a transaction ticket, and returns its connection.
+    async fn commit_under(&self, url: &str, ticket: &str) -> Result<Connection, String> {
+        let mut connection = Connection::open(url).await?;
+        self.begin(&mut connection, Some((Scope::Transaction, ticket)))
+            .await?;
+        connection.run("commit").await?;
+        Ok(connection)
+    }
+
+    /// Writes a row that no other open transaction has written, and leaves the transaction open.
+    async fn begin(
+        &self,
+        connection: &mut Connection,
+        ticket: Option<(Scope, &str)>,
+    ) -> Result<(), String> {
+        let write = (self.site.write)(NEXT.fetch_add(1, Ordering::Relaxed));
+        let mut statements = vec!["begin".to_owned(), write];
+        if let Some((scope, ticket)) = ticket {
+            let place = usize::from(scope == Scope::Transaction);
+            statements.insert(place, self.site.database.present(scope, ticket));
+        }
+        for statement in statements {
+            connection.run(&statement).await?;
+        }
+        Ok(())
+    }
+
+    /// Passes a bystander's result on, and counts it if the fence has refused the statement.
+    fn note_refusal<T>(&self, result: Result<T, String>) -> Result<T, String> {
+        result.inspect_err(|error| {
+            if REFUSALS.iter().any(|code| error.contains(code)) {
+                self.note_disturbance(error);
+            }
+        })
+    }
+
+    fn note_disturbance(&self, error: &str) {
+        let mut tally = self.tally.borrow_mut();
+        tally.disturbed_bystanders += 1;
+        tally.broken.push(format!(
+            "bystander: a transaction without a lock failed: {error}"
+        ));
+    }
+}
