@@ -88,7 +88,7 @@ impl FenceArgs {
 
 /// The results of a run's handovers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Tally {
+pub(super) struct Tally {
     /// The number of rounds that no fault interrupted.
     completed: u64,
     /// The number of commits that succeeded after the next holder's.
