@@ -177,7 +177,7 @@ async fn fill(
     Ok(rows)
 }
 
-/// Counts the trips of a row's transaction. Returns the direct and the fenced session for the rates.
+/// Counts the trips of a row's transaction. Returns the direct and the fenced session.
 async fn count_trips(
     row: &mut Row,
     arguments: &TripsArgs,
