@@ -93,4 +93,4 @@ def show(connection: Any, hold: Hold) -> None:
 
 def take_back(connection: Any) -> None:
     connection.rollback()
-    sql.execute(connection, sql.MYSQL_RESET)
+    run(Link(connection).execute(sql.MYSQL_RESET))

@@ -248,12 +248,7 @@ def _hook(pool: Any, *, is_async: bool) -> None:
     putconn = pool.putconn
 
     def put(conn: Any) -> None:
-        try:
-            with suppress(psycopg.Error):
-                if forget(conn):
-                    take_back(conn)
-        finally:
-            putconn(conn)
+        run(put_async(conn))
 
     async def put_async(conn: Any) -> None:
         try:
@@ -261,7 +256,9 @@ def _hook(pool: Any, *, is_async: bool) -> None:
                 if forget(conn):
                     await _take_back_async(conn)
         finally:
-            await putconn(conn)
+            returning = putconn(conn)
+            if is_async:
+                await returning
 
     wrapper: Any = put_async if is_async else put
     wrapper.takes_tickets_back = True

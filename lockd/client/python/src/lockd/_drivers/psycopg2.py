@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from lockd._drivers import Target, sql
 from lockd._drivers.channel import fencing
 from lockd._drivers.channel_postgres import PostgresChannel
-from lockd._drivers.link import Link, plain_cursor
+from lockd._drivers.link import Link, plain_cursor, run
 from lockd._errors import UnknownError
 from lockd._shown import claim
 
@@ -126,8 +126,8 @@ def show(connection: Any, hold: Hold) -> None:
         raise TypeError(f"{type(connection)} is a pool: use `lock.fenced(pool)`")
     tickets = claim(connection, hold)
     if not _is_idle(connection):
-        with plain_cursor(connection) as cursor:
-            sql.expect(sql.present_postgres(cursor, tickets), hold)
+        passes = run(Link(connection).execute(sql.postgres_for_transaction("%s"), tickets))
+        sql.expect(sql.postgres_accepted(passes), hold)
         return
     with _outside_transaction(connection) as cursor:
         cursor.execute(sql.postgres_for_session(tickets))

@@ -1,15 +1,17 @@
 """Clients and pools of redis-py.
 
 Redis has no transaction that could carry a ticket. So a block borrows one connection from the pool,
-and works with a copy of the client that is bound to it.
+and works with a copy of the client that is bound to it. Coroutines serve both kinds of client, as
+in `link`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import copy
+import inspect
 import threading
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -17,6 +19,7 @@ import redis
 import redis.asyncio
 
 from lockd._drivers import Target, sql
+from lockd._drivers.link import run
 from lockd._errors import Outcome
 from lockd._proxy import Proxy
 from lockd._refusals import hiding_tickets
@@ -24,7 +27,7 @@ from lockd._shown import Shown, claim
 from lockd._tickets import Secret
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import Awaitable
 
     from lockd._block import Block, Transaction
     from lockd._hold import Hold
@@ -47,72 +50,66 @@ def resolve(target: Any) -> Target:
     return Target(target, None if is_bound else target, has_savepoints=False)
 
 
-@contextmanager
-def transaction(target: Any, block: Block) -> Iterator[Any]:
-    if block.is_nested:
-        loan = target.connection_pool
+class _Work:
+    """The beginning and end of one block."""
+
+    def __init__(self, target: Any, block: Block) -> None:
+        self._target = target
+        self._block = block
+
+    async def __aenter__(self) -> Any:
+        client, block = self._target, self._block
+        if not block.is_nested:
+            is_async = isinstance(client, (redis.asyncio.Redis, redis.asyncio.ConnectionPool))
+            if _is_pool(client):
+                client = (redis.asyncio if is_async else redis).Redis(connection_pool=client)
+            pool, kind = client.connection_pool, _AsyncLoan if is_async else _SyncLoan
+            connection = await _result(pool.get_connection(*_COMMAND))
+            client = _bind(client, kind(pool, connection, block.transaction))
+        loan = self._loan = client.connection_pool
         try:
-            loan.present_again()
-            with loan.recording(block):
-                yield target
-        finally:
-            # The inner lock's writes are complete, so its release need not wait for the outer
-            # block.
-            block.withdraw()
-            with suppress(redis.RedisError):
-                loan.present_again()
-        return
-    client = redis.Redis(connection_pool=target) if _is_pool(target) else target
-    pool = client.connection_pool
-    loan = _SyncLoan(pool, pool.get_connection(*_COMMAND), block.transaction)
-    is_clean = False
-    try:
-        loan.present(loan.connection)
-        loan.follow_reconnects()
-        with loan.recording(block):
-            yield _bind(client, loan)
-        if loan.close() and block.transaction.tickets():
-            with suppress(redis.RedisError):
-                _send(loan.connection, "")
-                is_clean = True
-    finally:
-        loan.close()
-        if not is_clean and block.transaction.tickets():
-            loan.connection.disconnect()
-        loan.give_back()
+            await loan.present_in_turn()
+            if not block.is_nested:
+                loan.follow_reconnects()
+        except BaseException:
+            await self._end(has_failed=True)
+            raise
+        self._uses, self._errors = loan.uses, loan.errors
+        return client
+
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        # Redis cannot roll back the commands before an error.
+        if self._loan.uses != self._uses:
+            is_done = self._block.is_complete and self._loan.errors == self._errors
+            self._block.record(Outcome.COMMITTED if is_done else Outcome.UNKNOWN)
+        await self._end(has_failed=kind is not None)
+
+    def __enter__(self) -> Any:
+        return run(self.__aenter__())
+
+    def __exit__(self, *failure: object) -> None:
+        run(self.__aexit__(*failure))
+
+    async def _end(self, *, has_failed: bool) -> None:
+        if not self._block.is_nested:
+            await self._loan.end(has_failed=has_failed)
+            return
+        # The inner lock's writes are complete, so its release need not wait for the outer block.
+        self._block.withdraw()
+        with suppress(redis.RedisError):
+            await self._loan.present_in_turn()
 
 
-@asynccontextmanager
-async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
-    if block.is_nested:
-        loan = target.connection_pool
-        try:
-            await loan.present_again()
-            with loan.recording(block):
-                yield target
-        finally:
-            block.withdraw()
-            with suppress(redis.RedisError):
-                await loan.present_again()
-        return
-    client = redis.asyncio.Redis(connection_pool=target) if _is_pool(target) else target
-    pool = client.connection_pool
-    loan = _AsyncLoan(pool, await pool.get_connection(*_COMMAND), block.transaction)
-    is_clean = False
-    try:
-        await loan.present(loan.connection)
-        loan.follow_reconnects()
-        with loan.recording(block):
-            yield _bind(client, loan)
-        if loan.close() and block.transaction.tickets():
-            with suppress(redis.RedisError):
-                await _send_async(loan.connection, "")
-                is_clean = True
-    finally:
-        loan.close()
-        if not is_clean and block.transaction.tickets():
-            await loan.connection.disconnect(nowait=True)
-        await asyncio.shield(loan.give_back())
+transaction = transaction_async = _Work
+
+
+async def _result(returned: Any) -> Any:
+    return await returned if inspect.isawaitable(returned) else returned
+
+
+async def _disconnect(connection: Any) -> None:
+    is_async = inspect.iscoroutinefunction(connection.disconnect)
+    await _result(connection.disconnect(nowait=True) if is_async else connection.disconnect())
 
 
 def _is_pool(target: Any) -> bool:
@@ -136,130 +133,110 @@ class _Loan:
 
     def __init__(self, pool: Any, connection: Any, transaction: Transaction) -> None:
         self.connection = connection
+        # The numbers of commands and pipelines so far, and of their answers with an error.
+        self.uses = self.errors = 0
         self._pool = pool
         self._transaction = transaction
         self._is_closed = False
         # The number of commands and pipelines that are using the connection now.
         self._users = 0
-        # The number of commands and pipelines that have used the connection.
-        self._uses = 0
-        self._errors = 0
-        # Whether the last user has to return the connection to the pool.
-        self._is_overdue = False
-        self._is_returned = False
+        # Holds the connection from the end of the block until its last user returns it.
+        self._overdue: list[Any] = []
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pool, name)
 
-    def follow_reconnects(self) -> None:
-        self._callback_method("register")(self.present)
+    async def present(self, connection: Any) -> None:
+        if tickets := self._transaction.tickets():
+            await self.observe(_send(connection, tickets))
 
-    def note_answer(self, answer: object) -> object:
+    async def present_in_turn(self) -> None:
+        await _result(self.get_connection())
+        self.uses -= 1
+        try:
+            await self.present(self.connection)
+        finally:
+            await _result(self.release(self.connection))
+
+    def follow_reconnects(self) -> None:
+        self._callback_method("register")(self.reconnected)
+
+    async def observe(self, request: Awaitable[object]) -> object:
         """Count errors, which the block may catch, or get as the results of a pipeline."""
-        answers = answer if isinstance(answer, list) else [answer]
-        errors = (it for it in answers if isinstance(it, BaseException))
-        # redis-py loads a missing script and repeats the command.
-        self._errors += any(not isinstance(it, redis.exceptions.NoScriptError) for it in errors)
+        try:
+            answer = await request
+        except BaseException as error:
+            # redis-py loads a missing script and repeats the command.
+            self.errors += not isinstance(error, redis.exceptions.NoScriptError)
+            raise
+        self.errors += isinstance(answer, list) and any(isinstance(it, Exception) for it in answer)
         return answer
 
-    @contextmanager
-    def noting_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except BaseException as error:
-            self.note_answer(error)
-            raise
-
-    def close(self) -> bool:
-        """End the loan. Return whether the connection is idle, and not subscribed or watching."""
-        self._is_closed = True
+    async def end(self, *, has_failed: bool) -> None:
+        """Clear the tickets, or else disconnect."""
+        self._is_closed, is_clean = True, not self._transaction.tickets()
         if deregister := self._callback_method("deregister"):
-            deregister(self.present)
+            deregister(self.reconnected)
         else:
             # Before redis-py 5.0.1 only subscriptions have callbacks, on connections of their own.
             self.connection.clear_connect_callbacks()
-        return self._users == 0
-
-    @contextmanager
-    def recording(self, block: Block) -> Iterator[None]:
-        """Record the block's outcome. Redis cannot roll back the commands before an error."""
-        before, errors = self._uses, self._errors
         try:
-            yield
+            if not (is_clean or has_failed or self._users):
+                with suppress(redis.RedisError):
+                    await _send(self.connection, "")
+                    is_clean = True
         finally:
-            if self._uses != before:
-                is_done = block.is_complete and self._errors == errors
-                block.record(Outcome.COMMITTED if is_done else Outcome.UNKNOWN)
+            if not is_clean:
+                await _disconnect(self.connection)
+            self._overdue.append(self.connection)
+            await self._give_back()
+
+    async def _lend(self) -> Any:
+        self._users += 1
+        self.uses += 1
+        if self._is_closed:
+            await _result(self.release(self.connection))
+            raise RuntimeError(
+                "this Redis client belongs to a `lock.fenced(..)` block that has ended: use it "
+                "only inside that block"
+            )
+        return Proxy(self.connection, read_response=self.read_response)
+
+    async def _read(self, arguments: Any, options: Any) -> object:
+        return await _result(self.connection.read_response(*arguments, **options))
+
+    async def _give_back(self) -> None:
+        """Return the connection, unless a pipeline could still use it under the next ticket."""
+        # Of several threads, only one can pop the connection.
+        with suppress(IndexError):
+            if not self._users and (returning := self._pool.release(self._overdue.pop())):
+                await asyncio.shield(returning)
 
     def _callback_method(self, verb: str) -> Any:
         # These methods are private in one release.
         prefix = "_" if redis.VERSION == (5, 0, 1) else ""
         return getattr(self.connection, f"{prefix}{verb}_connect_callback", None)
 
-    def _check_open(self) -> None:
-        if self._is_closed:
-            raise RuntimeError(
-                "this Redis client belongs to a `lock.fenced(..)` block that has ended: use it "
-                "only inside that block"
-            )
-
-
-class _Observed(Proxy):
-    def read_response(self, *arguments: object, **options: object) -> object:
-        with self.loan.noting_errors():
-            return self.loan.note_answer(self.lockd_target.read_response(*arguments, **options))
-
-
-class _AsyncObserved(Proxy):
-    async def read_response(self, *arguments: object, **options: object) -> object:
-        with self.loan.noting_errors():
-            return self.loan.note_answer(
-                await self.lockd_target.read_response(*arguments, **options)
-            )
-
 
 class _SyncLoan(_Loan):
     def __init__(self, pool: Any, connection: Any, transaction: Transaction) -> None:
         super().__init__(pool, connection, transaction)
         self._turn = threading.RLock()
-        self._returning = threading.RLock()
 
     def get_connection(self, *_: object, **__: object) -> Any:
         self._turn.acquire()
-        self._users += 1
-        self._uses += 1
-        try:
-            self._check_open()
-        except RuntimeError:
-            self.release(self.connection)
-            raise
-        return _Observed(self.connection, loan=self)
+        return run(self._lend())
 
     def release(self, _: object) -> None:
         self._users -= 1
         self._turn.release()
-        if self._is_overdue:
-            self.give_back()
+        run(self._give_back())
 
-    def give_back(self) -> None:
-        """Return the connection, unless a pipeline could still use it under the next ticket."""
-        with self._returning:
-            self._is_overdue = True
-            if self._users or self._is_returned:
-                return
-            self._is_returned = True
-        self._pool.release(self.connection)
+    def read_response(self, *arguments: object, **options: object) -> object:
+        return run(self.observe(self._read(arguments, options)))
 
-    def present(self, connection: Any) -> None:
-        """Present the tickets. redis-py calls this after a reconnect too."""
-        if tickets := self._transaction.tickets():
-            with self.noting_errors():
-                _send(connection, tickets)
-
-    def present_again(self) -> None:
-        with self._turn:
-            self._check_open()
-            self.present(self.connection)
+    def reconnected(self, connection: Any) -> None:
+        run(self.present(connection))
 
 
 class _AsyncLoan(_Loan):
@@ -274,59 +251,26 @@ class _AsyncLoan(_Loan):
         if self._task is not asyncio.current_task():
             await self._turn.acquire()
             self._task = asyncio.current_task()
-        self._users += 1
-        self._uses += 1
-        try:
-            self._check_open()
-        except RuntimeError:
-            await self.release(self.connection)
-            raise
-        return _AsyncObserved(self.connection, loan=self)
+        return await self._lend()
 
     async def release(self, _: object) -> None:
         self._users -= 1
         if self._users == 0:
             self._task = None
             self._turn.release()
-        if self._is_overdue:
-            await self.give_back()
+        await self._give_back()
 
-    async def give_back(self) -> None:
-        self._is_overdue = True
-        if not self._users and not self._is_returned:
-            self._is_returned = True
-            await self._pool.release(self.connection)
+    async def read_response(self, *arguments: object, **options: object) -> object:
+        return await self.observe(self._read(arguments, options))
 
-    async def present(self, connection: Any) -> None:
-        if tickets := self._transaction.tickets():
-            with self.noting_errors():
-                await _send_async(connection, tickets)
-
-    async def present_again(self) -> None:
-        connection = await self.get_connection()
-        try:
-            await self.present(self.connection)
-        finally:
-            await self.release(connection)
+    reconnected = _Loan.present
 
 
-def _send(connection: Any, tickets: str) -> None:
-    with _through_gateway():
-        connection.send_command("FENCE", "TICKET", *tickets.split())
-        connection.read_response()
-
-
-async def _send_async(connection: Any, tickets: str) -> None:
-    with _through_gateway():
-        await connection.send_command("FENCE", "TICKET", *tickets.split())
-        await connection.read_response()
-
-
-@contextmanager
-def _through_gateway() -> Iterator[None]:
+async def _send(connection: Any, tickets: str) -> None:
     try:
-        with hiding_tickets():
-            yield
+        with hiding_tickets(clears_frames=True):
+            await _result(connection.send_command("FENCE", "TICKET", *tickets.split()))
+            await _result(connection.read_response())
     except redis.ResponseError as error:
         if "unknown command" in str(error):
             raise sql.no_gateway("Redis") from None
@@ -347,33 +291,22 @@ class _Ticket(Secret):
 
 
 def show(client: Any, hold: Hold) -> None:
-    pool = _shared_pool(client)
-    tickets = claim(_carrier(client), hold)
-    if pool is None:
-        client.execute_command("FENCE", "TICKET", *map(_Ticket, tickets.split()))
-        return
-    _hook(pool, is_async=False)
-    connection = pool.get_connection(*_COMMAND)
-    try:
-        _CARRIERS.setdefault(connection, []).append(Shown(hold, None))
-        _send(connection, tickets)
-    finally:
-        pool.release(connection)
+    run(show_async(client, hold))
 
 
 async def show_async(client: Any, hold: Hold) -> None:
     pool = _shared_pool(client)
     tickets = claim(_carrier(client), hold)
     if pool is None:
-        await client.execute_command("FENCE", "TICKET", *map(_Ticket, tickets.split()))
+        await _result(client.execute_command("FENCE", "TICKET", *map(_Ticket, tickets.split())))
         return
-    _hook(pool, is_async=True)
-    connection = await pool.get_connection(*_COMMAND)
+    _hook(pool, is_async=isinstance(client, redis.asyncio.Redis))
+    connection = await _result(pool.get_connection(*_COMMAND))
     try:
         _CARRIERS.setdefault(connection, []).append(Shown(hold, None))
-        await _send_async(connection, tickets)
+        await _send(connection, tickets)
     finally:
-        await pool.release(connection)
+        await _result(pool.release(connection))
 
 
 def _carrier(client: Any) -> object:
@@ -397,16 +330,13 @@ def _hook(pool: Any, *, is_async: bool) -> None:
         return
 
     def get(*args: Any, **kwargs: Any) -> Any:
-        connection = get_connection(*args, **kwargs)
-        if _forget_released(connection):
-            # The next command connects again, without tickets.
-            connection.disconnect()
-        return connection
+        return run(get_async(*args, **kwargs))
 
     async def get_async(*args: Any, **kwargs: Any) -> Any:
-        connection = await get_connection(*args, **kwargs)
+        connection = await _result(get_connection(*args, **kwargs))
         if _forget_released(connection):
-            await connection.disconnect(nowait=True)
+            # The next command connects again, without tickets.
+            await _disconnect(connection)
         return connection
 
     wrapper: Any = get_async if is_async else get

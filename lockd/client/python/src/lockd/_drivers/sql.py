@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from lockd._errors import DefiniteError, InvalidArgument, NoGateway
 from lockd._shown import warn_no_gateway
@@ -52,12 +52,6 @@ def postgres_accepted(result: str) -> bool:
 def mysql_accepted(rowcount: int) -> bool:
     """Judge the result of the `SET`. A gateway reports the number of locks as affected rows."""
     return rowcount > 0
-
-
-def present_postgres(cursor: Any, tickets: str) -> bool:
-    """Present tickets for a transaction on a DB-API cursor that returns tuples."""
-    cursor.execute(postgres_for_transaction("%s"), [tickets])
-    return postgres_accepted(cursor.fetchone()[0])
 
 
 def require(is_accepted: bool) -> None:
@@ -113,11 +107,3 @@ def replacing(target: object, **methods: object) -> Iterator[None]:
         for name in methods:
             vars(target).pop(name, None)
         vars(target).update(earlier)
-
-
-def execute(connection: Any, statement: str) -> None:
-    cursor = connection.cursor()
-    try:
-        cursor.execute(statement)
-    finally:
-        cursor.close()

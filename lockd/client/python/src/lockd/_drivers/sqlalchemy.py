@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection, Engine
 
 from lockd import _drivers
 from lockd._drivers import Target, sql
-from lockd._drivers.link import run
+from lockd._drivers.link import Link, run
 from lockd._drivers.sqlalchemy_hooks import Follower
 from lockd._drivers.versions import private_field
 from lockd._errors import InvalidArgument
@@ -237,8 +237,8 @@ def _take_back(dbapi: Any, record: Any, state: Any = None) -> None:
         return
     dbapi.rollback()
     if dialect != "postgresql":
-        sql.execute(dbapi, sql.MYSQL_RESET)
+        run(Link(dbapi).execute(sql.MYSQL_RESET))
         return
     before, dbapi.autocommit = dbapi.autocommit, True
-    sql.execute(dbapi, sql.POSTGRES_RESET)
+    run(Link(dbapi).execute(sql.POSTGRES_RESET))
     dbapi.autocommit = before
