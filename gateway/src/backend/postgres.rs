@@ -80,8 +80,9 @@ pub type Gateway = gateway::Gateway<Postgres>;
 /// The PostgreSQL-specific state of a gateway.
 pub struct Postgres {
     database: String,
-    /// The gateway's own role, which no client may log in as.
+    /// The gateway's own role, which a client may log in as only with `shares_role`.
     role: String,
+    shares_role: bool,
     /// Whether the fence is in observe mode, in which no write is refused for lack of a ticket.
     observes: bool,
     allow_superusers: bool,
@@ -119,6 +120,7 @@ impl Fenced for Postgres {
         Ok(Postgres {
             database: postgres.database.clone(),
             role: postgres.user.clone(),
+            shares_role: postgres.shares_role,
             observes: postgres.policy == Policy::Observe,
             allow_superusers: postgres.allow_superusers || postgres.policy == Policy::Observe,
             target: upstream::for_clients(postgres)?,
@@ -347,7 +349,7 @@ impl Gateway {
         // Refuse the gateway's own role: `pg_hba.conf` sees the gateway's address, and may admit
         // that role without a password.
         let is_own = significant(startup.user()) == significant(self.server.role.as_bytes());
-        is_own.then_some((
+        (is_own && !self.server.shares_role).then_some((
             "the gateway's own role cannot log in through the gateway",
             "Log in as the application's role.",
         ))

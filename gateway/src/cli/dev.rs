@@ -70,7 +70,14 @@ impl DevArgs {
             }
         };
         let text = self.config_text(&client_config, &data)?;
-        Ok(process::serve(&Config::parse(&file, &text)?)?)
+        let mut config = Config::parse(&file, &text)?;
+        if let Upstream::Postgres(server) = &mut config.upstream {
+            // A developer often has only one role. Local clients gain nothing by that, unless the
+            // server trusts this process's user on a Unix socket.
+            let is_tcp = !server.host.starts_with('/') && server.other_hosts.is_empty();
+            server.shares_role = is_tcp && self.listen.ip().is_loopback();
+        }
+        Ok(process::serve(&config)?)
     }
 
     /// Builds the configuration that is equivalent to these flags.

@@ -82,6 +82,8 @@ pub struct PostgresConfig {
     pub channel_binding: ChannelBinding,
     /// Whether superusers may log in through the gateway. They can switch the fence off.
     pub allow_superusers: bool,
+    /// Whether clients may log in as the gateway's own role. Only `gateway dev` sets this.
+    pub shares_role: bool,
     /// The number of admin connections that the gateway keeps to the server.
     pub admin_connections: usize,
     /// Whether writes without a ticket are refused, or only noted.
@@ -219,6 +221,7 @@ impl Raw {
             clients_need_tls: false,
             channel_binding: from_url.channel_binding.unwrap_or(ChannelBinding::Prefer),
             allow_superusers: self.allow_superusers,
+            shares_role: false,
             admin_connections: section.admin_connections(self.admin_connections)?,
             policy,
             mode: self.mode,
