@@ -172,9 +172,10 @@ pub(super) async fn finish(
 impl Rounds {
     async fn repeat(self: Rc<Self>) {
         let mut due = vec![Scope::Transaction, Scope::Session];
+        let mut session = None;
         for scope in due.clone().into_iter().cycle() {
             let is_finishing = self.is_finishing.get();
-            match Box::pin(self.hand_over(scope)).await {
+            match Box::pin(self.hand_over(scope, &mut session)).await {
                 Ok(()) => due.retain(|it| !is_finishing || *it != scope),
                 Err(error) => drop(self.last_error.replace(error)),
             }
@@ -185,13 +186,13 @@ impl Rounds {
         }
     }
 
-    /// Runs one round, in which the old holder's ticket has this scope.
-    async fn hand_over(&self, scope: Scope) -> Result<(), String> {
-        let builder = Client::builder()
-            .config_file(&self.site.cell)
-            .map_err(reason)?;
-        let session = builder.background(Background::CallersRuntime).connect();
-        let session = session.await.map_err(reason)?;
+    /// Runs one round, in which the old holder's ticket has this scope. Only a complete round
+    /// leaves its session in `kept`.
+    async fn hand_over(&self, scope: Scope, kept: &mut Option<Client>) -> Result<(), String> {
+        let session = match kept.take() {
+            Some(session) => session,
+            None => self.connect().await?,
+        };
         let lock = format!("handovers/{}", NEXT.fetch_add(1, Ordering::Relaxed));
         let gateways = &self.site.gateways;
         let [first, second] = [(); 2].map(|()| &gateways[rand::random_range(0..gateways.len())]);
@@ -235,8 +236,16 @@ impl Rounds {
         for connection in [plain, borrowed, late, successor] {
             connection.close().await;
         }
-        session.close().await;
+        *kept = Some(session);
         Ok(())
+    }
+
+    async fn connect(&self) -> Result<Client, String> {
+        let builder = Client::builder().config_file(&self.site.cell);
+        let builder = builder
+            .map_err(reason)?
+            .background(Background::CallersRuntime);
+        builder.connect().await.map_err(reason)
     }
 
     /// Commits a write under a transaction ticket, and returns its connection.
