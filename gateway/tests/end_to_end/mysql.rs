@@ -4,6 +4,7 @@ mod administration;
 mod batches;
 mod check;
 mod conditions;
+mod conversations;
 mod fence;
 mod flood;
 mod handlers;

@@ -1,0 +1,105 @@
+//! Seeded random conversations get the same answers through the gateway as directly: results,
+//! errors, status flags, insert ids, row counts and warnings.
+//!
+//! `CONVERSATIONS` is the number of seeds, and `CONVERSATIONS_FIRST` the first one. Both runs of a
+//! seed use the same tables, which have no guard rule, so that their packets can be compared.
+
+mod client;
+mod script;
+
+use gateway::config::{Config, Upstream};
+use mysql_async::Conn;
+use mysql_async::prelude::Queryable as _;
+
+use crate::common::mysql::{MysqlBed, run_all};
+use client::{Answer, Client};
+use script::{Script, Step};
+
+const SCHEMA: &[&str] = &[
+    "create table items (id int auto_increment primary key, k int unique, v varchar(4))",
+    "create procedure two_results() begin select count(*) from items; \
+     insert into items (v) values ('call'); select last_insert_id(); end",
+    "create procedure fails() begin update items set v = 'half'; select 1; \
+     signal sqlstate '45000'; end",
+    "create procedure handles() begin declare continue handler for 1062 set @n = 7; \
+     insert into items (k) values (1); signal sqlstate '01000'; end",
+    "create procedure commits() begin set transaction isolation level read committed; \
+     start transaction; update items set v = 'own'; commit; end",
+];
+
+const FRESH_ROWS: &str = "truncate items; insert into items (k, v) values (1, 'a'), (2, 'b')";
+
+/// The answers to all steps of a conversation, and the rows that it has committed.
+type Outcome = (Vec<Answer>, Vec<(u32, Option<u32>, Option<String>)>);
+
+#[tokio::test]
+async fn random_conversations_match_a_direct_connection() {
+    let bed = MysqlBed::new().await;
+    let mut admin = bed.admin().await;
+    run_all(&mut admin, SCHEMA).await;
+    let gateways = [bed.gateway().await, bed.gateway_with(without_rules).await];
+    let server = ([127, 0, 0, 1], bed.server.port()).into();
+    let mut pairs = Vec::new();
+    for (gateway, has_eof) in gateways.iter().flat_map(|it| [(it, false), (it, true)]) {
+        let connect = |address| Client::connect(address, &bed.database, has_eof);
+        pairs.push((connect(server).await, connect(gateway.address).await));
+    }
+    let first = variable("CONVERSATIONS_FIRST", 0);
+    let mut differences = Vec::new();
+    for seed in first..first + variable("CONVERSATIONS", 60) {
+        let ticket = |lock: &str, token| bed.tickets(&[(&format!("{lock}/{seed}"), token)]);
+        let script = Script::draw(seed, &ticket);
+        let (direct, relayed) = &mut pairs[seed as usize % 4];
+        let expected = converse(direct, &mut admin, &script).await;
+        let found = converse(relayed, &mut admin, &script).await;
+        if let Some(difference) = difference(&script, expected, found) {
+            eprintln!("CONVERSATIONS=1 CONVERSATIONS_FIRST={seed}\n{difference}\n");
+            differences.push(seed);
+        }
+    }
+    assert!(differences.is_empty(), "seeds {differences:?}");
+}
+
+fn without_rules(config: &mut Config) {
+    if let Upstream::Mysql(mysql) = &mut config.upstream {
+        mysql.guards.clear();
+        mysql.fence_connections = true;
+    }
+}
+
+fn variable(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect(name))
+}
+
+async fn converse(client: &mut Client, admin: &mut Conn, script: &Script) -> Outcome {
+    run_all(admin, &[FRESH_ROWS]).await;
+    let answers = client.run(script).await;
+    let rows = admin.query("select * from items order by id").await;
+    (answers, rows.unwrap())
+}
+
+/// Describes a conversation up to its first unexpected answer, if it has one.
+fn difference(script: &Script, direct: Outcome, relayed: Outcome) -> Option<String> {
+    let mut story = String::new();
+    let mut is_announced = false;
+    let answers = direct.0.into_iter().zip(relayed.0);
+    for (step, (mut expected, mut found)) in script.flights.iter().flatten().zip(answers) {
+        story += &format!("  {:.150}\n", format!("{step:?}"));
+        // The manual names two differences: the answer to tickets counts them as affected rows,
+        // and with autocommit off it reports their transaction as open before the server does.
+        if let Step::Ticket(_) = step {
+            expected.set_affected_rows(1);
+            is_announced = true;
+        }
+        is_announced &= !matches!(step, Step::End(_));
+        if is_announced {
+            expected.open_implicit_transaction();
+            found.open_implicit_transaction();
+        }
+        if expected != found {
+            return Some(format!("{story}direct:  {expected:?}\nrelayed: {found:?}"));
+        }
+    }
+    let (expected, found) = (direct.1, relayed.1);
+    (expected != found).then(|| format!("{story}direct:  {expected:?}\nrelayed: {found:?}"))
+}
