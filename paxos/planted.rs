@@ -202,6 +202,8 @@ SplicedFetch in Acceptor::install_snapshot { self.log.drop_up_to(slot); } => {
     let _ = self.log.decide(slot);
 }
 
+FetchAfterRestart in Acceptor::new { is_as_promised: false } => { is_as_promised: true }
+
 SplicedRepair in Acceptor::on_accept { self.damaged().is_some() } => { false }
 SplicedRepair in Acceptor::standing { self.damaged() } => { None::<Slot> }
 

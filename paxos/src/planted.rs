@@ -106,6 +106,8 @@ planted! {
         "";
     SplicedFetch = "An acceptor serves the rest of a fetch from a log that has changed.",
         "";
+    FetchAfterRestart = "A restarted acceptor serves the rest of a fetch.",
+        "";
     SplicedRepair = "A damaged entry is replaced by an undecided one, and later entries stay.",
         "";
     ContradictedTailKept = "A damaged node keeps the stored log that a snapshot contradicts.",

@@ -6,7 +6,9 @@ use lockd_models::checker::Disk;
 use paxos::limits::Bounds;
 use paxos::message::Body;
 use paxos::sim::{Story, Violation};
-use paxos::{Entry, Input, Membership, Message, NodeId, Output, Quorums, Replica, Role, Slot};
+use paxos::{
+    Entry, EntryKind, Input, Membership, Message, NodeId, Output, Quorums, Replica, Role, Slot,
+};
 
 use super::history::{self, History, Verdict};
 use super::node::{NOW, Node, State};
@@ -136,6 +138,37 @@ impl Cell {
         let node = &mut self.nodes[node];
         node.disk.damaged.push(slot);
         node.results.push_back(Input::Damaged(slot));
+    }
+
+    /// Restarts a node without its snapshot. As in the real store, a log that was cut then counts
+    /// as damaged from its first slot on.
+    pub(super) fn lose_snapshot(&mut self, node: usize) -> Verdict {
+        self.story
+            .landmark(0, || format!("node {} loses its snapshot", id(node)));
+        let disk = &mut self.nodes[node].disk;
+        disk.snapshot = None;
+        if disk.first > Slot(1) {
+            let cut = (1..disk.first.0).filter_map(|slot| self.history.get(Slot(slot)).cloned());
+            disk.log.splice(0..0, cut);
+            (disk.first, disk.decided) = (Slot(1), Slot::NONE);
+            disk.damaged = (1..=disk.end().0).map(Slot).collect();
+        }
+        self.restart(node, false)
+    }
+
+    /// Checks that the last decision would survive any election in its epoch.
+    pub(super) fn check_last_decision(&self) -> Verdict {
+        let slots = (1..=self.history.decided().0).rev();
+        let mut decided = slots.filter_map(|slot| self.history.get(Slot(slot)));
+        let Some(last) = decided.next() else {
+            return Ok(());
+        };
+        let stop = decided.find(|entry| entry.kind == EntryKind::Stop);
+        let voters = stop.and_then(|stop| Membership::decode(&stop.payload));
+        let voters = voters.as_ref().unwrap_or(&self.first);
+        let disk_of = |member: &NodeId| &self.nodes[member.0 as usize - 1].disk;
+        let disks: Vec<&Disk> = voters.members.iter().map(disk_of).collect();
+        history::every_quorum_keeps(last, &disks, voters.quorums)
     }
 
     /// Restarts a node from its disk, which gets the write in flight if `is_written`.

@@ -131,6 +131,23 @@ pub(super) fn on_decided<'a>(
     )
 }
 
+/// Checks that each prepare quorum of these disks would adopt a log with the decided entry. A disk
+/// on which the entry is damaged promises nothing until it is repaired.
+pub(super) fn every_quorum_keeps(entry: &Entry, disks: &[&Disk], quorums: Quorums) -> Verdict {
+    let rank = |disk: &Disk| (disk.accepted, disk.end());
+    disks.iter().try_for_each(|disk| {
+        let has_entry = disk.covered() >= entry.slot
+            || disk.log.contains(entry)
+            || disk.damaged.contains(&entry.slot);
+        let not_better = disks.iter().filter(|other| rank(other) <= rank(disk));
+        must(
+            has_entry || not_better.count() < quorums.prepare.into(),
+            Check::Acknowledged,
+            || format!("a quorum would adopt {:?}, without {entry:?}", disk.log),
+        )
+    })
+}
+
 fn entry_in(decided: &[(Entry, u32)], slot: Slot) -> Option<&Entry> {
     let (entry, _) = decided.get(slot.0.checked_sub(1)? as usize)?;
     Some(entry)

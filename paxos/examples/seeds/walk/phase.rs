@@ -54,6 +54,8 @@ pub(super) struct Habits {
     confirms: f64,
     /// The probability that a driver handles another input before it drains the outputs.
     lazy: f64,
+    /// The probability that the source of a fetch restarts before its candidate resumes.
+    interrupts: f64,
 }
 
 impl Habits {
@@ -68,13 +70,15 @@ impl Habits {
             stalls: dice.pick(&[0.0, 0.0, 0.4]),
             confirms: dice.pick(&[0.0, 0.0, 0.8]),
             lazy: dice.pick(&[0.0, 0.0, 0.2]),
+            interrupts: dice.pick(&[0.0, 0.5, 0.5]),
         }
     }
 }
 
 /// Runs one random phase.
 pub(super) fn run(cell: &mut Cell, dice: &mut Dice, habits: &Habits) -> Verdict {
-    Phase { cell, dice, habits }.run()
+    Phase { cell, dice, habits }.run()?;
+    cell.check_last_decision()
 }
 
 struct Phase<'a> {
@@ -94,6 +98,9 @@ impl Phase<'_> {
             let group: Vec<_> = group.iter().map(|node| id(*node).0).collect();
             format!("{event:?} among {group:?}")
         });
+        if matches!(event, Event::Resume) {
+            self.interrupt_fetch(node)?;
+        }
         let delayed = self.cell.in_flight.len();
         self.begin(event, &group)?;
         let messages = match event {
@@ -193,6 +200,32 @@ impl Phase<'_> {
         }
     }
 
+    /// Sometimes restarts the node from which a candidate fetches. That node's first entry is
+    /// damaged and repaired, so that its later entries are in memory again, where a fetch reads.
+    fn interrupt_fetch(&mut self, candidate: usize) -> Verdict {
+        let nodes = &self.cell.nodes;
+        let source = nodes[candidate].source;
+        if nodes[candidate].fetched.is_empty()
+            || nodes[source].is_retired
+            || !self.dice.chance(self.habits.interrupts)
+        {
+            return Ok(());
+        }
+        let (first, end) = (nodes[source].disk.first, nodes[source].disk.end());
+        let can_repair = |peer: &usize| {
+            *peer != source && !nodes[*peer].is_retired && nodes[*peer].state.slot >= first
+        };
+        let Some(helper) = (0..nodes.len()).find(can_repair).filter(|_| first <= end) else {
+            return self.cell.restart(source, true);
+        };
+        self.cell.damage(source, first);
+        self.cell.restart(source, false)?;
+        self.cell.drain(source)?;
+        let delayed = self.cell.in_flight.len();
+        self.cell.ask(source, helper)?;
+        self.exchange(&[source, helper], 2, delayed).map(drop)
+    }
+
     /// Makes requests of a node, as the clients of a leader do.
     fn use_leader(&mut self, node: usize) -> Verdict {
         if self.dice.chance(self.habits.confirms) {
@@ -201,9 +234,13 @@ impl Phase<'_> {
         (0..self.dice.below(3)).try_for_each(|_| self.cell.propose(node))
     }
 
-    /// Damages one of a node's last entries. Only liveness depends on how many disks are damaged.
+    /// Damages one of a node's last entries, or its snapshot. Only liveness depends on how many
+    /// disks are damaged.
     fn damage(&mut self, node: usize) -> Verdict {
         let disk = &self.cell.nodes[node].disk;
+        if disk.snapshot.is_some() && self.dice.chance(0.5) {
+            return self.cell.lose_snapshot(node);
+        }
         let (first, last) = (disk.first.0, disk.end().0);
         if first > last {
             return Ok(());

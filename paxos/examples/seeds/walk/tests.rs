@@ -35,10 +35,11 @@ fn walks_keep_all_invariants() {
 }
 
 #[test]
-fn walks_find_both_faults_that_broke_agreement() {
+fn walks_find_faults_that_break_agreement() {
     let bugs = [
         (Planted::ContradictedGoesOn, Check::LeaderAppends),
         (Planted::SplicedFetch, Check::Chain),
+        (Planted::FetchAfterRestart, Check::Chain),
     ];
     for (bug, check) in bugs {
         let run = |seed| run_quietly(walk(seed, Some(bug)));
