@@ -26,11 +26,8 @@
 //! # How to read the code
 //!
 //! From the outside in: [`Gateway`] accepts connections, and `startup` and `login` connect them to
-//! the server. `relay` moves bytes between `from_client` and `from_server`, which scan message
-//! headers and update `idle`. `session` presents tickets to the fence through `admitting` and
-//! `admin`. `ticket_injection` sends them to the server in transaction mode, and `local_tickets`
-//! handles tickets that last one transaction. `announcement` lets the fence find the backend of a
-//! transaction with passes. `sql/fence.sql` is the fence itself;
+//! the server. `relay` moves the bytes, and places the pin. `session` presents tickets to the fence
+//! through `admitting` and `admin`. `sql/fence.sql` is the fence itself;
 //! `sql/batches.sql` has the usual case of an admission, and `sql/sweep.sql` removes old marks.
 
 use std::sync::Arc;

@@ -294,7 +294,7 @@ async fn a_stuck_postgresql_writer_blocks_admission() {
         until(async || {
             let (code, message) = refused(new.batch_execute(&show(&[("orders/1", 6)])).await);
             assert_eq!(code, "FN004", "{message}");
-            message.ends_with("terminated, and have not ended: 1")
+            message.ends_with("terminated, and have not ended: 1 (FN004)")
         })
         .await;
     }

@@ -20,8 +20,7 @@ trait Pair {
     /// The start of the SQL statement that presents a ticket for a session. The ticket is appended
     /// to it.
     const PRESENT: &'static str;
-    /// The start of the SQL statement that presents a ticket for one transaction. The ticket is
-    /// appended to it.
+    /// The SQL statement that presents the ticket `$1` for one transaction.
     const PRESENT_LOCALLY: &'static str;
 
     fn servers(&mut self) -> (&Server, &mut Server);
@@ -68,7 +67,7 @@ impl Pair for Postgres {
     type Session = tokio_postgres::Client;
 
     const PRESENT: &'static str = "set fence.ticket =";
-    const PRESENT_LOCALLY: &'static str = "set local fence.ticket =";
+    const PRESENT_LOCALLY: &'static str = "select set_config('fence.ticket', $1, true)";
 
     fn servers(&mut self) -> (&Server, &mut Server) {
         (&self.0.server, &mut self.1)
@@ -117,7 +116,7 @@ impl Pair for Mariadb {
     type Session = mysql_async::Conn;
 
     const PRESENT: &'static str = "set @fence_ticket =";
-    const PRESENT_LOCALLY: &'static str = "set @fence_transaction_ticket =";
+    const PRESENT_LOCALLY: &'static str = "set @fence_transaction_ticket = $1";
 
     fn servers(&mut self) -> (&Server, &mut Server) {
         (&self.0.server, &mut self.1)
@@ -187,7 +186,7 @@ async fn roll_back_unseen<P: Pair>(mut pair: P) {
     let mut idle = pair.holder(&paused, &stale).await.unwrap();
     let mut behind_balancer = pair.holder(&balanced, &stale).await.unwrap();
     let mut open = pair.connect(paused.address).await.unwrap();
-    let present = format!("{} '{stale}'", P::PRESENT_LOCALLY);
+    let present = P::PRESENT_LOCALLY.replace("$1", &format!("'{stale}'"));
     for sql in ["begin", &present, "update orders set n = 7 where id = 2"] {
         P::run(&mut open, sql).await.unwrap();
     }
@@ -220,6 +219,9 @@ async fn roll_back_unseen<P: Pair>(mut pair: P) {
     assert!(accepted.is_empty(), "stale writes: {accepted:?}");
     // A holder whose lock did not change hands keeps its session.
     P::run(&mut valid, WRITE).await.unwrap();
+    // The gateway does not rely on an admission of the previous term.
+    let again = P::run(&mut valid, &present).await.unwrap_err();
+    assert!(again.contains("FN001"), "{again}");
     for gateway in [&paused, &started, &balanced] {
         pair.write(gateway, &ticket(&second)).await.unwrap();
     }

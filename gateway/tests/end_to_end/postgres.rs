@@ -31,3 +31,4 @@ mod transaction_statements;
 mod transaction_tickets;
 mod transparency;
 mod upgrading;
+mod without_rules;

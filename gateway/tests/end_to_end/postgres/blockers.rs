@@ -1,5 +1,5 @@
 //! A stale holder with passes never blocks its successor, whatever it does with its locked rows,
-//! and a valid holder is not ended for a ticket that it has replaced.
+//! and a valid holder is not ended for a ticket that it has rolled back.
 
 use tokio_postgres::Client;
 
@@ -66,7 +66,8 @@ async fn row_locks_are_found_however_they_were_taken() {
     let bed = Bed::new().await;
     let (admin, gateway) = (bed.admin().await, bed.gateway().await);
     let mut new = bed.raw(gateway.address).await;
-    let scripts: [&[&str]; 7] = [
+    let scripts: [&[&str]; 8] = [
+        &["begin", "{present}", "select 1", "{other}", "{lock}"],
         &["begin; {present}; {lock}"],
         &[
             "begin",
@@ -152,19 +153,12 @@ async fn a_holder_is_ended_although_its_gateway_is_paused() {
 async fn locks_taken_after_the_successors_admission_do_not_block_it() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
-    for (is_local, lock, token) in [
-        (true, LOCK_ROW, 10),
-        (true, "lock table orders in exclusive mode", 20),
-        (false, LOCK_ROW, 30),
-    ] {
+    for (lock, token) in [(LOCK_ROW, 10), ("lock table orders in exclusive mode", 20)] {
         let (mut old, mut new) = (
             bed.raw(gateway.address).await,
             bed.raw(gateway.address).await,
         );
-        match is_local {
-            true => run(&mut old, &["begin", &local("orders/1", token)]).await,
-            false => run(&mut old, &[&show(&[("orders/1", token)]), "begin"]).await,
-        };
+        run(&mut old, &[&show(&[("orders/1", token)]), "begin"]).await;
         run(&mut new, &["begin", &local("orders/1", token + 1)]).await;
         assert_eq!(run(&mut old, &[lock]).await, "ok");
         assert_eq!(run(&mut new, &[WRITE, "commit"]).await, "ok ok");
@@ -173,11 +167,11 @@ async fn locks_taken_after_the_successors_admission_do_not_block_it() {
 }
 
 #[tokio::test]
-async fn a_replaced_ticket_does_not_end_its_transaction() {
+async fn a_rolled_back_ticket_or_a_replaced_session_ticket_does_not_end_its_transaction() {
     let bed = Bed::new().await;
     bed.guard("orders", "orders/{id}").await;
     let (admin, rows, [direct, _]) = (bed.admin().await, bed.gateway().await, ways(&bed).await);
-    let scripts: [&[&str]; 6] = [
+    let scripts: [&[&str]; 3] = [
         &[
             "begin",
             "{kept}",
@@ -187,18 +181,8 @@ async fn a_replaced_ticket_does_not_end_its_transaction() {
             "rollback to s",
             WRITE,
         ],
-        &["begin", "{both}", "select 1", "{kept}", WRITE],
-        &["begin", "{kept}", WRITE, "{both}", "select 1", "{kept}"],
         &["{session}", "begin", "{kept}", WRITE],
         &["{session}", "begin", "select 1", "{kept}", LOCK_ROW],
-        &[
-            "{own}",
-            "begin",
-            "{both}",
-            "select 1",
-            "set local fence.ticket to default",
-            WRITE,
-        ],
     ];
     let mut token = 10;
     for address in [rows.address, direct.gateway.address] {
@@ -210,7 +194,6 @@ async fn a_replaced_ticket_does_not_end_its_transaction() {
                 let statement = statement
                     .replace("{kept}", &local("orders/1", 5))
                     .replace("{both}", &format!("set local fence.ticket = '{both}'"))
-                    .replace("{own}", &show(&[("orders/1", 5)]))
                     .replace("{session}", &show(&[("orders/2", token)]));
                 assert_eq!(run(&mut worker, &[&statement]).await, "ok", "{script:?}");
             }
@@ -230,7 +213,7 @@ async fn a_replaced_ticket_does_not_end_its_transaction() {
 }
 
 #[tokio::test]
-async fn announcements_are_invisible_to_the_client() {
+async fn pins_are_invisible_to_the_client() {
     let bed = Bed::new().await;
     let (gateway, server) = (
         bed.gateway().await,

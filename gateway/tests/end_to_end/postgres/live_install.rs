@@ -340,7 +340,7 @@ async fn the_fence_of_39728f5d_is_upgraded_under_load() {
 }
 
 #[tokio::test]
-async fn a_transaction_announced_to_the_fence_of_95df9fbf_is_found_after_the_upgrade() {
+async fn a_transaction_that_a_released_gateway_has_announced_is_found_after_the_upgrade() {
     let bed = Bed::on(Arc::new(start_server())).await;
     let url = bed.server.url("postgres", &bed.database);
     uninstall(&bed.postgres(), Some(&url)).await.unwrap();
@@ -352,7 +352,10 @@ async fn a_transaction_announced_to_the_fence_of_95df9fbf_is_found_after_the_upg
     let under = |token, sql| format!("begin; {}; {sql}", local("orders/1", token));
     run(&old, &under(5, WRITE)).await;
     run(&old, "commit").await;
-    run(&old, &under(5, "select from orders for update")).await;
+    let announce = "select pg_try_advisory_xact_lock_shared(
+        ('x' || encode(sha256('orders/1'), 'hex'))::bit(43)::bigint << 20 | 5)";
+    run(&old, &under(5, announce)).await;
+    run(&old, "select from orders for update").await;
     installed(&bed, &rule("orders", "orders/%")).await;
     in_time(run(&new, &under(6, WRITE))).await;
     assert!(old.batch_execute("commit").await.is_err());

@@ -63,8 +63,7 @@ async fn very_short_stale_transactions_do_not_starve_the_next_holder() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overlapping_transactions_do_not_starve_a_new_era() {
-    // Rewriting the table of marks ends the era, because it could have lost marks.
-    admit_amid_writers(0.05, "vacuum full fence.hw", ("orders/2", 1 << 40)).await;
+    admit_amid_writers(0.05, "truncate fence.hw", ("orders/2", 1 << 40)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -80,7 +79,7 @@ async fn a_new_era_ends_an_open_transaction_in_both_modes() {
         let mut old = holder(&bed, &gateway, "orders/1", token).await;
         assert_eq!(old.outcome(&write, 1).await[1], "done UPDATE 1");
         let admin = bed.admin().await;
-        admin.batch_execute("vacuum full fence.hw").await.unwrap();
+        admin.batch_execute("truncate fence.hw").await.unwrap();
         holder(&bed, &gateway, "orders/2", 1 << 40).await;
         assert_eq!(old.until(1).await.last().unwrap(), "closed");
         assert_eq!(bed.value("orders").await, "start");

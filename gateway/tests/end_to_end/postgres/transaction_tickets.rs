@@ -465,15 +465,18 @@ async fn a_missing_ticket_is_told_from_a_wrong_one_and_a_forgotten_one() {
                 "and has only tickets of other locks: \"other/1\"",
             ),
             (
-                &local("other/1", 5),
-                "delete from fence.epoch",
+                &format!("{}; select 1", local("other/1", 5)),
+                "update fence.epoch set closing = true",
                 "no longer admitted: \"other/1\"",
             ),
         ] {
             run(&mut raw, &["rollback", "begin", present]).await;
             admin.batch_execute(change).await.unwrap();
             let said = raw.ask(write).await.remove(0);
-            assert!(said.starts_with("FN002") && said.ends_with(end), "{said}");
+            let end = format!("{end} (FN002)");
+            assert!(said.starts_with("FN002") && said.ends_with(&end), "{said}");
+            let reopen = "update fence.epoch set closing = false";
+            admin.batch_execute(reopen).await.unwrap();
         }
     }
 }

@@ -140,7 +140,7 @@ impl Checked {
         let Some(row) = rows.first() else {
             return Ok(());
         };
-        if get::<i32>(row, 0)? > 0 {
+        if get::<i32>(row, 0)? > 0 && !config.guards.is_empty() {
             self.note(
                 "prepared transactions are possible (max_prepared_transactions is above 0); one \
                  that is pending blocks newer holders of its lock until it is committed or rolled \

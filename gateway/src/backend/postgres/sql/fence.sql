@@ -270,8 +270,8 @@ begin
         end if;
         -- Delete the passes of lower tokens, once every transaction that has pinned them or
         -- written under them has ended. Poll for that: lock_timeout restarts for each transaction
-        -- that a delete waits for, so overlapping writers would delay it forever. The CASE keeps any
-        -- plan from locking other passes.
+        -- that a delete waits for, so overlapping writers would delay it forever. The CASE keeps
+        -- any plan from locking other passes.
         loop
           delete from fence.epoch e where e.pass = any (array(
             select o.pass from fence.epoch o where o.lock = locks[i] and o.token < tokens[i]
@@ -423,8 +423,13 @@ begin
   select w.era into fresh from fence.whole() w;
   if found then return fresh; end if;
   -- Refuse to begin an era while transactions are prepared: they survive a restart, but the fence's
-  -- record of their tickets does not.
-  if exists (select from pg_prepared_xacts x where x.database = current_database()) then
+  -- record of their tickets does not. Without rules, only those count that have used the fence.
+  if exists (select from pg_prepared_xacts x where x.database = current_database())
+    and (fence.rules() <> '[]' or exists (
+      select from pg_locks l join pg_database d on d.oid = l.database
+       where l.pid is null and d.datname = current_database() and l.mode <> 'SIReadLock'
+         and l.relation in ('fence.session'::regclass, 'fence.epoch'::regclass)))
+  then
     raise exception 'prepared transactions are pending in this database'
       using errcode = 'FN004', hint = 'Finish them: see pg_prepared_xacts.';
   end if;

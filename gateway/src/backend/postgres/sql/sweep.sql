@@ -19,8 +19,8 @@ language sql security definer set search_path = pg_catalog, fence, pg_temp as $$
 $$;
 
 -- Removes old marks with their passes, and waits for no lock. A mark stays while its pass is
--- pinned or locked, or a connected session is registered under it: the refusal of that session's
--- writes names the mark, and eager fencing looks for it.
+-- pinned or locked, or a connected session is registered under it: the refusal of that
+-- session's writes names the mark, and eager fencing looks for it.
 create or replace function fence.remove_marks(locks text[], tokens bigint[]) returns bigint
 language plpgsql security definer set search_path = pg_catalog, fence, pg_temp
 set plan_cache_mode = force_custom_plan set jit = off as $$
