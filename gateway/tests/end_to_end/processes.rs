@@ -156,13 +156,13 @@ async fn blocking_prepared_transaction_is_awaited_and_named() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let app = bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
-    // A statement too long for the gateway to inspect, which the server prepares anyway.
-    let long = format!(
-        "begin; {WRITE}; select '{}'; prepare transaction 'p'",
-        "x".repeat(40_000)
-    );
-    app.batch_execute(&long).await.unwrap();
+    let present = "select set_config('fence.ticket', $1, true)";
+    let old = crate::common::ticket("orders/1", 5);
+    let passes: String = app.query_one(present, &[&old]).await.unwrap().get(0);
+    // The gateway would refuse to prepare the transaction, so its pass is used directly.
+    let sql =
+        format!("begin; set local fence.ticket = '{passes}'; {WRITE}; prepare transaction 'p'");
+    bed.bypass().await.batch_execute(&sql).await.unwrap();
     let other = bed.app(&gateway).await;
     let ticket = show(&[("orders/1", 6)]);
     let waiting = tokio::spawn(async move { other.batch_execute(&ticket).await.map(|()| other) });

@@ -504,14 +504,16 @@ begin
   update fence.floor f set floor = greatest(f.floor, to_token);
   delete from fence.hw h where h.token < (select f.floor from fence.floor f);
   get diagnostics removed = row_count;
-  -- Each deletion takes a lock, so only some passes are deleted. The others are closed, and the
-  -- admission of the lock's next token deletes them.
+  -- Each deletion takes a lock, so only some passes are deleted. The others are closed, unless a
+  -- writer has locked them. The admission of the lock's next token deletes them.
   delete from fence.epoch e where e.pass = any (array(
     select p.pass from unnest(array(
       select o.pass from fence.epoch o where o.token < (select f.floor from fence.floor f)
        limit 1000 for update skip locked)) p (pass)
      where pg_try_advisory_xact_lock(fence.pin_key(p.pass))));
-  update fence.epoch e set closing = true where e.token < (select f.floor from fence.floor f);
+  update fence.epoch e set closing = true where e.pass in (
+    select o.pass from fence.epoch o
+     where o.token < (select f.floor from fence.floor f) for update skip locked);
   return removed;
 end $$;
 
