@@ -146,7 +146,8 @@ final class Coverage {
   private static Connection physical(Connection connection) {
     try {
       Connection inner = connection.unwrap(Connection.class);
-      return inner == null ? connection : inner;
+      // HikariCP replaces a broken connection by an object that even refuses hashCode.
+      return inner == null || inner.isClosed() ? connection : inner;
     } catch (SQLException | UnsupportedOperationException e) {
       return connection;
     }

@@ -43,6 +43,7 @@ final class Transaction {
   private Coverage.Gap gap;
 
   private int ticketsMax;
+  private boolean isChecked;
   private boolean hasPresented;
   private boolean hasRun;
   private boolean hasWritten;
@@ -145,8 +146,9 @@ final class Transaction {
     addKeptTickets(sql);
     present();
     // The check is a query, after which a snapshot could take no further tickets.
-    if (counted > 0 && (sql.kind == SqlText.Kind.QUERY || sql.mayWrite())) {
+    if (!isChecked && counted > 0 && (sql.kind == SqlText.Kind.QUERY || sql.mayWrite())) {
       ticketsMax = coverage.check(connection, dialect);
+      isChecked = true;
       if (gap == Coverage.Gap.TOO_MANY && takesLateTickets()) {
         addKeptTickets(sql);
         present();
