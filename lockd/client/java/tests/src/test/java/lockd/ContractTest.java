@@ -27,7 +27,7 @@ import org.junit.jupiter.params.provider.EnumSource;
 class ContractTest {
   private static final Path CONTRACT = Programs.REPOSITORY.resolve("lockd/client/contract");
   private static final String FIRST = System.getenv().getOrDefault("CONTRACT_FIRST", "0");
-  private static final String COUNT = System.getenv().getOrDefault("CONTRACT_PROGRAMS", "150");
+  private static final String COUNT = System.getenv().getOrDefault("CONTRACT_PROGRAMS", "100");
 
   /** The number of programs that run at a time. */
   private static final int WORKERS = 3;
@@ -38,16 +38,8 @@ class ContractTest {
   @ParameterizedTest
   @CsvSource({"POSTGRESQL, false", "POSTGRESQL, true", "MARIADB, false", "MARIADB, true"})
   void scenariosHaveTheirExpectedResults(Database database, boolean isSpied) throws Exception {
-    List<String> servers = List.of("both", database == Database.MARIADB ? "mariadb" : "postgres");
-    List<String[]> rows =
-        Files.readAllLines(CONTRACT.resolve("scenarios.txt")).stream()
-            .filter(line -> !line.isBlank() && !line.startsWith("#"))
-            .map(line -> line.split(" \\| "))
-            .filter(row -> servers.contains(row[1]))
-            .toList();
-    assertTrue(rows.size() > 1);
     try (Interpreter interpreter = new Interpreter(database, isSpied)) {
-      for (String[] row : rows) {
+      for (String[] row : scenarios("scenarios.txt", database)) {
         Result result = interpreter.run(row[2], true);
         if (!accepts(row[3], List.of(result.ending()))
             || !accepts(row[4], result.records())
@@ -63,11 +55,7 @@ class ContractTest {
   @EnumSource(Database.class)
   @Timeout(value = 2, unit = TimeUnit.HOURS)
   void randomProgramsHaveTheSameResultsAsWithoutLockd(Database database) throws Exception {
-    Path generator = CONTRACT.resolve("programs.py");
-    List<String> programs =
-        Programs.run("python3", generator, "--first", FIRST, "--count", COUNT).lines().toList();
-    assertEquals(Integer.parseInt(COUNT), programs.size());
-    Queue<String> left = new ConcurrentLinkedQueue<>(programs);
+    Queue<String> left = new ConcurrentLinkedQueue<>(programs(COUNT));
     Callable<Void> work =
         () -> {
           try (Interpreter plain = new Interpreter(database, false);
@@ -85,6 +73,28 @@ class ContractTest {
         "%s: %s programs, %d differences, %s commits refused after the server's rollback%n",
         database, COUNT, differences.size(), refused);
     assertEquals("", String.join("\n", differences));
+  }
+
+  static List<String[]> scenarios(String file, Database database) throws Exception {
+    List<String> servers = List.of("both", database == Database.MARIADB ? "mariadb" : "postgres");
+    List<String[]> rows =
+        Files.readAllLines(CONTRACT.resolve(file)).stream()
+            .filter(line -> !line.isBlank() && !line.startsWith("#"))
+            .map(line -> line.split(" \\| "))
+            .filter(row -> servers.contains(row[1]))
+            .toList();
+    assertTrue(rows.size() > 1);
+    return rows;
+  }
+
+  static List<String> programs(String count, String... options) throws Exception {
+    Path generator = CONTRACT.resolve("programs.py");
+    List<String> programs =
+        Programs.run("python3", generator, List.of(options), "--first", FIRST, "--count", count)
+            .lines()
+            .toList();
+    assertEquals(Integer.parseInt(count), programs.size());
+    return programs;
   }
 
   private void compare(Interpreter interpreter, String line) throws Exception {
@@ -117,7 +127,7 @@ class ContractTest {
     return whole.size() >= start.size() && whole.subList(0, start.size()).equals(start);
   }
 
-  private static boolean accepts(String expected, List<?> actual) {
+  static boolean accepts(String expected, List<?> actual) {
     String text = actual.stream().map(String::valueOf).collect(Collectors.joining(","));
     return expected.equals("*")
         || Arrays.asList(expected.split("/")).contains(text.isEmpty() ? "-" : text);

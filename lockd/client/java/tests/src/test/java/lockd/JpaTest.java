@@ -53,7 +53,7 @@ class JpaTest {
 
   private final Lockd client = Cell.shared().connect();
   private final Lockd other = Cell.shared().connect();
-  private final FencedDataSource fenced = client.fence(Database.POSTGRESQL.pool(2));
+  private final FencedDataSource fenced = client.fence(Database.POSTGRESQL.pool(2)).strict();
   private final long order = Database.newOrder();
   private final Lock lock = client.exclusive("orders/" + order).asLock();
   private final Style kind;
@@ -133,8 +133,8 @@ class JpaTest {
           entities.find(Purchase.class, 1L);
         };
     var error = assertThrows(RuntimeException.class, () -> inTransaction(work));
-    assertEquals(Optional.of(FenceRefusal.NO_TICKET), FenceRefusal.of(error));
-    assertTrue(error.getMessage().contains("first read"), error.getMessage());
+    assertEquals(Outcome.ROLLED_BACK, Outcome.of(error));
+    assertTrue(SqlErrors.causes(error).toString().contains("first read"), error.getMessage());
   }
 
   @Test

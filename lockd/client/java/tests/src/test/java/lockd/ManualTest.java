@@ -111,7 +111,7 @@ class ManualTest {
         .formatted(dependency, org.postgresql.Driver.class.getPackage().getImplementationVersion());
   }
 
-  private static Path origin(Class<?> type) throws URISyntaxException {
+  static Path origin(Class<?> type) throws URISyntaxException {
     return Path.of(type.getProtectionDomain().getCodeSource().getLocation().toURI());
   }
 }

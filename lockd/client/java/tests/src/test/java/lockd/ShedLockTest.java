@@ -244,6 +244,19 @@ class ShedLockTest {
   }
 
   @Test
+  void strictClientKeepsTheTicketUntilTheNextRunOrDetach() throws Exception {
+    FencedDataSource strict = fenced.strict();
+    List<SimpleLock> locks = new ArrayList<>();
+    handleRequest(locks);
+    append(strict, order, 2);
+    client.simulateLoss("orders/" + order);
+    handleRequest(locks);
+    LockdLockProvider.guard(locks.get(1)).detach();
+    assertHasNoTicket();
+    assertEquals(List.of(1L, 2L, 1L), Database.POSTGRESQL.ledger(order));
+  }
+
+  @Test
   void nextTaskOfAPoolHasNoTicket() throws Exception {
     ExecutorService requests = Executors.newSingleThreadExecutor();
     SimpleLock lock = requests.submit(() -> lock(client, Duration.ZERO).orElseThrow()).get();
