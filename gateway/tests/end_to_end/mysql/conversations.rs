@@ -7,6 +7,8 @@
 mod client;
 mod script;
 
+use std::collections::BTreeSet;
+
 use gateway::config::{Config, Upstream};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
@@ -27,6 +29,9 @@ const SCHEMA: &[&str] = &[
      start transaction; update items set v = 'own'; commit; end",
 ];
 
+/// Seeds in which `SHOW WARNINGS` revealed the gateway's savepoint after a procedure had committed.
+const REGRESSIONS: [u64; 2] = [1921, 3568];
+
 const FRESH_ROWS: &str = "truncate items; insert into items (k, v) values (1, 'a'), (2, 'b')";
 
 /// The answers to all steps of a conversation, and the rows that it has committed.
@@ -46,7 +51,8 @@ async fn random_conversations_match_a_direct_connection() {
     }
     let first = variable("CONVERSATIONS_FIRST", 0);
     let mut differences = Vec::new();
-    for seed in first..first + variable("CONVERSATIONS", 60) {
+    let seeds = first..first + variable("CONVERSATIONS", 60);
+    for seed in seeds.chain(REGRESSIONS).collect::<BTreeSet<_>>() {
         let ticket = |lock: &str, token| bed.tickets(&[(&format!("{lock}/{seed}"), token)]);
         let script = Script::draw(seed, &ticket);
         let (direct, relayed) = &mut pairs[seed as usize % 4];

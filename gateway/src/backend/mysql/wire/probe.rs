@@ -17,6 +17,10 @@ const PING: u8 = 0x0e;
 /// Sets a savepoint, which disappears with its transaction.
 pub(crate) const SET_MARKER: &str = "savepoint fence_marker";
 
+/// Removes an error of the gateway's own from `SHOW WARNINGS`. MariaDB empties that list only for a
+/// statement that has a table.
+const CLEAR_WARNINGS: &str = "do (select 1 from (select 1) as one)";
+
 /// Queries the session's isolation level. The limit overrides `sql_select_limit`, and the cast
 /// overrides `character_set_results`.
 const ISOLATION: &str =
@@ -66,6 +70,9 @@ pub(crate) async fn execute(server: &mut Stream, sql: &str, dialect: Dialect) ->
 /// Removes the savepoint of [`SET_MARKER`], and returns whether it still existed.
 pub(crate) async fn take_marker(server: &mut Stream, dialect: Dialect) -> io::Result<bool> {
     let answer = query(server, "release savepoint fence_marker", dialect).await?;
+    if answer.status.is_none() {
+        query(server, CLEAR_WARNINGS, dialect).await?;
+    }
     Ok(answer.status.is_some())
 }
 
