@@ -17,7 +17,7 @@ import psycopg2
 import psycopg2.extras
 import pytest
 import sqlalchemy
-from libraries import ORDERS, conninfo, django_alias, written
+from libraries import ORDERS, SqlAlchemyAsync, conninfo, django_alias, written
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
@@ -259,14 +259,37 @@ def test_a_block_sets_its_level_or_is_refused(
     client: lockd.Client, server: Server, engine: sqlalchemy.Engine, order: int
 ) -> None:
     options = {"isolation_level": "SERIALIZABLE"}
+    factory, commits = orm.sessionmaker(engine), []
+    sqlalchemy.event.listen(factory, "after_commit", commits.append)
     with client.lock(f"orders/{order}") as lock:
-        with lock.fenced(engine) as session:
-            session.connection(execution_options=options)
-            assert session.scalar(text("show transaction_isolation")) == "serializable"
-            session.execute(text(insert(order)))
-        with pytest.raises(lockd.InvalidArgument, match="already begun"):
-            with orm.sessionmaker(engine).begin() as session, lock.fenced(session):
+        for source in (engine, factory):
+            with lock.fenced(source) as session:
                 session.connection(execution_options=options)
+                assert session.scalar(text("show transaction_isolation")) == "serializable"
+                session.execute(text(insert(order)))
+        assert commits == [session]
+        with pytest.raises(lockd.InvalidArgument, match="already begun"):
+            with lock.fenced(factory) as session, session.begin_nested():
+                session.connection(execution_options=options)
+        with factory() as session:
+            session.connection(execution_options=options)
+            with lock.fenced(session):
+                assert "connection" not in vars(session)
+                assert session.scalar(text("show transaction_isolation")) == "serializable"
+                session.execute(text(insert(order)))
+    assert written(server, order) == [1, 1, 1]
+
+
+def test_an_async_block_sets_its_level(client: lockd.Client, server: Server, order: int) -> None:
+    library = SqlAlchemyAsync(server.port)
+
+    async def scenario() -> None:
+        async with library.lock(client, order) as lock, library.fenced(lock) as session:
+            await session.connection(execution_options={"isolation_level": "SERIALIZABLE"})
+            assert await session.scalar(text("show transaction_isolation")) == "serializable"
+            await session.execute(text(insert(order)))
+
+    library.run(scenario())
     assert written(server, order) == [1]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import asynccontextmanager, contextmanager, suppress
+from copy import copy
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import event, orm
@@ -11,7 +12,7 @@ from sqlalchemy.engine import Connection, Engine
 from lockd import _drivers
 from lockd._drivers import Target, sql
 from lockd._drivers.link import Link, run
-from lockd._drivers.sqlalchemy_hooks import Follower
+from lockd._drivers.sqlalchemy_hooks import Follower, own_session_class
 from lockd._drivers.versions import private_field
 from lockd._errors import InvalidArgument
 from lockd._shown import forget
@@ -52,8 +53,12 @@ def transaction(target: Any, block: Block) -> Iterator[Any]:
         return
     # Disable expiry on commit, so that ORM objects stay readable after the block has closed their
     # session.
-    is_engine = isinstance(target, Engine)
-    session = orm.Session(target, expire_on_commit=False) if is_engine else target()
+    if isinstance(target, Engine):
+        session = own_session_class(orm.Session)(target, expire_on_commit=False)
+    else:
+        factory = copy(target)
+        factory.class_ = own_session_class(target.class_)
+        session = factory()
     with session, transaction(session, block):
         yield session
 
@@ -62,11 +67,17 @@ def transaction(target: Any, block: Block) -> Iterator[Any]:
 async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
     # SQLAlchemy's asyncio module is imported late because it needs greenlet, which synchronous
     # programs may lack.
-    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession  # noqa: PLC0415
+    from sqlalchemy.ext.asyncio import (  # noqa: PLC0415
+        AsyncEngine,
+        AsyncSession,
+        async_sessionmaker,
+    )
 
     if not hasattr(target, "in_transaction"):
-        is_engine = isinstance(target, AsyncEngine)
-        session = AsyncSession(target, expire_on_commit=False) if is_engine else target()
+        if isinstance(target, AsyncEngine):
+            target = async_sessionmaker(target, expire_on_commit=False)
+        base = target.kw.get("sync_session_class") or target.class_.sync_session_class
+        session = target(sync_session_class=own_session_class(base))
         async with session, transaction_async(session, block):
             yield session
         return

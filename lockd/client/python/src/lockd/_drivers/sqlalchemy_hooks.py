@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -98,10 +99,7 @@ class Follower:
         self._hooks = followed.hooks.enter_context(ExitStack())
         # Whether the session has its connection only because `fenced` has asked for it.
         self._is_early = False
-        self._is_restartable = not target.in_transaction()
         if isinstance(target, orm.Session):
-            self._session_connection = target.connection
-            followed.hooks.enter_context(sql.replacing(target, connection=self._connect_again))
             events = _SessionEvents.of(target)
             events.follower = self
             followed.hooks.callback(setattr, events, "follower", None)
@@ -124,7 +122,7 @@ class Follower:
             run(self.channel.present())
 
     def began(self, connection: Connection) -> None:
-        self._is_early = self._channel is None
+        self._is_early = False
         if self._channel is not None and self._channel.link.connection.engine is connection.engine:
             self._attach(connection)
             if not self.channel.is_fenced:
@@ -144,22 +142,24 @@ class Follower:
             return target
         if not target.in_transaction() and not getattr(target, "autobegin", True):
             target.begin()
-        return self._session_connection(bind_arguments={"bind": _bind(target)})
+        is_early = self._is_early or self._channel is None
+        connection = target.connection(bind_arguments={"bind": _bind(target)})
+        self._is_early = is_early
+        return connection
 
-    def _connect_again(self, bind_arguments: Any = None, execution_options: Any = None) -> Any:
-        """Replace `Session.connection`, which ignores its options once it has a connection."""
+    def before_connection(self, execution_options: object) -> None:
+        """Restart an unused transaction, since a session with a connection ignores options."""
         session: Any = self._target
         is_early, self._is_early = self._is_early, False
         if is_early and execution_options and self.channel.is_fenced:
             has_changes = session.new or session.dirty or session.deleted
-            if has_changes or session.in_nested_transaction() or not self._is_restartable:
+            if has_changes or session.in_nested_transaction():
                 raise InvalidArgument(
                     "`fenced` has already begun this transaction: set its options on the engine, "
                     "as in `engine.execution_options(isolation_level=..)`"
                 )
             session.rollback()
             session.begin()
-        return self._session_connection(bind_arguments, execution_options)
 
     def before_statement(self, statement: str) -> None:
         self._is_early = False
@@ -197,6 +197,26 @@ class Follower:
         except exc.InvalidRequestError:
             # Early releases of 2.0 cannot listen on a connection of an engine with options.
             event.listen(connection.engine, *listener)
+
+
+class _OwnSession(orm.Session):
+    """A session that `fenced` has created, whose block can still choose the isolation level."""
+
+    def connection(
+        self, bind_arguments: Any = None, execution_options: Any = None, **others: Any
+    ) -> Connection:
+        if follower := _SessionEvents.of(self).follower:
+            follower.before_connection(execution_options)
+        return super().connection(bind_arguments, execution_options, **others)
+
+
+@lru_cache
+def own_session_class(base: Any) -> Any:
+    """Return a subclass of a factory's session class, which inherits its methods and listeners."""
+    if base is orm.Session:
+        return _OwnSession
+    is_session = isinstance(base, type) and issubclass(base, orm.Session)
+    return type(base.__name__, (base, _OwnSession), {}) if is_session else base
 
 
 class _SessionEvents:
