@@ -47,6 +47,16 @@ type ending struct {
 	err error
 	// disconnected reports that the connection broke, as it does when the fence ends a stale writer.
 	disconnected bool
+	// unchecked reports that the outcome is Unknown only because a statement of the work might have
+	// committed. No commit is in flight, so the error still names its cause, such as a lost lock.
+	unchecked bool
+}
+
+// uncheckedEnding is the ending of a transaction whose state could not be read before its rollback.
+func uncheckedEnding(err error) ending {
+	const text = "lockd: the connection failed before the commit, " +
+		"and its driver does not tell whether an earlier statement has committed: %w"
+	return ending{outcome: Unknown, err: fmt.Errorf(text, err), disconnected: true, unchecked: true}
 }
 
 // endingOfCommit interprets the result of a driver's Commit.
@@ -119,7 +129,7 @@ func fenced[Tx any](
 // report builds the result of Fenced from the error of the work and the transaction's ending.
 func (s *scope) report(ctx context.Context, err, interruption error, ended ending) error {
 	switch {
-	case ended.outcome == Unknown:
+	case ended.outcome == Unknown && !ended.unchecked:
 		// The error must not become an ErrLost, whose handlers repeat the work.
 		unknown := cmp.Or(ended.err, ErrCommitUnknown)
 		if err != nil && !errors.Is(err, ErrCommitUnknown) {

@@ -168,7 +168,7 @@ func checkSavepoint(ctx context.Context, conn driver.Conn, before endings) endin
 	if err == nil {
 		return ending{}
 	} else if errorCode(err) != noSuchSavepoint {
-		return endingOfCheck(err)
+		return uncheckedEnding(err)
 	}
 	switch after, err := readEndings(ctx, conn); {
 	case err == nil && after.rollbacks == before.rollbacks:
@@ -184,7 +184,7 @@ func checkSavepoint(ctx context.Context, conn driver.Conn, before endings) endin
 // effect. Statements after the end have committed one by one, so a rollback is not the whole story.
 func checkCallersTransaction(ctx context.Context, conn driver.Conn) ending {
 	if _, err := driverExec(ctx, conn, setSavepoint); err != nil {
-		return endingOfCheck(err)
+		return uncheckedEnding(err)
 	}
 	early := checkSavepoint(ctx, conn, endings{})
 	if early.err == errServerRollback {

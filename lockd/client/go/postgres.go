@@ -3,15 +3,20 @@
 package lockd
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"database/sql/driver"
 	"strings"
 	"sync/atomic"
+	"time"
 )
 
+// interruptDelay is the time that a rollback gets before lib/pq may interrupt its connection.
+const interruptDelay = time.Second
+
 // showPasses also runs before the end of a transaction. A commit on a broken connection has an
-// unknown outcome, whereas a failure of this statement proves a rollback.
+// unknown outcome, whereas a failure of this statement proves that no commit was sent.
 const showPasses = "SHOW fence.ticket"
 
 // idleStatus is the protocol's status of a session that is in no transaction.
@@ -93,14 +98,43 @@ type postgresDialect struct {
 func beginInPostgres(
 	ctx context.Context, s *scope, db *sql.DB, options *sql.TxOptions,
 ) (transaction, error) {
+	if packageOf(db.Driver()) == pqModule {
+		return beginInPq(ctx, s, db, options)
+	}
 	tx, err := db.BeginTx(ctx, options)
 	if err != nil {
 		return nil, err
 	}
 	t := newSQLTransaction(ctx, s, tx)
-	d := newPostgresDialect(tx, levelOf(options))
-	t.dialect, d.inlines = d, packageOf(db.Driver()) == pqModule
+	t.dialect = newPostgresDialect(tx, levelOf(options))
 	return interceptOwn(t)
+}
+
+// beginInPq rolls back before lib/pq learns that ctx has ended. That driver would give up the
+// connection at once, which would make the outcome of every lost lock unknown.
+func beginInPq(
+	ctx context.Context, s *scope, db *sql.DB, options *sql.TxOptions,
+) (transaction, error) {
+	detached, interrupt := context.WithCancel(context.WithoutCancel(ctx))
+	stop := context.AfterFunc(ctx, interrupt)
+	tx, err := db.BeginTx(detached, options)
+	stop()
+	if err = cmp.Or(ctx.Err(), err); err != nil {
+		interrupt()
+		return nil, err
+	}
+	t, d := newSQLTransaction(ctx, s, tx), newPostgresDialect(tx, levelOf(options))
+	t.dialect, t.detached, d.inlines = d, true, true
+	intercepted, err := interceptOwn(t)
+	context.AfterFunc(ctx, func() {
+		defer interrupt()
+		go tx.Rollback() // waits for a running statement
+		select {
+		case <-t.finished:
+		case <-time.After(interruptDelay):
+		}
+	})
+	return intercepted, err
 }
 
 func levelOf(options *sql.TxOptions) string {
@@ -146,12 +180,15 @@ func (d *postgresDialect) finish(
 	}
 	passes, err := driverText(ctx, conn, showPasses)
 	isIdle := err == nil && passes == ""
-	if pgx := pgConnOf(conn); pgx != nil {
+	pgx := pgConnOf(conn)
+	if pgx != nil {
 		isIdle = pgx.TxStatus() == idleStatus // known even if the connection has broken since
 	}
 	switch ended := finishPlainly(tx, commit && err == nil); {
 	case isIdle:
 		return afterEndByStatement(ended)
+	case pgx == nil && err != nil && errorCode(err) != inFailedTransaction:
+		return uncheckedEnding(err)
 	case commit && err != nil:
 		return endingOfCheck(err)
 	default:

@@ -7,6 +7,7 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
+	"os"
 	"time"
 )
 
@@ -29,6 +30,8 @@ type sqlTransaction struct {
 	inner   driver.Tx
 	// returned is closed once the connection is back in the pool, if that lags behind the end.
 	returned chan struct{}
+	// detached reports that database/sql does not watch ctx, so Commit has to check it.
+	detached bool
 
 	committing chan struct{} // closed before a commit is attempted
 	finished   chan struct{} // closed once ending is set
@@ -63,13 +66,16 @@ func (t *sqlTransaction) end(ctx context.Context, commit bool) ending {
 	case isClosed(t.committing):
 		return ending{outcome: Unknown}
 	}
-	return ending{disconnected: true}
+	return uncheckedEnding(os.ErrDeadlineExceeded)
 }
 
 // Commit implements [driver.Tx].
 func (t *sqlTransaction) Commit() error {
 	defer close(t.finished)
 	veto := t.scope.veto()
+	if t.detached {
+		veto = cmp.Or(veto, t.ctx.Err())
+	}
 	if veto == nil {
 		close(t.committing)
 	}

@@ -11,6 +11,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"lockd.invalid/lockd"
 )
 
 var contract = checkout + "/lockd/client/contract/"
@@ -18,6 +20,11 @@ var contract = checkout + "/lockd/client/contract/"
 // endingsInGo replaces endings of the table. `defer tx.Rollback()` is a habit in Go, and Fenced
 // must not report success for the writes that it discards. pgx.BeginFunc and GORM fail here too.
 var endingsInGo = map[string]string{"own rollback is the last step": "rolled-back"}
+
+// hidesStatus has the subjects whose broken connections do not tell whether a statement committed.
+var hidesStatus = map[string]bool{
+	"pq": true, "traced pgx": true, "mysql": true, "traced mysql": true,
+}
 
 func columns(line string) []string {
 	fields := strings.Split(line, "|")
@@ -60,6 +67,9 @@ func TestScenariosOfTheContractHold(t *testing.T) {
 			i := newInterpreter(t, s)
 			for _, row := range scenarios(t, "scenarios.txt", i.database) {
 				got, ending := i.run(row[2], true), cmp.Or(endingsInGo[row[0]], row[3])
+				if got.mustBeUnknown {
+					ending = "unknown"
+				}
 				if !accepts(ending, got.ending) || !accepts(row[4], list(got.records)) ||
 					!accepts(row[5], list(got.rows)) {
 					t.Errorf("%s: got %v (%v), want %s %q", row[0], got.result, got.err, ending, row[4:])
@@ -79,6 +89,11 @@ func TestRandomProgramsHaveTheSameResultsWithAndWithoutLockd(t *testing.T) {
 		row := columns(line)
 		turn := must(strconv.Atoi(row[0])) % len(interpreters)
 		direct, fenced := interpreters[turn].run(row[1], false), interpreters[turn].run(row[1], true)
+		if fenced.mustBeUnknown {
+			equal(t, lockd.OutcomeOf(fenced.err), lockd.Unknown)
+			// The rows must still be those of a rollback.
+			fenced.ending = strings.Replace(fenced.ending, "unknown", "rolled-back", 1)
+		}
 		switch {
 		case direct.String() == fenced.String():
 			counts["equal"]++

@@ -66,6 +66,7 @@ type interpreter struct {
 	*database
 	admin         *sql.DB
 	direct, gated blocks
+	hidesStatus   bool
 }
 
 func newInterpreter(t *testing.T, s subject) *interpreter {
@@ -73,6 +74,7 @@ func newInterpreter(t *testing.T, s subject) *interpreter {
 	return &interpreter{
 		t, connect(t), d, d.open(t, d.admin),
 		s.open(t, fmt.Sprintf(d.dsn, d.port)), s.open(t, fmt.Sprintf(d.dsn, d.gateway)),
+		hidesStatus[s.name],
 	}
 }
 
@@ -97,6 +99,8 @@ type execution struct {
 	// excusedAt is the number of records at the point from which the contract lets the fenced run
 	// differ, or -1.
 	excusedAt int
+	// mustBeUnknown reports that a fenced run has lost a connection that hides its status.
+	mustBeUnknown bool
 }
 
 func (i *interpreter) run(program string, isFenced bool) *execution {
@@ -316,6 +320,7 @@ func (e *execution) disconnect(tx txn) {
 	eventually(e.t, "the connection has ended", func() bool {
 		return must(number(e.admin.QueryRow(fmt.Sprintf(count, id)))) == 0
 	})
+	e.mustBeUnknown = e.hidesStatus && e.lock != nil
 	tx.exec("SELECT 1")
 }
 

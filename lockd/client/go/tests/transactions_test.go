@@ -221,12 +221,7 @@ func TestCommitStatementIsNotTakenForARollback(t *testing.T) {
 		if p.driver == "mysql" {
 			disconnect = "KILL connection_id()"
 		}
-		lasts := []string{"SELECT nothing"}
-		// A broken connection of lib/pq or go-sql-driver reveals nothing about earlier statements.
-		if p.library != "pq" && p.library != "mysql" {
-			lasts = append(lasts, disconnect)
-		}
-		for _, last := range lasts {
+		for _, last := range []string{"SELECT nothing", disconnect} {
 			order, lock := lockOrder(t, connect(t))
 			err := p.fenced(t.Context(), lock, func(_ context.Context, execute executor) error {
 				check(errors.Join(execute(entry(order, lock.Token())), execute("COMMIT")))
@@ -388,4 +383,23 @@ func TestOnlyTransactionsWhoseEndIsKnownCanBeFenced(t *testing.T) {
 	tx := must(pool.Begin(ctx))
 	defer tx.Rollback(ctx)
 	contains(t, lockd.FencePgx(ctx, lock, tx), "begin the transaction with FencedPgx")
+}
+
+func TestEndOfTheContextStopsWorkThatIgnoresItInPq(t *testing.T) {
+	d := postgres()
+	db := must(sql.Open("postgres", fmt.Sprintf(d.dsn, d.gateway)))
+	defer db.Close()
+	order, lock := lockOrder(t, connect(t))
+	sleep := func(tx *sql.Tx) error { return failure(tx.Exec("SELECT pg_sleep(3600)")) }
+	for _, last := range []func(*sql.Tx) error{(*sql.Tx).Commit, sleep} {
+		ctx, cancel := context.WithCancel(t.Context())
+		err := lock.Fenced(ctx, db, func(_ context.Context, tx *sql.Tx) error {
+			must(tx.Exec(entry(order, lock.Token())))
+			cancel()
+			return last(tx)
+		})
+		cancel()
+		equal(t, err != nil, true)
+		expectLedger(t, d, order)
+	}
 }
