@@ -44,6 +44,7 @@ pub(crate) fn dialog(input: &[u8]) {
         shares_backend: bits & 1 != 0,
         read_only: bits & 4 != 0,
         fences_connection: bits & 8 != 0,
+        has_rules: bits & 64 == 0,
         observes: bits & 16 != 0,
     };
     let mut relay = Relay::new(options, Quoting::default(), b"", b"");

@@ -71,6 +71,8 @@ pub(super) struct Relay {
 /// The gateway's configuration, as far as it concerns a relay.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Options {
+    /// The configuration has guard rules.
+    pub(super) has_rules: bool,
     /// Refusals are only recorded.
     pub(super) observes: bool,
     /// Sessions without a current ticket may only read.

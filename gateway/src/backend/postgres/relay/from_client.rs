@@ -180,7 +180,6 @@ impl Relay {
         self.reset_session_tickets(&message)?;
         let denial = match (registration, objection) {
             (Some(Err(refusal)), _) => Some(Denial::Fence(refusal)),
-            (_, Some(Objection::TwoPhase)) => Some(Denial::TwoPhase),
             (_, Some(_)) => Some(Denial::MISPLACED),
             _ => self
                 .enforce_read_only(header)?
@@ -234,6 +233,15 @@ impl Relay {
             && !self.statements.has_room_for_tickets(name)
         {
             return Some(Denial::TOO_MANY_STATEMENTS);
+        }
+        // A prepared transaction outlives its session, so no successor could end it.
+        if message.runs(|kind| kind == Kind::TwoPhase) {
+            let has_tickets = self.expected.forecast().has_tickets
+                || !message.tickets().is_empty()
+                || !self.session.is_empty();
+            if has_tickets || self.options.has_rules {
+                return Some(Denial::TwoPhase);
+            }
         }
         if message.tickets().is_empty() {
             if self.held.is_cancelled && !message.may_present() {

@@ -60,7 +60,6 @@ pub(super) enum Target {
 pub(super) enum Objection {
     /// The message presents a ticket in a form that the gateway does not accept.
     Misplaced,
-    TwoPhase,
     /// A name is so long that the gateway cannot see the content behind it.
     LongName,
 }
@@ -165,7 +164,6 @@ impl Inspection<'_> {
                 }
             }
             Verdict::Ticket(_) | Verdict::Misplaced => objection = Some(Objection::Misplaced),
-            Verdict::Prepared => objection = Some(Objection::TwoPhase),
         }
         let query = Query {
             statements,
@@ -196,7 +194,6 @@ impl Inspection<'_> {
                 )
             }
             Verdict::Ticket(_) | Verdict::Local | Verdict::Misplaced => Err(Objection::Misplaced),
-            Verdict::Prepared => Err(Objection::TwoPhase),
         };
         let objection = with_tickets.as_ref().err().copied();
         let meaning = with_tickets.ok().flatten().unwrap_or_else(|| {

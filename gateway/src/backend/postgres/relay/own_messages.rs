@@ -18,7 +18,7 @@ pub(super) const TWO_PHASE: Refused = Refused {
     code: "0A000",
     resource: "",
     lock: "",
-    text: "prepared transactions are refused on a database under guard",
+    text: "prepared transactions are refused on a database under guard, and under a ticket",
 };
 
 /// The reason why a client's statement does not run.

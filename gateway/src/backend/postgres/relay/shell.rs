@@ -48,6 +48,7 @@ enum Stall {
 impl Shell {
     pub(crate) fn new(client: Stream, server: Stream, login: LoggedIn, session: Session) -> Shell {
         let options = Options {
+            has_rules: session.gateway.has_rules(),
             observes: session.observes(),
             read_only: session.is_read_only_without_tickets(),
             shares_backend: session.injects(),

@@ -209,3 +209,24 @@ fn an_impossible_length_or_name_ends_the_session() {
         assert!(matches!(world.relay.phase(), Phase::Dismissed(_)) && world.forwarded.is_empty());
     }
 }
+
+#[test]
+fn two_phase_commit_is_refused_only_with_rules_or_tickets() {
+    for (has_rules, opening, is_refused) in [
+        (false, "begin", false),
+        (false, LOOSE, true),
+        (true, "begin", true),
+    ] {
+        let mut world = World::new(
+            1,
+            Options {
+                has_rules,
+                ..Options::default()
+            },
+        );
+        assert_eq!(errors(&mut world, &[query(opening)]), "");
+        let sent = [query("prepare transaction 'p'")];
+        offer(&mut world.relay, &sent);
+        assert_eq!(world.relay.up.cleared() != sent[0], is_refused);
+    }
+}

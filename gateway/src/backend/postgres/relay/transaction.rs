@@ -137,7 +137,7 @@ impl Transaction {
             Kind::Setting => {}
             Kind::Begin if self.status == Status::Failed => {}
             Kind::Begin => self.status = Status::Open,
-            Kind::End => *self = Transaction::default(),
+            Kind::End | Kind::TwoPhase => *self = Transaction::default(),
             Kind::Chain => {
                 *self = Transaction::default();
                 self.status = Status::Open;

@@ -21,9 +21,6 @@ pub(crate) enum Verdict<'a> {
     Local,
     /// The statement presents a ticket in a form that the gateway does not accept.
     Misplaced,
-    /// A statement of two-phase commit, which the gateway refuses: PREPARE TRANSACTION, COMMIT
-    /// PREPARED or ROLLBACK PREPARED.
-    Prepared,
 }
 
 /// Whether a text could write despite the session's read-only setting: it makes its transaction
@@ -109,22 +106,14 @@ fn judge_one(text: &[u8]) -> Verdict<'_> {
     if first.eq_ignore_ascii_case(b"set") || first.eq_ignore_ascii_case(b"reset") {
         return judge_set(first.len() == 5, rest, text);
     }
-    let second_is = |mut rest: Scanner<'_>, word: &[u8]| rest.word().eq_ignore_ascii_case(word);
-    let first_is = |word: &[u8]| first.eq_ignore_ascii_case(word);
-    if first_is(b"select") && is_set_config({ rest }.word()) {
+    if first.eq_ignore_ascii_case(b"select") && is_set_config(rest.word()) {
         return match local::parse(text) {
             Some(statement) if statement.sets_session_tickets() => Verdict::Misplaced,
             Some(statement) if statement.may_present_tickets() => Verdict::Local,
             _ => Verdict::Pass,
         };
     }
-    let ends = first_is(b"commit") || first_is(b"rollback");
-    let prepared = (ends && second_is(rest, b"prepared"))
-        || (first_is(b"prepare") && second_is(rest, b"transaction"));
-    match prepared {
-        true => Verdict::Prepared,
-        false => Verdict::Pass,
-    }
+    Verdict::Pass
 }
 
 /// Whether a statement calls `set_config('fence.ticket', ..)`. In a form that the gateway does not
@@ -232,17 +221,6 @@ mod tests {
             "select set_config($1, $2, $3)",
         ] {
             assert_eq!(judge(text.as_bytes()), Verdict::Local, "{text}");
-        }
-    }
-
-    #[test]
-    fn prepared_transactions_are_found_in_any_place() {
-        for text in [
-            "PREPARE TRANSACTION 'x'",
-            "commit /* now */ prepared 'x'",
-            "select 1; rollback prepared 'x'",
-        ] {
-            assert_eq!(judge(text.as_bytes()), Verdict::Prepared, "{text}");
         }
     }
 

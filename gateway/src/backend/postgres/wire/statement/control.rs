@@ -38,6 +38,8 @@ pub(crate) enum Kind {
     End,
     /// `COMMIT AND CHAIN` or `ROLLBACK AND CHAIN`.
     Chain,
+    /// `PREPARE TRANSACTION`, `COMMIT PREPARED` or `ROLLBACK PREPARED`.
+    TwoPhase,
     Savepoint,
     RollbackTo,
     ResetAll,
@@ -83,6 +85,8 @@ impl Kind {
         first.make_ascii_lowercase();
         match &*first {
             b"begin" | b"start" => Kind::Begin,
+            b"commit" | b"rollback" if rest.keyword("prepared") => Kind::TwoPhase,
+            b"prepare" if rest.keyword("transaction") => Kind::TwoPhase,
             b"commit" | b"end" | b"abort" | b"rollback" => {
                 let _ = rest.keyword("work") || rest.keyword("transaction");
                 if rest.keyword("to") {
@@ -120,7 +124,7 @@ impl Kind {
     fn of_start(start: &[u8]) -> Kind {
         let mut rest = Scanner(start);
         let is_certain =
-            !is_one_of(rest.word(), &["copy", "close", "discard"]) && !rest.0.is_empty();
+            !is_one_of(rest.word(), &["copy", "close", "discard", "prepare"]) && !rest.0.is_empty();
         match Kind::of(start) {
             kind if is_certain && kind.is_work() => kind,
             _ => Kind::Unknown,
@@ -262,6 +266,10 @@ mod tests {
                 &[End, Chain, End][..],
             ),
             (";; rollback work to savepoint s ; -- done", &[RollbackTo]),
+            (
+                "PREPARE TRANSACTION 'x'; commit /* now */ prepared 'x'; prepare p as table t",
+                &[TwoPhase, TwoPhase, Utility],
+            ),
             ("select ';commit'; (table t)", &[Query, Query]),
             ("select 1 -- a\r; rollback to s", &[Query, RollbackTo]),
             ("select 1;\x0brollback to s", &[Query, RollbackTo]),
