@@ -12,15 +12,14 @@
 //! > carries a lower token of the same lock takes effect there any more.
 //!
 //! It holds whatever pauses, crashes, delays and lost packets there are, with any number of
-//! gateways in front of one database, and across restarts of everything. It does not rest on the
-//! gateway: the database enforces it, and a gateway that is paused, killed or replaced can do no
-//! harm. Two duties stay here: input after a ticket is held until the ticket is admitted, and a
-//! session changes its tickets only while it is idle.
+//! gateways in front of one database, and across restarts of everything. The database enforces it,
+//! so a gateway that is paused, killed or replaced can do no harm. A faulty relay can:
+//! `ARCHITECTURE.md` lists its duties.
 //!
 //! # Limits
 //!
-//! - In PostgreSQL only tables named in guard rules are under guard, with all that is below them
-//!   (partitions, children). Sequences, large objects and DDL are not.
+//! - In the SQL databases a ticket fences its transaction, but not sequences or other connections.
+//!   Work without a ticket is refused only on the tables that guard rules name.
 //! - Users that may switch triggers off (superusers, owners of the tables), or change the rights of
 //!   users in Redis, can go around the fence.
 //! - A fence belongs to one database. It is moved with it by a backup or a failover; the gateway

@@ -142,7 +142,8 @@ impl Buffer {
         }
     }
 
-    /// Makes room for a message of this length, beyond the capacity, until the buffer is next empty.
+    /// Makes room for a message of this length, beyond the capacity, until the buffer is next
+    /// empty.
     pub(crate) fn reserve(&mut self, length: usize) {
         if length > self.bytes.len() {
             self.resize(length);

@@ -1,9 +1,9 @@
 //! The queue of the answers that the server owes, and the state of the transaction at both ends of
 //! that queue. Sees message types, never bytes.
 //!
-//! After an error the server skips the rest of the unit. So a forecast of the transaction's state is
-//! exact for the next message of the same unit: if the forecast is wrong, that message never runs.
-//! Across units a forecast may be wrong, and the relay waits wherever that would matter.
+//! After an error the server skips the rest of the unit. So a forecast of the transaction's state
+//! is exact for the next message of the same unit: if the forecast is wrong, that message never
+//! runs. Across units a forecast may be wrong, and the relay waits wherever that would matter.
 
 use std::collections::VecDeque;
 use std::ops::Range;

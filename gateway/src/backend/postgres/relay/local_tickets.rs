@@ -3,8 +3,9 @@
 //!
 //! Parsing a `SELECT` takes the snapshot of a `REPEATABLE READ` transaction, and many drivers wait
 //! for the description of a statement before they send its parameters. A snapshot that is older
-//! than the admission could miss the previous holder's last writes. So the server gets a placeholder
-//! for such a statement, and its real text at the first Bind. The gateway describes it itself.
+//! than the admission could miss the previous holder's last writes. So the server gets a
+//! placeholder for such a statement, and its real text at the first Bind. The gateway describes it
+//! itself.
 
 use std::ops::Range;
 

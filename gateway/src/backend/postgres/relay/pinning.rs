@@ -34,8 +34,8 @@ pub(super) const UNREADABLE: Denial = Denial::misplaced(
 );
 
 const NEEDS_BLOCK: Denial = Denial::misplaced(
-    "under a ticket, a fast-path function call needs BEGIN first, and so does a pipeline in which a \
-     simple query or a transaction command follows DO or CALL",
+    "under a ticket, a fast-path function call needs BEGIN first, and so does a pipeline in which \
+     a simple query or a transaction command follows DO or CALL",
 );
 
 impl Relay {
@@ -160,7 +160,8 @@ impl Relay {
             && !matches!(message, Message::Query(_))
             && message.runs(|kind| kind == Kind::Routine)
         {
-            // If the server skipped this `BEGIN`, the later `COMMIT` could end a block of the client.
+            // If the server skipped this `BEGIN`, the later `COMMIT` could end a block of the
+            // client.
             self.await_answers()?;
             self.run("BEGIN", &[], Step::Run(Kind::Begin), &Fate::Dropped);
             self.expected.enter_own_block();

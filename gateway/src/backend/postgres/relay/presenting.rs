@@ -132,8 +132,8 @@ impl Relay {
             .set(position, &bind.portal, Prepared::Runs(step));
     }
 
-    /// Records the statements of a Query, and collects the changes to its text. Stops at a statement
-    /// that must not run, and returns the edit that refuses it.
+    /// Records the statements of a Query, and collects the changes to its text. Stops at a
+    /// statement that must not run, and returns the edit that refuses it.
     fn edit_query(&mut self, query: &Query, edits: &mut Edits) -> Result<(), Edit> {
         let (passes, denial) = self.take_admission(&query.tickets);
         for (number, statement) in query.statements.iter().enumerate() {

@@ -14,8 +14,8 @@ use crate::backend::postgres::wire::statement::control::Kind;
 use crate::fence::refusal::Refusal;
 
 const IN_PIPELINE: Refusal = Refusal::Misplaced(
-    "other statements precede it in the same pipeline; send SET fence.ticket first after a Sync, or \
-     use SET LOCAL fence.ticket",
+    "other statements precede it in the same pipeline; send SET fence.ticket first after a Sync, \
+     or use SET LOCAL fence.ticket",
 );
 
 const IN_TRANSACTION: Refusal =
@@ -109,7 +109,8 @@ impl Relay {
         Err(Wait::Fence(Request::Register(tickets.to_owned())))
     }
 
-    /// Takes the fence's answer to [`Request::Register`]. After a refusal the session has no tickets.
+    /// Takes the fence's answer to [`Request::Register`]. After a refusal the session has no
+    /// tickets.
     pub(super) fn registered(&mut self, tickets: String, result: Result<Passes, Refusal>) {
         let is_strict = self.options.fences_connection && !self.options.observes;
         let outcome = result.as_ref().map(drop).map_err(Refusal::clone);
@@ -180,7 +181,8 @@ impl Relay {
                 self.held.is_reset = true;
                 return Err(Wait::Fence(Request::Register(self.session.login.clone())));
             }
-            // The transaction may have locked the session's rows in the fence, so they have to stay.
+            // The transaction may have locked the session's rows in the fence, so they have to
+            // stay.
             Status::Open if self.session.reset == Reset::Due && self.session.login.is_empty() => {
                 let hide = format!("set local fence.ticket = '{NO_PASSES}'");
                 self.run(

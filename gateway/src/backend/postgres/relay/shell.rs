@@ -237,7 +237,8 @@ impl Shell {
         self.relay.dismiss(&error, refusal.to_string());
     }
 
-    /// Forwards the last messages to the client, with the reason for an end that it does not expect.
+    /// Forwards the last messages to the client, with the reason for an end that it does not
+    /// expect.
     async fn finish(&mut self, end: &End) -> Result<(), End> {
         let is_expected = self.legs.client_ended() || *self.relay.phase() == Phase::Terminated;
         match end {

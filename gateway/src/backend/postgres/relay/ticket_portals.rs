@@ -1,8 +1,8 @@
 //! In transaction mode, tells the guard triggers which session tickets a transaction has.
 //!
 //! Behind a pooler all clients share a backend, so a session's tickets have to end with each
-//! transaction. The gateway puts them in front of the client's message, without a Sync, in the names
-//! of portals that are bound and never run.
+//! transaction. The gateway puts them in front of the client's message, without a Sync, in the
+//! names of portals that are bound and never run.
 //!
 //! - A portal ends with its transaction, and no other backend sees it. Its statement says nothing
 //!   of tickets, so a pooler may keep that.

@@ -286,7 +286,7 @@ mod tests {
                 &[Utility, End],
             ),
             (
-                "create function f() returns int begin atomic select case when a then 1 end; end; end",
+                "create function f(out int) begin atomic select case when a then 1 end; end; end",
                 &[Utility, End],
             ),
             (
