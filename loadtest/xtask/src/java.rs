@@ -12,6 +12,15 @@ const MAVEN_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC";
 
 /// Builds and checks the Java client, with `variables` set for every child process.
 pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
+    verify("--activate-profiles=check", variables)
+}
+
+/// Tests the Java client with the lowest supported version of each library.
+pub(crate) fn check_oldest(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
+    verify("--activate-profiles=check,oldest", variables)
+}
+
+fn verify(profiles: &str, variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
     let mut workshop = Workshop::new("java", variables)?;
     workshop
         .variables
@@ -25,7 +34,7 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     let arguments = [
         "--batch-mode",
         "--no-transfer-progress",
-        "--activate-profiles=check",
+        profiles,
         &repository,
         "verify",
     ];

@@ -235,6 +235,7 @@ fn test_long(root: &Path, variables: &Variables) -> Result<(), Failure> {
     let floods = [variables, &[("FLOODS", "20".into())]].concat();
     let step = [SHIPPED, &["--test=end_to_end", "--"], FLOODS].concat();
     let mut results = vec![run_cargo(root, &step, &floods), check_dependencies(root)];
+    results.push(java::check_oldest(variables));
     results.push(crate::macos::check());
     for commit in released::COMMITS {
         results.push(test_upgrades(root, commit, variables));

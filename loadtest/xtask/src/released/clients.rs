@@ -205,6 +205,8 @@ impl<'a> Suite<'a> {
         let today = version_element(&self.package)?;
         let edits = format!(r"s|{today}|{released}|; /-Werror/d; /<module>\.\./d");
         self.run("sh", &["-c", r#"sed -i "$0" pom.xml */pom.xml"#, &edits])?;
+        // A test lists the client's files with git, and the outer repository ignores this tree.
+        self.run("git", &["init", "--quiet", "../../.."])?;
         let repository = format!("-Dmaven.repo.local={}", self.built("repository")?);
         let mut arguments = vec![
             "--batch-mode",
