@@ -95,7 +95,7 @@ pub(super) enum Mark {
     /// A statement that may take long, or end a transaction.
     Slow,
     Reset,
-    /// A step at which a savepoint lies between a ticket and its pin.
+    /// A step at which a savepoint precedes a pin.
     SavepointBeforePin,
 }
 

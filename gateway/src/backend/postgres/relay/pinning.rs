@@ -5,7 +5,8 @@
 //! - The pin takes the transaction's snapshot, after which `SET TRANSACTION` fails. So after `SET
 //!   LOCAL` it is *due*, and goes in front of the first work. If the transaction has already done
 //!   work, the pin follows the ticket at once.
-//! - A rollback to a savepoint between ticket and pin makes the pin due again. The gateway's
+//! - If a savepoint precedes the pin, its rollback or release makes the pin due again. The
+//! gateway's
 //!   statement reads the passes from the setting, so it never pins a ticket that was rolled back.
 //! - A procedure could commit, and continue without its pin. So it always runs in a block.
 //! - If the gateway cannot read a statement that could part a ticket from its pin, it refuses it.

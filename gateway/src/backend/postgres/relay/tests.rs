@@ -230,3 +230,18 @@ fn two_phase_commit_is_refused_only_with_rules_or_tickets() {
         assert_eq!(world.relay.up.cleared() != sent[0], is_refused);
     }
 }
+
+#[test]
+fn a_pin_in_a_savepoint_is_repeated_after_its_release() {
+    let present = "select set_config('fence.ticket', 'a', true)";
+    for (first, second, pins) in [
+        ("savepoint s", present, true),
+        (present, "savepoint s", false),
+    ] {
+        let mut world = world();
+        assert_eq!(errors(&mut world, &["begin", first, second].map(query)), "");
+        offer(&mut world.relay, &[query(&format!("release s; {WRITE}"))]);
+        let forwarded = String::from_utf8_lossy(world.relay.up.cleared());
+        assert_eq!(forwarded.contains(pinning::PIN), pins);
+    }
+}

@@ -43,7 +43,7 @@ pub(super) enum Savepoints {
     None,
     /// A rollback to any savepoint keeps the pins of the tickets that it keeps.
     Pinned,
-    /// A savepoint lies between a ticket and its pin. A rollback to it keeps only the ticket.
+    /// A savepoint precedes a pin. A rollback to it may keep the ticket, and lose the pin.
     BeforePin,
 }
 
@@ -116,6 +116,9 @@ impl Transaction {
             Step::PinnedTicket | Step::Pin => {
                 self.has_tickets |= step == Step::PinnedTicket;
                 (self.pin, self.progress) = (Pin::Held, Progress::Snapshot);
+                if self.savepoints != Savepoints::None {
+                    self.savepoints = Savepoints::BeforePin;
+                }
             }
             Step::BindPortals if self.savepoints == Savepoints::None => {
                 self.portals = Portals::Bound;
@@ -143,6 +146,10 @@ impl Transaction {
                 self.status = Status::Open;
             }
             Kind::Savepoint => self.savepoints = self.savepoints.max(Savepoints::Pinned),
+            // A pin in a read-only savepoint lacks its row lock, and the release allows writes
+            // again.
+            Kind::Release if self.savepoints == Savepoints::BeforePin => self.outdate_pin(),
+            Kind::Release => {}
             Kind::RollbackTo => self.roll_back_to_savepoint(),
             Kind::Unset | Kind::ResetAll => self.outdate_pin(),
             Kind::Lock => self.progress = self.progress.max(Progress::Locked),

@@ -41,6 +41,7 @@ pub(crate) enum Kind {
     /// `PREPARE TRANSACTION`, `COMMIT PREPARED` or `ROLLBACK PREPARED`.
     TwoPhase,
     Savepoint,
+    Release,
     RollbackTo,
     ResetAll,
     DiscardAll,
@@ -98,6 +99,7 @@ impl Kind {
                 }
             }
             b"savepoint" => Kind::Savepoint,
+            b"release" => Kind::Release,
             b"do" | b"call" => Kind::Routine,
             b"copy" if reads_from_client(rest) => Kind::CopyIn,
             b"notify" => Kind::Notify,
@@ -108,9 +110,7 @@ impl Kind {
             b"discard" if rest.keyword("all") => Kind::DiscardAll,
             b"close" if rest.keyword("all") => Kind::CloseAll,
             b"set" if rest.keyword("local") && rest.ticket_setting() => Kind::Unset,
-            b"set" | b"reset" | b"show" | b"release" | b"listen" | b"unlisten" | b"checkpoint" => {
-                Kind::Setting
-            }
+            b"set" | b"reset" | b"show" | b"listen" | b"unlisten" | b"checkpoint" => Kind::Setting,
             // A query in parentheses has no first word.
             b"" | b"select" | b"insert" | b"update" | b"delete" | b"with" | b"merge"
             | b"values" | b"table" | b"copy" | b"declare" | b"fetch" | b"execute" | b"explain" => {
