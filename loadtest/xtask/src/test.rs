@@ -41,6 +41,7 @@ enum Servers {
 
 /// The modules of the gateway's end-to-end tests that also run against current database versions.
 const FENCES: &[&str] = &[
+    "postgres::conversations::",
     "postgres::row_fence::",
     "postgres::transaction_fence::",
     "postgres::transaction_tickets::",
@@ -235,6 +236,11 @@ fn test_long(root: &Path, variables: &Variables) -> Result<(), Failure> {
     let floods = [variables, &[("FLOODS", "20".into())]].concat();
     let step = [SHIPPED, &["--test=end_to_end", "--"], FLOODS].concat();
     let mut results = vec![run_cargo(root, &step, &floods), check_dependencies(root)];
+    for (target, count) in [("--lib", "100000"), ("--test=end_to_end", "5000")] {
+        let variables = [variables, &[("CONVERSATIONS", count.into())]].concat();
+        let step = [SHIPPED, &[target, "--", "conversations::"]].concat();
+        results.push(run_cargo(root, &step, &variables));
+    }
     results.push(java::check_oldest(variables));
     results.push(crate::macos::check());
     for commit in released::COMMITS {

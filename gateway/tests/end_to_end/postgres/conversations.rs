@@ -18,7 +18,8 @@ const TABLE: &str = "
     create function is_pinned() returns boolean language sql as $$
       select coalesce(nullif(current_setting('fence.ticket', true), ''),
                       current_setting('application_name')) not like '{_%}%'
-          or exists (select from pg_locks where pid = pg_backend_pid() and locktype = 'advisory') $$;
+          or exists (select from pg_locks where pid = pg_backend_pid() and locktype = 'advisory')
+    $$;
     create unlogged table t (a int check (is_pinned())) with (autovacuum_enabled = off);
     grant all on t to app";
 

@@ -24,7 +24,8 @@ async fn a_stale_refusal_names_the_lock_and_both_tokens() {
     assert_eq!(error.code().code(), "FN001");
     assert_eq!(
         error.message(),
-        "stale ticket: lock \"orders/42\" was shown with token 5, the fence needs 7 or higher (FN001)"
+        "stale ticket: lock \"orders/42\" was shown with token 5, the fence needs 7 or higher \
+         (FN001)"
     );
     assert_eq!(
         error.detail(),

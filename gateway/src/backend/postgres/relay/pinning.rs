@@ -6,8 +6,8 @@
 //!   LOCAL` it is *due*, and goes in front of the first work. If the transaction has already done
 //!   work, the pin follows the ticket at once.
 //! - If a savepoint precedes the pin, its rollback or release makes the pin due again. The
-//! gateway's
-//!   statement reads the passes from the setting, so it never pins a ticket that was rolled back.
+//!   gateway's statement reads the passes from the setting, so it never pins a ticket that was
+//!   rolled back.
 //! - A procedure could commit, and continue without its pin. So it always runs in a block.
 //! - If the gateway cannot read a statement that could part a ticket from its pin, it refuses it.
 //!
