@@ -65,3 +65,26 @@ def test_a_decorator_that_finishes_the_body_is_locked(body: Any, finish: Any) ->
 
 def test_a_plain_function_may_return_an_iterator() -> None:
     assert list(client.lock("job")(lambda: (it for it in "ab"))()) == ["a", "b"]
+
+
+def test_static_and_class_methods_keep_their_kind() -> None:
+    class Jobs:
+        @client.lock("orders/{order}")
+        @staticmethod
+        def ship(order: object = 1) -> object:
+            return client.who("orders/1") and order
+
+        @client.lock("orders/{order}")
+        @classmethod
+        async def cancel(cls, order: int) -> object:
+            return await client.awho(f"orders/{order}") and cls
+
+    assert Jobs.ship() == Jobs().ship() == 1
+    assert asyncio.run(Jobs.cancel(2)) is Jobs
+
+
+def test_lend_and_without_locks_name_their_own_remedy_for_a_generator() -> None:
+    with client.lock("job") as lock:
+        for function in (lock.lend(generator), lockd.without_locks(generator)):
+            with pytest.raises(TypeError, match="outside `lend` or `without_locks`"):
+                function([])

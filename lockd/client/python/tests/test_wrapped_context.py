@@ -64,6 +64,7 @@ def test_a_lost_lock_refuses_only_its_own_work(lockd_cell: Cell, engine: sqlalch
         lockd.without_locks(put)(engine, 2)
     put(engine, 3)
     assert (caught.value.outcome, rows(engine)) == (lockd.Outcome.COMMITTED, [1, 2, 3])
+    assert "repeat only the rest" in str(caught.value)
 
 
 def test_a_task_that_outlives_its_lock_is_refused(engine: sqlalchemy.Engine) -> None:
@@ -199,3 +200,16 @@ def test_only_an_idle_engine_with_a_known_driver_is_wrapped(tmp_path: Path) -> N
     with engine.connect(), pytest.raises(lockd.InvalidArgument, match="in use"):
         lockd.fence(engine)
     engine.dispose()
+
+
+def test_without_locks_decorates_with_parentheses_too(engine: sqlalchemy.Engine) -> None:
+    class Failures:
+        @lockd.without_locks()
+        @staticmethod
+        async def record(order: int) -> None:
+            put(engine, order)
+
+    with client.lock("job") as lock:
+        asyncio.run(Failures().record(1))
+        put(engine, 2)
+    assert (lock.fenced_transactions, rows(engine)) == (1, [1, 2])

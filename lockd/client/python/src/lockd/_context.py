@@ -5,14 +5,13 @@ from __future__ import annotations
 import weakref
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from lockd._decorator import run_within
 from lockd._waiting import current_actor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
 
     from lockd._hold import Hold
 
@@ -71,7 +70,7 @@ def lending(hold: Hold, turn: int) -> Iterator[None]:
 
 
 @overload
-def without_locks() -> AbstractContextManager[None]: ...
+def without_locks() -> _Unbound: ...
 @overload
 def without_locks(function: F) -> F: ...
 def without_locks(function: Any = None) -> Any:
@@ -83,6 +82,9 @@ def without_locks(function: Any = None) -> Any:
 
 
 class _Unbound:
+    def __call__(self, function: F) -> F:
+        return cast("F", run_within(function, _Unbound))
+
     def __enter__(self) -> None:
         self._before = _BOUND.get()
         _BOUND.set(())

@@ -10,7 +10,7 @@ import string
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from lockd._errors import InvalidArgument
 
@@ -22,6 +22,9 @@ LOCK = "lock"
 
 # The results through which a decorator may run a generator's body later.
 _LAZY = (Iterator, AsyncIterator, AbstractContextManager, AbstractAsyncContextManager)
+
+_AFTER_RELEASE = "after the lock's release: put the lock's decorator directly above `async def`"
+_OUTSIDE_CONTEXT = "outside `lend` or `without_locks`: pass the `async def` function itself"
 
 
 class _Acquisition(Protocol):
@@ -39,6 +42,9 @@ def decorate(
     acquisition: Callable[[Mapping[str, object]], _Acquisition],
 ) -> Callable[..., Any]:
     """Wrap `function`. `acquisition` fills the arguments of a call into the lock names."""
+    if isinstance(function, (staticmethod, classmethod)):
+        method: Any = type(function)
+        return cast("Callable[..., Any]", method(decorate(function.__func__, names, acquisition)))
     if _is_generator(function):
         raise TypeError(
             "a lock cannot decorate a generator, which would run after the release: use a `with` "
@@ -65,12 +71,12 @@ def decorate(
     def locked(*args: Any, **kwargs: Any) -> Any:
         arguments = bind(args, kwargs)
         with acquisition(arguments) as lock:
-            return _finished(call(arguments, lock), lazy_or_pending)
+            return _finished(call(arguments, lock), lazy_or_pending, _AFTER_RELEASE)
 
     async def locked_async(*args: Any, **kwargs: Any) -> Any:
         arguments = bind(args, kwargs)
         async with acquisition(arguments) as lock:
-            return _finished(await call(arguments, lock), lazy)
+            return _finished(await call(arguments, lock), lazy, _AFTER_RELEASE)
 
     wrapper: Any = locked_async if inspect.iscoroutinefunction(function) else locked
     functools.update_wrapper(wrapper, function)
@@ -82,17 +88,19 @@ def decorate(
 
 def run_within(function: Any, context: Callable[[], AbstractContextManager[None]]) -> Any:
     """Wrap a function or coroutine function, so that each call runs inside `context()`."""
+    if isinstance(function, (staticmethod, classmethod)):
+        return type(function)(run_within(function.__func__, context))
     if not callable(function):
         raise TypeError(f"pass a function, not {type(function).__name__}")
     lazy, lazy_or_pending = _unfinished_results(function)
 
     def call(*args: Any, **kwargs: Any) -> Any:
         with context():
-            return _finished(function(*args, **kwargs), lazy_or_pending)
+            return _finished(function(*args, **kwargs), lazy_or_pending, _OUTSIDE_CONTEXT)
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
         with context():
-            return _finished(await function(*args, **kwargs), lazy)
+            return _finished(await function(*args, **kwargs), lazy, _OUTSIDE_CONTEXT)
 
     return functools.wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
 
@@ -120,8 +128,8 @@ def _layers(function: Callable[..., Any]) -> list[Any]:
     return layers
 
 
-def _finished(result: object, unfinished: tuple[type, ...]) -> object:
-    """Refuse a result that would run the function's body after the release."""
+def _finished(result: object, unfinished: tuple[type, ...], advice: str) -> object:
+    """Refuse a result that would run the function's body after the call has ended."""
     if not isinstance(result, unfinished):
         return result
     if isinstance(result, Coroutine):
@@ -129,9 +137,8 @@ def _finished(result: object, unfinished: tuple[type, ...]) -> object:
     elif isinstance(result, asyncio.Future):
         result.cancel()
     raise TypeError(
-        f"the decorated function has returned a {type(result).__name__}, which would run after the "
-        "lock's release: put the lock's decorator directly above `async def`, or use a `with` "
-        "block inside the function"
+        f"the decorated function has returned a {type(result).__name__}, which would run {advice}, "
+        "or use a `with` block inside the function"
     )
 
 

@@ -66,7 +66,7 @@ class LockLost(DefiniteError):
 
 _CONSEQUENCES = {
     Outcome.ROLLED_BACK: "; acquire the lock again before you continue",
-    Outcome.COMMITTED: "; the work up to the last commit stays committed, so do not repeat it",
+    Outcome.COMMITTED: "; the work up to the last commit stays committed, so repeat only the rest",
     Outcome.UNKNOWN: "; the work may have taken effect, so read the data before you repeat it",
 }
 
