@@ -38,7 +38,7 @@ $$;
 -- with the lock service is left out. If a step would wait for a writer, or a sweep has begun an
 -- era, the whole batch is rolled back. The gateway retries every request that was not admitted with
 -- fence.admit. Passes are locked with NOWAIT, because lock_timeout restarts for each of their
--- writers. A pinned pass makes fence.keep_pinned roll the batch back.
+-- writers. A pinned pass makes fence_api.keep_pinned roll the batch back.
 --
 -- Returns the admitted locks with their passes, if any, and the positions of the requests that shut
 -- out an older token.

@@ -36,20 +36,6 @@ return current_setting('transaction_isolation') in ('repeatable read', 'serializ
 create or replace function fence.is_read_only() returns boolean
 language sql stable return current_setting('transaction_read_only') = 'on';
 
--- The trigger that keeps a pinned pass from being deleted. It also binds the functions of an
--- earlier release whose `install` has run again. fence.boot is empty while an era begins.
-create or replace function fence.keep_pinned() returns trigger language plpgsql as $$
-begin
-  if (case when exists (select from fence.boot b where b.one)
-    then pg_try_advisory_xact_lock(fence.pin_key(old.pass))
-    else pg_try_advisory_xact_lock(x'6c6f636b'::int, x'70696e73'::int) end)
-  then
-    return old;
-  end if;
-  raise exception 'a transaction under the lock "%" is still open', old.lock
-    using errcode = 'lock_not_available';
-end $$;
-
 -- Keeps all pins out until the transaction ends. Terminates the backends whose pins outlast the
 -- caller's lock_timeout.
 create or replace function fence.end_pins() returns void language plpgsql as $$
@@ -165,6 +151,23 @@ begin
   return true;
 end $$;
 
+-- The trigger that keeps a pinned pass from being deleted. It also binds the functions of an
+-- earlier release whose `install` has run again. fence.boot is empty while an era begins.
+-- `gateway check` takes each trigger function in the schema fence for a guard.
+create or replace function fence_api.keep_pinned() returns trigger language plpgsql as $$
+begin
+  if (case when exists (select from fence.boot b where b.one)
+    then pg_try_advisory_xact_lock(fence.pin_key(old.pass))
+    else pg_try_advisory_xact_lock(x'6c6f636b'::int, x'70696e73'::int) end)
+  then
+    return old;
+  end if;
+  raise exception 'a transaction under the lock "%" is still open', old.lock
+    using errcode = 'lock_not_available';
+end $$;
+
+alter function fence_api.keep_pinned owner to fence_owner;
+revoke all on function fence_api.keep_pinned from public;
 alter function fence_api.pin owner to fence_owner;
 alter function fence_api.announce owner to fence_owner;
 grant execute on function fence_api.pin, fence_api.announce to public;

@@ -49,7 +49,7 @@ do $lockd$ begin
     where g.tgrelid = 'fence.epoch'::regclass and g.tgname = 'keep_pinned' and g.tgenabled = 'A')
   then
     create or replace trigger keep_pinned before delete on fence.epoch
-      for each row execute function fence.keep_pinned();
+      for each row execute function fence_api.keep_pinned();
     alter table fence.epoch enable always trigger keep_pinned;
   end if;
 end $lockd$;

@@ -17,6 +17,14 @@ use crate::postgres::schema::{
 use crate::postgres::transaction_tickets::PRESENT;
 
 #[tokio::test]
+async fn check_takes_no_trigger_of_the_fence_itself_for_a_forgotten_guard() {
+    let bed = Bed::new().await;
+    let found = gateway::backend::postgres::check::check(&bed.postgres()).await;
+    let found = format!("{:?}", found.unwrap());
+    assert!(!found.contains("by no rule"), "{found}");
+}
+
+#[tokio::test]
 async fn superusers_and_other_databases_are_served_but_get_no_tickets() {
     let bed = unguarded(Bed::new().await).await;
     let gateway = gateway(&bed, None).await;
