@@ -46,10 +46,9 @@ pub(super) struct DevArgs {
 impl DevArgs {
     pub(super) fn run(self) -> Result<(), Failure> {
         let temporary = TempDir::with_prefix("lockd-gateway-").map_err(failed)?;
-        let data = self
-            .data
-            .clone()
-            .unwrap_or_else(|| temporary.path().to_path_buf());
+        // Paths in the configuration would otherwise be relative to this directory a second time.
+        let data = self.data.as_deref().unwrap_or(temporary.path());
+        let data = std::path::absolute(data).map_err(failed)?;
         let file = data.join("gateway.toml");
         // The database is prepared before the cell exists, and needs none of its settings.
         let upstream = Config::parse(&file, &self.config_text(&data, &data)?)?.upstream;
@@ -61,7 +60,7 @@ impl DevArgs {
         let (client_config, _cell) = match &self.cell {
             Some(file) => (std::path::absolute(file).map_err(failed)?, None),
             None => {
-                let cell = start_cell(self.data.as_ref().map(|data| data.join("cell")), highest)?;
+                let cell = start_cell(self.data.is_some().then(|| data.join("cell")), highest)?;
                 println!(
                     "lock service: lockd lock --config {} ..",
                     cell.client_config().display()
