@@ -142,7 +142,7 @@ impl Passes {
 /// An occurrence for the log and the metrics.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A transaction has taken its first pin.
+    /// A transaction has taken its first pin, or done its first work on a fenced connection.
     Fenced,
     Refused(Refusal),
     RefusedTwoPhase,

@@ -1,7 +1,7 @@
 //! Matches the server's messages with the queue of expected answers, and forwards or drops each.
 
 use super::expected::Fate;
-use super::transaction::{Pin, Status, Step};
+use super::transaction::{Pin, Progress, Status, Step};
 use super::{Event, Phase, Relay, ServerError, read_only};
 use crate::backend::postgres::wire::messages::backend::{
     COPY_IN, ERROR, NOTICE, NOTIFICATION, PARAMETER_STATUS, READY_FOR_QUERY,
@@ -74,10 +74,16 @@ impl Relay {
         if let Fate::Replaced(statement) = &entry.fate {
             self.down.insert(&statement.description());
         }
-        let was_unpinned = self.expected.transaction().pin == Pin::Never;
+        let before = self.expected.transaction();
         let step = self.expected.complete();
         let pins = matches!(step, Step::Pin | Step::PinnedTicket);
-        if pins && was_unpinned && self.is_fenced(self.expected.transaction()) {
+        let is_first = match self.has_fenced_backend() {
+            true => (pins || step.is_work()) && before.progress < Progress::Notified,
+            false => {
+                pins && before.pin == Pin::Never && self.is_fenced(self.expected.transaction())
+            }
+        };
+        if is_first {
             self.events.push_back(Event::Fenced);
         }
         self.session.completed(step);

@@ -82,6 +82,15 @@ impl Relay {
         };
     }
 
+    /// Whether a successor would end this session's backend, so that all its work is fenced.
+    pub(super) fn has_fenced_backend(&self) -> bool {
+        let options = self.options;
+        options.fences_connection
+            && !options.shares_backend
+            && !options.observes
+            && !self.session.is_empty()
+    }
+
     /// Has the session tickets of a message registered. Returns `None` if it presents none.
     pub(super) fn register_session_tickets(
         &mut self,

@@ -245,3 +245,31 @@ fn a_pin_in_a_savepoint_is_repeated_after_its_release() {
         assert_eq!(forwarded.contains(pinning::PIN), pins);
     }
 }
+
+#[test]
+fn each_fenced_transaction_is_counted_once() {
+    for (session, expected) in [("reset fence.ticket", 1), ("set fence.ticket = 'b'", 2)] {
+        let mut world = World::new(
+            1,
+            Options {
+                fences_connection: true,
+                ..Options::default()
+            },
+        );
+        let sent = [
+            session,
+            LOOSE,
+            WRITE,
+            "rollback to s",
+            WRITE,
+            "commit",
+            WRITE,
+        ];
+        assert_eq!(errors(&mut world, &sent.map(query)), "");
+        let events = std::iter::from_fn(|| world.relay.poll_event());
+        assert_eq!(
+            events.filter(|it| matches!(it, Event::Fenced)).count(),
+            expected
+        );
+    }
+}
