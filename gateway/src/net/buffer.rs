@@ -244,8 +244,9 @@ mod tests {
     #[test]
     fn a_reserved_buffer_shrinks_when_it_is_empty() {
         let mut buffer = Buffer::new(8);
+        buffer.push(&[1; 5]);
         buffer.reserve(20);
-        assert_eq!(buffer.push(&[1; 30]), 20);
+        assert_eq!(buffer.push(&[1; 30]), 15);
         buffer.discard(22);
         assert_eq!(buffer.push(b"0123456789"), 8);
         assert_eq!(buffer.rest(), b"234567");
