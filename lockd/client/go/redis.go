@@ -53,13 +53,14 @@ func FencedRedis[
 	defer func() { s.letGo(outcome) }()
 
 	conn, err := presentInRedis(ctx, client, lock.Ticket())
-	defer conn.Close()
 	if err != nil {
+		conn.Close()
 		if strings.Contains(err.Error(), "unknown command") {
 			return ErrNoGateway // the server's error repeats the ticket
 		}
 		return withOutcome(s.explain(ctx, s.noteRefusal(err), false), outcome)
 	}
+	defer conn.Close()
 	outcome = Unknown
 	watch := new(refusalWatch[Dial, Process, Pipeline, Cmder])
 	conn.AddHook(any(watch).(Hook))
