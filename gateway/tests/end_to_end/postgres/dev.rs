@@ -90,7 +90,8 @@ async fn an_unchanged_program_is_fenced_in_each_run_and_uninstall_leaves_nothing
             .unwrap();
         assert_eq!(paused.read_line(PATIENCE).unwrap(), "first");
         paused.pause().unwrap();
-        finish(gateway.psql(), "insert into notes values ('next');");
+        let next = finish(gateway.psql(), "insert into notes values ('next');");
+        assert!(next.status.success(), "{next:?}");
         paused.resume().unwrap();
         let late = finish(paused, "insert into notes values ('late');");
         assert!(!late.status.success(), "{late:?}");

@@ -98,7 +98,10 @@ const CALLS: [&str; 20] = [
     "select started, superuser, port, here from fence.identify($1)",
     "select status, at_lock, at_shown, at_needed, era, told
        from fence.admit($1, $2, $3, $4, $5, $6, $7)",
-    "select remaining, current_setting('fence.ended', true)
+    // The subquery names `remaining`, so that it runs after `fence.evict`.
+    "select remaining, current_setting('fence.ended', true),
+            (select count(pg_terminate_backend(pid, $4::int)) + remaining
+               from unnest(nullif(current_setting('fence.superusers', true), '')::int[]) pid)
        from fence.evict($1, $2, $3, $4) remaining",
     "select fence.give_back($1, $2, $3)",
     "select coalesce(current_setting('fence.skipped', true), '') in ('', '0')

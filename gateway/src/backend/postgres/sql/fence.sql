@@ -336,12 +336,14 @@ end $$;
 
 -- Terminates the backends that keep these tickets from being admitted, and waits until they are
 -- gone. Returns the number that remain, and sets fence.ended to the number of the others.
+-- Only a superuser can end a superuser's backend, so fence.superusers lists those for the caller.
 create or replace function fence.evict(
   locks text[], tokens bigint[], session_pid int, wait_ms int) returns int
 language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
 declare
   victims int[];
   told int[];
+  superusers int[];
   pids int[];
   starts timestamptz[];
   n int;
@@ -364,8 +366,19 @@ begin
     victims := victims || fence.older_connections(locks, tokens, session_pid)
       || fence.older_transactions(locks, tokens);
   end if;
-  select array_agg(a.pid), array_agg(a.backend_start) into pids, starts
-    from pg_stat_get_activity(null) a where a.pid = any (victims);
+  select array_agg(a.pid) filter (where r.oid is null),
+         array_agg(a.backend_start) filter (where r.oid is null),
+         array_agg(a.pid) filter (where r.oid is not null) into pids, starts, superusers
+    from pg_stat_get_activity(null) a left join pg_roles r on r.oid = a.usesysid and r.rolsuper
+     and not (select o.rolsuper from pg_roles o where o.rolname = current_user)
+   where a.pid = any (victims);
+  if superusers is not null then
+    if not (select r.rolsuper from pg_roles r where r.rolname = session_user) then
+      raise exception 'the previous holder is a superuser, whose session the fence cannot end: '
+        'terminate backend %, and let the application use an ordinary role', superusers[1];
+    end if;
+    perform set_config('fence.superusers', superusers::text, true);
+  end if;
   if pids is null then return 0; end if;
   perform pg_terminate_backend(v.pid) from unnest(pids) v (pid);
   loop
