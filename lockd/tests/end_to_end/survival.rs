@@ -159,7 +159,10 @@ fn at_rest(nodes: &Nodes) -> (u64, Vec<PathBuf>) {
 
 /// Log lines of a node that started with damage, and their meanings.
 const REPAIRS: [(&str, &str); 5] = [
-    ("damaged; the other nodes have a copy", "lost to this node"),
+    (
+        "damaged; the node will try to repair it",
+        "lost to this node",
+    ),
     (
         "further damaged places",
         "of no consequence (there is a second copy, or it is needed no more)",
