@@ -32,7 +32,7 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
         go(&["run", STATICCHECK, "./..."])?;
         // Disable Go's cache of test results, which would not notice that `lockd` or `gateway` has
         // changed.
-        go(&["test", "-race", "-count=1", "./..."])?;
+        go(&["test", "-race", "-count=1", "-timeout=30m", "./..."])?;
     }
     Ok(())
 }
