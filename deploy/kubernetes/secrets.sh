@@ -1,5 +1,5 @@
 #!/bin/sh
-# Prints the secrets of a cell, for `kubectl apply -f -`. See docs/kubernetes.md.
+# Prints the secrets of a cell, for `kubectl apply -f -`. See docs/operate/kubernetes.md.
 #
 #   secrets.sh credentials CELL   the shared files, each node's node.toml, certificate and key
 #   secrets.sh shared CELL        the same without certificates and keys, for cert-manager

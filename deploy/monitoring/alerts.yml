@@ -10,7 +10,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/operations.md#loss-of-a-majority
+          runbook_url: docs/operate/cell.md#loss-of-a-majority
           summary: Cell {{ $labels.cell }} has no leader, so it grants and renews nothing
           description: >-
             Fewer than a majority of its nodes run and reach each other. `lockd status` asks each of
@@ -26,7 +26,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/operations.md#a-node-has-ended
+          runbook_url: docs/operate/cell.md#a-node-has-ended
           summary: No node of a cell answers, so no lock is granted or renewed
           description: Start the nodes again. Their exit codes say why they ended.
       - alert: LockdCellAbsent
@@ -35,7 +35,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: Prometheus knows no node of any cell
           description: The pods or machines are gone, or the job is not called `lockd`.
       - alert: LockdNodeDown
@@ -44,17 +44,17 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/operations.md#a-node-has-ended
+          runbook_url: docs/operate/cell.md#a-node-has-ended
           summary: The node at {{ $labels.instance }} does not answer
           description: >-
-            Its exit code says why it ended and whether it may be started again: docs/operations.md.
+            Its exit code says why it ended and whether it may be started again: docs/operate/cell.md.
       - alert: LockdNodeSilent
         expr: max by (cell, peer) (lockd_node_peer_silence_seconds) > 10
         for: 1m
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/operations.md#check-the-cell
+          runbook_url: docs/operate/cell.md#check-the-cell
           summary: The leader of cell {{ $labels.cell }} does not hear node {{ $labels.peer }}
           description: The cell has one node less to lose until it is back, or replaced.
       - alert: LockdNodeBehind
@@ -63,7 +63,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/operations.md#the-disk-is-full-or-slow
+          runbook_url: docs/operate/cell.md#the-disk-is-full-or-slow
           summary: Node {{ $labels.node }} of cell {{ $labels.cell }} does not catch up
           description: It lacks {{ $value }} entries. Its disk or its network is slower than the others'.
       - alert: LockdDiskSlow
@@ -74,7 +74,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/operations.md#the-disk-is-full-or-slow
+          runbook_url: docs/operate/cell.md#the-disk-is-full-or-slow
           summary: >-
             The disk of node {{ $labels.node }} takes {{ $value | humanizeDuration }} for a write of
             the log
@@ -84,7 +84,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/operations.md#a-file-is-damaged
+          runbook_url: docs/operate/cell.md#a-file-is-damaged
           summary: Node {{ $labels.node }} of cell {{ $labels.cell }} found damage on its disk
           description: It is put right from other copies. If it happens again, replace the node.
       - alert: LockdManyElections
@@ -92,7 +92,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/operations.md#the-disk-is-full-or-slow
+          runbook_url: docs/operate/cell.md#the-disk-is-full-or-slow
           summary: Cell {{ $labels.cell }} changes its leader again and again
           description: Look for slow disks, overloaded machines, and a network that loses packets.
   - name: lockd-gateway
@@ -103,7 +103,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: The gateway at {{ $labels.instance }} does not answer
           description: Its clients cannot reach the database. The last line of its log says why.
       - alert: LockdGatewaysAbsent
@@ -114,7 +114,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: All gateways have disappeared from Prometheus
           description: Their pods or machines are gone.
       - alert: LockdGatewayNotReady
@@ -123,7 +123,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: The gateway at {{ $labels.instance }} cannot use its database
           description: It lets no writes through. Its /readyz has the reason.
       - alert: LockdPrimaryUnconfirmed
@@ -132,7 +132,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: The database behind {{ $labels.instance }} is too slow for holders, or read-only
           description: >-
             The gateway cannot rule out a failover, so holders wait or get FN004. Its /readyz has
@@ -143,7 +143,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: The gateway at {{ $labels.instance }} cannot use its lock service
           description: >-
             After a restart of the database it will refuse new holders. Its /readyz has the reason.
@@ -153,7 +153,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: The fence does not hold behind the gateway at {{ $labels.instance }}
           description: A stale holder could write. Run `gateway check`, then `gateway install`.
       - alert: LockdFenceUnchecked
@@ -162,7 +162,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: The gateway at {{ $labels.instance }} cannot finish its check of the fence
           description: It would not notice a table without its guard. Its log has the reason.
       - alert: LockdFenceProblem
@@ -171,7 +171,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: The gateway at {{ $labels.instance }} has found a problem with the fence
           description: Run `gateway check`.
       - alert: LockdGatewayFull
@@ -182,7 +182,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: The gateway at {{ $labels.instance }} is at its connection limit
           description: >-
             New clients wait. Raise `connections` and the limit on open files, or shrink the pools.
@@ -192,7 +192,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/gateway/availability.md#the-exceptions
+          runbook_url: docs/operate/availability.md#the-exceptions
           summary: The gateway at {{ $labels.instance }} keeps refusing valid tickets with FN004
           description: Its log has the reason for each refusal.
       - alert: LockdStaleWritesRefused
@@ -200,7 +200,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: A former holder of {{ $labels.locks }} went on writing, and was refused
           description: The data is safe. `gateway refusals` names the client, which has a fault.
   - name: lockd-agent
@@ -211,7 +211,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: The agent at {{ $labels.instance }} cannot reach its cell
           description: The programs of its machine get no locks.
       - alert: LockdAgentDown
@@ -220,7 +220,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/operate/monitoring.md#alerts
           summary: The agent at {{ $labels.instance }} does not answer
           description: The programs of its machine get no locks.
   - name: lockd-certificates
@@ -233,7 +233,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: docs/credentials.md#renew-certificates
+          runbook_url: docs/operate/credentials.md#renew-certificates
           summary: >-
             The {{ $labels.certificate }} certificate at {{ $labels.instance }} expires in {{ $value
             | humanizeDuration }}
@@ -246,7 +246,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/credentials.md#renew-certificates
+          runbook_url: docs/operate/credentials.md#renew-certificates
           summary: >-
             The {{ $labels.certificate }} certificate at {{ $labels.instance }} expires in {{ $value
             | humanizeDuration }}

@@ -93,9 +93,9 @@ mod tests {
         let documents = [
             include_str!("../../README.md"),
             include_str!("../README.md"),
-            include_str!("../../docs/limits.md"),
-            include_str!("../../docs/performance.md"),
-            include_str!("../../docs/testing.md"),
+            include_str!("../../docs/reference/limits.md"),
+            include_str!("../../docs/reference/performance.md"),
+            include_str!("../../TESTING.md"),
         ];
         let lines = documents.iter().flat_map(|document| document.lines());
         let commands = lines.filter_map(|line| {

@@ -175,19 +175,19 @@ mod tests {
     #[test]
     fn every_exit_code_is_in_the_help_and_the_docs() {
         let help = Cli::command().render_long_help().to_string();
-        let page = include_str!("../../docs/cli.md");
+        let page = include_str!("../../docs/reference/cli.md");
         for code in exit::ALL {
             assert!(help.contains(&format!(" {code} ")), "{code} in:\n{help}");
             assert!(
                 page.contains(&format!("| {code} |")),
-                "{code} in docs/cli.md"
+                "{code} in docs/reference/cli.md"
             );
         }
     }
 
     #[test]
     fn subcommands_and_lock_flags_are_documented() {
-        let page = include_str!("../../docs/cli.md");
+        let page = include_str!("../../docs/reference/cli.md");
         let cli = Cli::command();
         for command in cli
             .get_subcommands()
@@ -196,14 +196,14 @@ mod tests {
             let name = command.get_name();
             assert!(
                 page.contains(&format!("| `{name}")),
-                "{name} in docs/cli.md"
+                "{name} in docs/reference/cli.md"
             );
         }
         let lock = cli.find_subcommand("lock").expect("it exists");
         for flag in lock.get_arguments().filter_map(clap::Arg::get_long) {
             assert!(
                 page.contains(&format!("`--{flag}")),
-                "--{flag} in docs/cli.md"
+                "--{flag} in docs/reference/cli.md"
             );
         }
     }
@@ -211,13 +211,13 @@ mod tests {
     #[test]
     fn every_command_of_the_documentation_is_understood() {
         let pages = [
-            include_str!("../../docs/agent.md"),
-            include_str!("../../docs/cli.md"),
-            include_str!("../../docs/clients.md"),
-            include_str!("../../docs/credentials.md"),
-            include_str!("../../docs/kubernetes.md"),
-            include_str!("../../docs/operations.md"),
-            include_str!("../../docs/quickstart.md"),
+            include_str!("../../docs/clients/agent.md"),
+            include_str!("../../docs/reference/cli.md"),
+            include_str!("../../docs/clients/README.md"),
+            include_str!("../../docs/operate/credentials.md"),
+            include_str!("../../docs/operate/kubernetes.md"),
+            include_str!("../../docs/operate/cell.md"),
+            include_str!("../../docs/operate/deploy.md"),
         ];
         let lines = pages.iter().flat_map(|page| page.lines());
         let commands: Vec<&str> = lines

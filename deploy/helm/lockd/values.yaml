@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains the installation. All objects are named after the release.
+# docs/operate/kubernetes.md explains the installation. All objects are named after the release.
 
 image:
   repository: lockd

@@ -119,7 +119,7 @@ fn known_keys(problem: &str) -> Vec<&str> {
 
 #[test]
 fn every_key_of_every_configuration_is_in_the_manual() {
-    let manual = include_str!("../../../docs/configuration.md");
+    let manual = include_str!("../../../docs/reference/configuration.md");
     let mut problems = Vec::new();
     for section in [
         "",

@@ -344,7 +344,7 @@ mod tests {
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
         let names = types.filter_map(|line| line.split(' ').next());
         let printed: BTreeSet<_> = names.map(str::to_owned).collect();
-        let page = include_str!("../../../docs/monitoring.md");
+        let page = include_str!("../../../docs/reference/metrics.md");
         let (_, page) = page
             .split_once("names begin with `lockd_gateway_`")
             .unwrap();

@@ -5,7 +5,8 @@ use serde_json::Value;
 
 use crate::common::{printed, run};
 
-/// The file with the expected counts of the built-in client, which `docs/performance.md` shows too.
+/// The file with the expected counts of the built-in client, which `docs/reference/performance.md`
+/// shows too.
 const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/end_to_end/trips.txt");
 
 #[test]

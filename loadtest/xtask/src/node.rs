@@ -37,7 +37,10 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     workshop.variables.extend([
         // `LOCKD_PROFILE` names the cargo profile with which the native library was just built.
         ("LOCKD_PROFILE", "debug".into()),
-        ("GUIDE", workspace_root().join("docs/node.md").into()),
+        (
+            "GUIDE",
+            workspace_root().join("docs/clients/node.md").into(),
+        ),
         ("CONTRACT", contract.into()),
     ]);
 

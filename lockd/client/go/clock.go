@@ -1,4 +1,4 @@
-// The clock that measures leases. docs/protocol.md explains the requirements under "The lease
+// The clock that measures leases. lockd/PROTOCOL.md explains the requirements under "The lease
 // rule".
 
 package lockd

@@ -120,7 +120,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Adds a label that helps operators identify the session. `docs/limits.md` lists the
+    /// Adds a label that helps operators identify the session. `docs/reference/limits.md` lists the
     /// restrictions on labels.
     pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> ClientBuilder {
         self.session.labels.insert(key.into(), value.into());

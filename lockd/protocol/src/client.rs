@@ -1,5 +1,5 @@
 //! The conversation between a client and a node (ALPN `lockd/1`), on one bidirectional stream.
-//! `docs/protocol.md` describes it for authors of clients.
+//! `lockd/PROTOCOL.md` describes it for authors of clients.
 //!
 //! The client speaks first, with [`ClientFrame::Hello`]; the node answers [`NodeFrame::Welcome`]
 //! or [`NodeFrame::Bye`]. Afterwards both sides send frames as they like. Several sessions may

@@ -115,7 +115,7 @@ fn check_identity(
         return Err(Failure::usage(format!(
             "{}: `certificate` for cell {} {problem}: a client needs the usage clientAuth, and \
              exactly one DNS name NAME.client.lockd.internal or NAME.operator.lockd.internal \
-             (docs/credentials.md)",
+             (docs/operate/credentials.md)",
             path.display(),
             config.cell
         )));

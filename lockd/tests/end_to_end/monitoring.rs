@@ -16,7 +16,7 @@ use crate::agent::Agent;
 use crate::cli_support::{Cell, lockd, wait_until, with_config};
 use crate::nodes::Nodes;
 
-const DOCUMENTATION: &str = include_str!("../../../docs/monitoring.md");
+const DOCUMENTATION: &str = include_str!("../../../docs/reference/metrics.md");
 
 /// Returns the documented metrics whose names begin with `prefix`. Each table omits the common
 /// prefix, which the text before it gives.

@@ -1,5 +1,5 @@
 //! Tests of a cell under the user's own certificate authority, made by the commands of
-//! `docs/credentials.md`.
+//! `docs/operate/credentials.md`.
 
 use std::fs;
 use std::process::Command;
@@ -10,10 +10,10 @@ use serde_json::Value;
 use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
 use crate::nodes::Nodes;
 
-const PAGE: &str = include_str!("../../../docs/credentials.md");
+const PAGE: &str = include_str!("../../../docs/operate/credentials.md");
 
 /// A script that creates the root and intermediate certificate authorities that
-/// `docs/credentials.md` assumes.
+/// `docs/operate/credentials.md` assumes.
 const AUTHORITIES: &str = "
     new() {
         name=$1; shift
@@ -25,7 +25,7 @@ const AUTHORITIES: &str = "
     new issuer -CA root.pem -CAkey root.key
 ";
 
-/// Returns the shell blocks of `docs/credentials.md`, which issue certificates, revoke a
+/// Returns the shell blocks of `docs/operate/credentials.md`, which issue certificates, revoke a
 /// certificate, and certify a new node.
 fn documented() -> Vec<&'static str> {
     let blocks = PAGE.split("```sh\n").skip(1);
@@ -39,7 +39,7 @@ fn shell(nodes: &Nodes, script: &str) {
     assert_eq!(said.code, 0, "{}", said.err);
 }
 
-/// Runs a script that may use the shell functions defined in `docs/credentials.md`.
+/// Runs a script that may use the shell functions defined in `docs/operate/credentials.md`.
 fn with_functions(nodes: &Nodes, script: &str) {
     let (functions, _) = documented()[0].split_once("\n\n").unwrap();
     shell(nodes, &format!("{functions}\n{script}"));

@@ -1,7 +1,7 @@
 //! Runs third-party programs against a server: drivers that present a ticket, and test suites whose
 //! failures are compared.
 //!
-//! Neither is run by default. The drivers of `docs/gateway/drivers.md`:
+//! Neither is run by default. The drivers of `docs/clients/drivers.md`:
 //!
 //! ```sh
 //! cargo test -p gateway --test end_to_end -- --ignored --nocapture drivers_show

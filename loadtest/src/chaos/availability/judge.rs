@@ -63,7 +63,7 @@ pub(super) struct Period {
     pub(super) damage: Option<String>,
 }
 
-/// A situation of `docs/gateway/availability.md` in which the gateway may refuse a valid client.
+/// A situation of `docs/operate/availability.md` in which the gateway may refuse a valid client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Exception {
     SlowPrimary,
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn each_exception_of_the_manual_has_an_alert_that_exists() {
-        let manual = include_str!("../../../../docs/gateway/availability.md");
+        let manual = include_str!("../../../../docs/operate/availability.md");
         let alerts = include_str!("../../../../deploy/monitoring/alerts.yml");
         for row in manual.lines().filter(|line| line.starts_with("| **")) {
             let named = row.split(" | ").nth(2).unwrap().split(", ");
@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn the_manual_lists_every_exception() {
-        let manual = include_str!("../../../../docs/gateway/availability.md").to_lowercase();
+        let manual = include_str!("../../../../docs/operate/availability.md").to_lowercase();
         for exception in Exception::value_variants() {
             let row = format!("\n| **{}**", exception.name().replace('-', " "));
             assert!(manual.contains(&row), "{row}");

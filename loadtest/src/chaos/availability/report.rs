@@ -122,7 +122,7 @@ impl fmt::Display for Run {
             write!(
                 f,
                 "\n  {count} refusals under the exception {exception}, which \
-                 docs/gateway/availability.md allows"
+                 docs/operate/availability.md allows"
             )?;
         }
         for (fault, reason) in &self.judgement.unready {

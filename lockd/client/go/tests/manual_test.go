@@ -1,4 +1,4 @@
-// Runs the program and the install commands of docs/go.md in projects outside the checkout.
+// Runs the program and the install commands of docs/clients/go.md in projects outside the checkout.
 
 package tests
 
@@ -20,7 +20,7 @@ var checkout = must(filepath.Abs("../../../.."))
 
 // documented returns the first block of code below a heading of the manual.
 func documented(heading string) string {
-	manual := must(os.ReadFile(checkout + "/docs/go.md"))
+	manual := must(os.ReadFile(checkout + "/docs/clients/go.md"))
 	block := regexp.MustCompile("(?ms)^#+ " + heading + "$.*?^```\\w+\n(.*?)^```")
 	return string(block.FindSubmatch(manual)[1])
 }

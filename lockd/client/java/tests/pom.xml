@@ -131,7 +131,7 @@
   </build>
 
   <profiles>
-    <!-- Tests the same jars with the oldest libraries that docs/java.md names. -->
+    <!-- Tests the same jars with the oldest libraries that docs/clients/java.md names. -->
     <profile>
       <id>oldest</id>
       <properties>

@@ -13,7 +13,7 @@ import { freePort, postgres } from './databases.js';
 import { pgPool } from './libraries.js';
 import { start } from './programs.js';
 
-const guide = process.env.GUIDE ?? '../../../docs/node.md';
+const guide = process.env.GUIDE ?? '../../../docs/clients/node.md';
 const gateway = await postgres();
 
 test('jobs of one order run one after the other', async () => {

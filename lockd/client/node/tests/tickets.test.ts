@@ -172,7 +172,7 @@ test('a pool is refused, whose next statement may use another connection', async
 
 for (const page of ['clients.md', 'node.md']) {
   test(`the program in ${page} ships an order`, async () => {
-    const manual = dirname(process.env.GUIDE ?? '../../../docs/node.md');
+    const manual = dirname(process.env.GUIDE ?? '../../../docs/clients/node.md');
     const guide = await readFile(join(manual, page), 'utf8');
     const [, program] = /```js\n(.*?)```/s.exec(guide) ?? [];
     assert(program);

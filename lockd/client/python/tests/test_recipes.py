@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from conftest import Cell
     from databases import Server
 
-GUIDE = Path(__file__).parents[4] / "docs/recipes.md"
+GUIDE = Path(__file__).parents[4] / "docs/clients/recipes.md"
 
 
 def recipe(title: str) -> str:

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     # An asyncio connection through a gateway, a function that writes on it, and one that closes it.
     OpenedAsync = tuple[Any, Callable[[], Awaitable[object]], Callable[[], Awaitable[object]]]
 
-GUIDE = Path(__file__).parents[4] / "docs/clients.md"
+GUIDE = Path(__file__).parents[4] / "docs/clients/README.md"
 
 UPDATE = "update orders set shipped = true where id = 42"
 

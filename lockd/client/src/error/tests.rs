@@ -1,4 +1,4 @@
-//! Checks each error's kind against the table in `docs/clients.md`.
+//! Checks each error's kind against the table in `docs/clients/README.md`.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use lockd_protocol::CellId;
 
 use super::*;
 
-/// Returns whether the error table in `docs/clients.md` lists the variant in its error's row, in
-/// the column for `kind`.
+/// Returns whether the error table in `docs/clients/README.md` lists the variant in its error's
+/// row, in the column for `kind`.
 fn is_in_the_guide(error: &str, variant: &str, kind: ErrorKind) -> bool {
-    let guide = include_str!("../../../../docs/clients.md");
+    let guide = include_str!("../../../../docs/clients/README.md");
     let begins = format!("| `{error}`");
     let row = guide.lines().find(|line| line.starts_with(&begins));
     let cells: Vec<&str> = row.map_or_else(Vec::new, |row| row.split('|').collect());

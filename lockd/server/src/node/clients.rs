@@ -49,7 +49,7 @@ impl Rejection {
             }
             None => {
                 "the certificate is neither a node's nor a client's: it lacks the DNS name that \
-                 gives it a role (docs/credentials.md)"
+                 gives it a role (docs/operate/credentials.md)"
             }
         };
         Rejection::new(Dismissal::CERTIFICATE, reason)

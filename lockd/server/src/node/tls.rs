@@ -37,7 +37,7 @@ pub enum TlsError {
     #[error(
         "{path}: the certificate is {found}, but the configuration says node {wanted}: use the \
          files that `lockd init` made for that node, or a certificate with the DNS names \
-         node.lockd.internal and {wanted}.node.lockd.internal (docs/credentials.md)"
+         node.lockd.internal and {wanted}.node.lockd.internal (docs/operate/credentials.md)"
     )]
     WrongRole {
         path: PathBuf,
@@ -200,7 +200,7 @@ pub fn verify_own(config: &NodeConfig) -> Result<(), TlsError> {
             let reason = format!(
                 "peers and clients would refuse it ({error}): it needs the DNS names {} and the \
                  usages serverAuth and clientAuth, and the file must list its intermediates up to \
-                 `ca` after it (docs/credentials.md)",
+                 `ca` after it (docs/operate/credentials.md)",
                 names.join(" and ")
             );
             Err(file_error(&config.certificate, reason))

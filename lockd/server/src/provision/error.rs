@@ -34,7 +34,7 @@ pub enum InitError {
     /// The identity to revoke has a certificate from another CA, and only that CA can revoke it.
     #[error(
         "{0:?} has a certificate of another authority, which nodes still accept: \
-         {REVOKE_AT_ISSUER} (docs/credentials.md)"
+         {REVOKE_AT_ISSUER} (docs/operate/credentials.md)"
     )]
     OtherAuthority(String),
     /// The nodes trust only the user's own CA, and the cell's directory contains no client with

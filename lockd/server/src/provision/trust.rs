@@ -83,7 +83,7 @@ impl Trust {
         };
         let reason = format!(
             "it has your own authority in place of the one that `lockd init` made, so nodes ignore \
-             everything that this command signs: {remedy} (docs/credentials.md)"
+             everything that this command signs: {remedy} (docs/operate/credentials.md)"
         );
         Err(unusable(path, reason))
     }

@@ -1,5 +1,5 @@
 //! Generates the conformance transcripts that clients in other languages replay, and checks that
-//! the committed files are current. `docs/protocol.md` describes the format.
+//! the committed files are current. `lockd/PROTOCOL.md` describes the format.
 //!
 //! The scripts exercise only the rules on that page. They leave out jitter and timer precision:
 //! each step is either well before a timer or after its latest possible time.
@@ -39,7 +39,7 @@ fn committed_transcripts_match_the_session_core() {
             generated.remove(&name),
             Some(committed),
             "{name} is out of date: run this test with {UPDATE_VARIABLE}=1, then update \
-             docs/protocol.md and the other clients"
+             lockd/PROTOCOL.md and the other clients"
         );
     }
     assert!(generated.is_empty(), "missing: {:?}", generated.keys());

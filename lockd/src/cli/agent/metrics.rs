@@ -1,4 +1,4 @@
-//! Metrics of an agent. `docs/monitoring.md` lists them all.
+//! Metrics of an agent. `docs/reference/metrics.md` lists them all.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};

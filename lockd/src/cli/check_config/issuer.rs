@@ -18,7 +18,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use crate::cli::exit::Failure;
 
 const REMEDY: &str = "it needs an issuer that the nodes trust, and the file must list its \
-                      intermediates after it (docs/credentials.md)";
+                      intermediates after it (docs/operate/credentials.md)";
 
 /// Fails if nodes will refuse `chain`, and returns a warning if they probably will.
 pub(super) fn check(

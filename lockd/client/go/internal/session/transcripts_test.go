@@ -15,7 +15,7 @@ import (
 	"lockd.invalid/lockd/internal/wire"
 )
 
-// TestTranscripts replays the behaviour of the Rust session core. docs/protocol.md has the format.
+// TestTranscripts replays the behaviour of the Rust session core. lockd/PROTOCOL.md has the format.
 func TestTranscripts(t *testing.T) {
 	files, _ := filepath.Glob("../../../../session/transcripts/*.txt")
 	if len(files) == 0 {

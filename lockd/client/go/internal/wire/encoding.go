@@ -1,4 +1,4 @@
-// Package wire encodes and decodes the frames of docs/protocol.md. It keeps no state.
+// Package wire encodes and decodes the frames of lockd/PROTOCOL.md. It keeps no state.
 package wire
 
 import (

@@ -1,5 +1,5 @@
-//! Names a node's metrics for Prometheus. `docs/monitoring.md` lists them all; a test compares the
-//! two.
+//! Names a node's metrics for Prometheus. `docs/reference/metrics.md` lists them all; a test
+//! compares the two.
 
 use std::borrow::Cow;
 use std::time::SystemTime;

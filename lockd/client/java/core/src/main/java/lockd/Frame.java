@@ -8,7 +8,7 @@ import java.net.ProtocolException;
 import java.util.List;
 import java.util.regex.Pattern;
 
-/** A frame from a node, as docs/protocol.md defines it. */
+/** A frame from a node, as lockd/PROTOCOL.md defines it. */
 sealed interface Frame {
   int BYTES_MAX = 64 * 1024;
 

@@ -88,7 +88,7 @@ final class Jpa {
       throw new IllegalStateException(
           "lockd cannot ask this version of Spring for its transaction ("
               + method
-              + "): use a version that the manual names in docs/java.md",
+              + "): use a version that the manual names in docs/clients/java.md",
           e);
     }
   }

@@ -13,9 +13,9 @@ import java.util.List;
 import java.util.Map;
 import org.junit.jupiter.api.Test;
 
-/** Runs the first program of docs/java.md in fresh projects, through one forwarded port. */
+/** Runs the first program of docs/clients/java.md in fresh projects, through one forwarded port. */
 class ManualTest {
-  private final String manual = Files.readString(Programs.REPOSITORY.resolve("docs/java.md"));
+  private final String manual = Files.readString(Programs.REPOSITORY.resolve("docs/clients/java.md"));
   private final Path project = Programs.directory();
 
   ManualTest() throws IOException {}

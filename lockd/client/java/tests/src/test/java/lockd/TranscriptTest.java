@@ -20,7 +20,7 @@ import lockd.LockLostException.Reason;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.MethodSource;
 
-/** Replays the conformance transcripts, whose format is in docs/protocol.md. */
+/** Replays the conformance transcripts, whose format is in lockd/PROTOCOL.md. */
 class TranscriptTest {
   private static final HexFormat HEX = HexFormat.of();
 
