@@ -2,8 +2,8 @@
 // refuse the writes of a holder that has lost its lock.
 //
 // [Connect] returns a [Client], which is safe for concurrent use; a program needs one.
-// [Open] returns a pool that fences the work of [Client.WithLock]. docs/clients/go.md in the repository
-// is the manual.
+// [Open] returns a pool that fences the work of [Client.WithLock]. docs/clients/go.md in the
+// repository is the manual.
 package lockd
 
 import (

@@ -13,7 +13,7 @@ export const URL =
 
 const version = (name) => JSON.parse(readFileSync(`node_modules/${name}/package.json`)).version;
 
-/** Runs a write that has to be refused, and prints one line of the table in docs/clients/drivers.md. */
+/** Runs a write that has to be refused, and prints its error for docs/clients/drivers.md. */
 export async function refused(driver, write, code = (error) => error.code) {
   const error = await write().then(() => assert.fail('a stale write'), (error) => error);
   assert.equal(code(error), 'FN001', String(error));

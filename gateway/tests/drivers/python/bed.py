@@ -13,7 +13,7 @@ SHOW_NEWER = f"SET fence.ticket = '{NEWER}'"
 
 
 def report(driver, version, error, code):
-    """One line of the table in docs/clients/drivers.md."""
+    """Print how a driver reports a refusal, for docs/clients/drivers.md."""
     assert code == "FN001", (code, error)
     kind = f"{type(error).__module__}.{type(error).__qualname__}"
     print(f"{driver} {version}: {kind}, {code}: {str(error).splitlines()[0]}")

@@ -43,7 +43,7 @@ test('jobs of one order run one after the other', async () => {
 
 test("the example refuses its paused holder's write, and requests keep enqueueing", async (test) => {
   const file = join(import.meta.dirname, 'mail.mjs');
-  await copyFile(join(guide, '../../examples/node/mail.mjs'), file);
+  await copyFile(join(guide, '../../../examples/node/mail.mjs'), file);
   const to = { PGHOST: '127.0.0.1', PGPORT: `${gateway}`, PGUSER: 'app', PGDATABASE: 'postgres' };
   const run = (words: string[], PAUSE = '') =>
     promisify(execFile)(process.execPath, [file, ...words], {

@@ -170,11 +170,11 @@ test('a pool is refused, whose next statement may use another connection', async
   await assert.rejects(lock.show(mysql.createPool(mysqlOptions)), /take one from the pool/);
 });
 
-for (const page of ['clients.md', 'node.md']) {
-  test(`the program in ${page} ships an order`, async () => {
-    const manual = dirname(process.env.GUIDE ?? '../../../docs/clients/node.md');
-    const guide = await readFile(join(manual, page), 'utf8');
-    const [, program] = /```js\n(.*?)```/s.exec(guide) ?? [];
+for (const heading of ['Node.js', 'One explicit transaction']) {
+  test(`the program under "${heading}" in the manual ships an order`, async () => {
+    const manual = process.env.GUIDE ?? '../../../docs/clients/node.md';
+    const [, section = ''] = (await readFile(manual, 'utf8')).split(`# ${heading}\n`);
+    const [, program] = /```js\n(.*?)```/s.exec(section) ?? [];
     assert(program);
     const file = join(import.meta.dirname, 'guide.mjs');
     await writeFile(file, program);

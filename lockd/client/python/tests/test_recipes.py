@@ -191,7 +191,7 @@ def test_fastapi_answers_only_after_the_commit(cell: Cell, port: int, is_lost: b
 
 
 def test_the_example_of_the_readme_works(here: Path, port: int) -> None:
-    readme = (GUIDE.parents[1] / "README.md").read_text()
+    readme = (GUIDE.parents[2] / "README.md").read_text()
     example = readme.partition("```python\n")[2].partition("```")[0]
     assert "app:secret@127.0.0.1:6543/shop" in example
     (here / "ship.py").write_text(example.replace("6543/shop", f"{port}/postgres"))
@@ -201,7 +201,8 @@ def test_the_example_of_the_readme_works(here: Path, port: int) -> None:
 
 def test_the_examples_of_the_python_page_work(port: int) -> None:
     page = GUIDE.with_name("python.md").read_text()
-    first, decorator, test, nested = [
+    # `test_tickets.py` runs the fourth example.
+    first, decorator, test, _, nested = [
         it.partition("```")[0] for it in page.split("```python\n")[1:]
     ]
     names: dict[str, Any] = {"DATABASE_URL": conninfo(port).replace("://", "+psycopg://")}

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     # An asyncio connection through a gateway, a function that writes on it, and one that closes it.
     OpenedAsync = tuple[Any, Callable[[], Awaitable[object]], Callable[[], Awaitable[object]]]
 
-GUIDE = Path(__file__).parents[4] / "docs/clients/README.md"
+GUIDE = Path(__file__).parents[4] / "docs/clients/python.md"
 
 UPDATE = "update orders set shipped = true where id = 42"
 
@@ -263,7 +263,7 @@ def test_tickets_for_redis_in_asyncio(client: lockd.Client, redis_server: int) -
 def test_the_program_in_the_guide_ships_an_order(
     cell: Cell, client: lockd.Client, postgres: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    _, _, section = GUIDE.read_text().partition("\n## Python\n")
+    _, _, section = GUIDE.read_text().partition("\n## One explicit transaction\n")
     program = section.partition("```python\n")[2].partition("```")[0]
     monkeypatch.chdir(cell.config.parent)
     database = f"host=127.0.0.1 port={postgres} dbname=postgres user=app"

@@ -1,4 +1,4 @@
-//! Checks each error's kind against the table in `docs/clients/README.md`.
+//! Checks each error's kind against the table in `docs/clients/rust.md`.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use lockd_protocol::CellId;
 
 use super::*;
 
-/// Returns whether the error table in `docs/clients/README.md` lists the variant in its error's
+/// Returns whether the error table in `docs/clients/rust.md` lists the variant in its error's
 /// row, in the column for `kind`.
 fn is_in_the_guide(error: &str, variant: &str, kind: ErrorKind) -> bool {
-    let guide = include_str!("../../../../docs/clients/README.md");
+    let guide = include_str!("../../../../docs/clients/rust.md");
     let begins = format!("| `{error}`");
     let row = guide.lines().find(|line| line.starts_with(&begins));
     let cells: Vec<&str> = row.map_or_else(Vec::new, |row| row.split('|').collect());

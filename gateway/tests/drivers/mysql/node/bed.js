@@ -17,7 +17,7 @@ export const LOGIN = {
 
 const version = (name) => JSON.parse(readFileSync(`node_modules/${name}/package.json`)).version;
 
-/** Runs a write that has to be refused, and prints one line of the table in docs/clients/drivers.md. */
+/** Runs a write that has to be refused, and prints its error for docs/clients/drivers.md. */
 export async function refused(driver, write) {
   const error = await write().then(() => assert.fail('a stale write'), (error) => error);
   assert.equal(error.sqlState, 'FN001', String(error));

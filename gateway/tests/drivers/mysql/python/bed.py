@@ -14,7 +14,7 @@ LOGIN = {
 
 
 def report(driver, version, error, code):
-    """One line of the table in docs/clients/drivers.md."""
+    """Print how a driver reports a refusal, for docs/clients/drivers.md."""
     assert code in ("FN001", 1644), (code, error)
     kind = f"{type(error).__module__}.{type(error).__qualname__}"
     print(f"{driver} {version}: {kind}, {code}: {str(error).splitlines()[0]}")

@@ -15,7 +15,8 @@ import org.junit.jupiter.api.Test;
 
 /** Runs the first program of docs/clients/java.md in fresh projects, through one forwarded port. */
 class ManualTest {
-  private final String manual = Files.readString(Programs.REPOSITORY.resolve("docs/clients/java.md"));
+  private final String manual =
+      Files.readString(Programs.REPOSITORY.resolve("docs/clients/java.md"));
   private final Path project = Programs.directory();
 
   ManualTest() throws IOException {}
