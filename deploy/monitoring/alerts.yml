@@ -86,14 +86,14 @@ groups:
         annotations:
           runbook_url: docs/operate/cell.md#a-file-is-damaged
           summary: Node {{ $labels.node }} of cell {{ $labels.cell }} found damage on its disk
-          description: It is put right from other copies. If it happens again, replace the node.
+          description: The node repairs it from its peers. If it happens again, replace the node.
       - alert: LockdManyElections
         expr: max by (cell) (increase(lockd_node_elections_total[15m])) > 5
         labels:
           severity: warning
         annotations:
           runbook_url: docs/operate/cell.md#the-disk-is-full-or-slow
-          summary: Cell {{ $labels.cell }} changes its leader again and again
+          summary: Cell {{ $labels.cell }} keeps changing its leader
           description: Look for slow disks, overloaded machines, and a network that loses packets.
   - name: lockd-gateway
     rules:
@@ -201,8 +201,8 @@ groups:
           severity: warning
         annotations:
           runbook_url: docs/operate/monitoring.md#alerts
-          summary: A former holder of {{ $labels.locks }} went on writing, and was refused
-          description: The data is safe. `gateway refusals` names the client, which has a fault.
+          summary: The gateway at {{ $labels.instance }} refused a stale holder (locks {{ $labels.locks }})
+          description: The data is safe. `gateway refusals` names the client.
   - name: lockd-agent
     rules:
       - alert: LockdAgentNotReady

@@ -221,7 +221,7 @@ mod tests {
         ];
         let lines = pages.iter().flat_map(|page| page.lines());
         let commands: Vec<&str> = lines
-            .filter_map(|line| line.strip_prefix("$ lockd "))
+            .filter_map(|line| line.trim_start().strip_prefix("$ lockd "))
             .map(|line| line.split(['#', '&']).next().unwrap_or(line))
             .collect();
         assert!(commands.len() >= 10, "{commands:?}");

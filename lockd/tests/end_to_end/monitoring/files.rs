@@ -9,14 +9,15 @@ use std::process::Command;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::{DOCUMENTATION, documented, nodes_with_each};
+use super::{documented, nodes_with_each};
 use crate::cli_support::{Process, wait_until};
 
+const PAGE: &str = include_str!("../../../../docs/operate/monitoring.md");
 const DASHBOARD: &str = include_str!("../../../../deploy/monitoring/dashboard.json");
 
 /// Returns the Prometheus configuration that the documentation shows.
 fn configuration() -> &'static str {
-    let (_, part) = DOCUMENTATION.split_once("```yaml\n").expect("a block");
+    let (_, part) = PAGE.split_once("```yaml\n").expect("a block");
     part.split("```").next().expect("its end")
 }
 
@@ -46,8 +47,8 @@ impl Prometheus {
         assert!(configuration().contains(documented));
         let here = configuration().replace(documented, &format!("{nodes:?}"));
         // This test runs no gateway, so point its scrape target at an unused address.
-        assert!(here.contains("10.0.0.8:9187"));
-        let here = here.replace("10.0.0.8:9187", &free_address());
+        assert!(here.contains("10.0.0.8:9543"));
+        let here = here.replace("10.0.0.8:9543", &free_address());
         let config = dir.path().join("prometheus.yml");
         let often = "global: { scrape_interval: 250ms, evaluation_interval: 250ms }\n";
         std::fs::write(&config, often.to_owned() + &here).expect("written");
