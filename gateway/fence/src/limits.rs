@@ -8,7 +8,7 @@ pub const TICKETS_PER_SESSION_MAX: usize = 64;
 
 /// Maximum number of times that one admission queries the cell, after which it fails as
 /// unavailable.
-pub const CELL_ROUNDS_MAX: u32 = 40;
+pub const CELL_ROUNDS_MAX: u32 = 136;
 
 /// Maximum number of locks tracked for an HTTP upstream. Beyond that, idle locks are evicted, and
 /// their tickets are checked with the cell when they are presented again.
