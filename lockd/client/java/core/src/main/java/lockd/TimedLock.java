@@ -48,6 +48,7 @@ public final class TimedLock {
   private long extensions;
   private long keepUntil;
   private boolean isUnlocked;
+  private volatile boolean hasExpired;
 
   private TimedLock(Lockd client, Guard guard) {
     this.client = client;
@@ -76,6 +77,11 @@ public final class TimedLock {
   /** Returns the guard, for its token or to {@linkplain Guard#call lend} it. Do not close it. */
   public Guard guard() {
     return guard;
+  }
+
+  /** Returns whether {@code atMostFor} has passed before {@link #unlock}. */
+  public boolean hasExpired() {
+    return hasExpired;
   }
 
   /**
@@ -160,6 +166,7 @@ public final class TimedLock {
 
   private synchronized void expire(long extension) {
     if (extension == extensions && !isUnlocked) {
+      hasExpired = true;
       guard.abandon("the task ran longer than lockAtMostFor, which must exceed its longest run");
     }
   }

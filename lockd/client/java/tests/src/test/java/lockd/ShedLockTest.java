@@ -235,6 +235,27 @@ class ShedLockTest {
   }
 
   @Test
+  void voidHelperLeavesItsCallerTheTicket() throws Exception {
+    Runnable helper = () -> lock(client, Duration.ZERO);
+    helper.run();
+    append(fenced, order, 1);
+    append(fenced, order, 2);
+    client.simulateLoss("orders/" + order);
+    var error = assertThrows(SQLException.class, () -> append(fenced, order, 0));
+    assertEquals(Optional.of(STALE), FenceRefusal.of(error));
+    assertEquals(List.of(1L, 2L), Database.POSTGRESQL.ledger(order));
+  }
+
+  @Test
+  void lockThatAVoidMethodLeavesToExpireLeavesItsThread() throws Exception {
+    Runnable remind =
+        () -> lock(client, Duration.ZERO).orElseThrow().extend(Duration.ZERO, Duration.ZERO);
+    remind.run();
+    until(this::isFree);
+    assertHasNoTicket();
+  }
+
+  @Test
   void methodThatOutlastsItsOwnLockIsRefused() throws Exception {
     SimpleLock lock = provider.lock(configuration(LONG, Duration.ZERO)).orElseThrow();
     lock.extend(Duration.ofMillis(1), Duration.ZERO);

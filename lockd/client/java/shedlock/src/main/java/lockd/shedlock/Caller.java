@@ -26,6 +26,9 @@ final class Caller {
 
   private static final AtomicBoolean HAS_WARNED = new AtomicBoolean();
 
+  /** A job of 0.2.0 had at most this many tickets, so more locks were left to expire. */
+  private static final int JOB_LOCKS_MAX = 16;
+
   /** A method, and the position in its bytecode. */
   private record Place(Class<?> type, String name, MethodType signature, int position) {
     Place(StackFrame frame) {
@@ -52,8 +55,9 @@ final class Caller {
   /** The calls that have led to the outermost provider, the thread's first call first. */
   private final List<Place> places = stack().stream().takeWhile(it -> !it.isProvider()).toList();
 
-  private Guard guard;
+  private TimedLock lock;
   private boolean isSuperseded;
+  private boolean isHelper;
 
   private Caller(String name) {
     this.name = name;
@@ -66,7 +70,7 @@ final class Caller {
       boolean isRepeated = earlier.name.equals(name);
       boolean isSamePlace = earlier.places.equals(next.places);
       earlier.isSuperseded =
-          earlier.guard.isHeld()
+          earlier.lock.guard().isHeld()
               ? isRepeated && isSamePlace
               : isRepeated || isSamePlace || next.isExecutor();
     }
@@ -77,7 +81,7 @@ final class Caller {
   /** Takes the lock's ticket from this thread once the thread has turned to other work. */
   void watch(TimedLock lock) {
     if (!isExecutor()) {
-      guard = lock.guard();
+      this.lock = lock;
       EARLIER.get().add(this);
       lock.bindWhile(this::keepsTicket);
     }
@@ -111,13 +115,25 @@ final class Caller {
       } else if (current.position() != then.position()) {
         // Code before the call that took the lock belongs to the next run. A method with a result
         // may have passed on the lock, or the news that it is held.
-        return current.position() < then.position() && !guard.isHeld()
-            || places.stream()
-                .skip(i + 1)
-                .anyMatch(it -> it.signature().returnType() == void.class);
+        boolean isVoid =
+            places.stream().skip(i + 1).anyMatch(it -> it.signature().returnType() == void.class);
+        return current.position() < then.position()
+            ? isVoid || !lock.guard().isHeld()
+            : isVoid && !mayBeHelper();
       }
     }
     return false;
+  }
+
+  /**
+   * A void method that has run no statement under its lock may have taken it for its caller. It may
+   * also have left the lock to expire, which must not fail the thread's later work.
+   */
+  private boolean mayBeHelper() {
+    isHelper |= lock.guard().fencedTransactions() == 0;
+    return isHelper
+        && !lock.hasExpired()
+        && EARLIER.get().stream().filter(it -> it.lock.guard().isHeld()).count() <= JOB_LOCKS_MAX;
   }
 
   private static List<Place> stack() {
