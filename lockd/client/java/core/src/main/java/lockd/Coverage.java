@@ -60,6 +60,9 @@ final class Coverage {
 
   private static final int TICKETS_MAX = 64;
 
+  /** The most tickets of one transaction, replaced ones included, that a gateway remembers. */
+  static final int TRANSACTION_TICKETS_MAX = 256;
+
   /** The limit of gateways up to 0.3.0. */
   static final int OLD_TICKETS_MAX = 16;
 
@@ -125,12 +128,7 @@ final class Coverage {
   void report(Gap gap) throws SQLException {
     if (isStrict()) {
       throw new SQLNonTransientException(gap.text, SqlErrors.CANNOT_FENCE);
-    }
-    warn(gap);
-  }
-
-  void warn(Gap gap) {
-    if (warned.add(gap)) {
+    } else if (warned.add(gap)) {
       Engine.LOG.log(WARNING, "tables without a guard rule may not be fenced, because " + gap.text);
     }
   }

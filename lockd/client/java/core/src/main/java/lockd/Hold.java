@@ -114,12 +114,6 @@ final class Hold {
     return (int) grants.stream().filter(grant -> !grant.shared()).count();
   }
 
-  void countTransaction() {
-    if (countTickets() > 0) {
-      fencedTransactions.incrementAndGet();
-    }
-  }
-
   long remainingMillis() {
     return engine.apply(now -> loss(now) == null ? Math.max(0, session.deadline() - now) : 0);
   }

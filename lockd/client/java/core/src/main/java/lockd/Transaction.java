@@ -7,9 +7,11 @@ import java.util.ArrayList;
 import java.util.Collections;
 import java.util.Comparator;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 
 /**
  * One transaction of a connection: its locks, its tickets, and whether it can still commit. It is
@@ -36,8 +38,11 @@ final class Transaction {
   /** The tickets that are known to be in force. */
   private String presented = "";
 
-  /** The number of the first {@link #ticketed} acquisitions that have counted this transaction. */
-  private int counted;
+  /** The acquisitions that have counted this transaction. */
+  private final Set<Hold> counted = new HashSet<>();
+
+  /** The acquisitions that fence this transaction through {@link #presentOverflow}. */
+  private final Set<Hold> replaced = new HashSet<>();
 
   /** The reason why a pinned acquisition has no ticket, or null. */
   private Coverage.Gap gap;
@@ -142,11 +147,13 @@ final class Transaction {
     } else if (sql.kind == SqlText.Kind.ROLLBACK_TO) {
       // An aborted transaction accepts no other statement.
       return;
+    } else if (presented.isEmpty()) {
+      replaced.clear();
     }
     addKeptTickets(sql);
     present();
     // The check is a query, after which a snapshot could take no further tickets.
-    if (!isChecked && counted > 0 && (sql.kind == SqlText.Kind.QUERY || sql.mayWrite())) {
+    if (!isChecked && !counted.isEmpty() && (sql.kind == SqlText.Kind.QUERY || sql.mayWrite())) {
       ticketsMax = coverage.check(connection, dialect);
       isChecked = true;
       if (gap == Coverage.Gap.TOO_MANY && takesLateTickets()) {
@@ -154,13 +161,25 @@ final class Transaction {
         present();
       }
     }
-    if (gap != null && sql.mayWrite()) {
-      reportGap();
+    if (gap != null && sql.mayWrite() && !presentOverflow()) {
+      coverage.report(gap);
     }
   }
 
   private void present() throws SQLException {
-    String tickets = tickets();
+    send(tickets());
+    count(ticketed);
+  }
+
+  private void count(List<Hold> holds) {
+    for (Hold hold : holds) {
+      if (hold.countTickets() > 0 && counted.add(hold)) {
+        hold.fencedTransactions.incrementAndGet();
+      }
+    }
+  }
+
+  private void send(String tickets) throws SQLException {
     if (tickets.equals(presented)) {
       return;
     }
@@ -175,9 +194,6 @@ final class Transaction {
       throw SqlErrors.noGateway();
     }
     presented = tickets;
-    for (; counted < ticketed.size(); counted++) {
-      ticketed.get(counted).countTransaction();
-    }
   }
 
   /** Notes a statement that was sent, whether or not it has succeeded. */
@@ -223,6 +239,7 @@ final class Transaction {
   void rolledBackTo(Object savepoint) {
     if (dialect == Dialect.POSTGRESQL) {
       presented = savepoints.getOrDefault(savepoint, "");
+      replaced.clear();
     }
   }
 
@@ -336,9 +353,10 @@ final class Transaction {
     List<Hold> kept = new ArrayList<>(withoutTicket());
     // A lock that other transactions have written under is the least likely to be needed here.
     kept.sort(Comparator.comparing(Hold::outcome));
+    // Such locks also leave room for the locks that the transaction may still take.
+    int reduced = Math.max(Coverage.OLD_TICKETS_MAX, ticketsMax - Coverage.OLD_TICKETS_MAX);
     for (Hold hold : kept) {
-      // Such locks also leave room for the locks that the transaction may still take.
-      int limit = hold.outcome() == Outcome.ROLLED_BACK ? ticketsMax : Coverage.OLD_TICKETS_MAX;
+      int limit = hold.outcome() == Outcome.ROLLED_BACK ? ticketsMax : reduced;
       if (hasRun && !takesLateTickets()) {
         gap = Coverage.Gap.AFTER_SNAPSHOT;
       } else if (count + hold.countTickets() > limit) {
@@ -358,14 +376,33 @@ final class Transaction {
     return takesLateTickets;
   }
 
-  /** A job may store any number of items in inner transactions, each under the item's lock. */
-  private void reportGap() throws SQLException {
-    if (gap == Coverage.Gap.TOO_MANY
-        && withoutTicket().stream().allMatch(hold -> hold.outcome() != Outcome.ROLLED_BACK)) {
-      coverage.warn(gap);
-    } else {
-      coverage.report(gap);
+  /**
+   * Presents the kept locks that have found no room, and then the usual tickets again. A replaced
+   * ticket still fences the transaction, although guard rules no longer see it. Returns false if
+   * the gateway would not accept that.
+   */
+  private boolean presentOverflow() throws SQLException {
+    List<Hold> missing = withoutTicket().stream().filter(it -> !replaced.contains(it)).toList();
+    if (missing.isEmpty()) {
+      return true;
     }
+    int total = pins.keySet().stream().mapToInt(Hold::countTickets).sum();
+    // MariaDB's gateway refuses to drop a ticket after a write to a guarded table.
+    if (dialect == Dialect.MYSQL && hasWritten
+        || ticketsMax == Coverage.OLD_TICKETS_MAX
+        || total > Coverage.TRANSACTION_TICKETS_MAX
+        || !takesLateTickets()) {
+      return false;
+    }
+    List<Grant> grants =
+        missing.stream().flatMap(hold -> hold.grants.stream()).filter(it -> !it.shared()).toList();
+    for (int first = 0; first < grants.size(); first += ticketsMax) {
+      send(Grant.tickets(grants.stream().skip(first).limit(ticketsMax)));
+    }
+    present();
+    replaced.addAll(missing);
+    count(missing);
+    return true;
   }
 
   private List<Hold> withoutTicket() {

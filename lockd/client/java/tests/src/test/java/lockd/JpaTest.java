@@ -12,6 +12,7 @@ import jakarta.persistence.Id;
 import jakarta.persistence.Table;
 import java.io.IOException;
 import java.sql.Connection;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.locks.Lock;
@@ -139,6 +140,7 @@ class JpaTest {
 
   @Test
   void outerTransactionOutlastsTheLocksOf200InnerOnes() {
+    List<Guard> guards = new ArrayList<>();
     inTransaction(
         outer -> {
           for (int i = 0; i < 200; i++) {
@@ -147,13 +149,16 @@ class JpaTest {
             outer.find(Purchase.class, each.id);
             try (Guard guard = client.exclusive("orders/" + each.id).tryAcquire().orElseThrow()) {
               inTransaction(inner -> inner.persist(each));
-              guard.check();
+              guards.add(guard);
             }
           }
           // Only Spring leads to the session, which reports that it has no changes.
           assertEquals(kind == Style.WITHOUT_SPRING ? 200 : 0, client.threadLocks().pins.size());
           underLock(() -> outer.persist(purchase()));
         });
+    // Each kept lock has also fenced the outer transaction.
+    guards.forEach(
+        it -> assertEquals(kind == Style.WITHOUT_SPRING ? 2 : 1, it.fencedTransactions()));
     inTransaction(entities -> assertEquals(order, entities.find(Purchase.class, order).id));
   }
 

@@ -165,6 +165,44 @@ class StrictTest {
   }
 
   @Test
+  void keptLockBeyondThe64thFencesTheTransaction() throws Exception {
+    pool.setTransactionIsolation("TRANSACTION_READ_COMMITTED");
+    try (Connection db = begin();
+        FencedDataSource next = client.fence(database.pool(1))) {
+      Statement batch = db.createStatement();
+      addUnderLocks(batch, 1, 64);
+      try (Guard guard = lock.acquire()) {
+        batch.addBatch(insert(2));
+      }
+      batch.executeBatch();
+      // The driver's own commit stands for one that has passed the client's last check.
+      Connection own = db.unwrap(driversConnection());
+      client.simulateLoss(name);
+      spawn(
+              () -> {
+                try (Guard guard = lock.acquire()) {
+                  return put(next, 3);
+                }
+              })
+          .get();
+      assertThrows(SQLException.class, own::commit);
+    }
+    assertEquals(List.of(3L), rows());
+  }
+
+  @Test
+  void writeIsRefusedIfAKeptLockCannotBePresented() throws Exception {
+    pool.setTransactionIsolation("TRANSACTION_READ_COMMITTED");
+    try (Connection db = begin();
+        Statement batch = db.createStatement()) {
+      for (int row = 0; row < 5; row++) {
+        addUnderLocks(batch, row, 52);
+      }
+      assertFails("commit more often", batch::executeBatch);
+    }
+  }
+
+  @Test
   void testNeedsNoGateway() throws Exception {
     pool.setJdbcUrl(database.url(database.direct));
     DataSource tested = lenient.forTestsWithoutGateway();
@@ -181,10 +219,7 @@ class StrictTest {
   @Test
   void driversOwnConnectionIsFencedInEachTransactionAndRefusedOutside() throws Exception {
     pool.setTransactionIsolation("TRANSACTION_READ_COMMITTED");
-    Class<? extends Connection> type;
-    try (Connection bare = database.administrator()) {
-      type = bare.getClass();
-    }
+    Class<? extends Connection> type = driversConnection();
     try (Guard guard = lock.acquire();
         Connection db = fenced.getConnection()) {
       assertFails("withoutLocks", () -> db.unwrap(type));
@@ -259,6 +294,19 @@ class StrictTest {
         batch.addBatch(insert(1));
       }
       assertFails("first read", batch::executeBatch);
+    }
+  }
+
+  private void addUnderLocks(Statement batch, int row, int count) throws Exception {
+    var names = LongStream.range(0, count).mapToObj(i -> name + "/" + row + "/" + i);
+    try (Guard guard = client.allOf(names.toArray(String[]::new)).acquire()) {
+      batch.addBatch(insert(row));
+    }
+  }
+
+  private Class<? extends Connection> driversConnection() throws Exception {
+    try (Connection bare = database.administrator()) {
+      return bare.getClass();
     }
   }
 
