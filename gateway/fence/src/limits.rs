@@ -7,8 +7,8 @@ use std::time::Duration;
 pub const TICKETS_PER_SESSION_MAX: usize = 64;
 
 /// Maximum number of times that one admission queries the cell, after which it fails as
-/// unavailable.
-pub const CELL_ROUNDS_MAX: u32 = 136;
+/// unavailable. Each ticket may need a query of its own, and another if the era changes meanwhile.
+pub const CELL_ROUNDS_MAX: u32 = 2 * TICKETS_PER_SESSION_MAX as u32 + 8;
 
 /// Maximum number of locks tracked for an HTTP upstream. Beyond that, idle locks are evicted, and
 /// their tickets are checked with the cell when they are presented again.
