@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use tokio_postgres::config::{ChannelBinding, Host, TargetSessionAttrs};
+use tokio_postgres::config::{ChannelBinding, Host, SslNegotiation, TargetSessionAttrs};
 
 use super::postgres_url::PostgresUrl;
 use super::server::{Section, UpstreamTls};
@@ -80,6 +80,8 @@ pub struct PostgresConfig {
     pub clients_need_tls: bool,
     /// Whether the gateway's own logins are bound to the server's certificate.
     pub channel_binding: ChannelBinding,
+    /// Whether TLS begins without an SSLRequest, as `sslnegotiation=direct` asks.
+    pub direct_tls: bool,
     /// Whether superusers may log in through the gateway. They can switch the fence off.
     pub allow_superusers: bool,
     /// Whether clients may log in as the gateway's own role. Only `gateway dev` sets this.
@@ -181,6 +183,9 @@ impl Raw {
             _ => section.wrong(field, "is missing: write it here or in postgres.url"),
         };
         let tls = self.tls.unwrap_or(from_url.tls);
+        if from_url.direct_tls && tls < UpstreamTls::Require {
+            return section.wrong("url", PostgresUrl::DIRECT_NEEDS_TLS);
+        }
         if self.pooler.is_some() && self.mode == FenceMode::Row {
             let reason = "behind a pooler no session has a backend of its own; \
                           set postgres.mode = \"transaction\"";
@@ -220,6 +225,7 @@ impl Raw {
             identity: section.identity(dir, tls, certificate, key)?,
             clients_need_tls: false,
             channel_binding: from_url.channel_binding.unwrap_or(ChannelBinding::Prefer),
+            direct_tls: from_url.direct_tls,
             allow_superusers: self.allow_superusers,
             shares_role: false,
             admin_connections: section.admin_connections(self.admin_connections)?,
@@ -249,6 +255,7 @@ struct UrlParts {
     ca: Option<PathBuf>,
     identity: Option<TlsFiles>,
     channel_binding: Option<ChannelBinding>,
+    direct_tls: bool,
 }
 
 impl UrlParts {
@@ -288,6 +295,7 @@ impl UrlParts {
             ca,
             identity,
             channel_binding: Some(login.get_channel_binding()),
+            direct_tls: login.get_ssl_negotiation() == SslNegotiation::Direct,
         })
     }
 }

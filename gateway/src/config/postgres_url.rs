@@ -29,6 +29,10 @@ pub(crate) struct PostgresUrl {
 }
 
 impl PostgresUrl {
+    /// As in libpq, direct TLS must not fall back to plain text.
+    pub(crate) const DIRECT_NEEDS_TLS: &str =
+        "sslnegotiation=direct needs sslmode=require, verify-ca or verify-full";
+
     pub(crate) fn parse(url: &str) -> Result<PostgresUrl, String> {
         server::refuse_unencoded(url, &['@'])?;
         let Some((address, query)) = url.split_once("://").and_then(|_| split_query(url)) else {

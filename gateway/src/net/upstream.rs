@@ -4,8 +4,10 @@
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
+use std::sync::Arc;
 
 use lockd_runtime::dates::in_tls_error;
+use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector;
 
@@ -185,6 +187,21 @@ impl Target {
             *connector = tls::with_identity(connector, files)?;
         }
         Ok(self)
+    }
+
+    /// Names this application protocol in the TLS handshake (ALPN).
+    pub(crate) fn with_alpn(mut self, protocol: Option<&[u8]>) -> Target {
+        if let (Some((connector, _)), Some(protocol)) = (&mut self.tls, protocol) {
+            let mut config = ClientConfig::clone(connector.config());
+            config.alpn_protocols = vec![protocol.to_vec()];
+            *connector = TlsConnector::from(Arc::new(config));
+        }
+        self
+    }
+
+    pub(crate) fn has_alpn(&self) -> bool {
+        let tls = self.tls.as_ref();
+        tls.is_some_and(|(connector, _)| !connector.config().alpn_protocols.is_empty())
     }
 
     /// Returns the server's address, for messages.

@@ -343,7 +343,11 @@ async fn admin_connection_uses_the_tls_mode_of_its_url() {
     }
     // Use a connection URL in the format that the console of the hosting provider Neon shows.
     let url = bed.server.url("bound:pencil", &bed.database);
+    let is_17 = "select current_setting('server_version_num')::int >= 170000";
+    let is_17 = bed.admin().await.query_one(is_17, &[]).await.unwrap();
     for (query, works) in [
+        ("?sslmode=require&sslnegotiation=direct", is_17.get(0)),
+        ("?sslmode=prefer&sslnegotiation=direct", false),
         ("?sslmode=require&channel_binding=require", true),
         ("?sslmode=require", true),
         ("?channel_binding=require", true),

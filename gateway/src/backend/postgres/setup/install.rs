@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tokio_postgres::Client;
+use tokio_postgres::config::SslNegotiation;
 use tokio_postgres::error::SqlState;
 
 use super::check;
@@ -94,6 +95,10 @@ async fn log_in_by_url(config: &PostgresConfig, url: &str) -> Result<Client, Ins
     if encrypted.tls >= UpstreamTls::VerifyCa && encrypted.ca.is_none() {
         let reason = "this sslmode needs the server's authorities: add sslrootcert=FILE";
         return Err(InstallError::Url(reason.into()));
+    }
+    encrypted.direct_tls |= login.get_ssl_negotiation() == SslNegotiation::Direct;
+    if encrypted.direct_tls && encrypted.tls < UpstreamTls::Require {
+        return Err(InstallError::Url(PostgresUrl::DIRECT_NEEDS_TLS.into()));
     }
     login.dbname(&config.database);
     Ok(primary::log_in(&encrypted, &login).await?)

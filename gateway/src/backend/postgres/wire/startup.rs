@@ -9,16 +9,13 @@ use tokio_rustls::TlsAcceptor;
 
 use super::messages::{Severity, error};
 use super::statement::SETTING;
-use super::upstream::SSL_REQUEST;
+use super::upstream::{ALPN, SSL_REQUEST};
 use crate::limits::{CANCEL_REQUEST_BYTES_MAX, STARTUP_PACKET_BYTES_MAX};
 use crate::net::stream::Stream;
 use crate::net::wire::Wire;
 
 const GSSENC_REQUEST: u32 = 80_877_104;
 const CANCEL_REQUEST: u32 = 80_877_102;
-
-/// The application protocol of PostgreSQL, for clients that begin with TLS at once.
-pub(crate) const ALPN: &[u8] = b"postgresql";
 
 /// First byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;

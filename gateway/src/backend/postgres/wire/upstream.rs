@@ -11,6 +11,9 @@ use crate::net::tls::{TlsError, server_name};
 use crate::net::upstream::{DialError, Target};
 use crate::net::wire::Location;
 
+/// The application protocol of PostgreSQL, for clients that begin with TLS at once.
+pub(crate) const ALPN: &[u8] = b"postgresql";
+
 /// The code of an SSLRequest.
 pub(crate) const SSL_REQUEST: u32 = 80_877_103;
 
@@ -21,7 +24,8 @@ pub(crate) fn server(config: &PostgresConfig) -> Result<Target, TlsError> {
 
 fn anonymous(config: &PostgresConfig) -> Result<Target, TlsError> {
     let (host, ca) = (&config.host, config.ca.as_deref());
-    Ok(target(host, config.port, config.tls, ca)?.at(config.address))
+    let target = target(host, config.port, config.tls, ca)?.at(config.address);
+    Ok(target.with_alpn(config.direct_tls.then_some(ALPN)))
 }
 
 /// Returns the address and TLS settings for client sessions: the pooler's if there is one, or else
@@ -108,6 +112,10 @@ async fn connect(target: &Target, asks_for_tls: bool) -> Result<Stream, DialErro
         let (mut stream, _) = target.connect().await.map_err(failed)?;
         if !asks_for_tls {
             return Ok(Stream::Plain(stream));
+        }
+        // In direct TLS, the protocol's name in the handshake replaces the SSLRequest.
+        if target.has_alpn() {
+            return target.encrypt(stream).await.map_err(failed);
         }
         let mut request = [0, 0, 0, 8, 0, 0, 0, 0];
         request[4..].copy_from_slice(&SSL_REQUEST.to_be_bytes());
