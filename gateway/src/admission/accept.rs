@@ -23,7 +23,7 @@ pub(crate) async fn serve<F, Served>(
     entrance: impl Into<Entrance>,
     most: usize,
     watched: &dyn Watched,
-    converse: F,
+    serve_client: F,
 ) where
     F: Fn(Wire, Peer) -> Served,
     Served: Future<Output = ()> + Send + 'static,
@@ -78,7 +78,7 @@ pub(crate) async fn serve<F, Served>(
         let counted = telemetry.connected();
         let stream = stream.of_client(&telemetry.metrics.traffic, phases.clone());
         // Without the box, the task would reserve space for this future twice.
-        let served = Box::pin(converse(stream, peer));
+        let served = Box::pin(serve_client(stream, peer));
         let session = tokio::spawn(async move {
             let _place = (place, counted);
             served.await;

@@ -5,7 +5,7 @@
 //!
 //! A spawned task makes the calls. Dropping a [`submit`] future therefore never interrupts a call
 //! that other requests depend on. The dropped request is discarded if it is still queued; otherwise
-//! it may take effect until [`Queue::settled`] returns.
+//! it may take effect until [`Queue::wait_for_calls`] returns.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -78,7 +78,7 @@ impl<Request, Reply> Default for Queue<Request, Reply> {
 
 impl<Request, Reply> Queue<Request, Reply> {
     /// Waits for the end of the calls in flight.
-    pub(crate) async fn settled(&self) {
+    pub(crate) async fn wait_for_calls(&self) {
         drop(self.in_flight.write().await);
     }
 
@@ -226,11 +226,11 @@ mod tests {
         }
         tokio::select! {
             biased;
-            () = echo.queue.settled() => panic!("the first call is still in flight"),
+            () = echo.queue.wait_for_calls() => panic!("the first call is still in flight"),
             () = yield_now() => {}
         }
         assert_eq!(finish(&echo, submitted).await, [2]);
-        echo.queue.settled().await;
+        echo.queue.wait_for_calls().await;
         assert_eq!(*echo.calls.lock().unwrap(), [[0], [2]]);
     }
 }

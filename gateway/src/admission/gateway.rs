@@ -1,5 +1,5 @@
 //! A gateway in front of a server that has a fence of its own: the code shared by PostgreSQL,
-//! MariaDB and Redis. Their differences are behind [`Fenced`].
+//! MariaDB and Redis. Their differences are behind [`Backend`].
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ use crate::telemetry::health::FenceHealth;
 use crate::telemetry::{LockFence, Outcome, Telemetry};
 
 /// A kind of server that has a fence, with the gateway's state for that kind.
-pub trait Fenced: Sized + Send + Sync + 'static {
+pub trait Backend: Sized + Send + Sync + 'static {
     /// The type of the configuration section for this kind of server.
     type Section;
     /// The gateway's own connections to the server.
@@ -67,7 +67,7 @@ pub trait Fenced: Sized + Send + Sync + 'static {
 
     /// Returns the reason why holders have been waiting for a check that is specific to this kind
     /// of server, if they have.
-    fn hindrance(_admin: &Self::Admin) -> Option<String> {
+    fn why_not_ready(_admin: &Self::Admin) -> Option<String> {
         None
     }
 
@@ -87,20 +87,20 @@ pub trait Fenced: Sized + Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// Serves one client, from its first byte to the end of its session.
-    fn converse(
+    fn serve_client(
         gateway: Arc<Gateway<Self>>,
         stream: Wire,
         peer: Peer,
     ) -> impl Future<Output = ()> + Send;
 
     /// Runs periodic maintenance while the gateway serves.
-    fn look_after(_gateway: &Gateway<Self>) -> impl Future<Output = ()> + Send {
+    fn maintain(_gateway: &Gateway<Self>) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 }
 
 /// A gateway in front of one server.
-pub struct Gateway<S: Fenced> {
+pub struct Gateway<S: Backend> {
     pub(crate) server: S,
     pub(crate) admin: S::Admin,
     pub(crate) tickets: Tickets,
@@ -123,7 +123,7 @@ pub struct Gateway<S: Fenced> {
 
 /// The gateway instance that takes new clients. A configuration reload or a new primary starts
 /// another instance.
-struct Newest<S: Fenced> {
+struct Newest<S: Backend> {
     gateway: Weak<Gateway<S>>,
     phase: watch::Sender<Phase>,
 }
@@ -137,7 +137,7 @@ pub(crate) enum NoSession {
     Tell(Stream, Vec<u8>, String),
 }
 
-impl<S: Fenced> Gateway<S> {
+impl<S: Backend> Gateway<S> {
     /// Builds a gateway that is not yet serving.
     ///
     /// # Errors
@@ -153,7 +153,7 @@ impl<S: Fenced> Gateway<S> {
     }
 
     /// Builds this gateway's successor for a new configuration.
-    pub(crate) fn succeeded(
+    pub(crate) fn successor(
         &self,
         config: &Config,
         section: &S::Section,
@@ -224,11 +224,11 @@ impl<S: Fenced> Gateway<S> {
             phase: entrance.phase.clone(),
         });
         Box::pin(async move {
-            let converse = |stream, peer| S::converse(Arc::clone(&self), stream, peer);
+            let serve_client = |stream, peer| S::serve_client(Arc::clone(&self), stream, peer);
             let most = self.connections + S::SPARE_CONNECTIONS;
-            let accept = accept::serve(entrance, most, self.as_ref(), converse);
+            let accept = accept::serve(entrance, most, self.as_ref(), serve_client);
             let chores = async {
-                S::look_after(&self).await;
+                S::maintain(&self).await;
                 std::future::pending().await
             };
             tokio::select! {
@@ -364,17 +364,17 @@ impl<S: Fenced> Gateway<S> {
 }
 
 /// Builds the telemetry of a gateway in front of this server.
-pub(crate) fn telemetry<S: Fenced>(policy: Policy, section: &S::Section) -> Arc<Telemetry> {
+pub(crate) fn telemetry<S: Backend>(policy: Policy, section: &S::Section) -> Arc<Telemetry> {
     Telemetry::new(S::KIND, policy, in_words::<S>(section))
 }
 
 /// Returns each guarded resource and its locks, as text.
-fn in_words<S: Fenced>(section: &S::Section) -> impl Iterator<Item = (String, String)> {
+fn in_words<S: Backend>(section: &S::Section) -> impl Iterator<Item = (String, String)> {
     let guards = S::guards(section).into_iter();
     guards.map(|guard| (guard.resource, guard.locks))
 }
 
-impl<S: Fenced> EagerFence for Gateway<S> {
+impl<S: Backend> EagerFence for Gateway<S> {
     fn locks(&self) -> Vec<LockPattern> {
         match self.has_rules() {
             true => self.locks.clone(),
@@ -391,7 +391,7 @@ impl<S: Fenced> EagerFence for Gateway<S> {
     }
 }
 
-impl<S: Fenced> Watched for Gateway<S> {
+impl<S: Backend> Watched for Gateway<S> {
     fn telemetry(&self) -> &Arc<Telemetry> {
         &self.telemetry
     }
@@ -414,9 +414,9 @@ impl<S: Fenced> Watched for Gateway<S> {
         })
     }
 
-    fn hindrance(&self) -> Option<String> {
-        let for_all = self.primary.primary_probe.hindrance();
-        for_all.or_else(|| S::hindrance(&self.admin))
+    fn why_not_ready(&self) -> Option<String> {
+        let for_all = self.primary.primary_probe.why_not_ready();
+        for_all.or_else(|| S::why_not_ready(&self.admin))
     }
 
     fn health(&self) -> Option<&Arc<FenceHealth>> {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::admission::gateway::{Fenced, Gateway};
+use crate::admission::gateway::{Backend, Gateway};
 use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
@@ -14,7 +14,7 @@ use crate::telemetry::Client;
 /// A session's connection to the database, as the fence of one kind of server identifies and admits
 /// it.
 pub(crate) trait Writer: Sized + Send + 'static {
-    type Server: Fenced;
+    type Server: Backend;
 
     /// Admits this connection to the fence under a non-empty set of tickets.
     fn register(

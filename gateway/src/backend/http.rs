@@ -105,7 +105,7 @@ impl Gateway {
 
     /// Builds this gateway's successor, which has a new configuration but shares the state that
     /// orders requests.
-    pub(crate) fn succeeded(
+    pub(crate) fn successor(
         &self,
         config: &Config,
         http: &HttpConfig,

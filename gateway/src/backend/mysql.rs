@@ -31,7 +31,7 @@ use self::wire::handshake::Greeting;
 use self::wire::login::{Greeted, LoggedIn, LoginError};
 use self::wire::messages::Unwelcome;
 use self::wire::{login, messages};
-use crate::admission::gateway::{self, Fenced, NoSession};
+use crate::admission::gateway::{self, Backend, NoSession};
 use crate::config::{Config, MysqlConfig, Upstream, UpstreamTls};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
@@ -71,7 +71,7 @@ pub struct Mysql {
     own_certificate: Option<OwnCertificate>,
 }
 
-impl Fenced for Mysql {
+impl Backend for Mysql {
     type Section = MysqlConfig;
     type Admin = Admin;
 
@@ -136,11 +136,11 @@ impl Fenced for Mysql {
         gateway.admit(&gateway.admin, own, set, 0).await
     }
 
-    async fn look_after(gateway: &Gateway) {
+    async fn maintain(gateway: &Gateway) {
         gateway.sweep(&gateway.admin).await;
     }
 
-    async fn converse(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
+    async fn serve_client(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
         let beginning = Box::pin(Arc::clone(&gateway).begin(stream, peer));
         if let Some(relay) = gateway.begun(peer, beginning).await {
             let end = Box::pin(relay.run()).await;

@@ -48,7 +48,7 @@ pub use self::setup::{check, install, sql, uninstall};
 use self::wire::messages::{Severity, significant};
 use self::wire::startup::{Opening, Startup};
 use self::wire::{login, messages, startup, upstream};
-use crate::admission::gateway::{self, Fenced, NoSession};
+use crate::admission::gateway::{self, Backend, NoSession};
 use crate::config::{Config, FenceMode, Policy, PostgresConfig, Unguarded, Upstream};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
@@ -69,7 +69,7 @@ mod fence;
 pub(crate) mod fuzz;
 mod relay;
 mod setup;
-mod wire;
+pub(crate) mod wire;
 
 /// A gateway in front of one database.
 pub type Gateway = gateway::Gateway<Postgres>;
@@ -94,12 +94,12 @@ pub struct Postgres {
     fence_connections: bool,
 }
 
-impl Fenced for Postgres {
+impl Backend for Postgres {
     type Section = PostgresConfig;
     type Admin = Admin;
 
     const KIND: &'static str = "postgres";
-    const ALPN: &'static [&'static [u8]] = &[startup::ALPN];
+    const ALPN: &'static [&'static [u8]] = &[upstream::ALPN];
     const SPARE_CONNECTIONS: usize = LOGINS_WAITING_MAX + CANCEL_REQUESTS_MAX;
 
     fn section(upstream: &Upstream) -> Option<&PostgresConfig> {
@@ -150,7 +150,7 @@ impl Fenced for Postgres {
         gateway.shut_out_older(set).await
     }
 
-    async fn converse(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
+    async fn serve_client(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
         let opening = Box::pin(gateway.open(stream));
         let Some((client, startup)) = gateway.begun(peer, opening).await.flatten() else {
             return;
@@ -168,7 +168,7 @@ impl Fenced for Postgres {
         }
     }
 
-    async fn look_after(gateway: &Gateway) {
+    async fn maintain(gateway: &Gateway) {
         tokio::join!(gateway.sweep(&gateway.admin), gateway.fold_observed());
     }
 }

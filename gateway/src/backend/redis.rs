@@ -40,7 +40,7 @@ pub(crate) use self::setup::support;
 pub use self::setup::{check, install, uninstall};
 pub use self::wire::link;
 use self::wire::sentinel::emulation::Emulation;
-use crate::admission::gateway::{self, Fenced};
+use crate::admission::gateway::{self, Backend};
 use crate::config::{Config, Endpoint, RedisConfig, Upstream};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
@@ -71,7 +71,7 @@ pub struct Redis {
     guards: Vec<String>,
 }
 
-impl Fenced for Redis {
+impl Backend for Redis {
     type Section = RedisConfig;
     type Admin = Arc<Admin>;
 
@@ -105,8 +105,8 @@ impl Fenced for Redis {
         admin.ping().await
     }
 
-    fn hindrance(admin: &Arc<Admin>) -> Option<String> {
-        admin.lateness.hindrance()
+    fn why_not_ready(admin: &Arc<Admin>) -> Option<String> {
+        admin.lateness.why_not_ready()
     }
 
     async fn fences(admin: &Arc<Admin>) -> Result<Vec<LockFence>, CallError> {
@@ -138,7 +138,7 @@ impl Fenced for Redis {
         gateway.admit(&closing, (), set, 0).await
     }
 
-    async fn converse(gateway: Arc<Gateway>, mut stream: Wire, peer: Peer) {
+    async fn serve_client(gateway: Arc<Gateway>, mut stream: Wire, peer: Peer) {
         let (gateway, no_primary) = match gateway.at_primary(&mut stream).await {
             Ok(newest) => (newest, None),
             Err(reason) => (gateway, Some(Unserved::NoPrimary(reason))),
@@ -189,7 +189,7 @@ impl Fenced for Redis {
         tracing::debug!(%peer, %end, "a connection ended");
     }
 
-    async fn look_after(gateway: &Gateway) {
+    async fn maintain(gateway: &Gateway) {
         let (checks, marks) = (gateway.server.monitor.run(gateway), &*gateway.admin);
         tokio::join!(checks, gateway.sweep(marks));
     }

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::report::{ask_http, unexpected, unreachable};
 use super::{CONFIG, Failure, runtime};
-use crate::admission::gateway::{self, Fenced};
+use crate::admission::gateway::{self, Backend};
 use crate::backend::http::control::{Question, Reply};
 use crate::backend::mysql::Mysql;
 use crate::backend::postgres::Postgres;
@@ -78,7 +78,7 @@ pub(super) fn at_primary(config: Config) -> Result<Config, Failure> {
 }
 
 /// Builds admin connections to the server, without a running gateway.
-pub(super) fn own_connections<S: Fenced>(
+pub(super) fn own_connections<S: Backend>(
     config: &Config,
     section: &S::Section,
 ) -> Result<S::Admin, Failure> {
@@ -91,7 +91,7 @@ pub(super) fn ask<T>(answer: impl Future<Output = Result<T, CallError>>) -> Resu
     Ok(runtime()?.block_on(answer).map_err(ServeError::Upstream)?)
 }
 
-fn of_server<S: Fenced>(config: &Config, section: &S::Section) -> Result<Vec<LockFence>, Failure> {
+fn of_server<S: Backend>(config: &Config, section: &S::Section) -> Result<Vec<LockFence>, Failure> {
     ask(S::fences(&own_connections::<S>(config, section)?))
 }
 

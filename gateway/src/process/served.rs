@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::error::ServeError;
 use crate::admission::eager;
-use crate::admission::gateway::{Fenced, Gateway};
+use crate::admission::gateway::{Backend, Gateway};
 use crate::backend::http;
 use crate::backend::mysql::Mysql;
 use crate::backend::postgres::Postgres;
@@ -83,7 +83,7 @@ fn service(
     }))
 }
 
-fn fenced<S: Fenced>(
+fn fenced<S: Backend>(
     config: &Config,
     section: &S::Section,
     locks: &Locks,
@@ -93,7 +93,7 @@ fn fenced<S: Fenced>(
     Ok(Arc::new(gateway))
 }
 
-impl<S: Fenced> Served for Gateway<S> {
+impl<S: Backend> Served for Gateway<S> {
     fn serve(self: Arc<Self>, entrance: Entrance) -> Serving {
         Gateway::serve(self, entrance)
     }
@@ -107,7 +107,7 @@ impl<S: Fenced> Served for Gateway<S> {
     }
 
     fn successor(&self, config: &Config) -> Option<Result<Arc<dyn Served>, TlsError>> {
-        let next = self.succeeded(config, S::section(&config.upstream)?);
+        let next = self.successor(config, S::section(&config.upstream)?);
         Some(next.map(|next| -> Arc<dyn Served> { Arc::new(next) }))
     }
 }
@@ -125,7 +125,7 @@ impl Served for http::Gateway {
         let Upstream::Http(http) = &config.upstream else {
             return None;
         };
-        let next = self.succeeded(config, http);
+        let next = self.successor(config, http);
         Some(next.map(|next| -> Arc<dyn Served> { Arc::new(next) }))
     }
 }

@@ -37,7 +37,7 @@ pub(crate) trait Watched: Send + Sync {
     fn fences(&self) -> Listing<'_>;
 
     /// Returns the reason why holders cannot write although the server answers, if that has lasted.
-    fn hindrance(&self) -> Option<String> {
+    fn why_not_ready(&self) -> Option<String> {
         None
     }
 
@@ -152,9 +152,9 @@ fn absence(watched: &dyn Watched) -> Option<String> {
 }
 
 /// Returns the reason why holders wait although there is a primary. In observe mode they never do.
-fn hindrance(watched: &dyn Watched) -> Option<String> {
+fn why_not_ready(watched: &dyn Watched) -> Option<String> {
     let applies = watched.telemetry().policy == Policy::Require && absence(watched).is_none();
-    watched.hindrance().filter(|_| applies)
+    watched.why_not_ready().filter(|_| applies)
 }
 
 /// Probes the lock service with a read-only query, on a name that the gateway needs access to
@@ -192,7 +192,7 @@ fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
             let metrics = &telemetry.metrics;
             metrics
                 .primary_unconfirmed
-                .set(i64::from(hindrance(watched).is_some()));
+                .set(i64::from(why_not_ready(watched).is_some()));
             if let Some(primary) = watched.primary() {
                 metrics
                     .probe
@@ -207,7 +207,7 @@ fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
         "/readyz" => {
             let objection = watched.health().and_then(|health| health.objection());
             let mut state = state(seen).clone();
-            if let Some(reason) = absence(watched).or_else(|| hindrance(watched)) {
+            if let Some(reason) = absence(watched).or_else(|| why_not_ready(watched)) {
                 state.server = Some(reason);
             }
             ready(&state, objection)

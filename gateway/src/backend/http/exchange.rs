@@ -89,7 +89,7 @@ impl Exchange {
                 "the gateway lost the lock that makes it active, and abandons a write in flight; \
                  whether that write took effect is not known"
             ),
-            done = tokio::time::timeout(timeout, self.converse(head)) => {
+            done = tokio::time::timeout(timeout, self.serve_client(head)) => {
                 if done.is_err() {
                     tracing::warn!(
                         ?timeout,
@@ -102,7 +102,7 @@ impl Exchange {
         }
     }
 
-    async fn converse(mut self, head: Head) {
+    async fn serve_client(mut self, head: Head) {
         match self.send().await {
             Ok((response, _connection)) => {
                 if let Err(error) = self.relay(response, head).await {

@@ -26,7 +26,7 @@ pub(crate) fn dialog(input: &[u8]) {
             0 => up.read(&mut dialog.from_client.buffer, count),
             _ => down.read(&mut dialog.from_server.buffer, count),
         };
-        if settle(&mut dialog, &mut up, &mut down, options & 8 != 0).is_none() {
+        if drive(&mut dialog, &mut up, &mut down, options & 8 != 0).is_none() {
             return;
         }
     }
@@ -34,7 +34,12 @@ pub(crate) fn dialog(input: &[u8]) {
 
 /// Drives the fuzzed session until more input is needed. Returns `None` if client or server
 /// violated the protocol.
-fn settle(dialog: &mut Dialog, up: &mut Flow<'_>, down: &mut Flow<'_>, let_go: bool) -> Option<()> {
+fn drive(
+    dialog: &mut Dialog,
+    up: &mut Flow<'_>,
+    down: &mut Flow<'_>,
+    forwards: bool,
+) -> Option<()> {
     loop {
         // The scan discards refused commands, so count the bytes that it removes.
         let before = dialog.from_client.buffer.filled().len();
@@ -48,10 +53,13 @@ fn settle(dialog: &mut Dialog, up: &mut Flow<'_>, down: &mut Flow<'_>, let_go: b
         let Some((held, _)) = dialog.held() else {
             return Some(());
         };
-        if !let_go {
+        if !forwards {
             down.gone += held.total;
         }
-        dialog.settle(let_go);
+        match forwards {
+            true => dialog.forward_held(),
+            false => dialog.discard_held(),
+        }
     }
 }
 

@@ -16,7 +16,7 @@ use self::loss::{Cause, Loss, Span};
 use self::scope::Scope;
 use self::tenants::Tenants;
 use self::transaction::{Duty, Tickets};
-use super::fence::session::Session;
+use super::fence::session::{LockWait, Session};
 use super::wire::command::{Prepared, Special};
 use super::wire::login::LoggedIn;
 use super::wire::messages::{self, Refused, Unwelcome};
@@ -118,7 +118,7 @@ impl Relay {
     pub(super) async fn run(mut self) -> End {
         let end = self.relay().await;
         if matches!(end, End::Server | End::ServerBroke(_))
-            && let Err(error) = self.last_words().await
+            && let Err(error) = self.drain_server().await
         {
             tracing::debug!(%error, "cannot forward the server's last packets to the client");
         }
@@ -135,11 +135,11 @@ impl Relay {
     async fn relay(&mut self) -> End {
         loop {
             let scanned = self.scan();
-            for refused in self.dialog.take_fenced() {
+            for refused in self.dialog.take_refusals() {
                 self.session.client.refused_by_server(refused.as_refusal());
             }
             if self.dialog.take_gave_up() {
-                self.session.clear_way(true);
+                self.session.end_blockers(LockWait::TimedOut);
             }
             if let Err(violation) = scanned {
                 return End::ServerBroke(io::Error::other(violation));
@@ -159,7 +159,7 @@ impl Relay {
             }
             if let Some((held, special)) = self.dialog.held() {
                 let special = special.clone();
-                if let Err(end) = self.settle(held, special).await {
+                if let Err(end) = self.finish_command(held, special).await {
                     return end;
                 }
                 continue;
@@ -251,7 +251,7 @@ impl Relay {
                         return Poll::Pending;
                     }
                     ready!(self.patience.poll(cx, self.dialog.answers()));
-                    self.session.clear_way(false);
+                    self.session.end_blockers(LockWait::Ongoing);
                 }
             }
             if self.scan().is_err() || self.dialog.has_business() {
@@ -285,11 +285,11 @@ impl Relay {
 
     /// Updates the session's tickets for a command that the server has executed, and then answers
     /// the client.
-    async fn settle(&mut self, held: Held, special: Special) -> Result<(), End> {
+    async fn finish_command(&mut self, held: Held, special: Special) -> Result<(), End> {
         let admitted_early = self.admitted_early.take();
         let was_begin = std::mem::take(&mut self.dialog.keeping.is_begin_deferred);
         if held.done.is_none() {
-            self.dialog.settle(true);
+            self.dialog.forward_held();
             self.dialog.keeping.failed();
             if was_begin {
                 // The client would take its next statements for a transaction.
@@ -327,7 +327,7 @@ impl Relay {
             return self.acknowledge(held).await;
         };
         self.session.client.refused(&refusal, "");
-        self.dialog.settle(false);
+        self.dialog.discard_held();
         self.legs
             .tell_client(&messages::refusal(held.sequence, &refusal))
             .await?;
@@ -346,7 +346,7 @@ impl Relay {
         if self.dialog.transaction.is_unreported() {
             report_transaction(&mut answer);
         }
-        self.dialog.settle(false);
+        self.dialog.discard_held();
         self.legs.tell_client(&answer).await
     }
 
@@ -446,17 +446,17 @@ impl Relay {
             refused => refused,
         };
         let Err(unwelcome) = welcome else {
-            self.dialog.settle(true);
+            self.dialog.forward_held();
             return self.reclaim().await;
         };
-        self.dialog.settle(false);
+        self.dialog.discard_held();
         let (answer, reason) = messages::unwelcome(held.sequence, &unwelcome);
         self.legs.tell_client(&answer).await?;
         Err(End::Dismissed(reason))
     }
 
     /// Forwards the server's last packets, as far as they can be parsed.
-    async fn last_words(&mut self) -> io::Result<()> {
+    async fn drain_server(&mut self) -> io::Result<()> {
         // Forwarding stops at the first malformed packet.
         let _ = self.dialog.scan();
         self.legs

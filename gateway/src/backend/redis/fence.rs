@@ -12,6 +12,7 @@ pub(super) mod module_writes;
 pub(super) mod monitor;
 pub(crate) mod nodes;
 pub(super) mod profile;
+mod reader;
 pub(super) mod registering;
 pub(super) mod reuse;
 pub(super) mod rule_change;

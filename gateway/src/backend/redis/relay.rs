@@ -77,7 +77,7 @@ impl Relay {
         if matches!(end, End::Server | End::ServerBroke(_)) {
             // Ignore a failure to deliver the server's last replies: the client may be gone as
             // well.
-            let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.last_words()).await;
+            let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.drain_server()).await;
         }
         self.legs.close().await;
         self.session.end();
@@ -253,7 +253,7 @@ impl Relay {
     /// earlier commands, reports a protocol error and closes the connection.
     async fn refuse_unreadable(&mut self) -> End {
         if self.legs.tell_server(b"*invalid\r\n").await.is_ok() {
-            let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.last_words()).await;
+            let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.drain_server()).await;
         }
         End::Dismissed("the client's login is too long or malformed".into())
     }
@@ -320,7 +320,7 @@ impl Relay {
 
     /// Admits or clears the tickets, and lists them for operators under the client's current names.
     async fn admit(&mut self, tickets: &str) -> Result<(), Refusal> {
-        self.client();
+        self.update_client_names();
         if tickets.is_empty() {
             self.session.clear();
             return Ok(());
@@ -461,11 +461,14 @@ impl Relay {
 
     /// Returns the client's telemetry, updated with the names that it has given so far.
     fn client(&mut self) -> &Client {
+        self.update_client_names();
+        &self.session.client
+    }
+
+    fn update_client_names(&mut self) {
         let (user, application) = self.from_client.names();
         let user = if user.is_empty() { b"default" } else { user };
-        let client = &mut self.session.client;
-        client.is_known_as(user, application);
-        client
+        self.session.client.is_known_as(user, application);
     }
 
     async fn unregister(&mut self) -> Result<(), End> {
@@ -486,7 +489,7 @@ impl Relay {
     }
 
     /// Forwards the server's remaining replies. A write may have failed before they were read.
-    async fn last_words(&mut self) -> io::Result<()> {
+    async fn drain_server(&mut self) -> io::Result<()> {
         loop {
             self.from_server.scan();
             if self.from_server.stopped().is_some_and(Stop::is_refusal) {

@@ -60,11 +60,11 @@ pub async fn serve(entrance: impl Into<Entrance>, service: Arc<Service>) {
         let (service, acceptor) = (Arc::clone(&service), acceptor.clone());
         async move {
             let Some(acceptor) = acceptor else {
-                return converse(stream, phases, peer, service).await;
+                return serve_client(stream, phases, peer, service).await;
             };
             let handshake = acceptor.accept(stream);
             match tokio::time::timeout(service.handshake_timeout, handshake).await {
-                Ok(Ok(stream)) => converse(stream, phases, peer, service).await,
+                Ok(Ok(stream)) => serve_client(stream, phases, peer, service).await,
                 Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
                 Err(_) => tracing::debug!(
                     "a client's TLS handshake took too long, so its connection was closed"
@@ -79,7 +79,7 @@ pub async fn serve(entrance: impl Into<Entrance>, service: Arc<Service>) {
     }
 }
 
-async fn converse(
+async fn serve_client(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     phases: Option<Phases>,
     peer: Peer,

@@ -79,7 +79,7 @@ impl PrimaryProbe {
 
     /// Returns the reason why holders cannot write, if no term has been in effect for longer than
     /// a switchover explains.
-    pub(crate) fn hindrance(&self) -> Option<String> {
+    pub(crate) fn why_not_ready(&self) -> Option<String> {
         let has_lapsed = boot_time() > self.seen.borrow().confirmed + UNCONFIRMED_MAX;
         (self.is_required() && has_lapsed && self.term().is_none()).then(|| self.why_no_term())
     }

@@ -196,7 +196,11 @@ impl Admin {
 
     /// Kills older holders that block a statement of this connection, or blocked it until it
     /// `gave_up`. Returns their number.
-    pub(crate) async fn clear_way(&self, thread: Thread, gave_up: bool) -> Result<i32, CallError> {
+    pub(crate) async fn end_blockers(
+        &self,
+        thread: Thread,
+        gave_up: bool,
+    ) -> Result<i32, CallError> {
         let parameters = (thread.connection, gave_up).into();
         self.end("call fence.clear_way(?, ?)", parameters).await
     }

@@ -21,6 +21,13 @@ use crate::limits::{DRAIN_LOCK_TIMEOUT, MYSQL_RELEASE_GRACE, MYSQL_UPGRADE_PAUSE
 use crate::net::stream::Stream;
 use crate::net::upstream::CallError;
 
+/// The state of a statement that has had to wait for a lock of the server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LockWait {
+    Ongoing,
+    TimedOut,
+}
+
 /// The sequence numbers of a session's admissions begin above this value. Their lowest bits are
 /// flags: see `fence.is_binding` and `fence.retains`.
 const REGISTRATION_BASE: i64 = 3 << 61;
@@ -283,9 +290,10 @@ impl Session {
         Ok(())
     }
 
-    /// Kills older holders that block a statement of this session, or blocked it until it
-    /// `gave_up`. Runs in the background, so that the statement's answer is not delayed.
-    pub(crate) fn clear_way(&mut self, gave_up: bool) {
+    /// Kills older holders that block a statement of this session. Runs in the background, so that
+    /// the statement's answer is not delayed.
+    pub(crate) fn end_blockers(&mut self, wait: LockWait) {
+        let gave_up = wait == LockWait::TimedOut;
         let Some(thread) = self.writer.registered() else {
             return;
         };
@@ -295,7 +303,7 @@ impl Session {
         }
         let gateway = Arc::clone(&self.gateway);
         self.writer.clearing = Some(tokio::spawn(async move {
-            match gateway.admin.clear_way(thread, gave_up).await {
+            match gateway.admin.end_blockers(thread, gave_up).await {
                 Ok(0) => {}
                 Ok(ended) => {
                     gateway.telemetry.metrics.evictions.inc();

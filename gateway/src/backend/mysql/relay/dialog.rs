@@ -10,7 +10,7 @@ use super::scope::Scope;
 use super::tenants::Tenants;
 use super::transaction::{Duty, Transaction};
 use crate::backend::mysql::wire::command::{Prepared, Special};
-use crate::backend::mysql::wire::messages::{Fenced, Refused};
+use crate::backend::mysql::wire::messages::{Refused, ServerRefusal};
 use crate::backend::mysql::wire::packet::{self, HEADER_BYTES, Header, PAYLOAD_MAX};
 use crate::backend::mysql::wire::response::{
     self, Dialect, LOOK_BYTES, Response, Taken, Violation,
@@ -103,7 +103,7 @@ pub(crate) struct Dialog {
     last_is_refused: bool,
     /// The fence's refusals that were found among the server's errors and have not been recorded
     /// yet.
-    fenced: Vec<Fenced>,
+    refusals: Vec<ServerRefusal>,
     /// Whether a statement of this session has timed out waiting for a database lock.
     gave_up: bool,
     /// Number of answers that the server has completed in this session.
@@ -129,7 +129,7 @@ impl Dialog {
             dropping: None,
             dropped_at: 0,
             last_is_refused: false,
-            fenced: Vec::new(),
+            refusals: Vec::new(),
             gave_up: false,
             answers: 0,
             transaction: Transaction::default(),
@@ -160,7 +160,10 @@ impl Dialog {
     /// been forwarded.
     pub(crate) fn has_business(&self) -> bool {
         let answers = self.held.is_some() || self.refused.is_some() || self.early.is_some();
-        answers || !self.fenced.is_empty() || self.gave_up || matches!(self.turn, Turn::Gateway(_))
+        answers
+            || !self.refusals.is_empty()
+            || self.gave_up
+            || matches!(self.turn, Turn::Gateway(_))
     }
 
     /// Returns the gateway's next task once all earlier commands and answers have been written.
@@ -206,8 +209,8 @@ impl Dialog {
     }
 
     /// Returns the fence's refusals found among the server's errors since the last call.
-    pub(crate) fn take_fenced(&mut self) -> Vec<Fenced> {
-        std::mem::take(&mut self.fenced)
+    pub(crate) fn take_refusals(&mut self) -> Vec<ServerRefusal> {
+        std::mem::take(&mut self.refusals)
     }
 
     /// Returns the answer that the gateway is holding back, once all earlier bytes have been
@@ -217,16 +220,25 @@ impl Dialog {
         Some((held, self.special.as_ref()?))
     }
 
-    /// Forwards the answer that was held back, or discards it so that the caller can write another.
-    pub(crate) fn settle(&mut self, let_go: bool) {
-        let Some(held) = self.held.take() else { return };
-        self.special = None;
-        self.turn = self.after_held;
-        if let_go {
+    /// Forwards the answer that was held back.
+    pub(crate) fn forward_held(&mut self) {
+        if let Some(held) = self.take_held() {
             self.from_server.buffer.pass(held.total as u64);
-        } else {
+        }
+    }
+
+    /// Discards the answer that was held back, so that the caller can write another.
+    pub(crate) fn discard_held(&mut self) {
+        if let Some(held) = self.take_held() {
             self.from_server.buffer.consume(held.total);
         }
+    }
+
+    fn take_held(&mut self) -> Option<Held> {
+        let held = self.held.take()?;
+        self.special = None;
+        self.turn = self.after_held;
+        Some(held)
     }
 
     /// Returns a refused command that the gateway must now answer, with the answer's sequence
@@ -328,12 +340,12 @@ impl Dialog {
                 self.tenants.prepared(payload);
             }
             let taken = response.take(header, payload, self.dialect)?;
-            if taken == Taken::Failed && Fenced::is_one(payload) {
+            if taken == Taken::Failed && ServerRefusal::is_one(payload) {
                 let end = HEADER_BYTES + header.payload.min(ERROR_LOOK_BYTES);
                 let Some(whole) = rest.get(HEADER_BYTES..end) else {
                     return Ok(());
                 };
-                self.fenced.extend(Fenced::read(whole));
+                self.refusals.extend(ServerRefusal::read(whole));
             }
             let done = match taken {
                 Taken::Done(status) => Some(status),

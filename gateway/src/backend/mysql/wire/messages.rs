@@ -143,14 +143,14 @@ pub(crate) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
 
 /// A refusal of the fence that the server has sent to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Fenced {
+pub(crate) struct ServerRefusal {
     code: String,
     text: String,
     resource: String,
     lock: String,
 }
 
-impl Fenced {
+impl ServerRefusal {
     /// Whether an error packet begins like a refusal from the fence's triggers.
     pub(crate) fn is_one(payload: &[u8]) -> bool {
         let [low, high] = FENCE.to_le_bytes();
@@ -158,8 +158,10 @@ impl Fenced {
     }
 
     /// Reads an error of the fence's triggers.
-    pub(crate) fn read(payload: &[u8]) -> Option<Fenced> {
-        let body = payload.get(4..).filter(|_| Fenced::is_one(payload))?;
+    pub(crate) fn read(payload: &[u8]) -> Option<ServerRefusal> {
+        let body = payload
+            .get(4..)
+            .filter(|_| ServerRefusal::is_one(payload))?;
         let (code, text) = body.split_at_checked(5)?;
         let text = String::from_utf8_lossy(text).into_owned();
         let behind = |words: &str| {
@@ -168,7 +170,7 @@ impl Fenced {
                 .unwrap_or_default()
                 .to_owned()
         };
-        Some(Fenced {
+        Some(ServerRefusal {
             code: String::from_utf8_lossy(code).into_owned(),
             resource: behind("a write to "),
             lock: behind("of lock "),
@@ -226,7 +228,7 @@ mod tests {
     fn trigger_refusals_are_distinguished_from_other_errors() {
         let read = |state: &str, text: &str| {
             let error = packet::error(1, FENCE, state, text);
-            Fenced::read(&error[packet::HEADER_BYTES..])
+            ServerRefusal::read(&error[packet::HEADER_BYTES..])
         };
         let text = "stale ticket: token 5 was shown, 7 is needed, of lock orders/1";
         assert_eq!(read("FN001", text).unwrap().lock, "orders/1");

@@ -89,9 +89,9 @@ impl Writer {
 
     /// If the session's last admission has an unknown outcome, waits until its batch can no longer
     /// take effect, so that the session's calls stay in order.
-    async fn settle(&mut self, gateway: &Gateway) -> Result<(), CallError> {
+    async fn wait_for_last_admission(&mut self, gateway: &Gateway) -> Result<(), CallError> {
         if let Some(backend) = self.registered().filter(|_| self.is_in_doubt) {
-            gateway.admin.settle_batches(backend.server).await?;
+            gateway.admin.wait_for_batches(backend.server).await?;
         }
         self.is_in_doubt = false;
         Ok(())
@@ -118,7 +118,7 @@ impl session::Writer for Writer {
                     .into(),
             ));
         };
-        self.settle(gateway).await?;
+        self.wait_for_last_admission(gateway).await?;
         if server.fence_connections && !server.observes {
             self.registration = self.registration.max(FENCED_REGISTRATIONS_FROM);
         }
@@ -138,7 +138,7 @@ impl session::Writer for Writer {
 
     async fn release(&mut self, gateway: &Gateway) -> Result<(), CallError> {
         self.passes.clear();
-        self.settle(gateway).await?;
+        self.wait_for_last_admission(gateway).await?;
         match self.registered() {
             Some(backend) => gateway.admin.unregister(backend, self.registration).await,
             None => Ok(()),
@@ -146,7 +146,7 @@ impl session::Writer for Writer {
     }
 
     async fn forget(mut self, gateway: &Gateway) -> Result<(), CallError> {
-        self.settle(gateway).await?;
+        self.wait_for_last_admission(gateway).await?;
         let Some(backend) = self.registered() else {
             return Ok(());
         };

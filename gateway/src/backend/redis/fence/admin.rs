@@ -14,8 +14,8 @@ use super::hash::{Connected, Page, Registration, locks};
 use super::history;
 use super::mark::Mark;
 use super::profile::Profile;
+use super::reader::Reader;
 use super::registering::{self, Admission};
-use super::reuse::Reader;
 use super::state::State;
 use super::sweeping::{self, STEP_MARKS, Step};
 use crate::admission::batch::{self, Batching, Queue};
@@ -257,7 +257,7 @@ impl Admin {
         alone: Request<'_>,
     ) -> Result<(), CallError> {
         if self.in_batch(job).await?.is_none() {
-            self.queue.settled().await;
+            self.queue.wait_for_calls().await;
             self.call(alone).await?;
         }
         Ok(())

@@ -23,7 +23,7 @@ use super::acl::{REGISTRATION, connection_of};
 use super::data;
 use super::mark::Mark;
 use super::seal_user::{SEAL_USER, revocation};
-use super::state::{Both, Reading, State};
+use super::state::{Both, Reading, State, mark_field};
 use crate::backend::redis::wire::link::{Batch, Link, refused};
 use crate::backend::redis::wire::resp::Value;
 use crate::config::RedisConfig;
@@ -418,16 +418,6 @@ pub(crate) fn unlist(batch: &mut Batch, registration: &Registration, marks: &mut
     }
 }
 
-/// The error when a gateway's guard rules differ from the installed ones. Such a gateway admits no
-/// holder, who could otherwise write keys that only the installed rules guard.
-pub(crate) const OTHER_RULES: &str =
-    "the server has other rules (`free`, `[[guard]]`) installed than this gateway's configuration";
-
-/// The advice for an operator whose gateway has other guard rules than the server: see
-/// [`OTHER_RULES`].
-pub(crate) const OTHER_RULES_REMEDY: &str =
-    "reload the gateway with the installed rules, or run `gateway install`";
-
 /// Maximum number of attempts to read the fence's state while other gateways keep changing the
 /// seals.
 const LOOKS_MAX: u32 = 8;
@@ -444,8 +434,4 @@ pub(crate) fn seal(batch: &mut Batch, rules: &Both) {
 
 pub(crate) fn locks(set: &TicketSet) -> Vec<&LockName> {
     set.tickets().iter().map(|ticket| &ticket.lock).collect()
-}
-
-pub(crate) fn mark_field(lock: &LockName) -> String {
-    format!("m:{lock}")
 }

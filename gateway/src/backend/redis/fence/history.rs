@@ -60,7 +60,7 @@ impl Lateness {
     }
 
     /// Returns the reason why holders wait, if that has lasted.
-    pub(crate) fn hindrance(&self) -> Option<String> {
+    pub(crate) fn why_not_ready(&self) -> Option<String> {
         let has_lasted = self
             .since()
             .is_some_and(|it| it.elapsed() > UNCONFIRMED_MAX);

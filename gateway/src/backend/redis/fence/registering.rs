@@ -11,9 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use lockd_protocol::types::LockName;
 
 use super::acl::{self, app_of, connection_of};
-use super::hash::{Connected, Registration, locks, mark_field, seal, unlist};
+use super::hash::{Connected, Registration, locks, seal, unlist};
 use super::mark::{Mark, Registered};
 use super::profile::Profile;
+use super::state::mark_field;
 use super::{module_writes, rule_change};
 use crate::backend::redis::wire::link::{Batch, Link};
 use crate::config::RedisConfig;

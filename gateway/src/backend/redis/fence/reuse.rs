@@ -4,7 +4,7 @@
 //! replaces it, and also confirms the server's history. This module refuses nothing and writes
 //! nothing: a stale ticket, a new era, other rules or an error all lead to an ordinary admission.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use lockd_client::{Time, now};
@@ -14,7 +14,7 @@ use super::admin::Admin;
 use super::hash::{Registration, locks};
 use super::history;
 use super::state::{Reading, State};
-use crate::backend::redis::wire::link::{Batch, Link};
+use crate::backend::redis::wire::link::Batch;
 use crate::backend::redis::wire::pipeline::{Pipeline, Replies};
 use crate::fence::admission::Era;
 use crate::fence::set::TicketSet;
@@ -84,52 +84,13 @@ impl<'a> Reuse<'a> {
         let reading = Reading::of(&locks(set), admin.config.is_in_data());
         let (asked, mut commands) = (now(), Batch::default());
         reading.add_to(&mut commands);
-        let Replies { run_id, values } = admin.reader.call(admin, commands).await?;
-        let state = reading.parse(&run_id, values).ok()??;
-        let holds = state.has_rules(&admin.config) && self.kept.is_current(set, &state, &run_id);
-        holds.then(|| history::expiry(asked))
-    }
-}
-
-/// The connection on which all sessions check their kept admissions. It is opened on first use.
-#[derive(Default)]
-pub(super) struct Reader(Mutex<Connection>);
-
-#[derive(Default)]
-struct Connection {
-    pipeline: Option<Pipeline>,
-    /// The run ID of the server process on which the gateway admits tickets.
-    run_id: String,
-}
-
-impl Reader {
-    /// Records the server that a new connection for admissions has reached. An address may lead to
-    /// a new primary while the old one still answers on open connections.
-    pub(super) fn follow(&self, link: &Link) {
-        self.connection().run_id.clone_from(&link.run_id);
-    }
-
-    async fn call(&self, admin: &Arc<Admin>, commands: Batch) -> Option<Replies> {
-        let replies = self.pipeline(admin).call(commands).await?;
-        let mut connection = self.connection();
-        if connection.run_id != *replies.run_id {
-            connection.pipeline = None;
-            return None;
-        }
-        Some(replies)
-    }
-
-    fn pipeline(&self, admin: &Arc<Admin>) -> Pipeline {
         let open = || {
             let admin = Arc::clone(admin);
             Pipeline::open(async move { admin.link().await })
         };
-        let mut connection = self.connection();
-        connection.pipeline.take_if(|it| it.is_closed());
-        connection.pipeline.get_or_insert_with(open).clone()
-    }
-
-    fn connection(&self) -> MutexGuard<'_, Connection> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        let Replies { run_id, values } = admin.reader.call(open, commands).await?;
+        let state = reading.parse(&run_id, values).ok()??;
+        let holds = state.has_rules(&admin.config) && self.kept.is_current(set, &state, &run_id);
+        holds.then(|| history::expiry(asked))
     }
 }

@@ -4,7 +4,6 @@
 use lockd_protocol::types::{LockName, Token};
 
 use super::data;
-use super::hash::{OTHER_RULES, OTHER_RULES_REMEDY, mark_field};
 use super::mark::{Damaged, Eras, Mark};
 use super::seal_user::{REVOKED_SEAL, SEAL_USER, installed_rules, sealed};
 use crate::backend::redis::wire::link::{Batch, field, refused, was_promoted};
@@ -15,6 +14,21 @@ use crate::fence::set::TicketSet;
 use crate::fence::{TokenOrder, standing};
 use crate::net::upstream::CallError;
 use crate::rules::redis::FENCE_KEY;
+
+/// The error when a gateway's guard rules differ from the installed ones. Such a gateway admits no
+/// holder, who could otherwise write keys that only the installed rules guard.
+pub(crate) const OTHER_RULES: &str =
+    "the server has other rules (`free`, `[[guard]]`) installed than this gateway's configuration";
+
+/// The advice for an operator whose gateway has other guard rules than the server: see
+/// [`OTHER_RULES`].
+pub(crate) const OTHER_RULES_REMEDY: &str =
+    "reload the gateway with the installed rules, or run `gateway install`";
+
+/// Returns the field of the fence's hash that holds a lock's mark.
+pub(crate) fn mark_field(lock: &LockName) -> String {
+    format!("m:{lock}")
+}
 
 /// A snapshot of the fence's state.
 pub(crate) struct State {

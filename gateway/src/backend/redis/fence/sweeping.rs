@@ -9,8 +9,9 @@
 
 use lockd_protocol::types::{LockName, Token};
 
-use super::hash::{Connected, mark_field, seal};
+use super::hash::{Connected, seal};
 use super::mark::Eras;
+use super::state::mark_field;
 use crate::backend::redis::wire::link::{Batch, EARLIER_CONNECTION_NAME, fact};
 use crate::config::RedisConfig;
 use crate::fence::set::VerifiedTicket;

@@ -122,7 +122,7 @@ impl Admin {
         if doubts <= batches.resolved.load(Ordering::SeqCst) {
             return Ok(());
         }
-        batches.queue.settled().await;
+        batches.queue.wait_for_calls().await;
         let link = &mut batches.caller.lock().await.link;
         if let Some(broken) = link.broken() {
             let mut own = super::place(&self.sessions, connection)?.lock().await;

@@ -78,7 +78,7 @@ fn a_ticket_goes_to_the_server_and_its_answer_is_held() {
     let (held, special) = dialog.held().unwrap();
     assert_eq!(special, &Special::Show("lk1.a".into()));
     assert_eq!((held.sequence, held.done), (1, Some(2)));
-    dialog.settle(true);
+    dialog.forward_held();
     assert_eq!(dialog.from_server.buffer.cleared(), ok(1));
     assert!(!dialog.is_answering());
 }

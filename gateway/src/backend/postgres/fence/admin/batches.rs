@@ -101,8 +101,8 @@ impl Admin {
 
     /// Waits until no batch of admissions that was already sent can still take effect on the given
     /// server.
-    pub(crate) async fn settle_batches(&self, server: Incarnation) -> Result<(), CallError> {
-        self.batches.queue.settled().await;
+    pub(crate) async fn wait_for_batches(&self, server: Incarnation) -> Result<(), CallError> {
+        self.batches.queue.wait_for_calls().await;
         self.end_broken_batch(server).await
     }
 

@@ -263,7 +263,8 @@ impl<'a> Scanner<'a> {
         self.skip(2);
         while let Some(&byte) = self.0.first() {
             self.skip(if byte == b'\\' { 2 } else { 1 });
-            // On the same line, a second literal is a syntax error, and nothing runs.
+            // Any following literal counts as a continuation. The server needs a line break between
+            // the two, but without one it rejects the whole message.
             if byte == b'\'' && !self.symbol(b"'") {
                 return;
             }

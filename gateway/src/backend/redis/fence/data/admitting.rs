@@ -2,8 +2,9 @@
 //! watch keys.
 
 use super::{watch_key, watch_value};
-use crate::backend::redis::fence::hash::{Connected, locks, mark_field};
+use crate::backend::redis::fence::hash::{Connected, locks};
 use crate::backend::redis::fence::mark::Mark;
+use crate::backend::redis::fence::state::mark_field;
 use crate::backend::redis::wire::link::Batch;
 use crate::config::RedisConfig;
 use crate::fence::admission::{Admitted, Era};

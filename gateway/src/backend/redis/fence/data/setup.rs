@@ -3,9 +3,9 @@
 
 use super::table::Table;
 use super::{OTHER_FENCE, SEAL, WATCH_PREFIX};
-use crate::backend::redis::fence::hash::{OTHER_RULES, OTHER_RULES_REMEDY};
 use crate::backend::redis::fence::nodes;
 use crate::backend::redis::fence::profile::Profile;
+use crate::backend::redis::fence::state::{OTHER_RULES, OTHER_RULES_REMEDY};
 use crate::backend::redis::setup::administrator::log_in;
 use crate::backend::redis::setup::report::Report;
 use crate::backend::redis::setup::{preflight, support};
