@@ -20,6 +20,7 @@ use std::time::SystemTime;
 use lockd_protocol::types::Token;
 use tokio::sync::Mutex;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row};
 
@@ -411,6 +412,11 @@ impl Admin {
                     failure = CallError::Broken(error.to_string());
                     forsake(link, &connected).await;
                 }
+                // After `uninstall` and `install`, the connection belongs to a dropped role.
+                Ok(Err(error)) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
+                    failure = server_error(&error);
+                    forsake(link, &connected).await;
+                }
                 Ok(Err(error)) => return Err(server_error(&error)),
                 Err(_) => {
                     forsake(link, &connected).await;
@@ -481,7 +487,7 @@ pub(crate) async fn log_in(
         && let Some(stream) = upstream::redial(target, was_encrypted).await
     {
         // Of two failures, a missing line in `pg_hba.conf` is the less telling one.
-        let no_line = tokio_postgres::error::SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
+        let no_line = SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
         match config.connect_raw(Bounded::new(stream), AsItIs).await {
             Err(error) if error.code() == Some(&no_line) => {}
             second => login = second,

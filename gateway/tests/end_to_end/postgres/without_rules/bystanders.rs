@@ -115,6 +115,11 @@ async fn a_connection_outlasts_the_installation_and_removal_of_the_fence() {
     run(&app, &write("after")).await;
     run(&connect(&url).await, &write("after")).await;
     assert!(get(dir, "/readyz").await.contains("200 OK"));
+
+    // The gateway's own connections still belong to the role that was dropped.
+    installed(&bed, "").await;
+    run(&admin, BEGIN_ERA).await;
+    until(async || app.batch_execute(&present(7)).await.is_ok()).await;
 }
 
 #[tokio::test]
