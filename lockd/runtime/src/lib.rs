@@ -18,6 +18,8 @@ pub mod monitoring;
 #[cfg(feature = "service")]
 pub mod open_files;
 pub mod os;
+#[cfg(all(feature = "service", target_os = "linux"))]
+pub mod processes;
 pub mod reach;
 #[cfg(feature = "service")]
 pub mod reload;

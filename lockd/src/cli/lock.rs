@@ -3,13 +3,12 @@
 //! * `waiting`: waits for the grant.
 //! * `supervise`: decides when the command has to end. `signals`: handles signals to this process.
 //! * `job`: this process's handle of the command. `keeper`: the process between the two.
-//! * `exec`: executes the command. `processes`: finds the command's descendants.
+//! * `exec`: executes the command.
 //! * `ticket_fd`: passes the ticket to a descriptor.
 
 pub(super) mod exec;
 mod job;
 pub(super) mod keeper;
-mod processes;
 mod signals;
 mod supervise;
 mod ticket_fd;

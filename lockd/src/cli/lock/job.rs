@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use lockd_client::{Time, boot_time, by_a_slow_clock, now};
+use lockd_runtime::processes::{self, Process};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Signal, getpid, set_child_subreaper};
@@ -16,7 +17,6 @@ use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::net::unix::pipe;
 
 use super::keeper::{self, Order, Report};
-use super::processes::{self, Process};
 use super::signals;
 use crate::cli::exit::Failure;
 

@@ -18,6 +18,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use lockd_client::{Time, boot_time, now};
+use lockd_runtime::processes::{self, Pid, Process};
 use nix::sys::signal::{SigSet, Signal as NixSignal};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -30,7 +31,6 @@ use tokio::net::unix::pipe;
 use tokio::signal::unix::{self, SignalKind};
 
 use super::exec;
-use super::processes::{self, Pid, Process};
 use crate::cli::exit::{self, Failure};
 use crate::cli::run_async;
 

@@ -7,12 +7,12 @@ use clap::ValueEnum;
 use lockd_client::protocol::Millis;
 use lockd_client::{GuardState, LockGuard, LostReason, Time, now};
 use lockd_runtime::logging::say;
+use lockd_runtime::processes;
 use rustix::process::Signal;
 
 use super::held;
 use super::job::Job;
 use super::keeper::{HowEnded, Report};
-use super::processes;
 use super::signals::Signals;
 use crate::cli::exit::Failure;
 

@@ -5,17 +5,17 @@ use std::collections::HashMap;
 use rustix::io::Errno;
 use rustix::process::{PidfdFlags, Signal, getpid, kill_process, pidfd_open, pidfd_send_signal};
 
-pub(super) use rustix::process::Pid;
+pub use rustix::process::Pid;
 
-use lockd_runtime::logging::say;
+use crate::logging::say;
 
 /// A snapshot of a process's state.
 #[derive(Debug, Clone)]
-pub(super) struct Process {
-    pub(super) pid: Pid,
+pub struct Process {
+    pub pid: Pid,
     /// The name of the process's program, at most 15 bytes.
-    pub(super) name: String,
-    pub(super) group: i32,
+    pub name: String,
+    pub group: i32,
     parent: i32,
     state: char,
     /// The device number of the process's controlling terminal, or 0 if it has none.
@@ -27,7 +27,7 @@ pub(super) struct Process {
 
 impl Process {
     /// Reads the state of the process `pid`, if it exists.
-    pub(super) fn read(pid: Pid) -> Option<Process> {
+    pub fn read(pid: Pid) -> Option<Process> {
         let bytes = std::fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
         Process::parse(pid, &String::from_utf8_lossy(&bytes))
     }
@@ -51,16 +51,16 @@ impl Process {
     }
 
     /// Whether the process has a controlling terminal, even if its standard input is redirected.
-    pub(super) fn has_terminal(&self) -> bool {
+    pub fn has_terminal(&self) -> bool {
         self.terminal != 0
     }
 
-    pub(super) fn is_stopped(&self) -> bool {
+    pub fn is_stopped(&self) -> bool {
         self.state == 'T'
     }
 
     /// Whether the process is a zombie.
-    pub(super) fn has_ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         self.state == 'Z'
     }
 
@@ -69,7 +69,7 @@ impl Process {
     }
 
     /// Sends a signal to the process. Does nothing if it has ended.
-    pub(super) fn signal(&self, signal: Signal) -> rustix::io::Result<()> {
+    pub fn signal(&self, signal: Signal) -> rustix::io::Result<()> {
         // Open the pidfd before checking that the pid still belongs to the same process, so that
         // pid reuse cannot misdirect the signal.
         let handle = pidfd_open(self.pid, PidfdFlags::empty());
@@ -89,7 +89,7 @@ impl Process {
 }
 
 /// Returns the descendants of this process, parents first, except `others` and their descendants.
-pub(super) fn descendants(others: &[Process]) -> Vec<Process> {
+pub fn descendants(others: &[Process]) -> Vec<Process> {
     let mut children: HashMap<i32, Vec<Process>> = HashMap::new();
     for process in all() {
         if !others.iter().any(|other| other.is(&process)) {
@@ -115,7 +115,7 @@ fn all() -> impl Iterator<Item = Process> {
 }
 
 /// Sends SIGKILL to `processes`. Returns the ones that this process lacks permission to kill.
-pub(super) fn kill(processes: &[Process]) -> Vec<&Process> {
+pub fn kill(processes: &[Process]) -> Vec<&Process> {
     let alive = processes.iter().filter(|process| !process.has_ended());
     alive
         .filter(|process| process.signal(Signal::KILL).is_err())
@@ -123,7 +123,7 @@ pub(super) fn kill(processes: &[Process]) -> Vec<&Process> {
 }
 
 /// Warns that an unkillable process may keep running after another client has acquired the lock.
-pub(super) fn warn_out_of_reach(pid: i32, name: &str) {
+pub fn warn_out_of_reach(pid: i32, name: &str) {
     say(format_args!(
         "no right to end process {pid} ({name}), which the command has started: it may keep \
          running while another holder has the lock; end it yourself, as root"
