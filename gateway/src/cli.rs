@@ -3,6 +3,8 @@
 pub(crate) mod admin_url;
 mod dev;
 mod drain;
+#[cfg(target_os = "linux")]
+mod drill;
 mod fences;
 mod install;
 mod manual;
@@ -39,7 +41,8 @@ const LOGGED: &str = "info,tokio_postgres=warn";
 const EXIT_CODES: &str = "\
 Exit codes:
   0  success
-  1  the fence has problems, which `check` lists; or `drain` ended with clients still connected
+  1  the fence has problems, which `check` lists; `drain` ended with clients still connected;
+     or `drill` could not show that the job is fenced
   2  wrong flags, or a configuration that cannot be used
   3  the server behind the gateway cannot be reached, or refused a request";
 
@@ -63,6 +66,10 @@ enum Command {
     /// Runs a gateway for experiments, in front of an embedded store, your PostgreSQL, or your HTTP
     /// server.
     Dev(dev::DevArgs),
+    /// Pauses your job until it has lost its lock, and reports whether its late write is refused.
+    /// Run it in the directory of `gateway dev --postgres URL --background`.
+    #[cfg(target_os = "linux")]
+    Drill(drill::DrillArgs),
     /// Installs the fence in the server, and guards the resources that the guard rules name.
     Install {
         /// The configuration file.
@@ -192,6 +199,8 @@ impl Command {
                 Ok(process::serve(&config)?)
             }
             Command::Dev(args) => args.run(),
+            #[cfg(target_os = "linux")]
+            Command::Drill(args) => args.run(),
             Command::Install {
                 config,
                 print,

@@ -24,7 +24,7 @@ use self::checking::{first_check, insist, recheck};
 pub use self::error::ServeError;
 use self::following::{Following, pinned};
 use self::served::{Served, make};
-use self::signals::Ends;
+pub(crate) use self::signals::Ends;
 use crate::config::{Config, Policy, Upstream};
 use crate::limits::{PROBE_PAUSE, RECHECK_PAUSE, RECHECK_TIMEOUT};
 use crate::net::draining::Draining;

@@ -1,9 +1,11 @@
 //! `gateway dev`: a gateway for trying things out. Without flags, a lock service of three nodes
 //! in this process and the embedded store; nothing has to be installed.
 
+mod background;
+pub(super) mod directory;
 mod postgres;
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 
 use lockd_protocol::types::Token;
@@ -22,6 +24,16 @@ pub(super) struct DevArgs {
     /// this has to be an administrator: postgres://user:password@host:port/database.
     #[arg(long, value_name = "URL", conflicts_with = "http")]
     postgres: Option<String>,
+    /// Return when the gateway is ready, and leave it running. Clients and `gateway drill` find it
+    /// through the files client.toml and .lockd-dev in the working directory.
+    #[arg(long, requires = "postgres", conflicts_with = "cell")]
+    background: bool,
+    /// Marks the process that --background has started.
+    #[arg(long, hide = true, requires = "background")]
+    detached: bool,
+    /// Stop the gateway that --background has started in this directory, and remove its files.
+    #[arg(long, exclusive = true)]
+    stop: bool,
     /// Remove the fence from the database of --postgres, and exit.
     #[arg(long, requires = "postgres")]
     uninstall: bool,
@@ -44,7 +56,22 @@ pub(super) struct DevArgs {
 }
 
 impl DevArgs {
-    pub(super) fn run(self) -> Result<(), Failure> {
+    pub(super) fn run(mut self) -> Result<(), Failure> {
+        if self.stop {
+            background::stop()
+        } else if self.detached {
+            let forwarder = background::listen(self.listen)?;
+            self.listen.set_port(0);
+            self.run_here(Some(forwarder))
+        } else if self.background && !self.uninstall {
+            background::start(self.listen)
+        } else {
+            self.run_here(None)
+        }
+    }
+
+    /// Runs the command in this process. A background gateway gets its clients from `forwarder`.
+    fn run_here(self, forwarder: Option<TcpListener>) -> Result<(), Failure> {
         let temporary = TempDir::with_prefix("lockd-gateway-").map_err(failed)?;
         // Paths in the configuration would otherwise be relative to this directory a second time.
         let data = self.data.as_deref().unwrap_or(temporary.path());
@@ -57,7 +84,7 @@ impl DevArgs {
             Upstream::Postgres(config) => postgres::install(config)?,
             _ => None,
         };
-        let (client_config, _cell) = match &self.cell {
+        let (client_config, cell) = match &self.cell {
             Some(file) => (std::path::absolute(file).map_err(failed)?, None),
             None => {
                 let cell = start_cell(self.data.is_some().then(|| data.join("cell")), highest)?;
@@ -76,7 +103,12 @@ impl DevArgs {
             let is_tcp = !server.host.starts_with('/') && server.other_hosts.is_empty();
             server.shares_role = is_tcp && self.listen.ip().is_loopback();
         }
-        Ok(process::serve(&config)?)
+        match (forwarder, &config.upstream, &cell) {
+            (Some(listener), Upstream::Postgres(server), Some(cell)) => {
+                background::serve(listener, &config, server, &cell.client_config())
+            }
+            _ => Ok(process::serve(&config)?),
+        }
     }
 
     /// Builds the configuration that is equivalent to these flags.
@@ -140,7 +172,7 @@ fn start_cell(dir: Option<PathBuf>, highest: Option<Token>) -> Result<DevCell, F
     DevCell::start_with(dir, &options).map_err(failed)
 }
 
-fn failed(error: impl std::fmt::Display) -> Failure {
+pub(super) fn failed(error: impl std::fmt::Display) -> Failure {
     Failure {
         code: UNREACHABLE,
         message: error.to_string(),

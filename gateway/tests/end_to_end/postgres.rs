@@ -5,6 +5,7 @@ pub(crate) mod batches;
 mod blockers;
 mod conversations;
 mod dev;
+mod drill;
 mod escapes;
 mod failover;
 mod fatal_errors;

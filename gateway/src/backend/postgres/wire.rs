@@ -3,7 +3,7 @@
 pub(super) mod binding;
 pub(super) mod bounded_stream;
 pub(super) mod login;
-pub(super) mod messages;
+pub(crate) mod messages;
 pub(super) mod startup;
-pub(super) mod statement;
+pub(crate) mod statement;
 pub(super) mod upstream;

@@ -1,0 +1,181 @@
+//! `gateway dev --background` and `--stop`. A background gateway listens behind a forwarder, which
+//! lets `gateway drill` delay a job's traffic without any hook in the relay.
+
+use std::io::{self, BufRead as _, BufReader};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio_postgres::NoTls;
+
+use super::directory::{self, ADMIT_SOCKET, ADMITTED, DRILL_SOCKET, LOG, State};
+use super::failed;
+use crate::cli::{CONFIG, Failure, UNREACHABLE, runtime};
+use crate::config::{Config, PostgresConfig};
+use crate::process::{self, Ends};
+
+/// Runs this command again in a process of its own, and returns when that process serves clients.
+pub(super) fn start(listen: SocketAddr) -> Result<(), Failure> {
+    // Behind the forwarder, the gateway would take remote clients for local ones.
+    if !listen.ip().is_loopback() {
+        return Err(cannot_start("--listen must be a loopback address"));
+    }
+    let mut child = Command::new(std::env::current_exe().map_err(cannot_start)?)
+        .args(std::env::args_os().skip(1))
+        .arg("--detached")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(directory::create().map_err(cannot_start)?)
+        .spawn()
+        .map_err(cannot_start)?;
+    let output = child.stdout.take().map(BufReader::new);
+    let mut lines = output
+        .into_iter()
+        .flat_map(|it| it.lines())
+        .map_while(Result::ok);
+    let ready = lines.find(|line| line.starts_with("listening on "));
+    // Log records begin with their time. The other lines are messages for the user.
+    let log = std::fs::read_to_string(LOG).unwrap_or_default();
+    let messages = log.lines().filter(|it| !it.starts_with(char::is_numeric));
+    messages.for_each(|line| eprintln!("{line}"));
+    let Some(ready) = ready else {
+        let code = child.wait().map_err(failed)?.code();
+        directory::remove().map_err(failed)?;
+        return Err(Failure {
+            code: code
+                .and_then(|it| it.try_into().ok())
+                .unwrap_or(UNREACHABLE),
+            message: "the gateway was not started".into(),
+        });
+    };
+    println!(
+        "{ready}\nprograms in this directory find the lock service through ./client.toml\n\
+         the log is {LOG}; to stop, run `gateway dev --stop` here"
+    );
+    for name in ["LOCKD_CONFIG", "LOCKD_IDENTITY"] {
+        if std::env::var_os(name).is_some_and(|it| !it.is_empty()) {
+            eprintln!("note: {name} is set, and takes precedence over ./client.toml");
+        }
+    }
+    Ok(())
+}
+
+/// Ends the background gateway of this directory, and removes its files.
+pub(super) fn stop() -> Result<(), Failure> {
+    let message = match State::read().and_then(|state| Pid::from_raw(state.pid)) {
+        Some(pid) => {
+            kill_process(pid, Signal::TERM).map_err(failed)?;
+            "stopped; `gateway dev --postgres URL --uninstall` cleans up the database"
+        }
+        None if directory::is_in_use() => {
+            return Err(failed(format!(
+                "the gateway is still starting; read {LOG}, and try again"
+            )));
+        }
+        None => "no gateway runs in this directory",
+    };
+    directory::remove().map_err(failed)?;
+    println!("{message}");
+    Ok(())
+}
+
+/// Takes the address for clients. This comes first, so that a conflict leaves the database alone.
+pub(super) fn listen(address: SocketAddr) -> Result<std::net::TcpListener, Failure> {
+    std::net::TcpListener::bind(address).map_err(|error| {
+        cannot_start(format!(
+            "{address}: {error}; choose another address with --listen"
+        ))
+    })
+}
+
+/// Serves the clients of `listener` until SIGTERM or SIGINT.
+pub(super) fn serve(
+    listener: std::net::TcpListener,
+    config: &Config,
+    server: &PostgresConfig,
+    client_config: &Path,
+) -> Result<(), Failure> {
+    lockd_runtime::open_files::raise_limit();
+    listener.set_nonblocking(true).map_err(failed)?;
+    runtime()?.block_on(async {
+        let mut ends = Ends::new().map_err(failed)?;
+        let listener = TcpListener::from_std(listener).map_err(failed)?;
+        let successors = UnixListener::bind(ADMIT_SOCKET).map_err(failed)?;
+        let (inner, mut serving) = Box::pin(process::bind(config)).await?;
+        let state = State {
+            pid: getpid().as_raw_pid(),
+            listen: listener.local_addr().map_err(failed)?,
+            inner: inner.to_string().parse().map_err(failed)?,
+            database_port: server.port,
+        };
+        state.publish(client_config).map_err(failed)?;
+        // Leave the terminal only now, so that Ctrl-C can still abort the start.
+        setsid().map_err(failed)?;
+        println!("listening on {}", state.listen);
+        loop {
+            tokio::select! {
+                Ok((client, _)) = listener.accept() => {
+                    tokio::spawn(forward(client, state.inner));
+                }
+                Ok((drill, _)) = successors.accept() => {
+                    tokio::spawn(admit(drill, state.inner, server.clone()));
+                }
+                () = &mut serving => return Ok(()),
+                () = ends.next() => return Ok(()),
+            }
+        }
+    })
+}
+
+/// Connects a client to the drill if it belongs to the drill's job, and otherwise to the gateway.
+async fn forward(mut client: TcpStream, gateway: SocketAddr) -> io::Result<(u64, u64)> {
+    client.set_nodelay(true)?;
+    if let Ok(mut drill) = UnixStream::connect(DRILL_SOCKET).await
+        && drill.write_u16(client.peer_addr()?.port()).await.is_ok()
+        && drill.read_u8().await.is_ok()
+    {
+        return copy_bidirectional(&mut client, &mut drill).await;
+    }
+    let mut gateway = TcpStream::connect(gateway).await?;
+    gateway.set_nodelay(true)?;
+    copy_bidirectional(&mut client, &mut gateway).await
+}
+
+/// Presents the drill's ticket as any holder would, in a transaction that writes nothing.
+async fn admit(
+    mut drill: UnixStream,
+    gateway: SocketAddr,
+    server: PostgresConfig,
+) -> io::Result<()> {
+    let mut ticket = String::new();
+    drill.read_to_string(&mut ticket).await?;
+    let mut login = tokio_postgres::Config::new();
+    login.hostaddr(gateway.ip()).port(gateway.port());
+    login.user(&server.user).dbname(&server.database);
+    login.password(server.password.unwrap_or_default());
+    let present = async {
+        let (mut client, connection) = login.connect(NoTls).await?;
+        tokio::spawn(connection);
+        let transaction = client.transaction().await?;
+        let statement = "select set_config('fence.ticket', $1, true)";
+        transaction.execute(statement, &[&ticket]).await?;
+        transaction.commit().await
+    };
+    let answer = match present.await {
+        Ok(()) => ADMITTED.to_owned(),
+        Err(error) => error
+            .as_db_error()
+            .map_or_else(|| error.to_string(), ToString::to_string),
+    };
+    drill.write_all(answer.as_bytes()).await
+}
+
+fn cannot_start(reason: impl std::fmt::Display) -> Failure {
+    Failure {
+        code: CONFIG,
+        message: format!("cannot start in the background: {reason}"),
+    }
+}

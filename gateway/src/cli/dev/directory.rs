@@ -1,0 +1,100 @@
+//! The files through which clients, `gateway drill` and `--stop` find a background gateway. The
+//! paths are relative to the working directory, which keeps those of the sockets short enough.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::fs::{DirBuilderExt as _, symlink};
+use std::path::Path;
+
+use rustix::fs::{FlockOperation, flock};
+use serde::{Deserialize, Serialize};
+
+const DIRECTORY: &str = ".lockd-dev";
+const STATE: &str = ".lockd-dev/state.json";
+pub(in crate::cli) const LOG: &str = ".lockd-dev/log";
+pub(in crate::cli) const CLIENT_CONFIG: &str = ".lockd-dev/client.toml";
+
+/// The file in which clients look for their configuration by default.
+const CLIENT_LINK: &str = "client.toml";
+
+/// The socket of a running drill. The gateway connects for each new client and sends that client's
+/// port. The drill answers with one byte to get the client's traffic, or closes the connection.
+pub(in crate::cli) const DRILL_SOCKET: &str = ".lockd-dev/drill.sock";
+
+/// The socket on which the gateway reads a ticket, presents it, and answers [`ADMITTED`] or an
+/// error. So the drill needs no password.
+pub(in crate::cli) const ADMIT_SOCKET: &str = ".lockd-dev/admit.sock";
+pub(in crate::cli) const ADMITTED: &str = "admitted";
+
+/// The description of a background gateway that is ready.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(in crate::cli) struct State {
+    pub(in crate::cli) pid: i32,
+    /// The address that applications use.
+    pub(in crate::cli) listen: SocketAddr,
+    /// The gateway's own address, to which connections are forwarded.
+    pub(in crate::cli) inner: SocketAddr,
+    pub(in crate::cli) database_port: u16,
+}
+
+impl State {
+    /// Returns the state of the gateway that runs in this directory, if there is one.
+    pub(in crate::cli) fn read() -> Option<State> {
+        let text = fs::read(STATE).ok().filter(|_| is_in_use())?;
+        serde_json::from_slice(&text).ok()
+    }
+
+    /// Saves this state, and makes `client_config` the default configuration of clients.
+    pub(super) fn publish(self, client_config: &Path) -> io::Result<()> {
+        let mut text = fs::read_to_string(client_config)?;
+        // The copy is in another directory, so it needs absolute paths.
+        let quoted = |path: &Path| serde_json::to_string(path);
+        for entry in fs::read_dir(client_config.with_file_name(""))? {
+            let entry = entry?;
+            text = text.replace(
+                &quoted(entry.file_name().as_ref())?,
+                &quoted(&entry.path())?,
+            );
+        }
+        fs::write(CLIENT_CONFIG, text)?;
+        symlink(CLIENT_CONFIG, CLIENT_LINK)?;
+        fs::write(STATE, serde_json::to_vec(&self)?)
+    }
+}
+
+/// Creates the directory, and returns the log. The gateway counts as running while that is open.
+pub(super) fn create() -> io::Result<File> {
+    if is_in_use() {
+        return Err(io::Error::other(
+            "a gateway already runs in this directory; end it with `gateway dev --stop`",
+        ));
+    }
+    remove()?;
+    if fs::symlink_metadata(CLIENT_LINK).is_ok() {
+        return Err(io::Error::other(
+            "this directory already has a client.toml; move it, or use another directory",
+        ));
+    }
+    DirBuilder::new().mode(0o700).create(DIRECTORY)?;
+    fs::write(Path::new(DIRECTORY).join(".gitignore"), "*\n")?;
+    let log = File::create(LOG)?;
+    flock(&log, FlockOperation::LockExclusive)?;
+    Ok(log)
+}
+
+/// Waits until the gateway has ended, and removes its files.
+pub(super) fn remove() -> io::Result<()> {
+    if let Ok(log) = File::open(LOG) {
+        flock(&log, FlockOperation::LockShared)?;
+        fs::remove_dir_all(DIRECTORY)?;
+    }
+    if fs::read_link(CLIENT_LINK).is_ok_and(|target| target == Path::new(CLIENT_CONFIG)) {
+        fs::remove_file(CLIENT_LINK)?;
+    }
+    Ok(())
+}
+
+pub(super) fn is_in_use() -> bool {
+    File::open(LOG).is_ok_and(|log| flock(&log, FlockOperation::NonBlockingLockShared).is_err())
+}

@@ -1,0 +1,120 @@
+//! The processes of the drill's job: starts, pauses and ends them, and finds their connections.
+
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::{ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use lockd_runtime::processes::{self, Process};
+use rustix::process::{Signal, getpid, set_child_subreaper};
+use tokio::process::{Child, Command};
+
+use crate::cli::dev::directory::CLIENT_CONFIG;
+
+/// The time between SIGTERM and SIGKILL.
+const GRACE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A command and its descendants. Dropping it resumes and ends them.
+pub(super) struct Job {
+    child: Child,
+    /// Children that this process has inherited through `exec`, and that must be left alone.
+    others: Vec<Process>,
+}
+
+/// The ports of a TCP connection.
+pub(super) struct Ports {
+    pub(super) local: u16,
+    pub(super) remote: u16,
+}
+
+impl Job {
+    pub(super) fn start(command: &[OsString]) -> io::Result<Job> {
+        let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+        // Orphans remain descendants of this process, so that they are paused too.
+        set_child_subreaper(Some(getpid()))?;
+        let others = processes::descendants(&[]);
+        let child = Command::new(program)
+            .args(arguments)
+            .env("LOCKD_CONFIG", std::path::absolute(CLIENT_CONFIG)?)
+            .env_remove("LOCKD_IDENTITY")
+            .stdin(Stdio::null())
+            // If the drill is killed, the kernel sends SIGHUP and SIGCONT to the orphaned group.
+            .process_group(0)
+            .spawn()
+            .map_err(|error| io::Error::other(format!("cannot run {program:?}: {error}")))?;
+        Ok(Job { child, others })
+    }
+
+    pub(super) async fn wait(&mut self) -> io::Result<ExitStatus> {
+        self.child.wait().await
+    }
+
+    /// Stops all processes, including those that are forked meanwhile.
+    pub(super) fn pause(&self) -> io::Result<()> {
+        let mut stopped = HashSet::new();
+        loop {
+            let mut running = self.processes();
+            running.retain(|process| stopped.insert(process.pid));
+            if running.is_empty() {
+                return Ok(());
+            }
+            for process in running {
+                process.signal(Signal::STOP).map_err(|error| {
+                    let name = &process.name;
+                    io::Error::other(format!("cannot pause {name}: {error}; run it as your user"))
+                })?;
+            }
+        }
+    }
+
+    pub(super) fn resume(&self) {
+        self.signal(Signal::CONT);
+    }
+
+    /// Returns the job's TCP connections, from the tables that proc_net(5) describes.
+    pub(super) fn connections(&self) -> Vec<Ports> {
+        let descriptors = |it: &Process| fs::read_dir(format!("/proc/{}/fd", it.pid.as_raw_pid()));
+        let processes = self.processes();
+        let entries = processes.iter().flat_map(descriptors).flatten().flatten();
+        let open: HashSet<PathBuf> = entries.flat_map(|it| fs::read_link(it.path())).collect();
+        let tables = ["/proc/net/tcp", "/proc/net/tcp6"].into_iter();
+        let tables: String = tables.flat_map(fs::read_to_string).collect();
+        let parse = |line: &str| {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            let port = |at: usize| u16::from_str_radix(fields.get(at)?.split_once(':')?.1, 16).ok();
+            let (local, remote) = (port(1)?, port(2)?);
+            let socket = PathBuf::from(format!("socket:[{}]", fields.get(9)?));
+            open.contains(&socket).then_some(Ports { local, remote })
+        };
+        tables.lines().filter_map(parse).collect()
+    }
+
+    fn processes(&self) -> Vec<Process> {
+        let mut all = processes::descendants(&self.others);
+        all.retain(|process| !process.has_ended());
+        all
+    }
+
+    /// Signals children first, so that a parent never wakes up to find its child stopped.
+    fn signal(&self, signal: Signal) {
+        for process in self.processes().iter().rev() {
+            // Ignore EPERM: such a process could not be paused either.
+            let _ = process.signal(signal);
+        }
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        self.signal(Signal::TERM);
+        self.resume();
+        let asked = Instant::now();
+        while !self.processes().is_empty() && asked.elapsed() < GRACE {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        self.signal(Signal::KILL);
+    }
+}
