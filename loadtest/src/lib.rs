@@ -21,7 +21,6 @@ pub mod cli;
 mod clock;
 pub mod compare;
 pub mod driver;
-mod forwarder;
 pub mod machine;
 pub mod oracle;
 pub mod overhead;

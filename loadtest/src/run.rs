@@ -17,7 +17,6 @@ pub mod round;
 pub mod scene;
 pub mod spending;
 pub mod surge;
-pub mod timer;
 pub mod workload;
 
 use std::path::{Path, PathBuf};

@@ -6,11 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use lockd::dev::DevCell;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use lockd_servers::forwarder::Forwarder;
 
 use crate::common::mysql::{self, MysqlBed};
 use crate::common::redis::RedisBed;
@@ -24,77 +20,22 @@ const TOO_SLOW: Duration = Duration::from_millis(1100);
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
 
-/// A TCP proxy that delays every answer.
-struct Distance {
-    address: SocketAddr,
-    latency: watch::Sender<Duration>,
-    _task: JoinSet<()>,
+async fn forwarder_to(server: &str) -> Forwarder {
+    Forwarder::to(server.parse().unwrap()).await.unwrap()
 }
 
-impl Distance {
-    async fn to(server: &str) -> Distance {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, server) = (listener.local_addr().unwrap(), server.parse().unwrap());
-        let ((latency, latencies), mut task) = (watch::channel(Duration::ZERO), JoinSet::new());
-        task.spawn(async move {
-            let mut connections = JoinSet::new();
-            while let Ok((client, _)) = listener.accept().await {
-                connections.spawn(relay(client, server, latencies.clone()));
-            }
-        });
-        Distance {
-            address,
-            latency,
-            _task: task,
-        }
-    }
-
-    /// Checks that the gateway reports a latency beyond its limit, and recovers afterwards.
-    async fn exceed_the_limit(&self, dir: &Path, words: &str) {
-        let is_unconfirmed = async || {
-            let metrics = get(dir, "/metrics").await;
-            metric(&metrics, "lockd_gateway_primary_unconfirmed", "") > 0.0
-        };
-        self.latency.send_replace(TOO_SLOW);
-        until(is_unconfirmed).await;
-        let page = get(dir, "/readyz").await;
-        assert!(page.contains(" 503 ") && page.contains(words), "{page}");
-        self.latency.send_replace(Duration::ZERO);
-        until(async || get(dir, "/readyz").await.contains(" 200 ")).await;
-    }
-}
-
-async fn relay(
-    client: TcpStream,
-    server: SocketAddr,
-    latency: watch::Receiver<Duration>,
-) -> std::io::Result<()> {
-    let server = TcpStream::connect(server).await?;
-    client.set_nodelay(true)?;
-    server.set_nodelay(true)?;
-    let (mut from_client, mut to_client) = client.into_split();
-    let (mut from_server, mut to_server) = server.into_split();
-    let (sent, mut in_transit) = mpsc::unbounded_channel();
-    let up = async {
-        tokio::io::copy(&mut from_client, &mut to_server).await?;
-        to_server.shutdown().await
+/// Checks that the gateway reports a latency beyond its limit, and recovers afterwards.
+async fn exceed_the_limit(distance: &Forwarder, dir: &Path, words: &str) {
+    let is_unconfirmed = async || {
+        let metrics = get(dir, "/metrics").await;
+        metric(&metrics, "lockd_gateway_primary_unconfirmed", "") > 0.0
     };
-    let leaving = async move {
-        let mut bytes = Vec::new();
-        while from_server.read_buf(&mut bytes).await? > 0 {
-            let due = Instant::now() + *latency.borrow();
-            drop(sent.send((due, std::mem::take(&mut bytes))));
-        }
-        Ok(())
-    };
-    let arriving = async {
-        while let Some((due, bytes)) = in_transit.recv().await {
-            sleep_until(due).await;
-            to_client.write_all(&bytes).await?;
-        }
-        to_client.shutdown().await
-    };
-    tokio::try_join!(up, leaving, arriving).map(drop)
+    distance.line.set_delay(TOO_SLOW);
+    until(is_unconfirmed).await;
+    let page = get(dir, "/readyz").await;
+    assert!(page.contains(" 503 ") && page.contains(words), "{page}");
+    distance.line.set_delay(Duration::ZERO);
+    until(async || get(dir, "/readyz").await.contains(" 200 ")).await;
 }
 
 fn serve(dir: &Path, text: &str) -> GatewayProcess {
@@ -111,7 +52,7 @@ async fn slow_down(
     lock: &str,
     write: impl AsyncFn(SocketAddr, &str) -> bool,
 ) {
-    let (cell, distance) = (DevCell::start(None).unwrap(), Distance::to(&server).await);
+    let (cell, distance) = (DevCell::start(None).unwrap(), forwarder_to(&server).await);
     let text = text
         .replace(&server, &distance.address.to_string())
         .replace("client.toml", &cell.gateway_config().display().to_string());
@@ -122,14 +63,14 @@ async fn slow_down(
     let ticket = held.ticket().unwrap().to_string();
     until(async || write(gateway.address, &ticket).await).await;
 
-    distance.latency.send_replace(SLOW);
+    distance.line.set_delay(SLOW);
     until(async || {
         let metrics = get(dir, "/metrics").await;
         metric(&metrics, "lockd_gateway_probe_seconds", "") >= SLOW.as_secs_f64()
     })
     .await;
     until(async || write(gateway.address, &ticket).await).await;
-    distance.exceed_the_limit(dir, "too slowly").await;
+    exceed_the_limit(&distance, dir, "too slowly").await;
     until(async || write(gateway.address, &ticket).await).await;
 }
 
@@ -170,14 +111,12 @@ async fn a_slow_mariadb_serves_holders_up_to_a_reported_limit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_redis_that_is_too_slow_for_holders_is_reported() {
     let bed = RedisBed::new().await;
-    let distance = Distance::to(&bed.server.address()).await;
+    let distance = forwarder_to(&bed.server.address()).await;
     let line = |port: u16| format!("port = {port}\n");
     let (direct, distant) = (line(bed.server.port()), line(distance.address.port()));
     let _gateway = serve(
         bed.dir.path(),
         &bed.config_text().replace(&direct, &distant),
     );
-    distance
-        .exceed_the_limit(bed.dir.path(), "holders wait")
-        .await;
+    exceed_the_limit(&distance, bed.dir.path(), "holders wait").await;
 }

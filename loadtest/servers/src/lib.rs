@@ -6,6 +6,7 @@
 //!   has a `start`, whose error names the package to install if the server is missing.
 //! - [`Pair`]: a primary and a replica that fail over, for each of the three databases.
 //! - [`Frozen`]: stops all processes of a server.
+//! - `forwarder`: a TCP port in front of servers, which delays or cuts their traffic.
 //! - [`cell`]: a lockd cell whose nodes can be paused, killed and restarted.
 //! - [`process`]: any other program that is to be paused, killed or talked to.
 //!
@@ -13,6 +14,8 @@
 
 pub mod cell;
 pub mod etcd;
+#[cfg(target_os = "linux")]
+pub mod forwarder;
 mod frozen;
 pub mod mariadb;
 pub mod nginx;
@@ -22,6 +25,8 @@ pub mod postgres;
 pub mod process;
 pub mod redis;
 mod server;
+#[cfg(target_os = "linux")]
+pub mod timer;
 pub mod zookeeper;
 
 pub use frozen::Frozen;

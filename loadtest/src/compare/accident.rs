@@ -4,7 +4,6 @@
 //!
 //! New servers are started for each accident of each system. All holders are processes.
 
-pub mod forwarder;
 pub mod holder;
 pub mod report;
 mod scene;

@@ -10,11 +10,11 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use lockd_servers::timer::Timer;
 use tokio::sync::Semaphore;
 
 use super::chance::Seed;
 use super::measure::Measure;
-use super::timer::Timer;
 
 /// Maximum number of requests waiting for a client. Further requests are skipped.
 pub const WAITING_MAX: usize = 100_000;

@@ -9,11 +9,12 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
+use lockd_servers::forwarder::Line;
+
 use super::client::{Client, Session};
 use super::meter::{Meter, Work};
 use super::report::Figures;
 use super::stage::Stage;
-use crate::forwarder::Line;
 use crate::machine;
 
 /// The number of transactions that are counted, after one that is discarded.

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lockd_client::ClientConfig;
@@ -11,10 +11,10 @@ use lockd_harness::target::Target;
 use lockd_harness::upstream::{Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
 use lockd_servers::cell::{OwnCell, edit_config};
+use lockd_servers::forwarder::{Forwarder, Line};
 
 use super::{Database, TripsArgs, text};
 use crate::bench::servers::reason;
-use crate::forwarder::{Forwarder, Line};
 use crate::run::scene::route::GatewayProgram;
 
 /// The path from a client to the database.
@@ -31,8 +31,8 @@ pub(super) enum Way {
 pub(super) struct Stage {
     pub(super) database: Database,
     pub(super) gateway: Option<String>,
-    pub(super) to_gateway: Rc<Line>,
-    pub(super) to_database: Rc<Line>,
+    pub(super) to_gateway: Arc<Line>,
+    pub(super) to_database: Arc<Line>,
     plain: Target,
     remote: Target,
     // Field order matters: the gateway is dropped before its database.
@@ -63,7 +63,7 @@ impl Stage {
         std::fs::create_dir(directory).map_err(text)?;
         let keeper = Keeper::start(program, directory, kept, &options).await;
         let keeper = keeper.map_err(reason)?;
-        let (to_gateway, to_database) = (Rc::default(), Rc::default());
+        let (to_gateway, to_database) = (Arc::default(), Arc::default());
         let mut admin_url = keeper.url().to_owned();
         let at_database = reroute(&mut admin_url, &to_database).await?;
 
@@ -119,7 +119,7 @@ pub(super) async fn delay_cell(
     }
     let config = ClientConfig::load(cell.client_config()).map_err(text)?;
     let mut address = config.nodes[leader.0 as usize - 1].clone();
-    let line = Rc::new(Line::default());
+    let line = Arc::new(Line::default());
     line.set_delay(delay);
     let forwarder = reroute(&mut address, &line).await?;
     let replace =
@@ -130,11 +130,11 @@ pub(super) async fn delay_cell(
 }
 
 /// Starts a forwarder to the server in `url`, and puts the forwarder's address into `url`.
-async fn reroute(url: &mut String, line: &Rc<Line>) -> Result<Forwarder, String> {
+async fn reroute(url: &mut String, line: &Arc<Line>) -> Result<Forwarder, String> {
     let server = url.split(['/', '@']).find_map(|part| part.parse().ok());
     let server: SocketAddr = server.expect("a private server's URL has an IP address and a port");
     let anywhere = (Ipv4Addr::LOCALHOST, 0).into();
-    let forwarder = Forwarder::start(anywhere, vec![server], Rc::clone(line)).await;
+    let forwarder = Forwarder::start(anywhere, vec![server], Arc::clone(line)).await;
     let forwarder =
         forwarder.map_err(|error| format!("cannot start a forwarder to {server}: {error}"))?;
     *url = url.replace(&server.to_string(), &forwarder.address.to_string());

@@ -1,7 +1,7 @@
 //! Tests of clients that cannot use UDP: the fallback to TCP, and a forwarded port or load balancer
 //! as the only way into a cell. The `port` module tests the node's side of TCP.
 
-mod forwarder;
+mod middlebox;
 mod port;
 mod site;
 
@@ -12,7 +12,7 @@ use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 use crate::cli_support::{Process, Said, pid, wait_until, with_config};
-use forwarder::Forwarder;
+use middlebox::Middlebox;
 use site::{Holder, Site, run, succeed};
 
 const USAGE: i32 = 2;
@@ -24,7 +24,7 @@ const LONG_TTL: &str = "10m";
 #[test]
 fn client_falls_back_to_tcp_and_returns_to_quic() {
     let site = Site::start(1, "");
-    let port = Forwarder::to(&site.inside);
+    let port = Middlebox::to(&site.inside);
     let holder = Holder::start(&site.config("client", port.address), "a", "10s");
     assert_eq!(site.connections(1), [0, 1]);
     port.open_to_all();
@@ -36,11 +36,11 @@ fn client_falls_back_to_tcp_and_returns_to_quic() {
 fn relayed_client_moves_to_the_leader_when_it_can() {
     let site = Site::start(3, "");
     let follower = site.leader() % 3 + 1;
-    let port = Forwarder::to(&[site.address(follower)]);
+    let port = Middlebox::to(&[site.address(follower)]);
     let holder = Holder::start(&site.config("client", port.address), "a", "10s");
     let relays = || site.metric(follower, "relayed_connections", "");
     wait_until("the follower relays", || relays() == 1);
-    site.firewalls.iter().for_each(Forwarder::open_to_all);
+    site.firewalls.iter().for_each(Middlebox::open_to_all);
     wait_until("the client has left the relay", || {
         relays() == 0 && site.connections(site.leader()) != [0, 0]
     });
@@ -52,7 +52,7 @@ fn commands_work_through_one_port_of_a_follower() {
     let site = Site::start(3, "");
     let leader = site.leader();
     let (follower, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let port = Forwarder::to(&[site.address(follower)]);
+    let port = Middlebox::to(&[site.address(follower)]);
     let config = site.config("operator", port.address);
     let holder = Holder::start(&config, "ledger", "10s");
     assert!(succeed(&config, &["who", "ledger"]).contains("operator"));
@@ -79,7 +79,7 @@ fn status_tells_an_unreachable_node_from_a_dead_one() {
     let mut site = Site::start(3, "");
     let leader = site.leader();
     let (follower, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let port = Forwarder::to(&[site.address(follower)]);
+    let port = Middlebox::to(&[site.address(follower)]);
     let config = site.config("operator", port.address);
     // After a stall of the machine, another node may lead, or the leader may report a silence.
     wait_until("a healthy node is reported as unreachable", || {
@@ -115,7 +115,7 @@ fn status_tells_an_unreachable_node_from_a_dead_one() {
 fn locks_survive_the_leaders_death_behind_one_port() {
     let mut site = Site::start(3, "");
     let leader = site.leader();
-    let port = Forwarder::to(&[site.address(leader % 3 + 1)]);
+    let port = Middlebox::to(&[site.address(leader % 3 + 1)]);
     hand_over_after(&mut site, &port, |site| site.nodes.kill(leader));
 }
 
@@ -123,7 +123,7 @@ fn locks_survive_the_leaders_death_behind_one_port() {
 fn frozen_leader_is_left_behind_a_load_balancer() {
     let mut site = Site::start(3, "");
     let leader = pid(site.nodes.pid(site.leader()));
-    let balancer = Forwarder::to(&site.inside);
+    let balancer = Middlebox::to(&site.inside);
     hand_over_after(&mut site, &balancer, |_| {
         kill_process(leader, Signal::STOP).unwrap();
     });
@@ -135,14 +135,14 @@ fn first_connection_passes_silent_nodes_behind_a_load_balancer() {
     site.leader();
     // The firewall accepts a client's connection and never answers, as a frozen node does.
     let (silent, node) = (site.firewalls[0].address, site.address(1));
-    let balancer = Forwarder::to(&[silent, silent, node]);
+    let balancer = Middlebox::to(&[silent, silent, node]);
     let config = site.config("client", balancer.address);
     succeed(&config, &["lock", "a", "--", "true"]);
 }
 
 /// Checks that a holder keeps its lock through `failure`, and that a waiting client gets the lock
 /// afterwards.
-fn hand_over_after(site: &mut Site, port: &Forwarder, failure: impl FnOnce(&mut Site)) {
+fn hand_over_after(site: &mut Site, port: &Middlebox, failure: impl FnOnce(&mut Site)) {
     let config = site.config("client", port.address);
     let holder = Holder::start(&config, "a", "20s");
     let waiting = ["lock", "a", "--ttl", LONG_TTL, "--wait", "5m", "--", "true"];
@@ -158,7 +158,7 @@ fn hand_over_after(site: &mut Site, port: &Forwarder, failure: impl FnOnce(&mut 
 #[test]
 fn waiting_client_notices_a_frozen_leader_by_pings() {
     let site = Site::start(3, "");
-    site.firewalls.iter().for_each(Forwarder::open_to_all);
+    site.firewalls.iter().for_each(Middlebox::open_to_all);
     let leader = site.leader();
     let config = &site.nodes.layout.clients[0];
     let holder = Holder::start(config, "a", "20s");
@@ -175,7 +175,7 @@ fn waiting_client_notices_a_frozen_leader_by_pings() {
 #[test]
 fn builder_overrides_environment_overrides_file() {
     let site = Site::start(1, "");
-    let port = Forwarder::to(&site.inside);
+    let port = Middlebox::to(&site.inside);
     let config = site.config("client", port.address);
     let plain = fs::read_to_string(&config).unwrap();
     let choose = |word: &str| fs::write(&config, format!("transport = {word:?}\n{plain}")).unwrap();

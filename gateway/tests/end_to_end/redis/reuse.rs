@@ -4,9 +4,7 @@
 use std::net::SocketAddr;
 
 use gateway::backend::redis::install::install;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use lockd_servers::forwarder::Forwarder;
 
 use super::batches::{beds, calls};
 use crate::common::redis::{Client, ROOT, RedisBed, assert_code, command, show, with_invoices};
@@ -74,37 +72,11 @@ async fn a_repeated_block_adds_one_read_and_no_write() {
     }
 }
 
-/// Starts a proxy that delivers the server's replies only while `is_open`, and returns its port.
-async fn gate(server: SocketAddr, is_open: watch::Receiver<bool>) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await
-            && let Ok(server) = TcpStream::connect(server).await
-        {
-            let (mut from_client, mut to_client) = client.into_split();
-            let (mut from_server, mut to_server) = server.into_split();
-            let (mut is_open, mut bytes) = (is_open.clone(), vec![0; 64 * 1024]);
-            tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_server).await });
-            tokio::spawn(async move {
-                while let Ok(count @ 1..) = from_server.read(&mut bytes).await {
-                    let _ = is_open.wait_for(|it| *it).await;
-                    let _ = to_client.write_all(&bytes[..count]).await;
-                }
-            });
-        }
-    });
-    port
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_check_is_sent_while_others_are_unanswered() {
     for bed in beds().await {
-        let is_open = watch::Sender::new(true);
-        let ports = [
-            bed.server.port(),
-            gate(bed.direct(), is_open.subscribe()).await,
-        ];
+        let gate = Forwarder::to(bed.direct()).await.unwrap();
+        let ports = [bed.server.port(), gate.address.port()];
         let [direct, gated] = ports.map(|port| format!("port = {port}\n"));
         let text = bed.config_text().replace(&direct, &gated);
         let (gateway, mut root) = (bed.gateway_of(&text, |_| {}).await, bed.root().await);
@@ -116,12 +88,12 @@ async fn a_check_is_sent_while_others_are_unanswered() {
             block(client).await;
         }
         assert_eq!(root.ask(&["MONITOR"]).await, "+OK");
-        is_open.send_replace(false);
+        gate.line.step();
         for client in &mut clients {
             client.send(&show(KEPT)).await;
             in_time(async { while !root.reply().await.contains("m:orders/1") {} }).await;
         }
-        is_open.send_replace(true);
+        gate.line.open();
         for client in &mut clients {
             assert_eq!(client.reply().await, "+OK");
         }

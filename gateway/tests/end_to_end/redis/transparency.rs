@@ -32,11 +32,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::SocketAddr;
 use std::process::Command;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
+use lockd_servers::forwarder::{Forwarder, Verdict};
 use lockd_servers::redis;
-use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::Running;
 use crate::common::redis::RedisBed;
@@ -55,42 +53,28 @@ const OPEN: &[&str] = &[
 /// A server with the fence in it, and a gateway in front. As on the suites' own servers, a client
 /// that does not log in may do everything. A gateway would refuse to serve such a server, so its
 /// own connections are cut once it has checked the fence.
-async fn guarded() -> (RedisBed, Running) {
+async fn guarded() -> (RedisBed, Running, Forwarder) {
     let bed = RedisBed::with(OPEN).await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let forwarder = Forwarder::to(bed.direct()).await.unwrap();
     let port = |port: u16| format!("port = {port}\n");
-    let between = port(listener.local_addr().unwrap().port());
+    let between = port(forwarder.address.port());
     let text = bed
         .config_text()
         .replace(&port(bed.server.port()), &between);
-    let is_cut = Arc::new(AtomicBool::new(false));
-    tokio::spawn(forward(listener, bed.direct(), Arc::clone(&is_cut)));
     let gateway = bed.gateway_of(&text, |_| {}).await;
     bed.app(gateway.address).await;
-    is_cut.store(true, Ordering::SeqCst);
+    forwarder.line.set_filter(Some(close_admin_connections));
     let everything = ["on", "nopass", "~*", "&*", "+@all"];
     let words = [&["ACL", "SETUSER", "default", "reset"], &everything[..]].concat();
     assert_eq!(bed.root().await.ask(&words).await, "+OK");
-    (bed, gateway)
+    (bed, gateway, forwarder)
 }
 
-/// Forwards connections to the server. The gateway's admin connections are recognised by the name
-/// that they set at their start.
-async fn forward(listener: TcpListener, server: SocketAddr, is_cut: Arc<AtomicBool>) {
-    loop {
-        let (mut near, _) = listener.accept().await.unwrap();
-        let is_cut = is_cut.load(Ordering::SeqCst);
-        tokio::spawn(async move {
-            let mut first = [0; 512];
-            let length = near.peek(&mut first).await?;
-            if is_cut && String::from_utf8_lossy(&first[..length]).contains("SETNAME") {
-                return Ok((0, 0));
-            }
-            let mut far = TcpStream::connect(server).await?;
-            near.set_nodelay(true)?;
-            far.set_nodelay(true)?;
-            tokio::io::copy_bidirectional(&mut near, &mut far).await
-        });
+/// Recognises the gateway's admin connections by the name that they set at their start.
+fn close_admin_connections(first: &[u8]) -> Verdict {
+    match String::from_utf8_lossy(first).contains("SETNAME") {
+        true => Verdict::Close,
+        false => Verdict::Forward,
     }
 }
 
@@ -116,7 +100,7 @@ async fn driver_suite_has_equal_results_via_the_gateway() {
 async fn both_ways(suite: &str, command: &str) {
     let server = redis::start(OPEN).unwrap();
     let direct = SocketAddr::from(([127, 0, 0, 1], server.port()));
-    let (_bed, gateway) = guarded().await;
+    let (_bed, gateway, _forwarder) = guarded().await;
     let mut outcomes = Vec::new();
     for (name, address) in [("direct", direct), ("gateway", gateway.address)] {
         let output = Command::new("sh")

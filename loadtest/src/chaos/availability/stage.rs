@@ -6,10 +6,12 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lockd_harness::upstream::Starter;
 use lockd_servers::cell::OwnCell;
+use lockd_servers::forwarder::{Forwarder, Line};
 use lockd_servers::free_ports;
 use lockd_servers::process::Process;
 use lockd_servers::redis::sentinel::MASTER;
@@ -22,7 +24,6 @@ use crate::chaos::failover::database::Database;
 use crate::chaos::failover::keeper::Keeper;
 use crate::chaos::handovers::FenceArgs;
 use crate::chaos::reason;
-use crate::forwarder::{Forwarder, Line};
 
 /// The addresses that the servers' name can have.
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3)];
@@ -44,7 +45,7 @@ pub(super) struct Stage {
     /// The administrator's connection to the primary, which passes no forwarder.
     pub(super) admin: Connection,
     pub(super) resolver: Rc<Resolver>,
-    pub(super) line: Rc<Line>,
+    pub(super) line: Arc<Line>,
     /// The address that the servers' name has, then the other one.
     pub(super) addresses: [Ipv4Addr; 2],
     forwarders: Vec<Forwarder>,
@@ -85,7 +86,7 @@ impl Stage {
             has_rules: !fence.no_rules,
             admin: Connection::open(&admin_url).await?,
             resolver,
-            line: Rc::default(),
+            line: Arc::default(),
             addresses: ADDRESSES,
             forwarders: Vec::new(),
             starter: Starter::new(program, gateway, home, cell.gateway_config().into()),
@@ -196,7 +197,7 @@ impl Stage {
         let servers = [ports.primary, ports.replica];
         for port in servers.into_iter().chain(ports.sentinels.clone()) {
             let server = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port))];
-            let starting = Forwarder::start((address, port).into(), server, Rc::clone(&self.line));
+            let starting = Forwarder::start((address, port).into(), server, Arc::clone(&self.line));
             self.forwarders.push(starting.await.map_err(reason)?);
         }
         Ok(())

@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use lockd_servers::forwarder::{Forwarder, Line};
 use lockd_servers::process::Process;
 use tokio::time::{Instant, sleep};
 
@@ -14,7 +15,6 @@ use crate::chaos::balanced::{self, Holders};
 use crate::chaos::network::links::{Effect, Host, Hosts, LinkFault};
 use crate::chaos::plan::Victim;
 use crate::chaos::reason;
-use crate::forwarder::{Forwarder, Line};
 
 /// Timeout for all nodes to serve again after the other faults.
 const WHOLE_WITHIN: Duration = Duration::from_secs(20);

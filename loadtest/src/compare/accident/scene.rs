@@ -2,6 +2,7 @@
 //! suffer the fault between reading and writing; the next holders then write first.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lockd_harness::actor::{Actor, Answer, Order};
@@ -9,12 +10,12 @@ use lockd_harness::names::Named as _;
 use lockd_harness::target::{Target, Writer};
 use lockd_harness::upstream::database;
 use lockd_harness::upstream::{Upstream, UpstreamChoice};
+use lockd_servers::forwarder::{Forwarder, Line};
 use lockd_servers::process::ProcessError;
 use serde::Serialize;
 
-use super::forwarder::Forwarder;
 use super::holder::HOLDER_COMMAND;
-use super::service::{Service, forwarded, speaks_tcp};
+use super::service::{Service, reroute, speaks_tcp};
 use super::system::{Accident, System, Way};
 use crate::clock::WallClock;
 
@@ -68,7 +69,9 @@ struct Act {
     first: Actor,
     /// The counter value that the first holder read.
     read: i64,
-    forwarder: Option<Forwarder>,
+    /// Controls the first holder's connections, if they lead through forwarders.
+    line: Arc<Line>,
+    _forwarders: Vec<Forwarder>,
     /// The first holder's faked wall clock, if any.
     _clock: Option<WallClock>,
     next: Option<Actor>,
@@ -179,16 +182,14 @@ impl Scene<'_> {
     async fn begin(&self, stage: &Stage, number: usize) -> Result<Act, String> {
         let mut urls = stage.service.servers.urls();
         let mut row = stage.row(number);
-        let mut forwarder = None;
+        let (line, mut forwarders) = (Arc::default(), Vec::new());
         if self.accident == Accident::Partition && speaks_tcp(self.system) {
-            let (started, by_way) = forwarded(&urls).await?;
+            forwarders = reroute(&mut urls, &line).await?;
             if self.system.way == Way::SameConnection
                 && let Target::Row { connection, .. } = &mut row
             {
-                *connection = by_way.first().cloned().unwrap_or_default();
+                *connection = urls.first().cloned().unwrap_or_default();
             }
-            urls = by_way;
-            forwarder = Some(started);
         }
         let clock = match self.accident {
             Accident::HolderClock => Some(WallClock::new("-3600")?),
@@ -198,7 +199,8 @@ impl Scene<'_> {
         Ok(Act {
             first: self.holder("first", number, &environment, &urls, &row)?,
             read: 0,
-            forwarder,
+            line,
+            _forwarders: forwarders,
             _clock: clock,
             next: None,
             next_wrote: false,
@@ -219,7 +221,7 @@ impl Scene<'_> {
                     .service
                     .cut(acts.iter_mut().map(|act| act.first.process()));
                 for act in acts {
-                    act.forwarder.iter().for_each(Forwarder::cut);
+                    act.line.cut();
                 }
                 Ok(())
             }
@@ -254,7 +256,7 @@ impl Scene<'_> {
             // server would have noticed the unresponsive client.
             tokio::time::sleep_until((struck + self.ttl).into()).await;
             for act in acts.iter() {
-                act.forwarder.iter().for_each(Forwarder::give_up);
+                act.line.disconnect();
             }
         }
         for act in acts {
@@ -279,7 +281,7 @@ impl Scene<'_> {
             tokio::time::sleep(WRITE_GRACE).await;
             stage.service.heal();
             for act in acts.iter() {
-                act.forwarder.iter().for_each(Forwarder::heal);
+                act.line.heal();
             }
         }
         for act in acts {

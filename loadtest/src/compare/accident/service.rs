@@ -2,13 +2,14 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lockd_harness::keeper::{Fate, KeepOptions, Kept, NODES, REDLOCK_INSTANCES};
 use lockd_servers::cell::{CellOptions, OwnCell};
+use lockd_servers::forwarder::{ANY_PORT, Forwarder, Line};
 use lockd_servers::process::Process;
 
-use super::forwarder::Forwarder;
 use super::system::{Accident, System};
 use crate::bench::peer::{Peer, Service as Kind};
 use crate::bench::servers::Servers;
@@ -142,17 +143,20 @@ pub(super) fn address(url: &str) -> Result<SocketAddr, String> {
     Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
 }
 
-/// Starts a forwarder for these servers, and returns it with URLs that lead through it.
-pub(super) async fn forwarded(urls: &[String]) -> Result<(Forwarder, Vec<String>), String> {
-    let servers: Result<Vec<SocketAddr>, String> = urls.iter().map(|url| address(url)).collect();
-    let servers = servers?;
-    let forwarder = Forwarder::start(&servers).await;
-    let forwarder = forwarder.map_err(|error| error.to_string())?;
-    let mut by_way = Vec::new();
-    for ((url, server), forwarder) in urls.iter().zip(&servers).zip(forwarder.addresses()) {
-        by_way.push(url.replace(&server.to_string(), &forwarder.to_string()));
+/// Starts a forwarder on `line` for each server, and puts its address into the server's URL.
+pub(super) async fn reroute(
+    urls: &mut [String],
+    line: &Arc<Line>,
+) -> Result<Vec<Forwarder>, String> {
+    let mut forwarders = Vec::new();
+    for url in urls {
+        let server = address(url)?;
+        let forwarder = Forwarder::start(ANY_PORT, vec![server], Arc::clone(line)).await;
+        let forwarder = forwarder.map_err(|error| error.to_string())?;
+        *url = url.replace(&server.to_string(), &forwarder.address.to_string());
+        forwarders.push(forwarder);
     }
-    Ok((forwarder, by_way))
+    Ok(forwarders)
 }
 
 /// Returns whether the system's clients use TCP, which [`Forwarder`] requires.

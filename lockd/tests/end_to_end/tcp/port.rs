@@ -18,7 +18,7 @@ use lockd_protocol::roles::NODE_SERVER_NAME;
 use lockd_protocol::{CellId, Millis, NodeId, Nonce};
 use rustls::{ClientConnection, StreamOwned};
 
-use super::forwarder::{Forwarder, RELAY_MARK};
+use super::middlebox::{Middlebox, RELAY_MARK};
 use super::site::{Holder, Site, run, succeed};
 use crate::cli_support::wait_until;
 use crate::nodes::Nodes;
@@ -135,7 +135,7 @@ fn each_version_gets_refusals_in_its_own_form() {
 #[test]
 fn garbage_ends_only_its_own_connection() {
     let site = Site::start(1, "");
-    let port = Forwarder::to(&site.inside);
+    let port = Middlebox::to(&site.inside);
     let holder = Holder::start(&site.config("client", port.address), "a", "10s");
     let silent = connect(site.address(1));
     // A TLS handshake message that announces a length of 65,535 bytes, sent in records of 16,384
@@ -197,7 +197,7 @@ fn revoked_and_expired_certificates_are_refused() {
     let site = Site::start(3, "");
     let (root, cell) = (site.nodes.root(), site.nodes.layout.cell);
     let follower = site.address(site.leader() % 3 + 1);
-    let port = Forwarder::to(&[follower]);
+    let port = Middlebox::to(&[follower]);
     let mut relayed = Raw::over(
         connect(follower),
         &root.join("client"),

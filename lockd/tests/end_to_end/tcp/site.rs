@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use lockd::init::{InitOptions, any_port};
 use lockd_client::ClientConfig;
 
-use super::forwarder::Forwarder;
+use super::middlebox::Middlebox;
 use crate::cli_support::{Process, Said, wait_until, with_config};
 use crate::monitoring::{get, value};
 use crate::nodes::Nodes;
@@ -17,16 +17,16 @@ pub(super) struct Site {
     pub(super) nodes: Nodes,
     /// The addresses at which the nodes really listen, behind the test's firewalls.
     pub(super) inside: Vec<SocketAddr>,
-    /// The forwarders that listen at the members' advertised addresses and block clients' traffic.
-    pub(super) firewalls: Vec<Forwarder>,
+    /// The middleboxes that listen at the members' advertised addresses and block clients' traffic.
+    pub(super) firewalls: Vec<Middlebox>,
 }
 
 impl Site {
     /// Starts `count` nodes, with the TOML text `tables` appended to each `node.toml`.
     pub(super) fn start(count: usize, tables: &str) -> Site {
         let inside = free_addresses(count);
-        let firewall = |target: &SocketAddr| Forwarder::firewall(*target, &inside);
-        let firewalls: Vec<Forwarder> = inside.iter().map(firewall).collect();
+        let firewall = |target: &SocketAddr| Middlebox::firewall(*target, &inside);
+        let firewalls: Vec<Middlebox> = inside.iter().map(firewall).collect();
         let mut nodes = Nodes::made_with(&InitOptions {
             addresses: firewalls.iter().map(|it| it.address.into()).collect(),
             ..InitOptions::default()

@@ -1,6 +1,7 @@
 //! An old holder cannot write after the servers have changed roles, whether or not its gateway saw
 //! that happen.
 
+use lockd_servers::forwarder::Forwarder;
 use rustix::process::Signal;
 
 use crate::common::redis::{REPLICATING, RedisBed, assert_code, command, show};
@@ -151,21 +152,13 @@ async fn a_promotion_begins_an_era_even_with_unchanged_marks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_is_never_admitted_on_another_server() {
     let (one, two) = (RedisBed::new().await, RedisBed::new().await);
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let forwarder = Forwarder::to(one.direct()).await.unwrap();
     let port = |port: u16| format!("port = {port}\n");
-    let moving = port(listener.local_addr().unwrap().port());
+    let moving = port(forwarder.address.port());
     let text = one.config_text().replace(&port(one.server.port()), &moving);
-    let (address, current) = tokio::sync::watch::channel(one.direct());
-    tokio::spawn(async move {
-        while let Ok((mut near, _)) = listener.accept().await {
-            let server = *current.borrow();
-            let mut far = tokio::net::TcpStream::connect(server).await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
-        }
-    });
     let gateway = one.gateway_of(&text, |_| {}).await;
     let mut before = one.holder(gateway.address, &[("orders/1", 5)]).await;
-    address.send_replace(two.direct());
+    forwarder.redirect(two.direct());
 
     // Once a client's session reaches the other server, the gateway's admin connections switch to
     // that server too.

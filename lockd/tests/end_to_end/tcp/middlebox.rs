@@ -5,91 +5,75 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use lockd_servers::forwarder::{ANY_PORT, Forwarder, Line, Verdict};
+use tokio::net::UdpSocket;
 use tokio::runtime::Runtime;
 
 /// The first byte of a stream that a follower relays.
 pub(super) const RELAY_MARK: u8 = b'R';
 
 /// A test proxy that forwards traffic from a local port to nodes until it is dropped.
-pub(super) struct Forwarder {
+pub(super) struct Middlebox {
     pub(super) address: SocketAddr,
+    tcp: Forwarder,
     rules: Arc<Rules>,
     _runtime: Runtime,
 }
 
+/// The rules for UDP datagrams.
 struct Rules {
-    /// The forwarder's destinations: TCP connections go to each in turn, and UDP datagrams to the
-    /// first.
-    targets: Vec<SocketAddr>,
-    /// If this list is not empty, the forwarder passes only traffic from the nodes at these
-    /// addresses.
+    target: SocketAddr,
+    /// The senders whose datagrams pass.
     nodes: Vec<SocketAddr>,
-    /// Whether the forwarder passes all traffic, including UDP.
+    /// Whether all datagrams pass.
     is_open: AtomicBool,
 }
 
-impl Forwarder {
+impl Middlebox {
     /// Forwards TCP connections to each of `targets` in turn, and drops all datagrams.
-    pub(super) fn to(targets: &[SocketAddr]) -> Forwarder {
-        Forwarder::start(targets.to_vec(), Vec::new())
+    pub(super) fn to(targets: &[SocketAddr]) -> Middlebox {
+        Middlebox::start(targets, &[], Arc::default())
     }
 
-    /// Starts a forwarder that lets `nodes` reach `target`, and silently drops clients' traffic.
-    pub(super) fn firewall(target: SocketAddr, nodes: &[SocketAddr]) -> Forwarder {
-        Forwarder::start(vec![target], nodes.to_vec())
+    /// Starts a middlebox that lets `nodes` reach `target`, and silently drops clients' traffic.
+    pub(super) fn firewall(target: SocketAddr, nodes: &[SocketAddr]) -> Middlebox {
+        let line = Line::default();
+        line.set_filter(Some(|first| match first {
+            [RELAY_MARK, ..] => Verdict::Forward,
+            _ => Verdict::Ignore,
+        }));
+        Middlebox::start(&[target], nodes, line.into())
     }
 
     pub(super) fn open_to_all(&self) {
+        self.tcp.line.set_filter(None);
         self.rules.is_open.store(true, Ordering::Relaxed);
     }
 
-    fn start(targets: Vec<SocketAddr>, nodes: Vec<SocketAddr>) -> Forwarder {
+    fn start(targets: &[SocketAddr], nodes: &[SocketAddr], line: Arc<Line>) -> Middlebox {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
         let (tcp, udp) = runtime.block_on(async {
             loop {
-                let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
-                if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()).await {
+                let tcp = Forwarder::start(ANY_PORT, targets.to_vec(), Arc::clone(&line));
+                let tcp = tcp.await.unwrap();
+                if let Ok(udp) = UdpSocket::bind(tcp.address).await {
                     return (tcp, udp);
                 }
             }
         });
-        let address = tcp.local_addr().unwrap();
         let rules = Arc::new(Rules {
-            targets,
-            nodes,
+            target: targets[0],
+            nodes: nodes.to_vec(),
             is_open: AtomicBool::new(false),
         });
-        runtime.spawn(forward_streams(tcp, rules.clone()));
         runtime.spawn(forward_datagrams(Arc::new(udp), rules.clone()));
-        Forwarder {
-            address,
+        Middlebox {
+            address: tcp.address,
+            tcp,
             rules,
             _runtime: runtime,
         }
-    }
-}
-
-async fn forward_streams(listener: TcpListener, rules: Arc<Rules>) {
-    for target in rules.targets.iter().copied().cycle() {
-        let (mut client, _) = listener.accept().await.unwrap();
-        let passes_all = rules.nodes.is_empty() || rules.is_open.load(Ordering::Relaxed);
-        tokio::spawn(async move {
-            let mut first = [0];
-            client.peek(&mut first).await?;
-            if !passes_all && first != [RELAY_MARK] {
-                return tokio::io::copy(&mut client, &mut tokio::io::sink())
-                    .await
-                    .map(drop);
-            }
-            let mut node = TcpStream::connect(target).await?;
-            client.set_nodelay(true)?;
-            node.set_nodelay(true)?;
-            tokio::io::copy_bidirectional(&mut client, &mut node)
-                .await
-                .map(drop)
-        });
     }
 }
 
@@ -108,7 +92,7 @@ async fn forward_datagrams(front: Arc<UdpSocket>, rules: Arc<Rules>) {
             tokio::spawn(return_datagrams(back.clone(), front.clone(), source));
             back
         });
-        let _ = back.send_to(&bytes[..count], rules.targets[0]).await;
+        let _ = back.send_to(&bytes[..count], rules.target).await;
     }
 }
 
