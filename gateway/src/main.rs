@@ -8,7 +8,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const _: () = lockd_server::refuse_planted_bugs();
 
-fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     lockd_runtime::version::set_commit(lockd_commit::commit!());
     gateway::cli::run(std::env::args_os())
 }

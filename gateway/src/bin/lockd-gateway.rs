@@ -1,0 +1,6 @@
+//! The `gateway` executable under the name of its package, because `cargo install` makes no links.
+
+#[path = "../main.rs"]
+mod program;
+
+use program::main;
