@@ -1,7 +1,7 @@
 //! Drives lockd and its gateway, and proves safety while it does.
 //!
 //! - [`cli`]: the command.
-//! - [`bench`]: the harness that measures every lock service alike.
+//! - [`mod@bench`]: the harness that measures every lock service alike.
 //! - [`run`]: workloads on a cell, judged by an [`oracle`] while they run.
 //! - [`compare`]: runs those workloads on other lock services too.
 //! - [`chaos`]: real processes under faults, checked by their clients' histories.

@@ -8,7 +8,7 @@
 //! time.
 //!
 //! From the outside in: [`Gateway`] accepts connections. `proxy` decides on each request, using
-//! `head` and `path` to reject ambiguous input, `addresses` to translate URLs, and [`rules`] to
+//! `head` and `path` to reject ambiguous input, `addresses` to translate URLs, and the rules to
 //! find the required lock. `lanes` order the requests ([`crate::fence::order`]) while `active`
 //! holds the gateway's own lock. `exchange` forwards one request and relays its answer, over
 //! `upstream`. `control` serves the operator's commands, and [`check`] tests the server in advance.

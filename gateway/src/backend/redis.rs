@@ -18,7 +18,7 @@
 //! | `session`, `steps`, [`admin`], `batches`, `registering`, `module_writes` | admit tickets |
 //! | `reuse`, `state` | read the fence, and find admissions that need not be repeated |
 //! | `hash`, `mark`, `seal_user`, `history`, `rule_change`, `sweeping` | keep the fence's state |
-//! | [`keys`], `acl`, `commands`, `profile` | express guard rules as access rules |
+//! | [`crate::rules::redis`], `acl`, `commands`, `profile` | express guard rules as access rules |
 //! | [`install`], `preflight`, [`uninstall`], `saved_users` | create and remove the fence |
 //! | [`check`], `report`, `support`, `monitor` | find ways around the fence |
 //! | `nodes`, `sentinel` | find the primary and its replicas |

@@ -149,7 +149,7 @@ pub enum Writer {
     Row {
         client: tokio_postgres::Client,
         update: Statement,
-        /// The statement that presents a ticket for one transaction, [`PRESENT_IN_TRANSACTION`],
+        /// The statement that presents a ticket for one transaction, `PRESENT_IN_TRANSACTION`,
         /// prepared on first use.
         present: Option<Statement>,
         table: String,

@@ -2,7 +2,7 @@
 //! against one (Herlihy and Wing, 1990).
 //!
 //! - [`lock`]: the five models of Hazelcast's lock tests for Jepsen, as one with three switches.
-//! - [`check`]: the search for an order.
+//! - [`check()`]: the search for an order.
 //!
 //! Locks are independent, so each has its own history. Linearizability is closed under prefixes, so
 //! a long history is checked by its prefix.

@@ -6,23 +6,23 @@
 //! while the disk is busy become the next entry.
 //!
 //! * [`clients`]: connections, routes and outboxes.
-//! * [`frames`]: handles client frames.
-//! * [`leading`]: the leader's duties.
+//! * `frames`: handles client frames.
+//! * `leading`: the leader's duties.
 //! * [`quota`]: per-client quotas.
-//! * [`ages`]: for how long locks have been held and waited for.
-//! * [`answers`]: renewals and queries that wait for a confirmation.
-//! * [`pause`]: the pause of a restored cell. [`audit`]: the log of operators' requests.
-//! * [`succession`]: the successor of a leader that stops.
-//! * [`leases`]: session timers and renewals.
-//! * [`timers`]: ends of waits and breaks.
-//! * [`proposals`]: commands on their way into the log. [`gathering`]: how long they wait.
-//! * [`watching`]: sends changes to watches. [`history`]: recent changes kept for them.
+//! * `ages`: for how long locks have been held and waited for.
+//! * `answers`: renewals and queries that wait for a confirmation.
+//! * `pause`: the pause of a restored cell. `audit`: the log of operators' requests.
+//! * `succession`: the successor of a leader that stops.
+//! * `leases`: session timers and renewals.
+//! * `timers`: ends of waits and breaks.
+//! * `proposals`: commands on their way into the log. `gathering`: how long they wait.
+//! * `watching`: sends changes to watches. [`history`]: recent changes kept for them.
 //! * [`members`]: the membership and its changes. [`address_book`]: node addresses.
 //! * [`compaction`]: when a new snapshot is due.
 //! * [`scrubbing`]: when the store is read again, and how fast.
 //! * [`replay`]: a state that follows the log.
-//! * [`metrics`]: metrics. [`spans`]: trace events.
-//! * [`work`]: the I/O that a turn requests.
+//! * [`metrics`]: metrics. `spans`: trace events.
+//! * `work`: the I/O that a turn requests.
 
 pub mod address_book;
 mod ages;

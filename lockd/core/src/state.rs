@@ -7,17 +7,17 @@
 //! under another one.
 //!
 //! * [`command`]: the commands in the log.
-//! * [`opening`]: opens a session and binds it to an identity.
-//! * [`session`]: a session, its window of answers and its acquisitions.
-//! * [`small_map`]: the map in which a session keeps its answers and acquisitions.
-//! * [`lock`]: a lock, its holders and its queue.
-//! * [`acquire`]: from a request to a grant, or to a place in the queues.
-//! * [`settle`]: ends holds and waits, and grants to the next waiters.
-//! * [`events`]: changes of holds, their numbers, and metadata.
-//! * [`deadlock`]: deadlock detection.
-//! * [`breaking`]: taking a lock from its holders.
-//! * [`silence`]: sessions that have stopped renewing, for the next leadership.
-//! * [`founding`]: the initial state of a cell that replaces a lost one.
+//! * `opening`: opens a session and binds it to an identity.
+//! * `session`: a session, its window of answers and its acquisitions.
+//! * `small_map`: the map in which a session keeps its answers and acquisitions.
+//! * `lock`: a lock, its holders and its queue.
+//! * `acquire`: from a request to a grant, or to a place in the queues.
+//! * `settle`: ends holds and waits, and grants to the next waiters.
+//! * `events`: changes of holds, their numbers, and metadata.
+//! * `deadlock`: deadlock detection.
+//! * `breaking`: taking a lock from its holders.
+//! * `silence`: sessions that have stopped renewing, for the next leadership.
+//! * `founding`: the initial state of a cell that replaces a lost one.
 //! * [`listing`]: queries. [`holders`]: listings for watches.
 //! * [`snapshot`]: the whole state as bytes, and back.
 

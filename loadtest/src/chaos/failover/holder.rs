@@ -1,6 +1,6 @@
 //! The client process that is paused past its lease while the database fails over.
 //!
-//! Before each failover it acquires the lock of every [`Part`] and writes. When it is resumed, it
+//! Before each failover it acquires the lock of every `Part` and writes. When it is resumed, it
 //! writes again under the same tickets: on its old connections, then through both gateways.
 
 use std::path::Path;

@@ -21,7 +21,7 @@ use crate::limits::METADATA_BYTES_MAX;
 use crate::types::{EventNumber, LockName, Mode, SessionId, Token};
 
 /// Bytes that a holder attaches to a grant: at most
-/// [`METADATA_BYTES_MAX`](crate::limits::METADATA_BYTES_MAX). Cheap to clone.
+/// [`METADATA_BYTES_MAX`]. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct Value(Arc<[u8]>);
 
