@@ -1,16 +1,18 @@
-//! `cargo xtask dist`: builds the release artifacts under `target/dist/`: a Debian package for
-//! nodes and clients, one for gateways, an archive with everything, and their checksums; on request
-//! also an OCI image of both packages.
+//! `cargo xtask dist`: builds the release artifacts in `target/dist/packages`: a Debian package for
+//! nodes, one for gateways, an archive of both, the clients' packages, and their checksums; on
+//! request also an OCI image.
+
+mod clients;
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Failure, packages, step, workspace_root};
+use crate::{Failure, packages, step, test, workspace_root};
 
 /// Options of `cargo xtask dist`.
-#[derive(clap::Args)]
+#[derive(clap::Args, Default)]
 pub(crate) struct DistArgs {
     /// Package the programs in this directory, instead of building them with the profile `dist`.
     #[arg(long, value_name = "DIR")]
@@ -18,10 +20,20 @@ pub(crate) struct DistArgs {
     /// Also build the OCI image with `buildah`, using BASE as the Debian base image if it is given.
     #[arg(long, value_name = "BASE")]
     image: Option<Option<String>>,
+    /// Leave out the clients' packages, which need Python, Node.js and Maven.
+    #[arg(long)]
+    no_clients: bool,
+    /// Package unoptimised builds, to try the packaging quickly.
+    #[arg(long)]
+    debug: bool,
+    /// Then install the packages in temporary directories, and run the examples with them.
+    #[arg(long, conflicts_with = "no_clients")]
+    test: bool,
 }
 
 /// A Debian package. Each also gets manual pages and completions for its program.
 struct Package {
+    /// The name of the package, under which the program is installed too.
     name: &'static str,
     program: &'static str,
     summary: &'static str,
@@ -50,23 +62,18 @@ const COMPLETIONS: [(&str, &str, &str); 3] = [
     ("fish", "usr/share/fish/vendor_completions.d", ""),
 ];
 
+const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
+
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
     let root = workspace_root();
+    if !arguments.no_clients {
+        clients::provide_tools()?;
+    }
     let programs = match &arguments.programs {
         Some(programs) => programs.clone(),
-        None => {
-            let build = [
-                "build",
-                "--profile=dist",
-                "--package=lockd",
-                "--package=gateway",
-                "--features=lockd/otlp",
-            ];
-            step::run(step::cargo().args(build).current_dir(&root))?;
-            root.join("target/dist")
-        }
+        None => build_programs(&root, arguments.debug)?,
     };
     let dist = root.join("target/dist/packages");
     // Remove artifacts of earlier versions, so that they are not mistaken for this one's.
@@ -81,29 +88,62 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
         package.lay_out(&root, &programs, &tree, "usr/bin")?;
         package.describe(&tree, &architecture, &libc)?;
         let file = format!("{}_{VERSION}_{architecture}.deb", package.name);
-        let build = ["--root-owner-group", "--build", package.name, &file];
-        step::run(Command::new("dpkg-deb").args(build).current_dir(&dist))?;
+        let mut build = Command::new("dpkg-deb");
+        build.args(arguments.debug.then_some("-Znone"));
+        build.args(["--root-owner-group", "--build", package.name, &file]);
+        step::run(build.current_dir(&dist))?;
         remove(&tree)?;
         package.lay_out(&root, &programs, &dist.join(&whole), "usr/local/bin")?;
     }
-    let archive = format!("{whole}.tar.gz");
-    let owned = [
-        "--owner=0",
-        "--group=0",
-        "--sort=name",
-        "-czf",
-        &archive,
-        &whole,
-    ];
-    step::run(Command::new("tar").args(owned).current_dir(&dist))?;
+    archive(&dist, &whole, &dist.join(format!("{whole}.tar.gz")))?;
     remove(&dist.join(&whole))?;
     if let Some(base) = &arguments.image {
         build_image(&root, &dist, base.as_deref(), &format!("{whole}.oci.tar"))?;
     }
-    let sums = "sha256sum -- *.deb *.tar* > SHA256SUMS";
+    if !arguments.no_clients {
+        clients::build_wheel(&dist, !arguments.debug)?;
+        let for_npm = dist.join(format!("lockd-node-{VERSION}-linux-{architecture}.tgz"));
+        clients::build_npm_archive(&for_npm, !arguments.debug)?;
+        clients::build_jars(&dist.join(format!("lockd-java-{VERSION}.tar.gz")))?;
+    }
+    let sums = "sha256sum -- lockd* > SHA256SUMS";
     step::run(Command::new("sh").args(["-c", sums]).current_dir(&dist))?;
     println!("xtask: the packages are in {}", dist.display());
+    if arguments.test {
+        test::test_packages(&root)?;
+    }
     Ok(())
+}
+
+/// Builds `lockd` and `gateway`, and returns their directory.
+fn build_programs(root: &Path, debug: bool) -> Result<PathBuf, Failure> {
+    let (profile, output) = match debug {
+        true => ("--profile=dev", "target/debug"),
+        false => ("--profile=dist", "target/dist"),
+    };
+    // The packages have `lockd-gateway` as a link, which saves a second link-time optimisation.
+    let programs = ["--bin=lockd", "--bin=gateway", "--features=lockd/otlp"];
+    step::run_cargo(
+        root,
+        &[["build", "--locked", profile], programs].concat(),
+        &[],
+    )?;
+    Ok(root.join(output))
+}
+
+/// Packs the directory `name` of `parent` into the compressed archive `file`.
+fn archive(parent: &Path, name: &str, file: &Path) -> Result<(), Failure> {
+    let mut tar = Command::new("tar");
+    tar.args(["--owner=0", "--group=0", "--sort=name", "-czf"]);
+    step::run(tar.arg(file).arg(name).current_dir(parent))
+}
+
+/// Copies the licences, and the README of the directory `source`, into the directory `to`.
+fn copy_documents(source: &Path, to: &Path) -> Result<(), Failure> {
+    for licence in LICENCES {
+        copy(&workspace_root().join(licence), &to.join(licence))?;
+    }
+    copy(&source.join("README.md"), &to.join("README.md"))
 }
 
 /// Builds `deploy/Containerfile` from the packages in `dist`, and puts its archive beside them.
@@ -149,11 +189,14 @@ impl Package {
             let file = format!("{before}{}{after}", self.program);
             write(&tree.join(directory).join(file), &completions)?;
         }
-        for licence in ["LICENSE-APACHE", "LICENSE-MIT"] {
-            let documents = tree.join("usr/share/doc").join(self.name);
-            copy(&root.join(licence), &documents.join(licence))?;
+        if self.name != self.program {
+            for (directory, ending) in [(tree.join(binaries), ""), (manual, ".1")] {
+                let link = directory.join(format!("{}{ending}", self.name));
+                let linked = symlink(format!("{}{ending}", self.program), &link);
+                linked.map_err(|error| failed(&link, &error))?;
+            }
         }
-        Ok(())
+        copy_documents(root, &tree.join("usr/share/doc").join(self.name))
     }
 
     /// Writes the control file and the `postinst` script for `dpkg`.

@@ -10,6 +10,9 @@ use crate::python::Workshop;
 /// JVM options for a fast start: Maven exits before the optimising compiler would pay off.
 const MAVEN_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC";
 
+/// The local Maven repository, in the directory of a workshop.
+pub(crate) const REPOSITORY: &str = "repository";
+
 /// Builds and checks the Java client, with `variables` set for every child process.
 pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
     verify("--activate-profiles=check", variables)
@@ -21,22 +24,20 @@ pub(crate) fn check_oldest(variables: &[(&'static str, OsString)]) -> Result<(),
 }
 
 fn verify(profiles: &str, variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
-    let mut workshop = Workshop::new("java", variables)?;
+    let workshop = Workshop::new("java", variables)?;
+    maven(workshop, &[profiles, "verify"])
+}
+
+/// Runs Maven in the workshop's package. Tests and packaging install our artifacts, so Maven gets a
+/// local repository other than the user's.
+pub(crate) fn maven(mut workshop: Workshop, arguments: &[&str]) -> Result<(), Failure> {
     workshop
         .variables
         .push(("MAVEN_OPTS", MAVEN_OPTIONS.into()));
-
-    // A test installs our artifacts, so Maven gets a local repository other than the user's.
-    let repository = workshop.directory.join("repository");
+    let repository = workshop.directory.join(REPOSITORY);
     // Remove our artifacts from the local Maven repository, where a killed run may have left them.
     let _ = fs::remove_dir_all(repository.join("lockd"));
     let repository = format!("-Dmaven.repo.local={}", repository.display());
-    let arguments = [
-        "--batch-mode",
-        "--no-transfer-progress",
-        profiles,
-        &repository,
-        "verify",
-    ];
-    workshop.run("mvn", &arguments, &workshop.package)
+    let options = ["--batch-mode", "--no-transfer-progress", &repository];
+    workshop.run("mvn", &[&options, arguments].concat(), &workshop.package)
 }

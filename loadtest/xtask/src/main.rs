@@ -64,7 +64,7 @@ enum Command {
     /// Counts the instructions on the hot paths of nodes and gateways, and compares them with the
     /// recorded counts.
     Bench(bench::BenchArgs),
-    /// Builds the Debian packages and a release archive.
+    /// Builds the packages of the programs and of the Python, Node.js and Java clients.
     Dist(dist::DistArgs),
     /// Runs seeds of the consensus simulator, or replays one seed and prints its events.
     #[command(disable_help_flag = true)]

@@ -16,6 +16,7 @@ const VERSION_MIN: [u32; 2] = [20, 19];
 
 /// The source files of the Node.js package, apart from its Rust code.
 const SOURCES: &[&str] = &[
+    "README.md",
     "biome.json",
     "lib",
     "package-lock.json",
@@ -32,17 +33,29 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     check_version()?;
     let mut workshop = Workshop::new("node", variables)?;
     workshop.lint()?;
-    workshop.cargo(&["build", "--locked"])?;
+    build(&mut workshop, false)?;
     let contract = workspace_root().join("lockd/client/contract");
     workshop.variables.extend([
-        // `LOCKD_PROFILE` names the cargo profile with which the native library was just built.
-        ("LOCKD_PROFILE", "debug".into()),
         (
             "GUIDE",
             workspace_root().join("docs/clients/node.md").into(),
         ),
         ("CONTRACT", contract.into()),
     ]);
+    workshop.run("npm", &["run", "lint"], &workshop.directory)?;
+    workshop.run("npm", &["test"], &workshop.directory)
+}
+
+/// Builds the addon and the JavaScript modules, in a copy of the package in the workshop's
+/// directory.
+pub(crate) fn build(workshop: &mut Workshop, is_optimised: bool) -> Result<(), Failure> {
+    let (profile, output) = match is_optimised {
+        true => ("--profile=release", "release"),
+        false => ("--profile=dev", "debug"),
+    };
+    workshop.cargo(&["build", "--locked", profile])?;
+    // `npm run build` takes the addon from this directory below cargo's target directory.
+    workshop.variables.push(("LOCKD_PROFILE", output.into()));
 
     let copy = &workshop.directory;
     fs::create_dir_all(copy)
@@ -59,9 +72,7 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     let npm = |arguments: &[&str]| workshop.run("npm", arguments, copy);
     // Skip install scripts: Prisma's would download an engine that the tests do not use.
     workshop.provide("package-lock.json", || npm(&["ci", "--ignore-scripts"]))?;
-    npm(&["run", "build"])?;
-    npm(&["run", "lint"])?;
-    npm(&["test"])
+    npm(&["run", "build"])
 }
 
 pub(crate) fn check_version() -> Result<(), Failure> {

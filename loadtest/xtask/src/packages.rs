@@ -117,6 +117,13 @@ pub(crate) fn provide(more: &[&'static str]) -> Result<(), Failure> {
     }
 }
 
+/// Installs those packages of [`PACKAGES`] that are in `wanted` and are missing.
+pub(crate) fn provide_only(wanted: &[&str]) -> Result<(), Failure> {
+    let mut packages = missing_packages();
+    packages.retain(|package| wanted.contains(package));
+    install(&packages)
+}
+
 /// Installs the Debian packages in `tools` that are missing, and no others.
 pub(crate) fn provide_tools(tools: &[&'static str]) -> Result<(), Failure> {
     install(&missing_of(tools))

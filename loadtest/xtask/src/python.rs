@@ -12,7 +12,7 @@ use std::process::Command;
 use crate::{Failure, step, workspace_root};
 
 /// The file that lists the Python tools and libraries that the checks need.
-const REQUIREMENTS: &str = "tests/requirements.txt";
+pub(crate) const REQUIREMENTS: &str = "tests/requirements.txt";
 
 /// The file that lists the lowest supported version of each library.
 const LOWEST: &str = "tests/requirements-lowest.txt";
@@ -91,7 +91,7 @@ fn check_lowest_versions(newest: &Workshop, tools: &Path) -> Result<(), Failure>
     workshop.run(tools.join("pytest"), &tests, &workshop.package)
 }
 
-fn make_environment(environment: &Path) -> Result<(), Failure> {
+pub(crate) fn make_environment(environment: &Path) -> Result<(), Failure> {
     let mut python = Command::new("python3");
     step::run(python.args(["-m", "venv", "--clear"]).arg(environment))
 }

@@ -9,6 +9,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Instant;
 
+use crate::dist::{self, DistArgs};
 use crate::servers::{self, Set};
 use crate::step::run_cargo;
 use crate::surroundings::Surroundings;
@@ -17,13 +18,14 @@ use crate::{Failure, go, ignored, java, node, packages, python, released, step, 
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
 pub(crate) struct TestArgs {
-    /// Leave out clippy, the tests in documentation and the clients in other languages.
+    /// Leave out clippy, the API documentation with its tests, and the clients in other languages.
     #[arg(long, conflicts_with = "long")]
     fast: bool,
     /// Databases that the gateway is tested with.
     #[arg(long, value_enum, default_value = "fences")]
     servers: Servers,
-    /// Also run longer floods and every ignored test: large models, drivers, upgrades. Takes hours.
+    /// Also run longer floods, more random programs, and every ignored test: large models, drivers,
+    /// upgrades, release packages. Takes hours.
     #[arg(long)]
     long: bool,
 }
@@ -56,6 +58,12 @@ const NEEDS_NEWEST: &str = "postgres::transaction_pooler::";
 
 /// The modules whose ignored tests need the programs of a release.
 const UPGRADES: &str = "upgrading::";
+
+/// The prefix of the ignored tests that need the output of `cargo xtask dist`.
+const PACKAGED: &str = "packaged_";
+
+/// The number of random programs with which `--long` tests each client's contracts.
+const LONG_CONTRACT_PROGRAMS: &str = "1000";
 
 /// The modules with floods of stale writers, which `--long` runs for longer.
 const FLOODS: &[&str] = &["flood::", "row_rules::"];
@@ -119,6 +127,18 @@ const CLIPPY: &[&str] = &[
     "--all-features",
     "--",
     "--deny=warnings",
+];
+
+/// Selects the same packages and features as [`CLIPPY`], so that cargo reuses the dependencies that
+/// clippy has checked.
+const DOC: &[&str] = &[
+    "doc",
+    "--workspace",
+    "--all-features",
+    "--lib",
+    "--no-deps",
+    "--keep-going",
+    "--config=build.rustdocflags=['--deny=warnings']",
 ];
 
 type Variables = [(&'static str, OsString)];
@@ -213,6 +233,11 @@ fn test_others(root: &Path, arguments: &TestArgs, variables: &Variables) -> Resu
     let mut results = Vec::new();
     if !arguments.fast {
         results.push(run_cargo(root, CLIPPY, variables));
+        results.push(run_cargo(root, DOC, variables));
+        let long = arguments
+            .long
+            .then(|| ("CONTRACT_PROGRAMS", LONG_CONTRACT_PROGRAMS.into()));
+        let variables = &[variables, long.as_slice()].concat();
         results.push(go::check(variables));
         results.push(python::check(variables));
         results.push(node::check(variables));
@@ -243,19 +268,28 @@ fn test_long(root: &Path, variables: &Variables) -> Result<(), Failure> {
     }
     results.push(java::check_oldest(variables));
     results.push(crate::macos::check());
+    results.push(dist::run(&DistArgs::default()).and_then(|()| test_packages(root)));
     for commit in released::COMMITS {
         results.push(test_upgrades(root, commit, variables));
     }
     results.push(released::clients::ReleasedArgs::default().check(variables));
     for packages in [SHIPPED, SIMULATED] {
         let selection = [packages, &["--tests"]].concat();
-        let not_run = ignored::run(root, &selection, &[NEEDS_NEWEST, UPGRADES], variables);
+        let elsewhere = [NEEDS_NEWEST, UPGRADES, PACKAGED];
+        let not_run = ignored::run(root, &selection, &elsewhere, variables);
         for line in not_run.iter().flatten() {
             println!("xtask: not run: {line}");
         }
         results.push(not_run.map(drop));
     }
     all(results)
+}
+
+/// Installs the output of `cargo xtask dist` outside the checkout, and runs the examples.
+pub(crate) fn test_packages(root: &Path) -> Result<(), Failure> {
+    packages::provide_only(&["postgresql"])?;
+    let step = [SHIPPED, &["--test=packaged", "--", "--ignored"]].concat();
+    run_cargo(root, &step, &[])
 }
 
 fn test_upgrades(root: &Path, commit: &str, variables: &Variables) -> Result<(), Failure> {

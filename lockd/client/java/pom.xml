@@ -80,6 +80,17 @@
                 <arg>-Werror</arg>
               </compilerArgs>
             </configuration>
+            <executions>
+              <!-- The compiler applies javadoc's checks to the API documentation. -->
+              <execution>
+                <id>default-compile</id>
+                <configuration>
+                  <compilerArgs combine.children="append">
+                    <arg>-Xdoclint:all,-missing</arg>
+                  </compilerArgs>
+                </configuration>
+              </execution>
+            </executions>
           </plugin>
           <!-- `mvn -Pcheck spotless:apply` formats the sources. -->
           <plugin>

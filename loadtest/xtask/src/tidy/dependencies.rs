@@ -135,7 +135,12 @@ const ALLOWED: &[Allowed] = &[
         "instructions",
         &["paxos", "lockd-protocol", "lockd-core", "gateway"],
     ),
-    allowed("xtask", &[]),
+    Allowed {
+        package: "xtask",
+        on: &[],
+        // The test of the release packages needs a database.
+        tests_on: &["lockd-servers"],
+    },
 ];
 
 const fn allowed(package: &'static str, on: &'static [&'static str]) -> Allowed {
