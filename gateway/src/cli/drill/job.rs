@@ -41,7 +41,7 @@ impl Job {
             .env("LOCKD_CONFIG", std::path::absolute(CLIENT_CONFIG)?)
             .env_remove("LOCKD_IDENTITY")
             .stdin(Stdio::null())
-            // If the drill is killed, the kernel sends SIGHUP and SIGCONT to the orphaned group.
+            // After a SIGKILL of the drill, the kernel resumes this group, though no other one.
             .process_group(0)
             .spawn()
             .map_err(|error| io::Error::other(format!("cannot run {program:?}: {error}")))?;

@@ -1,6 +1,6 @@
-"""Follows `docs/guide.md` in one shell, on a private server, and compares the output that it shows.
+"""Follows the tutorial and "Make a table strict" on a private server, and compares their output.
 
-A Python or TOML block is saved under the name in its first line, and a shell block is run. A text
+A Python or TOML block is appended to the file in its first line, and a shell block is run. A text
 block lists lines that the shell block before it must print, in that order; `..` matches any text.
 """
 
@@ -19,7 +19,7 @@ import pytest
 from databases import empty_postgres, free_port
 from programs import program
 
-GUIDE = Path(__file__).parents[4] / "docs/guide.md"
+DOCS = Path(__file__).parents[4] / "docs"
 
 # Bounds the whole guide on a loaded machine.
 GUIDE_SECONDS_MAX = 400
@@ -31,6 +31,39 @@ GATEWAY_HOST = "127.0.0.77"
 TIME = r"\d{4}-\d\d-\d\d.\d\d:\d\d:\d\d"
 SEPARATOR = "=== next block\n"
 
+# The tutorial shows only the changes to a Django project. These blocks supply and run the rest.
+DJANGO_PROJECT = """
+```python
+# settings.py
+INSTALLED_APPS = ["shop"]
+DATABASES = {"default": {"NAME": "shop", "USER": "app"}}
+```
+```python
+# shop/models.py
+from django.db import models
+class Order(models.Model):
+    shipped = models.BooleanField()
+    class Meta:
+        db_table = "orders"
+```
+"""
+DJANGO_DRILL = """
+```sh
+gateway drill ship-all -- python -m django ship_all --settings settings
+```
+```text
+REFUSED: UPDATE "orders" ..
+```
+"""
+
+
+def pages() -> str:
+    """Return both pages as one text, in which the example's database is dropped last."""
+    steps, cleaning = (DOCS / "guide.md").read_text().split("## 6. Clean up")
+    stopping, dropping = cleaning.split("If you created the example's database")
+    strict = (DOCS / "gateway/strict.md").read_text()
+    return DJANGO_PROJECT + steps + DJANGO_DRILL + stopping + strict + dropping
+
 
 def script_and_outputs(guide: str) -> tuple[str, list[list[str]]]:
     """Return the guide as a script, and the lines that each of its shell blocks must print."""
@@ -41,7 +74,8 @@ def script_and_outputs(guide: str) -> tuple[str, list[list[str]]]:
             outputs[-1] += block.splitlines()
         elif language != "sh":
             name = block.partition("\n")[0].removeprefix("# ")
-            script += f"cat >{name} <<'END_OF_FILE'\n{block}END_OF_FILE\n"
+            script += f"mkdir -p {Path(name).parent}\n"
+            script += f"cat >>{name} <<'END_OF_FILE'\n{block}END_OF_FILE\n"
         # The programs and the package are already built.
         elif not block.startswith("cargo build"):
             script += f"printf '{SEPARATOR}'\n{block}"
@@ -54,6 +88,7 @@ def run(script: str, directory: Path, postgres_programs: Path) -> str:
     ours = [Path(program(name)).resolve().parent for name in ("lockd", "gateway")]
     path = [*ours, Path(sys.executable).parent, postgres_programs, os.environ["PATH"]]
     environment = os.environ | {"PATH": os.pathsep.join(map(str, path)), "PYTHONUNBUFFERED": "1"}
+    environment.pop("LOCKD_CONFIG", None)
     # Without cached bytecode, each of the guide's programs would compile SQLAlchemy again.
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     environment.setdefault("PYTHONPYCACHEPREFIX", str(directory / "bytecode"))
@@ -71,6 +106,7 @@ def run(script: str, directory: Path, postgres_programs: Path) -> str:
         with contextlib.suppress(subprocess.TimeoutExpired):
             shell.wait(GUIDE_SECONDS_MAX)
     finally:
+        subprocess.run(["gateway", "dev", "--stop"], cwd=directory, env=environment, check=False)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)
     assert shell.wait() == 0, "\n".join(it.read_text() for it in sorted(directory.glob("*.log")))
@@ -87,13 +123,18 @@ def assert_printed(expected: list[str], output: str) -> None:
 
 
 @pytest.mark.timeout(GUIDE_SECONDS_MAX + 120)
-def test_the_guide_leads_to_enforcement_and_back(tmp_path: Path) -> None:
+def test_the_pages_lead_to_a_refused_write_a_strict_table_and_back(tmp_path: Path) -> None:
     with empty_postgres() as (postgres_programs, port):
+        gateway = free_port()
         guide = (
-            GUIDE.read_text()
+            pages()
+            # Each drill waits for a whole lease.
+            .replace("lockd.Client()", "lockd.Client(ttl=3)")
+            .replace("--background", "--background --listen 127.0.0.1:6543")
+            .replace('"127.0.0.1", PORT=6543', f'"{GATEWAY_HOST}", PORT={gateway}')
             .replace("127.0.0.1:5432", f"127.0.0.1:{port}")
-            .replace("127.0.0.1:6543", f"{GATEWAY_HOST}:{free_port()}")
-            .replace("127.0.0.1:9187", f"{GATEWAY_HOST}:{free_port()}")
+            .replace("127.0.0.1:6543", f"{GATEWAY_HOST}:{gateway}")
+            .replace("127.0.0.1:9543", f"{GATEWAY_HOST}:{free_port()}")
         )
         script, expected = script_and_outputs(guide)
         outputs = run(script, tmp_path, postgres_programs).split(SEPARATOR)[1:]
