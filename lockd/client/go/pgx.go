@@ -3,7 +3,9 @@
 package lockd
 
 import (
+	"cmp"
 	"context"
+	"crypto/rand"
 	"fmt"
 	"strings"
 	"sync"
@@ -91,6 +93,7 @@ type pgxTransaction[Tx PgxTx[Row], Row PgxRow] struct {
 	conn    pgConn                            // nil if a wrapper hides it
 	another func(context.Context) (Tx, error) // begins a transaction on the same pool
 	tickets postgresTickets
+	receipt receipt // empty until the first tickets are accepted
 	// id and server let the server say later how the work has ended the transaction. They are empty
 	// if the query for them would have taken the transaction's snapshot.
 	id, server string
@@ -102,16 +105,20 @@ const serverStart = "extract(epoch from pg_postmaster_start_time())::text"
 func (t *pgxTransaction[Tx, Row]) handle() any { return t.tx }
 
 func (t *pgxTransaction[Tx, Row]) present(ctx context.Context, tickets string) error {
-	const identify = "SELECT pg_current_xact_id()::text, " + serverStart
+	const identify = "SELECT pg_current_xact_id()::text, " + serverStart +
+		", set_config('lockd.receipt', $1, false)"
 	if t.tickets.tickets != "" {
 		if err := checkOpen(ctx, t.tx); err != nil {
 			return err
 		}
 	}
-	if err := t.tickets.present(ctx, tickets); err != nil || t.id != "" || t.tickets.keepsSnapshot {
+	if err := t.tickets.present(ctx, tickets); err != nil || t.receipt != "" {
 		return err
 	}
-	return t.tx.QueryRow(ctx, identify).Scan(&t.id, &t.server)
+	if t.receipt = receipt(rand.Text()); t.tickets.keepsSnapshot {
+		return t.tickets.exec(ctx, t.receipt.statement())
+	}
+	return t.tx.QueryRow(ctx, identify, string(t.receipt)).Scan(&t.id, &t.server, new(string))
 }
 
 func (t *pgxTransaction[Tx, Row]) text(
@@ -131,15 +138,25 @@ func (t *pgxTransaction[Tx, Row]) end(ctx context.Context, commit bool) (ended e
 		ctx, cancel = forCleanup(ctx)
 		defer cancel()
 	}
-	failed := checkOpen(ctx, t.tx)
-	if failed == errTransactionOver {
+	hasEnded, failed := t.receipt.check(
+		func(statement string) error { return pgxExec(ctx, t.tx, statement) },
+		func(query string) (text string, err error) {
+			err = t.tx.QueryRow(ctx, query).Scan(&text)
+			return text, err
+		})
+	if isTxClosed(failed) {
 		return t.endingByWork(ctx)
 	}
-	if t.conn != nil && t.conn.TxStatus() == idleStatus {
+	if (hasEnded && t.receipt != "") || (t.conn != nil && t.conn.TxStatus() == idleStatus) {
 		defer func() { ended = afterEndByStatement(ended) }()
 	}
 	if commit && failed == nil {
 		return endingOfCommit(t.tx.Commit(ctx))
+	}
+	if commit && errorCode(failed) == inFailedTransaction {
+		// Callers test for pgx.ErrTxCommitRollback, so the check's empty transaction has to fail too.
+		pgxExec(ctx, t.tx, "SHOW lockd.transaction_has_failed")
+		return endingOfCheck(cmp.Or(t.tx.Commit(ctx), failed))
 	}
 	err := t.tx.Rollback(ctx)
 	if commit {
@@ -181,10 +198,14 @@ func (t *pgxTransaction[Tx, Row]) endingByWork(ctx context.Context) ending {
 // serve another goroutine after the end.
 func checkOpen(ctx context.Context, tx any) error {
 	err := pgxExec(ctx, tx, ";")
-	if err != nil && strings.Contains(err.Error(), "tx is closed") {
+	if isTxClosed(err) {
 		return errTransactionOver
 	}
 	return err
+}
+
+func isTxClosed(err error) bool {
+	return err != nil && strings.Contains(err.Error(), "tx is closed")
 }
 
 // pgxExec calls Tx.Exec, which prepares no statement.

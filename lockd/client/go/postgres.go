@@ -5,6 +5,7 @@ package lockd
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"database/sql"
 	"database/sql/driver"
 	"strings"
@@ -31,6 +32,30 @@ func setLocalTickets(tickets string) string { return "SET LOCAL fence.ticket = '
 // inlineTickets returns setTickets without a parameter, so that no driver prepares it first.
 func inlineTickets(tickets string) string {
 	return strings.Replace(setTickets, "$1", "'"+tickets+"'", 1)
+}
+
+// A receipt is a random value that a transaction gives to a session setting, which therefore keeps
+// it only after a commit. It reveals a COMMIT in SQL text even if a later transaction has failed,
+// in which showPasses fails too.
+type receipt string
+
+func (r receipt) statement() string { return "SET lockd.receipt = '" + string(r) + "'" }
+
+// check reports whether SQL text has ended the receipt's transaction. An error means that the
+// current transaction must be rolled back.
+func (r receipt) check(
+	exec func(string) error, text func(string) (string, error),
+) (hasEnded bool, failed error) {
+	passes, failed := text(showPasses)
+	hasEnded, err := failed == nil && passes == "", failed
+	// With AND CHAIN, a pooler keeps the session.
+	if errorCode(failed) == inFailedTransaction && exec("ROLLBACK AND CHAIN") == nil {
+		var found string
+		found, err = text("SHOW lockd.receipt")
+		hasEnded = found == string(r)
+	}
+	// A session without the setting is a pooler's next one.
+	return hasEnded || errorCode(err) == undefinedObject, failed
 }
 
 // afterEndByStatement corrects the ending of a transaction that the work had ended in SQL text.
@@ -93,6 +118,7 @@ func (p *postgresTickets) present(ctx context.Context, tickets string) error {
 type postgresDialect struct {
 	postgresTickets
 	hasTickets atomic.Bool
+	receipt    receipt // set before hasTickets
 }
 
 func beginInPostgres(
@@ -163,7 +189,11 @@ func newPostgresDialect(tx *sql.Tx, isolation string) *postgresDialect {
 
 func (d *postgresDialect) present(ctx context.Context, tickets string) error {
 	err := d.postgresTickets.present(ctx, tickets)
-	d.hasTickets.CompareAndSwap(false, err == nil)
+	if err == nil && !d.hasTickets.Load() {
+		d.receipt = receipt(rand.Text())
+		err = d.exec(ctx, d.receipt.statement())
+		d.hasTickets.Store(err == nil)
+	}
 	return err
 }
 
@@ -178,14 +208,17 @@ func (d *postgresDialect) finish(
 		ctx, cancel = forCleanup(ctx)
 		defer cancel()
 	}
-	passes, err := driverText(ctx, conn, showPasses)
-	isIdle := err == nil && passes == ""
-	pgx := pgConnOf(conn)
-	if pgx != nil {
-		isIdle = pgx.TxStatus() == idleStatus // known even if the connection has broken since
+	exec := func(statement string) error {
+		_, err := driverExec(ctx, conn, statement)
+		return err
 	}
+	text := func(query string) (string, error) { return driverText(ctx, conn, query) }
+	hasEnded, err := d.receipt.check(exec, text)
+	pgx := pgConnOf(conn)
+	// pgx knows the status even if the connection has broken since.
+	hasEnded = hasEnded || (pgx != nil && pgx.TxStatus() == idleStatus)
 	switch ended := finishPlainly(tx, commit && err == nil); {
-	case isIdle:
+	case hasEnded:
 		return afterEndByStatement(ended)
 	case pgx == nil && err != nil && errorCode(err) != inFailedTransaction:
 		return uncheckedEnding(err)

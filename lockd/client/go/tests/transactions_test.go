@@ -233,6 +233,34 @@ func TestCommitStatementIsNotTakenForARollback(t *testing.T) {
 	})
 }
 
+func TestCommitStatementIsNoticedAfterAnotherBegin(t *testing.T) {
+	forEachLibrary(t, func(t *testing.T, p pool) {
+		client := connect(t)
+		for _, last := range []string{"SELECT 1", "SELECT nothing"} {
+			order, lock := lockOrder(t, client)
+			err := p.fenced(t.Context(), lock, func(_ context.Context, execute executor) error {
+				check(errors.Join(execute(entry(order, lock.Token())), execute("COMMIT"), execute("BEGIN")))
+				return errors.Join(execute(last), errWork)
+			})
+			expect(t, err, errWork)
+			if lockd.OutcomeOf(err) == lockd.RolledBack {
+				t.Errorf("after %q, committed work is reported as rolled back", last)
+			}
+			expectLedger(t, p.database, order, lock)
+		}
+	})
+}
+
+func TestIgnoredErrorGivesTheCommitErrorOfPgx(t *testing.T) {
+	_, lock := lockOrder(t, connect(t))
+	p := openPgx(t, fmt.Sprintf(postgres().dsn, postgres().gateway))
+	err := p.fenced(t.Context(), lock, func(_ context.Context, execute executor) error {
+		execute("SELECT nothing")
+		return nil
+	})
+	expect(t, err, lockd.ErrRolledBack, pgx.ErrTxCommitRollback)
+}
+
 func TestIsolationLevelInSQLTextIsRefusedWithTheRemedy(t *testing.T) {
 	_, lock := lockOrder(t, connect(t))
 	db := postgres().openGateway(t)
