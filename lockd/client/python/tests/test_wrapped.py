@@ -6,11 +6,11 @@ import json
 import logging
 import threading
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import libraries
 import pytest
-import sentry_sdk
 import wrapped_libraries as wrapped
 from libraries import ORDERS, unaware, written
 from test_contract import server  # noqa: F401
@@ -21,6 +21,8 @@ from tracers import tracing
 import lockd
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from conftest import Cell
     from databases import Server
 
@@ -275,25 +277,63 @@ def test_a_commit_without_an_answer_is_unknown(
     library.run(scenario())
 
 
+@pytest.mark.parametrize("kind", [it for it in wrapped.ALL if "SqlAlchemy" in it.__name__])
+@pytest.mark.lowest_versions
+def test_sqlalchemy_logs_no_error_after_a_refused_commit(
+    cell: Cell, client: lockd.Client, server: Server, caplog: pytest.LogCaptureFixture, kind: Any
+) -> None:
+    library, order = kind(server.port), next(ORDERS)
+
+    async def scenario() -> None:
+        with pytest.raises(lockd.LockLost):
+            async with library.lock(client, order) as lock, library.ordinary() as handle:
+                await library.execute(handle, insert(order))
+                wrapped.succeed(cell, client, server, lock.name)
+                assert lock.lost.wait(libraries.PATIENCE)
+        for _ in range(libraries.POOL_SIZE):
+            await send(library, library.statement, "select 1")
+
+    library.run(scenario())
+    assert (caplog.messages, written(server, order)) == ([], [])
+
+
 @everywhere
 def test_tracers_and_logs_see_no_ticket(
     cell: Cell, client: lockd.Client, server: Server, caplog: pytest.LogCaptureFixture, kind: Any
 ) -> None:
-    library, order, events = kind(server.port), next(ORDERS), []
+    library, order = kind(server.port), next(ORDERS)
     for logger in (None, "sqlalchemy.engine", "django.db.backends"):
         caplog.set_level(logging.DEBUG, logger)
 
     async def scenario() -> None:
-        with pytest.raises(lockd.LockLost) as caught, unaware():
+        with pytest.raises(lockd.LockLost), unaware():
             async with library.lock(client, order) as lock:
                 await send(library, library.ordinary, insert(order))
                 wrapped.succeed(cell, client, server, lock.name)
                 await send(library, library.statement, insert(order))
-        events.append(sentry_sdk.utils.event_from_exception(caught.value)[0])
 
     with tracing():
         library.run(scenario())
         assert written(server, order) == [1]
-    report = json.dumps(events, default=repr)
-    assert '"vars"' in report
-    assert "lk1." not in report + caplog.text
+    assert "lk1." not in caplog.text
+
+
+@pytest.mark.timeout(600)
+def test_sentry_sees_no_ticket(
+    cell: Cell, servers: Callable[[str], Server], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(Path(__file__).parent)
+    monkeypatch.setenv("LOCKD_CONFIG", str(cell.config))
+    ports = {kind: servers(kind).port for kind in ("postgres", "mariadb")}
+    source = f"import sentry_worker; sentry_worker.main(client, {ports}, {next(ORDERS)})"
+    with cell.python(source) as process:
+        output = process.communicate()[0]
+    assert process.returncode == 0, output
+    reports = dict(map(json.loads, output.splitlines()))
+    assert len(reports) == len(wrapped.ALL)
+    for name, report in reports.items():
+        # Sentry has no integration for psycopg, so it records only the errors there.
+        queries = [] if name.startswith("Psycopg") else ['"category":"query"', '"db.query.text"']
+        expected = ["stale ticket", '"vars"', *queries]
+        assert [it for it in expected if it not in report] == [], name
+    assert [name for name, report in reports.items() if "lk1." in report] == []

@@ -42,6 +42,7 @@ def install(target: Any) -> None:
     # A connection of a shared pool may still have other users when one returns it.
     if not is_shared:
         event.listen(engine, "reset", _pause, insert=True)
+    event.listen(engine, "handle_error", _report_broken)
     event.listen(engine, "checkin", _check_in)
     event.listen(engine, "close", _close)
     event.listen(engine, "close_detached", _close)
@@ -73,6 +74,15 @@ def _pause(connection: object, _: object, __: object) -> None:
     if fence := getattr(connection, "lockd_fence", None):
         fence.is_paused = True
         fence.carried.guests.clear()
+
+
+def _report_broken(context: Any) -> None:
+    """Have SQLAlchemy discard a connection that the fence has closed, instead of resetting it."""
+    connection = context.connection
+    if context.is_disconnect or connection is None or connection.closed or connection.invalidated:
+        return
+    if (fence := getattr(connection.connection, "lockd_fence", None)) and fence.is_broken:
+        context.is_disconnect, context.invalidate_pool_on_disconnect = True, False
 
 
 def _check_in(connection: object, record: Any) -> None:
