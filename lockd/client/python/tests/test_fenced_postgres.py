@@ -154,10 +154,9 @@ def test_a_django_test_case_does_not_keep_the_lock(client: lockd.Client, server:
     case: Any = type("Case", (django.test.TestCase,), {"databases": {alias}})
     with closing(django.db.connections[alias]) as connection:
         atomics = case._enter_atomics()  # noqa: SLF001
-        with client.lock("orders/42", wait=0) as lock, lock.fenced(connection):
-            pass
-        with client.lock("orders/42", wait=0) as again:
-            assert again.token > lock.token
+        for _ in range(2):
+            with client.lock("orders/42", wait=0) as lock, lock.fenced(connection):
+                pass
         case._rollback_atomics(atomics)  # noqa: SLF001
 
 

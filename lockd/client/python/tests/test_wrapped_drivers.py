@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import io
-from contextlib import closing
+import unittest
+from contextlib import closing, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import django.db
+import django.test
 import psycopg
 import psycopg2.extras
 import psycopg2.sql
@@ -58,6 +60,51 @@ def test_django_fences_raw_calls_callbacks_and_reconnects(
         connection.cursor().execute(insert(order, 0))
     connection.close_pool()
     assert written(server, order) == [1, 2, 3]
+
+
+@pytest.mark.lowest_versions
+@pytest.mark.parametrize("way", ["wrapped", "fenced", "both"])
+def test_a_django_test_case_runs_a_job_twice_through_a_gateway(
+    cell: Cell, client: lockd.Client, server: Server, order: int, way: str
+) -> None:
+    engine = {} if way == "fenced" else {"ENGINE": "lockd.django.postgresql"}
+    alias = django_alias(server.port, **engine)
+    connection, tokens = django.db.connections[alias], []
+
+    def job(name: str = f"orders/{order}") -> None:
+        with client.lock(name, wait=0) as lock:
+            with nullcontext() if way == "wrapped" else lock.fenced(connection):
+                connection.cursor().execute(insert(order))
+        tokens.append(lock.token)
+
+    class Case(django.test.TestCase):
+        databases = frozenset([alias])
+
+        @classmethod
+        def setUpTestData(cls) -> None:
+            job("orders/set-up")
+
+        def test_1_the_job_runs_twice(self) -> None:
+            job("orders/set-up")
+            job()
+            job()
+
+        def test_2_the_next_test_has_its_own_grant(self) -> None:
+            job()
+            assert tokens[-1] > tokens[-2]
+            assert client.who(f"orders/{order}") is None
+
+        def test_3_another_client_gets_the_lock(self) -> None:
+            job()
+            with lockd.connect(cell.config) as other, other.lock(f"orders/{order}", wait=0):
+                pass
+
+    with closing(connection):
+        result = unittest.defaultTestLoader.loadTestsFromTestCase(Case).run(unittest.TestResult())
+        assert result.wasSuccessful(), "".join(it for _, it in result.errors + result.failures)
+        assert result.testsRun == 3
+        with client.lock("orders/set-up", wait=0) as lock:
+            assert lock.token > max(tokens)
 
 
 def test_psycopg_pipelines_need_a_transaction(

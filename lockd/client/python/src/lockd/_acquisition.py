@@ -11,7 +11,7 @@ from lockd._context import Binding
 from lockd._decorator import decorate
 from lockd._errors import Error, widen_outcome
 from lockd._fencing import Fencing
-from lockd._hold import Hold, check_not_deferred, take_deferred
+from lockd._hold import Hold, check_not_deferred, release_kept_for_tests, take_deferred
 from lockd._lock import Lock
 from lockd._refusals import is_stale, lock_lost_and_driver_error, may_be_fence
 from lockd._waiting import current_actor, wait, wait_async
@@ -169,6 +169,7 @@ class Acquisition(Fencing):
 
     def _request(self, session: _lockd.Session) -> _lockd.Operation[_lockd.Held]:
         begin, names, shared, is_any = self._wanted
+        release_kept_for_tests([*names, *shared])
         if not is_any and self._options.get("owner") is None:
             check_not_deferred(session, [*names, *shared])
         options = {name: it for name, it in self._options.items() if name != "wait_for_release"}

@@ -8,6 +8,7 @@ from lockd import _lockd
 from lockd._acquisition import Acquisition, Wanted
 from lockd._election import Election
 from lockd._errors import InvalidArgument
+from lockd._hold import release_kept_for_tests
 from lockd._options import check_options, check_settings, count
 from lockd._sessions import Sessions
 from lockd._waiting import wait, wait_async
@@ -73,9 +74,11 @@ class Client:
 
     def who(self, name: str) -> Who | None:
         """Return the holders and waiters of a lock, or `None` if it has neither."""
+        release_kept_for_tests([name])
         return who(wait(self._sessions.get().who(name)))
 
     async def awho(self, name: str) -> Who | None:
+        release_kept_for_tests([name])
         session = await self._sessions.get_async()
         return who(await wait_async(session.who(name)))
 

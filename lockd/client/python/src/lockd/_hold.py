@@ -77,6 +77,8 @@ class Hold:
         # still uses them.
         self._sessions = sessions
         self._pins: set[Pin] = set()
+        # The transactions of tests that defer the release too; see `_django_tests`.
+        self.test_cases: set[object] = set()
 
     @property
     def outcome(self) -> Outcome:
@@ -97,6 +99,10 @@ class Hold:
         """Whether the lock belongs to a process that has forked this one."""
         return self._generation != _lockd.generation()
 
+    @property
+    def is_kept_only_for_test(self) -> bool:
+        return self.is_released and bool(self.test_cases) and not self._pins
+
     def share_with_child(self) -> None:
         self.expose()
         if self._shared_end is None:
@@ -107,13 +113,18 @@ class Hold:
         has_parent_ended = self._shared_end is not None and bool(self._shared_end[0])
         return self.is_released or turn != self.turn or has_parent_ended
 
-    def take_again(self) -> bool:
-        """Cancel a release that only the caller's own transactions on wrapped pools defer."""
+    def take_again(self, releaser: Scope) -> bool:
+        """Cancel a release that only a test, or the caller's own wrapped transactions, defer."""
         pins = self._pins.copy()
-        if not pins or any(pin.is_explicit or not pin.is_callers() for pin in pins):
+        is_own = bool(pins) and all(not pin.is_explicit and pin.is_callers() for pin in pins)
+        if is_own and releaser.is_current():
+            self.check_not_lost(self.outcome)
+        elif not self.is_kept_only_for_test or self.lost.is_set():
             return False
-        self.check_not_lost(self.outcome)
-        _DEFERRED.pop(self).close()
+        # Of a test's threads, only the one that removes the entry gets the lock.
+        if (scope := _DEFERRED.pop(self, None)) is None:
+            return False
+        scope.close()
         self.turn += 1
         self.is_released, self._shared_end = False, None
         return True
@@ -168,10 +179,10 @@ class Hold:
             return False
         if self._shared_end is not None:
             self._shared_end[0] = 1
-        if self._pins and self not in _DEFERRED:
+        if (self._pins or self.test_cases) and self not in _DEFERRED:
             _DEFERRED[self] = Scope(self)
         # Read the pins again, because another thread may have ended the transaction meanwhile.
-        if self._pins:
+        if self._pins or self.test_cases:
             self.check_not_lost(self.outcome)
             return False
         if scope := _DEFERRED.pop(self, None):
@@ -225,9 +236,19 @@ def take_deferred(session: Session, request: object) -> Hold | None:
     """Return the lock of an equal request, if the caller's open transaction has kept it."""
     for hold, scope in _DEFERRED.copy().items():
         is_same = hold.session is session and hold.request == request
-        if is_same and scope.is_current() and hold.take_again():
+        if is_same and hold.take_again(scope):
             return hold
     return None
+
+
+def release_kept_for_tests(names: list[str]) -> None:
+    """Complete the releases that only a test defers, before a request would notice the delay."""
+    for hold in _DEFERRED.copy():
+        is_due = hold.is_kept_only_for_test and any(it in hold.tokens for it in names)
+        if is_due and (scope := _DEFERRED.pop(hold, None)):
+            scope.close()
+            hold.test_cases.clear()
+            release_all([hold])
 
 
 def check_not_deferred(session: Session, names: Iterable[str]) -> None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from lockd import _drivers
+from lockd._django_tests import KeptGrants
 from lockd._drivers import Target, sql
 from lockd._drivers.channel import Channel
 from lockd._drivers.channel_mysql import MysqlChannel
@@ -62,9 +63,9 @@ def resolve(target: Any) -> Target:
 def transaction(connection: Any, block: Block) -> Iterator[Any]:
     followed = block.transaction
     is_enclosed = not connection.get_autocommit()
+    # A `TestCase` wraps everything in a transaction that never commits.
+    is_test = any(private_field(it, "_from_testcase") for it in connection.atomic_blocks)
     if not block.is_nested:
-        # A `TestCase` wraps everything in a transaction that never commits.
-        is_test = any(private_field(it, "_from_testcase") for it in connection.atomic_blocks)
         followed.is_joined = is_enclosed and not is_test
     with _atomic(using=connection.alias):
         connection.validate_no_broken_transaction()
@@ -72,6 +73,8 @@ def transaction(connection: Any, block: Block) -> Iterator[Any]:
             followed.adapter = _channel(connection, followed, is_enclosed=is_enclosed)
             _follow_transaction(connection, followed.adapter)
         run(followed.adapter.present())
+        if is_test:
+            _follow_test(connection).keep(connection, followed.holds)
         try:
             yield connection
         except _db.Error:
@@ -148,6 +151,27 @@ def _follow_transaction(connection: Any, channel: Channel) -> None:
         close=ending("close", connection.close),
     )
     channel.transaction.hooks.enter_context(hooks)
+
+
+def _follow_test(connection: Any) -> KeptGrants:
+    """Report the rollbacks of a `TestCase`, which restores autocommit after its last one."""
+    kept: KeptGrants = getattr(connection, "lockd_kept", None) or KeptGrants()
+    if hasattr(connection, "lockd_kept"):
+        return kept
+    hooks, roll_back_to = ExitStack(), connection.savepoint_rollback
+
+    def savepoint_rollback(sid: str) -> None:
+        roll_back_to(sid)
+        kept.roll_back(sid)
+
+    def set_autocommit(*arguments: object, **options: object) -> None:
+        hooks.close()
+        kept.roll_back()
+        connection.set_autocommit(*arguments, **options)
+
+    methods = {"savepoint_rollback": savepoint_rollback, "set_autocommit": set_autocommit}
+    hooks.enter_context(sql.replacing(connection, lockd_kept=kept, **methods))
+    return kept
 
 
 def show(connection: Any, hold: Hold) -> None:

@@ -21,6 +21,8 @@ from lockd._tickets import presentable
 from lockd._wrapper.statements import COMMITS, HARMLESS, POSTGRES, Kind, combined
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from lockd._hold import Hold
     from lockd._wrapper.wire import Wire
 
@@ -39,8 +41,8 @@ class Fence:
             weakref.finalize(self, self.carried.abandon).atexit = False
         # Whether the statements are the pool's own checks.
         self.is_paused = False
-        # Whether the transaction is a test's, which spans many jobs and never commits.
-        self.is_in_test = False
+        # Receives the locks that join a test's transaction, which has many jobs and never commits.
+        self.join_test: Callable[[list[Hold]], None] | None = None
         # Whether the connection was closed without its pool's knowledge.
         self.is_broken = False
 
@@ -90,7 +92,7 @@ class Fence:
             carried.is_committing = False
         elif not self.is_open():
             await self._finish(self._outcome(error))
-        elif self.is_in_test:
+        elif self.join_test:
             carried.record(Outcome.COMMITTED)
             carried.holds.clear()
         else:
@@ -125,13 +127,18 @@ class Fence:
                 if is_stale(error):
                     raise refusal(holds, "the fence has refused a stale ticket") from error
                 if is_misplaced(error):
+                    # The further lines are hints for programs that present tickets themselves.
+                    reason = str(error).partition("\n")[0]
+                    if "snapshot" in reason:
+                        reason = f"take the lock before the transaction's first read ({reason})"
                     raise InvalidArgument(
-                        f"lock {holds[-1].name} cannot join this transaction: take the lock before "
-                        f"the transaction's first read, or end the transaction first ({error})"
+                        f"lock {holds[-1].name} cannot join this transaction: {reason}"
                     ) from error
                 raise
             carried.note_presented(holds)
-        carried.join(holds, pins=not self.is_in_test)
+        carried.join(holds, pins=not self.join_test)
+        if self.join_test:
+            self.join_test(holds)
         carried.has_writes |= call.kind not in (Kind.QUERY, Kind.SAVEPOINT, Kind.LOCK)
         carried.is_committing = not (call.is_short or self.is_open())
 

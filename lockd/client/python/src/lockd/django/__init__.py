@@ -8,10 +8,12 @@ For another backend, such as PostGIS, put `FenceMixin` first among a `DatabaseWr
 from __future__ import annotations
 
 from contextlib import contextmanager, suppress
+from functools import cached_property, partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from lockd._context import bound, without_locks
+from lockd._django_tests import KeptGrants
 from lockd._drivers.versions import require_supported
 from lockd._errors import LockLost
 from lockd._proxy import Proxy, unwrapped
@@ -63,9 +65,14 @@ class FenceMixin(_Base):  # type: ignore[misc]
         self._notice_test_case()
         return super().savepoint()
 
+    def savepoint_rollback(self, sid: str) -> None:
+        super().savepoint_rollback(sid)
+        self._kept_grants.roll_back(sid)
+
     def set_autocommit(self, *arguments: Any, **options: Any) -> None:
         if not self.in_atomic_block and (fence := self._fence()):
-            fence.is_in_test = False
+            fence.join_test = None
+            self._kept_grants.roll_back()
         super().set_autocommit(*arguments, **options)
 
     def commit(self) -> None:
@@ -90,6 +97,11 @@ class FenceMixin(_Base):  # type: ignore[misc]
         finally:
             if fence and (self.connection is None or self.closed_in_transaction):
                 fence.carried.abandon()
+                self._kept_grants.roll_back()
+
+    @cached_property
+    def _kept_grants(self) -> KeptGrants:
+        return KeptGrants()
 
     def _fence(self) -> Any:
         return getattr(self.connection, "lockd_fence", None)
@@ -107,7 +119,7 @@ class FenceMixin(_Base):  # type: ignore[misc]
     def _notice_test_case(self) -> None:
         """Recognize the atomic block of a `TestCase`: only there may a durable block be nested."""
         fence = self._fence()
-        if not fence or fence.is_in_test or not self.atomic_blocks:
+        if not fence or fence.join_test or not self.atomic_blocks:
             return
         with suppress(RuntimeError), _atomic(self.alias, savepoint=False, durable=True):
-            fence.is_in_test = True
+            fence.join_test = partial(self._kept_grants.keep, self)
