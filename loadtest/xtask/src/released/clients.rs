@@ -116,7 +116,7 @@ impl ReleasedArgs {
         let name = language.name();
         let list = workspace_root().join(format!("lockd/client/contract/released/{name}.txt"));
         let text = list.exists().then(|| read(&list)).transpose()?;
-        let expected = Expected::parse(&list, &text.unwrap_or_default())?;
+        let expected = Expected::parse(&list, &text.unwrap_or_default())?.for_release(commit);
         let suite = Suite::unpack(Workshop::new(name, variables)?, name, commit, self)?;
         for file in expected.files() {
             suite.run("rm", &["-f", file])?;
@@ -167,6 +167,9 @@ impl<'a> Suite<'a> {
         // One test of 0.3.0 imports a deleted private module, which would fail its whole file.
         let unimport = "sed -i.old '/^from lockd._drivers.pymysql_status/d' tests/*.py";
         self.run("sh", &["-c", unimport])?;
+        // The suites' stand-in for mysqlclient lacks that package's public module `cursors`.
+        let complete = "echo 'pymysql.install_as_MySQLdb()' >>tests/test_tickets.py";
+        self.run("sh", &["-c", complete])?;
         let pytest = self.built("environment")? + "/bin/pytest";
         let options = "--quiet --continue-on-collection-errors --junitxml=results.xml";
         self.test(&format!(r#""$0" {options} "$@""#), &pytest)?;

@@ -119,6 +119,16 @@ impl Expected {
         })
     }
 
+    /// Enables the entries `commit: name` of one release. Other releases' entries match no test.
+    pub(super) fn for_release(mut self, commit: &str) -> Expected {
+        for pattern in &mut self.patterns {
+            if let Some(name) = pattern.strip_prefix(&format!("{commit}: ")) {
+                *pattern = name.to_owned();
+            }
+        }
+        self
+    }
+
     /// Returns the test files that are left out, because they no longer compile.
     pub(super) fn files(&self) -> impl Iterator<Item = &str> {
         self.patterns
@@ -177,6 +187,17 @@ mod tests {
             assert_eq!((results.passed, results.failed), (1, vec![name.to_owned()]));
         }
         assert!(Results::of_go("--- FAIL: A (1s)\npanic: nil\nFAIL\n").is_err());
+    }
+
+    #[test]
+    fn an_entry_with_a_commit_excuses_only_that_release() {
+        let failed = vec!["A".to_owned()];
+        let results = Results { passed: 1, failed };
+        for (commit, is_excused) in [("a261fdc", true), ("95df9fbf", false)] {
+            let expected = Expected::parse(Path::new("go.txt"), "a261fdc: A  # wrong").unwrap();
+            let verdict = expected.for_release(commit).judge(&results);
+            assert_eq!(verdict.is_ok(), is_excused);
+        }
     }
 
     #[test]

@@ -122,17 +122,25 @@ def test_no_error_contains_the_key(cell: Cell, tmp_path: Path) -> None:
         assert key.splitlines()[1] not in str(caught.value)
 
 
+# The program times out by itself when it stops making progress, so that load cannot fail the test.
+@pytest.mark.timeout(0)
 def test_ten_thousand_tasks_wait_with_few_files(cell: Cell) -> None:
     source = f"""
-import asyncio, resource
+import asyncio, resource, signal
+signal.alarm({PATIENCE})
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
 lazy = lockd.Client({str(cell.config)!r}, ttl=600, connect_timeout=600, request_timeout=600)
 async def read():
     await lazy.lock("crowd", shared=True).__aenter__()
+    signal.alarm({PATIENCE})
 async def main():
     with client.lock("crowd"):
         tasks = [asyncio.ensure_future(read()) for _ in range(10_000)]
-        while len((await client.awho("crowd")).waiters) < len(tasks):
+        most = 0
+        while (waiting := len((await client.awho("crowd")).waiters)) < len(tasks):
+            if waiting > most:
+                most = waiting
+                signal.alarm({PATIENCE})
             await asyncio.sleep(1)
     print(len(await asyncio.gather(*tasks)))
 import warnings
@@ -140,7 +148,7 @@ warnings.simplefilter("ignore", RuntimeWarning)
 asyncio.run(main())
 """
     with cell.python(source) as process:
-        assert process.communicate(timeout=PATIENCE)[0] == "10000\n"
+        assert process.communicate()[0] == "10000\n"
 
 
 def test_a_thawed_process_gets_its_first_lock(cell: Cell) -> None:

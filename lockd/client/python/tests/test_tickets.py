@@ -131,6 +131,7 @@ class OfMysqlclient:
 
 
 def of_mysqlclient(port: int) -> Opened:
+    pymysql.install_as_MySQLdb()
     return dbapi(OfMysqlclient(port))
 
 
