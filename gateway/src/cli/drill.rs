@@ -228,14 +228,20 @@ impl<'a> Drill<'a> {
             }
         }
         if skipped > 0 {
-            format!("Its number of writes under {lock} was {skipped}: give a lower --skip")
+            format!(
+                "Its number of writes under {lock:?} was {skipped}: give a lower --skip, or let \
+                 the job do more work and wait for its threads under the lock"
+            )
         } else if self.taps.is_empty() {
             format!("None of its processes connected to the gateway: let it use {listen}")
         } else if taken.contains(lock) {
-            format!("It sent no write through the gateway while it held {lock}: give it work to do")
+            format!(
+                "It sent no write through the gateway while it held {lock:?}: check that it can \
+                 log in to the database, and that it has work to do"
+            )
         } else {
             let taken: Vec<_> = taken.iter().take(NAMES_MAX).collect();
-            format!("It did not take {lock}: check that name. The locks taken were {taken:?}")
+            format!("It did not take {lock:?}: check that name. The locks taken were {taken:?}")
         }
     }
 

@@ -54,5 +54,5 @@ pub(super) fn from(
 /// Prints the objects that could not be removed, with remedies, and the final status.
 fn report(left: &[Finding]) {
     print_findings(left);
-    println!("uninstalled; writes need no ticket any more");
+    println!("uninstalled; the database no longer has a fence");
 }

@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"lockd.invalid/lockd/internal/sqltext"
 )
@@ -287,7 +288,7 @@ func (c *wrappedConn) explain(ctx context.Context, err error) error {
 		}
 	}
 	switch {
-	case refusal == ErrMisplacedTicket && c.isOpen:
+	case refusal == ErrMisplacedTicket && c.isOpen && strings.Contains(err.Error(), "snapshot"):
 		err = fmt.Errorf("%w; a transaction's snapshot may lack the previous holder's writes, so take "+
 			"the lock before the transaction, or use READ COMMITTED", err)
 	case isGone() || refusal == ErrMisplacedTicket:

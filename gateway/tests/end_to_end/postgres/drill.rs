@@ -110,7 +110,7 @@ fn a_job_that_proves_nothing_does_not_pass() {
         ),
         (
             format!("other -- {psql} $FENCED {INSERT}"),
-            "did not take other",
+            "did not take \"other\"",
         ),
         (
             format!("job -- {LOCK} -- psql $FENCED -c 'delete from typo'"),

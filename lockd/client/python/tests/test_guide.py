@@ -131,7 +131,8 @@ def test_the_pages_lead_to_a_refused_write_a_strict_table_and_back(tmp_path: Pat
             # Each drill waits for a whole lease.
             .replace("lockd.Client()", "lockd.Client(ttl=3)")
             .replace("--background", "--background --listen 127.0.0.1:6543")
-            .replace('"127.0.0.1", PORT=6543', f'"{GATEWAY_HOST}", PORT={gateway}')
+            .replace('"DB_PORT", 6543', f'"DB_PORT", {gateway}')
+            .replace('HOST="127.0.0.1"', f'HOST="{GATEWAY_HOST}"')
             .replace("127.0.0.1:5432", f"127.0.0.1:{port}")
             .replace("127.0.0.1:6543", f"{GATEWAY_HOST}:{gateway}")
             .replace("127.0.0.1:9543", f"{GATEWAY_HOST}:{free_port()}")

@@ -7,7 +7,8 @@ use crate::fence::refusal::Refusal;
 
 const OTHER_DATABASE: Refusal = Refusal::Misplaced(
     "this session is in another database than the one that the gateway fences; connect to the \
-     database in the gateway's configuration, or start a gateway for this one",
+     database in the gateway's configuration, or start a gateway for this one. With a test \
+     database, use the client's test cell, such as lockd.testing.Cell in Python",
 );
 
 /// The facts about a session that its login has revealed.

@@ -344,11 +344,13 @@ async function explain(call: Call, cause: unknown, grants: Grant[]): Promise<unk
   if (call.isSent && codes.some((code) => isRefusal(cause, code))) {
     error = unfenceable(`this statement (${(cause as Error).message})`, { cause });
   } else if (!call.isSent && isRefusal(cause, 'FN005')) {
-    error = new DefiniteError(
-      `lock ${call.bound.at(-1)?.name} cannot join this transaction, whose snapshot may lack the ` +
-        "last holder's writes: take the lock before the transaction, or use READ COMMITTED",
-      { cause },
-    );
+    const { message } = cause as Error;
+    const reason = message.includes('snapshot')
+      ? ", whose snapshot may lack the last holder's writes: take the lock before the " +
+        'transaction, or use READ COMMITTED'
+      : `: ${message}`;
+    const text = `lock ${call.bound.at(-1)?.name} cannot join this transaction${reason}`;
+    error = new DefiniteError(text, { cause });
   }
   return error instanceof LockdError ? Object.assign(error, { outcome: outcomeOf(grants) }) : error;
 }
