@@ -75,7 +75,7 @@ async function ifAwaited(grant: Grant, place: Place, frames: Frame[]): Promise<P
   if (unjoined[0] === undefined) {
     return place;
   }
-  if (place.driver.transactional) {
+  if (place.driver.kind !== 'redis') {
     warn(unjoined[0]);
   }
   return { ...place, unjoined };

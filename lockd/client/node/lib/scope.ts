@@ -8,6 +8,7 @@ import {
   type TransactionOptions,
   type Unit,
 } from './drivers/driver.js';
+import { overriding } from './drivers/transact.js';
 import { InvalidArgument, LockdError, LockLost, type Outcome, UnknownError } from './errors.js';
 import { combined, type Grant, lossBehind, ticketsOf } from './grant.js';
 import { Frame, framesInContext } from './nesting.js';
@@ -72,7 +73,7 @@ export class Scope<T = unknown> implements Block {
     } catch (cause) {
       throw await this.#explain(cause);
     } finally {
-      if (!this.driver.transactional) {
+      if (this.driver.kind === 'redis') {
         this.#record(this.#outcome);
       }
       await this.#unpin([...this.#grants.keys()]);
@@ -93,7 +94,7 @@ export class Scope<T = unknown> implements Block {
       return (await (unit.settle?.(returned, false) ?? returned)) as R;
     } catch (cause) {
       const error = await this.#explain(cause);
-      if (this.driver.transactional && unit.hasTransaction()) {
+      if (this.driver.kind !== 'redis' && unit.hasTransaction()) {
         this.#doom ??= { error };
       }
       throw error;
@@ -111,10 +112,10 @@ export class Scope<T = unknown> implements Block {
   /** Returns the object for an inner block on another wrapper of the same pool, if there is one. */
   connectionFor(target: object, driver: Driver): object | undefined {
     const open = this.#open;
-    if (target === this.#target || (driver.wrappable && this.driver.wrappable)) {
+    if (target === this.#target || (driver.kind === 'plain' && this.driver.kind === 'plain')) {
       return open?.connection;
     }
-    return driver.wrappable && open?.unit.plain ? this.#wrap(open.unit.plain) : undefined;
+    return driver.kind === 'plain' && open?.unit.plain ? this.#wrap(open.unit.plain) : undefined;
   }
 
   /** Returns whether the work has a statement or an inner block in flight. */
@@ -136,11 +137,12 @@ export class Scope<T = unknown> implements Block {
 
   async perform(unit: Unit): Promise<unknown> {
     this.#limit?.begin();
-    const connection = this.driver.wrappable ? this.#wrap(unit.connection) : unit.connection;
+    const connection =
+      this.driver.kind === 'builder' ? unit.connection : this.#wrap(unit.connection);
     this.alias(connection);
     this.#open = { unit, connection };
     // Each Redis command takes effect at once, so work that stops midway has had some effect.
-    this.#outcome = this.driver.transactional ? this.#outcome : 'unknown';
+    this.#outcome = this.driver.kind === 'redis' ? 'unknown' : this.#outcome;
     let result: unknown;
     try {
       result = await this.#frame.run(() => {
@@ -166,7 +168,7 @@ export class Scope<T = unknown> implements Block {
     if (this.#doom !== undefined) {
       throw this.#doom.error;
     }
-    this.#outcome = this.driver.transactional ? this.#outcome : 'committed';
+    this.#outcome = this.driver.kind === 'redis' ? 'committed' : this.#outcome;
     this.checkLocks();
   }
 
@@ -248,30 +250,18 @@ export class Scope<T = unknown> implements Block {
       }
       throw error;
     };
-    const wrapped: object = new Proxy(connection, {
-      get: (_, name) => {
-        const value: unknown = Reflect.get(connection, name);
-        if (typeof value !== 'function' || name === 'constructor') {
-          return value;
-        }
-        return (...values: unknown[]) => {
-          if (this.#open === undefined) {
-            throw blockEnded(this.lock);
-          }
-          if (RESERVED.includes(name)) {
-            throw new InvalidArgument(
-              `lock ${this.lock}: \`fenced\` releases its connection itself: remove this call ` +
-                `of \`${String(name)}\``,
-            );
-          }
-          const result: unknown = Reflect.apply(value, connection, values);
-          return isPromise(result)
-            ? result.catch(rethrow)
-            : result === connection
-              ? wrapped
-              : result;
-        };
-      },
+    const wrapped = overriding(connection, {}, (call, name) => {
+      if (this.#open === undefined) {
+        throw blockEnded(this.lock);
+      }
+      if (RESERVED.includes(name)) {
+        throw new InvalidArgument(
+          `lock ${this.lock}: \`fenced\` releases its connection itself: remove this call of ` +
+            `\`${String(name)}\``,
+        );
+      }
+      const result = call();
+      return isPromise(result) ? result.catch(rethrow) : result;
     });
     this.alias(wrapped);
     return wrapped;

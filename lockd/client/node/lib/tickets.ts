@@ -203,7 +203,7 @@ function mysql(connection: MysqlConnection): Carrier {
 /** mysql2's event `release` is skipped if a request waits, so this wraps the pool's method. */
 function resetInPool({ _pool: pool, release: isPooled }: MysqlCore): void {
   if (isPooled && pool === undefined) {
-    throw unsupported('mysql2', '_pool');
+    throw unsupported('mysql2', '_pool', '2.3');
   }
   if (!pool || hooked.has(pool)) {
     return;

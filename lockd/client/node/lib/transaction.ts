@@ -19,20 +19,14 @@ export class Transaction<C> {
   /** The connection, or the ORM's transaction object. */
   readonly connection: C;
 
-  readonly #lock: string;
+  readonly #entry: Entry;
   readonly #end: (commit: boolean) => Promise<void>;
-  readonly #transactional: boolean;
   #isEnded = false;
 
   /** @internal */
-  constructor(
-    connection: C,
-    { lock, transactional }: Entry,
-    end: (commit: boolean) => Promise<void>,
-  ) {
+  constructor(connection: C, entry: Entry, end: (commit: boolean) => Promise<void>) {
     this.connection = connection;
-    this.#lock = lock;
-    this.#transactional = transactional;
+    this.#entry = entry;
     this.#end = end;
   }
 
@@ -40,7 +34,8 @@ export class Transaction<C> {
   async commit(): Promise<void> {
     if (this.#isEnded) {
       throw new DefiniteError(
-        `lock ${this.#lock}: the transaction has already ended: begin another with \`fenced\``,
+        `lock ${this.#entry.lock}: the transaction has already ended: begin another with ` +
+          '`fenced`',
       );
     }
     this.#isEnded = true;
@@ -56,11 +51,11 @@ export class Transaction<C> {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    if (!this.#isEnded && this.#transactional && !hasWarned) {
+    if (!this.#isEnded && this.#entry.transactional && !hasWarned) {
       hasWarned = true;
       const text =
-        `lock ${this.#lock}: a fenced transaction was rolled back, because its block threw or ` +
-        'did not commit: end the block with `await transaction.commit()`';
+        `lock ${this.#entry.lock}: a fenced transaction was rolled back, because its block ` +
+        'threw or did not commit: end the block with `await transaction.commit()`';
       process.emitWarning(text, { code: 'LOCKD_NOT_COMMITTED' });
     }
     await this.rollback();
@@ -82,7 +77,7 @@ export class OpenTransactions {
   }
 
   begin<C>(place: Place, options: TransactionOptions): Promise<Transaction<C>> {
-    const entry: Entry = { lock: this.#grant.name, transactional: place.driver.transactional };
+    const entry: Entry = { lock: this.#grant.name, transactional: place.driver.kind !== 'redis' };
     this.#open.add(entry);
     return new Promise((begun, failed) => {
       const suspend = (connection: object) =>

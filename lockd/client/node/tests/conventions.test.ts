@@ -6,7 +6,8 @@ import { setImmediate as nextTurn } from 'node:timers/promises';
 import { sql as drizzleSql } from 'drizzle-orm';
 import { Redis } from 'ioredis';
 import knex, { type Knex } from 'knex';
-import type { Lock } from 'lockd';
+import { fence, type Lock } from 'lockd';
+import mysqlOfCallbacks from 'mysql2';
 import mysql from 'mysql2/promise';
 import postgres from 'postgres';
 import { breakLock, client } from './cell.js';
@@ -163,6 +164,23 @@ test('the lowest version of Drizzle commits and rolls back', async () => {
     await (commits ? job : assert.rejects(job, /Rollback/));
     assert.equal(await isStored(lastItem), commits);
   }
+});
+
+test('a library without a member of its lowest version is refused before a write', async (test) => {
+  const without = <T extends object>(library: T, member: string) =>
+    new Proxy(library, { has: (_, name) => name !== member && name in library });
+  const oldPool = pgPool(ports.postgres);
+  const connect = oldPool.connect.bind(oldPool);
+  Object.assign(oldPool, { connect: async () => without(await connect(), 'unref') });
+  test.after(() => oldPool.end());
+  for (const old of [oldPool, without(orm, 'fromRaw'), without(postgres(url), 'reserve')]) {
+    const job = locked((lock) => lock.fenced(old as object, () => assert.fail('it ran')));
+    await assert.rejects(job, /lockd needs \d/);
+  }
+  const write = () => fence(oldPool).query(`INSERT INTO items VALUES (${lastItem})`);
+  await assert.rejects(locked(write), /lockd needs 8.7/);
+  assert.equal(await isStored(lastItem), false);
+  assert.throws(() => fence(without(mysqlOfCallbacks, 'PoolCluster')), /lockd needs 2.3/);
 });
 
 test('a generator is refused, also behind another decorator', async () => {

@@ -9,10 +9,11 @@ export interface TransactionOptions {
 }
 
 export interface Driver {
-  /** Whether the methods of `Unit.connection` return plain promises, which can be wrapped. */
-  wrappable: boolean;
-  /** False for Redis, where each command takes effect at once. */
-  transactional: boolean;
+  /**
+   * The methods of a `plain` or `redis` connection return promises, which can be wrapped, and those
+   * of a `builder` return lazy queries. With `redis`, each command takes effect at once.
+   */
+  kind: 'plain' | 'builder' | 'redis';
   /** The pool or connection behind the target: the same object for all of its wrappers. */
   source: object;
   /** Whether `source` is one connection, and not a pool. */
@@ -62,6 +63,8 @@ export interface Unit {
   isBusy?(): boolean;
 }
 
+export type Method = (...values: unknown[]) => unknown;
+
 export interface Emitter {
   on(event: 'error', listener: (error: Error) => void): unknown;
   off(event: 'error', listener: (error: Error) => void): unknown;
@@ -77,10 +80,10 @@ export function requireGateway(accepted: boolean): void {
   }
 }
 
-/** Reports that a library lacks an undocumented member on which `fenced` or `show` relies. */
-export function unsupported(library: string, member: string): DefiniteError {
+/** Reports a library that is too old, or that has dropped an undocumented member. */
+export function unsupported(library: string, member: string, lowest: string): DefiniteError {
   return new DefiniteError(
-    `this version of ${library} has no \`${member}\`: use one that lockd's manual lists`,
+    `this ${library} has no \`${member}\`: lockd needs ${lowest} or later, with that member`,
   );
 }
 

@@ -3,11 +3,12 @@
 import { AsyncResource } from 'node:async_hooks';
 import { EventEmitter, errorMonitor } from 'node:events';
 import { InvalidArgument } from '../errors.js';
+import { checkOptions } from '../options.js';
 import { captured, capturedStatement } from './captured.js';
-import { type Block, type Driver, type Emitter, Watch } from './driver.js';
+import type { Driver, Emitter, Method } from './driver.js';
 import type { Run } from './gate.js';
-import { alreadyInTransaction, checkPlainOptions, mysqlAccepted, presentInMysql } from './sql.js';
-import { type Checkout, overriding, reserve, transact } from './transact.js';
+import { alreadyInTransaction, mysqlAccepted, presentInMysql } from './sql.js';
+import { type Checkout, overriding, transact } from './transact.js';
 
 /** A connection of `mysql2/promise`. */
 export interface MysqlConnection {
@@ -48,8 +49,6 @@ interface Command extends EventEmitter {
   sql: string;
 }
 
-type Method = (...values: unknown[]) => unknown;
-
 export const PRESENT = 'SET @fence_transaction_ticket = :tickets';
 
 /** `SERVER_STATUS_IN_TRANS` of the protocol. */
@@ -59,19 +58,18 @@ export function mysql(given: Mysql): Driver {
   const target = 'promise' in given ? given.promise() : given;
   const isPool = 'getConnection' in target;
   return {
-    wrappable: true,
-    transactional: true,
+    kind: 'plain',
     source: (isPool ? target.pool : target.connection) ?? target,
     isSingle: !isPool,
     async run(options, block) {
-      checkPlainOptions(options);
-      return await transact(() => takeFromMysql(target, block), { options, block, isMysql: true });
+      checkOptions('fenced', options, ['isolationLevel']);
+      return await transact(() => takeFromMysql(target), { options, block, isMysql: true });
     },
   };
 }
 
 /** Returns a checkout whose view has promises. */
-export async function takeFromMysql(given: Mysql, block: Block): Promise<Checkout> {
+export async function takeFromMysql(given: Mysql): Promise<Checkout> {
   const target = 'promise' in given ? given.promise() : given;
   const isPool = 'getConnection' in target;
   const connection = isPool ? await target.getConnection() : target;
@@ -89,48 +87,33 @@ export async function takeFromMysql(given: Mysql, block: Block): Promise<Checkou
     throw alreadyInTransaction();
   }
   const giveBack = (isClean: boolean) => (isClean ? isPool && core.release?.() : core.destroy());
-  const checkout = checkoutOfMysql(core, giveBack, isPool ? undefined : block);
+  const checkout = checkoutOfMysql(core, giveBack, !isPool);
   const view = (run: Run) =>
     Object.create(connection, { connection: { value: checkout.view(run) } });
   return { ...checkout, view };
 }
 
-/** `sharedWith` is the block if the application can reach the connection by another way. */
 export function checkoutOfMysql(
   core: MysqlCore,
-  giveBack: (isClean: boolean) => unknown,
-  sharedWith?: Block,
+  release: Checkout['release'],
+  isShared = false,
 ): Checkout {
-  const watch = new Watch(core);
   const [query, execute] = [core.query.bind(core), core.execute?.bind(core)];
-  const send = (text: string) => call(query, [text]);
   const methodsOf = (run: Run) => ({
     query: gated(query, run, (values) => stream(core, query, values, run)),
     execute: execute && gated(execute, run, refuseEvents),
   });
-  let restore: (() => void) | undefined;
-  return {
-    link: {
-      isMysql: true,
-      send,
-      present: async (tickets) => mysqlAccepted(await call(query, presenting(core, tickets))),
-      inspect: (result) => ({ isOpen: isOpenAfter(result as unknown[] | undefined) }),
-      confirm: () => watch.check(),
-    },
-    view(run) {
-      restore = sharedWith && reserve(core, sharedWith, run, methodsOf);
-      return viewOf(core, methodsOf(run), (method, text) =>
-        gated(method, (_, send) => run(text, send), refuseEvents),
-      );
-    },
-    release(isClean) {
-      restore?.();
-      giveBack(isClean);
-      if (isClean) {
-        watch.stop();
-      }
-    },
+  const link: Checkout['link'] = {
+    isMysql: true,
+    send: (text) => call(query, [text]),
+    present: async (tickets) => mysqlAccepted(await call(query, presenting(core, tickets))),
+    inspect: (result) => ({ isOpen: isOpenAfter(result as unknown[] | undefined) }),
   };
+  const view = (run: Run) =>
+    viewOf(core, methodsOf(run), (method, text) =>
+      gated(method, (_, send) => run(text, send), refuseEvents),
+    );
+  return { connection: core, isShared, link, methodsOf, view, release };
 }
 
 /** Returns the arguments of `query`. Tracers fill in `?`, but record a named placeholder as it is. */

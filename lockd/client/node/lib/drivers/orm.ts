@@ -3,7 +3,7 @@
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import { isPromise } from 'node:util/types';
 import { InvalidArgument } from '../errors.js';
-import type { Block, Driver, TransactionOptions } from './driver.js';
+import { type Block, type Driver, type TransactionOptions, unsupported } from './driver.js';
 import { Gate, type Link } from './gate.js';
 import { checkoutOfMysql, mysql, takeFromMysql } from './mysql.js';
 import { checkoutOfPg, pg, takeFromPg } from './pg.js';
@@ -66,6 +66,9 @@ export function knex(database: Knex): Driver {
   const { client } = database;
   if (database.isTransaction) {
     throw alreadyInTransaction();
+  }
+  if (!('fromRaw' in database)) {
+    throw unsupported('knex', 'fromRaw', '1.0.1');
   }
   if (client.dialect !== 'postgresql' && client.dialect !== 'mysql') {
     throw new InvalidArgument(
@@ -155,7 +158,7 @@ export function drizzle(database: Drizzle): Driver {
     const [driver, take] = isMysql ? [mysql, takeFromMysql] : [pg, takeFromPg];
     return orm(driver(below as never), (options, block) =>
       transact(
-        () => take(below as never, block),
+        () => take(below as never),
         { options, block, isMysql },
         (view) => (body) =>
           sessionOn(view).transaction((connection) => body({ connection }), given(options)),
@@ -171,7 +174,7 @@ export function drizzle(database: Drizzle): Driver {
       const present = async (tickets: string[]) =>
         isMysql
           ? mysqlAccepted(await send(presentInMysql(tickets)))
-          : postgresAccepted(rows(await send(presentInPostgres(literal(tickets)))));
+          : postgresAccepted(await send(presentInPostgres(literal(tickets))));
       const gate = new Gate({ ...probed(send, present), isMysql, isOpaque: true }, block, begin);
       return { working: gate.perform({ connection }), finish: finishPast.bind(null, gate) };
     });
@@ -233,14 +236,6 @@ function probed(send: Link['send'], present: Link['present']): Link {
   return { isMysql: false, send, present, inspect: () => ({}), confirm: () => send(PROBE) };
 }
 
-/** Some drivers return an object with rows, and others the rows themselves. */
-function rows(result: unknown): unknown {
-  return (result as { rows?: unknown }).rows ?? result;
-}
-
-function orm(
-  { source, isSingle }: Pick<Driver, 'source' | 'isSingle'>,
-  run: Driver['run'],
-): Driver {
-  return { wrappable: false, transactional: true, source, isSingle: isSingle ?? false, run };
+function orm(below: Pick<Driver, 'source' | 'isSingle'>, run: Driver['run']): Driver {
+  return { ...below, kind: 'builder', run };
 }

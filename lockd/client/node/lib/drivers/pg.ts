@@ -1,15 +1,11 @@
 /** node-postgres: a pool, or one client. */
 
+import { checkOptions } from '../options.js';
 import { captured, capturedStatement } from './captured.js';
-import { type Block, type Driver, type Emitter, Watch } from './driver.js';
+import { type Driver, type Emitter, type Method, unsupported } from './driver.js';
 import type { Report, Run } from './gate.js';
-import {
-  alreadyInTransaction,
-  checkPlainOptions,
-  postgresAccepted,
-  presentInPostgres,
-} from './sql.js';
-import { type Checkout, overriding, reserve, transact } from './transact.js';
+import { alreadyInTransaction, postgresAccepted, presentInPostgres } from './sql.js';
+import { type Checkout, overriding, transact } from './transact.js';
 
 export interface PgClient extends Emitter {
   query(text: string, values?: string[]): Promise<{ command: string; rows: unknown[] }>;
@@ -37,34 +33,31 @@ interface Submittable {
   destroy?(): void;
 }
 
-type Query = (...values: unknown[]) => unknown;
-
 export function inTransaction(client: PgClient): boolean {
   return (client.getTransactionStatus?.() ?? 'I') !== 'I';
 }
 
-export async function presentLocally(
-  client: Pick<PgClient, 'query'>,
-  tickets: string[],
-): Promise<boolean> {
-  const { rows } = await client.query(presentInPostgres('$1'), [tickets.join(' ')]);
-  return postgresAccepted(rows);
+/** Every fenced transaction begins here, also that of a wrapped pool. */
+export async function presentLocally(client: PgClient, tickets: string[], query = client.query) {
+  if ('escapeIdentifier' in client && !Reflect.has(client, 'unref')) {
+    throw unsupported('pg', 'unref', '8.7');
+  }
+  return postgresAccepted(await query.call(client, presentInPostgres('$1'), [tickets.join(' ')]));
 }
 
 export function pg(target: PgPool | PgClient): Driver {
   return {
-    wrappable: true,
-    transactional: true,
+    kind: 'plain',
     source: target,
     isSingle: !('totalCount' in target),
     async run(options, block) {
-      checkPlainOptions(options);
-      return await transact(() => takeFromPg(target, block), { options, block, isMysql: false });
+      checkOptions('fenced', options, ['isolationLevel']);
+      return await transact(() => takeFromPg(target), { options, block, isMysql: false });
     },
   };
 }
 
-export async function takeFromPg(target: PgPool | PgClient, block: Block): Promise<Checkout> {
+export async function takeFromPg(target: PgPool | PgClient): Promise<Checkout> {
   if ('totalCount' in target) {
     const client = await target.connect();
     return checkoutOfPg(client, (isClean) => client.release?.(!isClean));
@@ -74,41 +67,26 @@ export async function takeFromPg(target: PgPool | PgClient, block: Block): Promi
   if (target.getTransactionStatus ? inTransaction(target) : (await ask()).rows.length > 0) {
     throw alreadyInTransaction();
   }
-  return checkoutOfPg(target, (isClean) => isClean || target.end().catch(() => {}), block);
+  return checkoutOfPg(target, (isClean) => isClean || target.end().catch(() => {}), true);
 }
 
-/** `sharedWith` is the block if the application can reach the client by another way. */
 export function checkoutOfPg(
   client: PgClient,
-  giveBack: (isClean: boolean) => unknown,
-  sharedWith?: Block,
+  release: Checkout['release'],
+  isShared = false,
 ): Checkout {
-  const watch = new Watch(client);
   const query = client.query.bind(client);
-  const methodsOf = (run: Run) => ({ query: gated(query as Query, run) });
-  let restore: (() => void) | undefined;
-  return {
-    link: {
-      isMysql: false,
-      // The application may have bound `query` before the block replaced it.
-      isOpaque: sharedWith !== undefined,
-      send: (text) => query(text),
-      present: (tickets) => presentLocally({ query }, tickets),
-      inspect: (result) => inspectPg(client, result),
-      confirm: () => watch.check(),
-    },
-    view(run) {
-      restore = sharedWith && reserve(client, sharedWith, run, methodsOf);
-      return overriding(client, methodsOf(run));
-    },
-    release(isClean) {
-      restore?.();
-      giveBack(isClean);
-      if (isClean) {
-        watch.stop();
-      }
-    },
+  const methodsOf = (run: Run) => ({ query: gated(query as Method, run) });
+  const link: Checkout['link'] = {
+    isMysql: false,
+    // The application may have bound `query` before the block replaced it.
+    isOpaque: isShared,
+    send: (text) => query(text),
+    present: (tickets) => presentLocally(client, tickets, query),
+    inspect: (result) => inspectPg(client, result),
   };
+  const view = (run: Run) => overriding(client, methodsOf(run));
+  return { connection: client, isShared, link, methodsOf, view, release };
 }
 
 export function inspectPg(client: PgClient, result: unknown): Report {
@@ -119,7 +97,7 @@ export function inspectPg(client: PgClient, result: unknown): Report {
 }
 
 /** Returns pg's `query`, in all its forms, with each statement passing through `run`. */
-export function gated(query: Query, run: Run): Query {
+export function gated(query: Method, run: Run): Method {
   return (given, ...rest) => {
     const config = (typeof given === 'string' ? { text: given } : given) as Submittable | null;
     if (config == null) {
@@ -137,13 +115,13 @@ export function gated(query: Query, run: Run): Query {
     if (callback === undefined) {
       return sent;
     }
-    sent.then((result) => callback(null, result), callback as Query);
+    sent.then((result) => callback(null, result), callback as Method);
     return undefined;
   };
 }
 
 /** Gives pg a view of the query, which reports success to `run` before the query learns of it. */
-function submit(own: Submittable, query: Query, run: Run): void {
+function submit(own: Submittable, query: Method, run: Run): void {
   const cursor = own.cursor ?? own;
   let isTold = false;
   const send = () =>

@@ -7,12 +7,18 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import { InvalidArgument } from '../errors.js';
-import { type Block, type Driver, type TransactionOptions, unsupported } from './driver.js';
+import { checkOptions } from '../options.js';
+import {
+  type Block,
+  type Driver,
+  type Method,
+  type TransactionOptions,
+  unsupported,
+} from './driver.js';
 import { Gate, type Link, type Run } from './gate.js';
 import {
   alreadyInTransaction,
   beginning,
-  checkPlainOptions,
   modeOf,
   postgresAccepted,
   presentInPostgres,
@@ -38,18 +44,18 @@ interface Query extends Promise<unknown> {
   cursorFn?: unknown;
 }
 
-type Method = (...values: unknown[]) => unknown;
-
 export function postgresJs(sql: Sql): Driver {
   if (sql.end === undefined) {
     throw alreadyInTransaction();
   }
+  if (!('reserve' in sql)) {
+    throw unsupported('Postgres.js', 'reserve', '3.4');
+  }
   return {
-    wrappable: false,
-    transactional: true,
+    kind: 'builder',
     source: sql,
     async run(options, block) {
-      checkPlainOptions(options);
+      checkOptions('fenced', options, ['isolationLevel']);
       return await transactInPostgresJs(sql, options, block);
     },
   };
@@ -66,7 +72,7 @@ export async function transactInPostgresJs(
   const begin: Begin<Sql> = (body) => sql.begin(mode, body);
   return await inCallback(begin, (transaction, finished) => {
     if (!('handler' in transaction.unsafe(''))) {
-      throw unsupported('Postgres.js', 'handler');
+      throw unsupported('Postgres.js', 'handler', '3.4');
     }
     const connection = new Connection(finished, transaction.rollback === undefined);
     // Without `prepare`, parameters cost a round trip. The pool's `prepare: false` takes precedence.

@@ -51,7 +51,7 @@ type Send = (command: string, ...words: string[]) => Promise<unknown>;
 
 export function ioredis(client: Ioredis): Driver {
   if (client.status === 'ready' && client.condition?.select === undefined) {
-    throw unsupported('ioredis', 'condition.select');
+    throw unsupported('ioredis', 'condition.select', '4.28');
   }
   return copying(client, () => {
     const connection = client.duplicate({
@@ -93,8 +93,7 @@ export function nodeRedis(client: NodeRedis): Driver {
 /** Occupies a client of the pool, so that the pool's size also limits the copies. */
 export function nodeRedisPool(pool: NodeRedisPool): Driver {
   return {
-    wrappable: true,
-    transactional: false,
+    kind: 'redis',
     source: pool,
     run: (options, block) =>
       pool.execute(
@@ -117,8 +116,7 @@ export async function presentInRedis(send: Send, tickets: string[]): Promise<voi
 
 function copying(source: object, copy: () => Copy): Driver {
   return {
-    wrappable: true,
-    transactional: false,
+    kind: 'redis',
     source,
     async run(options, block) {
       checkOptions('fenced with Redis', options, []);

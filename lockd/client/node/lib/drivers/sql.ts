@@ -1,16 +1,9 @@
 /** The SQL that `fenced` and `show` send. */
 
 import { InvalidArgument } from '../errors.js';
-import { checkOptions } from '../options.js';
 import type { TransactionOptions } from './driver.js';
 
 const LEVELS = ['read uncommitted', 'read committed', 'repeatable read', 'serializable'];
-
-/** Checks the options for a library that has none of its own. */
-export function checkPlainOptions(options: TransactionOptions): void {
-  checkOptions('fenced', options, ['isolationLevel']);
-  modeOf(options);
-}
 
 /** Returns the transaction's characteristics as SQL, from the options of any supported library. */
 export function modeOf(options: TransactionOptions): string {
@@ -43,8 +36,9 @@ export function presentInPostgres(value: string): string {
 }
 
 /** A gateway replaces the tickets by an array of passes. A bare server returns them unchanged. */
-export function postgresAccepted(rows: unknown): boolean {
-  const [row] = rows as object[];
+export function postgresAccepted(result: unknown): boolean {
+  // Some drivers return an object with rows, and others the rows themselves.
+  const [row] = (result as { rows?: object[] }).rows ?? (result as object[]);
   return String(Object.values(row ?? {})[0]).startsWith('{');
 }
 

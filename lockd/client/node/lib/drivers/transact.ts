@@ -1,14 +1,19 @@
 /** The course of a SQL block: from the checkout of a connection to its return. */
 
 import { InvalidArgument, LockdError } from '../errors.js';
-import type { Block, TransactionOptions, Unit } from './driver.js';
+import { type Block, type Emitter, type TransactionOptions, type Unit, Watch } from './driver.js';
 import { Gate, type Link, type Run } from './gate.js';
 import { beginning } from './sql.js';
 
 /** A connection of pg or mysql2 that is checked out for one block. */
 export interface Checkout {
-  link: Link;
-  /** Returns a view of the connection whose statements pass through `run`. */
+  connection: Emitter;
+  /** Whether the application can reach the connection by another way. */
+  isShared: boolean;
+  link: Omit<Link, 'confirm'>;
+  /** Returns replacements for the connection's methods, whose statements pass through `run`. */
+  methodsOf(run: Run): object;
+  /** Returns a view of the connection with those methods. */
   view(run: Run): object;
   /** Returns the connection to its pool, or closes it if it may still carry tickets. */
   release(isClean: boolean): void;
@@ -33,8 +38,10 @@ export async function transact(
   inOrm?: (view: object) => Begin<Pick<Unit, 'connection' | 'settle'>>,
 ): Promise<unknown> {
   const begin = beginning(options, isMysql);
-  const { link, view, release } = await take();
-  const gate = new Gate(link, block, begin);
+  const { connection, isShared, link, methodsOf, view, release } = await take();
+  const watch = new Watch(connection);
+  const gate = new Gate({ ...link, confirm: () => watch.check() }, block, begin);
+  const restore = isShared ? reserve(connection, block, gate.run, methodsOf) : undefined;
   try {
     const plain = view(gate.run);
     block.alias(plain);
@@ -54,7 +61,12 @@ export async function transact(
     // An ORM that leaves a statement in flight has timed out, so its connection is closed.
     await (inOrm ? undefined : gate.drained());
     const rollback = gate.close() && !gate.isBusy ? link.send('ROLLBACK') : Promise.resolve();
-    release(await rollback.then(() => !gate.isBusy).catch(() => false));
+    const isClean = await rollback.then(() => !gate.isBusy).catch(() => false);
+    restore?.();
+    release(isClean);
+    if (isClean) {
+      watch.stop();
+    }
   }
 }
 
@@ -89,30 +101,26 @@ export async function inCallback<T>(
     });
     finished.catch(failed);
   });
-  const end = (ending: () => Promise<unknown>) => () => {
-    leave?.(ending());
+  const end = (ending: Promise<unknown>) => {
+    leave?.(ending);
     return finished;
   };
   try {
     const result = await working;
-    return (
-      (await finish(
-        end(() => working),
-        true,
-      )) ?? result
-    );
+    return (await finish(() => end(working), true)) ?? result;
   } catch (error) {
     // If the rollback fails, the connection is closed.
-    await finish(
-      end(() => Promise.reject(error)),
-      false,
-    ).catch(() => {});
+    await finish(() => (leave ? end(Promise.reject(error)) : finished), false).catch(() => {});
     throw error;
   }
 }
 
-/** Returns a view of `target` in which `members` replace its own. */
-export function overriding<T extends object>(target: T, members: object): T {
+/** Returns a view of `target` with these `members`. Other methods run through `around`. */
+export function overriding<T extends object>(
+  target: T,
+  members: object,
+  around = (call: () => unknown, _name: PropertyKey) => call(),
+): T {
   const view: T = new Proxy(target, {
     // An application may replace a method by one that calls it, for example to log statements.
     set: (_, name, value) =>
@@ -127,7 +135,7 @@ export function overriding<T extends object>(target: T, members: object): T {
         return value;
       }
       return (...values: unknown[]) => {
-        const result: unknown = Reflect.apply(value, target, values);
+        const result = around(() => Reflect.apply(value, target, values), name);
         return result === target ? view : result;
       };
     },
@@ -140,7 +148,7 @@ export function overriding<T extends object>(target: T, members: object): T {
  * is called. Other code would otherwise write under the block's tickets, and lose its writes in the
  * block's rollback.
  */
-export function reserve(
+function reserve(
   connection: object,
   block: Block,
   run: Run,

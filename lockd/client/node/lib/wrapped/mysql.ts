@@ -6,6 +6,7 @@
 import type { EventEmitter } from 'node:events';
 import { boundLocks, callDriver } from '../context.js';
 import { captured, capturedStatement } from '../drivers/captured.js';
+import { type Method, unsupported } from '../drivers/driver.js';
 import type { Run } from '../drivers/gate.js';
 import {
   call,
@@ -22,7 +23,7 @@ import { mysqlAccepted } from '../drivers/sql.js';
 import { overriding } from '../drivers/transact.js';
 import { InvalidArgument } from '../errors.js';
 import { refusalOfBegin, Session, type Wire } from './session.js';
-import { type Method, memoized, moduleWith } from './views.js';
+import { memoized, moduleWith } from './views.js';
 
 type Core = MysqlCore & EventEmitter & Record<'execute' | 'connect' | 'ping' | 'end', Method>;
 
@@ -46,6 +47,9 @@ const READ_ONLY = [1290, 1792, 1836];
 const UNWRAPPED = ['createConnectionPromise', 'createPoolPromise', 'createPoolClusterPromise'];
 
 export const mysqlModule = memoized((module: Module): Module => {
+  if ('createPoolPromise' in module && !Reflect.has(module, 'PoolCluster')) {
+    throw unsupported('mysql2', 'PoolCluster', '2.3');
+  }
   const createConnection = (...values: unknown[]) => {
     const made = callDriver(module.createConnection, values);
     return 'then' in made

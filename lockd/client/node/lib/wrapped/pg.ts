@@ -3,13 +3,14 @@
 import type { EventEmitter } from 'node:events';
 import { boundLocks, callDriver } from '../context.js';
 import { captured, capturedStatement } from '../drivers/captured.js';
+import type { Method } from '../drivers/driver.js';
 import { gated, inspectPg, inTransaction, type PgClient, presentLocally } from '../drivers/pg.js';
 import { presentInPostgres } from '../drivers/sql.js';
 import { overriding } from '../drivers/transact.js';
 import { InvalidArgument } from '../errors.js';
 import { isRefusal } from '../refusals.js';
 import { refusalOfBegin, Session, type Wire } from './session.js';
-import { type Method, memoized, moduleWith } from './views.js';
+import { memoized, moduleWith } from './views.js';
 
 type Client = PgClient & EventEmitter & { connect: Method };
 type Class<T> = new (options?: { Client?: unknown }) => T;

@@ -1,7 +1,5 @@
 /** Helpers for the views of both drivers. */
 
-export type Method = (...values: unknown[]) => unknown;
-
 /** Makes one view for each object, since ORMs compare connections. A view is its own view. */
 export function memoized<T extends object>(make: (original: T) => T): (original: T) => T {
   const views = new WeakMap<T, T>();
