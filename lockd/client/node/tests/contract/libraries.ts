@@ -156,7 +156,7 @@ export function ofDrizzle(
 
 export function ofPrisma(below: pg.Pool): Library<Pick<PrismaClient, '$queryRawUnsafe'>> {
   const adapter = new PrismaPg(below, { disposeExternalPool: true });
-  const transactionOptions = { maxWait: 120_000, timeout: 120_000 };
+  const transactionOptions = { maxWait: 1_200_000, timeout: 1_200_000 };
   const pool = new PrismaClient({ adapter, transactionOptions });
   const query = (on: Pick<PrismaClient, '$queryRawUnsafe'>, text: string) =>
     on.$queryRawUnsafe<Rows>(text);
