@@ -3,4 +3,6 @@
 #[path = "../main.rs"]
 mod program;
 
-use program::main;
+fn main() -> std::process::ExitCode {
+    program::main()
+}
