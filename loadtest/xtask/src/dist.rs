@@ -9,7 +9,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Failure, packages, step, test, workspace_root};
+use crate::{Failure, packages, step, workspace_root};
 
 /// Options of `cargo xtask dist`.
 #[derive(clap::Args, Default)]
@@ -28,7 +28,7 @@ pub(crate) struct DistArgs {
     debug: bool,
     /// Then install the packages in temporary directories, and run the examples with them.
     #[arg(long, conflicts_with = "no_clients")]
-    test: bool,
+    pub(crate) test: bool,
 }
 
 /// A Debian package. Each also gets manual pages and completions for its program.
@@ -109,9 +109,6 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
     let sums = "sha256sum -- lockd* > SHA256SUMS";
     step::run(Command::new("sh").args(["-c", sums]).current_dir(&dist))?;
     println!("xtask: the packages are in {}", dist.display());
-    if arguments.test {
-        test::test_packages(&root)?;
-    }
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::process::Command;
 
 use crate::Failure;
-use crate::python::Workshop;
+use crate::workshop::Workshop;
 
 /// The oldest Go release that staticcheck supports. The client itself builds with the release in
 /// its `go.mod`.

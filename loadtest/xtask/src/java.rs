@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fs;
 
 use crate::Failure;
-use crate::python::Workshop;
+use crate::workshop::Workshop;
 
 /// JVM options for a fast start: Maven exits before the optimising compiler would pay off.
 const MAVEN_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC";

@@ -20,6 +20,7 @@ mod surroundings;
 mod test;
 mod tidy;
 mod watchdog;
+mod workshop;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -78,15 +79,18 @@ enum Command {
 fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         Command::Test(arguments) => test::run(&arguments),
-        Command::Go => test::package(go::check),
-        Command::Python => test::package(python::check),
-        Command::Node => test::package(node::check),
-        Command::Java => test::package(java::check),
+        Command::Go => workshop::check_alone(go::check),
+        Command::Python => workshop::check_alone(python::check),
+        Command::Node => workshop::check_alone(node::check),
+        Command::Java => workshop::check_alone(java::check),
         Command::Released(arguments) => arguments.run(),
         Command::Servers { sets } => sets.into_iter().try_for_each(servers::provide),
         Command::Macos => macos::check(),
         Command::Tidy => tidy::run(&workspace_root()),
         Command::Bench(arguments) => bench::run(&arguments),
+        Command::Dist(arguments) if arguments.test => {
+            test::test_packages(&workspace_root(), &arguments)
+        }
         Command::Dist(arguments) => dist::run(&arguments),
         Command::Seeds { arguments } => run_seeds(&arguments),
     };

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::process::Command;
 
-use crate::python::Workshop;
+use crate::workshop::Workshop;
 use crate::{Failure, workspace_root};
 
 /// The first Node.js release whose CommonJS modules can load the package; Debian 12 has an older

@@ -4,12 +4,13 @@
 //! All output goes under `target/`. The tests start `lockd` and `gateway`, so these are built
 //! first.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
-use crate::{Failure, step, workspace_root};
+use crate::workshop::Workshop;
+use crate::{Failure, step};
 
 /// The file that lists the Python tools and libraries that the checks need.
 pub(crate) const REQUIREMENTS: &str = "tests/requirements.txt";
@@ -94,82 +95,4 @@ fn check_lowest_versions(newest: &Workshop, tools: &Path) -> Result<(), Failure>
 pub(crate) fn make_environment(environment: &Path) -> Result<(), Failure> {
     let mut python = Command::new("python3");
     step::run(python.args(["-m", "venv", "--clear"]).arg(environment))
-}
-
-/// The directories and the environment for building and testing a client package.
-pub(crate) struct Workshop {
-    /// The directory for all build output.
-    pub(crate) directory: PathBuf,
-    pub(crate) package: PathBuf,
-    pub(crate) variables: Vec<(&'static str, OsString)>,
-}
-
-impl Workshop {
-    pub(crate) fn new(
-        language: &str,
-        variables: &[(&'static str, OsString)],
-    ) -> Result<Workshop, Failure> {
-        let own = std::env::current_exe().map_err(|error| {
-            Failure(format!(
-                "cannot find the path of the xtask executable: {error}"
-            ))
-        })?;
-        // Cargo puts the programs of the workspace beside each other, below its target directory.
-        let programs = own.parent().unwrap_or(&own);
-        let target = programs.parent().unwrap_or(programs);
-        let program = |variable, name| {
-            let given = std::env::var_os(variable).and_then(|it| std::path::absolute(it).ok());
-            (variable, given.unwrap_or(programs.join(name)).into())
-        };
-        let here = [
-            ("CARGO_TARGET_DIR", target.into()),
-            program("GATEWAY", "gateway"),
-            program("LOCKD", "lockd"),
-        ];
-        Ok(Workshop {
-            directory: target.join(language),
-            package: workspace_root().join("lockd/client").join(language),
-            variables: [variables, &here].concat(),
-        })
-    }
-
-    /// Runs `install`, unless it has already run for the current contents of the file `required`.
-    pub(crate) fn provide(
-        &self,
-        required: &str,
-        install: impl FnOnce() -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let required = self.package.join(required);
-        let required = fs::read(&required)
-            .map_err(|error| Failure(format!("cannot read {}: {error}", required.display())))?;
-        let done = self.directory.join("complete");
-        if fs::read(&done).is_ok_and(|written| written == required) {
-            return Ok(());
-        }
-        install()?;
-        fs::write(&done, required)
-            .map_err(|error| Failure(format!("cannot write {}: {error}", done.display())))
-    }
-
-    /// Checks the format of a client package's Rust code, and runs clippy.
-    pub(crate) fn lint(&self) -> Result<(), Failure> {
-        self.cargo(&["fmt", "--check"])?;
-        self.cargo(&["clippy", "--locked", "--", "--deny=warnings"])
-    }
-
-    /// Runs cargo in a client package's directory.
-    pub(crate) fn cargo(&self, step: &[&str]) -> Result<(), Failure> {
-        step::run_cargo(&self.package, step, &self.variables)
-    }
-
-    pub(crate) fn run(
-        &self,
-        program: impl AsRef<OsStr>,
-        arguments: &[&str],
-        directory: &Path,
-    ) -> Result<(), Failure> {
-        let mut command = Command::new(program);
-        let command = command.args(arguments).current_dir(directory);
-        step::run(command.envs(self.variables.iter().map(|(name, value)| (name, value))))
-    }
 }

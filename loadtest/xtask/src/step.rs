@@ -29,6 +29,16 @@ const POLL_PAUSE: Duration = Duration::from_millis(100);
 const PANIC_LINES_MAX: usize = 4;
 const PANIC_WIDTH_MAX: usize = 400;
 
+/// Joins the failures of steps, so that one run reports them all.
+pub(crate) fn all(results: impl IntoIterator<Item = Result<(), Failure>>) -> Result<(), Failure> {
+    let failures = results.into_iter().filter_map(Result::err);
+    let failures: Vec<_> = failures.map(|Failure(text)| text).collect();
+    match failures.is_empty() {
+        true => Ok(()),
+        false => Err(Failure(failures.join("\n"))),
+    }
+}
+
 /// Builds a command for the same cargo executable that started xtask.
 pub(crate) fn cargo() -> Command {
     Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use crate::dist::{self, DistArgs};
 use crate::servers::{self, Set};
-use crate::step::run_cargo;
+use crate::step::{all, run_cargo};
 use crate::surroundings::Surroundings;
 use crate::{Failure, go, ignored, java, node, packages, python, released, step, workspace_root};
 
@@ -184,16 +184,6 @@ fn side_by_side(
     all([one, other.map_err(|_| Failure("a thread panicked".into()))?])
 }
 
-/// Joins the failures of steps, so that one run reports them all.
-pub(crate) fn all(results: impl IntoIterator<Item = Result<(), Failure>>) -> Result<(), Failure> {
-    let failures = results.into_iter().filter_map(Result::err);
-    let failures: Vec<_> = failures.map(|Failure(text)| text).collect();
-    match failures.is_empty() {
-        true => Ok(()),
-        false => Err(Failure(failures.join("\n"))),
-    }
-}
-
 fn provide_programs(arguments: &TestArgs) -> Result<(), Failure> {
     let sets = in_front_of(arguments.servers);
     let mut more = Vec::new();
@@ -268,7 +258,7 @@ fn test_long(root: &Path, variables: &Variables) -> Result<(), Failure> {
     }
     results.push(java::check_oldest(variables));
     results.push(crate::macos::check());
-    results.push(dist::run(&DistArgs::default()).and_then(|()| test_packages(root)));
+    results.push(test_packages(root, &DistArgs::default()));
     for commit in released::COMMITS {
         results.push(test_upgrades(root, commit, variables));
     }
@@ -285,8 +275,9 @@ fn test_long(root: &Path, variables: &Variables) -> Result<(), Failure> {
     all(results)
 }
 
-/// Installs the output of `cargo xtask dist` outside the checkout, and runs the examples.
-pub(crate) fn test_packages(root: &Path) -> Result<(), Failure> {
+/// Builds the release packages, installs them outside the checkout, and runs the examples.
+pub(crate) fn test_packages(root: &Path, arguments: &DistArgs) -> Result<(), Failure> {
+    dist::run(arguments)?;
     packages::provide_only(&["postgresql"])?;
     let step = [SHIPPED, &["--test=packaged", "--", "--ignored"]].concat();
     run_cargo(root, &step, &[])
@@ -307,18 +298,6 @@ fn check_dependencies(root: &Path) -> Result<(), Failure> {
     let mut check = Command::new(tools.join("bin/cargo-deny"));
     check.args(["check", "licenses", "bans", "sources"]);
     step::run(check.current_dir(root))
-}
-
-/// Checks one language's client package, without running the workspace's other tests.
-pub(crate) fn package(
-    check: impl FnOnce(&[(&'static str, OsString)]) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    packages::provide(&[])?;
-    let surroundings = Surroundings::new();
-    let variables: Vec<_> = surroundings.variables().collect();
-    let programs = &["build", "--package=lockd", "--package=gateway"];
-    run_cargo(&workspace_root(), programs, &variables)?;
-    check(&variables)
 }
 
 /// Returns the sets of current database versions to test against, each with its test modules.

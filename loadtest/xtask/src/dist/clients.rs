@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use super::{VERSION, archive, copy, copy_documents, make, read, said};
-use crate::python::{self, Workshop};
-use crate::{Failure, java, node, packages, workspace_root};
+use crate::workshop::Workshop;
+use crate::{Failure, java, node, packages, python, workspace_root};
 
 /// The Maven modules that have a jar for users.
 const JAVA_MODULES: [&str; 3] = ["core", "shedlock", "spring-integration"];

@@ -11,9 +11,9 @@ use clap::ValueEnum as _;
 
 use super::COMMITS;
 use super::results::{Expected, Results};
-use crate::python::Workshop;
 use crate::surroundings::Surroundings;
-use crate::{Failure, node, python, step, test, workspace_root};
+use crate::workshop::{self, Workshop};
+use crate::{Failure, node, python, step, workspace_root};
 
 /// The variables that name the programs which the suites start.
 const PROGRAMS: [&str; 2] = ["LOCKD", "GATEWAY"];
@@ -76,7 +76,7 @@ impl ReleasedArgs {
             self.check(variables)
         };
         if PROGRAMS.iter().any(|name| std::env::var_os(name).is_none()) {
-            return test::package(build_and_check);
+            return workshop::check_alone(build_and_check);
         }
         let surroundings = Surroundings::new();
         build_and_check(&surroundings.variables().collect::<Vec<_>>())
@@ -98,7 +98,7 @@ impl ReleasedArgs {
             true => Err(Failure(
                 "that release had no such client: choose a later one".into(),
             )),
-            false => test::all(results),
+            false => step::all(results),
         }
     }
 

@@ -10,10 +10,12 @@
 use std::ops::Range;
 
 use super::Passes;
-use super::pinning::PIN;
 use crate::backend::postgres::wire::messages::{self, backend, c_string, frontend};
 use crate::backend::postgres::wire::statement::control::Kind;
 use crate::backend::postgres::wire::statement::local::{self, Argument, Statement, TEXT_OID};
+
+/// The function that pins passes.
+pub(super) const PIN: &str = "fence_api.pin";
 
 /// The value of `fence.ticket` in a transaction without tickets.
 pub(super) const NO_PASSES: &str = "{}";

@@ -15,14 +15,11 @@
 
 use super::expected::{Fate, Mark, Unit};
 use super::inspection::Message;
-use super::local_tickets::NO_PASSES;
+use super::local_tickets::{NO_PASSES, PIN};
 use super::own_messages::Denial;
 use super::transaction::{Pin, Progress, Savepoints, Status, Step, Transaction};
 use super::{Phase, Relay, Wait};
 use crate::backend::postgres::wire::statement::control::Kind;
-
-/// The function that pins passes.
-pub(super) const PIN: &str = "fence_api.pin";
 
 /// The function that only makes a transaction known to the fence, so that it can be ended if it
 /// blocks a successor. Session tickets get this one unless they fence their whole connection.

@@ -242,7 +242,7 @@ fn a_pin_in_a_savepoint_is_repeated_after_its_release() {
         assert_eq!(errors(&mut world, &["begin", first, second].map(query)), "");
         offer(&mut world.relay, &[query(&format!("release s; {WRITE}"))]);
         let forwarded = String::from_utf8_lossy(world.relay.up.cleared());
-        assert_eq!(forwarded.contains(pinning::PIN), pins);
+        assert_eq!(forwarded.contains(local_tickets::PIN), pins);
     }
 }
 
