@@ -189,6 +189,17 @@ def test_a_django_test_case_keeps_no_lock(lockd_cell: Cell, connection: Any) -> 
     case._rollback_atomics(atomics)  # noqa: SLF001
 
 
+@pytest.mark.lowest_versions
+def test_a_shared_django_connection_is_not_mistaken_for_a_test_case(connection: Any) -> None:
+    connection.inc_thread_sharing()
+    with ThreadPoolExecutor(1) as thread, django.db.transaction.atomic(connection.alias):
+        with client.lock("job") as lock:
+            write = lock.lend(lambda: connection.cursor().execute("delete from orders"))
+            thread.submit(write).result()
+        assert client.who("job") is not None
+    assert client.who("job") is None
+
+
 def test_only_an_idle_engine_with_a_known_driver_is_wrapped(tmp_path: Path) -> None:
     with pytest.raises(TypeError, match=r"lockd\.django"):
         lockd.fence(django.db.connection)

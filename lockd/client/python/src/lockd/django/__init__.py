@@ -121,5 +121,8 @@ class FenceMixin(_Base):  # type: ignore[misc]
         fence = self._fence()
         if not fence or fence.join_test or not self.atomic_blocks:
             return
+        # `atomic` would ask the current thread's connection, and miss a shared one's blocks.
+        if _db.connections[self.alias] is not self:
+            return
         with suppress(RuntimeError), _atomic(self.alias, savepoint=False, durable=True):
             fence.join_test = partial(self._kept_grants.keep, self)
