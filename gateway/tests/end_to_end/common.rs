@@ -11,6 +11,7 @@ pub mod mysql_raw;
 pub mod pgbouncer;
 pub mod raw;
 pub mod redis;
+pub mod released;
 pub mod stall;
 pub mod suite;
 pub mod tamper;

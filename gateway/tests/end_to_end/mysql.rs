@@ -18,4 +18,5 @@ mod topology;
 mod transaction_tickets;
 mod transparency;
 mod upgrade;
+mod upgrading;
 mod without_rules;

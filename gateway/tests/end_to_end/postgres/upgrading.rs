@@ -1,42 +1,24 @@
-//! The first released gateway and the current one in front of one database: install with the
-//! release, upgrade under load, and downgrade again.
+//! A released gateway and the current one in front of one database: install with the release,
+//! upgrade under load, and downgrade again.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 
 use gateway::backend::postgres::uninstall::uninstall;
 use tokio_postgres::Client;
 
-use crate::common::{
-    Bed, GatewayProcess, connect, in_time, refused, show, start_server, start_with,
-};
+use crate::common::released::Program;
+use crate::common::{Bed, GatewayProcess, connect, in_time, refused, show, start_server};
 
 /// The number of successive lock holders in each stage of the upgrade test.
 const HOLDERS: u64 = 20;
 
 struct Stage {
     bed: Bed,
-    file: PathBuf,
     token: u64,
 }
 
 impl Stage {
-    fn install(&self, program: &Path) {
-        let admin = self.bed.server.url("postgres", &self.bed.database);
-        let mut install = Command::new(program);
-        install.args(["install", "--admin", &admin, "--config"]);
-        let said = install.arg(&self.file).output().unwrap();
-        assert!(said.status.success(), "{said:?}");
-    }
-
-    fn start(&self, program: &Path) -> GatewayProcess {
-        let mut serve = Command::new(program);
-        serve.args(["serve", "--config"]).arg(&self.file);
-        start_with(serve)
-    }
-
     async fn next_holder(&mut self, gateway: SocketAddr) -> Client {
         self.token += 1;
         let holder = connect(&self.bed.url("app", gateway)).await;
@@ -69,25 +51,22 @@ impl Stage {
 #[tokio::test]
 #[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask test --long` builds it"]
 async fn upgrade_and_downgrade_let_no_stale_write_pass() {
-    let released = std::env::var_os("LOCKD_RELEASED").expect("LOCKD_RELEASED is set");
-    let released = PathBuf::from(released).join("gateway");
-    let today = PathBuf::from(env!("CARGO_BIN_EXE_gateway"));
+    let (released, today) = (Program::released(), Program::current());
     let bed = Bed::on(Arc::new(start_server())).await;
     let url = bed.server.url("postgres", &bed.database);
     uninstall(&bed.postgres(), Some(&url)).await.unwrap();
     let file = bed.dir.path().join("gateway.toml");
     std::fs::write(&file, bed.config_text()).unwrap();
     let admin = bed.admin().await;
-    let token = 0;
-    let mut stage = Stage { bed, file, token };
-    stage.install(&released);
+    let mut stage = Stage { bed, token: 0 };
+    released.install(&file, &url);
     let begin = "select fence.set_horizon(fence.begin_era(), 0)";
     admin.batch_execute(begin).await.unwrap();
 
-    let mut running = stage.start(&released);
+    let mut running = released.serve(&file);
     for program in [&today, &released] {
-        stage.install(program);
-        let next = stage.start(program);
+        program.install(&file, &url);
+        let next = program.serve(&file);
         stage.hand_on(&[&running, &next]).await;
         running = next;
         stage.hand_on(&[&running]).await;
