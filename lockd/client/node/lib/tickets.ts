@@ -1,6 +1,6 @@
 /** `show`: tickets that stay on a connection which the application owns. */
 
-import { NO_GATEWAY, unsupported } from './drivers/driver.js';
+import { NO_GATEWAY, unsupported, Watch } from './drivers/driver.js';
 import type { MysqlConnection, MysqlCore } from './drivers/mysql.js';
 import { inTransaction, type PgClient, presentLocally } from './drivers/pg.js';
 import { presentInRedis } from './drivers/redis.js';
@@ -165,13 +165,10 @@ function resetOnRelease(client: PgClient): void {
     if (destroy || inTransaction(client)) {
       return release(destroy || true);
     }
-    // The pool listens for a client's errors only once the client is returned, so ignore errors
-    // until then.
-    const ignore = () => {};
-    client.on('error', ignore);
-    const reset = client.query('RESET fence.ticket');
-    reset.then(() => {
-      client.off('error', ignore);
+    // The pool listens for a client's errors only once the client is returned.
+    const watch = new Watch(client);
+    client.query('RESET fence.ticket').then(() => {
+      watch.stop();
       release();
     }, release);
   };
