@@ -1,6 +1,9 @@
 /**
  * Ends the wait for a lock that the waiter's own transaction keeps. The program has released that
  * lock, but it stays held until the commit, which waits for the waiter.
+ *
+ * This is a heuristic, because Node.js cannot tell whose transaction it is. A wrong guess fails the
+ * wait with `Deadlock`, and never grants a lock. Only `fenced` blocks are sought in stack traces.
  */
 
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -39,7 +42,7 @@ export async function unlessKept<T>(
   while (await sleep(CHECK_INTERVAL_MS, true, { signal: over.signal }).catch(() => false)) {
     const name = keptAgainst(origin, wants, mayBeOwn);
     doubts = name === undefined ? 0 : doubts + 1;
-    const isOwn = ({ pins }: Grant) => awaitingNow([...pins]) !== undefined;
+    const isOwn = ({ pins }: Grant) => pins.size > 0 && awaitingNow([...pins]) !== undefined;
     const isTooLong = options.wait === undefined && doubts > DOUBTFUL_CHECKS_MAX;
     if (name !== undefined && (isTooLong || keptAgainst(origin, wants, isOwn) !== undefined)) {
       acquisition.cancel();

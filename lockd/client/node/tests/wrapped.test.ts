@@ -183,6 +183,21 @@ for (const name of ['pg', 'pg, lowest version', 'mysql2']) {
   });
 }
 
+test('a wait for a lock that a wrapped pool keeps reads no stack trace', async (test) => {
+  const pool = fence(pgPool(ofPostgres));
+  const db = await pool.connect();
+  test.after(() => pool.end());
+  const name = `items/${++lastItem}`;
+  const request = AsyncResource.bind(() => own.lock(name, { wait: 300 }));
+  await db.query('BEGIN');
+  await own.withLock(name, {}, () => db.query(insert()));
+  const set = test.mock.method(Reflect, 'set');
+  await assert.rejects(request, { code: 'TIMED_OUT' });
+  await db.query('COMMIT');
+  db.release();
+  assert(set.mock.calls.every((it) => it.arguments[0] !== Error));
+});
+
 for (const [version, module] of Object.entries({ newest: pg, lowest: lowest.pg })) {
   describe(`the ${version} module of pg`, () => {
     const pool = new (fence(module).Pool)({ connectionString: postgresUrl(ofPostgres), max: 1 });

@@ -23,7 +23,7 @@ export interface MysqlCore extends Emitter {
   query: Method;
   /** Missing in the older package `mysql`, which knex can use. */
   execute?: Method;
-  prepare(options: unknown, done: (error: unknown, statement?: Prepared) => void): unknown;
+  prepare(options: unknown, done: (error: unknown, statement?: object) => void): unknown;
   promise(): MysqlConnection;
   resume(): void;
   destroy(): void;
@@ -39,10 +39,6 @@ interface MysqlPool {
 }
 
 export type Mysql = MysqlPool | MysqlConnection | { promise(): MysqlPool | MysqlConnection };
-
-interface Prepared {
-  query: string;
-}
 
 /** A statement whose rows arrive as events. */
 interface Command extends EventEmitter {
@@ -141,14 +137,14 @@ export function viewOf(
     reset: (...values: unknown[]) => through(core, 'reset', 'ROLLBACK')(...values),
     changeUser: (...values: unknown[]) => through(core, 'changeUser', 'ROLLBACK')(...values),
     // A prepared statement keeps its connection, which later carries another holder's tickets.
-    prepare: (options: unknown, done: Method) =>
-      core.prepare(
-        options,
-        AsyncResource.bind((error: unknown, statement?: Prepared) => {
-          const execute = statement && through(statement, 'execute', statement.query);
-          done(error, statement && Object.create(statement, { execute: { value: execute } }));
-        }),
-      ),
+    prepare(options: unknown, done: Method) {
+      const text = textOf(options);
+      const prepared = (error: unknown, statement?: object) => {
+        const execute = statement && through(statement, 'execute', text);
+        done(error, statement && Object.create(statement, { execute: { value: execute } }));
+      };
+      return core.prepare(options, AsyncResource.bind(prepared));
+    },
   });
   return view;
 }
@@ -180,8 +176,7 @@ export function gated(
     if (at < 0) {
       return withoutCallback(values);
     }
-    const [statement, done] = [values[0] as string | { sql?: string }, values[at] as Method];
-    const text = typeof statement === 'string' ? statement : (statement?.sql ?? '');
+    const [text, done] = [textOf(values[0]), values[at] as Method];
     const copies = values
       .slice(0, at)
       .map((it, n) => (n === 0 && text ? capturedStatement(it) : captured(it)));
@@ -192,6 +187,10 @@ export function gated(
       .finally(() => command.emit('end'));
     return command;
   };
+}
+
+export function textOf(statement: unknown): string {
+  return typeof statement === 'string' ? statement : (Object(statement).sql ?? '');
 }
 
 export function refuseEvents(): never {

@@ -17,6 +17,7 @@ import {
   presenting,
   refuseEvents,
   stream,
+  textOf,
   viewOf,
 } from '../drivers/mysql.js';
 import { mysqlAccepted } from '../drivers/sql.js';
@@ -130,7 +131,7 @@ const connectionOf = memoized((core: Core): Core => {
   const through =
     (method: Method, fixedText?: string): Method =>
     (...values) => {
-      const text = fixedText ?? String(Object(values[0]).sql ?? values[0]);
+      const text = fixedText ?? String(textOf(values[0]));
       if (session.letsPass(text)) {
         return callDriver(method, values);
       }

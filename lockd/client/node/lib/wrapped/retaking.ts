@@ -1,8 +1,8 @@
 /**
  * Lets a context take a lock again that it has released, and that its open transaction keeps.
  *
- * Node.js has no identity for a task, so each acquisition marks the code that follows it. Tasks
- * that this code starts inherit the mark, so `awaitKeepers` holds back other connections.
+ * This is a heuristic: Node.js has no identity for a task, so each acquisition marks the code that
+ * follows it. New tasks inherit the mark, so `awaitKeepers` holds back other connections.
  */
 
 import { AsyncLocalStorage } from 'node:async_hooks';
