@@ -43,12 +43,20 @@ export function boundLocks(): readonly Grant[] {
  * @internal
  */
 export function callDriver<T>(method: (...values: unknown[]) => T, values: unknown[]): T {
+  const bound = values.map(withCallersLocks);
+  return context.run(undefined, () => method(...bound));
+}
+
+/**
+ * Binds a function to the caller's locks, and returns any other value unchanged.
+ *
+ * @internal
+ */
+export function withCallersLocks(callback: unknown): unknown {
   const locks = context.getStore();
-  const restoring = (callback: unknown) =>
-    typeof callback !== 'function'
-      ? callback
-      : function (this: unknown, ...results: unknown[]) {
-          return context.run(locks, () => callback.apply(this, results));
-        };
-  return context.run(undefined, () => method(...values.map(restoring)));
+  return typeof callback !== 'function'
+    ? callback
+    : function (this: unknown, ...results: unknown[]) {
+        return context.run(locks, () => callback.apply(this, results));
+      };
 }

@@ -227,6 +227,21 @@ for (const [version, module] of Object.entries({ newest: pg, lowest: lowest.pg }
       );
     });
 
+    test('a listener on a pooled client inherits its locks, and can be removed', async (test) => {
+      const db = await pool.connect();
+      test.after(() => db.release());
+      await db.query('LISTEN jobs');
+      let listener = () => {};
+      const written = new Promise((resolve) => {
+        listener = () => resolve(db.query(insert()));
+      });
+      await locked(async () => {
+        db.on('notification', listener);
+        await Promise.all([db.query('NOTIFY jobs'), written]);
+      });
+      assert.equal(db.off('notification', listener).listenerCount('notification'), 0);
+    });
+
     test('callbacks keep their locks in a full pool', async () => {
       const chain = () =>
         new Promise((resolve) => {

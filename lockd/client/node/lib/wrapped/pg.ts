@@ -1,7 +1,7 @@
 /** Views of node-postgres: of the module, a pool and a client. The originals stay unchanged. */
 
 import type { EventEmitter } from 'node:events';
-import { boundLocks, callDriver } from '../context.js';
+import { boundLocks, callDriver, withCallersLocks } from '../context.js';
 import { captured, capturedStatement } from '../drivers/captured.js';
 import type { Method } from '../drivers/driver.js';
 import { gated, inspectPg, inTransaction, type PgClient, presentLocally } from '../drivers/pg.js';
@@ -26,6 +26,11 @@ interface Module {
   Pool: Class<Pool>;
   native?: Module | null;
 }
+
+const ADDERS = ['on', 'once', 'addListener', 'prependListener', 'prependOnceListener'] as const;
+
+/** The application's function behind each listener that is bound to locks. */
+const originals = new WeakMap<object, Method>();
 
 export const pgModule = memoized((module: Module): Module => {
   const Client: Class<Client> = new Proxy(module.Client, {
@@ -82,6 +87,7 @@ const pgClient = memoized((client: Client): Client => {
   const send = client.query.bind(client) as Method;
   const session = new Session(wireOf(client));
   const view: Client = overriding(client, {
+    ...listening(client, () => view),
     query(given: Statement, ...rest: unknown[]) {
       if (session.letsPass(textOf(given))) {
         return callDriver(send, [given, ...rest]);
@@ -113,6 +119,29 @@ const pgClient = memoized((client: Client): Client => {
   });
   return view;
 });
+
+/**
+ * Returns the methods by which a listener inherits the locks of a pooled client's borrower. Job
+ * libraries start work on `notification`, and listen again on `error`. A client outside of a pool
+ * may belong to an ORM's own pool, whose listeners serve all callers.
+ */
+function listening(client: Client, view: () => Client): object {
+  const add = (name: (typeof ADDERS)[number]) => (event: string, listener: Method) => {
+    const inherits = client.release !== undefined && boundLocks().length > 0;
+    const added = inherits ? (withCallersLocks(listener) as Method) : listener;
+    client[name](event, added);
+    if (inherits) {
+      originals.set(added, listener);
+    }
+    return view();
+  };
+  const off = (event: string, listener: Method) => {
+    const all = client.listeners(event) as Method[];
+    client.removeListener(event, all.findLast((it) => originals.get(it) === listener) ?? listener);
+    return view();
+  };
+  return { ...Object.fromEntries(ADDERS.map((it) => [it, add(it)])), off, removeListener: off };
+}
 
 function wireOf(client: Client): Wire {
   return {
