@@ -262,6 +262,10 @@ func (c *Client) drain(now session.Time) {
 		case session.LeaseRanOut:
 			c.endSession(c.leaseRanOut())
 		case session.EndedByCell:
+			// If the answer to Close is lost, the next connection finds the session already gone.
+			if c.closed && event.Frame.Code != wire.EndedForeign {
+				c.tell(ErrClosed)
+			}
 			c.endSession(errorf(ErrLost, "the cell has ended its session"))
 		case session.Closed:
 			c.endSession(ErrClosed)

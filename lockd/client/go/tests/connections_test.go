@@ -8,6 +8,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -150,6 +151,34 @@ func TestUnlockIsNotConfirmedWithoutTheCell(t *testing.T) {
 	expect(t, lock.Unlock(ctx), context.DeadlineExceeded)
 	network.mend()
 	expect(t, lock.Unlock(t.Context()))
+}
+
+func TestCloseIsConfirmedOnTheNextConnectionIfItsAnswerIsLost(t *testing.T) {
+	var generation atomic.Int32
+	dial := func(ctx context.Context, kind, address string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(ctx, kind, address)
+		own := generation.Load()
+		return lossyConn{conn, func() bool { return generation.Load() != own }}, err
+	}
+	client := sharedCell().connect(t, lockd.Config{Dial: dial})
+	must(client.Lock(t.Context(), t.Name()))
+	generation.Add(1)
+	expect(t, client.Close())
+	expect(t, failure(connect(t).TryLock(t.Context(), t.Name())))
+}
+
+// A lossyConn discards the bytes that arrive while loses returns true.
+type lossyConn struct {
+	net.Conn
+	loses func() bool
+}
+
+func (c lossyConn) Read(buffer []byte) (int, error) {
+	for {
+		if n, err := c.Conn.Read(buffer); err != nil || !c.loses() {
+			return n, err
+		}
+	}
 }
 
 func TestUnlockWithTheLocksOwnContextIsConfirmed(t *testing.T) {

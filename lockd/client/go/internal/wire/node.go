@@ -41,6 +41,7 @@ const (
 // Values of Frame.Code, whose meaning depends on the type of the frame.
 const (
 	EndedByClose    = 1  // in SessionEnded
+	EndedForeign    = 3  // in SessionEnded: the session lives on, under another identity
 	KindExpired     = 4  // in Dismissed: the client's certificate has expired
 	LastFinalKind   = 4  // in Dismissed: after a higher kind, a retry can help
 	RefusedSession  = 0  // in a refusal: the session has ended
