@@ -28,6 +28,22 @@ fn problem<'a>(findings: &'a [Finding], says: &str) -> &'a Finding {
 }
 
 #[tokio::test]
+async fn running_every_remedy_leaves_the_administrator_its_rights() {
+    let bed = MysqlBed::alone().await;
+    let findings = check(&bed.mysql()).await.unwrap();
+    let of_root = findings.iter().filter(|it| it.what.starts_with("'root'@"));
+    let remedies: Vec<_> = of_root.filter_map(|it| it.remedy.as_ref()).collect();
+    assert!(remedies.iter().any(|sql| sql.contains("revoke ")));
+    let mut admin = bed.admin().await;
+    for sql in remedies.iter().filter(|sql| sql.contains("revoke ")) {
+        run(&mut admin, sql).await.unwrap();
+    }
+    run(&mut bed.admin().await, "create database other")
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
 async fn the_check_finds_ways_to_bypass_the_fence() {
     let mut bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
     let mut admin = bed.admin().await;

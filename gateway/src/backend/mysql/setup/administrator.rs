@@ -12,7 +12,7 @@ use super::guard::is_own_schema;
 use crate::backend::mysql::fence::primary;
 use crate::backend::mysql::wire::connection::{self, server_error};
 use crate::config::{MysqlConfig, MysqlUrl};
-use crate::net::upstream::InstallError;
+use crate::net::upstream::{CallError, InstallError};
 
 /// The error codes that mean that another session uses the object: lock wait timeout and deadlock.
 const IN_USE: [u16; 2] = [1205, 1213];
@@ -66,7 +66,13 @@ impl Administrator {
     ) -> Result<Administrator, InstallError> {
         let url = parse(admin_url)?;
         let login = connection::login(&with_login(config, url.as_ref())?);
-        let mut conn = connection::connect(login).await?;
+        let mut conn = match connection::connect(login).await {
+            Err(CallError::Server(reason)) if url.is_none() => {
+                let hint = "name an administrator in --admin, as mysql://user:password@host";
+                return Err(CallError::Server(format!("{reason}; {hint}")).into());
+            }
+            connected => connected?,
+        };
         let is_mariadb = connection::known_server(&mut conn).await?;
         let mut admin = Administrator { conn, is_mariadb };
         if let Some(socket) = url.as_ref().and_then(|url| url.login.socket()) {

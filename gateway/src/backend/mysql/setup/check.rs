@@ -102,6 +102,16 @@ pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
     Ok(findings)
 }
 
+/// Builds the statement that revokes an excess right. For global rights it is a comment, because an
+/// operator who runs all remedies would otherwise lock the administrators out.
+fn revocation(rights: &str, scope: &str, grantee: &str) -> String {
+    let statement = format!("revoke {rights} on {scope} from {grantee};");
+    match scope {
+        "*.*" => format!("-- unless this account is an administrator: {statement}"),
+        _ => statement,
+    }
+}
+
 /// Describes the version of the fence that this gateway installs.
 pub(crate) fn fence_version() -> String {
     format!("version {VERSION}")
@@ -271,7 +281,7 @@ impl Checked {
             if grantee.starts_with(&format!("'{}'@", config.user)) && rights == "EXECUTE" {
                 continue;
             }
-            let remedy = format!("revoke {rights} on {scope} from {grantee};");
+            let remedy = revocation(&rights, &scope, &grantee);
             let what = format!("{grantee} can switch the fence off: {rights} on {scope}");
             if scope == "*.*" {
                 self.findings.push(Finding::note(what, Some(remedy)));

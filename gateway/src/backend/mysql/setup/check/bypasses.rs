@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use mysql_async::{Params, Row};
 
-use super::{Checked, Outcome};
+use super::{Checked, Outcome, revocation};
 use crate::backend::mysql::wire::connection::field;
 use crate::net::upstream::CallError;
 use crate::rules::{TableLock, TableRule, rule_for};
@@ -124,7 +124,7 @@ fn excess_right(rule: &TableRule, row: &Row) -> Outcome<Finding> {
     let what = format!(
         "{grantee} can go around the guard of {rule} (TRUNCATE, ALTER, DROP): {rights} on {scope}"
     );
-    let remedy = format!("revoke {rights} on {scope} from {grantee};");
+    let remedy = revocation(&rights, &scope, &grantee);
     Ok(Finding::note(what, Some(remedy)))
 }
 
