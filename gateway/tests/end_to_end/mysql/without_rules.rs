@@ -9,10 +9,11 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Opts, OptsBuilder};
 
 use super::transaction_tickets::present;
-use crate::common::mysql::{MysqlBed, code, number, refused, run, run_all};
+use crate::common::mysql::{MysqlBed, code, connect, number, refused, run, run_all};
 use crate::common::mysql_raw::{RawMysql, query};
 use crate::common::stall::Stall;
-use crate::common::{Running, until};
+use crate::common::{Running, start_gateway, until};
+use crate::monitoring::{get, metric};
 
 const WRITE: &str = "update free set n = n + 1 where id = 1";
 const MANUAL: &str = "set autocommit = 0";
@@ -95,6 +96,26 @@ async fn a_statement_stays_fenced_after_its_client_has_hung_up() {
     run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
     stall.release().await;
     assert_eq!(writes(&bed).await, 0);
+}
+
+#[tokio::test]
+async fn the_metrics_count_an_old_holders_rollback_or_end() {
+    let bed = MysqlBed::new().await;
+    let (dir, mut text) = (bed.dir.path(), bed.config_text());
+    text.insert_str(
+        0,
+        &format!("metrics = \"unix:{}/metrics\"\n", dir.display()),
+    );
+    std::fs::write(dir.join("gateway.toml"), text).unwrap();
+    let gateway = start_gateway(&dir.join("gateway.toml"));
+    let url = bed.url("app", gateway.address);
+    let (mut old, mut new) = (connect(&url).await, connect(&url).await);
+    run_all(&mut old, &["begin", &job(&bed, 1), WRITE]).await;
+    run_all(&mut new, &["begin", &job(&bed, 2), WRITE, "commit"]).await;
+    let metrics = get(dir, "/metrics").await;
+    let value = |name| metric(&metrics, &format!("lockd_gateway_{name}_total"), "") as u64;
+    assert_eq!(value("fenced_transactions"), 2);
+    assert_ne!(value("evictions"), 0);
 }
 
 #[tokio::test]

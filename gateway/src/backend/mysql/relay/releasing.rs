@@ -55,6 +55,8 @@ impl Relay {
             Some(_) => {
                 self.execute("rollback and chain no release").await?;
                 self.dialog.transaction.undone();
+                self.session.gateway.telemetry.metrics.evictions.inc();
+                tracing::info!(%reason, "rolled back the transaction of an old holder");
                 Cause::Undone(reason)
             }
             None => Cause::Revoked(reason),
