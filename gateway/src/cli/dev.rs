@@ -14,7 +14,7 @@ use lockd_server::provision::init::{InitOptions, Predecessor};
 use tempfile::TempDir;
 
 use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE, uninstall};
-use crate::config::{Config, Upstream};
+use crate::config::{Config, ConfigError, Upstream};
 use crate::process;
 
 /// Flags of `gateway dev`.
@@ -59,6 +59,13 @@ impl DevArgs {
     pub(super) fn run(mut self) -> Result<(), Failure> {
         if self.stop {
             background::stop()
+        } else if self.uninstall && directory::is_in_use() {
+            Err(Failure {
+                code: CONFIG,
+                message: "a gateway still runs in this directory, and needs the fence; end it \
+                          with `gateway dev --stop` first"
+                    .into(),
+            })
         } else if self.detached {
             let forwarder = background::listen(self.listen)?;
             self.listen.set_port(0);
@@ -78,7 +85,8 @@ impl DevArgs {
         let data = std::path::absolute(data).map_err(failed)?;
         let file = data.join("gateway.toml");
         // The database is prepared before the cell exists, and needs none of its settings.
-        let upstream = Config::parse(&file, &self.config_text(&data, &data)?)?.upstream;
+        let parsed = Config::parse(&file, &self.config_text(&data, &data)?);
+        let upstream = parsed.map_err(name_flag)?.upstream;
         let highest = match &upstream {
             _ if self.uninstall => return uninstall::from(upstream, &file, false, None),
             Upstream::Postgres(config) => postgres::install(config)?,
@@ -157,6 +165,26 @@ impl DevArgs {
         let client_config = quoted(&client_config.to_string_lossy());
         text += &format!("[cell]\nclient_config = {client_config}\n");
         Ok(text)
+    }
+}
+
+/// Reports an invalid field under the name of its flag, because the user has written no file.
+fn name_flag(error: ConfigError) -> Failure {
+    let ConfigError::Field { field, reason, .. } = &error else {
+        return error.into();
+    };
+    let message = match field.split_once('.') {
+        Some((flag @ ("postgres" | "http"), "url")) => format!("--{flag}: {reason}"),
+        Some(("postgres", part)) => format!(
+            "--postgres: the URL's {part} is missing or invalid; write \
+             postgres://user:password@host:port/database"
+        ),
+        _ if field.starts_with("guard") => format!("--guard: {reason}"),
+        _ => return error.into(),
+    };
+    Failure {
+        code: CONFIG,
+        message,
     }
 }
 

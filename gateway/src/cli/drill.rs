@@ -61,8 +61,8 @@ impl DrillArgs {
     pub(super) fn run(self) -> Result<(), Failure> {
         let gateway = State::read().ok_or_else(|| {
             cannot_start(
-                "no gateway runs in this directory; start one with `gateway dev --postgres URL \
-                 --background`",
+                "no gateway runs in this directory; run the drill in the directory in which you \
+                 started `gateway dev --postgres URL --background`",
             )
         })?;
         runtime()?.block_on(async {

@@ -1,6 +1,7 @@
 //! A client's configuration: `client.toml` and the PEM files it names. Connects to nothing.
 
 use std::fmt;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use lockd_protocol::CellId;
@@ -110,7 +111,7 @@ impl ClientConfig {
         let text = files::read(path).map_err(|source| ConfigError::Read {
             path: files::shown(path),
             field: String::new(),
-            source,
+            source: with_origin(source),
         })?;
         let file: ConfigFile = files::parse(&text).map_err(|message| ConfigError::Parse {
             path: path.display().to_string(),
@@ -238,6 +239,16 @@ fn read(directory: &Path, named: &Path, name: &'static str) -> Result<Vec<u8>, C
             source,
         }
     })
+}
+
+/// Adds to the error for a missing `client.toml` where that file comes from.
+fn with_origin(error: io::Error) -> io::Error {
+    let hint = "`lockd init`, `lockd dev` and `gateway dev --background` write such a file; give \
+                its path to the program, or set LOCKD_CONFIG";
+    match error.kind() {
+        io::ErrorKind::NotFound => io::Error::new(error.kind(), format!("{error}; {hint}")),
+        _ => error,
+    }
 }
 
 fn parse_cell(text: &str) -> Result<CellId, ConfigError> {

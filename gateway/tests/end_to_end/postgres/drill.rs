@@ -144,6 +144,10 @@ fn an_interrupted_drill_and_a_stopped_gateway_leave_nothing() {
     trial.expect_rows(0);
 
     trial.expect(START, 2, "already runs");
+    let uninstall = r#"gateway dev --postgres "$DIRECT" --uninstall"#;
+    trial.expect(uninstall, 2, "still runs");
+    trial.expect("gateway dev --postgres ''", 2, "--postgres: the URL's host");
+    trial.expect("gateway dev --postgres mysql://db", 2, "--postgres: ");
     trial.expect("gateway dev --stop", 0, "stopped");
     assert_eq!(std::fs::read_dir(&trial.directory).unwrap().count(), 0);
     trial.expect("gateway drill job -- true", 2, "no gateway runs");
