@@ -5,6 +5,7 @@ import static lockd.Programs.spawn;
 import java.io.IOException;
 import java.net.InetAddress;
 import java.net.ServerSocket;
+import java.net.Socket;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.ArrayList;
@@ -27,8 +28,9 @@ final class DeadEnds implements AutoCloseable {
       spawn(
           () -> {
             while (true) {
-              socket.accept().close();
+              Socket accepted = socket.accept();
               wereTried = true;
+              accepted.close();
             }
           });
     }

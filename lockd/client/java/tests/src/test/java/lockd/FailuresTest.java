@@ -92,9 +92,14 @@ class FailuresTest {
               mute.accept().close();
             }
           });
-      Lockd.Builder builder = Lockd.builder().config(config).timeout(Duration.ofSeconds(2));
       String text = "127.0.0.1:" + port + ": the node is busy, or this is not a node's port";
-      assertFails(Code.UNAVAILABLE, text, builder::connect);
+      // On a busy machine, a short timeout can end before the first attempt has failed.
+      String message = "";
+      for (int seconds = 1; !message.contains(text); seconds *= 2) {
+        assertTrue(seconds < 64, message);
+        Lockd.Builder builder = Lockd.builder().config(config).timeout(Duration.ofSeconds(seconds));
+        message = assertFails(Code.UNAVAILABLE, "cannot connect", builder::connect).getMessage();
+      }
     }
   }
 
@@ -141,23 +146,34 @@ class FailuresTest {
   @Test
   void forwardedPortOfAFollowerSurvivesAFailover() throws Exception {
     try (Cell cell = new Cell()) {
-      int leader = cell.leader();
-      try (Forwarder port = new Forwarder(cell.ports.get((leader + 1) % 3));
-          DeadEnds members = new DeadEnds(cell);
-          Programs.Running holder =
-              Programs.start(
-                  cell.directory,
-                  Map.of("LOCKD_CONFIG", cell.configWith(port.port()).toString()),
-                  Programs.java(System.getProperty("java.class.path")),
-                  members.option(),
-                  Holder.class.getName())) {
-        holder.await("holding");
-        assertTrue(members.wereTried());
-        cell.nodes.get(leader).close();
-        holder.process().getOutputStream().close();
-        // The client stays open, so the JVM ends only if all its threads are daemons.
-        assertTrue(holder.finish().contains("released"));
+      // On a busy machine the follower can become the leader, and then has nothing to relay.
+      for (int attempt = 1; !failsOverBehindAFollower(cell); attempt++) {
+        assertTrue(attempt < 5, "the holder never tried the members' own addresses");
       }
+    }
+  }
+
+  /** Kills the leader while a relayed client holds a lock. Returns false if none was relayed. */
+  private static boolean failsOverBehindAFollower(Cell cell) throws Exception {
+    int leader = cell.leader();
+    try (Forwarder port = new Forwarder(cell.ports.get((leader + 1) % 3));
+        DeadEnds members = new DeadEnds(cell);
+        Programs.Running holder =
+            Programs.start(
+                cell.directory,
+                Map.of("LOCKD_CONFIG", cell.configWith(port.port()).toString()),
+                Programs.java(System.getProperty("java.class.path")),
+                members.option(),
+                Holder.class.getName())) {
+      holder.await("holding");
+      boolean isRelayed = members.wereTried();
+      if (isRelayed) {
+        cell.nodes.get(leader).close();
+      }
+      holder.process().getOutputStream().close();
+      // The client stays open, so the JVM ends only if all its threads are daemons.
+      assertTrue(holder.finish().contains("released"));
+      return isRelayed;
     }
   }
 
