@@ -5,18 +5,17 @@
 //! that buffer at once.
 
 mod alarm;
+mod queries;
 mod sessions;
 mod slot;
 mod watches;
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
-use lockd_protocol::client::{Answer, ClientFrame, NodeFrame, Query};
+use lockd_protocol::client::{ClientFrame, NodeFrame};
 use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::sync::oneshot;
 
 use crate::clock::Clock;
 use crate::config::ClientConfig;
@@ -25,6 +24,7 @@ use crate::dialer::Dialer;
 use crate::handle::command::Command;
 use crate::link::{Link, Members, Received};
 use alarm::Alarm;
+use queries::Queries;
 use sessions::Sessions;
 use watches::Watches;
 
@@ -64,8 +64,7 @@ pub(crate) struct Task {
     dialer: Dialer,
     endpoints: EndpointCore,
     sessions: Sessions,
-    queries: HashMap<u64, (Query, oneshot::Sender<Answer>)>,
-    last_query: u64,
+    queries: Queries,
     watches: Watches,
 }
 
@@ -99,8 +98,7 @@ impl Task {
             dialer,
             endpoints,
             clock,
-            queries: HashMap::new(),
-            last_query: 0,
+            queries: Queries::default(),
             watches: Watches::default(),
         }
     }
@@ -290,7 +288,9 @@ impl Task {
     /// Uses a connection until it ends or its node stops serving this client.
     async fn serve(&mut self, link: &mut Link) -> LinkEnd {
         self.sessions.connection_up();
-        self.resend_queries();
+        for frame in self.queries.unanswered() {
+            self.sessions.send(&frame);
+        }
         self.watches.start_all(&mut self.sessions);
         let renewing = self.dialer.clone().renew_tickets(link.address.clone());
         let better = self.dialer.better_than(link);
@@ -428,14 +428,12 @@ impl Task {
                     return Some(LinkEnd::Redirected(leader));
                 }
                 Ok(Some(NodeFrame::Bye { reason } | NodeFrame::Dismissed { reason, .. })) => {
+                    self.queries.dismissed(now, &reason);
                     return Some(LinkEnd::Lost(reason));
                 }
                 Ok(Some(NodeFrame::Answer { id, answer, .. })) => {
                     self.dialer.dial_history().served();
-                    if let Some((_, reply)) = self.queries.remove(&id) {
-                        // Ignore a failed send: the caller may have stopped waiting for the answer.
-                        let _ = reply.send(answer);
-                    }
+                    self.queries.answer(id, answer);
                 }
                 Ok(Some(NodeFrame::News { watch, news })) => {
                     self.served_by(&link.address);
@@ -468,7 +466,12 @@ impl Task {
         let mut inbox = std::mem::take(&mut self.inbox);
         for command in inbox.drain(..) {
             match command {
-                Command::Query { query, reply } => self.ask(query, reply),
+                Command::Query { query, reply } => {
+                    let frame = self.queries.ask(now, query, reply);
+                    if let Some(frame) = frame.filter(|_| self.sessions.is_up()) {
+                        self.sessions.send(&frame);
+                    }
+                }
                 Command::Reload(config, file) => self.reload(*config, file),
                 Command::Watch(command) => self.watches.command(command, &mut self.sessions),
                 command => self.sessions.take_command(now, command),
@@ -490,30 +493,4 @@ impl Task {
             ),
         }
     }
-
-    fn ask(&mut self, query: Query, reply: oneshot::Sender<Answer>) {
-        self.last_query += 1;
-        let id = self.last_query;
-        if self.sessions.is_up() {
-            let query = query.clone();
-            self.sessions.send(&query_frame(id, query));
-        }
-        self.queries.insert(id, (query, reply));
-    }
-
-    /// Resends unanswered queries. This is safe because queries change nothing, and a membership
-    /// change names its epoch and so is applied only once.
-    fn resend_queries(&mut self) {
-        self.queries.retain(|_, (_, reply)| !reply.is_closed());
-        for (id, (query, _)) in &self.queries {
-            let (id, query) = (*id, query.clone());
-            self.sessions.send(&query_frame(id, query));
-        }
-    }
-}
-
-/// Builds a query for the cell's current state, which the node must not answer with stale data.
-fn query_frame(id: u64, query: Query) -> ClientFrame {
-    let stale = false;
-    ClientFrame::Query { id, query, stale }
 }

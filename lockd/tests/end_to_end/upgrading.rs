@@ -23,6 +23,9 @@ fn rolling_upgrade_and_downgrade_lose_no_lock() {
     nodes.wait_for_leader();
     let client = nodes.layout.clients[0].clone();
     let mut holdings = Holdings::take(&client, 10);
+    waits_in_vain(&today, &client);
+    let logs: String = (1..=3).map(|node| nodes.log(node)).collect();
+    assert!(logs.matches("closing a client").count() <= 1, "{logs}");
     let crowd = Crowd::start(&client, 4);
     for (program, name) in [(&today, "today's"), (&released, "the released")] {
         for node in 1..=3 {
@@ -46,4 +49,14 @@ fn takes_a_lock(program: &Path, config: &Path) {
     lock.args(["lock", "upgrade/1", "--config"]).arg(config);
     let said = lock.args(["--", "true"]).output().expect("it starts");
     assert!(said.status.success(), "{program:?}: {said:?}");
+}
+
+/// Waits for a held lock. The command asks whether the cell is paused, and the first release closes
+/// the connection on that query.
+fn waits_in_vain(program: &Path, config: &Path) {
+    let mut lock = Command::new(program);
+    lock.args(["lock", "held/0", "--wait", "3s", "--config"]);
+    let said = lock.arg(config).args(["--", "true"]).output();
+    let said = said.expect("it starts");
+    assert_eq!(said.status.code(), Some(120), "{said:?}");
 }

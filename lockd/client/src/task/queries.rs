@@ -1,0 +1,114 @@
+//! The queries that await their answers, and are sent again on each new connection.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use lockd_protocol::client::{Answer, ClientFrame, Query, Refusal};
+use tokio::sync::oneshot;
+
+use crate::core::Time;
+
+/// The start of the reason with which a node of release 0.1 closes the connection on an unknown
+/// query. Later releases refuse such a query.
+const UNREADABLE: &str = "a frame cannot be read";
+
+/// How long the client sends no such query after that, because each would cost all sessions their
+/// connection. The node may be upgraded meanwhile.
+const WITHHOLDING_TIME: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Queries {
+    pending: HashMap<u64, (Query, oneshot::Sender<Answer>)>,
+    last_id: u64,
+    /// The time until which queries that release 0.1 does not know are refused without asking.
+    withheld_until: Time,
+}
+
+impl Queries {
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Records a query, and returns its frame unless the query is withheld.
+    pub(super) fn ask(
+        &mut self,
+        now: Time,
+        query: Query,
+        reply: oneshot::Sender<Answer>,
+    ) -> Option<ClientFrame> {
+        if now < self.withheld_until && is_unknown_to_first_release(&query) {
+            refuse(reply);
+            return None;
+        }
+        self.last_id += 1;
+        self.pending.insert(self.last_id, (query.clone(), reply));
+        Some(frame(self.last_id, query))
+    }
+
+    pub(super) fn answer(&mut self, id: u64, answer: Answer) {
+        if let Some((_, reply)) = self.pending.remove(&id) {
+            // Ignore a failed send: the caller may have stopped waiting for the answer.
+            let _ = reply.send(answer);
+        }
+    }
+
+    /// Returns the frames of all unanswered queries. Sending them again is safe because queries
+    /// change nothing, and a membership change names its epoch and so is applied only once.
+    pub(super) fn unanswered(&mut self) -> impl Iterator<Item = ClientFrame> {
+        self.pending.retain(|_, (_, reply)| !reply.is_closed());
+        let pending = self.pending.iter();
+        pending.map(|(id, (query, _))| frame(*id, query.clone()))
+    }
+
+    /// Refuses the queries that have made a node close the connection, if `reason` says so.
+    pub(super) fn dismissed(&mut self, now: Time, reason: &str) {
+        if !reason.starts_with(UNREADABLE) {
+            return;
+        }
+        self.withheld_until = now.after(WITHHOLDING_TIME);
+        let unknown = self
+            .pending
+            .extract_if(|_, (query, _)| is_unknown_to_first_release(query));
+        unknown.for_each(|(_, (_, reply))| refuse(reply));
+    }
+}
+
+fn is_unknown_to_first_release(query: &Query) -> bool {
+    matches!(query, Query::Report | Query::EndPause { .. })
+}
+
+fn refuse(reply: oneshot::Sender<Answer>) {
+    let node = "0.1.0".to_owned();
+    // Ignore a failed send: the caller may have stopped waiting for the answer.
+    let _ = reply.send(Answer::Refused(Refusal::Unsupported { node }));
+}
+
+/// Builds a query for the cell's current state, which the node must not answer with stale data.
+fn frame(id: u64, query: Query) -> ClientFrame {
+    let stale = false;
+    ClientFrame::Query { id, query, stale }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_that_closes_the_connection_is_not_sent_again_for_a_while() {
+        let (mut queries, start) = (Queries::default(), Time::default());
+        let (report, mut refusal) = oneshot::channel();
+        let (status, _waiting) = oneshot::channel();
+        queries.ask(start, Query::Report, report);
+        let kept = queries.ask(start, Query::Status, status);
+        queries.dismissed(start, "the node is stopping");
+        assert_eq!(queries.unanswered().count(), 2);
+
+        queries.dismissed(start, "a frame cannot be read: Serde Deserialization Error");
+        assert!(matches!(refusal.try_recv(), Ok(Answer::Refused(_))));
+        assert!(queries.unanswered().eq(kept));
+        for (now, is_sent) in [(start, false), (start.after(WITHHOLDING_TIME), true)] {
+            let frame = queries.ask(now, Query::Report, oneshot::channel().0);
+            assert_eq!(frame.is_some(), is_sent);
+        }
+    }
+}
