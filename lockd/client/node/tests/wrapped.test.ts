@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { AsyncResource } from 'node:async_hooks';
 import { once } from 'node:events';
+import { pipeline } from 'node:stream/promises';
 import { describe, test } from 'node:test';
 import { PrismaPg } from '@prisma/adapter-pg';
 import { PrismaClient } from '@prisma/client';
@@ -10,7 +11,9 @@ import { fence, type Lock, NoGateway, prismaLocks, withoutLocks } from 'lockd';
 import { startCell } from 'lockd/testing';
 import mysql from 'mysql2/promise';
 import pg from 'pg';
+import { from as copyFrom } from 'pg-copy-streams';
 import Cursor from 'pg-cursor';
+import QueryStream from 'pg-query-stream';
 import { client } from './cell.js';
 import { lose } from './contract/interpreter.js';
 import { Rival } from './contract/rival.js';
@@ -262,6 +265,72 @@ for (const [version, module] of Object.entries({ newest: pg, lowest: lowest.pg }
         const [db, text] = [await pool.connect(), `${insert()} RETURNING id`];
         assert.deepEqual(await db.query(new Cursor(text)).read(2), [{ id: lastItem }]);
         await assert.rejects(db.query(new Cursor(text)).read(2), { code: '23505' });
+        await db.query(insert());
+        db.release();
+      });
+    });
+
+    const returning = () => `${insert()} RETURNING id`;
+    const streams: Record<string, (db: pg.PoolClient) => Promise<unknown>> = {
+      'a cursor': (db) => {
+        const cursor = new Cursor(returning());
+        db.query(cursor);
+        return cursor.read(2).finally(() => cursor.close());
+      },
+      'a cursor that is closed early': (db) => {
+        const cursor = db.query(new Cursor(returning()));
+        return cursor.read(1).finally(() => cursor.close());
+      },
+      'a row stream': (db) => db.query(new QueryStream(returning())).toArray(),
+      COPY: (db) => pipeline([`${++lastItem}\n`], db.query(copyFrom('COPY items FROM STDIN'))),
+    };
+    for (const [name, write] of Object.entries(streams)) {
+      test(`${name} commits, or reports the refusal of its commit or its start`, async (test) => {
+        const db = await pool.connect();
+        test.after(() => db.release());
+        const lock = await own.lock(`items/${++lastItem}`);
+        await lock.lend(() => write(db));
+        const stored = lastItem;
+        const inherited = await lock.lend(() => AsyncResource.bind(() => write(db)));
+        // The blocker holds up the next write until the lock is lost.
+        const blocker = new pg.Client(postgresUrl(behind.get(ofPostgres) as number));
+        test.after(() => blocker.end());
+        await blocker.connect();
+        await blocker.query('BEGIN; LOCK items');
+        const refused = assert.rejects(inherited, REFUSED);
+        while ((await blocker.query('SELECT FROM pg_locks WHERE NOT granted')).rowCount === 0) {}
+        await lose(lock);
+        await blocker.query('ROLLBACK');
+        await refused;
+        await assert.rejects(inherited, REFUSED);
+        const { rows } = await db.query(`SELECT id FROM items WHERE id >= ${stored}`);
+        assert.deepEqual(rows, [{ id: stored }]);
+      });
+    }
+
+    test('a row stream fails when a successor ends its session', async (test) => {
+      const [db, other] = [await pool.connect(), fence(pgPool(ofPostgres))];
+      test.after(() => Promise.all([db.release(true), other.end()]));
+      const ended = new Promise((resolve) => db.once('end', () => resolve(null)));
+      const lock = await own.lock(`items/${++lastItem}`);
+      const rows = await lock.lend(async () => {
+        await db.query(`BEGIN; ${insert()}`);
+        return db.query(new QueryStream('SELECT * FROM counters'))[Symbol.asyncIterator]();
+      });
+      await rows.next();
+      await lose(lock);
+      await own.withLock(lock.name, {}, () => other.query(insert()));
+      await ended;
+      await assert.rejects(async () => {
+        while (!(await rows.next()).done) {}
+      });
+    });
+
+    test('a cursor or stream that is closed before it starts frees the connection', async () => {
+      await locked(async () => {
+        const db = await pool.connect();
+        await db.query(new Cursor('SELECT 1')).close();
+        db.query(new QueryStream('SELECT 1')).destroy();
         await db.query(insert());
         db.release();
       });

@@ -4,6 +4,7 @@ import { checkOptions } from '../options.js';
 import { captured, capturedStatement } from './captured.js';
 import { type Driver, type Emitter, type Method, unsupported } from './driver.js';
 import type { Report, Run } from './gate.js';
+import { type Submittable, submit } from './pg-submittable.js';
 import { alreadyInTransaction, postgresAccepted, presentInPostgres } from './sql.js';
 import { type Checkout, overriding, transact } from './transact.js';
 
@@ -19,18 +20,6 @@ export interface PgClient extends Emitter {
 export interface PgPool {
   totalCount: number;
   connect(): Promise<PgClient>;
-}
-
-/** A query that writes its own messages, such as a cursor or a stream. */
-interface Submittable {
-  text?: string;
-  callback?: unknown;
-  /** The cursor inside a stream of pg-query-stream. */
-  cursor?: Submittable;
-  handleError(error: unknown, ...rest: unknown[]): void;
-  handleReadyForQuery(...values: unknown[]): void;
-  close?(done: () => void): void;
-  destroy?(): void;
 }
 
 export function inTransaction(client: PgClient): boolean {
@@ -118,31 +107,4 @@ export function gated(query: Method, run: Run): Method {
     sent.then((result) => callback(null, result), callback as Method);
     return undefined;
   };
-}
-
-/** Gives pg a view of the query, which reports success to `run` before the query learns of it. */
-function submit(own: Submittable, query: Method, run: Run): void {
-  const cursor = own.cursor ?? own;
-  let isTold = false;
-  const send = () =>
-    new Promise((handleReadyForQuery, reject) => {
-      // A cursor must see its error at once, or the server would wait for its Sync message.
-      const handleError = (error: unknown, wire: unknown) => {
-        isTold = true;
-        reject(error);
-        own.handleError(error, wire);
-      };
-      query(overriding(own, { handleReadyForQuery, handleError }));
-    });
-  const stop = (hasFailed: boolean) => {
-    if (cursor.close !== undefined) {
-      cursor.close(() => {});
-    } else if (hasFailed) {
-      own.destroy?.();
-    }
-  };
-  run(cursor.text ?? '', send, stop).then(
-    (wire) => own.handleReadyForQuery(wire),
-    (error) => isTold || own.handleError(error),
-  );
 }

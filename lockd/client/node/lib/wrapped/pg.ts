@@ -4,6 +4,7 @@ import type { EventEmitter } from 'node:events';
 import { boundLocks, callDriver, withCallersLocks } from '../context.js';
 import { captured, capturedStatement } from '../drivers/captured.js';
 import type { Method } from '../drivers/driver.js';
+import type { Run } from '../drivers/gate.js';
 import { gated, inspectPg, inTransaction, type PgClient, presentLocally } from '../drivers/pg.js';
 import { presentInPostgres } from '../drivers/sql.js';
 import { overriding } from '../drivers/transact.js';
@@ -97,7 +98,10 @@ const pgClient = memoized((client: Client): Client => {
         values = [session.widen(values?.[0])];
         rest.splice(0, Number(typeof rest[0] !== 'function'), values);
       }
-      return gated(send, (text, sending) => session.run(text, sending, values))(given, ...rest);
+      const run: Run = (text, sending) => session.run(text, sending, values);
+      const start = (run: Run) => gated(send, run)(given, ...rest);
+      const { submit, close, pipe } = Object(given);
+      return submit && close && !pipe ? cursorView(start, run) : start(run);
     },
     connect(...values: unknown[]) {
       const shown = (result: unknown) => (result === client ? view : result);
@@ -119,6 +123,35 @@ const pgClient = memoized((client: Client): Client => {
   });
   return view;
 });
+
+/**
+ * Starts a cursor, and returns a view whose `close` awaits the commit. The cursor's own `close`
+ * does not, and has no effect while the cursor waits for its tickets.
+ */
+function cursorView(start: (run: Run) => unknown, run: Run): object {
+  let finish = async () => {};
+  const cursor = start((text, send, stop) => {
+    const markOver = () => {
+      finish = async () => {};
+    };
+    let markSent = () => {};
+    const sent = new Promise<void>((resolve) => {
+      markSent = resolve;
+    });
+    const running = run(text, () => {
+      markSent();
+      const sending = send();
+      sending.catch(markOver);
+      return sending;
+    });
+    running.then(markOver, markOver);
+    finish = async () => void (await Promise.all([sent.then(() => stop?.(false)), running]));
+    return running;
+  });
+  return overriding(cursor as object, {
+    close: (done?: Method) => (done ? void finish().then(() => done(), done) : finish()),
+  });
+}
 
 /**
  * Returns the methods by which a listener inherits the locks of a pooled client's borrower. Job
