@@ -4,6 +4,7 @@ import java.time.Duration;
 import java.time.Instant;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.function.Consumer;
 import lockd.Guard;
 import lockd.Lockd;
 import lockd.TimedLock;
@@ -54,7 +55,7 @@ public final class LockdLockProvider implements ExtensibleLockProvider {
   @Override
   public Optional<SimpleLock> lock(LockConfiguration configuration) {
     String name = prefix + configuration.getName();
-    Caller caller = Caller.find(name);
+    Consumer<TimedLock> watch = client.isStrict() ? lock -> {} : Caller.find(name)::watch;
     Instant now = ClockProvider.now();
     Optional<TimedLock> lock =
         TimedLock.tryAcquire(
@@ -62,7 +63,7 @@ public final class LockdLockProvider implements ExtensibleLockProvider {
             name,
             Duration.between(now, configuration.getLockAtMostUntil()),
             Duration.between(now, configuration.getLockAtLeastUntil()));
-    lock.ifPresent(caller::watch);
+    lock.ifPresent(watch);
     return lock.map(TaskLock::new);
   }
 
