@@ -33,6 +33,9 @@ const IDLE_CHECKS: usize = 2;
 /// with its next request.
 const RUNTIME_TURNS: usize = 4;
 
+/// The start of the JSON array with which a gateway polls MariaDB for its holders' successors.
+const MARIADB_POLL: &str = "[[";
+
 /// Counts the trips to the database until all connections of `session` have committed.
 pub(super) async fn at_database(
     stage: &Stage,
@@ -49,7 +52,13 @@ pub(super) async fn at_database(
         true => SAMPLES,
         false => SAMPLES_OF_CLIENT,
     };
-    count(stage, &stage.to_database, samples, meter, client, session).await
+    // No transaction waits for the poll, but on a slow machine its statements would fall into every
+    // sample.
+    let line = &stage.to_database;
+    line.hold_requests(matches!(meter, Meter::Mariadb(..)).then_some(MARIADB_POLL));
+    let figures = count(stage, line, samples, meter, client, session).await;
+    line.hold_requests(None);
+    figures
 }
 
 /// Counts the trips between client and gateway.
