@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::failover::connection::Connection;
 use super::failover::database::{Database, Scope};
+use super::plan::LONGEST_TTL;
 use super::reason;
 
 /// Pause after each round.
@@ -244,6 +245,7 @@ impl Rounds {
         let builder = Client::builder().config_file(&self.site.cell);
         let builder = builder
             .map_err(reason)?
+            .ttl(LONGEST_TTL)
             .background(Background::CallersRuntime);
         builder.connect().await.map_err(reason)
     }

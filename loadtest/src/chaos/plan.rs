@@ -17,6 +17,10 @@ use super::clients::FALLS_BACK;
 /// The number of nodes that a cell begins with.
 pub const NODES: u8 = 3;
 
+/// The longest TTL that a session in a run may have, because a restored cell pauses only that long.
+/// A starting gateway's session has this TTL.
+pub(super) const LONGEST_TTL: Duration = Duration::from_secs(5);
+
 /// Fault-free time at the start of a run.
 const CALM_MS: u64 = 300;
 

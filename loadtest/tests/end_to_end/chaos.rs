@@ -212,6 +212,14 @@ fn without_rules_late_commits_fail_and_bystanders_commit() {
 }
 
 #[test]
+#[ignore = "takes half a minute"]
+fn handovers_continue_in_a_restored_cell() {
+    let flags = "--seed=1 --duration=8s --faults=cell-loss --upstream=postgres --no-rules";
+    let (output, json) = chaos(&Vec::from_iter(flags.split(' ')));
+    assert_fenced_without_rules((output, json["runs"][0].clone()));
+}
+
+#[test]
 #[ignore = "takes a minute"]
 fn a_sabotaged_fence_fails_the_run() {
     for database in ["postgres", "mariadb"] {

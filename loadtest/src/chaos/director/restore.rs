@@ -2,7 +2,6 @@
 //! The clients and the gateway keep running, with the files that they have.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use lockd_protocol::NodeId;
 use tokio::time::Instant;
@@ -10,9 +9,7 @@ use tokio::time::Instant;
 use super::{Director, Fired, Ongoing};
 use crate::chaos::history;
 use crate::chaos::judge::Restore;
-
-/// The longest TTL of any client in a run, which is that of a starting gateway.
-const LONGEST_TTL: Duration = Duration::from_secs(5);
+use crate::chaos::plan::LONGEST_TTL;
 
 impl Director<'_> {
     /// Backs the cell up at `node`, which may be running, paused or dead.
