@@ -12,8 +12,8 @@ use crate::core::Time;
 /// query. Later releases refuse such a query.
 const UNREADABLE: &str = "a frame cannot be read";
 
-/// How long the client sends no such query after that, because each would cost all sessions their
-/// connection. The node may be upgraded meanwhile.
+/// How long the client withholds newer queries after a node of release 0.1 has failed to read one.
+/// Each would cost all sessions their connection, but the node may be upgraded at any time.
 const WITHHOLDING_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -60,7 +60,8 @@ impl Queries {
         pending.map(|(id, (query, _))| frame(*id, query.clone()))
     }
 
-    /// Refuses the queries that have made a node close the connection, if `reason` says so.
+    /// Handles a node's reason for closing the connection. If the node could not read a frame,
+    /// refuses the pending queries that release 0.1 does not know.
     pub(super) fn dismissed(&mut self, now: Time, reason: &str) {
         if !reason.starts_with(UNREADABLE) {
             return;
