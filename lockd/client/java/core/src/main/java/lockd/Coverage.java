@@ -79,7 +79,6 @@ final class Coverage {
 
   final Lockd client;
   final Mode mode;
-  final boolean hasJpaProvider = Jpa.hasProvider();
 
   /** For each physical connection that was asked, whether it fences whole transactions. */
   private final Map<Connection, Boolean> answers = Collections.synchronizedMap(new WeakHashMap<>());

@@ -6,10 +6,6 @@ import java.util.concurrent.ForkJoinWorkerThread;
  * A heuristic, kept for programs of 0.3.0. While a holder on a fork-join pool waits for a {@code
  * CompletableFuture}, the JDK runs other tasks on its thread, and only the stack shows it. If a JDK
  * renames the method, the holder keeps its ticket, and those tasks are fenced with it.
- *
- * <p>A strict client needs this too, because the JDK has no public way to identify the running
- * task. Those tasks would otherwise fail with the holder's loss, and enter its {@link
- * ReentrantView}.
  */
 final class ForkJoinGuests {
   private ForkJoinGuests() {}

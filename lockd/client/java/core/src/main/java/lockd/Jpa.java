@@ -5,17 +5,13 @@ import java.lang.reflect.Method;
 import java.lang.reflect.Proxy;
 import java.util.List;
 import java.util.Map;
-import java.util.Objects;
-import java.util.stream.Stream;
 
 /**
  * Keeps a lock until the JPA transaction in which its guard is closed has ended, if that has
  * unflushed changes. JPA sends them at the commit, so no statement shows the work under the lock.
  *
  * <p>The client depends on neither Spring nor Hibernate, so it calls their public methods by name.
- * Without Spring, no public method finds the transaction. If the program has a JPA provider, each
- * of the thread's open transactions on a strict data source therefore keeps the lock. Other data
- * sources ask {@link JpaBorrower}.
+ * Without Spring, {@link JpaBorrower} finds the transaction.
  */
 final class Jpa {
   private static final Class<?> MANAGER =
@@ -24,20 +20,8 @@ final class Jpa {
       find("org.springframework.transaction.support.TransactionSynchronization");
   private static final Class<?> HOLDER = find("org.springframework.orm.jpa.EntityManagerHolder");
   private static final Class<?> SESSION = find("org.hibernate.Session");
-  private static final List<String> PROVIDERS =
-      List.of(
-          "org/hibernate/Session.class",
-          "org/eclipse/persistence/sessions/Session.class",
-          "org/apache/openjpa/persistence/OpenJPAEntityManager.class");
 
   private Jpa() {}
-
-  /** Returns whether the program has a provider, which a container may load apart from lockd. */
-  static boolean hasProvider() {
-    return Stream.of(Jpa.class.getClassLoader(), Thread.currentThread().getContextClassLoader())
-        .filter(Objects::nonNull)
-        .anyMatch(loader -> PROVIDERS.stream().map(loader::getResource).anyMatch(Objects::nonNull));
-  }
 
   /** Keeps the locks for the calling thread's JPA transaction, if it has one. */
   static void keep(Hold hold, ThreadLocks thread) {
@@ -65,17 +49,9 @@ final class Jpa {
         throw new IllegalStateException("cannot keep lock " + hold.wants + " until the commit", e);
       }
     } else if (holders.isEmpty()) {
-      Transactions innermost = null;
-      for (Transactions connection : thread.jpaConnections) {
-        if (connection.isStrict()) {
-          connection.keep(hold, thread);
-        } else {
-          innermost = connection;
-        }
-      }
-      if (innermost != null) {
-        innermost.keep(hold, thread);
-      }
+      thread.jpaConnections.stream()
+          .reduce((outer, inner) -> inner)
+          .ifPresent(connection -> connection.keep(hold, thread));
     }
   }
 

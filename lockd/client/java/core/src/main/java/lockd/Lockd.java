@@ -137,11 +137,6 @@ public final class Lockd implements AutoCloseable {
             });
   }
 
-  /** Returns whether this client has a {@linkplain FencedDataSource#strict strict} data source. */
-  public boolean isStrict() {
-    return isStrict;
-  }
-
   /** Returns the state of the connection to the cell, without waiting. */
   public ConnectionState state() {
     return engine.state();

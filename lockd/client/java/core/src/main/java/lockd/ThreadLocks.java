@@ -26,7 +26,7 @@ final class ThreadLocks {
   /** The acquisitions whose guards were closed in this thread's current JPA transaction. */
   final List<Hold> unflushed = new ArrayList<>();
 
-  /** The connections on which a JPA provider may have an open transaction, the innermost last. */
+  /** The connections on which a JPA provider has an open transaction, the innermost last. */
   final List<Transactions> jpaConnections = new CopyOnWriteArrayList<>();
 
   /** The locks that were taken through a {@link ReentrantView}. Only the thread itself uses it. */

@@ -35,7 +35,7 @@ final class Transactions {
   private final Lockd client;
   private final Coverage coverage;
   private final Connection connection;
-  private final boolean mayServeJpa;
+  private final boolean isBorrowedByJpa = JpaBorrower.isOnStack();
 
   /** Keeps a thread that shares the connection out of another thread's auto-commit statement. */
   private final ReentrantLock mutex = new ReentrantLock();
@@ -59,17 +59,12 @@ final class Transactions {
     this.client = coverage.client;
     this.coverage = coverage;
     this.connection = connection;
-    this.mayServeJpa = isStrict() ? coverage.hasJpaProvider : JpaBorrower.isOnStack();
     this.open = new Transaction(coverage, connection);
     noteJpaTransaction();
   }
 
   Transaction current() {
     return open;
-  }
-
-  boolean isStrict() {
-    return coverage.isStrict();
   }
 
   boolean willClearWarnings() throws SQLException {
@@ -321,10 +316,7 @@ final class Transactions {
   }
 
   private void noteJpaTransaction() throws SQLException {
-    if (isStrict() && jpaThread != null && jpaThread != client.threadLocks()) {
-      leaveJpaThread();
-    }
-    if (mayServeJpa && jpaThread == null && !connection.getAutoCommit()) {
+    if (isBorrowedByJpa && jpaThread == null && !connection.getAutoCommit()) {
       jpaThread = client.threadLocks();
       jpaThread.jpaConnections.add(this);
     }
@@ -531,10 +523,6 @@ final class Transactions {
     lastOutcome = open.outcomeOfLocks();
     open.releaseLocks();
     open = new Transaction(coverage, connection);
-    leaveJpaThread();
-  }
-
-  private void leaveJpaThread() {
     if (jpaThread != null) {
       jpaThread.jpaConnections.remove(this);
       jpaThread = null;

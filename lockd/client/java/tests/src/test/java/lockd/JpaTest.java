@@ -17,13 +17,11 @@ import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.locks.Lock;
 import java.util.function.Consumer;
-import javax.sql.DataSource;
 import org.hibernate.Session;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedClass;
 import org.junit.jupiter.params.provider.EnumSource;
-import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
 import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.orm.jpa.JpaTransactionManager;
@@ -56,9 +54,7 @@ class JpaTest {
 
   private final Lockd client = Cell.shared().connect();
   private final Lockd other = Cell.shared().connect();
-  private final FencedDataSource lenient = client.fence(Database.POSTGRESQL.pool(2));
-  private final FencedDataSource fenced = lenient.strict();
-  private final DelegatingDataSource entry = new DelegatingDataSource();
+  private final FencedDataSource fenced = client.fence(Database.POSTGRESQL.pool(2)).strict();
   private final long order = Database.newOrder();
   private final Lock lock = client.exclusive("orders/" + order).asLock();
   private final Style kind;
@@ -67,14 +63,8 @@ class JpaTest {
   JpaTest(Style kind) throws Exception {
     this.kind = kind;
     boolean isLazy = kind == Style.SPRING_WITH_LAZY_CONNECTIONS;
-    // These layers hide the provider from any search of the nearest stack frames.
-    DataSource source = fenced;
-    for (int layer = 0; layer < 40; layer++) {
-      source = new DelegatingDataSource(source);
-    }
-    entry.setTargetDataSource(source);
     var bean = new LocalContainerEntityManagerFactoryBean();
-    bean.setDataSource(isLazy ? new LazyConnectionDataSourceProxy(entry) : entry);
+    bean.setDataSource(isLazy ? new LazyConnectionDataSourceProxy(fenced) : fenced);
     bean.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
     bean.setManagedTypes(PersistenceManagedTypes.of(Purchase.class.getName()));
     bean.afterPropertiesSet();
@@ -101,12 +91,6 @@ class JpaTest {
         });
     other.exclusive("orders/" + order).acquire().close();
     inTransaction(entities -> assertEquals(order, entities.find(Purchase.class, order).id));
-  }
-
-  @Test
-  void lockStaysHeldWithoutStrictToo() throws Exception {
-    entry.setTargetDataSource(lenient);
-    lockStaysHeldUntilTheCommitHasFlushed();
   }
 
   @Test

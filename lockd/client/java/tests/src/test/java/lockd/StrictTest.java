@@ -105,30 +105,6 @@ class StrictTest {
   }
 
   @Test
-  void besideAJpaProviderEachOpenTransactionKeepsALockUnlessItIsDetached() throws Exception {
-    try (FencedDataSource second = client.fence(database.pool(1)).strict();
-        Connection outer = begin();
-        Connection inner = second.getConnection()) {
-      inner.setAutoCommit(false);
-      lock.acquire().detach().close();
-      assertEquals(List.of(), client.threadLocks().pins);
-      lock.acquire().close();
-      inner.commit();
-      client.simulateLoss(name);
-      assertFails("withoutLocks", () -> send(outer, insert(1)));
-    }
-  }
-
-  @Test
-  void transactionThatMovedToAnotherThreadKeepsNoLockOfTheFirst() throws Exception {
-    try (Connection db = begin()) {
-      spawn(() -> numbers(db, "select 1")).get();
-      lock.acquire().close();
-      assertEquals(List.of(2L), spawn(() -> numbers(db, "select 2")).get());
-    }
-  }
-
-  @Test
   void lentTaskIsFencedAndRefusedAfterTheRelease() throws Exception {
     Callable<?> late;
     try (Guard guard = lock.acquire()) {

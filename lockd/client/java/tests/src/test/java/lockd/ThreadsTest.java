@@ -216,7 +216,7 @@ class ThreadsTest {
       int order = Integer.parseInt(arguments[1]);
       Lockd client =
           Lockd.builder().ttl(Duration.ofMinutes(2)).timeout(Duration.ofMinutes(2)).connect();
-      FencedDataSource fenced = client.fence(source).strict();
+      FencedDataSource fenced = client.fence(source);
       AtomicBoolean isInClient = new AtomicBoolean();
       AtomicInteger helped = new AtomicInteger();
       Supplier<Void> holder =

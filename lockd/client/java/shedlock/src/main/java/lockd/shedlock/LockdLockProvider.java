@@ -4,7 +4,6 @@ import java.time.Duration;
 import java.time.Instant;
 import java.util.Objects;
 import java.util.Optional;
-import java.util.function.Consumer;
 import lockd.Guard;
 import lockd.Lockd;
 import lockd.TimedLock;
@@ -55,7 +54,7 @@ public final class LockdLockProvider implements ExtensibleLockProvider {
   @Override
   public Optional<SimpleLock> lock(LockConfiguration configuration) {
     String name = prefix + configuration.getName();
-    Consumer<TimedLock> watch = client.isStrict() ? lock -> {} : Caller.find(name)::watch;
+    Caller caller = Caller.find(name);
     Instant now = ClockProvider.now();
     Optional<TimedLock> lock =
         TimedLock.tryAcquire(
@@ -63,7 +62,7 @@ public final class LockdLockProvider implements ExtensibleLockProvider {
             name,
             Duration.between(now, configuration.getLockAtMostUntil()),
             Duration.between(now, configuration.getLockAtLeastUntil()));
-    lock.ifPresent(watch);
+    lock.ifPresent(caller::watch);
     return lock.map(TaskLock::new);
   }
 
