@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import gc
+import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
@@ -211,6 +212,33 @@ def test_only_an_idle_engine_with_a_known_driver_is_wrapped(tmp_path: Path) -> N
     with engine.connect(), pytest.raises(lockd.InvalidArgument, match="in use"):
         lockd.fence(engine)
     engine.dispose()
+
+
+@pytest.mark.lowest_versions
+@pytest.mark.parametrize("way", ["creator", "pool", "earlier listener", "later listener"])
+def test_an_engine_keeps_its_own_way_to_connect(way: str) -> None:
+    own = sqlite3.connect(":memory:")
+    options = {"creator": lambda: own, "pool": sqlalchemy.StaticPool(lambda: own)}
+    engine = sqlalchemy.create_engine("sqlite://", **{way: options[way]} if way in options else {})
+    if way == "later listener":
+        lockd.fence(engine)
+    if "listener" in way:
+        sqlalchemy.event.listen(engine, "do_connect", lambda *_: own)
+    Base.metadata.create_all(engine)
+    with closing(own), client.lock("job") as lock:
+        put(lockd.fence(engine), 1)
+        assert own.execute("select id from orders").fetchall() == [(1,)]
+    assert lock.fenced_transactions == 1
+
+
+@pytest.mark.lowest_versions
+def test_a_connection_taken_before_the_wrapping_is_refused_under_a_lock() -> None:
+    engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
+    with engine.connect() as early:
+        lockd.fence(engine)
+        early.execute(text("select 1"))
+        with client.lock("job"), pytest.raises(lockd.InvalidArgument, match="not wrapped"):
+            early.execute(text("select 1"))
 
 
 def test_without_locks_decorates_with_parentheses_too(engine: sqlalchemy.Engine) -> None:

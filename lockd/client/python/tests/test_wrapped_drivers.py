@@ -13,11 +13,12 @@ import django.test
 import psycopg
 import psycopg2.extras
 import psycopg2.sql
+import pymysql
 import pytest
 import sqlalchemy
 import wrapped_libraries as wrapped
-from libraries import ORDERS, conninfo, django_alias, written
-from test_fenced_postgres import insert, order, server  # noqa: F401
+from libraries import ORDERS, PATIENCE, conninfo, django_alias, written
+from test_fenced_postgres import Order, insert, order, server  # noqa: F401
 
 import lockd
 import lockd.psycopg
@@ -125,6 +126,145 @@ def test_psycopg_pipelines_need_a_transaction(
         with pytest.raises(lockd.InvalidArgument, match=r"connection\.cursor"):
             psycopg.ClientCursor(connection).execute(insert(order, 0))
     assert written(server, order) == [1, 1, 2, 2, 3]
+
+
+@pytest.mark.lowest_versions
+def test_a_psycopg_connection_class_is_fenced_or_refused(
+    client: lockd.Client, server: Server, order: int
+) -> None:
+    class Own(psycopg.Connection):
+        def execute(self, query: str) -> Any:
+            assert type(self) is Own
+            return super().execute(query)
+
+        def helper(self) -> None:
+            self.execute("select 1")
+
+    options = {"connection_class": Own, "min_size": 1, "open": False}
+    pool = lockd.psycopg.ConnectionPool(conninfo(server.port), **options)
+    with pool, pool.connection() as connection:
+        connection.helper()
+        early = psycopg.Cursor(connection)
+        with client.lock(f"orders/{order}"):
+            for call in (connection.helper, lambda: early.execute(insert(order, 0))):
+                with pytest.raises(lockd.InvalidArgument, match="without_locks"):
+                    call()
+            with connection.transaction() as outer:
+                outer.connection.execute(insert(order, 0))
+                with connection.transaction():
+                    raise psycopg.Rollback(outer)
+            connection.execute(insert(order))
+    assert written(server, order) == [1]
+
+
+def test_psycopg_results_are_fenced_cursors(
+    client: lockd.Client, server: Server, order: int
+) -> None:
+    pool = lockd.psycopg.ConnectionPool(conninfo(server.port), min_size=1, open=False)
+    with pool, pool.connection() as connection:
+        (cursor,) = connection.execute("select 1").set_result(0).results()
+        with client.lock(f"orders/{order}"):
+            cursor.execute(insert(order))
+    assert written(server, order) == [1]
+
+
+def test_fenced_sees_the_commit_of_a_wrapped_connections_block(
+    client: lockd.Client, server: Server, order: int
+) -> None:
+    pool = lockd.psycopg.ConnectionPool(conninfo(server.port), min_size=1, open=False)
+    with pool, client.lock(f"orders/{order}") as lock, lock.fenced(pool) as connection:
+        with connection:
+            connection.execute(insert(order, 1))
+        assert connection.info.transaction_status == psycopg.pq.TransactionStatus.INTRANS
+        connection.execute(insert(order, 2))
+    assert written(server, order) == [1, 2]
+
+
+@pytest.mark.lowest_versions
+def test_a_mysql_cursor_class_is_fenced_from_its_construction(
+    client: lockd.Client, servers: Callable[[str], Server]
+) -> None:
+    class Own(pymysql.cursors.DictCursor):
+        def __init__(self, connection: Any) -> None:
+            super().__init__(connection)
+            self.second = pymysql.cursors.Cursor(connection)
+
+    server, order = servers("mariadb"), next(ORDERS)
+    url = wrapped.SqlAlchemyMariaDb.url.format(server.port)
+    engine = lockd.fence(sqlalchemy.create_engine(url, isolation_level="AUTOCOMMIT"))
+    with client.lock(f"orders/{order}"), closing(engine.raw_connection()) as pooled:
+        cursor = pooled.cursor(Own)
+        cursor.executemany(insert(order, "%s"), [[1], [2]])
+        cursor.second.execute(insert(order, 3))
+        pooled.dbapi_connection.cursor = lambda _: Own(None)
+        with pytest.raises(lockd.InvalidArgument, match="cursor class"):
+            pooled.cursor()
+    engine.dispose()
+    assert written(server, order) == [1, 2, 3]
+
+
+@pytest.mark.lowest_versions
+def test_asyncpg_transactions_work_after_a_refused_commit(
+    cell: Cell, client: lockd.Client, server: Server, order: int
+) -> None:
+    library = wrapped.SqlAlchemyAsyncpg(server.port)
+
+    async def scenario() -> None:
+        async with library.statement() as connection:
+            raw = (await connection.get_raw_connection()).driver_connection
+            with pytest.raises(lockd.LockLost):
+                async with library.lock(client, order) as lock, raw.transaction():
+                    await raw.execute(insert(order, 0))
+                    cell.break_lock(lock.name, "--now")
+                    assert lock.lost.wait(PATIENCE)
+            async with raw.transaction():
+                await (savepoint := raw.transaction()).start()
+                async with library.lock(client, order):
+                    await raw.execute(insert(order, 0))
+                    await savepoint.rollback()
+                    await raw.execute(insert(order))
+            assert client.who(lock.name) is None
+
+    library.run(scenario())
+    assert written(server, order) == [1]
+
+
+def test_an_async_mysql_batch_that_may_commit_is_refused(
+    client: lockd.Client, servers: Callable[[str], Server]
+) -> None:
+    server, order = servers("mariadb"), next(ORDERS)
+    library = wrapped.SqlAlchemyAsyncMariaDb(server.port)
+    program = f"begin not atomic {insert(order, '%s')}; commit; end"
+
+    async def scenario() -> None:
+        async with library.lock(client, order), library.statement() as connection:
+            with pytest.raises(lockd.InvalidArgument, match="executemany"):
+                await connection.exec_driver_sql(program, [(0,), (0,)])
+            await connection.exec_driver_sql(insert(order, "%s"), [(1,), (2,)])
+            await connection.exec_driver_sql(program, (3,))
+
+    library.run(scenario())
+    assert written(server, order) == [1, 2, 3]
+
+
+@pytest.mark.lowest_versions
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+def test_an_async_session_releases_the_lock_of_its_unflushed_changes(
+    client: lockd.Client, server: Server, end: str
+) -> None:
+    library = wrapped.SqlAlchemyAsyncpg(server.port)
+
+    async def scenario() -> None:
+        async with sqlalchemy.ext.asyncio.AsyncSession(library.pool) as session:
+            row = await session.get(Order, 42)
+            async with client.lock("orders/42") as lock:
+                sqlalchemy.orm.attributes.flag_modified(row, "shipped")
+            assert client.who(lock.name) is not None
+            await getattr(session, end)()
+            async with client.lock(lock.name, wait=PATIENCE) as again:
+                assert again.token > lock.token
+
+    library.run(scenario())
 
 
 def test_psycopg2_keeps_its_types_and_commits_each_row(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
+import psycopg
 from opentelemetry.instrumentation.asyncpg import AsyncPGInstrumentor
 from opentelemetry.instrumentation.psycopg import PsycopgInstrumentor
 from opentelemetry.instrumentation.psycopg2 import Psycopg2Instrumentor
@@ -25,6 +26,9 @@ def tracing() -> Iterator[None]:
     spans, provider = InMemorySpanExporter(), TracerProvider(resource=Resource({}))
     provider.add_span_processor(export.SimpleSpanProcessor(spans))
     with ExitStack() as stack:
+        # `uninstrument` leaves `connect` bound to the base class, which breaks its subclasses.
+        for base in (psycopg.Connection, psycopg.AsyncConnection):
+            stack.callback(setattr, base, "connect", vars(base)["connect"])
         for kind in DRIVERS:
             instrumentor = kind()
             instrumentor.instrument(tracer_provider=provider, skip_dep_check=True)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from lockd._errors import InvalidArgument
 from lockd._proxy import Proxy
+from lockd._wrapper.fence import cannot_fence
 from lockd._wrapper.statements import Kind
 
 if TYPE_CHECKING:
@@ -45,6 +47,17 @@ def sending_async(name: str, kind: Kind | None = None) -> Any:
         return self if result is self.lockd_target else result
 
     return send
+
+
+def refusing(name: str, what: str) -> Any:
+    """Define a proxy's method that works only without a lock."""
+
+    def call(self: Any, *arguments: object, **options: object) -> object:
+        if self.lockd_fence.is_needed():
+            raise cannot_fence(what)
+        return getattr(self.lockd_target, name)(*arguments, **options)
+
+    return call
 
 
 class _Method:
@@ -136,10 +149,20 @@ class MysqlConnection(MysqlCalls):
 
     query = sending("query")
 
-    def cursor(self, *arguments: object, **options: object) -> Any:
-        cursor = self.lockd_target.cursor(*arguments, **options)
-        cursor.connection = self
-        return cursor
+    def cursor(  # type: ignore[override]
+        self, cursor: Any = None, cursorclass: Any = None
+    ) -> Any:
+        """Construct the cursor on this proxy. Each driver has its own name for the argument.
+
+        A proxy of the cursor would miss the single statements of `executemany` and `callproc`.
+        """
+        kind = cursor or cursorclass or self.cursorclass
+        made = self.lockd_target.cursor(lambda _: kind(self))
+        if made.connection is not self:
+            raise InvalidArgument(
+                f"lockd cannot wrap {self.__class__}: make its `cursor` use the given cursor class"
+            )
+        return made
 
     def __exit__(self, *_: object) -> None:
         self.close()

@@ -13,7 +13,7 @@ from lockd._drivers import sql
 from lockd._drivers.link import Status
 from lockd._errors import Outcome
 from lockd._tickets import presentable
-from lockd._wrapper.fence import Call, Fence
+from lockd._wrapper.fence import Call, Fence, cannot_fence
 from lockd._wrapper.statements import MYSQL, Kind, combined
 
 # Spares most statements without a lock the full analysis.
@@ -61,6 +61,9 @@ class MysqlFence(Fence):
         return isinstance(error, Exception) and self.wire.status() is not Status.CLOSED
 
     async def _prepare(self, call: Call) -> bool:
+        if call.is_batch and call.kind in (Kind.DDL, Kind.MAY_COMMIT):
+            # The rows after a commit would have no ticket.
+            raise cannot_fence("`executemany` of a statement that may commit (execute each row)")
         if call.is_batch and not self.is_open():
             call.is_short = True
             await self.wire.execute("BEGIN")

@@ -1,22 +1,26 @@
 """Stand-ins for the connections and cursors of psycopg 3.
 
-Where a public method of psycopg only calls other public methods, it runs with the stand-in as its
-`self`, so that the program never gets the bare connection.
+psycopg has no hook for a cursor that the program constructs by itself. So under a lock, a
+connection's stand-in refuses each method that it neither fences nor knows to be harmless.
 """
 
 from __future__ import annotations
 
+import inspect
+import re
 import sys
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from psycopg import Rollback
 from psycopg.pq import PipelineStatus
 
 from lockd._drivers.link import run
 from lockd._drivers.psycopg import PsycopgLink
+from lockd._proxy import Proxy, unwrapped
 from lockd._wrapper import dbapi
 from lockd._wrapper.dbapi import sending_async, statement_in
-from lockd._wrapper.fence import cannot_fence
 from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.statements import Kind
 from lockd._wrapper.wire import Wire
@@ -25,6 +29,12 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
     from lockd._carried import Carried
+
+# The documented methods of a connection that send none of the program's statements.
+_HARMLESS = re.compile(
+    "(add|remove)_noti(ce|fy)_handler|set_(autocommit|deferrable|isolation_level|read_only)"
+    "|cancel|cancel_safe|fileno|notifies|pipeline|tpc_(begin|prepare|recover)|xid"
+)
 
 
 def wrap(connection: Any, carried: Carried | None = None) -> Any:
@@ -35,8 +45,6 @@ def wrap(connection: Any, carried: Carried | None = None) -> Any:
 
 class _Wire(PsycopgLink, Wire):
     reports_failure = True
-    # Whether a `transaction()` block is sending its own statements.
-    is_in_boundary = False
 
     def is_pipelining(self) -> bool:
         return bool(self.connection.pgconn.pipeline_status != PipelineStatus.OFF)
@@ -52,6 +60,13 @@ class _Cursor(dbapi.Cursor):
     def stream(self, *arguments: object, **options: object) -> Iterator[Any]:
         with self.lockd_fence.call(statement_in(arguments, options)):
             yield from self.lockd_target.stream(*arguments, **options)
+
+    def results(self) -> Iterator[Any]:
+        return (self for _ in self.lockd_target.results())
+
+    def set_result(self, index: int) -> Any:
+        self.lockd_target.set_result(index)
+        return self
 
 
 class _AsyncCursor(dbapi.Cursor):
@@ -72,6 +87,13 @@ class _AsyncCursor(dbapi.Cursor):
                     yield row
             finally:
                 await rows.aclose()
+
+    def results(self) -> AsyncIterator[Any]:
+        return (self async for _ in self.lockd_target.results())
+
+    async def set_result(self, index: int) -> Any:
+        await self.lockd_target.set_result(index)
+        return self
 
     def __aiter__(self) -> Any:
         return self.lockd_target.__aiter__()
@@ -95,21 +117,27 @@ class _Connection(dbapi.Connection):
         return self
 
     def execute(self, *arguments: object, **options: object) -> Any:
-        return self.__class__.execute(self, *arguments, **options)
+        with self.lockd_fence.call(statement_in(arguments, options)):
+            return _Cursor(self.lockd_target.execute(*arguments, **options), self)
 
-    def transaction(self, savepoint_name: str | None = None, force_rollback: bool = False) -> Any:
-        block = self.__class__.transaction(self, savepoint_name, force_rollback)
-        return _Transaction(block, self.lockd_fence)
+    def transaction(self, *arguments: object, **options: object) -> Any:
+        return _Transaction(self.lockd_target.transaction(*arguments, **options), self)
 
-    def wait(self, *arguments: object, **options: object) -> Any:
-        """Refuse the statements of a cursor that the program has constructed by itself."""
-        fence = self.lockd_fence
-        if not fence.wire.is_in_boundary and fence.is_needed():
-            raise cannot_fence("a cursor that does not come from `connection.cursor()`")
-        return self.lockd_target.wait(*arguments, **options)
+    def __getattr__(self, name: str) -> Any:
+        if not inspect.isfunction(getattr(self.__class__, name, None)) or _HARMLESS.fullmatch(name):
+            return super().__getattr__(name)
+        what = f"the method `{name}`, or a cursor that does not come from `connection.cursor()`"
+        return partial(dbapi.refusing(name, what), self)
 
-    def __exit__(self, *failure: object) -> Any:
-        return self.__class__.__exit__(self, *failure)
+    def __exit__(self, *failure: object) -> None:
+        # A `fenced` block overrides `commit` and `rollback` on this proxy, and must see the call.
+        if "commit" not in vars(self) or self.closed:
+            super().__exit__(*failure)
+        elif failure[0] is None:
+            self.commit()
+        else:
+            with suppress(Exception):
+                self.rollback()
 
 
 class _AsyncConnection(_Connection):
@@ -120,6 +148,10 @@ class _AsyncConnection(_Connection):
     tpc_commit = sending_async("tpc_commit", Kind.COMMIT)
     tpc_rollback = sending_async("tpc_rollback", Kind.ROLLBACK)
 
+    async def execute(self, *arguments: object, **options: object) -> Any:
+        async with self.lockd_fence.call(statement_in(arguments, options)):
+            return _AsyncCursor(await self.lockd_target.execute(*arguments, **options), self)
+
     async def close(self) -> None:
         try:
             await self.lockd_target.close()
@@ -129,25 +161,37 @@ class _AsyncConnection(_Connection):
     async def __aenter__(self) -> Any:
         return self
 
-    async def __aexit__(self, *failure: object) -> Any:
-        return await self.__class__.__aexit__(self, *failure)
+    async def __aexit__(self, *failure: object) -> None:
+        if "commit" not in vars(self) or self.closed:
+            async with self.lockd_fence.call(Kind.COMMIT if failure[0] is None else Kind.ROLLBACK):
+                await self.lockd_target.__aexit__(*failure)
+        elif failure[0] is None:
+            await self.commit()
+        else:
+            with suppress(Exception):
+                await self.rollback()
 
 
 class _Transaction:
     """A `connection.transaction()` block, which is a transaction or a savepoint."""
 
-    def __init__(self, block: Any, fence: Any) -> None:
+    def __init__(self, block: Any, connection: Any) -> None:
         self._block = block
-        self._fence = fence
+        self._connection = connection
+        self._fence = connection.lockd_fence
 
     async def __aenter__(self) -> Any:
         if self._fence.wire.is_pipelining():
             await self._fence.wire.synchronize()
         self._is_savepoint = self._fence.is_open()
-        self._entered = await self._step(Kind.SAVEPOINT if self._is_savepoint else Kind.BEGIN)
+        entered = await self._step(Kind.SAVEPOINT if self._is_savepoint else Kind.BEGIN)
+        self._entered: Any = Proxy(entered, connection=self._connection)
         return self._entered
 
     async def __aexit__(self, *failure: object) -> Any:
+        if isinstance(failure[1], Rollback) and failure[1].transaction is self._entered:
+            # psycopg recognizes its transaction by identity.
+            failure = (Rollback, Rollback(unwrapped(self._entered)), failure[2])
         fails = failure[0] is not None or self._entered.force_rollback
         if self._is_savepoint:
             return await self._step(Kind.MAY_DROP_TICKETS if fails else Kind.SETTING, *failure)
@@ -170,10 +214,6 @@ class _Transaction:
         """Enter psycopg's block, or leave it with the three arguments of `__exit__`."""
         wire, block = self._fence.wire, self._block
         async with self._fence.call(kind):
-            wire.is_in_boundary = True
-            try:
-                if wire.is_async:
-                    return await (block.__aexit__(*failure) if failure else block.__aenter__())
-                return block.__exit__(*failure) if failure else block.__enter__()
-            finally:
-                wire.is_in_boundary = False
+            if wire.is_async:
+                return await (block.__aexit__(*failure) if failure else block.__aenter__())
+            return block.__exit__(*failure) if failure else block.__enter__()

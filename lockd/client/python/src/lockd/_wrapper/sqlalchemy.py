@@ -2,6 +2,11 @@
 
 A connection is wrapped at its first checkout. Its set-up, its pings and its resets are the pool's
 own work, and run without tickets.
+
+The `checkout` listener assigns `dbapi_connection` on both of its arguments, as SQLAlchemy's recipe
+for forked processes does with `None`. Returning the wrapper from `do_connect` instead would
+silently skip the program's later listeners, which may set the host or require TLS. That event also
+misses `creator`, `pool`, and the connections that are already open.
 """
 
 from __future__ import annotations
@@ -12,6 +17,7 @@ from sqlalchemy import event
 from sqlalchemy.engine import Engine
 from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
 
+from lockd._context import bound
 from lockd._drivers.versions import require_supported
 from lockd._errors import InvalidArgument
 from lockd._wrapper import drivers, sqlalchemy_async, sqlalchemy_sessions
@@ -39,6 +45,7 @@ def install(target: Any) -> None:
         connection.lockd_fence.is_paused = False
 
     event.listen(engine, "checkout", check_out)
+    event.listen(engine, "before_cursor_execute", _require_wrapped)
     # A connection of a shared pool may still have other users when one returns it.
     if not is_shared:
         event.listen(engine, "reset", _pause, insert=True)
@@ -62,6 +69,14 @@ def _check(engine: Engine) -> None:
     if isinstance(engine.pool, QueuePool) and engine.pool.checkedout():
         raise InvalidArgument(
             "this engine has connections in use, which would stay unfenced: call `lockd.fence` "
+            "directly after `create_engine`"
+        )
+
+
+def _require_wrapped(connection: Any, *_: object) -> None:
+    if bound() and not hasattr(connection.connection, "lockd_fence"):
+        raise InvalidArgument(
+            "this connection is not wrapped, so its work would be unfenced: call `lockd.fence` "
             "directly after `create_engine`"
         )
 

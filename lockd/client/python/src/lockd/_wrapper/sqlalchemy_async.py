@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import util
-
 from lockd._drivers.link import Status, status_of, status_of_asyncpg
+from lockd._errors import LockLost
 from lockd._proxy import Proxy
 from lockd._wrapper import dbapi
 from lockd._wrapper.dbapi import sending_async
-from lockd._wrapper.fence import Fence, cannot_fence
+from lockd._wrapper.fence import Fence
 from lockd._wrapper.mysql import MysqlFence
 from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.statements import Kind
@@ -69,11 +69,11 @@ class _AdapterWire(Wire):
         return f"${position}" if self._driver == "asyncpg" else "%s"
 
     async def take_turn(self) -> None:
-        util.await_only(super().take_turn())
+        self.connection.run_async(lambda _: Wire.take_turn(self))
 
     async def release(self, holds: list[Hold]) -> None:
         if holds:
-            util.await_only(super().release(holds))
+            self.connection.run_async(lambda _: Wire.release(self, holds))
 
 
 class _Adapter(dbapi.Connection):
@@ -90,12 +90,7 @@ class _MysqlAdapter(_Adapter, dbapi.MysqlCalls):
 
 
 def _refusing(name: str) -> Any:
-    def call(self: Any, *arguments: object, **options: object) -> object:
-        if self.lockd_fence.is_needed():
-            raise cannot_fence(f"`{name}` on the `driver_connection` of this engine")
-        return getattr(self.lockd_target, name)(*arguments, **options)
-
-    return call
+    return dbapi.refusing(name, f"`{name}` on the `driver_connection` of this engine")
 
 
 class _OtherDriver(Proxy):
@@ -146,5 +141,34 @@ class _Asyncpg(Proxy):
     prepare = _refusing("prepare")
 
     def transaction(self, **options: object) -> Any:
-        # The block then sends its statements through `execute` above.
-        return self.__class__.transaction(self, **options)
+        block = self.lockd_target.transaction(**options)
+        return _AsyncpgTransaction(block, lockd_fence=self.lockd_fence, is_savepoint=False)
+
+
+class _AsyncpgTransaction(Proxy):
+    async def start(self) -> None:
+        vars(self)["is_savepoint"] = self.lockd_fence.is_open()
+        async with self._call(Kind.BEGIN, Kind.SAVEPOINT):
+            await self.lockd_target.start()
+
+    async def commit(self) -> None:
+        try:
+            async with self._call(Kind.COMMIT, Kind.SETTING):
+                await self.lockd_target.commit()
+        except LockLost:
+            # The fence has rolled back, but asyncpg would take its next block for a savepoint.
+            with suppress(Exception):
+                await self.rollback()
+            raise
+
+    async def rollback(self) -> None:
+        async with self._call(Kind.ROLLBACK, Kind.MAY_DROP_TICKETS):
+            await self.lockd_target.rollback()
+
+    __aenter__ = start
+
+    async def __aexit__(self, *failure: object) -> None:
+        await (self.commit() if failure[0] is None else self.rollback())
+
+    def _call(self, of_transaction: Kind, of_savepoint: Kind) -> Any:
+        return self.lockd_fence.call(of_savepoint if self.is_savepoint else of_transaction)

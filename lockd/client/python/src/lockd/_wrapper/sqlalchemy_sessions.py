@@ -7,15 +7,17 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import event, orm, util
+from sqlalchemy import event, orm
 
 from lockd._carried import Joined
 from lockd._context import on_unbind
-from lockd._hold import release_all, release_all_async
+from lockd._drivers.link import run
+from lockd._hold import release_all
 from lockd._waiting import current_actor
 
 if TYPE_CHECKING:
     from lockd._hold import Hold
+    from lockd._wrapper.wire import Wire
 
 wrapped_dialects: weakref.WeakSet[object] = weakref.WeakSet()
 
@@ -40,6 +42,8 @@ class _Unflushed(Joined):
         self.finalizer = weakref.finalize(session, self.abandon)
         self.finalizer.atexit = False
         self.is_async = False
+        # The connection of the last flush.
+        self.wire: Wire | None = None
 
 
 def _note_use(session: orm.Session, _: object) -> None:
@@ -76,12 +80,14 @@ def _before_flush(session: orm.Session, *_: object) -> None:
     for bind in _changed_binds(session):
         pooled: Any = session.connection(bind_arguments={"bind": bind}).connection
         pooled.lockd_fence.carried.invite(unflushed)
+        unflushed.wire = pooled.lockd_fence.wire
 
 
 def _after_end(session: orm.Session, ended: orm.SessionTransaction) -> None:
     if ended.parent is None and (unflushed := _UNFLUSHED.pop(session, None)):
         unflushed.finalizer.detach()
-        if unflushed.is_async:
-            util.await_only(release_all_async(unflushed.leave()))
+        if unflushed.wire:
+            run(unflushed.wire.release(unflushed.leave()))
         else:
-            release_all(unflushed.leave())
+            # Under asyncio, a listener can wait only through a connection's `run_async`.
+            release_all(unflushed.leave(), waits=not unflushed.is_async)
