@@ -1,11 +1,11 @@
 /**
- * Runs pg's cursors, row streams and COPY, through members that pg does not document.
+ * Runs pg's cursors, row streams and COPY, through the Submittable protocol between pg and a query.
  *
- * pg documents only a query's `submit`, which cannot fail a query or delay its success. With
- * `COMMIT` queued behind it, a COPY would report success although the fence may refuse the commit.
- * A session ticket needs no `COMMIT`, but behind PgBouncer it would reach other clients.
+ * A query learns of its success only after the commit, which the fence may refuse.
  */
 
+import { EventEmitter } from 'node:events';
+import { Readable } from 'node:stream';
 import { isDisconnection } from '../refusals.js';
 import type { Method } from './driver.js';
 import type { Run } from './gate.js';
@@ -17,8 +17,8 @@ export interface Submittable {
   callback?: unknown;
   /** The cursor inside a stream of pg-query-stream. */
   cursor?: Submittable;
-  state?: string;
   destroyed?: boolean;
+  submit(wire: unknown): unknown;
   handleError(error: unknown, ...rest: unknown[]): void;
   handleReadyForQuery(...values: unknown[]): void;
   close?(done: () => void): void;
@@ -28,25 +28,40 @@ export interface Submittable {
 /** Gives pg a view of the query, which reports success to `run` before the query learns of it. */
 export function submit(own: Submittable, query: Method, run: Run): void {
   const cursor = own.cursor ?? own;
+  const rows = own.cursor && own instanceof Readable ? own : undefined;
   let isTold = false;
-  let isReset = false;
+  let isComplete = false;
   const send = () =>
-    new Promise((handleReadyForQuery, reject) => {
-      // A cursor must see its error at once, or the server would wait for its Sync message.
-      const handleError = (error: unknown, wire: unknown) => {
-        reject(error);
-        if (endsSession(error)) {
-          fail(error, wire);
-        } else if (!isReset) {
-          isTold ||= cursor.state !== 'done';
-          own.handleError(error, wire);
-        }
-      };
-      query(overriding(own, { handleReadyForQuery, handleError }));
-      // A stream that was destroyed while it waited could not close its cursor.
-      if (own.destroyed) {
-        stop(false);
-      }
+    new Promise((resolve, reject) => {
+      const view = overriding(own, {
+        submit(wire: unknown) {
+          const error = own.submit(wire);
+          // A stream that was destroyed while it waited could not close its cursor.
+          if (own.destroyed) {
+            stop(false);
+          }
+          return error;
+        },
+        handleReadyForQuery(wire: unknown) {
+          isComplete = true;
+          resolve(wire);
+        },
+        // A cursor must see its error at once, or the server would wait for its Sync message.
+        handleError(error: Error, wire: unknown) {
+          isTold = true;
+          reject(error);
+          if (rows && endsSession(error)) {
+            // With an open cursor, `destroy` would wait for the server forever.
+            stop(true);
+            // A stream that has no reader yet must not crash the process.
+            rows.on('error', () => {});
+            failClosed(error);
+          } else {
+            own.handleError(error, wire);
+          }
+        },
+      });
+      query(view);
     });
   const stop = (hasFailed: boolean) => {
     if (cursor.close !== undefined) {
@@ -55,19 +70,18 @@ export function submit(own: Submittable, query: Method, run: Run): void {
       own.destroy?.();
     }
   };
-  // pg-cursor ignores an error after its last row, and after an error its `close` waits for the
-  // server. Only a cursor that has not started does neither.
-  const fail = (error: unknown, wire?: unknown) => {
-    isTold = true;
-    if (cursor.close && cursor.state) {
-      isReset = true;
-      Object.assign(cursor, { state: 'initialized', connection: null });
+  // A closed cursor ignores `handleError`, and a cursor closes itself after its last row.
+  const failClosed = (error: Error) => {
+    if (rows) {
+      rows.destroy(error);
+      (own.callback as Method | undefined)?.(error);
+    } else if (own instanceof EventEmitter && own.listenerCount('error') > 0) {
+      own.emit('error', error);
     }
-    own.handleError(error, wire);
   };
   run(cursor.text ?? '', send, stop).then(
     (wire) => own.handleReadyForQuery(wire),
-    (error) => isTold || fail(error),
+    (error) => isTold || (isComplete && cursor.close ? failClosed(error) : own.handleError(error)),
   );
 }
 

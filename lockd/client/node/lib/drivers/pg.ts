@@ -93,7 +93,7 @@ export function gated(query: Method, run: Run): Method {
       return query(given, ...rest);
     }
     const callback = [...rest, config.callback].find((it) => typeof it === 'function');
-    if ('submit' in config) {
+    if ('submit' in (config as object)) {
       config.callback ??= callback;
       submit(config, query, run);
       return config;

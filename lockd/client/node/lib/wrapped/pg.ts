@@ -4,12 +4,12 @@ import type { EventEmitter } from 'node:events';
 import { boundLocks, callDriver, withCallersLocks } from '../context.js';
 import { captured, capturedStatement } from '../drivers/captured.js';
 import type { Method } from '../drivers/driver.js';
-import type { Run } from '../drivers/gate.js';
 import { gated, inspectPg, inTransaction, type PgClient, presentLocally } from '../drivers/pg.js';
 import { presentInPostgres } from '../drivers/sql.js';
 import { overriding } from '../drivers/transact.js';
 import { InvalidArgument } from '../errors.js';
 import { isRefusal } from '../refusals.js';
+import { isCursor, startCursor } from './pg-cursor.js';
 import { refusalOfBegin, Session, type Wire } from './session.js';
 import { memoized, moduleWith } from './views.js';
 
@@ -93,15 +93,15 @@ const pgClient = memoized((client: Client): Client => {
       if (session.letsPass(textOf(given))) {
         return callDriver(send, [given, ...rest]);
       }
+      if (isCursor(given)) {
+        return startCursor(given, send, session);
+      }
       let values = Array.isArray(rest[0]) ? rest[0] : Object(given).values;
       if (textOf(given) === presentInPostgres('$1')) {
         values = [session.widen(values?.[0])];
         rest.splice(0, Number(typeof rest[0] !== 'function'), values);
       }
-      const run: Run = (text, sending) => session.run(text, sending, values);
-      const start = (run: Run) => gated(send, run)(given, ...rest);
-      const { submit, close, pipe } = Object(given);
-      return submit && close && !pipe ? cursorView(start, run) : start(run);
+      return gated(send, (text, sending) => session.run(text, sending, values))(given, ...rest);
     },
     connect(...values: unknown[]) {
       const shown = (result: unknown) => (result === client ? view : result);
@@ -123,35 +123,6 @@ const pgClient = memoized((client: Client): Client => {
   });
   return view;
 });
-
-/**
- * Starts a cursor, and returns a view whose `close` awaits the commit. The cursor's own `close`
- * does not, and has no effect while the cursor waits for its tickets.
- */
-function cursorView(start: (run: Run) => unknown, run: Run): object {
-  let finish = async () => {};
-  const cursor = start((text, send, stop) => {
-    const markOver = () => {
-      finish = async () => {};
-    };
-    let markSent = () => {};
-    const sent = new Promise<void>((resolve) => {
-      markSent = resolve;
-    });
-    const running = run(text, () => {
-      markSent();
-      const sending = send();
-      sending.catch(markOver);
-      return sending;
-    });
-    running.then(markOver, markOver);
-    finish = async () => void (await Promise.all([sent.then(() => stop?.(false)), running]));
-    return running;
-  });
-  return overriding(cursor as object, {
-    close: (done?: Method) => (done ? void finish().then(() => done(), done) : finish()),
-  });
-}
 
 /**
  * Returns the methods by which a listener inherits the locks of a pooled client's borrower. Job

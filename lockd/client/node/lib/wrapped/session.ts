@@ -74,8 +74,11 @@ export class Session {
     return !script.has('ticket');
   }
 
-  /** Calls `send` when the statement may run. `values` are searched for explicit tickets. */
-  run<T>(text: string, send: () => Promise<T>, values?: unknown): Promise<T> {
+  /**
+   * Calls `send` when the statement may run, with whether it runs in a short transaction that this
+   * session commits. `values` are searched for explicit tickets.
+   */
+  run<T>(text: string, send: (isShort: boolean) => Promise<T>, values?: unknown): Promise<T> {
     const call: Call = { script: new Script(text, this.#wire.isMysql), bound: boundLocks() };
     const explicit = call.script.has('ticket')
       ? (JSON.stringify([text, values]).match(TICKET) ?? [])
@@ -87,7 +90,7 @@ export class Session {
         this.#joined.idleSince = undefined;
         try {
           await this.#prepare(call);
-          resolve(await this.#perform(call, send, explicit));
+          resolve(await this.#perform(call, () => send(isShort(call)), explicit));
         } catch (cause) {
           const recovering = this.#recover(call, cause);
           // After a timeout the server is still busy, and the caller must not wait for it.
