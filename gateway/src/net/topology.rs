@@ -131,9 +131,15 @@ pub(crate) async fn find(topology: &Arc<dyn Topology>) -> Result<Endpoint, CallE
     }
     match (Survey::new(Arc::clone(topology)).first().await, only) {
         (Choice::Primary(found), _) => Ok(found.endpoint),
-        (Choice::Standbys(_) | Choice::Unreachable(_), Some(host)) => Ok(host.clone()),
-        (Choice::Standbys(reason) | Choice::Unreachable(reason) | Choice::Several(reason), _) => {
-            Err(CallError::Unsupported(reason))
+        (Choice::Standbys(_) | Choice::Refused(_) | Choice::Unreachable(_), Some(host)) => {
+            Ok(host.clone())
         }
+        (
+            Choice::Standbys(reason)
+            | Choice::Refused(reason)
+            | Choice::Unreachable(reason)
+            | Choice::Several(reason),
+            _,
+        ) => Err(CallError::Unsupported(reason)),
     }
 }

@@ -142,6 +142,7 @@ impl Server {
                 );
             }
         };
+        let may_be_up = matches!(choice, Choice::Refused(_)) || following.used.is_none();
         match choice {
             Choice::Primary(found) => {
                 let endpoint = found.endpoint.clone();
@@ -172,13 +173,15 @@ impl Server {
                     tracing::warn!("the primary is {endpoint}: clients are served");
                 }
             }
-            Choice::Unreachable(reason)
-                if following.used.is_none() && self.config.upstream.serves_without_login() =>
+            Choice::Refused(reason) | Choice::Unreachable(reason)
+                if may_be_up && self.config.upstream.serves_without_login() =>
             {
                 primary.set_assumed(true);
                 primary.lose(&format!("{reason}; has `gateway install` been run?"));
             }
-            Choice::Standbys(reason) | Choice::Unreachable(reason) => lose(&reason),
+            Choice::Standbys(reason) | Choice::Refused(reason) | Choice::Unreachable(reason) => {
+                lose(&reason)
+            }
             Choice::Several(reason) => {
                 lose(&reason);
                 primary.record(None);

@@ -35,6 +35,8 @@ pub(crate) enum Choice {
     Primary(Found),
     /// Some servers answer, and none takes writes.
     Standbys(String),
+    /// No server answers a probe, but one is up and refuses the gateway's login or query.
+    Refused(String),
     /// No server answers a probe.
     Unreachable(String),
     /// More than one server takes writes.
@@ -149,7 +151,9 @@ pub(super) fn choose(
     };
     let all: Vec<_> = reports.iter().map(describe).collect();
     let reason = format!("there is no primary: {}", all.join("; "));
+    let is_refused = reports.iter().any(|it| matches!(it.1, Report::Refused(_)));
     match standbys.is_empty() && read_only.is_empty() {
+        true if is_refused => Choice::Refused(reason),
         true => Choice::Unreachable(reason),
         false => Choice::Standbys(reason),
     }
@@ -188,6 +192,7 @@ mod tests {
             match last.insert(choice) {
                 Choice::Primary(found) => found.endpoint.port.to_string(),
                 Choice::Standbys(_) => "standbys".to_owned(),
+                Choice::Refused(_) => "refused".to_owned(),
                 Choice::Unreachable(_) => "unreachable".to_owned(),
                 Choice::Several(_) => "several".to_owned(),
             }

@@ -22,7 +22,7 @@ pub(crate) struct Primary {
     /// time with several writable servers.
     history: Mutex<VecDeque<Option<String>>>,
     has_returned: AtomicBool,
-    /// Whether clients are relayed to the only server, which has never answered a probe.
+    /// Whether clients are relayed to the only server, although the gateway cannot probe it.
     is_assumed: AtomicBool,
     pub(crate) primary_probe: PrimaryProbe,
 }
@@ -52,18 +52,18 @@ impl Primary {
     /// Waits for a primary, and fails with the reason if none appears in time. A long outage fails
     /// at once, so that clients with several gateways are not delayed at this one.
     pub(crate) async fn present(&self, patience: Duration) -> Result<(), String> {
-        if self.is_assumed() {
-            return Ok(());
-        }
         let mut absence = self.absence.subscribe();
         let since = absence.borrow().as_ref().map(|absence| absence.since);
         if let Some(since) = since {
             let deadline = (Instant::now() + patience).min(since + LOGIN_HOLD_OUTAGE_MAX);
             // Ignore whether the wait timed out: the result depends only on whether there is a
             // primary afterwards.
-            drop(timeout_at(deadline, absence.wait_for(Option::is_none)).await);
+            let is_served = |it: &Option<Absence>| it.is_none() || self.is_assumed();
+            drop(timeout_at(deadline, absence.wait_for(is_served)).await);
         }
-        self.absence().map_or(Ok(()), Err)
+        self.absence()
+            .filter(|_| !self.is_assumed())
+            .map_or(Ok(()), Err)
     }
 
     /// Returns a future that completes at the first change after this call.

@@ -132,7 +132,7 @@ async fn chosen(survey: &mut Survey, is_suspected: bool) -> String {
             format!("{incarnation}{}", last_byte(address.unwrap()))
         }
         Choice::Several(_) => "several".into(),
-        Choice::Standbys(_) | Choice::Unreachable(_) => "none".into(),
+        Choice::Standbys(_) | Choice::Refused(_) | Choice::Unreachable(_) => "none".into(),
     }
 }
 

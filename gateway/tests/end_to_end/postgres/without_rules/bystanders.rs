@@ -1,5 +1,7 @@
 //! Work without a ticket needs no fence, and installing one changes nothing for it.
 
+use std::sync::Arc;
+
 use gateway::backend::postgres::install::install;
 use gateway::backend::postgres::uninstall::uninstall;
 use gateway::config::Policy;
@@ -120,6 +122,26 @@ async fn a_connection_outlasts_the_installation_and_removal_of_the_fence() {
     installed(&bed, "").await;
     run(&admin, BEGIN_ERA).await;
     until(async || app.batch_execute(&present(7)).await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn clients_are_served_after_a_restart_that_locks_the_gateway_out() {
+    let mut bed = unfenced().await;
+    let config = installed(&bed, "").await;
+    let dir = bed.dir.path().to_owned();
+    let metrics = format!("metrics = \"unix:{}/metrics\"\n", dir.display());
+    let gateway = start_gateway(&write_config(&bed, &(metrics + &text_with(&bed, ""))));
+    let superuser = bed.server.url("postgres", &bed.database);
+    uninstall(&config, Some(&superuser)).await.unwrap();
+
+    let server = Arc::get_mut(&mut bed.server).unwrap();
+    server.stop();
+    until(async || get(&dir, "/readyz").await.contains("no primary")).await;
+    server.run().unwrap();
+    until(async || get(&dir, "/readyz").await.contains("200 OK")).await;
+    let app = connect(&bed.url("app", gateway.address)).await;
+    run(&app, &write("after")).await;
+    assert_eq!(code(&app, &present(5)).await, "FN004");
 }
 
 #[tokio::test]
