@@ -342,7 +342,8 @@ fn judge(statement: &str, answer: Option<Answer>) -> Result<String, Failure> {
             message: format!(
                 "NOT FENCED: the database accepted {statement} after the job had lost its lock. \
                  Wrap the pool that sends it, and lend the lock to other threads; or give `lockd \
-                 lock` the flag --pgoptions"
+                 lock` the flag --pgoptions. If that write is meant to run without the lock, test a \
+                 later one with --skip"
             ),
         }),
         None => Err(inconclusive(

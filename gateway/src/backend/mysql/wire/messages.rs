@@ -74,6 +74,10 @@ pub(crate) const AFTER_WRITE: Refusal = Refusal::Misplaced(
 /// Encodes a refusal of the fence as an error packet.
 pub(crate) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
     let hint = match refusal {
+        _ if *refusal == PAST_TRANSACTION => {
+            "None of them was run. With autocommit, each statement is a transaction; \
+             SET @fence_ticket = '...' lasts for the whole connection."
+        }
         Refusal::Misplaced(_) => {
             "Send SET @fence_transaction_ticket = '...' alone, as a plain statement, at the start \
              of a transaction; or SET @fence_ticket = '...' outside a transaction."

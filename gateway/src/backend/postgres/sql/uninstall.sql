@@ -29,7 +29,12 @@ begin
       raise exception 'the table % is in use', guarded using errcode = 'lock_not_available';
     end;
   end loop;
-  drop schema if exists fence cascade;
+  begin
+    drop schema if exists fence cascade;
+  exception when lock_not_available then
+    raise exception 'the fence is in use; end the open transactions that have presented a ticket'
+      using errcode = 'lock_not_available';
+  end;
   if exists (select from pg_namespace n
     where n.nspname = 'fence_api' and n.nspowner = to_regrole('fence_owner'))
   then
