@@ -23,6 +23,10 @@ const OTHER_RIGHTS: &str = "select count(*) from (
       select grantee, privilege_type, table_schema from information_schema.table_privileges
     ) given where table_schema <> 'fence' and grantee = ";
 
+/// Returns a row if the installed fence can bind connections.
+const CAN_BIND: &str = "select 1 from information_schema.routines
+    where routine_schema = 'fence' and routine_name = 'end_all_bound'";
+
 /// Returns the statements that remove the fence, for the server's command-line client.
 #[must_use]
 pub fn sql(config: &MysqlConfig) -> String {
@@ -51,7 +55,7 @@ fn drop_gateway(config: &MysqlConfig) -> String {
     format!("drop user if exists {}@'%'", identifier(&config.user))
 }
 
-/// Removes the fence, as the administrator of `admin_url`. Returns notes on the accounts that stay.
+/// Removes the fence, as the administrator of `admin_url`. Returns notes on anything that stays.
 ///
 /// # Errors
 /// [`InstallError`]; the call may be repeated.
@@ -69,12 +73,12 @@ pub async fn uninstall(
         let table = format!("the table of the trigger {schema}.{name}");
         admin.change(&table, &drop_trigger(&schema, &name)).await?;
     }
+    let mut left = Vec::from_iter(end_holders(&mut admin).await?);
     admin.change("the schema fence", DROP_SCHEMA).await?;
     admin.change("the fence's owner", DROP_OWNER).await?;
     let account = format!("'{}'@'%'", config.user);
     let others = format!("{OTHER_RIGHTS}{}", literal(&account));
     let others: Vec<i64> = admin.rows(&others, ()).await?;
-    let mut left = Vec::new();
     if others.first().is_some_and(|rights| *rights > 0) {
         let what = format!(
             "the account {account} stays: it has rights that the fence did not give; drop it if \
@@ -91,4 +95,26 @@ pub async fn uninstall(
     }
     admin.disconnect().await;
     Ok(left)
+}
+
+/// Ends the connections that tickets bind, because a fence that is installed later would not know
+/// them. A damaged fence must stay removable, so a failure to end them is only a note.
+async fn end_holders(admin: &mut Administrator) -> Result<Option<Finding>, InstallError> {
+    if admin.rows::<i64>(CAN_BIND, ()).await?.is_empty() {
+        return Ok(None);
+    }
+    // Without the marks, no further ticket can be admitted.
+    admin
+        .change("the schema fence", "drop table if exists fence.hw")
+        .await?;
+    let ended = admin
+        .change("the schema fence", "call fence.end_all_bound()")
+        .await;
+    Ok(ended.err().map(|error| {
+        let what = format!(
+            "connections with tickets may still be open ({error}); stop all gateways before you \
+             install the fence again"
+        );
+        Finding::note(what, None)
+    }))
 }
