@@ -381,6 +381,7 @@ impl Relay {
                 let answer = self.dialog.defer_begin();
                 self.legs.tell_client(&answer).await?;
             }
+            Duty::AnswerRepeated(status) => self.dialog.answer_repeated(status),
             Duty::Release => self.keep_or_release().await?,
             Duty::ReleaseOrRefuse => self.release_for_command().await?,
             Duty::SetMarker => {

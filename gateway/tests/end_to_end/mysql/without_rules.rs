@@ -12,7 +12,7 @@ use super::transaction_tickets::present;
 use crate::common::mysql::{MysqlBed, code, connect, number, refused, run, run_all};
 use crate::common::mysql_raw::{RawMysql, query};
 use crate::common::stall::Stall;
-use crate::common::{Running, start_gateway, until};
+use crate::common::{Running, run_gateway, start_gateway, until};
 use crate::monitoring::{get, metric};
 
 const WRITE: &str = "update free set n = n + 1 where id = 1";
@@ -174,6 +174,37 @@ async fn a_new_era_ends_the_holders_whose_registrations_it_deletes() {
     bed.begin_era().await;
     until_gone(&bed, old.id()).await;
     assert_eq!(writes(&bed).await, 0);
+}
+
+#[tokio::test]
+async fn uninstall_ends_the_holders_whose_registrations_it_deletes() {
+    let bed = MysqlBed::alone().await;
+    let gateway = bed.gateway_process();
+    let mut old = connect(&bed.url("app", gateway.address)).await;
+    run_all(&mut old, &["begin", &job(&bed, 5), WRITE]).await;
+    // A running gateway might roll the transaction back by itself.
+    gateway.signal(rustix::process::Signal::STOP);
+    let arguments = ["uninstall", "--admin", &bed.server.url("root", "mysql")];
+    let (status, text) = run_gateway(&arguments, &bed.dir.path().join("gateway.toml"));
+    assert_eq!(status, Some(0), "{text}");
+    until_gone(&bed, old.id()).await;
+    assert_eq!(writes(&bed).await, 0);
+}
+
+#[tokio::test]
+async fn a_repeated_ticket_keeps_the_row_count_and_is_checked_again() {
+    let bed = MysqlBed::alone().await;
+    let gateway = bed.gateway_process();
+    let url = bed.url("app", gateway.address);
+    let (mut app, ticket) = (connect(&url).await, job(&bed, 5));
+    for opening in ["do 1", "begin", MANUAL] {
+        run_all(&mut app, &[opening, &ticket, WRITE, &ticket]).await;
+        assert_eq!(number(&mut app, "select row_count()").await, 1, "{opening}");
+        run_all(&mut app, &["commit"]).await;
+    }
+    run_all(&mut connect(&url).await, &[&job(&bed, 6)]).await;
+    assert!(run(&mut app, &ticket).await.is_err());
+    assert_eq!(writes(&bed).await, 3);
 }
 
 #[tokio::test]

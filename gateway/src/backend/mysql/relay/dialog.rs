@@ -198,6 +198,18 @@ impl Dialog {
         packet::ok(1, self.keeping.defer_begin())
     }
 
+    /// Performs [`Duty::AnswerRepeated`]: removes the waiting command, and supplies the answer that
+    /// the server would give. The tickets are then admitted as usual.
+    pub(crate) fn answer_repeated(&mut self, status: u16) {
+        let (up, down) = (&mut self.from_client.buffer, &mut self.from_server.buffer);
+        up.consume(packet::header(up.filled()).map_or(0, Header::total));
+        // An unsolicited packet is the server's reason for closing, and serves as the answer.
+        if down.filled().is_empty() && !down.is_passing() {
+            down.push(&packet::ok(1, status));
+        }
+        self.turn = Turn::Server(Response::Result);
+    }
+
     /// Whether a statement has timed out waiting for a database lock since the last call.
     pub(crate) fn take_gave_up(&mut self) -> bool {
         std::mem::take(&mut self.gave_up)
@@ -393,6 +405,7 @@ impl Dialog {
     /// Records the last packet of an answer, and returns the party that acts next.
     fn next_turn(&mut self, last: Taken, may_roll_back: bool) -> Turn {
         self.tenants.answered(last != Taken::Failed);
+        self.keeping.is_status_outdated |= last == Taken::Failed;
         let duty = match last {
             Taken::Done(Some(status)) => {
                 self.keeping.succeeded(status);

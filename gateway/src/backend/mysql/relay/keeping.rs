@@ -6,11 +6,14 @@
 //!
 //! Presenting the same tickets again shares one round trip with `BEGIN`: the gateway answers that,
 //! and later sends it in place of the `SET`, whose variable has that value already. The server
-//! never has two commands in flight.
+//! never has two commands in flight. Without such a `BEGIN`, the server gets nothing: a wrapped pool
+//! repeats its tickets between statements, and the `SET` would reset `ROW_COUNT()`.
 
 use super::transaction::{Duty, Tickets, Transaction};
 use crate::backend::mysql::wire::command::{Special, is_plain_begin, uses_no_table};
-use crate::backend::mysql::wire::response::{Dialect, IN_TRANSACTION, SETTINGS};
+use crate::backend::mysql::wire::response::{
+    Dialect, IN_READ_ONLY_TRANSACTION, IN_TRANSACTION, SETTINGS,
+};
 
 /// The inspected part of a client's command.
 #[derive(Clone, Copy)]
@@ -32,6 +35,8 @@ pub(crate) struct Keeping {
     presentation: Option<Vec<u8>>,
     /// The server's latest status flags.
     status: u16,
+    /// Whether an error, which carries no status flags, has followed the latest flags.
+    pub(crate) is_status_outdated: bool,
 }
 
 impl Keeping {
@@ -52,16 +57,27 @@ impl Keeping {
     ) -> Option<Duty> {
         match transaction.tickets {
             Tickets::Kept if command.may_use_table() => Some(Duty::ReleaseOrRefuse),
-            _ if self.is_begin_deferred => {
-                let is_repeated = self.presentation.as_deref() == Some(command.payload);
-                (!is_repeated || !command.is_whole).then_some(Duty::Begin)
-            }
+            _ if self.is_begin_deferred => (!self.is_repeated(command)).then_some(Duty::Begin),
             _ if transaction.has_begun() => None,
             Tickets::Kept => {
                 is_plain_begin(command.payload, command.dialect).then_some(Duty::DeferBegin)
             }
             _ => None,
         }
+    }
+
+    /// Returns the task that answers a presentation, if the server need not see it.
+    pub(crate) fn duty_instead(
+        &self,
+        command: Command<'_>,
+        transaction: &Transaction,
+    ) -> Option<Duty> {
+        let status = match transaction.has_begun() {
+            true => self.status & (SETTINGS | IN_READ_ONLY_TRANSACTION) | IN_TRANSACTION,
+            false => self.status & SETTINGS,
+        };
+        let needs_server = self.is_begin_deferred || self.is_status_outdated;
+        (!needs_server && self.is_repeated(command)).then_some(Duty::AnswerRepeated(status))
     }
 
     /// Notes a forwarded command. Returns whether it presents tickets that can be admitted while
@@ -87,7 +103,7 @@ impl Keeping {
 
     /// Notes the status after a successful command.
     pub(crate) fn succeeded(&mut self, status: u16) {
-        self.status = status;
+        (self.status, self.is_status_outdated) = (status, false);
     }
 
     /// Notes that the server has refused a command that may have been a presentation.
@@ -99,6 +115,10 @@ impl Keeping {
     pub(crate) fn defer_begin(&mut self) -> u16 {
         self.is_begin_deferred = true;
         self.status & SETTINGS | IN_TRANSACTION
+    }
+
+    fn is_repeated(&self, command: Command<'_>) -> bool {
+        command.is_whole && self.presentation.as_deref() == Some(command.payload)
     }
 }
 

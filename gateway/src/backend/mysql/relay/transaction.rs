@@ -95,6 +95,8 @@ pub(crate) enum Duty {
     Begin,
     /// Answers the client's `BEGIN`, which reaches the server with the next command.
     DeferBegin,
+    /// Answers a repeated presentation in the server's place, with these status flags.
+    AnswerRepeated(u16),
     SetMarker,
     CheckMarker,
     /// Gives the registration up for a successor.

@@ -8,6 +8,7 @@ pub(crate) const LOOK_BYTES: usize = 32;
 
 /// The server status flag that says that a transaction is open.
 pub(crate) const IN_TRANSACTION: u16 = 0x0001;
+pub(crate) const IN_READ_ONLY_TRANSACTION: u16 = 0x2000;
 pub(crate) const AUTOCOMMIT: u16 = 0x0002;
 /// The status flags that mirror settings: autocommit, `NO_BACKSLASH_ESCAPES` and `ANSI_QUOTES`.
 pub(crate) const SETTINGS: u16 = AUTOCOMMIT | 0x0200 | 0x8000;

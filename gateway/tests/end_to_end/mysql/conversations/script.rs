@@ -79,6 +79,8 @@ pub(super) struct Script {
     autocommits: bool,
     /// Whether the current transaction has a ticket of its own.
     has_ticket: bool,
+    /// The last ticket that was presented for a transaction.
+    last_ticket: Option<String>,
     /// Whether the current transaction contains a `CALL`.
     has_called: bool,
 }
@@ -92,6 +94,7 @@ impl Script {
             pipelining: 0.0,
             autocommits: true,
             has_ticket: false,
+            last_ticket: None,
             has_called: false,
         };
         script.pipelining = script.pick(&[0.0, 0.5, 1.0]);
@@ -131,11 +134,17 @@ impl Script {
         }
         // The gateway refuses a message that continues after the end of a ticket's transaction.
         let may_batch = !(self.has_ticket && self.autocommits && opening.is_empty());
+        let is_repeated = ticket.is_some() && ticket == self.last_ticket;
         if let Some(ticket) = ticket {
             let set = Step::Ticket(format!("set @fence_transaction_ticket = '{ticket}'"));
             opening.insert(self.dice.random_range(0..=opening.len()), set);
+            self.last_ticket = Some(ticket);
         }
         opening.into_iter().for_each(|step| self.push(step));
+        if is_repeated {
+            // Only in the direct run does a repeated ticket reach the server, and reset its counts.
+            self.flights.push(vec![Step::Query("set @n = 0".into())]);
+        }
         for _ in 0..self.dice.random_range(0..8) {
             let step = self.step(may_batch);
             self.push(step);

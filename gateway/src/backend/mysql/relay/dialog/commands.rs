@@ -76,6 +76,10 @@ impl Dialog {
                 self.drop(header);
             }
             Look::Pass(response, special) => {
+                if let Some(duty) = self.keeping.duty_instead(command, &self.transaction) {
+                    (self.turn, self.special) = (Turn::Gateway(duty), special);
+                    return false;
+                }
                 if response.is_some()
                     && self
                         .keeping
