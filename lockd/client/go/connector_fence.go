@@ -18,6 +18,9 @@ import (
 
 const leaveTheLocks = "for work that needs no fence, use the context of lockd.WithoutLocks"
 
+// pastTransaction identifies the FN005 for a MySQL text that the gateway did not forward.
+const pastTransaction = "continues after the end of the transaction"
+
 var errMixed = errorf(ErrInvalid, "a text that continues beyond its transaction cannot be fenced: "+
 	"send its statements one by one; %s", leaveTheLocks)
 
@@ -291,7 +294,13 @@ func (c *wrappedConn) explain(ctx context.Context, err error) error {
 	case refusal == ErrMisplacedTicket && c.isOpen && strings.Contains(err.Error(), "snapshot"):
 		err = fmt.Errorf("%w; a transaction's snapshot may lack the previous holder's writes, so take "+
 			"the lock before the transaction, or use READ COMMITTED", err)
-	case isGone() || refusal == ErrMisplacedTicket:
+	case isGone():
+		err = fmt.Errorf("%w; use lockd.WithoutLocks only to record the failure or for unrelated work",
+			err)
+	case refusal == ErrMisplacedTicket && strings.Contains(err.Error(), pastTransaction):
+		err = fmt.Errorf("this text did not run, because it spans transactions: send its statements "+
+			"one by one, or in a transaction without DDL or COMMIT; %s; cause: %w", leaveTheLocks, err)
+	case refusal == ErrMisplacedTicket:
 		err = fmt.Errorf("%w; %s", err, leaveTheLocks)
 	case !isOwn && refusal == nil && !is(ErrCommitUnknown):
 		return err

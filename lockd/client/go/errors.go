@@ -44,10 +44,11 @@ var (
 	ErrInvalidTicket = errors.New("lockd: the ticket is not valid for this gateway: " +
 		"use an exclusive lock of the gateway's cell")
 	// ErrFenceUnavailable is the gateway's FN004, the only refusal that is worth a retry.
-	ErrFenceUnavailable = errors.New("lockd: the gateway cannot check the ticket now, so try again")
-	// ErrMisplacedTicket is the gateway's FN005: the transaction already has a snapshot.
-	ErrMisplacedTicket = errors.New("lockd: a ticket cannot be presented here: " +
-		"present it first, before the transaction's other statements")
+	ErrFenceUnavailable = errors.New(
+		"lockd: the gateway cannot check the ticket now, so try the refused work again")
+	// ErrMisplacedTicket is the gateway's FN005. The gateway's message names the cause, such as an
+	// old snapshot, a text that spans transactions, or a superuser's session.
+	ErrMisplacedTicket = errors.New("lockd: the gateway cannot fence this work")
 	// ErrNoGateway reports a connection that leads to the database itself, or a wrapped pool whose
 	// gateway cannot fence whole transactions. The work has not run.
 	ErrNoGateway = errors.New("lockd: no gateway accepted the ticket: connect through a gateway")

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"errors"
 	"regexp"
+	"strings"
 )
 
 // An Outcome says what became of fenced work.
@@ -111,12 +112,28 @@ var advice = map[Outcome]string{
 	Unknown:    "the outcome of fenced work is unknown, so read the data before you repeat it",
 }
 
+// adviceAfterRefusal follows a refusal that tells the caller to send the refused work again.
+var adviceAfterRefusal = map[Outcome]string{
+	Committed: "earlier fenced work has committed, so do not repeat that part",
+	Unknown:   "earlier fenced work may have committed, so read the data before you repeat that part",
+}
+
 type outcomeError struct {
 	error
 	outcome Outcome
 }
 
-func (e *outcomeError) Error() string { return e.error.Error() + "; " + advice[e.outcome] }
+func (e *outcomeError) Error() string {
+	text, refusal := e.error.Error(), RefusalOf(e.error)
+	if e.outcome == RolledBack || (refusal != ErrFenceUnavailable && refusal != ErrMisplacedTicket) {
+		return text + "; " + advice[e.outcome]
+	}
+	// A library may have quoted the statement's error, whose advice this outcome includes.
+	for outcome := Committed; outcome <= e.outcome; outcome++ {
+		text = strings.ReplaceAll(text, "; "+adviceAfterRefusal[outcome], "")
+	}
+	return text + "; " + adviceAfterRefusal[e.outcome]
+}
 
 func (e *outcomeError) Unwrap() error { return e.error }
 
