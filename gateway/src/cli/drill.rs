@@ -237,7 +237,8 @@ impl<'a> Drill<'a> {
         } else if taken.contains(lock) {
             format!(
                 "It sent no write through the gateway while it held {lock:?}: check that it can \
-                 log in to the database, and that it has work to do"
+                 log in to the database, and that it has work to do. The drill cannot see a write \
+                 in a function that a SELECT calls"
             )
         } else {
             let taken: Vec<_> = taken.iter().take(NAMES_MAX).collect();
@@ -342,8 +343,8 @@ fn judge(statement: &str, answer: Option<Answer>) -> Result<String, Failure> {
             message: format!(
                 "NOT FENCED: the database accepted {statement} after the job had lost its lock. \
                  Wrap the pool that sends it, and lend the lock to other threads; or give `lockd \
-                 lock` the flag --pgoptions. If that write is meant to run without the lock, test a \
-                 later one with --skip"
+                 lock` the flag --pgoptions. If that write is meant to run without the lock, test \
+                 a later one with --skip"
             ),
         }),
         None => Err(inconclusive(

@@ -6,8 +6,8 @@
 //!
 //! Presenting the same tickets again shares one round trip with `BEGIN`: the gateway answers that,
 //! and later sends it in place of the `SET`, whose variable has that value already. The server
-//! never has two commands in flight. Without such a `BEGIN`, the server gets nothing: a wrapped pool
-//! repeats its tickets between statements, and the `SET` would reset `ROW_COUNT()`.
+//! never has two commands in flight. Without such a `BEGIN`, the server gets nothing: a wrapped
+//! pool repeats its tickets between statements, and the `SET` would reset `ROW_COUNT()`.
 
 use super::transaction::{Duty, Tickets, Transaction};
 use crate::backend::mysql::wire::command::{Special, is_plain_begin, uses_no_table};

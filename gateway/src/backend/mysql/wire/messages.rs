@@ -78,10 +78,12 @@ pub(crate) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
             "None of them was run. With autocommit, each statement is a transaction; \
              SET @fence_ticket = '...' lasts for the whole connection."
         }
-        Refusal::Misplaced(_) => {
+        _ if *refusal == MISPLACED => {
             "Send SET @fence_transaction_ticket = '...' alone, as a plain statement, at the start \
              of a transaction; or SET @fence_ticket = '...' outside a transaction."
         }
+        // The other reasons name their own remedy.
+        Refusal::Misplaced(_) => "The tickets were not admitted.",
         other => other.hint(),
     };
     let text = format!("{refusal}. {hint} ({})", refusal.code());

@@ -130,7 +130,10 @@ class Fence:
                     # The further lines are hints for programs that present tickets themselves.
                     reason = str(error).partition("\n")[0]
                     if "snapshot" in reason:
-                        reason = f"take the lock before the transaction's first read ({reason})"
+                        reason = (
+                            "take the lock before the transaction's first read, and end the "
+                            f"transaction of a pool's listener that reads ({reason})"
+                        )
                     raise InvalidArgument(
                         f"lock {holds[-1].name} cannot join this transaction: {reason}"
                     ) from error
