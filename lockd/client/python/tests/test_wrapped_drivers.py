@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import io
 import unittest
+import weakref
 from contextlib import closing, nullcontext
 from typing import TYPE_CHECKING, Any
 
@@ -138,7 +140,7 @@ def test_a_psycopg_connection_class_is_fenced_or_refused(
             return super().execute(query)
 
         def helper(self) -> None:
-            self.execute("select 1")
+            super().cursor().execute("select 1")
 
     options = {"connection_class": Own, "min_size": 1, "open": False}
     pool = lockd.psycopg.ConnectionPool(conninfo(server.port), **options)
@@ -178,6 +180,18 @@ def test_fenced_sees_the_commit_of_a_wrapped_connections_block(
         assert connection.info.transaction_status == psycopg.pq.TransactionStatus.INTRANS
         connection.execute(insert(order, 2))
     assert written(server, order) == [1, 2]
+
+
+def test_a_wrapped_connection_is_collected_after_fenced(
+    client: lockd.Client, server: Server, order: int
+) -> None:
+    made: weakref.WeakSet[Any] = weakref.WeakSet()
+    options = {"configure": made.add, "min_size": 1, "open": False}
+    with lockd.psycopg.ConnectionPool(conninfo(server.port), **options) as pool:
+        with client.lock(f"orders/{order}") as lock, lock.fenced(pool):
+            assert made
+    gc.collect()
+    assert not made
 
 
 @pytest.mark.lowest_versions
@@ -301,8 +315,6 @@ def test_the_driver_of_an_async_engine_is_fenced(
                 await raw.copy_records_to_table(
                     "writes", records=[(order, 2)], columns=["id", "token"]
                 )
-                with pytest.raises(lockd.InvalidArgument, match="prepare"):
-                    await raw.prepare(insert(order, 0))
             else:
                 async with raw.cursor() as cursor, cursor.copy(COPY) as copy:
                     await copy.write_row([order, 2])

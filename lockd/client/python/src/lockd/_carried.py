@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING, Protocol
+from weakref import WeakKeyDictionary
 
 from lockd._context import bound
 from lockd._errors import Outcome, lock_lost
@@ -67,7 +68,8 @@ class Carried(Joined):
 
     def __init__(self) -> None:
         super().__init__()
-        self.guests: list[Guest] = []
+        # These are weak because a guest refers to the connection.
+        self.guests: WeakKeyDictionary[Guest, None] = WeakKeyDictionary()
         self.leave()
 
     def leave(self) -> list[Hold]:
@@ -83,7 +85,8 @@ class Carried(Joined):
 
     def invite(self, guest: Guest) -> None:
         """Add a guest, and forget those that have ended."""
-        self.guests = [*(it for it in self.guests if it.holds and it is not guest), guest]
+        active = [it for it in self.guests if it.holds]
+        self.guests = WeakKeyDictionary(dict.fromkeys([*active, guest]))
 
     def wanted(self) -> list[Hold]:
         """Return the locks for the caller's next statement, or refuse that statement."""

@@ -5,72 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from lockd._errors import InvalidArgument
-from lockd._proxy import Proxy
-from lockd._wrapper.fence import cannot_fence
+from lockd._wrapper.stand_in import StandIn, sending
 from lockd._wrapper.statements import Kind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from lockd._wrapper.fence import Fence
 
 
-def statement_in(arguments: tuple[object, ...], options: dict[str, object]) -> object:
-    names = ("query", "sql", "operation", "statement", "command")
-    return arguments[0] if arguments else next((options[it] for it in names if it in options), None)
-
-
-def sending(name: str, kind: Kind | None = None) -> Any:
-    """Define a proxy's method that sends its first argument, or else a statement of `kind`.
-
-    The method is looked up at each use, so that a proxy lacks the methods that its target lacks.
-    """
-
-    def bind(self: Any) -> Callable[..., Any]:
-        method = getattr(self.lockd_target, name)
-
-        def send(*arguments: object, **options: object) -> object:
-            statement = kind or statement_in(arguments, options)
-            with self.lockd_fence.call(statement, is_batch=name == "executemany"):
-                result = method(*arguments, **options)
-            return self if result is self.lockd_target else result
-
-        return send
-
-    return _Method(bind)
-
-
-def sending_async(name: str, kind: Kind | None = None) -> Any:
-    async def send(self: Any, *arguments: object, **options: object) -> object:
-        async with self.lockd_fence.call(kind or statement_in(arguments, options)):
-            result = await getattr(self.lockd_target, name)(*arguments, **options)
-        return self if result is self.lockd_target else result
-
-    return send
-
-
-def refusing(name: str, what: str) -> Any:
-    """Define a proxy's method that works only without a lock."""
-
-    def call(self: Any, *arguments: object, **options: object) -> object:
-        if self.lockd_fence.is_needed():
-            raise cannot_fence(what)
-        return getattr(self.lockd_target, name)(*arguments, **options)
-
-    return call
-
-
-class _Method:
-    """A computed attribute that an instance can override, unlike a `property`."""
-
-    def __init__(self, bind: Callable[[Any], object]) -> None:
-        self._bind = bind
-
-    def __get__(self, owner: object, _: object = None) -> object:
-        return self if owner is None else self._bind(owner)
-
-
-class Cursor(Proxy):
+class Cursor(StandIn):
     def __init__(self, cursor: object, connection: Any) -> None:
         super().__init__(cursor, connection=connection, lockd_fence=connection.lockd_fence)
 
@@ -96,7 +38,7 @@ class Cursor(Proxy):
         return self.lockd_target.__exit__(*failure)
 
 
-class Connection(Proxy):
+class Connection(StandIn):
     lockd_cursor: type[Cursor] = Cursor
 
     def __init__(self, connection: object, fence: Fence) -> None:
@@ -109,7 +51,6 @@ class Connection(Proxy):
     execute = sending("execute")
     executemany = sending("executemany")
     executescript = sending("executescript", Kind.WRITE)
-    lobject = sending("lobject", Kind.WRITE)
 
     def cursor(self, *arguments: object, **options: object) -> Any:
         return self.lockd_cursor(self.lockd_target.cursor(*arguments, **options), self)
@@ -148,6 +89,12 @@ class MysqlConnection(MysqlCalls):
     """PyMySQL and mysqlclient, whose cursors send everything through their connection's `query`."""
 
     query = sending("query")
+    change_user = sending("change_user", Kind.ROLLBACK)
+
+    def lockd_refusal(self, name: str) -> str | None:
+        if name in ("send_query", "write_packet"):
+            return f"the method `{name}` (use a cursor instead)"
+        return super().lockd_refusal(name)
 
     def cursor(  # type: ignore[override]
         self, cursor: Any = None, cursorclass: Any = None

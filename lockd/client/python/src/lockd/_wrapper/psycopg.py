@@ -1,44 +1,48 @@
 """Stand-ins for the connections and cursors of psycopg 3.
 
 psycopg has no hook for a cursor that the program constructs by itself. So under a lock, a
-connection's stand-in refuses each method that it neither fences nor knows to be harmless.
+connection's stand-in refuses each method of psycopg that it neither fences nor knows to be
+harmless. `pgconn` stays bare, because psycopg's C code reads that attribute and rejects a proxy.
 """
 
 from __future__ import annotations
 
-import inspect
 import re
 import sys
+import weakref
 from contextlib import asynccontextmanager, contextmanager, suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from psycopg import Rollback
 from psycopg.pq import PipelineStatus
 
+from lockd._carried import Carried
 from lockd._drivers.link import run
 from lockd._drivers.psycopg import PsycopgLink
 from lockd._proxy import Proxy, unwrapped
 from lockd._wrapper import dbapi
-from lockd._wrapper.dbapi import sending_async, statement_in
 from lockd._wrapper.postgres import PostgresFence
+from lockd._wrapper.stand_in import sending_async, statement_in
 from lockd._wrapper.statements import Kind
 from lockd._wrapper.wire import Wire
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
-    from lockd._carried import Carried
-
 # The documented methods of a connection that send none of the program's statements.
 _HARMLESS = re.compile(
     "(add|remove)_noti(ce|fy)_handler|set_(autocommit|deferrable|isolation_level|read_only)"
-    "|cancel|cancel_safe|fileno|notifies|pipeline|tpc_(begin|prepare|recover)|xid"
+    "|cancel|cancel_safe|connect|fileno|notifies|pipeline|tpc_(begin|prepare|recover)|xid"
 )
 
 
 def wrap(connection: Any, carried: Carried | None = None) -> Any:
     wire = _Wire(connection)
+    # Each checkout from a pool gets a new stand-in, but a cursor may still use an earlier one.
+    carried = carried or wire.notes().get(Carried)
+    if carried is None:
+        carried = wire.notes()[Carried] = Carried()
+        weakref.finalize(connection, carried.abandon).atexit = False
     kind = _AsyncConnection if wire.is_async else _Connection
     return kind(connection, PostgresFence(wire, carried))
 
@@ -123,11 +127,13 @@ class _Connection(dbapi.Connection):
     def transaction(self, *arguments: object, **options: object) -> Any:
         return _Transaction(self.lockd_target.transaction(*arguments, **options), self)
 
-    def __getattr__(self, name: str) -> Any:
-        if not inspect.isfunction(getattr(self.__class__, name, None)) or _HARMLESS.fullmatch(name):
-            return super().__getattr__(name)
-        what = f"the method `{name}`, or a cursor that does not come from `connection.cursor()`"
-        return partial(dbapi.refusing(name, what), self)
+    def lockd_refusal(self, name: str) -> str | None:
+        if _HARMLESS.fullmatch(name):
+            return None
+        return (
+            f"the method `{name}` (get cursors from `connection.cursor()`, and in a method that "
+            "you add to the connection class, replace `super()` with `self`)"
+        )
 
     def __exit__(self, *failure: object) -> None:
         # A `fenced` block overrides `commit` and `rollback` on this proxy, and must see the call.

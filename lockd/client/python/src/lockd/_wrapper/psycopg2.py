@@ -7,17 +7,22 @@ from contextlib import ExitStack
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from lockd._drivers.link import Status
 from lockd._wrapper import dbapi
 from lockd._wrapper.postgres import PostgresFence
+from lockd._wrapper.stand_in import statement_in
 from lockd._wrapper.statements import Kind
 from lockd._wrapper.wire import Wire
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from lockd._wrapper.fence import Call, Fence
+
 _extensions = import_module("psycopg2.extensions")
 _BaseConnection: Any = _extensions.connection
 _BaseCursor: Any = _extensions.cursor
+_BaseLargeObject: Any = _extensions.lobject
 
 
 def set_factory(parameters: dict[str, Any]) -> None:
@@ -26,12 +31,34 @@ def set_factory(parameters: dict[str, Any]) -> None:
 
 
 def wrap(connection: Any) -> Any:
-    fence = PostgresFence(_Wire(connection))
+    fence = _Fence(_Wire(connection))
     if not isinstance(connection, _Connection):
         # The connection is older than the wrapper, or the program's own function has made it.
-        return dbapi.Connection(connection, fence)
+        return _ConnectionProxy(connection, fence)
     connection.lockd_fence = fence
     return connection
+
+
+class _Fence(PostgresFence):
+    """Also fences, at its commit, a transaction whose statements the wrapper has not seen.
+
+    psycopg2 has no hook for a cursor that the program constructs by itself.
+    """
+
+    _has_seen_statement = False
+
+    def observe(self, statement: object) -> None:  # noqa: ARG002
+        self._has_seen_statement = self.is_open()
+
+    async def before(self, call: Call) -> None:
+        is_unseen = not self._has_seen_statement and self.wire.status() is Status.OPEN
+        if is_unseen and call.kind is Kind.COMMIT and not self.is_paused:
+            try:
+                await self._join(call, self.carried.wanted())
+            except Exception:
+                await self.roll_back(is_short=False)
+                raise
+        await super().before(call)
 
 
 class _Wire(Wire):
@@ -51,7 +78,7 @@ def _sending(base: Any, name: str, kind: Kind | None = None) -> Any:
         fence = getattr(self.connection if base is _BaseCursor else self, "lockd_fence", None)
         if fence is None:
             return method(self, *arguments, **options)
-        with fence.call(kind or dbapi.statement_in(arguments, options)):
+        with fence.call(kind or statement_in(arguments, options)):
             return method(self, *arguments, **options)
 
     return send
@@ -91,7 +118,12 @@ class _Connection(_BaseConnection):  # type: ignore[misc]
     rollback = _sending(_BaseConnection, "rollback", Kind.ROLLBACK)
     tpc_commit = _sending(_BaseConnection, "tpc_commit", Kind.COMMIT)
     tpc_rollback = _sending(_BaseConnection, "tpc_rollback", Kind.ROLLBACK)
-    lobject = _sending(_BaseConnection, "lobject", Kind.WRITE)
+
+    def lobject(self, *arguments: Any, **options: Any) -> Any:
+        fence = getattr(self, "lockd_fence", None)
+        if fence is None:
+            return super().lobject(*arguments, **options)
+        return _open_large_object(fence, super().lobject, *arguments, **options)
 
     def cursor(
         self, name: object = None, cursor_factory: Any = None, *arguments: object, **options: object
@@ -114,6 +146,29 @@ class _Connection(_BaseConnection):  # type: ignore[misc]
     def __exit__(self, *failure: object) -> Any:
         self.lockd_is_entered = False
         return super().__exit__(*failure)
+
+
+class _ConnectionProxy(dbapi.Connection):
+    @property
+    def lobject(self) -> Any:
+        return functools.partial(_open_large_object, self.lockd_fence, self.lockd_target.lobject)
+
+
+class _LargeObject(_BaseLargeObject):  # type: ignore[misc]
+    write = _sending(_BaseLargeObject, "write", Kind.WRITE)
+    truncate = _sending(_BaseLargeObject, "truncate", Kind.WRITE)
+    unlink = _sending(_BaseLargeObject, "unlink", Kind.WRITE)
+
+
+def _open_large_object(fence: Fence, lobject: Any, *arguments: Any, **options: Any) -> Any:
+    names = ("oid", "mode", "new_oid", "new_file", "lobject_factory")
+    options = dict(zip(names, arguments), **options)
+    factory = options.pop("lobject_factory", None) or _BaseLargeObject
+    with fence.call(Kind.WRITE):
+        opened = lobject(**options, lobject_factory=_combined(factory, _LargeObject))
+    if isinstance(opened, _LargeObject):
+        opened.lockd_fence = fence
+    return opened
 
 
 @functools.lru_cache

@@ -2,39 +2,36 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import re
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from lockd._drivers.link import Status, status_of, status_of_asyncpg
-from lockd._errors import LockLost
-from lockd._proxy import Proxy
 from lockd._wrapper import dbapi
-from lockd._wrapper.dbapi import sending_async
 from lockd._wrapper.fence import Fence
 from lockd._wrapper.mysql import MysqlFence
 from lockd._wrapper.postgres import PostgresFence
-from lockd._wrapper.statements import Kind
+from lockd._wrapper.stand_in import StandIn
 from lockd._wrapper.wire import Wire
 
 if TYPE_CHECKING:
+    from collections.abc import Generator
+
     from lockd._hold import Hold
+
+# The methods that send the program's statements, or may end its transaction.
+_SENDING = re.compile("autocommit|begin|callproc|commit|connect|execute.*|ping|query|write_packet")
 
 
 def wrap(adapter: Any, driver: str) -> Any:
     wire, inner = _AdapterWire(adapter, driver), adapter.driver_connection
     fence: Fence
-    own: Proxy
     if driver in ("asyncpg", "psycopg"):
         fence = PostgresFence(wire)
+        own = import_module(f"lockd._wrapper.{driver}").wrap(inner, fence.carried)
     else:
         fence = Fence(wire) if driver == "aiosqlite" else MysqlFence(wire)
-    if driver == "asyncpg":
-        own = _Asyncpg(inner, lockd_fence=PostgresFence(_AsyncpgWire(inner), fence.carried))
-    elif driver == "psycopg":
-        own = import_module("lockd._wrapper.psycopg").wrap(inner, fence.carried)
-    else:
-        own = _OtherDriver(inner, lockd_fence=fence)
+        own = _OtherConnection(inner, lockd_fence=fence)
     wrapped = (_MysqlAdapter if isinstance(fence, MysqlFence) else _Adapter)(adapter, fence)
     vars(wrapped)["driver_connection"] = own
     return wrapped
@@ -89,86 +86,50 @@ class _MysqlAdapter(_Adapter, dbapi.MysqlCalls):
     pass
 
 
-def _refusing(name: str) -> Any:
-    return dbapi.refusing(name, f"`{name}` on the `driver_connection` of this engine")
+class _OtherDriver(StandIn):
+    """An object of asyncmy, aiomysql or aiosqlite, which sends no statement under a lock."""
+
+    def lockd_refusal(self, name: str) -> str | None:
+        if not _SENDING.fullmatch(name):
+            return None
+        return f"`{name}` on this engine's `driver_connection` (use SQLAlchemy's connection)"
 
 
-class _OtherDriver(Proxy):
-    cursor = _refusing("cursor")
-    query = _refusing("query")
-    begin = _refusing("begin")
-    commit = _refusing("commit")
+class _OtherConnection(_OtherDriver):
+    def cursor(self, *arguments: object, **options: object) -> Any:
+        return _OtherCursor(self.lockd_target.cursor(*arguments, **options), self)
+
+    @property
+    def prepare(self) -> Any:
+        method = self.lockd_target.prepare
+
+        async def prepare(*arguments: object, **options: object) -> object:
+            return _OtherCursor(await method(*arguments, **options), self)
+
+        return prepare
 
     async def rollback(self) -> None:
         self.lockd_fence.carried.is_in_doubt = True
         await self.lockd_target.rollback()
 
 
-class _AsyncpgWire(Wire):
-    is_async = True
+class _OtherCursor(_OtherDriver):
+    """A cursor, a prepared statement, or the awaitable that gives a cursor."""
 
-    def status(self) -> Status:
-        return status_of_asyncpg(self.connection)
+    def __init__(self, target: object, connection: _OtherConnection) -> None:
+        super().__init__(target, connection=connection, lockd_fence=connection.lockd_fence)
 
-    def is_autocommit(self) -> bool:
-        return True
+    def __await__(self) -> Generator[Any, None, _OtherCursor]:
+        return _OtherCursor((yield from self.lockd_target.__await__()), self.connection)
 
-    def placeholder(self, position: int) -> str:
-        return f"${position}"
+    async def __aenter__(self) -> Any:
+        return _OtherCursor(await self.lockd_target.__aenter__(), self.connection)
 
-    async def execute(self, statement: str, *parameters: str) -> Any:
-        return await self.connection.fetchval(statement, *parameters)
+    async def __aexit__(self, *failure: object) -> Any:
+        return await self.lockd_target.__aexit__(*failure)
 
-    async def rollback(self) -> None:
-        await self.connection.execute("ROLLBACK")
+    def __aiter__(self) -> Any:
+        return self.lockd_target.__aiter__()
 
-    def close(self) -> None:
-        self.connection.terminate()
-
-
-class _Asyncpg(Proxy):
-    execute = sending_async("execute")
-    executemany = sending_async("executemany")
-    fetch = sending_async("fetch")
-    fetchmany = sending_async("fetchmany")
-    fetchrow = sending_async("fetchrow")
-    fetchval = sending_async("fetchval")
-    copy_from_query = sending_async("copy_from_query")
-    copy_from_table = sending_async("copy_from_table", Kind.QUERY)
-    copy_records_to_table = sending_async("copy_records_to_table", Kind.WRITE)
-    copy_to_table = sending_async("copy_to_table", Kind.WRITE)
-    cursor = _refusing("cursor")
-    prepare = _refusing("prepare")
-
-    def transaction(self, **options: object) -> Any:
-        block = self.lockd_target.transaction(**options)
-        return _AsyncpgTransaction(block, lockd_fence=self.lockd_fence, is_savepoint=False)
-
-
-class _AsyncpgTransaction(Proxy):
-    async def start(self) -> None:
-        vars(self)["is_savepoint"] = self.lockd_fence.is_open()
-        async with self._call(Kind.BEGIN, Kind.SAVEPOINT):
-            await self.lockd_target.start()
-
-    async def commit(self) -> None:
-        try:
-            async with self._call(Kind.COMMIT, Kind.SETTING):
-                await self.lockd_target.commit()
-        except LockLost:
-            # The fence has rolled back, but asyncpg would take its next block for a savepoint.
-            with suppress(Exception):
-                await self.rollback()
-            raise
-
-    async def rollback(self) -> None:
-        async with self._call(Kind.ROLLBACK, Kind.MAY_DROP_TICKETS):
-            await self.lockd_target.rollback()
-
-    __aenter__ = start
-
-    async def __aexit__(self, *failure: object) -> None:
-        await (self.commit() if failure[0] is None else self.rollback())
-
-    def _call(self, of_transaction: Kind, of_savepoint: Kind) -> Any:
-        return self.lockd_fence.call(of_savepoint if self.is_savepoint else of_transaction)
+    def __anext__(self) -> Any:
+        return self.lockd_target.__anext__()
