@@ -8,7 +8,7 @@ import { captured, capturedStatement } from './captured.js';
 import type { Driver, Emitter, Method } from './driver.js';
 import type { Run } from './gate.js';
 import { alreadyInTransaction, mysqlAccepted, presentInMysql } from './sql.js';
-import { type Checkout, overriding, transact } from './transact.js';
+import { type Around, type Checkout, overriding, transact } from './transact.js';
 
 /** A connection of `mysql2/promise`. */
 export interface MysqlConnection {
@@ -124,10 +124,11 @@ export function viewOf(
   core: MysqlCore,
   methods: { query: Method },
   route: (method: Method, text: string) => Method,
+  around?: Around,
 ): MysqlCore {
   const through = (owner: object, name: string, text: string) =>
     route(Reflect.get(owner, name).bind(owner), text);
-  const view: MysqlCore = overriding(core, {
+  const members = {
     ...methods,
     beginTransaction: (done: unknown) => methods.query('START TRANSACTION', done),
     commit: (done: unknown) => methods.query('COMMIT', done),
@@ -145,7 +146,8 @@ export function viewOf(
       };
       return core.prepare(options, AsyncResource.bind(prepared));
     },
-  });
+  };
+  const view: MysqlCore = overriding(core, members, around);
   return view;
 }
 

@@ -115,11 +115,14 @@ export async function inCallback<T>(
   }
 }
 
+/** Runs a method of a view. With `isOnView`, its `this` is the view instead of the target. */
+export type Around = (call: (isOnView?: boolean) => unknown, name: PropertyKey) => unknown;
+
 /** Returns a view of `target` with these `members`. Other methods run through `around`. */
 export function overriding<T extends object>(
   target: T,
   members: object,
-  around = (call: () => unknown, _name: PropertyKey) => call(),
+  around: Around = (call) => call(),
 ): T {
   const view: T = new Proxy(target, {
     // An application may replace a method by one that calls it, for example to log statements.
@@ -134,8 +137,12 @@ export function overriding<T extends object>(
       if (typeof value !== 'function' || name === 'constructor') {
         return value;
       }
-      return (...values: unknown[]) => {
-        const result = around(() => Reflect.apply(value, target, values), name);
+      return function (...values: unknown[]) {
+        if (new.target) {
+          return Reflect.construct(value, values);
+        }
+        const call = (isOnView = false) => Reflect.apply(value, isOnView ? view : target, values);
+        const result = around(call, name);
         return result === target ? view : result;
       };
     },

@@ -24,7 +24,7 @@ import { mysqlAccepted } from '../drivers/sql.js';
 import { overriding } from '../drivers/transact.js';
 import { InvalidArgument } from '../errors.js';
 import { refusalOfBegin, Session, type Wire } from './session.js';
-import { memoized, moduleWith } from './views.js';
+import { addedMethods, memoized, moduleWith } from './views.js';
 
 type Core = MysqlCore & EventEmitter & Record<'execute' | 'connect' | 'ping' | 'end', Method>;
 
@@ -97,7 +97,7 @@ function viewOfPool(pool: Pool): Pool {
     return (...values) =>
       boundLocks().length > 0 ? underLock(...values) : callDriver(method.bind(pool), values);
   };
-  const view: Pool = overriding(pool, {
+  const members = {
     getConnection(...values: unknown[]) {
       const done = values.pop() as Method;
       const lend = (error: unknown, core?: Core) => done(error, core && connectionOf(core));
@@ -108,7 +108,8 @@ function viewOfPool(pool: Pool): Pool {
     execute: pool.execute && statement('execute', pool.execute),
     promise: pool.promise && ((...values: unknown[]) => pool.promise?.apply(view, values)),
     of: pool.of && ((...values: unknown[]) => viewOfPool(pool.of?.(...values) as Pool)),
-  });
+  };
+  const view: Pool = overriding(pool, members, addedMethods(pool));
   return view;
 }
 
@@ -171,11 +172,14 @@ const connectionOf = memoized((core: Core): Core => {
   const members = {
     query: through(query),
     execute: through(core.execute.bind(core)),
-    connect: plain(core.connect),
+    connect(done?: Method) {
+      const shown = (result: unknown) => (result === core ? connectionOf(core) : result);
+      return plain(core.connect)(done && ((...results: unknown[]) => done(...results.map(shown))));
+    },
     ping: plain(core.ping),
     ...{ release, end, destroy, close: destroy, [Symbol.dispose]: release ?? end },
   };
-  return viewOf(core, members, through) as Core;
+  return viewOf(core, members, through, addedMethods(core, session)) as Core;
 });
 
 function wireOf(core: Core, query: Method): Wire {

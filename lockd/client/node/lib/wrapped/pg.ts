@@ -11,13 +11,14 @@ import { InvalidArgument } from '../errors.js';
 import { isRefusal } from '../refusals.js';
 import { isCursor, startCursor } from './pg-cursor.js';
 import { refusalOfBegin, Session, type Wire } from './session.js';
-import { memoized, moduleWith } from './views.js';
+import { addedMethods, construct, memoized, moduleWith } from './views.js';
 
 type Client = PgClient & EventEmitter & { connect: Method };
 type Class<T> = new (options?: { Client?: unknown }) => T;
 type Statement = string | { text?: string; values?: unknown[]; submit?: unknown } | undefined;
 
 interface Pool {
+  Client?: Class<Client>;
   connect(...values: unknown[]): Promise<Client>;
   query: Method;
 }
@@ -33,19 +34,23 @@ const ADDERS = ['on', 'once', 'addListener', 'prependListener', 'prependOnceList
 /** The application's function behind each listener that is bound to locks. */
 const originals = new WeakMap<object, Method>();
 
-export const pgModule = memoized((module: Module): Module => {
-  const Client: Class<Client> = new Proxy(module.Client, {
+const clientClass = memoized((original: Class<Client>): Class<Client> => {
+  const Client: Class<Client> = new Proxy(original, {
     construct(target, values, subclass) {
       if (values[0]?.Client === Client) {
         throw new InvalidArgument("a plain pool loses its callers' locks: use `fence(pool)`");
       }
-      return pgClient(Reflect.construct(target, values, subclass));
+      return pgClient(construct(target, values, subclass));
     },
   });
+  return Client;
+});
+
+export const pgModule = memoized((module: Module): Module => {
   return moduleWith(module, {
-    Client,
+    Client: clientClass(module.Client),
     Pool: new Proxy(module.Pool, {
-      construct: (...values) => pgPool(Reflect.construct(...values)),
+      construct: (...values) => pgPool(construct(...values)),
     }),
     get native() {
       return module.native && pgModule(module.native);
@@ -81,13 +86,20 @@ export const pgPool = memoized((pool: Pool): Pool => {
     const sent = queryUnderLock(given, rest[0] === callback ? undefined : rest[0]);
     return callback ? void sent.then((result) => callback(undefined, result), callback) : sent;
   };
-  return overriding(pool, { connect, query });
+  const members = {
+    connect,
+    query,
+    get Client() {
+      return pool.Client && clientClass(pool.Client);
+    },
+  };
+  return overriding(pool, members, addedMethods(pool));
 });
 
 const pgClient = memoized((client: Client): Client => {
   const send = client.query.bind(client) as Method;
   const session = new Session(wireOf(client));
-  const view: Client = overriding(client, {
+  const members = {
     ...listening(client, () => view),
     query(given: Statement, ...rest: unknown[]) {
       if (session.letsPass(textOf(given))) {
@@ -120,7 +132,8 @@ const pgClient = memoized((client: Client): Client => {
           error ? giveBack(error) : session.release((isClean) => giveBack(isClean ? error : true)))
       );
     },
-  });
+  };
+  const view: Client = overriding(client, members, addedMethods(client, session));
   return view;
 });
 
@@ -132,7 +145,7 @@ const pgClient = memoized((client: Client): Client => {
 function listening(client: Client, view: () => Client): object {
   const add = (name: (typeof ADDERS)[number]) => (event: string, listener: Method) => {
     const inherits = client.release !== undefined && boundLocks().length > 0;
-    const added = inherits ? (withCallersLocks(listener) as Method) : listener;
+    const added = inherits ? (withCallersLocks(listener.bind(view())) as Method) : listener;
     client[name](event, added);
     if (inherits) {
       originals.set(added, listener);

@@ -1,5 +1,34 @@
 /** Helpers for the views of both drivers. */
 
+import { boundLocks } from '../context.js';
+import type { Around } from '../drivers/transact.js';
+import type { Session } from './session.js';
+
+/** The objects that a wrapped class has constructed. Their subclasses have only seen the view. */
+const constructed = new WeakSet<object>();
+
+/** Is `Reflect.construct` for the classes of a wrapped module. */
+export function construct<T extends object>(...values: Parameters<typeof Reflect.construct>): T {
+  const original: T = Reflect.construct(...values);
+  constructed.add(original);
+  return original;
+}
+
+/**
+ * Runs the methods that an application has added on the view, so that `this.query` is fenced.
+ * Without a lock they keep the object that has their private fields.
+ */
+export function addedMethods(original: object, session?: Session): Around {
+  // The driver's class is the first in the line of inheritance that can query or connect.
+  let driver = original;
+  for (let it = original; it !== null; it = Object.getPrototypeOf(it)) {
+    driver = 'query' in it || 'getConnection' in it ? it : driver;
+  }
+  // A method that bypasses the session may begin a transaction.
+  const isUnderLock = () => (session ? !session.letsPass('BEGIN') : boundLocks().length > 0);
+  return (call, name) => call(!(name in driver) && (isUnderLock() || constructed.has(original)));
+}
+
 /** Makes one view for each object, since ORMs compare connections. A view is its own view. */
 export function memoized<T extends object>(make: (original: T) => T): (original: T) => T {
   const views = new WeakMap<T, T>();
