@@ -18,7 +18,7 @@ func Open(driverName, dataSourceName string) (*sql.DB, error) {
 		return nil, err
 	}
 	defer plain.Close()
-	wrapped, err := wrappedDriver{plain.Driver()}.OpenConnector(dataSourceName)
+	wrapped, err := wrappedDriver{inner: plain.Driver()}.OpenConnector(dataSourceName)
 	if err != nil {
 		return nil, err
 	}
@@ -34,7 +34,7 @@ func NewConnector(inner driver.Connector) driver.Connector { return newConnector
 
 // NewDriver is [NewConnector] for libraries that take the name of a driver. Pass the result to
 // [sql.Register].
-func NewDriver(inner driver.Driver) driver.Driver { return wrappedDriver{inner} }
+func NewDriver(inner driver.Driver) driver.Driver { return wrappedDriver{inner: inner} }
 
 // NewTestConnector is [NewConnector] for tests that have no gateway, with any database. It refuses
 // the work of a lock that is known to be lost, and counts [Lock.FencedTransactions]. It presents no
@@ -99,7 +99,12 @@ func (c *connector) Connect(ctx context.Context) (driver.Conn, error) {
 }
 
 // Driver returns a wrapped driver, because tracers open their own pools with it.
-func (c *connector) Driver() driver.Driver { return wrappedDriver{c.Connector.Driver()} }
+func (c *connector) Driver() driver.Driver {
+	if len(c.locks) == 0 {
+		return NewDriver(c.Connector.Driver())
+	}
+	return wrappedDriver{c.Connector.Driver(), c}
+}
 
 func (c *connector) Close() error {
 	if closer, ok := c.Connector.(io.Closer); ok && !c.isBorrowed {
@@ -108,10 +113,13 @@ func (c *connector) Close() error {
 	return nil
 }
 
-type wrappedDriver struct{ inner driver.Driver }
+type wrappedDriver struct {
+	inner  driver.Driver
+	source *connector // nil unless the driver is that of a connector with locks
+}
 
 func (d wrappedDriver) Open(name string) (driver.Conn, error) {
-	return newConnector(namedConnector{d.inner, name}).Connect(context.Background())
+	return d.wrap(namedConnector{d.inner, name}).Connect(context.Background())
 }
 
 func (d wrappedDriver) OpenConnector(name string) (driver.Connector, error) {
@@ -122,7 +130,18 @@ func (d wrappedDriver) OpenConnector(name string) (driver.Connector, error) {
 			return nil, err
 		}
 	}
-	return newConnector(inner), nil
+	return d.wrap(inner), nil
+}
+
+// wrap passes on the locks of [Lock.LendTo], which no context carries.
+func (d wrappedDriver) wrap(inner driver.Connector) *connector {
+	wrapped := newConnector(inner)
+	if d.source != nil {
+		for _, lock := range d.source.locks {
+			wrapped.locks = withLock(wrapped.locks, lock)
+		}
+	}
+	return wrapped
 }
 
 type namedConnector struct {

@@ -331,3 +331,25 @@ func TestTracerOfPgxSeesNoTicket(t *testing.T) {
 	equal(t, strings.Count(recorded, j.write), 4)
 	equal(t, strings.Contains(recorded, ticket), false)
 }
+
+func TestDriverOfALentPoolKeepsTheLock(t *testing.T) {
+	forEachDriver(t, func(t *testing.T, j *job) {
+		lent := openConnector(t, j.lock.LendTo(j.connector(j.gateway))).Driver()
+		dsn := fmt.Sprintf(j.dsn, j.gateway)
+		db := openConnector(t, must(lent.(driver.DriverContext).OpenConnector(dsn)))
+		expect(t, failure(db.Exec(j.write)), nil)
+		conn := must(lent.Open(dsn))
+		defer conn.Close()
+		expect(t, failure(conn.(driver.ExecerContext).ExecContext(t.Context(), j.write, nil)), nil)
+	})
+}
+
+func TestCopyThatBeganWithoutTheLockIsRefusedUnderIt(t *testing.T) {
+	j := newJob(t, "postgres")
+	tx := must(j.db.Begin())
+	defer tx.Rollback()
+	must(tx.Exec("CREATE TEMPORARY TABLE copied (id int)"))
+	stmt := must(tx.Prepare("COPY copied FROM STDIN"))
+	defer stmt.Close()
+	contains(t, failure(stmt.ExecContext(j.ctx, 1)), "already a query")
+}
