@@ -1,10 +1,13 @@
 package lockd;
 
+import java.io.OutputStream;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.lang.reflect.Proxy;
+import java.sql.Blob;
 import java.sql.CallableStatement;
+import java.sql.Clob;
 import java.sql.Connection;
 import java.sql.DatabaseMetaData;
 import java.sql.PreparedStatement;
@@ -85,9 +88,7 @@ final class JdbcProxy implements InvocationHandler {
       case "equals" -> self == first;
       case "hashCode" -> System.identityHashCode(self);
       case "unwrap" ->
-          ((Class<?>) first).isInstance(self)
-              ? self
-              : transactions.unwrap(call, parent == null || target instanceof Statement);
+          ((Class<?>) first).isInstance(self) ? self : transactions.unwrap(call, canSend());
       case "execute", "executeQuery", "executeUpdate", "executeLargeUpdate" -> {
         SqlText text = first instanceof String it ? new SqlText(it) : textOrUnseen();
         yield transactions.execute((Statement) target, text, () -> executeAndKeepWarnings(call));
@@ -100,17 +101,36 @@ final class JdbcProxy implements InvocationHandler {
       case "addBatch", "clearBatch", "executeBatch", "executeLargeBatch" ->
           onBatch(method.getName(), first, call);
       case "insertRow", "updateRow", "deleteRow" -> transactions.execute(null, SqlText.WRITE, call);
+      case "refreshRow" ->
+          transactions.isStrict()
+              ? transactions.execute(null, SqlText.LOOKUP, call)
+              : transactions.watch(call);
+      // pgjdbc stores the large object at once, which takes the snapshot.
+      case "setBlob", "setClob" ->
+          transactions.isStrict()
+              ? transactions.lookUpIn(Dialect.POSTGRESQL, call)
+              : transactions.watch(call);
       // Another thread cancels a statement, and must not wait for that statement.
       case "cancel" -> call.run();
       default -> {
         if (parent == null) {
           yield onConnection(method.getName(), first, call);
+        } else if (self instanceof Blob || self instanceof Clob) {
+          yield onLargeObject(method.getName(), call);
         } else if (target instanceof Statement && method.getName().endsWith("MetaData")) {
           yield transactions.lookUpIn(Dialect.MYSQL, call);
         }
         yield queriesCatalog(method) ? transactions.lookUp(call) : transactions.watch(call);
       }
     };
+  }
+
+  private boolean canSend() throws SQLException {
+    return target instanceof ResultSet rows
+        ? transactions.isStrict()
+            && !rows.isClosed()
+            && rows.getConcurrency() == ResultSet.CONCUR_UPDATABLE
+        : parent == null || target instanceof Statement;
   }
 
   private Object executeAndKeepWarnings(Transactions.Action call) throws SQLException {
@@ -168,9 +188,35 @@ final class JdbcProxy implements InvocationHandler {
     };
   }
 
-  private Object wrapResult(Method method, Object[] arguments, Object result) {
+  private Object onLargeObject(String method, Transactions.Action call) throws SQLException {
+    return switch (method) {
+      case "free", "toString" -> transactions.watch(call);
+      case "setBytes", "setString", "setCharacterStream", "truncate" ->
+          transactions.writeLargeObject(call);
+      case "setBinaryStream", "setAsciiStream" ->
+          new LargeObjectStream(transactions, (OutputStream) transactions.writeLargeObject(call));
+      default -> transactions.lookUp(call);
+    };
+  }
+
+  /** Returns the interface of a result's wrapper, or null if the result needs none. */
+  private Class<?> wrapperType(Method method, Object result) throws SQLException {
     Class<?> type = method.getReturnType();
-    if (type != Connection.class && !WRAPPED.contains(type)) {
+    if (transactions.isStrict() && method.getName().equals("getObject")) {
+      type =
+          result instanceof ResultSet
+              ? ResultSet.class
+              : result instanceof Blob ? Blob.class : result instanceof Clob ? Clob.class : type;
+    }
+    if (type == Blob.class || type == Clob.class) {
+      return transactions.fencesLargeObjects() ? type : null;
+    }
+    return type == Connection.class || WRAPPED.contains(type) ? type : null;
+  }
+
+  private Object wrapResult(Method method, Object[] arguments, Object result) throws SQLException {
+    Class<?> type = wrapperType(method, result);
+    if (type == null) {
       return result;
     }
     for (JdbcProxy above = parent; above != null; above = above.parent) {

@@ -67,6 +67,15 @@ final class Transactions {
     return open;
   }
 
+  boolean isStrict() {
+    return coverage.isStrict();
+  }
+
+  /** pgjdbc's large objects call the server, whereas those of the other drivers are copies. */
+  boolean fencesLargeObjects() throws SQLException {
+    return isStrict() && Dialect.of(connection) == Dialect.POSTGRESQL;
+  }
+
   boolean willClearWarnings() throws SQLException {
     return isAlone && Dialect.of(connection) == Dialect.MYSQL;
   }
@@ -223,6 +232,11 @@ final class Transactions {
   /** Presents tickets before a query of the driver's own, which may take the snapshot. */
   Object lookUp(Action action) throws SQLException {
     return exclusively(() -> presentIfInTransaction(SqlText.LOOKUP, action));
+  }
+
+  /** Presents tickets before a write to a large object, which pgjdbc refuses in auto-commit. */
+  Object writeLargeObject(Action action) throws SQLException {
+    return exclusively(() -> presentIfInTransaction(SqlText.WRITE, action));
   }
 
   /** Is {@link #lookUp} for a call in which only the drivers of this database make a query. */

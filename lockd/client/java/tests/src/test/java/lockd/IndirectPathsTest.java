@@ -1,0 +1,146 @@
+package lockd;
+
+import static lockd.Interpreter.send;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertSame;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+
+import com.zaxxer.hikari.HikariDataSource;
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
+import java.io.OutputStream;
+import java.sql.Blob;
+import java.sql.Clob;
+import java.sql.Connection;
+import java.sql.PreparedStatement;
+import java.sql.ResultSet;
+import java.sql.SQLException;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.function.Executable;
+import org.postgresql.jdbc.PgBlob;
+import org.postgresql.jdbc.PgResultSet;
+
+/** Tests pgjdbc's objects that a strict data source has made before the lock. */
+@SuppressWarnings("try")
+class IndirectPathsTest {
+  private static final String NEW_OBJECT = "select lo_from_bytea(0, 'abc')";
+
+  private final Lockd client = Cell.shared().connect();
+  private final long id = Interpreter.newRange();
+  private final String name = "job/" + id;
+  private final HikariDataSource pool = Database.POSTGRESQL.pool(2);
+  private final Connection db = client.fence(pool).strict().getConnection();
+  private int locks;
+
+  IndirectPathsTest() throws Exception {}
+
+  @AfterEach
+  void close() throws SQLException {
+    db.close();
+    pool.close();
+    client.close();
+  }
+
+  @Test
+  void largeObjectIsFenced() throws Throwable {
+    db.setAutoCommit(false);
+    ResultSet row = firstRow(db, NEW_OBJECT);
+    Blob blob = row.getBlob(1);
+    assertFenced(() -> blob.setBytes(1, new byte[] {'x'}));
+    Blob asObject = row.getObject(1, Blob.class);
+    assertFenced(() -> asObject.truncate(2));
+    Clob clob = row.getClob(1);
+    assertFenced(() -> clob.truncate(1));
+    db.commit();
+    assertEquals("x", row.getClob(1).getSubString(1, 3));
+  }
+
+  @Test
+  void streamOfALargeObjectIsFencedAndRefusedAfterALoss() throws Throwable {
+    db.setAutoCommit(false);
+    Blob blob = firstRow(db, NEW_OBJECT).getBlob(1);
+    try (OutputStream stream = blob.setBinaryStream(1)) {
+      assertFenced(() -> stream.write('x'));
+    }
+    assertEquals('x', blob.getBytes(1, 1)[0]);
+    try (OutputStream stream = blob.setBinaryStream(1)) {
+      client.simulateLoss(name + "/1");
+      assertThrows(IOException.class, () -> stream.write('y'));
+    }
+    blob.free();
+    assertThrows(SQLException.class, db::commit);
+  }
+
+  @Test
+  void largeObjectAsAParameterFollowsTheTickets() throws Throwable {
+    db.setAutoCommit(false);
+    db.setTransactionIsolation(Connection.TRANSACTION_REPEATABLE_READ);
+    PreparedStatement statement = db.prepareStatement("select ?");
+    assertFenced(
+        () -> {
+          statement.setBlob(1, new ByteArrayInputStream(new byte[1]));
+          statement.execute();
+          statement.setBlob(1, firstRow(db, NEW_OBJECT).getBlob(1));
+          statement.execute();
+        });
+    db.commit();
+  }
+
+  @Test
+  void largeObjectIsTheDriversOwnWithoutStrict() throws Exception {
+    try (Connection lenient = client.fence(pool).getConnection()) {
+      assertInstanceOf(PgBlob.class, firstRow(lenient, NEW_OBJECT).getBlob(1));
+    }
+  }
+
+  @Test
+  void cursorInAColumnLeadsBackToTheWrapper() throws Exception {
+    db.setAutoCommit(false);
+    send(db, "declare jobs cursor for select 1");
+    var cursor = (ResultSet) firstRow(db, "select 'jobs'::refcursor").getObject(1);
+    assertSame(db, cursor.getStatement().getConnection());
+  }
+
+  @Test
+  void updatableRowIsFenced() throws Throwable {
+    ResultSet row = updatableRow();
+    row.updateInt("n", 1);
+    assertFenced(row::updateRow);
+    assertFenced(row::refreshRow);
+  }
+
+  @Test
+  void updatableRowIsNotUnwrappedInAutoCommit() throws Exception {
+    ResultSet row = updatableRow();
+    try (Guard guard = client.exclusive(name).acquire()) {
+      var error = assertThrows(SQLException.class, () -> row.unwrap(PgResultSet.class));
+      assertEquals(SqlErrors.CANNOT_FENCE, error.getSQLState());
+      firstRow(db, "select 1").unwrap(PgResultSet.class);
+    }
+  }
+
+  private void assertFenced(Executable work) throws Throwable {
+    // An open transaction keeps its locks, so each call needs a new one.
+    try (Guard guard = client.exclusive(name + "/" + ++locks).acquire()) {
+      work.execute();
+      assertEquals(1, guard.fencedTransactions());
+    }
+  }
+
+  private ResultSet updatableRow() throws SQLException {
+    send(db, "insert into unguarded (id) values (" + id + ")");
+    ResultSet rows =
+        db.createStatement(ResultSet.TYPE_SCROLL_INSENSITIVE, ResultSet.CONCUR_UPDATABLE)
+            .executeQuery("select id, n from unguarded where id = " + id);
+    rows.next();
+    return rows;
+  }
+
+  private static ResultSet firstRow(Connection db, String query) throws SQLException {
+    ResultSet rows = db.createStatement().executeQuery(query);
+    rows.next();
+    return rows;
+  }
+}
