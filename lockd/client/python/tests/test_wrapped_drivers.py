@@ -136,11 +136,10 @@ def test_a_psycopg_connection_class_is_fenced_or_refused(
 ) -> None:
     class Own(psycopg.Connection):
         def execute(self, query: str) -> Any:
-            assert type(self) is Own
             return super().execute(query)
 
         def helper(self) -> None:
-            super().cursor().execute("select 1")
+            psycopg.Connection.cursor(self).execute("select 1")
 
     options = {"connection_class": Own, "min_size": 1, "open": False}
     pool = lockd.psycopg.ConnectionPool(conninfo(server.port), **options)

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from functools import cached_property
 
 import aiomysql
 import asyncmy
 import asyncpg
 import psycopg
 import psycopg2.extras
+import psycopg2.sql
 import pymysql
 import pytest
 import sqlalchemy.ext.asyncio
@@ -104,27 +106,174 @@ def test_each_method_of_the_drivers_is_reviewed(server, servers):
 
 
 @pytest.mark.lowest_versions
+@pytest.mark.parametrize("level", ["AUTOCOMMIT", "READ COMMITTED"])
+@pytest.mark.parametrize("package", [psycopg, psycopg2, pymysql])
+def test_overrides_keep_their_own_transactions(client, servers, order, package, level):
+    connection_class, cursor_class = {
+        psycopg: (psycopg.Connection, psycopg.Cursor),
+        psycopg2: (psycopg2.extensions.connection, psycopg2.extensions.cursor),
+        pymysql: (pymysql.Connection, pymysql.cursors.Cursor),
+    }[package]
+    at_commit, at_close = [], []
+
+    class OwnCursor(cursor_class):
+        def execute(self, query, *arguments, retry=None):
+            try:
+                return super().execute(query, *arguments)
+            except package.Error:
+                self.connection.rollback()
+                return super().execute(retry or query, *arguments)
+
+        def executemany(self, query, rows):
+            for row in rows:
+                with suppress(package.Error):
+                    self.execute(query % row)
+                self.connection.commit()
+
+        def __call__(self, query):
+            self.execute(query)
+
+        def close(self):
+            while at_close:
+                self.execute(at_close.pop())
+            super().close()
+
+    class Own(connection_class):
+        @property
+        def fresh(self):
+            return self.cursor()
+
+        def commit(self):
+            while at_commit:
+                super().commit()
+                self.fresh(at_commit.pop())
+            super().commit()
+
+    server = servers("mariadb" if package is pymysql else "postgres")
+    login = {"host": "127.0.0.1", "port": server.port, "user": "app", "database": "shop"}
+    options = {
+        psycopg: {"creator": lambda: Own.connect(conninfo(server.port), cursor_factory=OwnCursor)},
+        psycopg2: {"connect_args": {"connection_factory": Own, "cursor_factory": OwnCursor}},
+        pymysql: {"creator": lambda: Own(**login, cursorclass=OwnCursor)},
+    }[package]
+    url = f"postgresql+{package.__name__}://app@127.0.0.1:{server.port}/postgres"
+    url = mariadb_url(server, package) if package is pymysql else url
+    with driver(url, isolation_level=level, **options) as raw, client.lock(f"orders/{order}"):
+        with raw.fresh as cursor:
+            cursor.executemany(insert(order, "%s"), [1, "missing", 2])
+            cursor.execute("select missing", retry=insert(order, 3))
+            at_commit.append(insert(order, 4))
+            raw.commit()
+            at_close.append(insert(order, 5))
+        raw.commit()
+    assert written(server, order) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.lowest_versions
+def test_psycopg2_overrides_that_name_their_base(client, server, order):
+    base = psycopg2.extensions
+
+    class OwnCursor(base.cursor):
+        def execute(self, query):
+            with suppress(psycopg2.DataError):
+                base.cursor.execute(self, query)
+
+    class Own(base.connection):
+        def cursor(self):
+            return base.connection.cursor(self)
+
+    url = wrapped.SqlAlchemyPsycopg2.url.format(server.port)
+    options = {"isolation_level": "AUTOCOMMIT", "use_native_hstore": False}
+    with client.lock(f"orders/{order}"):
+        with driver(url, **options) as raw, raw.cursor(cursor_factory=OwnCursor) as cursor:
+            cursor.execute(insert(order, 1))
+            with pytest.raises(lockd.InvalidArgument, match="hides a statement's error"):
+                cursor.execute("select 1 / 0")
+        with driver(url, **options, connect_args={"connection_factory": Own}) as raw:
+            raw.cursor().execute(insert(order, 2))
+    assert written(server, order) == [1, 2]
+
+
+@pytest.mark.lowest_versions
+def test_the_functions_of_psycopg2_accept_the_cursors_of_a_creator(client, server, order):
+    options = {"creator": lambda: psycopg2.connect(conninfo(server.port))}
+    text = psycopg2.sql.SQL("insert into {} (id, token) values %s returning {}")
+    statement = text.format(psycopg2.sql.Identifier("writes"), psycopg2.sql.Literal("a"))
+    with driver("postgresql+psycopg2://", isolation_level="AUTOCOMMIT", **options) as raw:
+        with client.lock(f"orders/{order}"):
+            for cursor in (raw.cursor(), raw.cursor().connection.cursor()):
+                psycopg2.extras.execute_values(cursor, statement, [(order, 1)])
+    assert written(server, order) == [1, 1]
+
+
+@pytest.mark.lowest_versions
+def test_a_refused_override_of_commit_leaves_no_transaction(client, server, order):
+    class Own(psycopg2.extensions.connection):
+        def commit(self):
+            super().commit()
+
+    options = {"creator": lambda: Own(conninfo(server.port))}
+    engine = lockd.fence(sqlalchemy.create_engine("postgresql+psycopg2://", **options))
+    with client.lock(f"orders/{order}") as lock, refused(), engine.connect() as connection:
+        connection.exec_driver_sql(insert(order))
+        connection.commit()
+    assert client.who(lock.name) is None
+    engine.dispose()
+    assert written(server, order) == []
+
+
+def test_an_override_of_commit_that_writes_counts_as_committed(cell, client, server, order):
+    class Own(psycopg2.extensions.connection):
+        def commit(self):
+            self.cursor().execute(insert(order))
+            psycopg2.extensions.connection.commit(self)
+
+    url = wrapped.SqlAlchemyPsycopg2.url.format(server.port)
+    with driver(url, connect_args={"connection_factory": Own}) as raw:
+        with pytest.raises(lockd.LockLost) as caught, client.lock(f"orders/{order}") as lock:
+            raw.commit()
+            cell.break_lock(lock.name, "--now")
+            assert lock.lost.wait(PATIENCE)
+            raw.commit()
+    assert (caught.value.outcome, written(server, order)) == (lockd.Outcome.COMMITTED, [1])
+
+
+def test_a_refused_call_runs_without_locks_in_a_joined_transaction(client, server, order):
+    with driver(wrapped.SqlAlchemy.url.format(server.port)) as raw, client.lock(f"orders/{order}"):
+        raw.execute(insert(order, 1))
+        with pytest.raises(lockd.InvalidArgument, match="TypeInfo"):
+            psycopg.types.TypeInfo.fetch(raw, "text")
+        with lockd.without_locks():
+            assert psycopg.types.TypeInfo.fetch(raw, "text").name == "text"
+            psycopg.Cursor(raw).execute("commit and chain")
+        raw.execute(insert(order, 2))
+        raw.commit()
+    assert written(server, order) == [1, 2]
+
+
+@pytest.mark.lowest_versions
 def test_methods_of_psycopg_subclasses(client, server, order):
     class OwnCursor(psycopg.Cursor):
         def store(self, token):
             self.execute(insert(order, token))
 
         def bypass(self, statement):
-            super().execute(statement)
+            psycopg.Cursor.execute(self, statement)
 
     class Own(psycopg.Connection):
-        kept = None
-
+        @cached_property
         def kept_cursor(self):
-            self.kept = self.kept or self.cursor()
-            return self.kept
+            made.append(self.cursor())
+            return made[-1]
 
+    made = []
     options = {"connection_class": Own, "kwargs": {"cursor_factory": OwnCursor}}
     pool = lockd.psycopg.ConnectionPool(conninfo(server.port), min_size=1, open=False, **options)
     with pool:
         for token in (1, 2):
             with pool.connection() as connection:
-                cursor = connection.kept_cursor()
+                cursor = connection.kept_cursor
+                assert made == [cursor]
                 cursor.bypass("select 1")
                 with client.lock(f"orders/{order}") as lock:
                     with refused():
@@ -143,7 +292,7 @@ def test_methods_of_a_pymysql_subclass(client, servers, order):
             self.commit()
 
         def bypass(self, statement):
-            super().query(statement)
+            pymysql.Connection.query(self, statement)
 
     server = servers("mariadb")
     login = {"host": "127.0.0.1", "port": server.port, "user": "app", "database": "shop"}
@@ -210,10 +359,10 @@ def test_psycopg2_objects_commit_only_while_the_lock_is_held(cell, client, serve
 def test_asyncpg_subclasses_statements_and_cursors(client, server, order, cache):
     class Own(asyncpg.Connection):
         async def store(self, token):
-            return await self.fetchval(statement, token)
+            return await super().fetchval(statement, token)
 
         async def bypass(self, text):
-            await super().execute(text)
+            await asyncpg.Connection.execute(self, text)
 
     statement, name = f"{insert(order, '$1')} returning token", f"orders/{order}"
     url = wrapped.SqlAlchemyAsyncpg.url.format(server.port)

@@ -58,17 +58,17 @@ class _Connection(StandIn):
     reset = sending_async("reset", Kind.ROLLBACK)
 
     def cursor(self, query: str, *arguments: object, **options: object) -> Any:
-        made = self.lockd_target.cursor(query, *arguments, **options)
+        made = self.lockd_driver.cursor(query, *arguments, **options)
         return _CursorFactory(made, self.lockd_fence, query)
 
     async def prepare(self, query: str, **options: object) -> Any:
         # Preparing takes the transaction's snapshot, which the tickets must precede.
         fence = self.lockd_fence
         async with fence.call(Kind.QUERY if fence.is_open() else Kind.SETTING):
-            return _Prepared(await self.lockd_target.prepare(query, **options), fence, query)
+            return _Prepared(await self.lockd_driver.prepare(query, **options), fence, query)
 
     def transaction(self, **options: object) -> Any:
-        block = self.lockd_target.transaction(**options)
+        block = self.lockd_driver.transaction(**options)
         return _Transaction(block, lockd_fence=self.lockd_fence, is_savepoint=False)
 
 

@@ -25,17 +25,17 @@ class Cursor(StandIn):
     copy_to = sending("copy_to", Kind.QUERY)
 
     def __iter__(self) -> Any:
-        return iter(self.lockd_target)
+        return self.lockd_driver.__iter__()
 
     def __next__(self) -> Any:
-        return next(self.lockd_target)
+        return self.lockd_driver.__next__()
 
     def __enter__(self) -> Any:
-        self.lockd_target.__enter__()
+        self.lockd_driver.__enter__()
         return self
 
     def __exit__(self, *failure: object) -> Any:
-        return self.lockd_target.__exit__(*failure)
+        return self.lockd_driver.__exit__(*failure)
 
 
 class Connection(StandIn):
@@ -53,21 +53,21 @@ class Connection(StandIn):
     executescript = sending("executescript", Kind.WRITE)
 
     def cursor(self, *arguments: object, **options: object) -> Any:
-        return self.lockd_cursor(self.lockd_target.cursor(*arguments, **options), self)
+        return self.lockd_cursor(self.lockd_driver.cursor(*arguments, **options), self)
 
     def close(self) -> Any:
         try:
-            return self.lockd_target.close()
+            return self.lockd_driver.close()
         finally:
             self.lockd_fence.carried.abandon()
 
     def __enter__(self) -> Any:
-        self.lockd_target.__enter__()
+        self.lockd_driver.__enter__()
         return self
 
     def __exit__(self, *failure: object) -> Any:
         with self.lockd_fence.call(Kind.COMMIT if failure[0] is None else Kind.ROLLBACK):
-            return self.lockd_target.__exit__(*failure)
+            return self.lockd_driver.__exit__(*failure)
 
 
 class MysqlCalls(Connection):
@@ -82,7 +82,7 @@ class MysqlCalls(Connection):
         fence = self.lockd_fence
         commits = value and fence.is_open() and not fence.wire.is_autocommit()
         with fence.call(Kind.COMMIT if commits else Kind.SETTING):
-            self.lockd_target.autocommit(value)
+            self.lockd_driver.autocommit(value)
 
 
 class MysqlConnection(MysqlCalls):
@@ -104,7 +104,7 @@ class MysqlConnection(MysqlCalls):
         A proxy of the cursor would miss the single statements of `executemany` and `callproc`.
         """
         kind = cursor or cursorclass or self.cursorclass
-        made = self.lockd_target.cursor(lambda _: kind(self))
+        made = self.lockd_driver.cursor(lambda _: kind(self))
         if made.connection is not self:
             raise InvalidArgument(
                 f"lockd cannot wrap {self.__class__}: make its `cursor` use the given cursor class"

@@ -55,6 +55,15 @@ class Fence:
         has_guests = carried.guests and any(guest.holds for guest in carried.guests)
         return bool(carried.presented or has_guests or (not self.is_paused and bound()))
 
+    def bypass(self, what: str) -> None:
+        """Refuse a call that cannot be fenced, unless its caller holds no lock."""
+        if bound() and not self.is_paused:
+            raise cannot_fence(what)
+        if self.carried.presented:
+            # The call may end the transaction that a lock has joined.
+            self.carried.is_in_doubt = True
+            self.carried.record(Outcome.UNKNOWN)
+
     def kind_of(self, statement: object) -> Kind:
         if isinstance(statement, Kind):
             return statement
@@ -158,6 +167,10 @@ class Fence:
         if error is not None and not self._has_taken_effect(error):
             await self.roll_back(is_short=True)
             return
+        if self.wire.status() is Status.FAILED:
+            # COMMIT would silently roll back the call's other statements.
+            await self.roll_back(is_short=True)
+            raise cannot_fence("an autocommit call that hides a statement's error (it was undone)")
         await self._before_commit()
         try:
             await self.wire.execute("COMMIT")

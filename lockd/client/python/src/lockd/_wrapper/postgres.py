@@ -56,6 +56,8 @@ class PostgresFence(Fence):
 
     async def _begin_short(self, call: Call) -> None:
         if self.wire.is_pipelining():
-            raise cannot_fence("a pipeline in autocommit mode that is outside `transaction()`")
+            raise cannot_fence(
+                "an autocommit pipeline (use `transaction()`, or turn autocommit off)"
+            )
         call.is_short = True
         await self.wire.execute("BEGIN")

@@ -10,10 +10,10 @@ from __future__ import annotations
 import re
 import sys
 import weakref
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any
 
-from psycopg import Rollback
+from psycopg import AsyncConnection, Connection, Rollback
 from psycopg.pq import PipelineStatus
 
 from lockd._carried import Carried
@@ -58,19 +58,22 @@ class _Cursor(dbapi.Cursor):
     @contextmanager
     def copy(self, *arguments: object, **options: object) -> Iterator[Any]:
         call = self.lockd_fence.call(statement_in(arguments, options))
-        with call, self.lockd_target.copy(*arguments, **options) as copy:
+        with call, self.lockd_driver.copy(*arguments, **options) as copy:
             yield copy
 
     def stream(self, *arguments: object, **options: object) -> Iterator[Any]:
         with self.lockd_fence.call(statement_in(arguments, options)):
-            yield from self.lockd_target.stream(*arguments, **options)
+            yield from self.lockd_driver.stream(*arguments, **options)
 
     def results(self) -> Iterator[Any]:
-        return (self for _ in self.lockd_target.results())
+        return (self for _ in self.lockd_driver.results())
 
     def set_result(self, index: int) -> Any:
-        self.lockd_target.set_result(index)
+        self.lockd_driver.set_result(index)
         return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
 
 class _AsyncCursor(dbapi.Cursor):
@@ -80,12 +83,12 @@ class _AsyncCursor(dbapi.Cursor):
     @asynccontextmanager
     async def copy(self, *arguments: object, **options: object) -> AsyncIterator[Any]:
         call = self.lockd_fence.call(statement_in(arguments, options))
-        async with call, self.lockd_target.copy(*arguments, **options) as copy:
+        async with call, self.lockd_driver.copy(*arguments, **options) as copy:
             yield copy
 
     async def stream(self, *arguments: object, **options: object) -> AsyncIterator[Any]:
         async with self.lockd_fence.call(statement_in(arguments, options)):
-            rows = self.lockd_target.stream(*arguments, **options)
+            rows = self.lockd_driver.stream(*arguments, **options)
             try:
                 async for row in rows:
                     yield row
@@ -93,24 +96,24 @@ class _AsyncCursor(dbapi.Cursor):
                 await rows.aclose()
 
     def results(self) -> AsyncIterator[Any]:
-        return (self async for _ in self.lockd_target.results())
+        return (self async for _ in self.lockd_driver.results())
 
     async def set_result(self, index: int) -> Any:
-        await self.lockd_target.set_result(index)
+        await self.lockd_driver.set_result(index)
         return self
 
     def __aiter__(self) -> Any:
-        return self.lockd_target.__aiter__()
+        return self.lockd_driver.__aiter__()
 
     def __anext__(self) -> Any:
-        return self.lockd_target.__anext__()
+        return self.lockd_driver.__anext__()
 
     async def __aenter__(self) -> Any:
-        await self.lockd_target.__aenter__()
+        await self.lockd_driver.__aenter__()
         return self
 
-    async def __aexit__(self, *failure: object) -> Any:
-        return await self.lockd_target.__aexit__(*failure)
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
 
 class _Connection(dbapi.Connection):
@@ -120,30 +123,20 @@ class _Connection(dbapi.Connection):
     def connection(self) -> Any:
         return self
 
-    def execute(self, *arguments: object, **options: object) -> Any:
-        with self.lockd_fence.call(statement_in(arguments, options)):
-            return _Cursor(self.lockd_target.execute(*arguments, **options), self)
+    # These methods of psycopg work through `cursor`, `commit`, `rollback` and `close` of the proxy.
+    execute: Any = Connection.execute
+    __exit__: Any = Connection.__exit__
 
     def transaction(self, *arguments: object, **options: object) -> Any:
-        return _Transaction(self.lockd_target.transaction(*arguments, **options), self)
+        return _Transaction(self.lockd_driver.transaction(*arguments, **options), self)
 
     def lockd_refusal(self, name: str) -> str | None:
         if _HARMLESS.fullmatch(name):
             return None
         return (
-            f"the method `{name}` (get cursors from `connection.cursor()`, and in a method that "
-            "you add to the connection class, replace `super()` with `self`)"
+            "a cursor that does not come from `connection.cursor()`, as in `TypeInfo.fetch` (call "
+            "that when the pool connects), or a subclass's call that names its base (use `super()`)"
         )
-
-    def __exit__(self, *failure: object) -> None:
-        # A `fenced` block overrides `commit` and `rollback` on this proxy, and must see the call.
-        if "commit" not in vars(self) or self.closed:
-            super().__exit__(*failure)
-        elif failure[0] is None:
-            self.commit()
-        else:
-            with suppress(Exception):
-                self.rollback()
 
 
 class _AsyncConnection(_Connection):
@@ -154,28 +147,17 @@ class _AsyncConnection(_Connection):
     tpc_commit = sending_async("tpc_commit", Kind.COMMIT)
     tpc_rollback = sending_async("tpc_rollback", Kind.ROLLBACK)
 
-    async def execute(self, *arguments: object, **options: object) -> Any:
-        async with self.lockd_fence.call(statement_in(arguments, options)):
-            return _AsyncCursor(await self.lockd_target.execute(*arguments, **options), self)
+    execute: Any = AsyncConnection.execute
+    __aexit__: Any = AsyncConnection.__aexit__
 
     async def close(self) -> None:
         try:
-            await self.lockd_target.close()
+            await self.lockd_driver.close()
         finally:
             self.lockd_fence.carried.abandon()
 
     async def __aenter__(self) -> Any:
         return self
-
-    async def __aexit__(self, *failure: object) -> None:
-        if "commit" not in vars(self) or self.closed:
-            async with self.lockd_fence.call(Kind.COMMIT if failure[0] is None else Kind.ROLLBACK):
-                await self.lockd_target.__aexit__(*failure)
-        elif failure[0] is None:
-            await self.commit()
-        else:
-            with suppress(Exception):
-                await self.rollback()
 
 
 class _Transaction:

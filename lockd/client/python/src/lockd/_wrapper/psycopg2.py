@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from contextlib import ExitStack
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 from lockd._drivers.link import Status
 from lockd._wrapper import dbapi
@@ -24,6 +26,18 @@ _BaseConnection: Any = _extensions.connection
 _BaseCursor: Any = _extensions.cursor
 _BaseLargeObject: Any = _extensions.lobject
 
+# What each fenced method sends. `None` stands for its first argument.
+_KINDS: dict[str, Kind | None] = {
+    **dict.fromkeys(["copy_expert", "execute", "executemany"]),
+    **dict.fromkeys(["callproc", "copy_from", "truncate", "unlink", "write"], Kind.WRITE),
+    **dict.fromkeys(["commit", "tpc_commit"], Kind.COMMIT),
+    **dict.fromkeys(["rollback", "tpc_rollback"], Kind.ROLLBACK),
+    "copy_to": Kind.QUERY,
+}
+
+# The fences of the connections that need a proxy, by the `id` of each connection.
+_OF_BARE_CONNECTIONS: WeakValueDictionary[int, Fence] = WeakValueDictionary()
+
 
 def set_factory(parameters: dict[str, Any]) -> None:
     factory = parameters.get("connection_factory") or _BaseConnection
@@ -34,6 +48,7 @@ def wrap(connection: Any) -> Any:
     fence = _Fence(_Wire(connection))
     if not isinstance(connection, _Connection):
         # The connection is older than the wrapper, or the program's own function has made it.
+        _OF_BARE_CONNECTIONS[id(connection)] = fence
         return _ConnectionProxy(connection, fence)
     connection.lockd_fence = fence
     return connection
@@ -71,29 +86,39 @@ class _Wire(Wire):
         _BaseConnection.rollback(self.connection)
 
 
-def _sending(base: Any, name: str, kind: Kind | None = None) -> Any:
-    method = getattr(base, name)
+def _fence_of(value: Any) -> Fence | None:
+    owner = value.connection if isinstance(value, _BaseCursor) else value
+    return getattr(owner, "lockd_fence", None) or _OF_BARE_CONNECTIONS.get(id(owner))
+
+
+def _sending(base: Any, name: str) -> Any:
+    method, kind = getattr(base, name), _KINDS[name]
 
     def send(self: Any, *arguments: object, **options: object) -> object:
-        fence = getattr(self.connection if base is _BaseCursor else self, "lockd_fence", None)
+        fence = _fence_of(self)
         if fence is None:
             return method(self, *arguments, **options)
         with fence.call(kind or statement_in(arguments, options)):
-            return method(self, *arguments, **options)
+            is_committing = fence.carried.is_committing
+            try:
+                return method(self, *arguments, **options)
+            finally:
+                # The statements in an override of `commit` reset this.
+                fence.carried.is_committing = is_committing
 
     return send
 
 
 class _Cursor(_BaseCursor):  # type: ignore[misc]
     execute = _sending(_BaseCursor, "execute")
-    callproc = _sending(_BaseCursor, "callproc", Kind.WRITE)
+    callproc = _sending(_BaseCursor, "callproc")
     copy_expert = _sending(_BaseCursor, "copy_expert")
-    copy_from = _sending(_BaseCursor, "copy_from", Kind.WRITE)
-    copy_to = _sending(_BaseCursor, "copy_to", Kind.QUERY)
+    copy_from = _sending(_BaseCursor, "copy_from")
+    copy_to = _sending(_BaseCursor, "copy_to")
 
     def executemany(self, query: object, vars_list: Iterable[object]) -> None:
         """Fence each row by itself, because in autocommit mode each row commits by itself."""
-        fence = getattr(self.connection, "lockd_fence", None)
+        fence = _fence_of(self)
         if fence is None or not fence.is_needed():
             super().executemany(query, vars_list)
             return
@@ -114,10 +139,10 @@ class _Connection(_BaseConnection):  # type: ignore[misc]
     # Inside `with connection`, psycopg2 begins a transaction even in autocommit mode.
     lockd_is_entered = False
 
-    commit = _sending(_BaseConnection, "commit", Kind.COMMIT)
-    rollback = _sending(_BaseConnection, "rollback", Kind.ROLLBACK)
-    tpc_commit = _sending(_BaseConnection, "tpc_commit", Kind.COMMIT)
-    tpc_rollback = _sending(_BaseConnection, "tpc_rollback", Kind.ROLLBACK)
+    commit = _sending(_BaseConnection, "commit")
+    rollback = _sending(_BaseConnection, "rollback")
+    tpc_commit = _sending(_BaseConnection, "tpc_commit")
+    tpc_rollback = _sending(_BaseConnection, "tpc_rollback")
 
     def lobject(self, *arguments: Any, **options: Any) -> Any:
         fence = getattr(self, "lockd_fence", None)
@@ -129,9 +154,7 @@ class _Connection(_BaseConnection):  # type: ignore[misc]
         self, name: object = None, cursor_factory: Any = None, *arguments: object, **options: object
     ) -> Any:
         factory = _combined(cursor_factory or self.cursor_factory or _BaseCursor, _Cursor)
-        cursor = super().cursor(name, factory, *arguments, **options)
-        needs_proxy = not isinstance(cursor, _Cursor) and hasattr(self, "lockd_fence")
-        return dbapi.Cursor(cursor, self) if needs_proxy else cursor
+        return _fenced_cursor(self, super().cursor(name, factory, *arguments, **options))
 
     def close(self) -> None:
         super().close()
@@ -149,15 +172,35 @@ class _Connection(_BaseConnection):  # type: ignore[misc]
 
 
 class _ConnectionProxy(dbapi.Connection):
+    def cursor(self, *arguments: object, **options: object) -> Any:
+        """Return a real cursor if possible, so that the C functions accept it."""
+        bare = self.lockd_target
+        if inspect.getattr_static(type(bare), "cursor", None) is _BaseConnection.cursor:
+            # The default also fences the cursors of `cursor.connection`, which is bare.
+            bare.cursor_factory = _combined(bare.cursor_factory or _BaseCursor, _Cursor)
+            options = dict(
+                zip(("name", "cursor_factory", "withhold", "scrollable"), arguments), **options
+            )
+            factory = _combined(options.pop("cursor_factory", None) or bare.cursor_factory, _Cursor)
+            return _fenced_cursor(self, bare.cursor(**options, cursor_factory=factory))
+        return super().cursor(*arguments, **options)
+
     @property
     def lobject(self) -> Any:
         return functools.partial(_open_large_object, self.lockd_fence, self.lockd_target.lobject)
 
 
+def _fenced_cursor(connection: object, cursor: object) -> Any:
+    """Put a proxy around a cursor that the program's own function has constructed."""
+    if isinstance(cursor, (_Cursor, dbapi.Cursor)) or not hasattr(connection, "lockd_fence"):
+        return cursor
+    return dbapi.Cursor(cursor, connection)
+
+
 class _LargeObject(_BaseLargeObject):  # type: ignore[misc]
-    write = _sending(_BaseLargeObject, "write", Kind.WRITE)
-    truncate = _sending(_BaseLargeObject, "truncate", Kind.WRITE)
-    unlink = _sending(_BaseLargeObject, "unlink", Kind.WRITE)
+    write = _sending(_BaseLargeObject, "write")
+    truncate = _sending(_BaseLargeObject, "truncate")
+    unlink = _sending(_BaseLargeObject, "unlink")
 
 
 def _open_large_object(fence: Fence, lobject: Any, *arguments: Any, **options: Any) -> Any:
@@ -176,4 +219,26 @@ def _combined(factory: Any, own: type) -> Any:
     """Return a class with the methods of the program's factory above those of `own`."""
     if not isinstance(factory, type) or issubclass(factory, own):
         return factory
-    return own if issubclass(own, factory) else type(factory.__name__, (factory, own), {})
+    if issubclass(own, factory):
+        return own
+    skipping = [it for it in vars(own) if it in _KINDS and _names_its_base(factory, it)]
+    above = {it: _sending(factory, it) for it in skipping}
+
+    def cursor(self: Any, *arguments: object, **options: object) -> Any:
+        return _fenced_cursor(self, super(combined, self).cursor(*arguments, **options))
+
+    if own is _Connection:
+        above["cursor"] = cursor
+    combined: Any = type(factory.__name__, (factory, own), above)
+    return combined
+
+
+def _names_its_base(factory: type, name: str) -> bool:
+    """Return whether an override calls the inherited method without `super()`.
+
+    psycopg2's manual shows `psycopg2.extensions.cursor.execute(self, ..)`. That call skips the
+    fence below the override, so the override is fenced as one statement.
+    """
+    overrides = (inspect.unwrap(vars(it)[name]) for it in factory.__mro__ if name in vars(it))
+    used = (it.__code__.co_names for it in overrides if inspect.isfunction(it))
+    return any(name in it and "super" not in it for it in used)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -11,16 +10,13 @@ from lockd._wrapper import dbapi
 from lockd._wrapper.fence import Fence
 from lockd._wrapper.mysql import MysqlFence
 from lockd._wrapper.postgres import PostgresFence
-from lockd._wrapper.stand_in import StandIn
+from lockd._wrapper.stand_in import SENDING, StandIn
 from lockd._wrapper.wire import Wire
 
 if TYPE_CHECKING:
     from collections.abc import Generator
 
     from lockd._hold import Hold
-
-# The methods that send the program's statements, or may end its transaction.
-_SENDING = re.compile("autocommit|begin|callproc|commit|connect|execute.*|ping|query|write_packet")
 
 
 def wrap(adapter: Any, driver: str) -> Any:
@@ -90,7 +86,7 @@ class _OtherDriver(StandIn):
     """An object of asyncmy, aiomysql or aiosqlite, which sends no statement under a lock."""
 
     def lockd_refusal(self, name: str) -> str | None:
-        if not _SENDING.fullmatch(name):
+        if not (SENDING.fullmatch(name) or name in ("connect", "ping", "write_packet")):
             return None
         return f"`{name}` on this engine's `driver_connection` (use SQLAlchemy's connection)"
 

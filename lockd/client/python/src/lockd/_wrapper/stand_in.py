@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
+import re
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
+from lockd._drivers.link import run
+from lockd._errors import InvalidArgument
 from lockd._proxy import Proxy
-from lockd._wrapper.fence import cannot_fence
+from lockd._wrapper.subclasses import (
+    PUBLIC,
+    accepts_proxy,
+    driver_classes,
+    driver_members,
+    program_members,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -15,49 +24,42 @@ if TYPE_CHECKING:
     from lockd._wrapper.fence import Fence
     from lockd._wrapper.statements import Kind
 
-# The methods of these drivers accept a proxy as `self`, unlike those of a C extension.
-_ACCEPT_PROXIES = {"asyncpg", "psycopg", "pymysql"}
-_OTHERS = {"MySQLdb", "aiomysql", "aiosqlite", "asyncmy", "psycopg2", "sqlalchemy", "sqlite3"}
+# The methods that send the program's statements, or may commit them.
+SENDING = re.compile("autocommit|begin|callproc|commit|copy.*|execute.*|query")
 
 
 class StandIn(Proxy):
     """Stands in for a connection or cursor, whose class may be the program's own subclass.
 
-    A method that the subclass adds gets this proxy as `self`, so that its calls are fenced. If the
-    driver does not allow that, the method is refused under a lock.
+    The code of such a subclass runs above the fence: its `self` is this proxy, and its `super()`
+    leads to this class's methods. With a driver that rejects a proxy as `self`, that code runs on
+    the bare object, and is refused under a lock.
     """
 
     lockd_fence: Fence
+    # The names of the target's methods that come from the driver.
+    lockd_methods: frozenset[str]
+
+    def __new__(cls, target: object, *_: object, **__: object) -> Any:
+        own: type = cls
+        kind: type = target.__class__
+        return object.__new__(_class_for(own, kind))
+
+    @property
+    def lockd_driver(self) -> Any:
+        """The target, without the overrides that have already run above the fence."""
+        return self.lockd_target
 
     def __getattr__(self, name: str) -> Any:
-        value = super().__getattr__(name)
-        if not callable(value) or isinstance(value, type):
-            return value
-        kind = self.__class__
-        added = _added_method(kind, name)
-        if added is None or name in getattr(self.lockd_target, "__dict__", ()):
-            what = self.lockd_refusal(name) if _is_drivers_method(kind, name) else None
-        elif _accepts_proxy(kind):
-            return added.__get__(self, kind)
-        else:
-            what = f"the method `{name}` of {kind.__name__} (call the driver's own methods instead)"
-        if what is None:
-            return value
-
-        def call(*arguments: object, **options: object) -> object:
-            if self.lockd_fence.is_needed():
-                raise cannot_fence(what)
-            return value(*arguments, **options)
-
-        return call
+        value = getattr(self.lockd_driver, name)
+        what = name in self.lockd_methods and self.lockd_refusal(name)
+        return _refusing(self.lockd_fence, what, value) if what else value
 
     def lockd_refusal(self, name: str) -> str | None:
         """Describe a method of the driver for the error, if it must not run under a lock."""
-        if name.startswith("_") and _accepts_proxy(self.__class__):
-            return (
-                f"the driver's internal method `{name}` (in a method that you add to "
-                f"{self.__class__.__name__}, replace `super()` with `self`)"
-            )
+        if name.startswith("_") and accepts_proxy(self.__class__):
+            kind = self.__class__.__name__
+            return f"a call from {kind} that names its base class (use `super()` there)"
         return None
 
 
@@ -73,7 +75,7 @@ def sending(name: str, kind: Kind | None = None) -> Any:
     """
 
     def bind(self: Any) -> Callable[..., Any]:
-        method = getattr(self.lockd_target, name)
+        method = getattr(self.lockd_driver, name)
 
         def send(*arguments: object, **options: object) -> object:
             statement = kind or statement_in(arguments, options)
@@ -89,7 +91,7 @@ def sending(name: str, kind: Kind | None = None) -> Any:
 def sending_async(name: str, kind: Kind | None = None) -> Any:
     async def send(self: Any, *arguments: object, **options: object) -> object:
         async with self.lockd_fence.call(kind or statement_in(arguments, options)):
-            result = await getattr(self.lockd_target, name)(*arguments, **options)
+            result = await getattr(self.lockd_driver, name)(*arguments, **options)
         return self if result is self.lockd_target else result
 
     return send
@@ -105,22 +107,69 @@ class _Method:
         return self if owner is None else self._bind(owner)
 
 
-@functools.lru_cache
-def _added_method(kind: type, name: str) -> Any:
-    member = inspect.getattr_static(kind, name, None)
-    is_method = hasattr(member, "__get__") and not inspect.isdatadescriptor(member)
-    return member if is_method and not _is_drivers_method(kind, name) else None
+def _refusing(fence: Fence, what: str, method: Any, *, rolls_back: bool = False) -> Any:
+    def call(*arguments: object, **options: object) -> object:
+        try:
+            fence.bypass(what)
+        except InvalidArgument:
+            if rolls_back:
+                run(fence.roll_back(is_short=False))
+            raise
+        return method(*arguments, **options)
+
+    return call
 
 
-@functools.lru_cache
-def _is_drivers_method(kind: type, name: str) -> bool:
-    bases = [it for it in kind.__mro__ if _package(it) in _ACCEPT_PROXIES | _OTHERS]
-    return any(callable(getattr(it, name, None)) for it in bases)
+@lru_cache
+def _class_for(own: type, kind: type) -> type:
+    """Return the subclass of the stand-in `own` for a target of the class `kind`."""
+    inherited, members = driver_members(kind), program_members(kind)
+    methods = frozenset(name for name, it in inherited.items() if inspect.isroutine(it))
+    namespace: dict[str, Any] = {"lockd_methods": methods}
+    if not accepts_proxy(kind):
+        for name, member in members.items():
+            if name not in inherited or SENDING.fullmatch(name):
+                namespace[name] = _Method(partial(_refused_member, own, name, member))
+    elif members:
+        # For a proxy, `super()` follows the bases of `__class__`. So report a class that has the
+        # fenced methods between the program's classes and the driver's.
+        fenced = {it: _Method(partial(_fenced, own, it)) for it in methods if PUBLIC.fullmatch(it)}
+        reported = type(kind.__name__, (kind, type("Fenced", driver_classes(kind), fenced)), {})
+        overridden = {it: inherited[it] for it in members if it in methods}
+        namespace |= {it: _Method(partial(_member, it, members[it])) for it in members}
+        namespace["__class__"] = property(lambda _: reported)
+        namespace["lockd_driver"] = property(lambda it: _without(overridden, it.lockd_target))
+    return type(own.__name__, (own,), namespace)
 
 
-def _accepts_proxy(kind: type) -> bool:
-    return any(_package(it) in _ACCEPT_PROXIES for it in kind.__mro__)
+def _without(overridden: dict[str, Any], target: object) -> Proxy:
+    kind = target.__class__
+    return Proxy(target, **{name: it.__get__(target, kind) for name, it in overridden.items()})
 
 
-def _package(kind: type) -> str:
-    return kind.__module__.partition(".")[0]
+def _fenced(own: type, name: str, stand_in: StandIn) -> Any:
+    """Return the attribute that the stand-in would have without the program's subclass."""
+    member = inspect.getattr_static(own, name, None)
+    return member.__get__(stand_in, own) if member else stand_in.__getattr__(name)
+
+
+def _member(name: str, member: Any, stand_in: StandIn) -> object:
+    target = stand_in.lockd_target
+    if name in getattr(target, "__dict__", ()):
+        return getattr(target, name)
+    value = member.__get__(stand_in, target.__class__)
+    if name in vars(stand_in):
+        # The value of a `cached_property` must outlive this proxy.
+        setattr(target, name, vars(stand_in).pop(name))
+    return value
+
+
+def _refused_member(own: type, name: str, member: object, stand_in: StandIn) -> object:
+    what = f"`{stand_in.__class__.__name__}.{name}` (move its code to a function outside the class)"
+    fence = stand_in.lockd_fence
+    if not callable(member):
+        fence.bypass(what)
+        return _fenced(own, name, stand_in)
+    # SQLAlchemy does not roll back after a failed commit.
+    rolls_back = name == "commit" and not fence.wire.is_async
+    return _refusing(fence, what, _fenced(own, name, stand_in), rolls_back=rolls_back)
