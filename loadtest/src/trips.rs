@@ -159,7 +159,7 @@ async fn fill(
     let mut rows = vec![empty.clone(); stages.len()];
     let mut turns = Vec::new();
     for (row, stage) in rows.iter_mut().zip(stages) {
-        row.gateway.clone_from(&stage.gateway);
+        row.gateway = stage.gateway.name();
         let [direct, fenced] = count_trips(row, arguments, stage, client).await?;
         turns.push((stage, direct, &mut row.direct));
         turns.push((stage, fenced, &mut row.fenced));

@@ -53,9 +53,10 @@ pub(super) async fn at_database(
         false => SAMPLES_OF_CLIENT,
     };
     // No transaction waits for the poll, but on a slow machine its statements would fall into every
-    // sample.
+    // sample. Another program may use the same text otherwise: 0.3.0 checks kept tickets with it.
+    let holds_poll = matches!(meter, Meter::Mariadb(..)) && stage.gateway.is_built_in();
     let line = &stage.to_database;
-    line.hold_requests(matches!(meter, Meter::Mariadb(..)).then_some(MARIADB_POLL));
+    line.hold_requests(holds_poll.then_some(MARIADB_POLL));
     let figures = count(stage, line, samples, meter, client, session).await;
     line.hold_requests(None);
     figures

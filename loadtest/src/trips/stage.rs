@@ -30,7 +30,7 @@ pub(super) enum Way {
 
 pub(super) struct Stage {
     pub(super) database: Database,
-    pub(super) gateway: Option<String>,
+    pub(super) gateway: GatewayProgram,
     pub(super) to_gateway: Arc<Line>,
     pub(super) to_database: Arc<Line>,
     plain: Target,
@@ -75,7 +75,7 @@ impl Stage {
         let at_gateway = reroute(url_of(&mut remote), &to_gateway).await?;
         Ok(Stage {
             database,
-            gateway: gateway.name(),
+            gateway: gateway.clone(),
             to_gateway,
             to_database,
             plain: plain.expect("only the embedded store has no unguarded data"),

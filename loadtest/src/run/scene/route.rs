@@ -61,6 +61,12 @@ impl GatewayProgram {
         }
     }
 
+    /// Returns whether this is the gateway that is built into the load test.
+    #[must_use]
+    pub fn is_built_in(&self) -> bool {
+        self.path.is_none()
+    }
+
     /// Returns the value of `--gateway`, unless it is the default.
     #[must_use]
     pub fn name(&self) -> Option<String> {
