@@ -34,10 +34,10 @@ pub enum FenceRefusal {
     /// `FN004`: the fence cannot decide now. This is the only refusal that is worth a retry.
     #[error("FN004: the gateway cannot check the ticket now; try again")]
     Unavailable,
-    /// `FN005`: the ticket was presented at a point where the gateway cannot accept one.
+    /// `FN005`: the ticket has the wrong form or place, or the session cannot be fenced.
     #[error(
         "FN005: a ticket cannot be presented here; present it before the transaction's first \
-         statement"
+         statement, and see the database driver's error for other causes"
     )]
     Misplaced,
 }

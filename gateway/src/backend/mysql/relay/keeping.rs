@@ -66,7 +66,8 @@ impl Keeping {
         }
     }
 
-    /// Returns the task that answers a presentation, if the server need not see it.
+    /// Returns the duty to answer a `SET` of repeated tickets in the gateway, or `None` if the
+    /// command must go to the server.
     pub(crate) fn duty_instead(
         &self,
         command: Command<'_>,
