@@ -19,12 +19,12 @@ export function construct<T extends object>(...values: Parameters<typeof Reflect
  * Without a lock they keep the object that has their private fields.
  */
 export function addedMethods(original: object, session?: Session): Around {
-  // The driver's class is the first in the line of inheritance that can query or connect.
+  // Find the driver's own class: the base class that introduces `query` or `getConnection`.
   let driver = original;
   for (let it = original; it !== null; it = Object.getPrototypeOf(it)) {
     driver = 'query' in it || 'getConnection' in it ? it : driver;
   }
-  // A method that bypasses the session may begin a transaction.
+  // Without a lock, the session does not see an added method's SQL, so it must assume a `BEGIN`.
   const isUnderLock = () => (session ? !session.letsPass('BEGIN') : boundLocks().length > 0);
   return (call, name) => call(!(name in driver) && (isUnderLock() || constructed.has(original)));
 }

@@ -68,7 +68,7 @@ class Carried(Joined):
 
     def __init__(self) -> None:
         super().__init__()
-        # These are weak because a guest refers to the connection.
+        # A guest refers to the connection, so a strong reference would keep that in memory.
         self.guests: WeakKeyDictionary[Guest, None] = WeakKeyDictionary()
         self.leave()
 

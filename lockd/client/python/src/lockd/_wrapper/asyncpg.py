@@ -62,7 +62,8 @@ class _Connection(StandIn):
         return _CursorFactory(made, self.lockd_fence, query)
 
     async def prepare(self, query: str, **options: object) -> Any:
-        # Preparing takes the transaction's snapshot, which the tickets must precede.
+        # Present the tickets first: PostgreSQL takes the transaction's snapshot when it prepares
+        # a statement, and under REPEATABLE READ the gateway refuses tickets after that.
         fence = self.lockd_fence
         async with fence.call(Kind.QUERY if fence.is_open() else Kind.SETTING):
             return _Prepared(await self.lockd_driver.prepare(query, **options), fence, query)
@@ -125,7 +126,7 @@ class _Rows(_Statement):
 
     async def __anext__(self) -> Any:
         async with self.lockd_fence.call(self.lockd_query):
-            # The fence would take the end of the rows for a failed statement.
+            # Inside this block, `StopAsyncIteration` would count as a failed statement.
             with suppress(StopAsyncIteration):
                 return await self.lockd_target.__anext__()
         raise StopAsyncIteration

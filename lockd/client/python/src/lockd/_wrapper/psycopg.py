@@ -123,7 +123,8 @@ class _Connection(dbapi.Connection):
     def connection(self) -> Any:
         return self
 
-    # These methods of psycopg work through `cursor`, `commit`, `rollback` and `close` of the proxy.
+    # psycopg's own `execute` and `__exit__` are fenced when `self` is this proxy, because they
+    # send SQL only by calling `cursor`, `commit` and `rollback`.
     execute: Any = Connection.execute
     __exit__: Any = Connection.__exit__
 

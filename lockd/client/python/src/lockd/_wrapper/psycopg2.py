@@ -103,7 +103,8 @@ def _sending(base: Any, name: str) -> Any:
             try:
                 return method(self, *arguments, **options)
             finally:
-                # The statements in an override of `commit` reset this.
+                # An override of `commit` may run statements, which clear `is_committing`. The
+                # commit would then be recorded as a rollback.
                 fence.carried.is_committing = is_committing
 
     return send

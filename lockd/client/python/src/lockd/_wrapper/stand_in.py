@@ -131,7 +131,8 @@ def _class_for(own: type, kind: type) -> type:
             if name not in inherited or SENDING.fullmatch(name):
                 namespace[name] = _Method(partial(_refused_member, own, name, member))
     elif members:
-        # For a proxy, `super()` follows the bases of `__class__`. So report a class that has the
+        # `super().execute()` in the program's subclass must reach the fenced `execute`. Python
+        # searches the bases of the proxy's `__class__`, so that attribute returns a class with the
         # fenced methods between the program's classes and the driver's.
         fenced = {it: _Method(partial(_fenced, own, it)) for it in methods if PUBLIC.fullmatch(it)}
         reported = type(kind.__name__, (kind, type("Fenced", driver_classes(kind), fenced)), {})
@@ -159,7 +160,8 @@ def _member(name: str, member: Any, stand_in: StandIn) -> object:
         return getattr(target, name)
     value = member.__get__(stand_in, target.__class__)
     if name in vars(stand_in):
-        # The value of a `cached_property` must outlive this proxy.
+        # A `cached_property` has stored its value on the proxy. Move it to the driver's object,
+        # because the next checkout from the pool gets a new proxy.
         setattr(target, name, vars(stand_in).pop(name))
     return value
 
