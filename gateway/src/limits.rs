@@ -169,6 +169,10 @@ pub const HOLDER_MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Most statements of one PostgreSQL Query that the gateway reads.
 pub const QUERY_STATEMENTS_MAX: usize = 64 * 1024;
 
+/// Most presentations of one PostgreSQL transaction whose pin waits for its first work. The last of
+/// them takes the transaction's snapshot.
+pub const DEFERRED_PINS_MAX: usize = 64;
+
 /// Longest prepared statement that presents tickets, bytes.
 pub const TICKET_STATEMENT_BYTES_MAX: usize = 42 * 1024;
 

@@ -19,6 +19,8 @@ pub(crate) struct Buffer {
     discarding: u64,
     /// Bytes that the gateway has injected, which are written before all buffered ones.
     ahead: Vec<u8>,
+    /// The number of approved bytes that precede those held back by [`Buffer::hold`].
+    before_held: Option<usize>,
 }
 
 impl Buffer {
@@ -33,6 +35,7 @@ impl Buffer {
             passing: 0,
             discarding: 0,
             ahead: Vec::new(),
+            before_held: None,
         }
     }
 
@@ -59,10 +62,27 @@ impl Buffer {
 
     /// Returns the bytes that may be written now.
     pub(crate) fn cleared(&self) -> &[u8] {
-        if !self.ahead.is_empty() {
-            return &self.ahead;
-        }
-        self.filled().get(..self.cleared).unwrap_or_default()
+        let approved = match self.ahead.is_empty() {
+            true => self.filled().get(..self.cleared).unwrap_or_default(),
+            false => &self.ahead,
+        };
+        let before_held = self.before_held.and_then(|count| approved.get(..count));
+        before_held.unwrap_or(approved)
+    }
+
+    /// Keeps the bytes that are approved or inserted from now on from being written, until
+    /// [`Buffer::release`]. No approved bytes may still have to arrive.
+    pub(crate) fn hold(&mut self) {
+        self.before_held
+            .get_or_insert(self.ahead.len() + self.cleared);
+    }
+
+    pub(crate) fn release(&mut self) {
+        self.before_held = None;
+    }
+
+    pub(crate) fn is_holding(&self) -> bool {
+        self.before_held.is_some()
     }
 
     /// Whether all bytes that were approved for writing have been written.
@@ -72,6 +92,9 @@ impl Buffer {
 
     /// Records that `count` of the bytes approved for writing were written.
     pub(crate) fn sent(&mut self, count: usize) {
+        if let Some(before_held) = &mut self.before_held {
+            *before_held = before_held.saturating_sub(count);
+        }
         if !self.ahead.is_empty() {
             self.ahead.drain(..count.min(self.ahead.len()));
             if self.ahead.is_empty() {

@@ -114,7 +114,8 @@ impl Framing {
             self.rest -= count;
             buffer.sent(count);
         }
-        assert_eq!(self.rest > 0, buffer.is_passing(), "a length is wrong");
+        let is_passing = buffer.is_passing() && !buffer.is_holding();
+        assert_eq!(self.rest > 0, is_passing, "a length is wrong");
         has_bytes
     }
 }

@@ -26,6 +26,7 @@ use crate::net::buffer::Buffer;
 pub(super) mod cancels;
 #[cfg(test)]
 mod conversations;
+mod deferred;
 mod early_begin;
 mod expected;
 mod from_client;
@@ -44,6 +45,7 @@ pub(super) mod shell;
 mod tests;
 mod ticket_portals;
 mod transaction;
+mod whole_units;
 
 /// The protocol state between a session's client and its server.
 pub(super) struct Relay {
@@ -207,8 +209,11 @@ impl Relay {
         if let Err(error) = self.read_server() {
             self.phase = Phase::Broken(error);
         }
+        self.release_unit();
         while matches!(self.phase, Phase::Relaying | Phase::Waiting) {
-            let Err(wait) = self.read_client() else {
+            let result = self.read_client();
+            self.release_unit();
+            let Err(wait) = result else {
                 continue;
             };
             self.phase = match wait {

@@ -4,24 +4,42 @@
 use gateway::config::{FenceMode, Upstream};
 
 use self::model::Model;
-use self::script::{Flight, generate, in_words, seeds, story};
+use self::script::{Flight, Terms, generate, in_words, seeds, story};
 use crate::common::raw::{Raw, query};
 use crate::common::{Bed, ticket};
 
+mod handovers;
 #[path = "../../../src/backend/postgres/relay/conversations/model.rs"]
 mod model;
+#[path = "../../../src/backend/postgres/relay/conversations/promise.rs"]
+mod promise;
 #[path = "../../../src/backend/postgres/relay/conversations/script.rs"]
 mod script;
+#[path = "../../../src/backend/postgres/relay/conversations/statements.rs"]
+mod statements;
 
-/// The table refuses a row whose transaction has passes, but holds no advisory lock.
-const TABLE: &str = "
+const SCHEMA: &str = "
+    create unlogged table t (a int, b text) with (autovacuum_enabled = off);
+    grant all on t to app;
+    create procedure write_from_cursor() language plpgsql as $$
+    declare
+      numbers cursor for select 1 as number;
+    begin
+      for one in numbers loop insert into t values (one.number); end loop;
+    end $$";
+
+/// Makes the table refuse a row whose transaction has passes, but holds no advisory lock.
+const PIN_CHECK: &str = "
     create function is_pinned() returns boolean language sql as $$
       select coalesce(nullif(current_setting('fence.ticket', true), ''),
                       current_setting('application_name')) not like '{_%}%'
           or exists (select from pg_locks where pid = pg_backend_pid() and locktype = 'advisory')
     $$;
-    create unlogged table t (a int check (is_pinned())) with (autovacuum_enabled = off);
-    grant all on t to app";
+    alter table t add check (is_pinned())";
+
+fn is_comparable(model: &Model) -> bool {
+    !model.gateway_differs && !model.versions_differ
+}
 
 /// Returns the first flight's answers that differ from the model's.
 async fn first_difference(raw: &mut Raw, flights: &[Flight]) -> Option<Vec<String>> {
@@ -29,7 +47,7 @@ async fn first_difference(raw: &mut Raw, flights: &[Flight]) -> Option<Vec<Strin
         .outcome(&query("deallocate all; delete from t"), 1)
         .await;
     assert!(cleaned[1].starts_with("done DELETE"), "{cleaned:?}");
-    for Flight { bytes, answers } in flights {
+    for Flight { bytes, answers, .. } in flights {
         raw.send(bytes).await;
         let mut received = Vec::new();
         while received.len() < answers.len() {
@@ -46,7 +64,8 @@ async fn first_difference(raw: &mut Raw, flights: &[Flight]) -> Option<Vec<Strin
 #[tokio::test]
 async fn the_server_and_the_gateway_answer_as_the_model_does() {
     let bed = Bed::new().await;
-    bed.admin().await.batch_execute(TABLE).await.unwrap();
+    let schema = format!("{SCHEMA}; {PIN_CHECK}");
+    bed.admin().await.batch_execute(&schema).await.unwrap();
     let plain = bed.gateway().await;
     let pinning = bed
         .gateway_with(|config| {
@@ -72,8 +91,12 @@ async fn the_server_and_the_gateway_answer_as_the_model_does() {
         if has_session_ticket {
             model.session_passes = "{session}".into();
         }
-        let is_comparable = |it: &Model| !it.gateway_differs && !it.versions_differ;
-        let flights = generate(seed, model, &[&a, &a, &b, &b, ""], is_comparable);
+        let terms = Terms {
+            tickets: &[&a, &a, &b, &b, ""],
+            is_pooled: false,
+            is_acceptable: is_comparable,
+        };
+        let flights = generate(seed, model, terms);
         let relayed = &mut relayed[usize::from(has_session_ticket)];
         for (route, raw) in [("directly", &mut direct), ("through the gateway", relayed)] {
             if let Some(answers) = first_difference(raw, &flights).await {

@@ -4,6 +4,7 @@
 mod bystanders;
 mod connections;
 mod flood;
+mod further_tickets;
 mod transactions;
 
 use std::sync::Arc;
@@ -21,7 +22,7 @@ const BEGIN_ERA: &str = "select fence.set_horizon(fence.begin_era(), 0)";
 const LEVELS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
 
 /// Removes the guards of a test database.
-async fn unguarded(bed: Bed) -> Bed {
+pub(super) async fn unguarded(bed: Bed) -> Bed {
     let sql = "select fence.unguard('public.orders'); select fence.unguard('public.stock')";
     run(&bed.admin().await, sql).await;
     bed
@@ -36,7 +37,7 @@ async fn unfenced() -> Bed {
 }
 
 /// Starts a gateway without rules.
-async fn gateway_with(bed: &Bed, change: impl FnOnce(&mut PostgresConfig)) -> Running {
+pub(super) async fn gateway_with(bed: &Bed, change: impl FnOnce(&mut PostgresConfig)) -> Running {
     bed.gateway_with(|config| {
         let Upstream::Postgres(postgres) = &mut config.upstream else {
             panic!("not PostgreSQL")
@@ -48,7 +49,7 @@ async fn gateway_with(bed: &Bed, change: impl FnOnce(&mut PostgresConfig)) -> Ru
 }
 
 /// Starts a gateway without rules and with `fence_connections`.
-async fn gateway(bed: &Bed, pooler: Option<&PrivatePooler>) -> Running {
+pub(super) async fn gateway(bed: &Bed, pooler: Option<&PrivatePooler>) -> Running {
     gateway_with(bed, |postgres| {
         postgres.fence_connections = true;
         if let Some(pooler) = pooler {

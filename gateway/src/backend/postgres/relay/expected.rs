@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::deferred::Deferred;
 use super::local_tickets::TicketStatement;
 use super::transaction::{Savepoints, Status, Step, Transaction};
 use crate::backend::postgres::wire::messages::backend;
@@ -25,6 +26,8 @@ pub(super) struct Entry {
     pub(super) sent: Sent,
     pub(super) step: Step,
     pub(super) fate: Fate,
+    /// The passes of a [`Step::Ticket`].
+    passes: Option<Arc<str>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +91,8 @@ pub(super) enum Unit {
 pub(super) enum Mark {
     /// The end of a unit whose failure would make the forecast wrong.
     UnitEnd,
+    /// The end of any unit, including the gateway's own.
+    Ready,
     Aside,
     BeforeQuery,
     /// A statement that may begin a `COPY FROM STDIN`.
@@ -105,15 +110,21 @@ pub(super) struct Expected {
     /// The position of the oldest entry.
     front: Position,
     /// For each [`Mark`], the position behind its newest entry.
-    marks: [Position; 7],
+    marks: [Position; 8],
     /// The server will send the answers before this position without a further Flush.
     flushed: Position,
     mode: Mode,
     unit: Unit,
     /// The state as of the server's last answer.
+    confirmed: State,
+    /// Caches the result of applying all entries to `confirmed`.
+    forecast: State,
+}
+
+#[derive(Clone, Debug, Default)]
+struct State {
     transaction: Transaction,
-    /// Caches the result of applying all entries to `transaction`.
-    forecast: Transaction,
+    deferred: Deferred,
 }
 
 impl Entry {
@@ -136,18 +147,56 @@ impl Entry {
         matches!(self.sent, Sent::Sync | Sent::Query)
     }
 
-    fn apply_to(&self, transaction: &mut Transaction) {
-        transaction.apply(self.step);
+    fn apply_to(&self, state: &mut State) {
+        state.apply(self);
         if self.ends_unit() {
-            transaction.end_unit(transaction.status);
+            state.end_unit(state.transaction.status);
         }
+    }
+}
+
+impl State {
+    fn apply(&mut self, entry: &Entry) {
+        self.transaction.apply(entry.step);
+        let passes = entry.passes.as_ref();
+        self.deferred.apply(entry.step, passes, self.transaction);
+    }
+
+    fn end_unit(&mut self, status: Status) {
+        self.transaction.end_unit(status);
+        self.deferred.apply(Step::Nothing, None, self.transaction);
     }
 }
 
 impl Expected {
     /// Records a message that goes to the server, and returns the position of its entry.
     pub(super) fn push(&mut self, sent: Sent, step: Step, fate: Fate) -> Position {
-        let (position, entry) = (self.back(), Entry { sent, step, fate });
+        self.push_entry(Entry {
+            sent,
+            step,
+            fate,
+            passes: None,
+        })
+    }
+
+    /// Records a client's statement, with its passes if it is a [`Step::Ticket`].
+    pub(super) fn push_statement(
+        &mut self,
+        sent: Sent,
+        step: Step,
+        passes: Option<Arc<str>>,
+    ) -> Position {
+        let fate = Fate::Forwarded;
+        self.push_entry(Entry {
+            sent,
+            step,
+            fate,
+            passes,
+        })
+    }
+
+    fn push_entry(&mut self, entry: Entry) -> Position {
+        let (position, sent, step) = (self.back(), entry.sent, entry.step);
         entry.apply_to(&mut self.forecast);
         self.mark(&entry, Position(position.0 + 1));
         self.unit = match sent {
@@ -185,24 +234,26 @@ impl Expected {
 
     /// Records the last answer to the oldest entry, and returns its step.
     pub(super) fn complete(&mut self) -> Step {
-        let step = self.pop().map_or(Step::Nothing, |entry| entry.step);
-        self.transaction.apply(step);
+        let Some(entry) = self.pop() else {
+            return Step::Nothing;
+        };
+        self.confirmed.apply(&entry);
         self.pass_markers();
-        step
+        entry.step
     }
 
     /// Records a ReadyForQuery.
     pub(super) fn ready(&mut self, status: Status) {
         while let Some(entry) = self.pop() {
             if entry.ends_unit() {
-                self.transaction.apply(entry.step);
+                self.confirmed.apply(&entry);
                 break;
             }
         }
-        self.transaction.end_unit(status);
+        self.confirmed.end_unit(status);
         self.pass_markers();
         if !self.has(Mark::UnitEnd) {
-            self.forecast = self.transaction;
+            self.forecast.clone_from(&self.confirmed);
             for entry in &self.entries {
                 entry.apply_to(&mut self.forecast);
             }
@@ -293,12 +344,17 @@ impl Expected {
 
     /// Returns the transaction's state as of the server's last answer.
     pub(super) fn transaction(&self) -> Transaction {
-        self.transaction
+        self.confirmed.transaction
     }
 
     /// Returns the state in which the next message will run, if no unanswered message fails.
     pub(super) fn forecast(&self) -> Transaction {
-        self.forecast
+        self.forecast.transaction
+    }
+
+    /// Returns the deferred pins that belong to [`Expected::forecast`].
+    pub(super) fn deferred(&self) -> &Deferred {
+        &self.forecast.deferred
     }
 
     fn mark(&mut self, entry: &Entry, behind: Position) {
@@ -319,10 +375,11 @@ impl Expected {
                 set(Mark::Slow);
             }
         }
-        if self.forecast.savepoints == Savepoints::BeforePin {
+        if self.forecast.transaction.savepoints == Savepoints::BeforePin {
             set(Mark::SavepointBeforePin);
         }
         if entry.ends_unit() {
+            set(Mark::Ready);
             self.flushed = behind;
         }
     }

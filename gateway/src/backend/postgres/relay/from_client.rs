@@ -38,6 +38,7 @@ impl Relay {
         if is_full && self.expected.mode() != Mode::Copying {
             self.await_answers()?;
         }
+        self.hold_unit(header);
         match header.kind {
             QUERY | FUNCTION_CALL | PARSE | BIND | DESCRIBE | EXECUTE | CLOSE => {
                 match self.expected.mode() {
@@ -305,8 +306,13 @@ impl Relay {
     fn forward_execute(&mut self, header: Header, portal: &[u8], meaning: &Prepared) {
         self.pin_before(meaning.step(), &Fate::Dropped);
         let step = self.qualify(meaning.step(), self.expected.forecast());
+        for flag in self.flags_before(step) {
+            self.run(&flag, &[], Step::Nothing, &Fate::Dropped);
+        }
         self.up.pass(header.total as u64);
-        let position = self.expect(Sent::Execute, step);
+        let position = self
+            .expected
+            .push_statement(Sent::Execute, step, meaning.passes());
         if let Prepared::Deallocates(_, dropped) = meaning {
             self.statements.deallocate(position, dropped);
         }

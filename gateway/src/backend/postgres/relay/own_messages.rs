@@ -104,6 +104,12 @@ impl Relay {
         self.send(Sent::Close, &messages::close_portal(NAME), fate);
     }
 
+    /// Closes the portal of a [`Relay::run`] that has failed in the open transaction block. Its
+    /// name would otherwise make the next one fail.
+    pub(super) fn close_failed_portal(&mut self) {
+        self.send(Sent::Close, &messages::close_portal(NAME), &Fate::Dropped);
+    }
+
     /// Sends other bytes in place of the client's next message.
     pub(super) fn replace(&mut self, header: Header, bytes: &[u8]) {
         self.up.insert(bytes);

@@ -5,14 +5,33 @@
 //! - The pin takes the transaction's snapshot, after which `SET TRANSACTION` fails. So after `SET
 //!   LOCAL` it is *due*, and goes in front of the first work. If the transaction has already done
 //!   work, the pin follows the ticket at once.
+//! - A further ticket adds to the earlier ones. The gateway's statement pins the passes in the
+//!   setting, and those of the `deferred` tickets that it has replaced.
 //! - If a savepoint precedes the pin, its rollback or release makes the pin due again. The
-//!   gateway's statement reads the passes from the setting, so it never pins a ticket that was
-//!   rolled back.
+//!   statement reads local settings, so it never pins a ticket that was rolled back.
 //! - A procedure could commit, and continue without its pin. So it always runs in a block.
 //! - If the gateway cannot read a statement that could part a ticket from its pin, it refuses it.
 //!
-//! In transaction mode, the pin of a session's tickets is due at the start of each transaction.
+//! In transaction mode, the pin of a session's tickets is due at the start of each transaction,
+//! whatever tickets that transaction presents or withdraws.
+//!
+//! # Example
+//!
+//! ```text
+//! the client sends             the gateway adds in front     afterwards the pin is
+//! BEGIN
+//! SET LOCAL fence.ticket = a                                 due
+//! SET TRANSACTION ..                                         due: no snapshot yet
+//! SAVEPOINT s                                                due
+//! SET LOCAL fence.ticket = b   SET LOCAL fence.counts_1      due
+//! UPDATE ..                    SELECT pin(setting), pin(a)   held for b and a
+//! ROLLBACK TO s                                              due: the server has unlocked both
+//! UPDATE ..                    SELECT pin(setting), pin(a)   held for a: the setting is a again
+//! SELECT set_config(.., c)     (WHERE pin(c), behind)        held for a and c
+//! COMMIT
+//! ```
 
+use super::deferred::defers;
 use super::expected::{Fate, Mark, Unit};
 use super::inspection::Message;
 use super::local_tickets::{NO_PASSES, PIN};
@@ -80,7 +99,11 @@ impl Relay {
         }
         // Table locks survive an error in a later savepoint, so their pin has to survive it too.
         let keeps_locks = step == Step::Run(Kind::Savepoint) && state.progress >= Progress::Locked;
-        self.is_pin_due(state) && state.status != Status::Failed && (step.is_work() || keeps_locks)
+        let erases_flags =
+            step == Step::Run(Kind::ResetAll) && self.expected.deferred().depends_on_flags();
+        self.is_pin_due(state)
+            && state.status != Status::Failed
+            && (step.is_work() || keeps_locks || erases_flags)
     }
 
     /// Whether the gateway's statement would put the next one into a transaction block for the sake
@@ -91,12 +114,14 @@ impl Relay {
 
     /// Whether a pin has to follow a step at once. `state` is the state after that step.
     pub(super) fn needs_pin_behind(&self, step: Step, state: Transaction) -> bool {
-        let changes_tickets =
-            matches!(step, Step::Ticket | Step::Run(Kind::Unset | Kind::ResetAll));
+        let changes_tickets = matches!(
+            step,
+            Step::Ticket | Step::PinnedTicketBeforePin | Step::Run(Kind::Unset | Kind::ResetAll)
+        );
         changes_tickets
             && self.is_pin_due(state)
             && !self.only_announces(state)
-            && state.progress >= Progress::Notified
+            && (!defers(state) || self.expected.deferred().is_full())
     }
 
     /// Whether a procedure could commit the transaction that has its pin.
@@ -104,12 +129,22 @@ impl Relay {
         self.is_fenced(state) && state.status == Status::Outside
     }
 
-    /// Distinguishes the savepoints that lie between a ticket and its pin.
+    /// Distinguishes the savepoints and further tickets that lie between a ticket and its pin.
     pub(super) fn qualify(&self, step: Step, state: Transaction) -> Step {
+        let has_others = self.pins_session() || !self.expected.deferred().is_empty();
         match step {
-            Step::Run(Kind::Savepoint) if self.is_pin_due(state) => Step::SavepointBeforePin,
+            _ if !self.is_pin_due(state) => step,
+            Step::Run(Kind::Savepoint) => Step::SavepointBeforePin,
+            Step::PinnedTicket if has_others => Step::PinnedTicketBeforePin,
             step => step,
         }
+    }
+
+    /// Returns the statements that record a presentation or withdrawal after a savepoint.
+    pub(super) fn flags_before(&self, step: Step) -> Vec<String> {
+        self.expected
+            .deferred()
+            .flags_before(step, self.expected.forecast())
     }
 
     /// Sends the pin, if the client's next message needs one for this step.
@@ -128,7 +163,7 @@ impl Relay {
 
     /// Returns the statement that pins the current tickets, for use in the text of a Query.
     pub(super) fn pin_in_text(&self) -> String {
-        self.pin_statement(&format!("'{}'", self.session_argument()))
+        self.pin_statement(|passes| format!("'{passes}'"))
     }
 
     /// Returns the denial of a request that might run without its pin.
@@ -172,6 +207,7 @@ impl Relay {
         if self.expected.unit() == Unit::InOwnBlock {
             // After an error, this Sync ends the skipping, and the `COMMIT` rolls back.
             self.send_sync(Fate::Dropped);
+            self.close_failed_portal();
             self.run("COMMIT", &[], Step::Run(Kind::End), &Fate::Dropped);
         }
     }
@@ -190,9 +226,14 @@ impl Relay {
     }
 
     fn send_pin(&mut self, fate: &Fate) {
-        // A pooler may keep the statement's text for other clients, so the passes are a parameter.
-        let passes = self.session_argument();
-        self.run(&self.pin_statement("$1"), &[&passes], Step::Pin, fate);
+        // A pooler may keep the statement's text for other clients, so the passes are parameters.
+        let mut values = Vec::new();
+        let text = self.pin_statement(|passes| {
+            values.push(passes.to_owned());
+            format!("${}", values.len())
+        });
+        let values = Vec::from_iter(values.iter().map(String::as_str));
+        self.run(&text, &values, Step::Pin, fate);
     }
 
     /// Returns the session's tickets for [`PIN`], or without their secret passes for [`ANNOUNCE`].
@@ -204,13 +245,17 @@ impl Relay {
         }
     }
 
-    /// Builds the statement that pins the transaction's own passes, or else those of the session.
-    fn pin_statement(&self, session_passes: &str) -> String {
+    /// Builds the statement that pins all tickets that count. `argument` turns passes into a
+    /// literal or a parameter.
+    fn pin_statement(&self, mut argument: impl FnMut(&str) -> String) -> String {
         let own = "pg_catalog.current_setting('fence.ticket', true)";
-        let otherwise = if self.pins_session() { PIN } else { ANNOUNCE };
-        format!(
-            "select case when pg_catalog.starts_with({own}, '{{') then {PIN}({own}) \
-             else {otherwise}({session_passes}) end"
-        )
+        let latest = format!("case when pg_catalog.starts_with({own}, '{{') then {PIN}({own})");
+        let session = argument(&self.session_argument());
+        let mut calls = vec![match self.pins_session() {
+            true => format!("{PIN}({session}), {latest} end"),
+            false => format!("{latest} else {ANNOUNCE}({session}) end"),
+        }];
+        calls.extend(self.expected.deferred().pins(argument));
+        format!("select {}", calls.join(", "))
     }
 }

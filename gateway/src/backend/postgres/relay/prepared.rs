@@ -19,6 +19,8 @@ use crate::limits::{PENDING_NAMES_MAX, REMEMBERED_NAMES_MAX, TICKET_STATEMENTS_M
 pub(super) enum Prepared {
     Runs(Step),
     Deallocates(Kind, Deallocation),
+    /// The portal of a `SET LOCAL fence.ticket`, with its passes.
+    Presents(Arc<str>),
     /// A `SET fence.ticket`, which presents tickets for the session.
     SessionTickets {
         tickets: Arc<str>,
@@ -41,8 +43,16 @@ impl Prepared {
         match self {
             Prepared::Runs(step) => *step,
             Prepared::Deallocates(kind, _) => Step::Run(*kind),
+            Prepared::Presents(_) => Step::Ticket,
             Prepared::SessionTickets { .. } => Step::Run(Kind::Setting),
             Prepared::LocalTickets { statement, .. } => Step::UnpinnedTicket(statement.kind()),
+        }
+    }
+
+    pub(super) fn passes(&self) -> Option<Arc<str>> {
+        match self {
+            Prepared::Presents(passes) => Some(Arc::clone(passes)),
+            _ => None,
         }
     }
 

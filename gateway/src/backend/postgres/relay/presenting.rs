@@ -54,6 +54,10 @@ impl Relay {
         }
         // The admission might wait for this session's own earlier work, or end it.
         self.await_mark(Mark::Slow)?;
+        if self.up.is_holding() {
+            // No bytes move during the admission, so the Flush has to leave before it.
+            return Err(Wait::Server);
+        }
         if status != Status::Outside {
             // Any message stops the server's `idle_in_transaction_session_timeout`.
             self.up.insert(&messages::message(frontend::FLUSH, b""));
@@ -105,7 +109,7 @@ impl Relay {
             return self.raise(header, &denial.statement());
         }
         let mut edits = Edits::default();
-        let step = self.present(&bind.tickets, &passes, &mut edits);
+        let portal = self.present(&bind.tickets, &passes, &mut edits);
         for text in self.preliminaries(&passes) {
             self.run(&text, &[], Step::Nothing, &Fate::Dropped);
         }
@@ -128,8 +132,7 @@ impl Relay {
         }
         self.forward_edited(header, edits.in_bind);
         let position = self.expect(Sent::Bind, Step::Nothing);
-        self.portals
-            .set(position, &bind.portal, Prepared::Runs(step));
+        self.portals.set(position, &bind.portal, portal);
     }
 
     /// Records the statements of a Query, and collects the changes to its text. Stops at a
@@ -138,7 +141,7 @@ impl Relay {
         let (passes, denial) = self.take_admission(&query.tickets);
         for (number, statement) in query.statements.iter().enumerate() {
             let (start, own) = (statement.span.start, query.tickets_of(statement));
-            let mut step = Step::Run(statement.kind);
+            let mut meaning = Prepared::Runs(Step::Run(statement.kind));
             if let Some(tickets) = query.tickets.get(own.clone()).filter(|it| !it.is_empty()) {
                 let Some(passes) = passes.get(own) else {
                     let denial = denial.unwrap_or(FOR_SESSION);
@@ -148,9 +151,9 @@ impl Relay {
                 for text in self.preliminaries(passes).iter().filter(|_| number == 0) {
                     self.insert_statement(edits, start, format!("{text}; "), Step::Nothing);
                 }
-                step = self.present(tickets, passes, edits);
+                meaning = self.present(tickets, passes, edits);
             }
-            self.pin_around(statement, step, edits);
+            self.pin_around(statement, &meaning, edits);
         }
         match query.statements.last() {
             Some(last) if query.has_unread_rest && self.may_need_pin(self.expected.forecast()) => {
@@ -162,8 +165,8 @@ impl Relay {
     }
 
     /// Records one statement of a Query, and puts a pin before or behind it if it needs one.
-    fn pin_around(&mut self, statement: &Statement, step: Step, edits: &mut Edits) {
-        let before = self.expected.forecast();
+    fn pin_around(&mut self, statement: &Statement, meaning: &Prepared, edits: &mut Edits) {
+        let (step, before) = (meaning.step(), self.expected.forecast());
         // A Query of several statements is a block, in which a procedure cannot commit.
         let may_commit = matches!(step, Step::Run(Kind::Routine | Kind::Unknown));
         let locks_rows = || {
@@ -178,7 +181,17 @@ impl Relay {
             self.insert_statement(edits, statement.span.start, text, Step::Pin);
         }
         let step = self.qualify(step, self.expected.forecast());
-        let position = self.expect(Sent::Statement, step);
+        for flag in self.flags_before(step) {
+            self.insert_statement(
+                edits,
+                statement.span.start,
+                format!("{flag}; "),
+                Step::Nothing,
+            );
+        }
+        let position = self
+            .expected
+            .push_statement(Sent::Statement, step, meaning.passes());
         if let Some(dropped) = &statement.deallocation {
             self.statements.deallocate(position, dropped);
         }
@@ -210,20 +223,26 @@ impl Relay {
         (passes, None)
     }
 
-    /// Collects the edits that put passes into one statement, and returns the statement's step.
-    fn present(&mut self, tickets: &[Presented], passes: &[Passes], edits: &mut Edits) -> Step {
+    /// Collects the edits that put passes into one statement, and returns its meaning.
+    fn present(&mut self, tickets: &[Presented], passes: &[Passes], edits: &mut Edits) -> Prepared {
         let (Some(presented), Some(last)) = (tickets.last(), passes.last()) else {
-            return Step::Run(Kind::Query);
+            return Prepared::ORDINARY;
         };
         local_tickets::substitute(tickets, passes, edits);
         self.is_holder = true;
         self.session.forget_refusal();
-        let is_pinned = last.can_pin && !last.text.is_empty() && !self.options.observes;
-        match (presented.is_in_select, is_pinned) {
-            (true, true) => Step::PinnedTicket,
-            (true, false) => Step::UnpinnedTicket(Kind::Query),
-            (false, true) => Step::Ticket,
-            (false, false) => Step::UnpinnedTicket(Kind::Setting),
+        let kind = match presented.is_in_select {
+            true => Kind::Query,
+            false => Kind::Setting,
+        };
+        if last.text.is_empty() {
+            Prepared::Runs(Step::Withdrawal(kind))
+        } else if !last.can_pin || self.options.observes {
+            Prepared::Runs(Step::UnpinnedTicket(kind))
+        } else if presented.is_in_select {
+            Prepared::Runs(Step::PinnedTicket)
+        } else {
+            Prepared::Presents(last.text.as_str().into())
         }
     }
 

@@ -47,6 +47,52 @@ fn pipelines_without_tickets_pass_unchanged_and_at_once() {
     assert_eq!(world.relay.up.cleared(), sent.concat());
 }
 
+fn pooled_world() -> World {
+    World::new(
+        1,
+        Options {
+            shares_backend: true,
+            ..Options::default()
+        },
+    )
+}
+
+#[test]
+fn a_pooler_gets_complete_units_at_once() {
+    let unit = [unnamed("begin"), unnamed(WRITE), unnamed("commit"), sync()].concat();
+    let (mut world, sent) = (pooled_world(), [unit.clone(), query(WRITE), unit]);
+    offer(&mut world.relay, &sent);
+    assert_eq!(world.relay.up.cleared(), sent.concat());
+}
+
+#[test]
+fn a_pooler_gets_no_half_unit_before_the_previous_one_is_answered() {
+    let (mut world, first) = (pooled_world(), [unnamed(WRITE), sync()].concat());
+    let second = [
+        unnamed("begin"),
+        parse(b"", PRESENT),
+        run(b"", &["a"]),
+        sync(),
+    ];
+    offer(&mut world.relay, &[first.clone(), second.concat()]);
+    assert_eq!(world.relay.up.cleared(), first);
+    assert_eq!(world.exchange(b"", usize::MAX).last().unwrap(), "ZT");
+}
+
+#[test]
+fn a_kept_lock_shares_the_round_trip_of_its_begin_behind_a_pooler() {
+    let flush = message(frontend::FLUSH, b"");
+    for rest in [flush, [run(b"", &["a"]), sync()].concat()] {
+        let mut world = pooled_world();
+        assert_eq!(errors(&mut world, &[query(LOOSE), query("commit")]), "");
+        offer(&mut world.relay, &[query("begin")]);
+        offer(&mut world.relay, &[parse(b"", PRESENT), rest.clone()]);
+        world.relay.answer(Answer::Recalled(passes("a").ok()));
+        world.relay.advance();
+        assert!(world.relay.up.cleared().ends_with(&rest[rest.len() - 5..]));
+    }
+}
+
 #[test]
 fn a_transaction_with_remembered_passes_needs_no_wait_and_no_parse() {
     let mut world = world();

@@ -78,9 +78,13 @@ pub(super) enum Step {
     Ticket,
     /// A `set_config` that has its pin in its `WHERE` clause.
     PinnedTicket,
+    /// A [`Step::PinnedTicket`] while the pin of earlier tickets or of the session's is due.
+    PinnedTicketBeforePin,
+    /// A presentation of no tickets, in a statement of this kind.
+    Withdrawal(Kind),
     /// A presentation that needs no pin, in a statement of this kind.
     UnpinnedTicket(Kind),
-    /// The gateway's own statement that pins the current tickets.
+    /// The gateway's own statement that pins all tickets that count.
     Pin,
     BindPortals,
 }
@@ -94,7 +98,11 @@ impl Step {
     pub(super) fn presents(self) -> bool {
         matches!(
             self,
-            Step::Ticket | Step::PinnedTicket | Step::UnpinnedTicket(_)
+            Step::Ticket
+                | Step::PinnedTicket
+                | Step::PinnedTicketBeforePin
+                | Step::Withdrawal(_)
+                | Step::UnpinnedTicket(_)
         )
     }
 }
@@ -103,7 +111,7 @@ impl Transaction {
     pub(super) fn apply(&mut self, step: Step) {
         match step {
             Step::Nothing => {}
-            Step::Run(kind) | Step::UnpinnedTicket(kind) => self.run(kind),
+            Step::Run(kind) | Step::Withdrawal(kind) | Step::UnpinnedTicket(kind) => self.run(kind),
             Step::SavepointBeforePin => self.savepoints = Savepoints::BeforePin,
             Step::Ticket => {
                 // The server accepts no ticket in a failed transaction.
@@ -112,6 +120,9 @@ impl Transaction {
                 }
                 self.has_tickets = true;
                 self.outdate_pin();
+            }
+            Step::PinnedTicketBeforePin => {
+                (self.has_tickets, self.progress) = (true, Progress::Snapshot);
             }
             Step::PinnedTicket | Step::Pin => {
                 self.has_tickets |= step == Step::PinnedTicket;

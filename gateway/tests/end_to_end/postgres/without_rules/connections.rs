@@ -2,7 +2,7 @@
 
 use super::{BEGIN_ERA, LOCK, commit, count, gateway, gateway_with, unguarded, write};
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::raw::query;
+use crate::common::raw::{pbe, query, sync};
 use crate::common::{Bed, refused, show, ticket, try_connect, until};
 use crate::postgres::schema::{code, run};
 
@@ -99,4 +99,19 @@ async fn behind_a_pooler_each_transaction_is_pinned() {
     assert_eq!(code(&idle, &write("late")).await, "FN001");
     assert!(open.batch_execute("commit").await.is_err());
     assert_eq!(bed.value("orders").await, "new");
+}
+
+#[tokio::test]
+async fn a_refused_routine_leaves_no_transaction_open_behind_a_pooler() {
+    let bed = unguarded(Bed::new().await).await;
+    let pooler = PrivatePooler::start(bed.server.port(), 3);
+    let gateway = gateway(&bed, Some(&pooler)).await;
+    let mut old = bed.raw(gateway.address).await;
+    old.ask(&show(&[(LOCK, 5)])).await;
+    commit(&bed.app(&gateway).await, 6, "new").await;
+    old.send(&[pbe("do $$ begin end $$"), sync()].concat())
+        .await;
+    let said = old.until(1).await;
+    assert!(said[1].starts_with("FN001"), "{said:?}");
+    assert_eq!(said[2..], ["ready I"]);
 }

@@ -1,20 +1,12 @@
 //! A model of one PostgreSQL backend: the protocol, transactions, and the few statements of
-//! `script`. Behind a relay it panics if work runs or commits without its pin.
+//! `statements`. It also knows which tickets count by the manual's rules. Behind a relay it panics
+//! if work runs or commits without the pin of one of those, or if another ticket is pinned.
 //!
 //! The end-to-end tests include this file, and compare the model with the real server.
 
 use std::collections::{BTreeMap, VecDeque};
 
-pub(crate) const WRITE: &str = "insert into t default values";
-pub(crate) const COUNT: &str = "select count(*) from t";
-pub(crate) const FAILS_TO_PARSE: &str = "select no_such_column";
-pub(crate) const FAILS_TO_RUN: &str = "select 1 / (random() * 0)::int";
-pub(crate) const CANCELLED: &str = "select pg_cancel_backend(pg_backend_pid()), pg_sleep(60)";
-pub(crate) const ISOLATION: &str = "set transaction isolation level read uncommitted";
-pub(crate) const ROUTINE: &str = "do $$ begin insert into t default values; end $$";
-pub(crate) const COMMITS: &str = "do $$ begin commit; insert into t default values; end $$";
-pub(crate) const COPY: &str = "copy t from stdin";
-pub(crate) const UNSET: &str = "set local fence.ticket to default";
+use super::statements::*;
 
 /// An SQLSTATE.
 type Outcome<T = ()> = Result<T, String>;
@@ -25,6 +17,17 @@ pub(crate) struct Model {
     pub(crate) is_relayed: bool,
     /// The passes of a ticket that fences the whole session, or nothing.
     pub(crate) session_passes: String,
+    pub(crate) dialect: Dialect,
+    /// Lets work run without its pin, so that a test has to find the consequence in the data.
+    pub(crate) is_lenient: bool,
+    /// The ticket whose successor has been admitted, so that its pin fails.
+    pub(crate) stale: Option<String>,
+    /// The errors that a gateway has added to a conversation which is being replayed.
+    pub(crate) refusals: Vec<Refusal>,
+    /// The committed rows, in the order of their commits.
+    pub(crate) rows: Vec<Row>,
+    /// Whether the server has received messages of a unit, and not yet its end.
+    pub(crate) has_half_unit: bool,
     /// Makes the next request fail, as a cancel request or a timeout would.
     pub(crate) is_interrupted: bool,
     /// Set when the client does something that the gateway answers differently on purpose.
@@ -39,32 +42,55 @@ pub(crate) struct Model {
     /// Whether the gateway would have put this unit into a transaction block.
     is_wrapped: bool,
     /// The number of rows of the `COPY` in progress.
-    copied: Option<u32>,
+    copied: Option<usize>,
     /// The remaining statements of the current Query, and whether it has several.
     query: Option<(VecDeque<String>, bool)>,
     statements: BTreeMap<String, String>,
-    rows: u32,
-    transaction: Transaction,
+    /// The number of answers so far.
+    answers: usize,
+    pub(crate) transaction: Transaction,
+}
+
+/// An error in place of an answer.
+#[derive(Clone, Debug)]
+pub(crate) struct Refusal {
+    /// The number of earlier answers.
+    pub(crate) position: usize,
+    /// The number of steps without an answer that still succeed at that position.
+    pub(crate) delay: usize,
+    pub(crate) code: String,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Row {
+    /// The tickets that counted at the commit.
+    pub(crate) tickets: Vec<String>,
+    /// The number of answers before the commit.
+    pub(crate) position: usize,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Transaction {
+pub(crate) struct Transaction {
     is_block: bool,
     has_failed: bool,
     has_snapshot: bool,
     has_executed: bool,
     has_presented: bool,
-    level: Level,
+    has_reset: bool,
+    pub(crate) level: Level,
     savepoints: Vec<Level>,
     portals: BTreeMap<String, String>,
 }
 
 /// The state that a rollback to a savepoint restores.
 #[derive(Clone, Debug, Default)]
-struct Level {
-    setting: String,
-    pins: Vec<String>,
-    rows: u32,
+pub(crate) struct Level {
+    settings: BTreeMap<String, String>,
+    /// The presented tickets that count. A write has used the first `used` of them.
+    tickets: Vec<String>,
+    used: usize,
+    pub(crate) pins: Vec<String>,
+    rows: usize,
 }
 
 pub(crate) fn message(kind: u8, body: &[u8]) -> Vec<u8> {
@@ -85,6 +111,9 @@ impl Model {
         while let Some((kind, body)) = take_message(&mut self.input) {
             if let Err(code) = self.handle(kind, &body) {
                 self.fail(&code);
+                if kind == b'S' {
+                    self.ready();
+                }
             }
         }
     }
@@ -101,13 +130,29 @@ impl Model {
         self.statements.get(name).cloned().ok_or("26000".into())
     }
 
+    /// Returns the tickets under which the next statement runs.
+    pub(crate) fn tickets(&self) -> Vec<String> {
+        let own = self.transaction.level.tickets.iter().cloned();
+        own.chain(tickets_in(&self.session_passes)).collect()
+    }
+
     fn handle(&mut self, kind: u8, body: &[u8]) -> Outcome {
         if let Some(rows) = self.copied {
             return self.copy(kind, body, rows);
         }
-        let text = String::from_utf8_lossy(body);
+        let text = decode(body, self.dialect);
         let mut fields = text.split('\0');
         let (first, second) = (fields.next().unwrap(), fields.next().unwrap_or_default());
+        if b"PBDECQS".contains(&kind) {
+            // Within a unit, the gateway does not know the session's dialect.
+            let has_backslash = body.windows(2).any(|it| it == br"\'");
+            self.gateway_differs |= kind == b'Q' && self.has_half_unit && has_backslash;
+            self.has_half_unit = !b"QS".contains(&kind);
+            if !self.is_skipping {
+                self.query = (kind == b'Q').then(Default::default);
+                self.replay_refusal()?;
+            }
+        }
         match kind {
             b'S' => self.ready(),
             _ if self.is_skipping => {}
@@ -132,6 +177,7 @@ impl Model {
                 sql => {
                     self.execute(sql)?;
                     self.transaction.has_executed |= !ends_failure(sql);
+                    self.replay_refusal()?;
                 }
             },
             b'C' => {
@@ -159,12 +205,20 @@ impl Model {
     }
 
     fn bind(&mut self, portal: &str, name: &str, values: &[u8]) -> Outcome {
-        let sql = self.statement(name)?;
-        let value = values.get(8..values.len() - 2).map(String::from_utf8_lossy);
-        require(value.is_some() == sql.contains("$1"), "08P01")?;
+        let mut sql = self.statement(name)?;
+        require((values[3] > 0) == sql.contains("$1"), "08P01")?;
         self.start(&sql)?;
-        self.is_wrapped |= sql.starts_with("do") && self.is_fenced_outside_block();
-        let sql = sql.replace("$1", &format!("'{}'", value.unwrap_or_default()));
+        self.is_wrapped |= is_routine(&sql) && self.is_fenced_outside_block();
+        let mut rest = &values[4..];
+        let literals = Vec::from_iter((0..values[3]).map(|_| {
+            let (length, after) = rest.split_first_chunk().unwrap();
+            let (value, after) = after.split_at(u32::from_be_bytes(*length) as usize);
+            rest = after;
+            format!("'{}'", String::from_utf8_lossy(value))
+        }));
+        for (index, literal) in literals.iter().enumerate().rev() {
+            sql = sql.replace(&format!("${}", index + 1), literal);
+        }
         self.transaction.portals.insert(portal.into(), sql);
         self.say(b'2', b"");
         Ok(())
@@ -193,7 +247,7 @@ impl Model {
         require(!std::mem::take(&mut self.is_interrupted), "57014")?;
         require(!self.has_failed() || ends_failure(sql), "25P02")?;
         let controls = ends_failure(sql) || starts(sql, &["begin", "savepoint", "release"]);
-        self.gateway_differs |= self.is_wrapped && (controls || sql == "lock t");
+        self.gateway_differs |= self.is_wrapped && (controls || sql == LOCK);
         // `LOCK` takes no snapshot, but the gateway may pin at any time after it.
         self.transaction.has_snapshot |= !controls && !starts(sql, &["set", "reset", "show"]);
         require(sql != FAILS_TO_PARSE, "42703")
@@ -206,14 +260,17 @@ impl Model {
                 return Ok(());
             }
         }
+        self.replay_refusal()?;
         self.ready();
         Ok(())
     }
 
     fn execute(&mut self, sql: &str) -> Outcome {
+        self.replay_refusal()?;
         self.start(sql)?;
         if self.query.is_some() && has_rows(sql) {
             self.say(b'T', b"");
+            self.replay_refusal()?;
         }
         let tag = match sql {
             COPY => {
@@ -237,39 +294,73 @@ impl Model {
     fn select(&mut self, sql: &str) -> Outcome<String> {
         require(sql != FAILS_TO_RUN, "22012")?;
         require(sql != CANCELLED, "57014")?;
-        let level = &mut self.transaction.level;
-        let pins_setting = sql.contains("then fence_api.pin(pg_catalog.current_setting");
-        match quoted_after(sql, "fence_api.pin(") {
-            _ if pins_setting && level.setting.starts_with('{') => {
-                level.pins.push(level.setting.clone())
-            }
-            passes => level.pins.extend(passes),
+        if let Some(value) = quoted_after(sql, "set_config('fence.ticket', ") {
+            self.present(&value);
+            self.pin(&quoted_after(sql, "fence_api.pin(").unwrap_or_default())?;
+            return Ok(value);
         }
-        Ok(match quoted_after(sql, "set_config('fence.ticket', ") {
-            Some(value) => {
-                self.present(&value);
-                value
+        if sql.contains("fence_api.") {
+            self.run_pin_statement(sql)?;
+        }
+        Ok((self.rows.len() + self.transaction.level.rows).to_string())
+    }
+
+    /// Evaluates the relay's list of pins, of which each may test a setting.
+    fn run_pin_statement(&mut self, sql: &str) -> Outcome {
+        let sql = sql.replace(", case", "\ncase");
+        for column in sql.replace(", fence_api", "\nfence_api").lines() {
+            let name = quoted_after(column, "current_setting(").unwrap_or_default();
+            let setting = self.transaction.level.settings.get(&name);
+            let setting = setting.cloned().unwrap_or_default();
+            let holds = quoted_after(column, "true), ").is_none_or(|it| setting.starts_with(&it));
+            let (then, otherwise) = column.split_once(" else ").unwrap_or((column, ""));
+            let branch = if holds { then } else { otherwise };
+            match quoted_after(branch, "fence_api.pin(") {
+                Some(passes) => self.pin(&passes)?,
+                None if branch.contains("fence_api.pin(") => self.pin(&setting)?,
+                None => {}
             }
-            None => (self.rows + self.transaction.level.rows).to_string(),
-        })
+        }
+        Ok(())
+    }
+
+    fn pin(&mut self, passes: &str) -> Outcome {
+        for ticket in tickets_in(passes) {
+            // `RESET ALL` erases the relay's record of a withdrawal after a savepoint.
+            assert!(
+                self.tickets().contains(&ticket) || self.transaction.has_reset,
+                "the ticket {ticket} is pinned, although it does not count"
+            );
+            require(self.stale.as_ref() != Some(&ticket), "FN001")?;
+            self.transaction.level.pins.push(ticket);
+        }
+        Ok(())
     }
 
     fn command(&mut self, sql: &str) -> Outcome<&'static str> {
         let is_atomic = self.transaction.is_block || matches!(self.query, Some((_, true)));
-        self.versions_differ |= self.is_pipelining() && matches!(sql, "lock t" | COMMITS);
+        self.versions_differ |= self.is_pipelining() && matches!(sql, LOCK | COMMITS);
         self.is_wrapped |=
-            sql.starts_with("do") && self.query.is_none() && self.is_fenced_outside_block();
+            is_routine(sql) && self.query.is_none() && self.is_fenced_outside_block();
         if let Some(value) = quoted_after(sql, "set local fence.ticket = ") {
             self.present(&value);
             return Ok("SET");
         }
+        if let Some((name, value)) = sql
+            .strip_prefix("set local ")
+            .and_then(|it| it.split_once(" = "))
+        {
+            let settings = &mut self.transaction.level.settings;
+            settings.insert(name.into(), value.trim_matches('\'').into());
+            return Ok("SET");
+        }
         match sql {
-            WRITE | ROUTINE => self.write(1),
+            WRITE | ROUTINE | CALL => self.write(1),
             COMMITS => {
                 require(!is_atomic, "2D000")?;
                 self.gateway_differs |= self.is_fenced_outside_block();
                 assert!(
-                    self.passes().is_none(),
+                    !self.is_relayed || self.tickets().is_empty(),
                     "a routine continues without its pin"
                 );
                 self.commit();
@@ -281,8 +372,12 @@ impl Model {
                 self.gateway_differs |= !is_early;
                 require(is_early, "25001")?;
             }
-            UNSET | "reset all" => self.transaction.level.setting.clear(),
-            "lock t" => require(is_atomic, "25P01")?,
+            UNSET => _ = self.transaction.level.settings.remove("fence.ticket"),
+            "reset all" => {
+                self.transaction.level.settings.clear();
+                self.transaction.has_reset = true;
+            }
+            LOCK => require(is_atomic, "25P01")?,
             "deallocate a" => require(self.statements.remove("a").is_some(), "26000")?,
             "deallocate all" => self.statements.retain(|name, _| name.is_empty()),
             // The gateway's check of the isolation level, which is never above READ COMMITTED.
@@ -291,9 +386,10 @@ impl Model {
         }
         Ok(match sql {
             WRITE => "INSERT 0 1",
+            CALL => "CALL",
             ISOLATION | UNSET => "SET",
             "reset all" => "RESET",
-            "lock t" => "LOCK TABLE",
+            LOCK => "LOCK TABLE",
             "deallocate a" => "DEALLOCATE",
             "deallocate all" => "DEALLOCATE ALL",
             _ => "DO",
@@ -335,7 +431,7 @@ impl Model {
         })
     }
 
-    fn copy(&mut self, kind: u8, body: &[u8], rows: u32) -> Outcome {
+    fn copy(&mut self, kind: u8, body: &[u8], rows: usize) -> Outcome {
         match kind {
             b'S' | b'H' => {}
             b'd' => self.copied = Some(require(body == b"1\n", "22P02").map(|()| rows + 1)?),
@@ -359,35 +455,52 @@ impl Model {
             "a ticket has reached the server"
         );
         self.transaction.has_presented = true;
-        self.transaction.level.setting = value.into();
+        let level = &mut self.transaction.level;
+        level.settings.insert("fence.ticket".into(), value.into());
+        match tickets_in(value).next() {
+            Some(_) => level.tickets.extend(tickets_in(value)),
+            None => level.tickets.truncate(level.used),
+        }
     }
 
-    fn write(&mut self, rows: u32) {
+    fn write(&mut self, rows: usize) {
         self.assert_pinned("runs");
         self.transaction.has_snapshot = true;
-        self.transaction.level.rows += rows;
+        let level = &mut self.transaction.level;
+        (level.rows, level.used) = (level.rows + rows, level.tickets.len());
     }
 
     fn commit(&mut self) {
-        if self.transaction.level.rows > 0 {
+        for _ in 0..self.transaction.level.rows {
             self.assert_pinned("commits");
+            let (tickets, position) = (self.tickets(), self.answers);
+            self.rows.push(Row { tickets, position });
         }
-        self.rows += std::mem::take(&mut self.transaction).level.rows;
+        self.transaction = Transaction::default();
     }
 
     fn assert_pinned(&self, verb: &str) {
-        let is_pinned = |passes| self.transaction.level.pins.contains(passes);
-        assert!(
-            self.passes().is_none_or(is_pinned),
-            "a write {verb} without its pin"
-        );
+        for ticket in self
+            .tickets()
+            .iter()
+            .filter(|_| self.is_relayed && !self.is_lenient)
+        {
+            let is_pinned = self.transaction.level.pins.contains(ticket);
+            assert!(is_pinned, "a write {verb} without the pin of {ticket}");
+        }
     }
 
-    /// Returns the passes under which the next statement runs.
-    fn passes(&self) -> Option<&String> {
-        let candidates = [&self.transaction.level.setting, &self.session_passes];
-        let passes = candidates.into_iter().find(|it| !it.is_empty());
-        passes.filter(|it| self.is_relayed && *it != "{}")
+    fn replay_refusal(&mut self) -> Outcome {
+        match self
+            .refusals
+            .iter_mut()
+            .find(|it| it.position == self.answers)
+        {
+            Some(refusal) if refusal.delay == 0 => return Err(refusal.code.clone()),
+            Some(refusal) => refusal.delay -= 1,
+            None => {}
+        }
+        Ok(())
     }
 
     fn is_fenced_outside_block(&self) -> bool {
@@ -403,7 +516,12 @@ impl Model {
         self.say(b'E', format!("SERROR\0C{code}\0\0").as_bytes());
         self.flush();
         match self.transaction.is_block {
-            true => self.transaction.has_failed = true,
+            true => {
+                // The server releases the pins of the failed level at once.
+                let level = self.transaction.savepoints.last().cloned();
+                (self.transaction.level, self.transaction.has_failed) =
+                    (level.unwrap_or_default(), true);
+            }
             false => self.transaction = Transaction::default(),
         }
         (self.copied, self.is_skipping) = (None, true);
@@ -423,51 +541,13 @@ impl Model {
     }
 
     fn say(&mut self, kind: u8, body: &[u8]) {
+        self.answers += 1;
         self.unflushed.extend(message(kind, body));
     }
 
     fn flush(&mut self) {
         self.output.append(&mut self.unflushed);
     }
-}
-
-/// Splits a text into statements, without their comments. Only `DO` has semicolons of its own.
-fn split(text: &str) -> VecDeque<String> {
-    let (mut statements, mut current) = (VecDeque::new(), String::new());
-    let code: String = text
-        .split("/*")
-        .flat_map(|it| it.rsplit("*/").next())
-        .collect();
-    for piece in code.split_inclusive(';') {
-        current += piece;
-        if !starts(current.trim(), &["do"]) || current.trim_end_matches([';', ' ']).ends_with('$') {
-            statements.push_back(
-                std::mem::take(&mut current)
-                    .trim_matches([';', ' ', '\n'])
-                    .to_owned(),
-            );
-        }
-    }
-    statements.retain(|it: &String| !it.is_empty());
-    statements
-}
-
-fn quoted_after(sql: &str, before: &str) -> Option<String> {
-    let (_, rest) = sql.split_once(&format!("{before}'"))?;
-    Some(rest.split_once('\'')?.0.to_owned())
-}
-
-fn has_rows(sql: &str) -> bool {
-    starts(sql, &["select", "show"])
-}
-
-fn ends_failure(sql: &str) -> bool {
-    starts(sql, &["commit", "rollback"])
-}
-
-fn starts(sql: &str, words: &[&str]) -> bool {
-    let first = sql.split(' ').next().unwrap_or_default();
-    words.iter().any(|word| first.eq_ignore_ascii_case(word))
 }
 
 fn require(holds: bool, code: &str) -> Outcome {

@@ -4,12 +4,27 @@
 use std::ops::Range;
 
 use super::model::*;
+use super::statements::*;
 
 /// Bytes that a client sends at once, and the answers for which it then waits.
 #[derive(Clone, Default)]
 pub(crate) struct Flight {
     pub(crate) bytes: Vec<u8>,
     pub(crate) answers: Vec<String>,
+    /// The tickets that count once the server has run these bytes.
+    pub(crate) tickets: Vec<String>,
+}
+
+/// The conditions of a conversation.
+#[derive(Clone, Copy)]
+pub(crate) struct Terms<'a> {
+    /// The texts that the client may present.
+    pub(crate) tickets: &'a [&'a str],
+    /// Leaves out the steps that PgBouncer 1.18 cannot relay: prepared statements that outlive
+    /// their unit, a pipelined `COPY`, and the reset of the login's settings.
+    pub(crate) is_pooled: bool,
+    /// Leaves out each step after which this is false.
+    pub(crate) is_acceptable: fn(&Model) -> bool,
 }
 
 #[derive(Clone)]
@@ -18,14 +33,14 @@ pub(crate) struct Dice(pub(crate) u64);
 #[derive(Clone)]
 struct Script<'a> {
     dice: Dice,
-    tickets: &'a [&'a str],
+    terms: Terms<'a>,
     model: Model,
     flights: Vec<Flight>,
     unsent: Vec<u8>,
 }
 
 /// Statements, each with its weight. Tickets and `COPY` are added separately.
-const STATEMENTS: [(&str, usize); 20] = [
+const STATEMENTS: [(&str, usize); 21] = [
     (WRITE, 12),
     ("begin", 6),
     ("savepoint s", 7),
@@ -38,7 +53,8 @@ const STATEMENTS: [(&str, usize); 20] = [
     ("rollback", 1),
     ("commit and chain", 1),
     ("release s", 1),
-    ("lock t", 1),
+    (LOCK, 1),
+    (CALL, 2),
     (FAILS_TO_PARSE, 1),
     (FAILS_TO_RUN, 1),
     (CANCELLED, 1),
@@ -55,17 +71,11 @@ pub(crate) fn seeds(default_count: u64) -> Range<u64> {
     first..first + number("CONVERSATIONS").unwrap_or(default_count)
 }
 
-/// Generates a conversation that ends idle outside a transaction. Leaves out each step after which
-/// the model is not `acceptable`.
-pub(crate) fn generate(
-    seed: u64,
-    model: Model,
-    tickets: &[&str],
-    acceptable: impl Fn(&Model) -> bool,
-) -> Vec<Flight> {
+/// Generates a conversation that ends idle outside a transaction.
+pub(crate) fn generate(seed: u64, model: Model, terms: Terms<'_>) -> Vec<Flight> {
     let mut script = Script {
         dice: Dice(seed),
-        tickets,
+        terms,
         model,
         flights: Vec::new(),
         unsent: Vec::new(),
@@ -76,7 +86,7 @@ pub(crate) fn generate(
     for number in 0..4 + script.dice.below(20) {
         let mut next = script.clone();
         next.step(number);
-        match acceptable(&next.model) {
+        match (terms.is_acceptable)(&next.model) {
             true => script = next,
             false => script.dice = next.dice,
         }
@@ -87,11 +97,12 @@ pub(crate) fn generate(
     script.flights
 }
 
-/// Describes a server's message, without the parts that differ between runs. Ignores notices.
+/// Describes a server's message, without the parts that differ between runs. Ignores notices
+/// and reports of settings.
 pub(crate) fn in_words(kind: u8, body: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(body);
     let detail = match kind {
-        b'N' => return None,
+        b'N' | b'S' => return None,
         b'C' | b'Z' => text.trim_end_matches('\0'),
         b'E' => text.split('\0').find_map(|it| it.strip_prefix('C'))?,
         b'D' if body[6..].iter().all(u8::is_ascii_digit) => &text[6..],
@@ -103,7 +114,10 @@ pub(crate) fn in_words(kind: u8, body: &[u8]) -> Option<String> {
 /// Prints a conversation for the report of a failure.
 pub(crate) fn story(flights: &[Flight]) -> String {
     let mut story = String::new();
-    for Flight { mut bytes, answers } in flights.iter().cloned() {
+    for Flight {
+        mut bytes, answers, ..
+    } in flights.iter().cloned()
+    {
         while let Some((kind, body)) = take_message(&mut bytes) {
             let body = String::from_utf8_lossy(&body)
                 .replace('\0', "|")
@@ -128,7 +142,33 @@ impl Dice {
 impl Script<'_> {
     fn step(&mut self, number: usize) {
         let name = self.dice.pick(&["", "a", "a", "b"]);
-        match self.dice.below(24) {
+        match self.dice.below(28) {
+            16..=22 if self.terms.is_pooled => {
+                self.parse("");
+                self.run("");
+            }
+            24.. => {
+                // Presentations follow each other with no work between them.
+                for _ in 0..2 + self.dice.below(3) {
+                    let presentation = self.presentation(false);
+                    let between = [
+                        "savepoint s",
+                        "savepoint s",
+                        "rollback to s",
+                        "release s",
+                        UNSET,
+                        self.reset(),
+                    ];
+                    let between = self.dice.pick(&between);
+                    let sql = self.dice.pick(&[&presentation, &presentation, between]);
+                    if self.dice.below(2) == 0 {
+                        self.query(sql);
+                    } else {
+                        self.send(b'P', &format!("\0{sql}\0\0\0"));
+                        self.run("");
+                    }
+                }
+            }
             0..=8 => {
                 let count = self.dice.pick(&[1, 1, 1, 1, 2, 3, 5, 0]);
                 let statements: Vec<_> = (0..count).map(|_| self.statement(false)).collect();
@@ -183,18 +223,29 @@ impl Script<'_> {
                 .pick(&["rollback to s", "rollback to s", "rollback"])
                 .into();
         }
-        let mut rest = self.dice.below(70);
+        let mut rest = self.dice.below(76);
         for (statement, weight) in STATEMENTS {
             match rest.checked_sub(weight) {
                 Some(less) => rest = less,
+                None if statement == WRITE && self.dice.below(4) == 0 => {
+                    return self.dice.pick(&self.model.dialect.writes()).into();
+                }
+                None if statement == "reset all" => return self.reset().into(),
                 None => return statement.into(),
             }
         }
         self.presentation(has_parameter)
     }
 
+    fn reset(&self) -> &'static str {
+        match self.terms.is_pooled && self.model.dialect != Dialect::Standard {
+            true => UNSET,
+            false => "reset all",
+        }
+    }
+
     fn presentation(&mut self, has_parameter: bool) -> String {
-        let ticket = self.dice.pick(self.tickets);
+        let ticket = self.dice.pick(self.terms.tickets);
         match self.dice.below(6) {
             0 | 1 if has_parameter => "select set_config('fence.ticket', $1, true)".into(),
             1 | 2 => format!("select set_config('fence.ticket', '{ticket}', true)"),
@@ -215,7 +266,7 @@ impl Script<'_> {
         let has_parameter = self.model.statement(name).is_ok_and(|it| it.contains("$1"));
         body.push(has_parameter.into());
         if has_parameter {
-            let ticket = self.dice.pick(self.tickets);
+            let ticket = self.dice.pick(self.terms.tickets);
             body.extend((ticket.len() as u32).to_be_bytes());
             body.extend(ticket.as_bytes());
         }
@@ -259,7 +310,7 @@ impl Script<'_> {
     }
 
     fn send(&mut self, kind: u8, body: &str) {
-        self.send_bytes(&message(kind, body.as_bytes()));
+        self.send_bytes(&message(kind, &encode(body)));
     }
 
     fn send_bytes(&mut self, bytes: &[u8]) {
@@ -280,6 +331,7 @@ impl Script<'_> {
             answers: answers
                 .filter_map(|(kind, body)| in_words(kind, &body))
                 .collect(),
+            tickets: self.model.tickets(),
         });
     }
 }

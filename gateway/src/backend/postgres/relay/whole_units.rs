@@ -1,0 +1,40 @@
+//! In transaction mode, keeps half a unit from the pooler while an earlier unit is unanswered.
+//!
+//! PgBouncer 1.18 gives a backend to another client at a ReadyForQuery outside a transaction,
+//! unless it has already seen a further Sync or Query. That client would inherit the first half of
+//! the next unit, such as its `BEGIN`, and lose its own writes.
+//!
+//! The relay handles the unit's messages as usual, and holds back only their bytes. So this covers
+//! every reason to wait in the middle of a unit, and a unit that needs no wait is not delayed.
+
+use super::Relay;
+use super::expected::{Mark, Mode, Unit};
+use crate::backend::postgres::wire::messages::{Header, frontend};
+
+impl Relay {
+    /// Holds back the bytes from the client's next message on, if it begins such a unit.
+    pub(super) fn hold_unit(&mut self, header: Header) {
+        if !self.options.shares_backend || !self.expected.has(Mark::Ready) {
+            return;
+        }
+        // A `BEGIN` that the gateway has answered keeps the backend, and a driver that describes
+        // its statement next must not wait for it.
+        let follows_begin = !self.expected.has(Mark::UnitEnd);
+        match self.expected.unit() {
+            Unit::Empty => self.up.hold(),
+            Unit::Prepares if follows_begin && header.kind == frontend::FLUSH => self.up.release(),
+            _ => {}
+        }
+    }
+
+    /// Releases the held bytes once their unit is complete, or the earlier units are answered.
+    pub(super) fn release_unit(&mut self) {
+        // During a `COPY`, the earlier unit cannot end without further input.
+        if self.expected.unit() == Unit::Empty
+            || !self.expected.has(Mark::Ready)
+            || self.expected.mode() == Mode::Copying
+        {
+            self.up.release();
+        }
+    }
+}

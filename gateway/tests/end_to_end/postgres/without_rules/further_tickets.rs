@@ -1,0 +1,138 @@
+//! A further ticket for a transaction adds to its earlier ones, and to those of its connection.
+
+use std::net::SocketAddr;
+
+use gateway::limits::DEFERRED_PINS_MAX;
+
+use super::{count, gateway, unguarded};
+use crate::common::pgbouncer::PrivatePooler;
+use crate::common::raw::{pbe, query, sync};
+use crate::common::{Bed, show, ticket};
+use crate::postgres::schema::run;
+
+/// The steps before a handover, and whether the ticket `a` counts after them. `=a` stands for `SET
+/// LOCAL`, and `(a)` for `set_config`. The ticket `x` is refused.
+const CASES: [(&str, bool); 20] = [
+    ("begin, =a, =b", true),
+    ("begin, =a, (b)", true),
+    (
+        "begin, =b, =a, =c, set transaction isolation level serializable",
+        true,
+    ),
+    ("begin, =a, reset all", true),
+    ("begin, =a, set local fence.ticket to default", true),
+    ("begin, =a, savepoint s, =b", true),
+    (
+        "begin, =a, savepoint s, =b, select 1, rollback to s, =c",
+        true,
+    ),
+    ("begin, =a, savepoint s, =, rollback to s, =b", true),
+    ("begin, =a, savepoint s, =x, rollback to s, =b", true),
+    ("begin, savepoint s, =a, release s, =b", true),
+    ("begin, savepoint s, =a, reset all", true),
+    (
+        "begin, savepoint s, =a, savepoint t, =b, rollback to t, =c",
+        true,
+    ),
+    ("begin, =a, =", false),
+    ("begin, =a, =b, (), =c", false),
+    ("begin, =a, savepoint s, =, =b", false),
+    ("begin, =b, savepoint s, =a, =c, rollback to s, =c", false),
+    ("begin, =a, =b, commit and chain, =c", false),
+    ("session, begin, =b", true),
+    ("session, begin, (b)", true),
+    ("session, begin, =", true),
+];
+
+/// Returns the SQL of a step, with the locks of one round.
+fn statement(step: &str, round: usize) -> String {
+    let text = |name: &str| match name {
+        "" | "x" => name.to_owned(),
+        name => ticket(&format!("{name}/{round}"), 5),
+    };
+    match step.split_at(1) {
+        ("=", name) => format!("set local fence.ticket = '{}'", text(name)),
+        ("(", rest) => {
+            let text = text(rest.trim_end_matches(')'));
+            format!("select set_config('fence.ticket', '{text}', true)")
+        }
+        _ if step == "session" => show(&[(&format!("a/{round}"), 5)]),
+        _ => step.to_owned(),
+    }
+}
+
+/// Runs the steps, admits the successor of `a`, and returns whether a later write commits.
+async fn commits_after_handover(bed: &Bed, address: SocketAddr, steps: &str, round: usize) -> bool {
+    let (mut old, mut new) = (bed.raw(address).await, bed.raw(address).await);
+    for step in steps.split(", ") {
+        let sql = statement(step, round);
+        let said = match round % 2 {
+            0 => old.outcome(&query(&sql), 1).await,
+            _ => old.outcome(&[pbe(&sql), sync()].concat(), 1).await,
+        };
+        assert_eq!(
+            said[0].starts_with("done"),
+            step != "=x",
+            "{steps}: {said:?}"
+        );
+    }
+    let successor = ticket(&format!("a/{round}"), 6);
+    let admission = format!("select set_config('fence.ticket', '{successor}', true)");
+    let admitted = new.outcome(&query(&admission), 1).await;
+    assert_eq!(admitted, ["done SELECT 1"]);
+    let work = format!("insert into free values ({round}); commit");
+    old.try_send(&query(&work)).await;
+    old.until(1).await;
+    count(&bed.admin().await, &format!("free where id = {round}")).await == 1
+}
+
+#[tokio::test]
+async fn a_ticket_counts_until_it_is_withdrawn_or_rolled_back() {
+    let bed = unguarded(Bed::new().await).await;
+    let pooler = PrivatePooler::start(bed.server.port(), 3);
+    let mut rounds = 0..;
+    for pooler in [None, Some(&pooler)] {
+        let gateway = gateway(&bed, pooler).await;
+        for (steps, counts) in CASES {
+            // Odd rounds use the extended protocol.
+            for round in rounds.by_ref().take(2) {
+                let commits = commits_after_handover(&bed, gateway.address, steps, round).await;
+                assert_eq!(commits, !counts, "{steps}, in round {round}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_first_ticket_counts_after_more_presentations_than_are_deferred() {
+    let bed = unguarded(Bed::new().await).await;
+    let gateway = gateway(&bed, None).await;
+    for (round, further) in [DEFERRED_PINS_MAX - 2, DEFERRED_PINS_MAX]
+        .into_iter()
+        .enumerate()
+    {
+        let steps = format!("begin, savepoint s, =a{}", ", =b".repeat(further));
+        assert!(!commits_after_handover(&bed, gateway.address, &steps, round).await);
+    }
+}
+
+#[tokio::test]
+async fn several_tickets_precede_a_lasting_snapshot() {
+    let bed = unguarded(Bed::new().await).await;
+    let gateway = gateway(&bed, None).await;
+    let app = bed.app(&gateway).await;
+    run(&app, "begin isolation level repeatable read").await;
+    for step in [
+        "=a",
+        "savepoint s",
+        "=b",
+        "savepoint t",
+        "=c",
+        "rollback to t",
+        "(d)",
+    ] {
+        run(&app, &statement(step, 0)).await;
+    }
+    run(&app, "insert into free values (1); commit").await;
+    assert_eq!(count(&app, "free").await, 1);
+}
