@@ -4,6 +4,7 @@
 mod bystanders;
 mod connections;
 mod flood;
+mod forms;
 mod further_tickets;
 mod transactions;
 

@@ -256,8 +256,8 @@ fn for_each_conversation(
 const DIALECTS: [Dialect; 4] = [
     Dialect::Standard,
     Dialect::Standard,
-    Dialect::Standard,
-    Dialect::Standard,
+    Dialect::BackslashEscapes,
+    Dialect::ShiftJis,
 ];
 
 #[test]

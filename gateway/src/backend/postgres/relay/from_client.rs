@@ -7,7 +7,7 @@ use super::inspection::{Bind, Inspection, Message, Objection, Target};
 use super::own_messages::Denial;
 use super::prepared::Prepared;
 use super::transaction::{Status, Step};
-use super::{Held, Phase, Relay, Wait};
+use super::{Held, Phase, Quoting, Relay, Wait};
 use crate::backend::postgres::wire::messages::frontend::{
     BIND, CLOSE, COPY_DATA, COPY_DONE, COPY_FAIL, DESCRIBE, EXECUTE, FLUSH, FUNCTION_CALL, PARSE,
     QUERY, SYNC, TERMINATE,
@@ -102,10 +102,15 @@ impl Relay {
         limit: usize,
     ) -> Result<(Message, Option<Objection>), Wait> {
         let end = header.total.min(HEADER_BYTES + limit);
+        // The server reports a changed setting only at the end of its unit.
+        let quoting = match self.expected.unit() >= Unit::Runs {
+            true => Quoting::UNKNOWN,
+            false => self.quoting,
+        };
         let inspection = Inspection {
             head: bytes.get(HEADER_BYTES..end).ok_or(Wait::Client)?,
             is_whole: end == header.total,
-            quoting: self.quoting,
+            quoting,
             statements: &self.statements,
             portals: &self.portals,
         };
@@ -214,7 +219,7 @@ impl Relay {
         Ok((message, objection))
     }
 
-    /// Whether the meaning of a request depends on the success of an earlier unit.
+    /// Whether the meaning of a request depends on the outcome of an earlier unit.
     fn is_in_doubt(&self, message: &Message) -> bool {
         let (names, name) = match message {
             Message::Bind(Bind {
@@ -222,6 +227,7 @@ impl Relay {
             })
             | Message::Describe(Target::Statement(name)) => (&self.statements, name),
             Message::Execute { portal, .. } => (&self.portals, portal),
+            Message::Query(query) => return query.may_hide_ticket,
             _ => return false,
         };
         names.is_in_doubt(name, self.expected.unit_start())

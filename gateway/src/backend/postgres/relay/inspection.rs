@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
-use lockd_protocol::ticket;
-
 use super::Quoting;
 use super::local_tickets::{self, Presented, TicketStatement};
 use super::prepared::{Names, Prepared};
 use super::transaction::Step;
-use crate::backend::postgres::wire::messages::{bound_values, c_string, frontend};
+use crate::backend::postgres::wire::messages::{c_string, frontend};
 use crate::backend::postgres::wire::statement::control::{self, Kind, Statement};
-use crate::backend::postgres::wire::statement::{Verdict, judge, local};
+use crate::backend::postgres::wire::statement::hidden::{self, Suspicion};
+use crate::backend::postgres::wire::statement::{Verdict, judge};
 use crate::limits::TICKET_STATEMENT_BYTES_MAX;
 
 /// A message of a client that the server answers, other than Sync.
@@ -38,6 +37,8 @@ pub(super) struct Query {
     pub(super) statements: Vec<Statement>,
     /// Whether further statements may follow, which the gateway could not read.
     pub(super) has_unread_rest: bool,
+    /// Whether the text could contain a presentation under other settings of the session.
+    pub(super) may_hide_ticket: bool,
     pub(super) tickets: Vec<Presented>,
 }
 
@@ -138,6 +139,9 @@ impl Inspection<'_> {
                 let meaning = self.portals.get(&portal);
                 Message::Execute { portal, meaning }
             }
+            _ if hidden::is_in_function_call(self.head) => {
+                return (Message::FunctionCall, Some(Objection::Misplaced));
+            }
             _ => Message::FunctionCall,
         };
         (message, None)
@@ -165,9 +169,20 @@ impl Inspection<'_> {
             }
             Verdict::Ticket(_) | Verdict::Misplaced => objection = Some(Objection::Misplaced),
         }
+        // The scanner may take a presentation in the ambiguous part for the content of a string.
+        let is_named_behind = |text: &[u8]| {
+            whole
+                .get(text.len()..)
+                .is_some_and(hidden::mentions_setting)
+        };
+        if is_named_behind(text) {
+            (tickets, objection) = (Vec::new(), Some(Objection::Misplaced));
+        }
         let query = Query {
             statements,
             has_unread_rest,
+            may_hide_ticket: hidden::mentions_setting(whole)
+                && is_named_behind(Quoting::UNKNOWN.readable(whole)),
             tickets,
         };
         (Message::Query(query), objection)
@@ -199,7 +214,10 @@ impl Inspection<'_> {
         let meaning = with_tickets.ok().flatten().unwrap_or_else(|| {
             match control::read_first(text, text.len() < rest.len()) {
                 (kind, Some(dropped)) => Prepared::Deallocates(kind, dropped),
-                (kind, None) => Prepared::Runs(Step::Run(kind)),
+                (kind, None) => match Suspicion::of(text) {
+                    Suspicion::None => Prepared::Runs(Step::Run(kind)),
+                    suspicion => Prepared::Suspect(kind, suspicion),
+                },
             }
         });
         let name = name.to_vec();
@@ -213,7 +231,9 @@ impl Inspection<'_> {
         let (tickets, objection) = match &meaning {
             _ if statement.is_none() && !self.is_whole => (Vec::new(), Some(Objection::LongName)),
             Prepared::LocalTickets { statement, .. } => (statement.tickets_in(self.head), None),
-            _ if binds_ticket(self.head) => (Vec::new(), Some(Objection::Misplaced)),
+            _ if meaning.suspicion().is_confirmed_by(self.head) => {
+                (Vec::new(), Some(Objection::Misplaced))
+            }
             _ => (Vec::new(), None),
         };
         let bind = Bind {
@@ -237,12 +257,4 @@ pub(super) fn statement_text(kind: u8, head: &[u8]) -> Option<&[u8]> {
 
 fn until_zero(bytes: &[u8]) -> &[u8] {
     c_string(bytes).map_or(bytes, |(text, _)| text)
-}
-
-/// Whether a Bind's parameters contain the setting's name and a ticket, as for `set_config($1, $2,
-/// ..)`.
-fn binds_ticket(body: &[u8]) -> bool {
-    let prefix = ticket::PREFIX.as_bytes();
-    let is_ticket = |value: &[u8]| value.trim_ascii_start().starts_with(prefix);
-    bound_values(body).any(local::is_setting) && bound_values(body).any(is_ticket)
 }

@@ -12,6 +12,7 @@ use super::local_tickets::TicketStatement;
 use super::transaction::Step;
 use crate::backend::postgres::wire::messages::significant;
 use crate::backend::postgres::wire::statement::control::{Deallocation, Kind};
+use crate::backend::postgres::wire::statement::hidden::Suspicion;
 use crate::limits::{PENDING_NAMES_MAX, REMEMBERED_NAMES_MAX, TICKET_STATEMENTS_MAX};
 
 /// The meaning of a prepared statement or portal.
@@ -19,6 +20,8 @@ use crate::limits::{PENDING_NAMES_MAX, REMEMBERED_NAMES_MAX, TICKET_STATEMENTS_M
 pub(super) enum Prepared {
     Runs(Step),
     Deallocates(Kind, Deallocation),
+    /// A statement that sets `fence.ticket` for some parameters, in a form that fences nothing.
+    Suspect(Kind, Suspicion),
     /// The portal of a `SET LOCAL fence.ticket`, with its passes.
     Presents(Arc<str>),
     /// A `SET fence.ticket`, which presents tickets for the session.
@@ -42,10 +45,17 @@ impl Prepared {
     pub(super) fn step(&self) -> Step {
         match self {
             Prepared::Runs(step) => *step,
-            Prepared::Deallocates(kind, _) => Step::Run(*kind),
+            Prepared::Deallocates(kind, _) | Prepared::Suspect(kind, _) => Step::Run(*kind),
             Prepared::Presents(_) => Step::Ticket,
             Prepared::SessionTickets { .. } => Step::Run(Kind::Setting),
             Prepared::LocalTickets { statement, .. } => Step::UnpinnedTicket(statement.kind()),
+        }
+    }
+
+    pub(super) fn suspicion(&self) -> Suspicion {
+        match self {
+            Prepared::Suspect(_, suspicion) => *suspicion,
+            _ => Suspicion::None,
         }
     }
 

@@ -9,6 +9,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::messages::{Severity, error};
 use super::statement::SETTING;
+use super::statement::hidden::{contains_signed_ticket, mentions_setting};
 use super::upstream::{ALPN, SSL_REQUEST};
 use crate::limits::{CANCEL_REQUEST_BYTES_MAX, STARTUP_PACKET_BYTES_MAX};
 use crate::net::stream::Stream;
@@ -185,7 +186,7 @@ impl Startup {
     fn take(&mut self, name: &[u8], value: &[u8]) -> Result<(), (&'static str, &'static str)> {
         let text = |value: &[u8]| String::from_utf8_lossy(value).into_owned();
         let mut value = value.to_vec();
-        if name == SETTING.as_bytes() {
+        if name.eq_ignore_ascii_case(SETTING.as_bytes()) {
             self.show(&text(&value));
             return Ok(());
         }
@@ -193,6 +194,13 @@ impl Startup {
             let (options, tickets) = without_tickets(&text(&value));
             for presented in tickets {
                 self.show(&presented);
+            }
+            if mentions_setting(options.as_bytes()) && contains_signed_ticket(options.as_bytes()) {
+                return Err((
+                    "FN005",
+                    "the options present a ticket in a form that the gateway does not accept; \
+                     write -c fence.ticket=... (FN005)",
+                ));
             }
             // A pooler rejects any `options` parameter, so omit an empty one.
             if options.is_empty() {
@@ -303,7 +311,7 @@ fn without_tickets(options: &str) -> (String, Vec<String>) {
     }
     let presented_in = |setting: &str| {
         let (name, value) = setting.split_once('=')?;
-        (name == SETTING).then(|| value.to_owned())
+        name.eq_ignore_ascii_case(SETTING).then(|| value.to_owned())
     };
     let (mut kept, mut tickets): (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
     let mut words = words.into_iter();
@@ -362,6 +370,7 @@ mod tests {
     fn only_tickets_are_removed_from_options() {
         for (options, left, tickets) in [
             ("-c fence.ticket=lk1.a", "", Some(" lk1.a")),
+            ("-c Fence.TICKET=lk1.a", "", Some(" lk1.a")),
             ("-cfence.ticket=lk1.a -c x=1", "-c x=1", Some(" lk1.a")),
             (
                 "-c x=a\\ b --fence.ticket=lk1.a\\ lk1.b",

@@ -1,10 +1,12 @@
 //! Classifies a statement's text: it presents a ticket, is refused, or (nearly always) passes
 //! through. `control` tells a statement's effect on its transaction.
 
+use self::hidden::Suspicion;
 pub(crate) use self::scanner::Quoting;
 use self::scanner::{Scanner, spans};
 
 pub(crate) mod control;
+pub(crate) mod hidden;
 pub(crate) mod local;
 mod scanner;
 #[cfg(target_os = "linux")]
@@ -89,7 +91,9 @@ pub(crate) fn judge(text: &[u8]) -> Verdict<'_> {
     let mut found = Verdict::Pass;
     for (number, span) in spans(text).enumerate() {
         match judge_one(text.get(span.start..).unwrap_or_default()) {
-            Verdict::Pass if hides_ticket(text.get(span).unwrap_or_default()) => {
+            Verdict::Pass
+                if Suspicion::of(text.get(span).unwrap_or_default()) == Suspicion::Certain =>
+            {
                 return Verdict::Misplaced;
             }
             Verdict::Pass => {}
@@ -116,28 +120,6 @@ fn judge_one(text: &[u8]) -> Verdict<'_> {
         };
     }
     Verdict::Pass
-}
-
-/// Whether a statement calls `set_config('fence.ticket', ..)`. In a form that the gateway does not
-/// rewrite, the server would accept the ticket, and nothing would be fenced.
-fn hides_ticket(statement: &[u8]) -> bool {
-    let names_setting = |quote: usize| {
-        let name = statement.get(quote + 1..quote + 1 + SETTING.len());
-        name.is_some_and(local::is_setting)
-    };
-    if !memchr::memchr_iter(b'\'', statement).any(names_setting) {
-        return false;
-    }
-    let mut rest = Scanner(statement);
-    while let Some(token) = rest.token() {
-        if is_set_config(token) {
-            while rest.symbol(b"(") || rest.keyword("cast") || rest.keyword("e") {}
-            if rest.string().is_some_and(local::is_setting) {
-                return true;
-            }
-        }
-    }
-    false
 }
 
 fn is_set_config(word: &[u8]) -> bool {

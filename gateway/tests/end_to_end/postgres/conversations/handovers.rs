@@ -46,8 +46,8 @@ impl Stage {
             model.dialect = dice.pick(&[
                 Dialect::Standard,
                 Dialect::Standard,
-                Dialect::Standard,
-                Dialect::Standard,
+                Dialect::BackslashEscapes,
+                Dialect::ShiftJis,
             ]);
             let mut login = vec![
                 ("user", "app"),

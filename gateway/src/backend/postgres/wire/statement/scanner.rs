@@ -22,6 +22,12 @@ pub(crate) struct Quoting {
 }
 
 impl Quoting {
+    /// Stands for settings that the server may not have reported yet.
+    pub(crate) const UNKNOWN: Quoting = Quoting {
+        has_nonstandard_strings: true,
+        has_ambiguous_encoding: true,
+    };
+
     /// Records the body of a ParameterStatus.
     pub(crate) fn reported(&mut self, body: &[u8]) {
         if let Some(value) = body.strip_prefix(b"standard_conforming_strings\0") {
@@ -36,14 +42,33 @@ impl Quoting {
         if !self.has_nonstandard_strings && !self.has_ambiguous_encoding {
             return text;
         }
-        let (certain, rest) =
-            text.split_at(memchr::memmem::find(text, b"\\'").unwrap_or(text.len()));
+        let mut end = memchr::memmem::find(text, b"\\'").unwrap_or(text.len());
+        if self.has_ambiguous_encoding {
+            end = end.min(ambiguous_dollar(text).unwrap_or(end));
+        }
+        let (certain, rest) = text.split_at(end);
         if without_ends(rest).contains(&b';') {
             certain
         } else {
             text
         }
     }
+}
+
+/// Finds the first name or tag before a dollar sign in which the second byte of a character may
+/// look like punctuation. The scanner could not tell whether that sign delimits a string.
+fn ambiguous_dollar(text: &[u8]) -> Option<usize> {
+    let (mut start, mut is_ambiguous, mut follows_high_byte) = (0, false, false);
+    for (offset, byte) in text.iter().enumerate() {
+        match byte {
+            b'$' if is_ambiguous => return Some(start),
+            _ if is_name_part(byte) => {}
+            b'@'..=b'~' if follows_high_byte => is_ambiguous = true,
+            _ => (start, is_ambiguous) = (offset, false),
+        }
+        follows_high_byte = !byte.is_ascii();
+    }
+    None
 }
 
 /// Yields the position of each statement that is not empty, without its semicolon. The last one may
