@@ -8,13 +8,12 @@
 //! it keeps two rules: input after a ticket is held until the ticket is registered, and a
 //! registration is released only when its session is idle and has no uncommitted work under it.
 //!
-//! From the outside in: [`Gateway`] accepts connections, `login` connects them to the server using
-//! the parsers in `handshake`, and `relay` moves the bytes that `dialog` lets through. `dialog`
-//! scans the packets of both sides with `command` and `response`. `session` presents tickets to the
-//! fence through [`admin`], which also kills older holders that block a holder's statement.
-//! `transaction` detects when a transaction's tickets expire, and `keeping` whether their
-//! registration stays for the next transaction. `loss` refuses work whose tickets were lost. The
-//! files in `sql/` are the fence itself, which `script` and `guard` assemble for [`install`].
+//! From the outside in: [`Gateway`] accepts connections, and `login` connects them to the server
+//! using the parsers in `handshake`. `relay` is the state machine of a session, which keeps those
+//! two rules; it reads the packets of both sides with `command` and `response`. Its shell presents
+//! tickets to the fence through `session` and [`admin`], which also kills older holders that block
+//! a holder's statement. The files in `sql/` are the fence itself, which `script` and `guard`
+//! assemble for [`install`].
 
 use std::sync::Arc;
 
@@ -24,7 +23,7 @@ use tokio_rustls::TlsAcceptor;
 pub use self::fence::admin;
 use self::fence::admin::{Admin, Applicant, Purpose};
 use self::fence::session::{Session, Writer};
-use self::relay::Relay;
+use self::relay::shell::Shell;
 pub use self::setup::{check, install, uninstall};
 pub use self::wire::connection;
 use self::wire::handshake::Greeting;
@@ -142,8 +141,8 @@ impl Backend for Mysql {
 
     async fn serve_client(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
         let beginning = Box::pin(Arc::clone(&gateway).begin(stream, peer));
-        if let Some(relay) = gateway.begun(peer, beginning).await {
-            let end = Box::pin(relay.run()).await;
+        if let Some(shell) = gateway.begun(peer, beginning).await {
+            let end = Box::pin(shell.run()).await;
             tracing::debug!(%peer, %end, "a session ended");
         }
     }
@@ -160,7 +159,7 @@ impl Mysql {
 
 impl Gateway {
     /// Handles a connection from its first byte until the session is ready to be relayed.
-    async fn begin(self: Arc<Gateway>, mut client: Wire, peer: Peer) -> Result<Relay, NoSession> {
+    async fn begin(self: Arc<Gateway>, mut client: Wire, peer: Peer) -> Result<Shell, NoSession> {
         let begun = Instant::now();
         loop {
             let gateway = match self.at_primary(&mut client).await {
@@ -186,7 +185,7 @@ impl Gateway {
         peer: Peer,
         mut server: Wire,
         port: Option<u16>,
-    ) -> Result<Relay, NoSession> {
+    ) -> Result<Shell, NoSession> {
         let greeting = match login::greeting(&mut server).await {
             Ok(Greeted::Hello(greeting)) => greeting,
             Ok(Greeted::No(message)) => {
@@ -237,7 +236,7 @@ impl Gateway {
         if let Some(own) = own {
             self.vouch(&mut login, &own.der).await;
         }
-        Ok(Relay::new(login, session))
+        Ok(Shell::new(login, session))
     }
 
     /// Adds the proof that makes a MariaDB client trust the gateway's self-signed certificate.

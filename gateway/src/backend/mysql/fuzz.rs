@@ -1,66 +1,102 @@
 //! MariaDB's parsers, fed by fuzzers: see [`crate::fuzz`].
 
-use super::relay::dialog::Dialog;
-use super::wire::handshake::{Answer, Greeting, is_ssl_request};
-use super::wire::response::Dialect;
-use super::wire::statement::{TRANSACTION_VARIABLE, VARIABLE, Verdict, effects, judge};
-use crate::backend::fuzz_input::{Flow, two_sides};
+use lockd_protocol::types::LockName;
 
-/// Fuzzes a session. The input is an options byte, then records: one byte (the highest bit selects
-/// the side, the others give a length) and that side's data.
+use super::relay::{Answer as Outcome, Options, Phase, Registration, Relay, Request};
+use super::wire::handshake::{Answer, Greeting, is_ssl_request};
+use super::wire::packet;
+use super::wire::response::{AUTOCOMMIT, Dialect};
+use super::wire::statement::{TRANSACTION_VARIABLE, VARIABLE, Verdict, effects, judge};
+use crate::backend::fuzz_input::two_sides;
+use crate::fence::refusal::Refusal;
+use crate::net::buffer::Buffer;
+
+/// Fuzzes the relay of a session. The input is an options byte, then records: one byte (the highest
+/// bit selects the side, the others give a length) and that side's data. Whatever the two sides
+/// send, the relay must write only whole packets.
 pub(crate) fn dialog(input: &[u8]) {
-    let Some((&options, records)) = input.split_first() else {
+    let Some((&bits, records)) = input.split_first() else {
         return;
     };
-    let dialect = Dialect {
-        no_eof: options & 1 != 0,
-        may_omit_columns: options & 2 != 0,
-        query_attributes: options & 4 != 0,
+    let options = Options {
+        dialect: Dialect {
+            no_eof: bits & 1 != 0,
+            may_omit_columns: bits & 2 != 0,
+            query_attributes: bits & 4 != 0,
+        },
+        fences_connections: bits & 16 != 0,
+        ..Options::default()
     };
-    let mut dialog = Dialog::new(dialect, b"", b"");
+    let mut relay = Relay::new(options, AUTOCOMMIT, b"", b"");
     let (said, pieces) = two_sides(records);
-    let [client, server] = &said;
-    let (mut up, mut down) = (Flow::new(client), Flow::new(server));
+    let mut unread = said.each_ref().map(Vec::as_slice);
+    let mut unwritten = [0, 0];
     for (side, count) in pieces {
-        match side {
-            0 => up.read(&mut dialog.from_client.buffer, count),
-            _ => down.read(&mut dialog.from_server.buffer, count),
-        };
-        if drive(&mut dialog, &mut up, &mut down, options & 8 != 0).is_none() {
-            return;
+        let read = [&mut relay.up, &mut relay.down][side].push(&unread[side][..count]);
+        unread[side] = &unread[side][read..];
+        loop {
+            relay.advance();
+            let has_moved =
+                write(&mut relay.up, &mut unwritten[0]) | write(&mut relay.down, &mut unwritten[1]);
+            match relay.phase() {
+                Phase::Asking(request) => {
+                    let (outcome, registration) = grant(request, bits & 8 == 0);
+                    relay.answer(outcome, registration);
+                }
+                Phase::Dismissed(_) | Phase::Broken(_) => return,
+                Phase::Relaying if has_moved => {}
+                Phase::Relaying => break,
+            }
+        }
+        if bits & 32 != 0 && relay.may_yield() {
+            relay.yield_to_successor(Refusal::Unavailable("fuzzed".into()));
         }
     }
 }
 
-/// Drives the fuzzed session until more input is needed. Returns `None` if client or server
-/// violated the protocol.
-fn drive(
-    dialog: &mut Dialog,
-    up: &mut Flow<'_>,
-    down: &mut Flow<'_>,
-    forwards: bool,
-) -> Option<()> {
-    loop {
-        // The scan discards refused commands, so count the bytes that it removes.
-        let before = dialog.from_client.buffer.filled().len();
-        dialog.scan().ok()?;
-        up.gone += before - dialog.from_client.buffer.filled().len();
-        let sent = up.write(&mut dialog.from_client.buffer);
-        let answered = down.write(&mut dialog.from_server.buffer);
-        if sent || answered || dialog.refused().is_some() {
-            continue;
+/// Answers for a fence that admits all tickets, or none. The words of a ticket text are its locks.
+pub(super) fn grant(request: &Request, admits: bool) -> (Outcome, Registration) {
+    let result = match admits {
+        true => Ok(()),
+        false => Err(Refusal::Unavailable("fuzzed".into())),
+    };
+    let (outcome, tickets) = match request {
+        Request::Register(tickets) => (Outcome::Registered(result), tickets.as_str()),
+        Request::Admit { tickets, .. } => (Outcome::Admitted(result), tickets.as_str()),
+        Request::Welcome(tickets) => (Outcome::Welcomed(Ok(())), tickets.as_str()),
+        Request::Keep { .. } => (Outcome::Kept(admits), ""),
+        Request::Unbind => (Outcome::Unbound(admits), ""),
+        Request::Restore(tickets) => (Outcome::Restored(result), tickets.as_str()),
+    };
+    let carried = if admits { tickets } else { "" };
+    let is_bound = !carried.is_empty() || matches!(outcome, Outcome::Kept(true));
+    let locks = carried.split(' ').filter_map(|it| LockName::new(it).ok());
+    let registration = Registration {
+        carried: carried.to_owned(),
+        locks: locks.collect(),
+        is_in_fence: is_bound,
+        is_bound,
+        can_bind: true,
+        is_unsettled: false,
+    };
+    (outcome, registration)
+}
+
+/// Takes the approved bytes of a buffer, and returns whether there were any. `unwritten` counts the
+/// remaining bytes of the current packet.
+fn write(buffer: &mut Buffer, unwritten: &mut usize) -> bool {
+    let has_bytes = !buffer.all_sent();
+    while !buffer.all_sent() {
+        if *unwritten == 0 {
+            let header = packet::header(buffer.cleared());
+            *unwritten = header.expect("a packet begins with its header").total();
         }
-        let Some((held, _)) = dialog.held() else {
-            return Some(());
-        };
-        if !forwards {
-            down.gone += held.total;
-        }
-        match forwards {
-            true => dialog.forward_held(),
-            false => dialog.discard_held(),
-        }
+        let count = buffer.cleared().len().min(*unwritten);
+        *unwritten -= count;
+        buffer.sent(count);
     }
+    assert_eq!(*unwritten > 0, buffer.is_passing(), "a length is wrong");
+    has_bytes
 }
 
 /// Fuzzes the parser of the server's greeting. The greeting that is re-encoded for the client must
@@ -99,12 +135,12 @@ pub(crate) fn answer(input: &[u8]) {
 
 /// Fuzzes a statement's text. A ticket may be found only in a text that names a ticket variable.
 pub(crate) fn statement(input: &[u8]) {
-    if !matches!(judge(input), Verdict::Pass | Verdict::Xa) {
+    if !matches!(judge(input, true), Verdict::Pass | Verdict::Xa) {
         let is_named = |variable: &str| {
             let mut parts = input.windows(variable.len());
             parts.any(|part| part.eq_ignore_ascii_case(variable.as_bytes()))
         };
         assert!(is_named(VARIABLE) || is_named(TRANSACTION_VARIABLE));
     }
-    assert!(effects(input).count() <= input.len());
+    assert!(effects(input, true).count() <= input.len() + 1);
 }

@@ -244,24 +244,27 @@ impl Session {
         tokio::time::timeout(MYSQL_RELEASE_GRACE, released).await == Ok(Ok(()))
     }
 
-    /// Is ready while the session must give its registration up. A session that `is_working` first
-    /// gets some time to commit.
-    pub(crate) fn poll_revocation(&mut self, cx: &mut Context<'_>, is_working: bool) -> Poll<()> {
+    /// Returns the reason for as long as the session must give its registration up. A session that
+    /// `is_working` first gets some time to commit.
+    pub(crate) fn poll_revocation(
+        &mut self,
+        cx: &mut Context<'_>,
+        is_working: bool,
+    ) -> Poll<Refusal> {
         let Some(Binding { watch, revocation }) = &mut self.writer.binding else {
             return Poll::Pending;
         };
-        if revocation.is_none() {
-            let reason = ready!(watch.poll_notice(cx));
-            *revocation = Some((reason, Box::pin(tokio::time::sleep(DRAIN_LOCK_TIMEOUT))));
+        let (reason, grace) = match revocation {
+            Some(known) => known,
+            None => {
+                let reason = ready!(watch.poll_notice(cx));
+                revocation.insert((reason, Box::pin(tokio::time::sleep(DRAIN_LOCK_TIMEOUT))))
+            }
+        };
+        if is_working {
+            ready!(grace.as_mut().poll(cx));
         }
-        match revocation {
-            Some((_, grace)) if is_working => grace.as_mut().poll(cx),
-            _ => Poll::Ready(()),
-        }
-    }
-
-    pub(crate) fn take_revocation(&mut self) -> Option<Refusal> {
-        Some(self.writer.binding.as_mut()?.revocation.take()?.0)
+        Poll::Ready(reason.clone())
     }
 
     /// Whether the open transaction has written, which locks the session's row in the fence so that

@@ -1,25 +1,32 @@
-//! Decides what a session may do after it has lost its tickets through no act of its own. No I/O.
+//! Decides what a session may do after it has lost its tickets through no act of its own.
 //!
 //! A failed statement does not abort a transaction in these servers, so the client's next writes
 //! would commit as those of an ordinary writer. They are refused for as long as the tickets would
 //! have lasted.
 
-use super::keeping::Command;
-use super::transaction::{Effect, Transaction};
-use crate::backend::mysql::wire::command::Special;
+use super::transaction::Transaction;
+use crate::backend::mysql::wire::command::{Command, Special};
 use crate::backend::mysql::wire::messages::Refused;
+use crate::backend::mysql::wire::statement::Effect;
 use crate::fence::refusal::Refusal;
 
 #[derive(Debug)]
-pub(crate) struct Loss {
+pub(super) struct Loss {
     cause: Cause,
     span: Span,
-    /// Whether the client has had an error that tells of the loss.
-    is_reported: bool,
+    news: News,
+}
+
+/// The part of a loss that the client must learn of, by an error, before it may continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum News {
+    None,
+    Rollback,
+    NamedLocks,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(super) enum Cause {
     Refused,
     /// The server rolled the transaction back, as after a deadlock.
     RolledBack,
@@ -31,7 +38,7 @@ pub(crate) enum Cause {
 
 /// The work for which the lost tickets were presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Span {
+pub(super) enum Span {
     /// A transaction that the server has not opened yet, or one statement with autocommit.
     Next,
     Open,
@@ -40,7 +47,7 @@ pub(crate) enum Span {
 
 /// The fate of a command.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(super) enum Verdict {
     Pass,
     Refuse,
     /// The gateway rolls back, which ends the loss, and then forwards the command.
@@ -49,22 +56,26 @@ pub(crate) enum Verdict {
 }
 
 impl Loss {
-    pub(crate) fn new(cause: Cause, span: Span) -> Loss {
-        let is_reported = !matches!(cause, Cause::Undone(_));
-        Loss {
-            cause,
-            span,
-            is_reported,
-        }
+    pub(super) fn new(cause: Cause, span: Span) -> Loss {
+        let news = match cause {
+            Cause::Undone(_) => News::Rollback,
+            _ => News::None,
+        };
+        Loss { cause, span, news }
     }
 
-    pub(crate) fn is_of_connection(&self) -> bool {
+    /// Records that the gateway has released named locks of the application.
+    pub(super) fn include_named_locks(&mut self) {
+        self.news = News::NamedLocks;
+    }
+
+    pub(super) fn is_of_connection(&self) -> bool {
         self.span == Span::Connection
     }
 
     /// Whether answers must report an open transaction, without which drivers skip `ROLLBACK`.
     /// Clients recognise a deadlock by the server's status, so that stays as it is.
-    pub(crate) fn awaits_rollback(&self, transaction: &Transaction) -> bool {
+    pub(super) fn awaits_rollback(&self, transaction: &Transaction) -> bool {
         self.cause != Cause::RolledBack && self.is_of_transaction(transaction)
     }
 
@@ -74,22 +85,31 @@ impl Loss {
 
     /// Whether a rollback to a savepoint ends the loss. No savepoint can be set after a refusal, so
     /// each precedes the refused tickets.
-    pub(crate) fn ends_at_savepoint(&self) -> bool {
+    pub(super) fn ends_at_savepoint(&self) -> bool {
         self.cause == Cause::Refused && !self.is_of_connection()
     }
 
     /// Records that the server has opened a transaction.
-    pub(crate) fn begun(&mut self) {
+    pub(super) fn begun(&mut self) {
         if self.span == Span::Next {
             self.span = Span::Open;
         }
     }
 
+    /// Records that the client has got [`Loss::error`].
+    pub(super) fn reported(&mut self) {
+        self.news = News::None;
+    }
+
     /// Returns the error for a refused command.
-    pub(crate) fn report(&mut self) -> Refused {
-        self.is_reported = true;
+    pub(super) fn error(&self) -> Refused {
         Refused::Lost(match (&self.cause, self.span) {
-            (Cause::Revoked(why) | Cause::Undone(why), _) => return Refused::Tickets(why.clone()),
+            (Cause::Revoked(why) | Cause::Undone(why), _) => {
+                return match self.news {
+                    News::NamedLocks => Refused::NamedLocks(why.clone()),
+                    News::None | News::Rollback => Refused::Tickets(why.clone()),
+                };
+            }
             (_, Span::Connection) => {
                 "the connection's ticket was refused. Present a current one, or clear it with \
                  SET @fence_ticket = ''."
@@ -104,7 +124,7 @@ impl Loss {
         })
     }
 
-    pub(crate) fn judge(
+    pub(super) fn judge(
         &self,
         command: Command<'_>,
         special: Option<&Special>,
@@ -119,27 +139,35 @@ impl Loss {
             }
         };
         let Some(first) = effects.next() else {
-            // The inspected part of a long query may be blank.
-            return pass_if(command.is_whole || command.payload.first() != Some(&0x03));
+            return Verdict::Pass;
         };
-        let is_alone = effects.next().is_none();
-        let is_harmless = !command.may_use_table();
-        let switches_on = first == Effect::Autocommit(true) && !transaction.autocommits();
+        let (is_alone, is_rest_inert) = effects.fold((true, true), |(_, inert), it| {
+            (false, inert && it.is_inert())
+        });
+        let (is_harmless, is_reported) = (!command.may_use_table(), self.news == News::None);
+        let is_undone = matches!(self.cause, Cause::Undone(_));
+        let switches_on = !transaction.autocommits()
+            && matches!(first, Effect::Set { autocommit, .. } if autocommit == Some(true));
         let commits_implicitly = switches_on || matches!(first, Effect::Begin { .. });
         match (special, first) {
-            (Some(Special::ShowForTransaction(_)), _) if self.is_of_connection() => Verdict::Refuse,
-            (Some(_), _) => pass_if(self.is_reported),
-            (_, Effect::Rollback) if !self.is_of_connection() => Verdict::EndAndPass,
+            // No ticket can bring back the work that the gateway has rolled back.
+            (Some(Special::ShowForTransaction(_)), _) if self.is_of_connection() || is_undone => {
+                Verdict::Refuse
+            }
+            (Some(_), _) => pass_if(is_reported),
+            (_, Effect::Rollback) if self.is_of_connection() => pass_if(is_harmless),
+            (_, Effect::Rollback) if is_rest_inert => Verdict::EndAndPass,
             (_, Effect::Commit) => Verdict::EndAndRefuse,
+            _ if self.news == News::NamedLocks => Verdict::Refuse,
             (_, Effect::Savepoint) if self.cause != Cause::RolledBack => Verdict::Refuse,
             (_, Effect::RollbackTo | Effect::ReleaseSavepoint) => {
-                pass_if(is_harmless && !matches!(self.cause, Cause::Undone(_)))
+                pass_if(is_harmless && matches!(self.cause, Cause::Refused | Cause::RolledBack))
             }
             (_, Effect::UnlockTables) => pass_if(is_alone && transaction.used_at().is_none()),
             _ if self.is_of_connection() => pass_if(is_harmless && !commits_implicitly),
             (_, Effect::Begin { .. }) if self.span == Span::Next && is_alone => Verdict::Pass,
             _ if switches_on || commits_implicitly && self.span == Span::Open => {
-                match self.is_reported {
+                match is_reported && is_rest_inert {
                     true => Verdict::EndAndPass,
                     false => Verdict::Refuse,
                 }

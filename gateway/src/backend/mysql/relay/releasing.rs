@@ -1,167 +1,146 @@
 //! Keeps or releases a session's registration when its transaction has ended, or a successor waits.
-//! Everything here runs while no command is in flight.
+//!
+//! A release lets the successor in. So it happens only when the server has answered all work under
+//! the registration completely, and has committed it or rolled it back.
 
-use std::task::{Context, Poll, ready};
-
-use super::Relay;
 use super::loss::{Cause, Loss, Span};
-use super::transaction::{Duty, Tickets};
+use super::own_commands::Own;
+use super::transaction::{Marker, Stage, Tickets};
+use super::{Event, Phase, Relay, Request};
 use crate::backend::mysql::wire::messages::Refused;
-use crate::backend::mysql::wire::probe;
 use crate::fence::refusal::Refusal;
-use crate::limits::{MYSQL_CONTENTION_TIME, MYSQL_KEEP_TIME};
-use crate::net::legs::End;
-
-/// Makes the triggers ignore the session's registration.
-pub(super) const DISOWN: &str = "set @fence_released = 1";
 
 impl Relay {
-    /// Becomes ready when a successor waits, or a registration has been kept for long enough.
-    pub(super) fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<Duty> {
-        let transaction = &self.dialog.transaction;
-        let is_working = transaction.used_at().is_some() || transaction.locks_tables();
-        if self.session.poll_revocation(cx, is_working).is_ready() {
-            return Poll::Ready(Duty::Yield);
-        }
-        let (Tickets::Kept, Some(timer)) = (transaction.tickets, &mut self.kept_until) else {
-            return Poll::Pending;
-        };
-        ready!(timer.as_mut().poll(cx));
-        self.kept_until = None;
-        Poll::Ready(Duty::Release)
+    /// Whether [`Relay::yield_to_successor`] may be called now. A kept registration serves no work,
+    /// so its release need not wait for an answer, such as that of a preparation behind DDL.
+    pub(crate) fn may_yield(&self) -> bool {
+        let is_unused = self.transaction.tickets() == Tickets::Kept
+            && self.held.is_none()
+            && self.expected.own().is_none();
+        self.phase == Phase::Relaying && (self.is_idle() || is_unused)
     }
 
-    /// Gives the registration up for a successor, and rolls back any work that was done under it.
-    pub(super) async fn yield_to_successor(&mut self) -> Result<(), End> {
-        let Some(reason) = self.session.take_revocation() else {
-            return Ok(());
-        };
-        let transaction = &self.dialog.transaction;
-        if transaction.locks_tables() {
-            self.session.gateway.telemetry.count_ended_connections(1);
-            return Err(End::Dismissed(reason.to_string()));
+    /// Takes the next step towards giving the registration up for a successor. The shell repeats
+    /// this until the session is unbound.
+    pub(crate) fn yield_to_successor(&mut self, reason: Refusal) {
+        if self.transaction.locks_tables() {
+            self.events.push_back(Event::Ended);
+            self.phase = Phase::Dismissed(reason.to_string());
+            return;
         }
-        if transaction.has_unchecked_marker() {
-            self.check_marker().await?;
-        }
-        let tickets = self.dialog.transaction.tickets;
-        if matches!(tickets, Tickets::Kept | Tickets::Expired) {
-            if matches!(reason, Refusal::Stale { .. }) {
-                self.contended_until = Some(tokio::time::Instant::now() + MYSQL_CONTENTION_TIME);
+        match self.transaction.tickets() {
+            Tickets::Kept | Tickets::Expired => {
+                if matches!(reason, Refusal::Stale { .. }) {
+                    self.events.push_back(Event::Contended);
+                }
+                self.release();
             }
-            return self.release().await;
+            _ if self.transaction.is_outdated() => self.send(Own::Refresh),
+            Tickets::Valid(Marker::Unchecked) => self.send(Own::CheckMarker),
+            Tickets::Valid(_) | Tickets::None => self.revoke(reason),
         }
-        let cause = match self.dialog.transaction.used_at() {
-            Some(_) => {
-                self.execute("rollback and chain no release").await?;
-                self.dialog.transaction.undone();
-                self.session.gateway.telemetry.metrics.evictions.inc();
-                tracing::info!(%reason, "rolled back the transaction of an old holder");
+    }
+
+    /// Rolls back any work under the registration, releases it, and records the loss.
+    fn revoke(&mut self, reason: Refusal) {
+        self.counted.revoke(reason.clone());
+        let cause = match self.transaction.stage() {
+            Stage::Used => {
+                self.events.push_back(Event::RolledBack(reason.clone()));
                 Cause::Undone(reason)
             }
-            None => Cause::Revoked(reason),
+            _ => Cause::Revoked(reason),
         };
-        if tickets == Tickets::None {
-            // Migration tools take a named lock, for which the successor would wait.
-            self.execute("do release_all_locks()").await?;
-            self.dialog.loss = Some(Loss::new(cause, Span::Connection));
+        // Only the statements' text says that a transaction is unused, so the status decides.
+        if self.transaction.has_begun() {
+            self.send(Own::Undo);
+        }
+        if self.transaction.tickets() == Tickets::None {
+            self.own.clear();
+            self.loss = Some(Loss::new(cause, Span::Connection));
+            self.send(Own::ReleaseNamedLocks);
         } else {
-            self.dialog.loss.take_if(|loss| !loss.is_of_connection());
+            self.loss.take_if(|loss| !loss.is_of_connection());
             self.lose(cause);
         }
-        self.unbind().await
-    }
-
-    /// Rolls back a transaction that has lost its tickets.
-    pub(super) async fn abandon(&mut self) -> Result<(), End> {
-        let status = self.execute("rollback and no chain no release").await?;
-        self.dialog.keeping.is_begin_deferred = false;
-        self.dialog.loss.take_if(|loss| !loss.is_of_connection());
-        match self.dialog.transaction.rolled_back(status) {
-            true => self.release().await,
-            false => Ok(()),
+        if self.expected.is_empty() {
+            self.phase = Phase::Asking(Request::Unbind);
         }
     }
 
-    /// Finds out whether the last command has ended the transaction. Returns whether tickets must
-    /// be released now.
-    pub(super) async fn check_marker(&mut self) -> Result<bool, End> {
-        let found = probe::take_marker(&mut self.legs.server, self.dialog.dialect).await;
-        let found = found.map_err(End::ServerBroke)?;
-        Ok(self.dialog.transaction.marker_checked(found))
+    pub(super) fn is_keeping(&self) -> bool {
+        self.transaction.tickets() == Tickets::Kept
     }
 
-    /// Keeps the registration of expired tickets if the session holds no locks. Releases any other
-    /// registration whose transaction has ended.
-    pub(super) async fn keep_or_release(&mut self) -> Result<(), End> {
-        let transaction = &mut self.dialog.transaction;
-        if transaction.tickets == Tickets::Expired {
-            let now = tokio::time::Instant::now;
-            let is_contended = self.contended_until.is_some_and(|end| now() < end);
-            let keeping = &mut self.dialog.keeping;
-            let is_worthwhile = keeping.tickets_expired(&self.session.carried, is_contended);
-            let may_hold_locks = transaction.locks_tables() || transaction.used_at().is_some();
-            let has_own = self.suspended.as_ref().is_some_and(|own| !own.is_empty());
-            if is_worthwhile && !may_hold_locks && !has_own && self.session.keep() {
-                transaction.tickets = Tickets::Kept;
-                self.kept_until = Some(Box::pin(tokio::time::sleep(MYSQL_KEEP_TIME)));
-                return Ok(());
-            }
+    /// Keeps the registration of expired tickets if the session holds no locks, or releases it.
+    pub(super) fn release_if_expired(&mut self) {
+        if self.transaction.tickets() != Tickets::Expired || !self.may_release() {
+            return;
         }
-        self.release().await
+        let request = self.keeping.tickets_expired(&self.registration.carried);
+        match request.filter(|_| !self.transaction.is_working() && self.own.is_empty()) {
+            Some(request) => self.phase = Phase::Asking(request),
+            None => self.release(),
+        }
+    }
+
+    /// In MySQL, `LOCK TABLES` keeps the fence's tables locked beyond the commit, so a release
+    /// would wait for this very session.
+    pub(super) fn may_release(&self) -> bool {
+        self.options.is_mariadb || !self.transaction.locks_tables()
     }
 
     /// Releases expired or kept tickets for a waiting command, which is refused if that fails.
-    pub(super) async fn release_for_command(&mut self) -> Result<(), End> {
-        self.release().await?;
-        let transaction = &self.dialog.transaction;
-        self.dialog.objection = match transaction.tickets {
-            Tickets::Expired if transaction.locks_tables() => Some(Refused::UnderTableLocks),
-            Tickets::Expired | Tickets::Kept => Some(Refused::NotReleased),
-            Tickets::None | Tickets::Valid => None,
-        };
-        Ok(())
+    pub(super) fn release_for_command(&mut self) {
+        self.objection = Some(match self.transaction.locks_tables() {
+            true => Refused::UnderTableLocks,
+            false => Refused::NotReleased,
+        });
+        self.release();
     }
 
-    /// Replaces expired or kept tickets by the session's own. If that fails, their state stays, and
-    /// the next command that may write tries again.
-    pub(super) async fn release(&mut self) -> Result<(), End> {
-        if matches!(
-            self.dialog.transaction.tickets,
-            Tickets::None | Tickets::Valid
-        ) {
-            return Ok(());
+    /// Replaces expired or kept tickets by the connection's own.
+    pub(super) fn release(&mut self) {
+        let may_unbind = self.registration.is_bound && !self.transaction.locks_tables();
+        self.phase = Phase::Asking(match self.own.is_empty() && may_unbind {
+            true => Request::Unbind,
+            false => Request::Restore(self.own.clone()),
+        });
+    }
+
+    pub(super) fn kept(&mut self, is_kept: bool) {
+        match is_kept {
+            true => self.transaction.set_tickets(Tickets::Kept),
+            false => self.release(),
         }
-        let own = self.suspended.clone().unwrap_or_default();
-        if own.is_empty() && self.session.is_bound() && !self.dialog.transaction.locks_tables() {
-            self.unbind().await?;
-        } else if let Err(refusal) = self.session.show(&own).await {
-            self.session.client.refused(&refusal, "");
-            if self.session.is_unsettled() {
-                return Ok(());
+    }
+
+    /// Takes the outcome of [`Request::Unbind`]. If the fence cannot be changed, as during a
+    /// backup, the session continues without tickets while the release is retried.
+    pub(super) fn unbound(&mut self, is_released: bool) {
+        self.ownership.is_given_up |= !is_released;
+        if !self.transaction.has_valid_tickets() {
+            self.released();
+        }
+    }
+
+    /// Takes the outcome of [`Request::Restore`]. If the earlier tickets could not be released,
+    /// their state stays, and the next command that may write tries again.
+    pub(super) fn restored(&mut self, outcome: Result<(), Refusal>) {
+        if let Err(refusal) = outcome {
+            self.events.push_back(Event::Refused(refusal));
+            if self.registration.is_unsettled {
+                return;
             }
+            self.own.clear();
             self.lose_own_tickets();
         }
-        self.forget_transaction_tickets();
-        self.reclaim().await
+        self.released();
     }
 
-    /// Lets the triggers see the session's registration, once a new one has been admitted.
-    pub(super) async fn reclaim(&mut self) -> Result<(), End> {
-        if self.is_disowned && !self.session.set.is_empty() {
-            self.execute("set @fence_released = null").await?;
-            self.is_disowned = false;
-        }
-        Ok(())
-    }
-
-    /// Releases a binding registration. If the fence cannot be changed, as during a backup, the
-    /// session continues without tickets while the release is retried.
-    async fn unbind(&mut self) -> Result<(), End> {
-        if !self.session.unbind().await {
-            self.execute(DISOWN).await?;
-            self.is_disowned = true;
-        }
-        Ok(())
+    fn released(&mut self) {
+        self.transaction.set_tickets(Tickets::None);
+        self.objection
+            .take_if(|why| matches!(why, Refused::UnderTableLocks | Refused::NotReleased));
     }
 }

@@ -1,21 +1,22 @@
 //! Tells whether a command is for a tenant whose table has no guard, as while its dump is restored.
-//! The gateway refuses such commands, and keeps serving the other tenants. No I/O.
+//! The gateway refuses such commands, and keeps serving the other tenants.
 //!
 //! A command is for a tenant if that is the session's default schema, or the text names the schema.
 //! A write through a view, routine or trigger of another schema is not recognised.
 
 use std::collections::HashMap;
 
-use crate::backend::mysql::wire::command::{CHANGE_USER, LAST_PREPARED, PREPARE, query_text};
+use crate::backend::mysql::wire::command::{
+    BULK_EXECUTE, CHANGE_USER, CLOSE, Command, EXECUTE, INIT_DB, LAST_PREPARED, PREPARE, QUERY,
+};
 use crate::backend::mysql::wire::packet::{Fields, OK};
-use crate::backend::mysql::wire::response::Dialect;
 use crate::backend::mysql::wire::statement::{qualifiers, used_schemas};
 use crate::limits::{MYSQL_PREPARED_MAX, MYSQL_SCHEMAS_MAX};
 use crate::rules::matches_pattern;
 
 /// The tenants that one session uses. All names are in lower case, as some servers keep them.
 #[derive(Debug, Default)]
-pub(crate) struct Tenants {
+pub(super) struct Tenants {
     /// The patterns of the tenants' schemas. If there are none, nothing is tracked.
     patterns: Vec<String>,
     unguarded: Vec<String>,
@@ -29,7 +30,7 @@ pub(crate) struct Tenants {
 }
 
 impl Tenants {
-    pub(crate) fn new<'a>(patterns: impl Iterator<Item = &'a String>, schema: &[u8]) -> Tenants {
+    pub(super) fn new<'a>(patterns: impl Iterator<Item = &'a String>, schema: &[u8]) -> Tenants {
         let mut tenants = Tenants {
             patterns: patterns.map(|pattern| pattern.to_lowercase()).collect(),
             ..Tenants::default()
@@ -38,32 +39,34 @@ impl Tenants {
         tenants
     }
 
-    pub(crate) fn set_unguarded(&mut self, schemas: &[String]) {
+    pub(super) fn set_unguarded(&mut self, schemas: &[String]) {
         self.unguarded = schemas.iter().map(|it| it.to_lowercase()).collect();
     }
 
     /// Returns a tenant without a guard for which this command may be.
-    pub(crate) fn unguarded_in(&self, payload: &[u8], dialect: Dialect) -> Option<String> {
+    pub(super) fn unguarded_in(&self, command: Command<'_>) -> Option<String> {
         if self.unguarded.is_empty() {
             return None;
         }
-        let tenants = match payload {
-            [0x03, body @ ..] => self.of_text(query_text(body, dialect).unwrap_or_default()),
-            [0x17 | 0xfa, id @ ..] if id == LAST_PREPARED => self.last.clone(),
-            [0x17 | 0xfa, id @ ..] => self.prepared.get(id).unwrap_or(&self.default).clone(),
+        let tenants = match (command.code(), command.statement()) {
+            (Some(QUERY), _) => self.of_text(command.query_text().unwrap_or_default()),
+            (Some(EXECUTE | BULK_EXECUTE), Some(LAST_PREPARED)) => self.last.clone(),
+            (Some(EXECUTE | BULK_EXECUTE), Some(id)) => {
+                self.prepared.get(&id).unwrap_or(&self.default).clone()
+            }
             _ => Vec::new(),
         };
         tenants.into_iter().find(|it| self.unguarded.contains(it))
     }
 
     /// Notes a forwarded command, which may change the default schema or prepare a statement.
-    pub(crate) fn sent(&mut self, payload: &[u8], dialect: Dialect) {
+    pub(super) fn sent(&mut self, command: Command<'_>) {
         if self.patterns.is_empty() {
             return;
         }
-        let schema = match payload {
-            [0x02, schema @ ..] => Some(schema),
-            [0x03, body @ ..] => query_text(body, dialect).and_then(|it| used_schemas(it).last()),
+        let schema = match command.payload() {
+            [INIT_DB, schema @ ..] => Some(schema),
+            [QUERY, ..] => command.query_text().and_then(|it| used_schemas(it).last()),
             [CHANGE_USER, login @ ..] => {
                 let mut fields = Fields(login);
                 let password = fields.text().and_then(|_| fields.u8());
@@ -74,8 +77,9 @@ impl Tenants {
                 self.last = self.of_text(text);
                 None
             }
-            [0x19, id @ ..] => {
-                self.prepared.remove(id);
+            [CLOSE, ..] => {
+                self.prepared
+                    .remove(&command.statement().unwrap_or_default());
                 None
             }
             _ => None,
@@ -84,7 +88,7 @@ impl Tenants {
     }
 
     /// Notes the first packet of the server's answer to a preparation, which has the new ID.
-    pub(crate) fn prepared(&mut self, payload: &[u8]) {
+    pub(super) fn prepared(&mut self, payload: &[u8]) {
         if let [OK, rest @ ..] = payload
             && let Some(id) = rest.first_chunk()
             && !self.patterns.is_empty()
@@ -95,7 +99,7 @@ impl Tenants {
     }
 
     /// Notes the end of an answer. After an error, an earlier `USE` of the command may have run.
-    pub(crate) fn answered(&mut self, succeeded: bool) {
+    pub(super) fn answered(&mut self, succeeded: bool) {
         if let Some(mut next) = self.next.take() {
             if !succeeded {
                 next.append(&mut self.default);
@@ -107,7 +111,7 @@ impl Tenants {
     }
 
     /// Forgets the prepared statements, after the server has reset the session.
-    pub(crate) fn reset(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.prepared.clear();
     }
 
@@ -131,12 +135,19 @@ impl Tenants {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::mysql::wire::packet::{header, packet};
+    use crate::backend::mysql::wire::response::Dialect;
+
+    fn read(payload: &[u8]) -> Command<'static> {
+        let bytes = packet(0, payload).leak();
+        Command::read(header(bytes).unwrap(), bytes, Dialect::default()).unwrap()
+    }
 
     #[test]
     fn a_command_is_for_its_default_schema_and_the_schemas_that_it_names() {
-        let (patterns, dialect) = (["tenant*".to_owned()], Dialect::default());
+        let patterns = ["tenant*".to_owned()];
         let mut tenants = Tenants::new(patterns.iter(), b"tenant_a");
-        tenants.sent(b"\x16delete from tenant_b.t", dialect);
+        tenants.sent(read(b"\x16delete from tenant_b.t"));
         tenants.prepared(b"\0\x07\0\0\0");
         tenants.set_unguarded(&["tenant_b".to_owned(), "tenant-c".to_owned()]);
         for (command, is_refused) in [
@@ -151,7 +162,7 @@ mod tests {
             (b"\x17\x07\0\0\0", true),
             (b"\x17\x08\0\0\0", false),
         ] {
-            let found = tenants.unguarded_in(command, dialect);
+            let found = tenants.unguarded_in(read(command));
             assert_eq!(found.is_some(), is_refused, "{}", command.escape_ascii());
         }
         for (command, succeeded, is_refused) in [
@@ -160,9 +171,9 @@ mod tests {
             (b"\x03use `shop`", true, false),
             (b"\x11app\0\x02\0\0tenant_b\0", true, true),
         ] {
-            tenants.sent(command, dialect);
+            tenants.sent(read(command));
             tenants.answered(succeeded);
-            let found = tenants.unguarded_in(b"\x03delete from t", dialect);
+            let found = tenants.unguarded_in(read(b"\x03delete from t"));
             assert_eq!(found.is_some(), is_refused, "{}", command.escape_ascii());
         }
     }

@@ -1,79 +1,58 @@
-//! Follows a session's transactions, to tell when transaction tickets expire and whether the open
-//! transaction may have a snapshot already. No I/O.
+//! The state of a session's transaction, and the decision that its tickets have ended.
 //!
-//! The status in the server's answers says whether a transaction is open. It does not show that one
-//! transaction replaced another (`BEGIN`, `COMMIT AND CHAIN`), so the statements are consulted too.
+//! Tickets that end too early let a stale write through, while tickets that end too late only fence
+//! more work than necessary. So they end only on the evidence of a complete answer:
+//!
+//! | the answer's status  | the tickets end if                                                     |
+//! |----------------------|------------------------------------------------------------------------|
+//! | in a transaction     | unambiguous text has replaced the transaction, as `COMMIT AND CHAIN`   |
+//! | idle, after open     | always, except at `LOCK TABLES`                                        |
+//! | idle, autocommit on  | a statement has used them up                                           |
+//! | idle, autocommit off | unambiguous text has ended the transaction, or the marker is gone      |
+//! | none (an error)      | the server then says that it is idle: see [`Transaction::recovered`]   |
 //!
 //! With autocommit off, the server reports a transaction only once a table was used, and drivers
 //! skip `COMMIT` and `ROLLBACK` until then. So the gateway reports an open transaction from the
 //! presentation on. Before a statement whose effect it cannot predict, it sets a savepoint as a
 //! marker. `START TRANSACTION` would forbid `SET TRANSACTION`, and drop savepoints and table locks.
 
-use crate::backend::mysql::wire::response::{AUTOCOMMIT, IN_TRANSACTION};
+use super::forecast::{End, Forecast, Level, Outlook, Tables};
+use crate::backend::mysql::wire::response::{
+    AUTOCOMMIT, IN_READ_ONLY_TRANSACTION, IN_TRANSACTION, NO_BACKSLASH_ESCAPES, SETTINGS,
+};
+use crate::backend::mysql::wire::statement::{Effect, Isolation};
 
-/// The effect of one statement on the session's transaction.
+#[derive(Debug)]
+pub(super) struct Transaction {
+    stage: Stage,
+    tickets: Tickets,
+    isolation: Isolation,
+    tables: Tables,
+    /// The server's latest status flags.
+    status: u16,
+    /// Whether an error, which carries no status flags, has followed the latest flags.
+    is_outdated: bool,
+}
+
+/// How far the session's transaction has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
-    /// The statement reads no table and is not a transaction by itself: a plain `SET`, a ping.
-    Neutral,
-    Savepoint,
-    ReleaseSavepoint,
-    RollbackTo,
-    /// The statement switches autocommit on, which commits, or off.
-    Autocommit(bool),
-    Isolation(Isolation),
-    /// The statement commits the open transaction, if there is one, and begins another.
-    Begin {
-        snapshot: bool,
-    },
-    LockTables,
-    UnlockTables,
-    Commit,
-    Rollback,
-    /// The statement commits the transaction implicitly, as most DDL does.
-    Commits,
-    /// The statement is a query, which cannot commit an open transaction.
-    Query {
-        reads_tables: bool,
-    },
-    /// The statement may write tables, and cannot commit an open transaction.
-    Write,
-    /// The statement may read, write or commit, as `CALL` does.
-    Other,
-    /// Like [`Effect::Other`], and the statement may set an isolation level.
-    HiddenIsolation,
-}
-
-/// The isolation level of the open transaction, or of the next one if none is open.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Isolation {
-    /// The transaction uses the session's isolation level, which the gateway can query, or a level
-    /// that keeps no snapshot.
-    #[default]
-    OfSession,
-    /// The isolation level lets each statement see the latest commits.
-    ReadCommitted,
-    /// The isolation level is unknown, or may keep one snapshot for the whole transaction.
-    MayKeepSnapshot,
-}
-
-impl Isolation {
-    /// Returns the level to assume if the server may or may not have gone back to the session's
-    /// level. A statement that uses no table, such as `SELECT 1`, does not make it go back.
-    fn or_of_session(self) -> Isolation {
-        match self {
-            Isolation::ReadCommitted => Isolation::OfSession,
-            other => other,
-        }
-    }
+pub(super) enum Stage {
+    Outside,
+    /// The gateway has answered `BEGIN`, which reaches the server with the next command.
+    Deferred,
+    /// The server has an open transaction, which has used no table.
+    Begun,
+    /// The server has an open transaction, which may have read or written a table.
+    Used,
+    /// A command has failed outside a transaction, and may have opened one.
+    Unknown,
 }
 
 /// The state of the tickets that a session has presented for one transaction.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Tickets {
-    #[default]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tickets {
     None,
-    Valid,
+    Valid(Marker),
     /// The transaction has ended, but the fence may still have its tickets. No statement that may
     /// write is forwarded until they are released.
     Expired,
@@ -82,388 +61,299 @@ pub(crate) enum Tickets {
     Kept,
 }
 
-/// A task that the gateway performs between the server's answer and the client's next command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Duty {
-    /// Asks the server whether the transaction has survived an error.
-    AskStatus,
-    /// Keeps or removes the registration of a transaction that has ended.
-    Release,
-    /// Removes expired or kept tickets for a command that waits, and must be refused if that fails.
-    ReleaseOrRefuse,
-    /// Sends a deferred `BEGIN` to the server.
-    Begin,
-    /// Answers the client's `BEGIN`, which reaches the server with the next command.
-    DeferBegin,
-    /// Answers a repeated presentation in the server's place, with these status flags.
-    AnswerRepeated(u16),
-    SetMarker,
-    CheckMarker,
-    /// Gives the registration up for a successor.
-    Yield,
-    /// Rolls back a transaction that has lost its tickets.
-    Abandon,
-    SetScope,
-}
-
 /// The state of the savepoint that shows whether a command has ended an unreported transaction.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Marker {
-    #[default]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Marker {
     None,
     Set,
     /// The command is over. The check waits until it matters, because it clears the warnings.
     Unchecked,
 }
 
-/// The state of a session's transaction between two commands, or as predicted for the end of a
-/// command.
+/// The results of one command, as far as they have arrived.
 #[derive(Clone, Copy, Debug, Default)]
-struct State {
-    open: bool,
-    autocommit: bool,
-    /// The open transaction may have read or written a table.
-    used: bool,
-    isolation: Isolation,
-    locks_tables: bool,
+pub(super) struct Results {
+    count: usize,
+    /// Whether one of the results has reported an open transaction.
+    saw_open: bool,
 }
 
-/// The predicted effect on the transaction of the command in flight.
-#[derive(Clone, Copy, Debug, Default)]
-struct Command {
-    after: State,
-    statements: usize,
-    /// Whether the command contains a statement that may read a table, or begin or end a
-    /// transaction.
-    runs: bool,
-    /// The command ends a transaction.
-    ends: bool,
-    /// Whether the command ends a transaction and begins another, so that the server's answer still
-    /// reports an open one.
-    chains: bool,
-    /// The command has written with autocommit off, which opens a transaction for most tables.
-    may_have_opened: bool,
-    rolls_back_to_savepoint: bool,
-    /// The command's last word on the next transaction's isolation level.
-    level: Level,
+/// A command that the server has answered with an error.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Failure {
+    forecast: Forecast,
+    was_open: bool,
+    /// Whether the error is one with which the server may roll back the whole transaction.
+    may_roll_back: bool,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Level {
-    #[default]
-    Unchanged,
-    /// `COMMIT` or `ROLLBACK` has restored the session's level, unless the transaction was chained.
-    Restored,
-    Set,
+/// The fate of a transaction after an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Recovery {
+    Continues,
+    Ended,
+    /// The server has rolled the transaction back unasked.
+    RolledBack,
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct Transaction {
-    state: State,
-    command: Command,
-    /// Whether the last error has ended the transaction, unless the server reports an open one.
-    may_have_ended: bool,
-    /// Whether the last error may have made the server roll back unasked.
-    pub(crate) may_be_victim: bool,
-    /// Whether a transaction has ended since this flag was last cleared.
-    pub(crate) has_ended: bool,
-    marker: Marker,
-    pub(crate) tickets: Tickets,
-    pub(crate) is_mariadb: bool,
+impl Results {
+    pub(super) fn add(&mut self, status: u16) {
+        self.count = self.count.saturating_add(1);
+        self.saw_open |= status & IN_TRANSACTION != 0;
+    }
 }
 
 impl Transaction {
+    /// Creates the state of a new session. `init_connect` may change the status of its login.
+    pub(super) fn new(status: u16) -> Transaction {
+        Transaction {
+            stage: Stage::Outside,
+            tickets: Tickets::None,
+            isolation: Isolation::OfSession,
+            tables: Tables::Unlocked,
+            status,
+            is_outdated: true,
+        }
+    }
+
+    pub(super) fn stage(&self) -> Stage {
+        self.stage
+    }
+
+    pub(super) fn tickets(&self) -> Tickets {
+        self.tickets
+    }
+
+    pub(super) fn has_valid_tickets(&self) -> bool {
+        matches!(self.tickets, Tickets::Valid(_))
+    }
+
     /// Whether a transaction is open, as far as the client is concerned.
-    pub(crate) fn is_open(&self) -> bool {
-        self.state.open || self.is_unreported()
+    pub(super) fn is_open(&self) -> bool {
+        self.has_begun() || self.is_unreported()
     }
 
     /// Whether the tickets' transaction has begun, although the server does not report it.
-    pub(crate) fn is_unreported(&self) -> bool {
-        self.tickets == Tickets::Valid && !self.state.open && !self.state.autocommit
+    pub(super) fn is_unreported(&self) -> bool {
+        self.has_valid_tickets() && !self.has_begun() && !self.autocommits()
     }
 
     /// Whether the server has an open transaction, or will have one after a deferred `BEGIN`.
-    pub(crate) fn has_begun(&self) -> bool {
-        self.state.open
+    pub(super) fn has_begun(&self) -> bool {
+        matches!(self.stage, Stage::Deferred | Stage::Begun | Stage::Used)
     }
 
-    pub(crate) fn autocommits(&self) -> bool {
-        self.state.autocommit
+    pub(super) fn autocommits(&self) -> bool {
+        self.status & AUTOCOMMIT != 0
     }
 
-    /// Whether the command in flight rolls back to a savepoint.
-    pub(crate) fn rolls_back_to_savepoint(&self) -> bool {
-        self.command.rolls_back_to_savepoint
+    pub(super) fn has_backslash_escapes(&self) -> bool {
+        self.status & NO_BACKSLASH_ESCAPES == 0
     }
 
-    pub(crate) fn locks_tables(&self) -> bool {
-        self.state.locks_tables
+    pub(super) fn locks_tables(&self) -> bool {
+        self.tables != Tables::Unlocked
+    }
+
+    /// Whether the session may hold locks on rows or tables.
+    pub(super) fn is_working(&self) -> bool {
+        matches!(self.stage, Stage::Used | Stage::Unknown) || self.locks_tables()
     }
 
     /// Returns the open transaction's isolation level if it may have read or written a table.
-    pub(crate) fn used_at(&self) -> Option<Isolation> {
-        (self.state.open && self.state.used).then_some(self.state.isolation)
+    pub(super) fn used_at(&self) -> Option<Isolation> {
+        (self.stage == Stage::Used).then_some(self.isolation)
     }
 
-    /// Returns the task that must precede a command with these statements.
-    pub(crate) fn duty_before(&self, mut effects: impl Iterator<Item = Effect>) -> Option<Duty> {
-        let locks_tables = self.state.locks_tables;
-        if self.tickets == Tickets::Expired {
-            // A query can write through a stored function. Under `LOCK TABLES` it still comes from
-            // the holder, and refusing it would refuse all reads of the locked tables.
-            let may_write = |effect: Effect| match effect {
-                Effect::Query { reads_tables } => reads_tables && !locks_tables,
-                Effect::Begin { .. } | Effect::LockTables => false,
-                other => !other.is_inert(),
+    /// Whether only the server can tell the session's status.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.is_outdated
+    }
+
+    /// Returns the status flags for an answer that the gateway gives in the server's place.
+    pub(super) fn status(&self) -> u16 {
+        match self.stage {
+            Stage::Outside | Stage::Unknown => self.status & SETTINGS,
+            Stage::Deferred => self.status & SETTINGS | IN_TRANSACTION,
+            Stage::Begun | Stage::Used => {
+                self.status & (SETTINGS | IN_READ_ONLY_TRANSACTION) | IN_TRANSACTION
+            }
+        }
+    }
+
+    /// Predicts the effect of a command with these statements.
+    pub(super) fn forecast(&self, effects: impl IntoIterator<Item = Effect>) -> Forecast {
+        let before = Outlook {
+            is_open: self.has_begun(),
+            is_used: matches!(self.stage, Stage::Used | Stage::Unknown),
+            autocommits: self.autocommits(),
+            isolation: self.isolation,
+            tables: self.tables,
+        };
+        Forecast::new(before, effects)
+    }
+
+    pub(super) fn set_tickets(&mut self, tickets: Tickets) {
+        self.tickets = tickets;
+        self.set_tables(self.tables);
+    }
+
+    pub(super) fn defer_begin(&mut self) {
+        self.stage = Stage::Deferred;
+    }
+
+    /// Records the successful answer to a command, whose last result has this status. Returns
+    /// whether a transaction has ended.
+    pub(super) fn succeeded(&mut self, forecast: &Forecast, results: Results, status: u16) -> bool {
+        let (is_open, autocommits) = (status & IN_TRANSACTION != 0, status & AUTOCOMMIT != 0);
+        let stated_end = match forecast.is_confirmed_by(results.count) {
+            true => forecast.end,
+            false => End::None,
+        };
+        let has_ended = if is_open {
+            stated_end == End::Explicit
+        } else if forecast.ends_with(Effect::LockTables) && forecast.end == End::None {
+            false
+        } else if self.has_begun() || results.saw_open {
+            true
+        } else if autocommits {
+            forecast.end != End::None || !self.autocommits()
+        } else {
+            stated_end >= End::Ddl
+        };
+        self.isolation = match forecast.level {
+            Level::Unchanged if has_ended && !is_open => forecast.after.isolation.or_of_session(),
+            Level::Restored if has_ended && !is_open => Isolation::OfSession,
+            _ => forecast.after.isolation,
+        };
+        self.set_tables(forecast.after.tables);
+        self.take_status(status, forecast.after.is_used);
+        if self.tickets == Tickets::Valid(Marker::Set) {
+            self.tickets = Tickets::Valid(Marker::Unchecked);
+        }
+        self.end_if(has_ended)
+    }
+
+    /// Records a failed command. An error has no status flags, so this ends no tickets.
+    pub(super) fn failed(
+        &mut self,
+        forecast: Forecast,
+        results: Results,
+        may_roll_back: bool,
+    ) -> Failure {
+        let was_open = self.has_begun() || results.saw_open;
+        self.is_outdated = true;
+        if forecast.runs {
+            self.stage = if was_open {
+                Stage::Used
+            } else {
+                Stage::Unknown
             };
-            return effects.any(may_write).then_some(Duty::ReleaseOrRefuse);
         }
-        if !self.is_unreported() {
-            return None;
+        if results.count > 0 && forecast.after.tables != Tables::Unlocked {
+            self.set_tables(forecast.after.tables);
         }
-        match self.marker {
-            Marker::None => effects
-                .any(|effect| matches!(effect, Effect::Other | Effect::HiddenIsolation))
-                .then_some(Duty::SetMarker),
-            Marker::Set => None,
-            Marker::Unchecked => match (effects.next(), effects.next()) {
-                (Some(Effect::Neutral | Effect::Commit | Effect::Rollback), None) => None,
-                _ => Some(Duty::CheckMarker),
-            },
+        if forecast.after.isolation != self.isolation {
+            self.isolation = Isolation::MayKeepSnapshot;
+        } else if forecast.end != End::None || may_roll_back {
+            self.isolation = self.isolation.or_of_session();
+        }
+        // Failed DDL removes the marker too, and its client has not seen anything commit.
+        if self.tickets == Tickets::Valid(Marker::Set) {
+            self.tickets = Tickets::Valid(Marker::None);
+        }
+        Failure {
+            forecast,
+            was_open,
+            may_roll_back,
         }
     }
 
-    pub(crate) fn marker_set(&mut self) {
-        self.marker = Marker::Set;
-    }
-
-    pub(crate) fn has_unchecked_marker(&self) -> bool {
-        self.marker == Marker::Unchecked && self.is_unreported()
-    }
-
-    pub(crate) fn forget_marker(&mut self) {
-        self.marker = Marker::None;
-    }
-
-    /// Records whether the marker still existed. Returns whether tickets must be released now.
-    pub(crate) fn marker_checked(&mut self, was_found: bool) -> bool {
-        self.forget_marker();
-        if !was_found {
-            self.state.isolation = self.state.isolation.or_of_session();
+    /// Records the status that the gateway has requested after a failure.
+    ///
+    /// With autocommit off, the client's next statement silently begins a transaction, which the
+    /// client takes for the one with the tickets. So they end only if the client's own `COMMIT` has
+    /// failed, or if the gateway will refuse that statement.
+    pub(super) fn recovered(&mut self, failure: &Failure, status: u16) -> Recovery {
+        let Failure {
+            forecast,
+            was_open,
+            may_roll_back,
+        } = *failure;
+        self.refreshed(status);
+        let is_own_end = forecast.is_only(Effect::Commit) || forecast.is_only(Effect::Rollback);
+        let had_transaction = was_open || forecast.after.is_open || !self.autocommits();
+        let recovery = if self.has_begun() {
+            Recovery::Continues
+        } else if may_roll_back && had_transaction && !is_own_end {
+            Recovery::RolledBack
+        } else if is_own_end && (was_open || may_roll_back)
+            || self.autocommits() && (was_open || forecast.end != End::None)
+        {
+            Recovery::Ended
+        } else {
+            Recovery::Continues
+        };
+        if !self.has_begun() && (was_open || recovery != Recovery::Continues) {
+            self.isolation = self.isolation.or_of_session();
         }
-        self.take_status(0, !was_found)
+        self.end_if(recovery != Recovery::Continues);
+        recovery
     }
 
-    /// Records the gateway's own `ROLLBACK`. Returns whether tickets must be released now.
-    pub(crate) fn rolled_back(&mut self, status: u16) -> bool {
-        self.state.isolation = Isolation::OfSession;
-        self.take_status(status, true)
+    /// Records the answer to a command of the gateway that uses no table and ends no transaction.
+    pub(super) fn refreshed(&mut self, status: u16) {
+        self.take_status(status, matches!(self.stage, Stage::Used | Stage::Unknown));
+    }
+
+    /// Records that the marker is gone, and with it the transaction.
+    pub(super) fn lost_marker(&mut self) {
+        self.isolation = self.isolation.or_of_session();
+        self.end_if(true);
+    }
+
+    /// Records the gateway's own `ROLLBACK`, which ends the tickets.
+    pub(super) fn abandoned(&mut self, status: u16) {
+        self.isolation = Isolation::OfSession;
+        self.take_status(status, false);
+        self.end_if(true);
     }
 
     /// Records that the gateway has replaced the open transaction by an empty one.
-    pub(crate) fn undone(&mut self) {
-        self.state.used = false;
+    pub(super) fn undone(&mut self, status: u16) {
+        self.take_status(status, false);
     }
 
-    /// Records that the gateway has sent `START TRANSACTION`.
-    pub(crate) fn begun(&mut self) {
-        self.state.open = true;
+    /// Forgets the state that the server drops when it resets a session.
+    pub(super) fn reset(&mut self) {
+        (self.stage, self.tables) = (Stage::Outside, Tables::Unlocked);
+        self.isolation = Isolation::OfSession;
     }
 
-    /// Forgets the transaction, after the server has reset the session.
-    pub(crate) fn reset(&mut self) {
-        self.state = State {
-            autocommit: self.state.autocommit,
-            ..State::default()
+    fn take_status(&mut self, status: u16, is_used: bool) {
+        (self.status, self.is_outdated) = (status, false);
+        self.stage = match (status & IN_TRANSACTION != 0, is_used) {
+            (true, true) => Stage::Used,
+            (true, false) => Stage::Begun,
+            (false, _) => Stage::Outside,
+        };
+        if self.has_begun() && self.has_valid_tickets() {
+            self.tickets = Tickets::Valid(Marker::None);
+        }
+    }
+
+    fn set_tables(&mut self, tables: Tables) {
+        self.tables = match tables {
+            Tables::LockedUnderTickets if !self.has_valid_tickets() => Tables::Locked,
+            tables => tables,
         };
     }
 
-    /// Notes the statements of a command. Returns `false` if the command must be refused, because
-    /// one of its statements would run under transaction tickets that have expired.
-    pub(crate) fn send(&mut self, effects: impl IntoIterator<Item = Effect>) -> bool {
-        let mut command = Command {
-            after: self.state,
-            ..Command::default()
-        };
-        for effect in effects {
-            if command.ends && self.tickets == Tickets::Valid && !effect.is_inert() {
-                return false;
-            }
-            command.add(effect);
+    fn end_if(&mut self, has_ended: bool) -> bool {
+        if has_ended && self.has_valid_tickets() {
+            self.set_tickets(Tickets::Expired);
         }
-        self.command = command;
-        true
-    }
-
-    /// Notes the status after a successful command. Returns whether tickets must be released now.
-    pub(crate) fn succeeded(&mut self, status: u16) -> bool {
-        let (command, before) = (std::mem::take(&mut self.command), self.state);
-        self.state = command.after;
-        let is_open = status & IN_TRANSACTION != 0;
-        let is_switched_on = !before.autocommit && status & AUTOCOMMIT != 0;
-        let ended = match is_open {
-            true => command.chains,
-            false if self.marker == Marker::Set => command.ends || is_switched_on,
-            false => command.ends || before.open || command.after.open || is_switched_on,
-        };
-        if ended && !is_open {
-            self.state.isolation = match command.level {
-                Level::Unchanged => self.state.isolation.or_of_session(),
-                Level::Restored => Isolation::OfSession,
-                Level::Set => self.state.isolation,
-            };
-        }
-        let has_unlocked = before.locks_tables && !self.state.locks_tables;
-        self.take_status(status, ended) || has_unlocked && self.tickets == Tickets::Expired
-    }
-
-    /// Records a failed command, whose error `may_roll_back` the whole transaction. An error packet
-    /// has no status flags. Returns whether the server must be asked for its status: see
-    /// [`Transaction::status_after_error`].
-    pub(crate) fn failed(&mut self, may_roll_back: bool) -> bool {
-        let (command, state) = (std::mem::take(&mut self.command), &mut self.state);
-        let has_opened = command.after.open && self.marker != Marker::Set;
-        self.may_have_ended = state.open || has_opened || command.ends || may_roll_back;
-        let is_own_end = command.statements == 1 && command.level == Level::Restored;
-        self.may_be_victim =
-            may_roll_back && !is_own_end && (state.open || has_opened || !state.autocommit);
-        state.used |= command.runs;
-        if command.statements > 1 {
-            state.locks_tables |= command.after.locks_tables;
-        }
-        if command.after.isolation != state.isolation {
-            state.isolation = Isolation::MayKeepSnapshot;
-        } else if command.ends || may_roll_back {
-            state.isolation = state.isolation.or_of_session();
-        }
-        self.tickets == Tickets::Valid && (command.runs || state.open)
-    }
-
-    /// Records the status flags that the gateway requested after an error. Returns whether tickets
-    /// must be released now.
-    pub(crate) fn status_after_error(&mut self, status: u16) -> bool {
-        let ended = self.may_have_ended && status & IN_TRANSACTION == 0;
-        if ended {
-            self.state.isolation = self.state.isolation.or_of_session();
-        }
-        self.take_status(status, ended)
-    }
-
-    fn take_status(&mut self, status: u16, ended: bool) -> bool {
-        let state = &mut self.state;
-        state.autocommit = status & AUTOCOMMIT != 0;
-        state.open = status & IN_TRANSACTION != 0;
-        state.used &= state.open;
-        self.has_ended |= ended;
-        self.marker = match self.marker {
-            Marker::Set | Marker::Unchecked if !ended && !state.open => Marker::Unchecked,
-            _ => Marker::None,
-        };
-        let expires = ended && self.tickets == Tickets::Valid;
-        if expires {
-            self.tickets = Tickets::Expired;
-        }
-        // In MySQL, `LOCK TABLES` keeps the fence's tables locked beyond the commit, so a release
-        // would wait for this very session.
-        expires && (self.is_mariadb || !state.locks_tables)
-    }
-}
-
-impl Effect {
-    /// Whether the statement may write rows, by itself or through a stored function.
-    pub(crate) fn may_write(self) -> bool {
-        matches!(
-            self,
-            Effect::Query { reads_tables: true }
-                | Effect::Write
-                | Effect::Other
-                | Effect::HiddenIsolation
-        )
-    }
-
-    /// Whether the statement neither uses a table nor begins a transaction.
-    fn is_inert(self) -> bool {
-        matches!(
-            self,
-            Effect::Neutral
-                | Effect::Savepoint
-                | Effect::Autocommit(_)
-                | Effect::Isolation(_)
-                | Effect::UnlockTables
-                | Effect::ReleaseSavepoint
-                | Effect::RollbackTo
-                | Effect::Commit
-                | Effect::Rollback
-        )
-    }
-}
-
-impl Command {
-    fn add(&mut self, effect: Effect) {
-        let state = &mut self.after;
-        let is_open = state.open || self.may_have_opened;
-        let is_alone = state.autocommit && !state.open;
-        if self.ends {
-            state.isolation = state.isolation.or_of_session();
-        }
-        self.statements += 1;
-        self.runs |= !effect.is_inert() || matches!(effect, Effect::Commit | Effect::Rollback);
-        match effect {
-            Effect::Neutral | Effect::Savepoint | Effect::ReleaseSavepoint => {}
-            Effect::RollbackTo => self.rolls_back_to_savepoint = true,
-            Effect::Autocommit(is_on) => {
-                self.ends |= is_on && !state.autocommit;
-                state.autocommit = is_on;
-            }
-            // The open transaction keeps its old isolation level, which the server no longer
-            // reports.
-            Effect::Isolation(_) if is_open => state.isolation = Isolation::MayKeepSnapshot,
-            Effect::Isolation(isolation) => (state.isolation, self.level) = (isolation, Level::Set),
-            Effect::Begin { snapshot } => {
-                self.ends |= is_open;
-                self.chains |= is_open;
-                if is_open {
-                    state.isolation = state.isolation.or_of_session();
-                }
-                (state.open, state.used, state.locks_tables) = (true, snapshot, false);
-            }
-            Effect::LockTables => {
-                self.ends |= is_open;
-                self.chains |= is_open;
-                self.may_have_opened = !state.autocommit;
-                state.isolation = state.isolation.or_of_session();
-                (state.open, state.used, state.locks_tables) = (false, true, true);
-            }
-            Effect::UnlockTables => {
-                self.ends |= is_open && state.locks_tables;
-                state.locks_tables = false;
-            }
-            Effect::Commit | Effect::Rollback => {
-                (self.ends, self.chains, self.level) = (true, true, Level::Restored);
-                (state.open, state.used, self.may_have_opened) = (false, false, false);
-            }
-            Effect::Commits => {
-                (self.ends, state.open, state.used) = (true, false, true);
-            }
-            Effect::Query { reads_tables } => {
-                self.ends |= is_alone;
-                state.used |= reads_tables;
-            }
-            Effect::Write => {
-                self.ends |= is_alone;
-                self.may_have_opened |= !state.autocommit;
-                state.used = true;
-            }
-            Effect::Other | Effect::HiddenIsolation => {
-                self.ends |= is_alone;
-                state.open |= !state.autocommit;
-                state.used = true;
-                if effect == Effect::HiddenIsolation {
-                    (state.isolation, self.level) = (Isolation::MayKeepSnapshot, Level::Set);
-                }
-            }
-        }
+        has_ended
     }
 }
 

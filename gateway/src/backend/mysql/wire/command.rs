@@ -5,20 +5,45 @@ use std::collections::HashMap;
 
 use super::attributes::text_behind;
 use super::messages::Refused;
-use super::packet::OK;
+use super::packet::{HEADER_BYTES, Header, OK};
 use super::response::{Dialect, Response};
-use super::statement::{self, Verdict, effects, judge};
-use crate::backend::mysql::relay::transaction::Effect;
-use crate::limits::MYSQL_PREPARED_MAX;
+use super::statement::{self, Effect, Verdict, effects, judge};
+use crate::limits::{MYSQL_PREPARED_MAX, STATEMENT_LOOK_BYTES};
 
+// The codes of the commands, named as in the protocol's `COM_` constants.
+const QUIT: u8 = 0x01;
+pub(crate) const INIT_DB: u8 = 0x02;
+pub(crate) const QUERY: u8 = 0x03;
+const FIELD_LIST: u8 = 0x04;
+const STATISTICS: u8 = 0x09;
+pub(crate) const PING: u8 = 0x0e;
 pub(crate) const CHANGE_USER: u8 = 0x11;
-
-/// The code of the command that prepares a statement, COM_STMT_PREPARE.
 pub(crate) const PREPARE: u8 = 0x16;
+pub(crate) const EXECUTE: u8 = 0x17;
+const SEND_LONG_DATA: u8 = 0x18;
+pub(crate) const CLOSE: u8 = 0x19;
+const RESET_STATEMENT: u8 = 0x1a;
+const FETCH: u8 = 0x1c;
+const RESET_CONNECTION: u8 = 0x1f;
+pub(crate) const BULK_EXECUTE: u8 = 0xfa;
+/// The commands that start replication, or copy the server's data.
+const REPLICATION: [u8; 5] = [0x12, 0x13, 0x15, 0x1e, 0x20];
 
 /// The statement ID with which MariaDB clients refer to the last prepared statement, so that they
 /// can pipeline commands before they know its real ID.
 pub(crate) const LAST_PREPARED: [u8; 4] = [0xff; 4];
+
+/// The flags with which an execution asks for a cursor.
+const CURSOR_TYPES: u8 = 0x07;
+
+/// The inspected part of a client's command.
+#[derive(Clone, Copy)]
+pub(crate) struct Command<'a> {
+    payload: &'a [u8],
+    /// Whether the payload is the whole command.
+    is_whole: bool,
+    dialect: Dialect,
+}
 
 /// A command whose answer the gateway holds back until it has updated the session's tickets.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,91 +54,117 @@ pub(crate) enum Special {
     ChangeUser,
 }
 
+/// The treatment that a command's form calls for, whatever the session's state.
 pub(crate) enum Look {
-    Pass(Option<Response>, Option<Special>),
+    /// The server does not answer the command.
+    Silent,
+    Answered(Response, Option<Special>),
     Refuse(Refused),
 }
 
-/// Classifies a command by its first bytes.
-pub(crate) fn look(payload: &[u8], dialect: Dialect) -> Look {
-    let Some((&code, body)) = payload.split_first() else {
-        return Look::Pass(Some(Response::Result), None);
-    };
-    let response = match code {
-        // The server does not answer COM_QUIT, COM_STMT_SEND_LONG_DATA and COM_STMT_CLOSE.
-        0x01 | 0x18 | 0x19 => return Look::Pass(None, None),
-        0x03 => {
-            return match query_text(body, dialect) {
-                Some(text) => look_at_text(text, false),
-                // Forward the query uninspected: its attributes exceed the inspected prefix, or the
-                // server will reject them.
-                None => Look::Pass(Some(Response::Result), None),
-            };
-        }
-        PREPARE => return look_at_text(body, true),
-        // The answers to COM_FIELD_LIST and COM_STMT_FETCH are series of packets without a leading
-        // count.
-        0x04 | 0x1c => Response::Rows,
-        // The answer to COM_STATISTICS is one packet of text.
-        0x09 => Response::Count(1),
-        CHANGE_USER => return Look::Pass(Some(Response::Login), Some(Special::ChangeUser)),
-        0x1f => return Look::Pass(Some(Response::Result), Some(Special::Reset)),
-        0x12 | 0x13 | 0x15 | 0x1e | 0x20 => return Look::Refuse(Refused::Replication),
-        _ => Response::Result,
-    };
-    Look::Pass(Some(response), None)
-}
-
-fn look_at_text(text: &[u8], prepare: bool) -> Look {
-    let response = if prepare {
-        Response::Prepared
-    } else {
-        Response::Result
-    };
-    match judge(text) {
-        Verdict::Pass => Look::Pass(Some(response), None),
-        Verdict::Ticket(_) | Verdict::TransactionTicket(_) if prepare => {
-            Look::Refuse(Refused::Misplaced)
-        }
-        Verdict::Ticket(tickets) => {
-            Look::Pass(Some(response), Some(Special::Show(tickets.to_owned())))
-        }
-        Verdict::TransactionTicket(tickets) => {
-            let special = Special::ShowForTransaction(tickets.to_owned());
-            Look::Pass(Some(response), Some(special))
-        }
-        Verdict::Misplaced => Look::Refuse(Refused::Misplaced),
-        Verdict::Xa => Look::Refuse(Refused::Xa),
+impl<'a> Command<'a> {
+    /// Reads the command at the beginning of `bytes`, once enough of it has arrived.
+    pub(crate) fn read(header: Header, bytes: &'a [u8], dialect: Dialect) -> Option<Command<'a>> {
+        let most = match bytes.get(HEADER_BYTES) {
+            Some(&(PREPARE | CHANGE_USER | INIT_DB | QUERY)) => STATEMENT_LOOK_BYTES,
+            // The code, a statement's ID, and the flags of an execution.
+            _ => 1 + LAST_PREPARED.len() + 1,
+        };
+        Some(Command {
+            payload: bytes.get(HEADER_BYTES..HEADER_BYTES + header.payload.min(most))?,
+            is_whole: header.payload <= most,
+            dialect,
+        })
     }
-}
 
-/// Whether a command certainly neither reads, locks nor writes a table. `is_whole` is false if only
-/// the beginning of the payload was inspected.
-pub(crate) fn uses_no_table(payload: &[u8], is_whole: bool, dialect: Dialect) -> bool {
-    match payload {
-        [0x03, body @ ..] => {
-            is_whole && query_text(body, dialect).is_some_and(statement::uses_no_table)
-        }
-        // The other codes are COM_INIT_DB, COM_PING, COM_STMT_RESET and COM_RESET_CONNECTION.
-        [PREPARE | 0x02 | 0x0e | 0x1a | 0x1f, ..] => true,
-        _ => false,
+    pub(crate) fn payload(self) -> &'a [u8] {
+        self.payload
     }
-}
 
-/// Whether a command is only `BEGIN` or `START TRANSACTION`.
-pub(crate) fn is_plain_begin(payload: &[u8], dialect: Dialect) -> bool {
-    let text = payload
-        .strip_prefix(&[0x03])
-        .and_then(|body| query_text(body, dialect));
-    text.is_some_and(statement::is_plain_begin)
+    pub(crate) fn code(self) -> Option<u8> {
+        self.payload.first().copied()
+    }
+
+    /// Returns the text of a query, unless its attributes are malformed or too long to be skipped.
+    pub(crate) fn query_text(self) -> Option<&'a [u8]> {
+        let body = self.payload.strip_prefix(&[QUERY])?;
+        match self.dialect.query_attributes {
+            true => text_behind(body),
+            false => Some(body),
+        }
+    }
+
+    /// Returns the ID of the prepared statement that the command refers to.
+    pub(crate) fn statement(self) -> Option<[u8; 4]> {
+        match self.payload.split_first()? {
+            (&(EXECUTE | SEND_LONG_DATA | CLOSE | RESET_STATEMENT | FETCH | BULK_EXECUTE), id) => {
+                id.first_chunk().copied()
+            }
+            _ => None,
+        }
+    }
+
+    /// Classifies the command. `has_escapes` is false under `NO_BACKSLASH_ESCAPES`.
+    pub(crate) fn look(self, has_escapes: bool) -> Look {
+        let (response, special) = match self.payload {
+            [QUIT | SEND_LONG_DATA | CLOSE, ..] => return Look::Silent,
+            [code, ..] if REPLICATION.contains(code) => return Look::Refuse(Refused::Replication),
+            [QUERY, ..] => match judge(self.query_text().unwrap_or_default(), has_escapes) {
+                Verdict::Pass => (Response::Result, None),
+                Verdict::Ticket(tickets) if self.is_whole => {
+                    (Response::Result, Some(Special::Show(tickets.to_owned())))
+                }
+                Verdict::TransactionTicket(tickets) if self.is_whole => {
+                    let special = Special::ShowForTransaction(tickets.to_owned());
+                    (Response::Result, Some(special))
+                }
+                Verdict::Xa => return Look::Refuse(Refused::Xa),
+                _ => return Look::Refuse(Refused::Misplaced),
+            },
+            [PREPARE, text @ ..] => match judge(text, has_escapes) {
+                Verdict::Pass => (Response::Prepared, None),
+                Verdict::Xa => return Look::Refuse(Refused::Xa),
+                _ => return Look::Refuse(Refused::Misplaced),
+            },
+            [EXECUTE, _, _, _, _, flags] if flags & CURSOR_TYPES != 0 => (Response::Cursor, None),
+            // These answers are series of packets without a leading count.
+            [FIELD_LIST | FETCH, ..] => (Response::Rows, None),
+            [STATISTICS, ..] => (Response::Count(1), None),
+            [CHANGE_USER, ..] => (Response::Login, Some(Special::ChangeUser)),
+            [RESET_CONNECTION, ..] => (Response::Result, Some(Special::Reset)),
+            _ => (Response::Result, None),
+        };
+        Look::Answered(response, special)
+    }
+
+    /// Whether the command may read, lock or write a table.
+    pub(crate) fn may_use_table(self) -> bool {
+        match self.code() {
+            Some(QUERY) => {
+                !(self.is_whole && self.query_text().is_some_and(statement::uses_no_table))
+            }
+            Some(PREPARE | INIT_DB | PING | RESET_STATEMENT | RESET_CONNECTION) => false,
+            _ => true,
+        }
+    }
+
+    /// Whether the command is only `BEGIN` or `START TRANSACTION`.
+    pub(crate) fn is_plain_begin(self) -> bool {
+        self.is_whole && self.query_text().is_some_and(statement::is_plain_begin)
+    }
+
+    /// Whether the command consists of exactly these bytes.
+    pub(crate) fn is(self, payload: &[u8]) -> bool {
+        self.is_whole && self.payload == payload
+    }
 }
 
 /// Builds the payload of a query.
 pub(crate) fn query(sql: &str, dialect: Dialect) -> Vec<u8> {
     // If the protocol has query attributes, announce zero attributes in one parameter set.
     let head: &[u8] = match dialect.query_attributes {
-        true => &[0x03, 0, 1],
-        false => &[0x03],
+        true => &[QUERY, 0, 1],
+        false => &[QUERY],
     };
     [head, sql.as_bytes()].concat()
 }
@@ -124,44 +175,55 @@ pub(crate) struct Prepared {
     effects: HashMap<[u8; 4], Effect>,
     /// The effect of the statement that was last sent for preparation.
     last: Option<Effect>,
+    /// Whether the gateway refused the last preparation, so that the server regards an earlier
+    /// statement as the last one prepared.
+    is_last_refused: bool,
 }
 
 impl Prepared {
-    /// Returns the effects of a command on the transaction. `is_whole` is false if only the
-    /// beginning of the payload was inspected.
+    /// Returns the effects of a command on the transaction.
     pub(crate) fn effects<'a>(
         &self,
-        payload: &'a [u8],
-        is_whole: bool,
-        dialect: Dialect,
+        command: Command<'a>,
     ) -> impl Iterator<Item = Effect> + use<'a> {
-        let (text, unseen) = match payload {
-            [0x03, body @ ..] => {
-                let text = query_text(body, dialect);
-                (text, text.is_none().then_some(Effect::Other))
+        let text = command.query_text();
+        let unseen = match (command.code(), command.statement()) {
+            (Some(QUERY), _) => text.is_none().then_some(Effect::UNKNOWN),
+            (Some(EXECUTE | BULK_EXECUTE), Some(LAST_PREPARED)) => {
+                self.last.or(Some(Effect::UNKNOWN))
             }
-            // These commands execute a prepared statement, once or with many sets of values.
-            [0x17 | 0xfa, id @ ..] => {
-                let known = match id == LAST_PREPARED {
-                    true => self.last,
-                    false => self.effects.get(id).copied(),
-                };
-                (None, known.or(Some(Effect::Other)))
+            (Some(EXECUTE | BULK_EXECUTE), Some(id)) => {
+                Some(self.effects.get(&id).copied().unwrap_or(Effect::UNKNOWN))
             }
-            _ => (None, None),
+            _ => None,
         };
-        effects_of(text.unwrap_or_default(), is_whole).chain(unseen)
+        let is_whole = command.is_whole || command.code() != Some(QUERY);
+        unseen
+            .into_iter()
+            .chain(effects(text.unwrap_or_default(), is_whole))
+    }
+
+    /// Whether a command refers to a statement whose preparation the gateway has refused.
+    pub(crate) fn is_orphan(&self, command: Command<'_>) -> bool {
+        self.is_last_refused && command.statement() == Some(LAST_PREPARED)
     }
 
     /// Notes a forwarded command, which may prepare or close a statement.
-    pub(crate) fn sent(&mut self, payload: &[u8], is_whole: bool) {
-        match payload {
-            [PREPARE, text @ ..] => self.last = effects_of(text, is_whole).next(),
-            [0x19, id @ ..] => {
-                self.effects.remove(id);
+    pub(crate) fn sent(&mut self, command: Command<'_>) {
+        match (command.payload, command.statement()) {
+            ([PREPARE, text @ ..], _) => {
+                (self.last, self.is_last_refused) = (effects(text, command.is_whole).next(), false);
+            }
+            ([CLOSE, ..], Some(id)) => {
+                self.effects.remove(&id);
             }
             _ => {}
         }
+    }
+
+    /// Notes a command that the gateway has refused.
+    pub(crate) fn refused(&mut self, command: Command<'_>) {
+        self.is_last_refused |= command.code() == Some(PREPARE);
     }
 
     /// Notes the first packet of the server's answer to a preparation, which has the new ID.
@@ -172,28 +234,5 @@ impl Prepared {
         {
             self.effects.insert(*id, effect);
         }
-    }
-}
-
-fn effects_of(text: &[u8], is_whole: bool) -> impl Iterator<Item = Effect> {
-    // If only the beginning of the text was inspected, assume that the rest may do anything.
-    effects(text).map(move |effect| match effect {
-        Effect::Neutral
-        | Effect::RollbackTo
-        | Effect::ReleaseSavepoint
-        | Effect::Query { .. }
-        | Effect::Write
-            if !is_whole =>
-        {
-            Effect::Other
-        }
-        effect => effect,
-    })
-}
-
-pub(crate) fn query_text(body: &[u8], dialect: Dialect) -> Option<&[u8]> {
-    match dialect.query_attributes {
-        true => text_behind(body),
-        false => Some(body),
     }
 }

@@ -10,13 +10,15 @@ pub(crate) const LOOK_BYTES: usize = 32;
 pub(crate) const IN_TRANSACTION: u16 = 0x0001;
 pub(crate) const IN_READ_ONLY_TRANSACTION: u16 = 0x2000;
 pub(crate) const AUTOCOMMIT: u16 = 0x0002;
-/// The status flags that mirror settings: autocommit, `NO_BACKSLASH_ESCAPES` and `ANSI_QUOTES`.
-pub(crate) const SETTINGS: u16 = AUTOCOMMIT | 0x0200 | 0x8000;
+pub(crate) const NO_BACKSLASH_ESCAPES: u16 = 0x0200;
+const ANSI_QUOTES: u16 = 0x8000;
+/// The status flags that mirror settings.
+pub(crate) const SETTINGS: u16 = AUTOCOMMIT | NO_BACKSLASH_ESCAPES | ANSI_QUOTES;
 const MORE_RESULTS: u16 = 0x0008;
 const CURSOR_EXISTS: u16 = 0x0040;
 
 /// The error code of a progress report, which is sent as an error packet.
-const PROGRESS: u16 = 0xffff;
+pub(crate) const PROGRESS: u16 = 0xffff;
 
 /// Fast authentication success of `caching_sha2_password`. The server's final packet follows at
 /// once, without a reply from the client.
@@ -41,10 +43,12 @@ pub(crate) enum Response {
     /// The server's next packet is OK, an error, the start of a result set, or a request for a
     /// file.
     Result,
-    /// The server will send this many more column descriptions.
-    Columns(u64),
-    /// The server will send the EOF packet that ends the column descriptions.
-    ColumnsEnd,
+    /// Like [`Response::Result`], for a command that has asked for a cursor. If the server opens
+    /// one, its answer has no rows.
+    Cursor,
+    /// The server will send this many more column descriptions, and then an EOF packet if the
+    /// dialect has one.
+    Columns { left: u64, may_be_cursor: bool },
     /// The server will send rows, or an unknown number of column descriptions, up to a terminator.
     Rows,
     /// The server will answer a command that prepares a statement.
@@ -60,6 +64,8 @@ pub(crate) enum Response {
 pub(crate) enum Taken {
     /// More packets of the server's answer follow.
     More,
+    /// One result ended with this status, and another follows.
+    Next(u16),
     /// The answer ended successfully, with the session's status if the packet contains it.
     Done(Option<u16>),
     /// The server's answer ended with an error.
@@ -85,27 +91,31 @@ impl Response {
     ) -> Result<Taken, Violation> {
         let first = payload.first().copied();
         match *self {
-            Response::Result => self.result(header, payload, dialect),
-            Response::Columns(left) => {
-                *self = match left {
-                    2.. => Response::Columns(left - 1),
-                    _ if dialect.no_eof => Response::Rows,
-                    _ => Response::ColumnsEnd,
-                };
+            Response::Result | Response::Cursor => self.result(header, payload, dialect),
+            Response::Columns { .. } if first == Some(ERR) => Ok(error(payload)),
+            Response::Columns {
+                left: 0,
+                may_be_cursor,
+            } => {
+                if first != Some(EOF) {
+                    return Err(Violation("the column definitions have no end marker"));
+                }
+                // A procedure that has used a cursor of its own sets that flag in each later
+                // result, although rows and further results follow.
+                let status = eof_status(payload)?;
+                if may_be_cursor && status & (CURSOR_EXISTS | MORE_RESULTS) == CURSOR_EXISTS {
+                    return Ok(Taken::Done(Some(status)));
+                }
+                *self = Response::Rows;
                 Ok(Taken::More)
             }
-            Response::ColumnsEnd => match first {
-                Some(EOF) => {
-                    let status = eof_status(payload)?;
-                    if status & CURSOR_EXISTS != 0 {
-                        return Ok(Taken::Done(Some(status)));
-                    }
-                    *self = Response::Rows;
-                    Ok(Taken::More)
-                }
-                Some(ERR) => Ok(Taken::Failed),
-                _ => Err(Violation("the column definitions have no end marker")),
-            },
+            Response::Columns {
+                left,
+                may_be_cursor,
+            } => {
+                *self = Response::columns(left - 1, may_be_cursor, dialect);
+                Ok(Taken::More)
+            }
             Response::Rows => self.row(header, payload, dialect),
             Response::Prepared => self.prepared(payload, dialect),
             Response::Count(left) => {
@@ -122,6 +132,16 @@ impl Response {
         }
     }
 
+    fn columns(left: u64, may_be_cursor: bool, dialect: Dialect) -> Response {
+        match left {
+            0 if dialect.no_eof => Response::Rows,
+            _ => Response::Columns {
+                left,
+                may_be_cursor,
+            },
+        }
+    }
+
     fn result(
         &mut self,
         header: Header,
@@ -133,28 +153,18 @@ impl Response {
                 let status = ok_status(payload).ok_or(Violation("an OK packet is truncated"))?;
                 Ok(self.over(status))
             }
-            Some(&ERR) if is_progress(payload) => Ok(Taken::More),
-            Some(&ERR) => Ok(Taken::Failed),
+            Some(&ERR) => Ok(error(payload)),
             Some(0xfb) => Ok(Taken::File),
-            Some(&EOF) if header.payload < 9 => {
-                let status = if header.payload < 5 {
-                    0
-                } else {
-                    eof_status(payload)?
-                };
-                Ok(self.over(status))
-            }
+            Some(&EOF) if header.payload < 5 => Ok(Taken::Done(None)),
+            Some(&EOF) => self.row(header, payload, dialect),
             _ => {
                 let mut fields = Fields(payload);
                 let columns = fields
                     .number()
                     .ok_or(Violation("a result has no column count"))?;
                 let described = !dialect.may_omit_columns || fields.u8() != Some(0);
-                *self = match (described && columns > 0, dialect.no_eof) {
-                    (true, _) => Response::Columns(columns),
-                    (false, true) => Response::Rows,
-                    (false, false) => Response::ColumnsEnd,
-                };
+                let left = if described { columns } else { 0 };
+                *self = Response::columns(left, *self == Response::Cursor, dialect);
                 Ok(Taken::More)
             }
         }
@@ -173,8 +183,7 @@ impl Response {
             9
         };
         match payload.first() {
-            Some(&ERR) if is_progress(payload) => Ok(Taken::More),
-            Some(&ERR) => Ok(Taken::Failed),
+            Some(&ERR) => Ok(error(payload)),
             Some(&EOF) if header.payload < longest_end => {
                 let status = if dialect.no_eof && header.payload != 5 {
                     ok_status(payload)
@@ -213,7 +222,7 @@ impl Response {
     fn over(&mut self, status: u16) -> Taken {
         if status & MORE_RESULTS != 0 {
             *self = Response::Result;
-            return Taken::More;
+            return Taken::Next(status);
         }
         Taken::Done(Some(status))
     }
@@ -235,12 +244,20 @@ pub(crate) fn report_transaction(packet: &mut [u8]) {
     }
 }
 
-fn is_progress(payload: &[u8]) -> bool {
-    payload.get(1..3) == Some(&PROGRESS.to_le_bytes())
+/// Returns the code of an error packet.
+pub(crate) fn error_code(payload: &[u8]) -> Option<u16> {
+    Fields(payload.strip_prefix(&[ERR])?).u16()
+}
+
+fn error(payload: &[u8]) -> Taken {
+    match error_code(payload) {
+        Some(PROGRESS) => Taken::More,
+        _ => Taken::Failed,
+    }
 }
 
 /// Reads the status of an OK packet, which follows the affected rows and the last insert ID.
-fn ok_status(payload: &[u8]) -> Option<u16> {
+pub(crate) fn ok_status(payload: &[u8]) -> Option<u16> {
     let mut fields = Fields(payload.get(1..)?);
     fields.number()?;
     fields.number()?;
@@ -294,7 +311,9 @@ mod tests {
         let taken = all(response, dialect, packets);
         let (last, before) = taken.split_last().unwrap();
         assert!(
-            before.iter().all(|taken| *taken == Taken::More),
+            before
+                .iter()
+                .all(|taken| matches!(taken, Taken::More | Taken::Next(_))),
             "{taken:?}"
         );
         *last
@@ -347,13 +366,26 @@ mod tests {
         let cursor: &[u8] = &[0xfe, 0, 0, 0x42, 0];
         let packets: &[&[u8]] = &[&[1], COLUMN, cursor];
         assert_eq!(
-            last(Response::Result, OLD, packets),
+            last(Response::Cursor, OLD, packets),
             Taken::Done(Some(0x42))
         );
         assert_eq!(
             last(Response::Rows, OLD, &[ROW, &[0xfe, 0, 0, 0x82, 0]]),
             Taken::Done(Some(0x82))
         );
+    }
+
+    #[test]
+    fn a_procedures_own_cursor_does_not_end_the_answer() {
+        let (alone, more): (&[u8], &[u8]) = (&[0xfe, 0, 0, 0x42, 0], &[0xfe, 0, 0, 0x4a, 0]);
+        for (response, end) in [
+            (Response::Result, alone),
+            (Response::Result, more),
+            (Response::Cursor, more),
+        ] {
+            let packets: &[&[u8]] = &[&[1], COLUMN, end, ROW, more, OK_AUTOCOMMIT];
+            assert_eq!(last(response, OLD, packets), Taken::Done(Some(2)));
+        }
     }
 
     #[test]
@@ -406,8 +438,9 @@ mod tests {
     fn no_packet_causes_a_panic() {
         let states = [
             Response::Result,
-            Response::Columns(1),
-            Response::ColumnsEnd,
+            Response::Cursor,
+            Response::columns(1, false, OLD),
+            Response::columns(0, true, OLD),
             Response::Rows,
             Response::Prepared,
             Response::Count(1),

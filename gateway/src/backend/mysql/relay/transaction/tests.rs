@@ -8,21 +8,28 @@ const OPEN: u16 = AUTOCOMMIT | IN_TRANSACTION;
 const MANUAL_IDLE: u16 = 0;
 const MANUAL_OPEN: u16 = IN_TRANSACTION;
 
+fn forecast(transaction: &Transaction, text: &str) -> Forecast {
+    transaction.forecast(effects(text.as_bytes(), true))
+}
+
+/// Runs a command with one result, and returns whether the tickets have expired.
 fn run(transaction: &mut Transaction, (text, status): (&str, u16)) -> bool {
-    assert!(transaction.send(effects(text.as_bytes())), "{text}");
-    transaction.succeeded(status)
+    let mut results = Results::default();
+    results.add(status);
+    transaction.succeeded(&forecast(transaction, text), results, status);
+    transaction.tickets() == Tickets::Expired
 }
 
 fn with_tickets(status: u16) -> Transaction {
-    let mut transaction = Transaction::default();
+    let mut transaction = Transaction::new(status);
     run(&mut transaction, ("set @a = 1", status));
-    transaction.tickets = Tickets::Valid;
+    transaction.set_tickets(Tickets::Valid(Marker::None));
     transaction
 }
 
 #[test]
 fn tickets_expire_with_the_last_step_only() {
-    let cases: [(u16, &[(&str, u16)]); 10] = [
+    let cases: [(u16, &[(&str, u16)]); 15] = [
         (
             IDLE,
             &[("set names utf8mb4", IDLE), ("delete from t", IDLE)],
@@ -37,6 +44,36 @@ fn tickets_expire_with_the_last_step_only() {
             &[("create temporary table t", OPEN), ("drop table t", IDLE)],
         ),
         (MANUAL_OPEN, &[("set autocommit = 1", IDLE)]),
+        (OPEN, &[(r"do '\', '; begin'", OPEN), ("commit", OPEN)]),
+        (
+            MANUAL_IDLE,
+            &[
+                ("create /*!32302 temporary */ table t", MANUAL_IDLE),
+                ("drop table u", MANUAL_IDLE),
+            ],
+        ),
+        (
+            IDLE,
+            &[
+                ("/*!40101 set autocommit = 0 */", MANUAL_IDLE),
+                ("commit", MANUAL_IDLE),
+            ],
+        ),
+        (
+            OPEN,
+            &[
+                ("lock tables t write", IDLE),
+                ("delete from t", IDLE),
+                ("unlock tables", IDLE),
+            ],
+        ),
+        (
+            MANUAL_OPEN,
+            &[
+                ("lock tables t write", MANUAL_OPEN),
+                ("commit", MANUAL_IDLE),
+            ],
+        ),
         (
             MANUAL_IDLE,
             &[("select now()", MANUAL_IDLE), ("rollback", MANUAL_IDLE)],
@@ -59,15 +96,8 @@ fn tickets_expire_with_the_last_step_only() {
 }
 
 #[test]
-fn tickets_are_released_only_after_the_tables_are_unlocked() {
-    let mut transaction = with_tickets(MANUAL_IDLE);
-    let duty = |it: &Transaction, text: &str| it.duty_before(effects(text.as_bytes()));
-    assert!(!run(&mut transaction, ("lock tables t write", MANUAL_OPEN)));
-    assert!(!run(&mut transaction, ("commit", MANUAL_IDLE)));
-    assert_eq!(duty(&transaction, "select count(*) from t"), None);
-    let write = duty(&transaction, "delete from t");
-    assert_eq!(write, Some(Duty::ReleaseOrRefuse));
-    assert!(run(&mut transaction, ("unlock tables", MANUAL_IDLE)));
+fn text_that_the_number_of_results_refutes_ends_no_tickets() {
+    assert!(!run(&mut with_tickets(OPEN), ("do 1; begin", OPEN)));
 }
 
 #[test]
@@ -80,21 +110,35 @@ fn no_statement_may_follow_the_end_in_one_command() {
         (OPEN, "commit; set autocommit = 1", true),
         (MANUAL_OPEN, "set autocommit = on; delete from t", false),
         (MANUAL_IDLE, "delete from t; begin; delete from u", false),
+        (IDLE, "begin update t set v = 1; delete from u; end", true),
         (IDLE, "create procedure p() begin do 1; do 2; end", true),
     ] {
-        let sent = with_tickets(status).send(effects(text.as_bytes()));
-        assert_eq!(sent, allowed, "{text}");
-        assert!(Transaction::default().send(effects(text.as_bytes())));
+        let forecast = forecast(&with_tickets(status), text);
+        assert_eq!(forecast.continues_after_end, !allowed, "{text}");
     }
 }
 
 #[test]
-fn an_error_expires_tickets_only_if_it_rolled_back() {
-    for (status, expired) in [(OPEN, false), (IDLE, true)] {
-        let mut transaction = with_tickets(OPEN);
-        transaction.send([Effect::Other]);
-        assert!(transaction.failed(false));
-        assert_eq!(transaction.status_after_error(status), expired);
+fn the_status_after_an_error_decides_about_the_tickets() {
+    use Recovery::{Continues, Ended, RolledBack};
+    for (before, text, may_roll_back, after, expected) in [
+        (OPEN, "call p()", false, OPEN, Continues),
+        (OPEN, "call p()", false, IDLE, Ended),
+        (OPEN, "delete from t", true, OPEN, Continues),
+        (OPEN, "delete from t", true, IDLE, RolledBack),
+        (IDLE, "delete from t", true, IDLE, Ended),
+        (MANUAL_OPEN, "commit", true, MANUAL_IDLE, Ended),
+        (MANUAL_OPEN, "drop table t", false, MANUAL_IDLE, Continues),
+        (MANUAL_IDLE, "drop table t", false, MANUAL_IDLE, Continues),
+        (MANUAL_IDLE, "do x; commit", false, MANUAL_IDLE, Continues),
+        (MANUAL_IDLE, "delete from t", true, MANUAL_IDLE, RolledBack),
+    ] {
+        let mut transaction = with_tickets(before);
+        let forecast = forecast(&transaction, text);
+        let failure = transaction.failed(forecast, Results::default(), may_roll_back);
+        assert!(transaction.has_valid_tickets());
+        assert_eq!(transaction.recovered(&failure, after), expected, "{text}");
+        assert_eq!(transaction.has_valid_tickets(), expected == Continues);
     }
 }
 
@@ -127,7 +171,7 @@ fn a_possible_snapshot_is_reported_with_its_level() {
         (&[begin, read, too_late], Some(Isolation::MayKeepSnapshot)),
     ];
     for (steps, expected) in cases {
-        let mut transaction = Transaction::default();
+        let mut transaction = Transaction::new(IDLE);
         for step in steps {
             run(&mut transaction, *step);
         }

@@ -2,6 +2,14 @@
 
 use super::*;
 
+fn judge(text: &[u8]) -> Verdict<'_> {
+    super::judge(text, true)
+}
+
+fn all(text: &[u8]) -> Vec<Effect> {
+    effects(text, true).collect()
+}
+
 #[test]
 fn a_ticket_alone_is_taken_however_it_is_written() {
     for text in [
@@ -18,9 +26,74 @@ fn a_ticket_alone_is_taken_however_it_is_written() {
             "{text}"
         );
     }
-    for text in ["set @fence_ticket = ''", "set @fence_ticket = null"] {
-        assert_eq!(judge(text.as_bytes()), Verdict::Ticket(""), "{text}");
+    assert_eq!(judge(b"set @fence_ticket = ''"), Verdict::Ticket(""));
+}
+
+#[test]
+fn null_neither_presents_nor_clears_a_ticket() {
+    for text in [
+        "set @fence_ticket = null",
+        "SET @a=NULL,@fence_ticket=NULL,@fence_transaction_ticket=NULL,@fence_scope=NULL",
+        "set @fence_transaction_ticket := NULL; select 1",
+    ] {
+        assert_eq!(judge(text.as_bytes()), Verdict::Pass, "{text}");
     }
+    let beside = b"set @fence_transaction_ticket = null, @fence_ticket = 'lk1.a'";
+    assert_eq!(judge(beside), Verdict::Ticket("lk1.a"));
+}
+
+#[test]
+fn strings_are_read_in_the_sessions_mode() {
+    let text = br"insert into t values ('C:\out\', 'x; set @fence_ticket = 1')";
+    assert_eq!(super::judge(text, false), Verdict::Pass);
+    assert_eq!(super::judge(text, true), Verdict::Misplaced);
+}
+
+#[test]
+fn text_behind_an_ambiguous_spot_is_not_read() {
+    let unread = Effect::Unread {
+        may_set_isolation: false,
+    };
+    for value in [
+        &br"'C:\out\', 'x; begin'"[..],
+        br#""a\", "x; commit""#,
+        b"'\x95\\', 'x; rollback'",
+        b"'\x95\\\\'', 'x; rollback'",
+        b"`\x95``, 'x`; begin'",
+        b"\x95`, 'x`; begin'",
+        b"[a; begin]",
+        b"/*!50000 '*/; begin' */",
+        b"/*+ qb_name(`*/; begin`) */",
+        b"1 --\xa0; begin\n",
+    ] {
+        let text = [b"insert into t values (", value, b")"].concat();
+        let expected = [Effect::Write, unread];
+        assert_eq!(all(&text), expected, "{}", text.escape_ascii());
+    }
+    for value in [r"'a\\'", r"'a\nb; begin'", "'ж; begin'", "1 --\r; begin\n"] {
+        let text = format!("insert into t values ({value}); commit");
+        let expected = [Effect::Write, Effect::Commit];
+        assert_eq!(all(text.as_bytes()), expected, "{text}");
+    }
+}
+
+#[test]
+fn only_plain_keywords_end_a_transaction() {
+    for text in [
+        &b"create /*!32302 temporary */ table t (a int)"[..],
+        b"drop /*!40005 temporary */ table t",
+        b"rollback /*! to a */",
+        b"rollback \xa0to a",
+        b"/*! insert into t select 1 as */ begin",
+        b"begin update t set v = 1; commit; end",
+        b"declare a int; begin commit; end",
+        b"again: loop commit; leave again; end loop",
+    ] {
+        assert_eq!(all(text)[0], Effect::UNKNOWN, "{}", text.escape_ascii());
+        assert!(all(text).len() <= 2, "{}", text.escape_ascii());
+    }
+    let truncated: Vec<_> = effects(b"rollback ", false).collect();
+    assert_eq!(truncated[0], Effect::UNKNOWN);
 }
 
 #[test]
@@ -39,6 +112,10 @@ fn a_ticket_in_an_unsupported_form_is_misplaced() {
         "select ';'; set @fence_ticket = 'lk1.a'",
         "set @fence_ticket = 'it''s'",
         "set @fence_ticket = 'lk1.",
+        "set @fence_ticket = null + 1",
+        "select @fence_ticket := 'lk1.a'",
+        "select 'lk1.a' into @fence_transaction_ticket",
+        "/*!40101 SET @fence_ticket = 'lk1.a' */",
     ] {
         assert_eq!(judge(text.as_bytes()), Verdict::Misplaced, "{text}");
     }
@@ -71,16 +148,20 @@ fn only_an_assignment_to_the_sessions_level_cancels_a_one_shot_level() {
         Isolation::ReadCommitted,
         Isolation::MayKeepSnapshot,
     ]
-    .map(Effect::Isolation);
+    .map(|level| Effect::Set {
+        autocommit: None,
+        isolation: Some(level),
+        reads_tables: false,
+    });
+    let hidden = Effect::Other {
+        may_set_isolation: true,
+    };
     for (text, expected) in [
         (
             "set session transaction isolation level serializable",
             session,
         ),
-        (
-            "set a = concat(@@a, ',b'), tx_isolation = 'SERIALIZABLE'",
-            session,
-        ),
+        ("set a = ',b', tx_isolation = 'SERIALIZABLE'", session),
         ("set @@session.`transaction_isolation` = 2", session),
         (
             "set transaction read write, isolation level read committed",
@@ -101,14 +182,11 @@ fn only_an_assignment_to_the_sessions_level_cancels_a_one_shot_level() {
         ("set transaction read only", Effect::Neutral),
         (
             "/*!40101 set transaction isolation level serializable */",
-            Effect::HiddenIsolation,
+            hidden,
         ),
-        (
-            "execute immediate 'set @@tx_isolation = 3'",
-            Effect::HiddenIsolation,
-        ),
+        ("execute immediate 'set @@tx_isolation = 3'", hidden),
     ] {
-        assert_eq!(effect(text.as_bytes()), expected, "{text}");
+        assert_eq!(all(text.as_bytes()), [expected], "{text}");
     }
 }
 
@@ -141,6 +219,7 @@ fn no_text_makes_the_scanner_fail() {
             for c in pieces {
                 judge(format!("set {a}{b}{c}{a}").as_bytes());
                 judge(format!("{a}{b}{c}").as_bytes());
+                all(format!("set {a}{b}{c}{a}").as_bytes());
             }
         }
     }

@@ -1,0 +1,41 @@
+//! The locks on which the current transaction relies: those of all tickets presented for it.
+
+use lockd_protocol::types::LockName;
+
+use crate::fence::limits::TICKETS_PER_SESSION_MAX;
+use crate::fence::refusal::Refusal;
+
+#[derive(Debug, Default)]
+pub(super) struct Counted {
+    locks: Vec<LockName>,
+    /// The reason why the gateway has released the tickets of these locks.
+    revocation: Option<Refusal>,
+}
+
+impl Counted {
+    pub(super) fn is_empty(&self) -> bool {
+        self.locks.is_empty()
+    }
+
+    pub(super) fn revoke(&mut self, reason: Refusal) {
+        self.revocation = Some(reason);
+    }
+
+    /// Adds the locks of admitted tickets. After a revocation they must renew all earlier ones, or
+    /// the transaction would continue without a lock that it relies on.
+    pub(super) fn add(&mut self, locks: &[LockName]) -> Result<(), Refusal> {
+        if let Some(reason) = &self.revocation
+            && !self.locks.iter().all(|lock| locks.contains(lock))
+        {
+            return Err(reason.clone());
+        }
+        self.revocation = None;
+        for lock in locks {
+            // The list stops growing once it is too long for one presentation to renew.
+            if self.locks.len() <= TICKETS_PER_SESSION_MAX && !self.locks.contains(lock) {
+                self.locks.push(lock.clone());
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,246 @@
+//! Matches the server's packets with the queue of expected answers, and draws the consequences of
+//! each complete answer. A packet that does not fit ends the session.
+
+use super::expected::{Entry, Sender, Turn};
+use super::forecast::Forecast;
+use super::own_commands::Own;
+use super::transaction::{Results, Stage, Tickets};
+use super::{Event, Phase, Relay};
+use crate::backend::mysql::wire::messages::ServerRefusal;
+use crate::backend::mysql::wire::packet::{self, Fields, HEADER_BYTES, Header};
+use crate::backend::mysql::wire::response::{
+    IN_TRANSACTION, LOOK_BYTES, PROGRESS, Response, Taken, Violation, error_code,
+    report_transaction,
+};
+use crate::backend::mysql::wire::statement::Effect;
+use crate::limits::{ERROR_LOOK_BYTES, MYSQL_SHORT_ANSWER_BYTES_MAX, RELAY_BUFFER_BYTES};
+
+/// The errors that report a lock wait timeout, or a failed NOWAIT in MySQL.
+const LOCK_TIMEOUTS: [u16; 2] = [1205, 3572];
+
+/// The errors with which InnoDB may roll back the whole transaction: a changed row, a failed
+/// commit, a lock wait timeout, a full lock table, a deadlock.
+const ROLLBACKS: [u16; 5] = [1020, 1180, 1205, 1206, 1213];
+
+const UNEXPECTED: Violation = Violation("a packet belongs to no command");
+
+const _: () = assert!(HEADER_BYTES + MYSQL_SHORT_ANSWER_BYTES_MAX < RELAY_BUFFER_BYTES);
+const _: () = assert!(HEADER_BYTES + ERROR_LOOK_BYTES < RELAY_BUFFER_BYTES);
+
+impl Relay {
+    /// Handles the server's buffered packets.
+    pub(super) fn read_server(&mut self) {
+        // The answer to a command that was sent before a request waits for the fence's answer.
+        while match self.phase {
+            Phase::Relaying => true,
+            Phase::Asking(_) => self.expected.is_empty(),
+            Phase::Dismissed(_) | Phase::Broken(_) => false,
+        } {
+            match self.read_server_packet() {
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(violation) => self.phase = Phase::Broken(violation.to_string()),
+            }
+        }
+    }
+
+    /// Handles one packet. Returns `false` if more of it has to arrive first.
+    fn read_server_packet(&mut self) -> Result<bool, Violation> {
+        let Some(header) = packet::header(self.down.rest()) else {
+            return Ok(false);
+        };
+        if self.is_answer_continued {
+            self.forward_to_client(header);
+            return Ok(true);
+        }
+        let Some(end) = self.inspected_bytes(header)? else {
+            return Ok(false);
+        };
+        let payload = self.down.rest().get(HEADER_BYTES..end).unwrap_or_default();
+        let error = error_code(payload);
+        let is_client_sending = self.is_within_client_packet();
+        let awaited = self
+            .expected
+            .first_mut()
+            .and_then(|entry| match entry.turn {
+                Turn::Server(response)
+                    if entry.sequence == header.sequence && !is_client_sending =>
+                {
+                    Some((entry, response))
+                }
+                _ => None,
+            });
+        let Some((entry, mut response)) = awaited else {
+            return self.unexpected(header, error);
+        };
+        let (before, taken) = (
+            response,
+            response.take(header, payload, self.options.dialect)?,
+        );
+        entry.passed(header);
+        entry.turn = match taken {
+            Taken::File => Turn::File,
+            Taken::Ask => Turn::Login,
+            _ => Turn::Server(response),
+        };
+        if let Taken::Next(status) | Taken::Done(Some(status)) = taken {
+            entry.results.add(status);
+        }
+        if let Sender::Gateway(_, value) = &mut entry.sender {
+            if matches!(taken, Taken::File | Taken::Ask) {
+                return Err(UNEXPECTED);
+            }
+            if before == Response::Rows && taken == Taken::More {
+                *value = Fields(payload).counted().unwrap_or_default().to_vec();
+            }
+        } else if before == Response::Prepared {
+            self.prepared.answered(payload);
+            self.tenants.prepared(payload);
+        }
+        match taken {
+            Taken::Done(status) => self.complete(header, Ok(status)),
+            Taken::Failed => {
+                let refusal = ServerRefusal::read(payload).map(Event::RefusedByServer);
+                self.events.extend(refusal);
+                self.complete(header, Err(error.unwrap_or_default()));
+            }
+            _ if self.expected.own().is_some() => self.down.discard(header.total() as u64),
+            _ => self.forward_to_client(header),
+        }
+        Ok(true)
+    }
+
+    /// Returns the length of the part of a packet that the relay reads, once that has arrived.
+    fn inspected_bytes(&self, header: Header) -> Result<Option<usize>, Violation> {
+        let rest = self.down.rest();
+        let most = if self.expected.own().is_some() || self.held.is_some() {
+            if header.payload > MYSQL_SHORT_ANSWER_BYTES_MAX {
+                return Err(Violation("the reply to a short command is too long"));
+            }
+            header.payload
+        } else if rest.get(HEADER_BYTES) == Some(&packet::ERR) {
+            ERROR_LOOK_BYTES
+        } else {
+            LOOK_BYTES
+        };
+        let end = HEADER_BYTES + header.payload.min(most);
+        Ok((rest.len() >= end).then_some(end))
+    }
+
+    /// Handles a packet that continues no answer. A server sends an error unasked before it closes
+    /// the connection, and the client should see that. Anything else means that the relay has lost
+    /// track, and that the server may still be working.
+    fn unexpected(&mut self, header: Header, error: Option<u16>) -> Result<bool, Violation> {
+        let is_uploading = self
+            .expected
+            .first()
+            .is_some_and(|it| it.turn == Turn::File);
+        match error {
+            Some(PROGRESS) if is_uploading => self.down.pass(header.total() as u64),
+            None | Some(PROGRESS) => return Err(UNEXPECTED),
+            Some(code) => {
+                self.down.pass(header.total() as u64);
+                self.phase = Phase::Broken(format!("the server sent the error {code} unasked"));
+            }
+        }
+        Ok(true)
+    }
+
+    fn forward_to_client(&mut self, header: Header) {
+        self.is_answer_continued = header.is_continued();
+        self.down.pass(header.total() as u64);
+        // The entry is gone if the continued packet was the answer's last.
+        if let Some(entry) = self.expected.first_mut().filter(|it| it.is_clients()) {
+            entry.passed(header);
+        }
+    }
+
+    /// Takes an answer's last packet, with the status flags if it has any, or the error's code.
+    fn complete(&mut self, header: Header, outcome: Result<Option<u16>, u16>) {
+        let Some(Entry {
+            sender, results, ..
+        }) = self.expected.complete()
+        else {
+            return;
+        };
+        self.write_own_command();
+        let forecast = match sender {
+            Sender::Client(forecast) => forecast,
+            Sender::Gateway(own, value) => {
+                self.down.discard(header.total() as u64);
+                return self.own_answered(own, outcome.ok().flatten(), &value);
+            }
+        };
+        self.tenants.answered(outcome.is_ok());
+        match outcome {
+            Ok(status) => self.command_succeeded(header, &forecast, results, status),
+            Err(code) => {
+                self.forward_to_client(header);
+                self.command_failed(forecast, results, code);
+            }
+        }
+    }
+
+    fn command_succeeded(
+        &mut self,
+        header: Header,
+        forecast: &Forecast,
+        results: Results,
+        status: Option<u16>,
+    ) {
+        let (had_tickets, had_locks) = (
+            self.transaction.has_valid_tickets(),
+            self.transaction.locks_tables(),
+        );
+        if let Some(status) = status {
+            let has_ended = self.transaction.succeeded(forecast, results, status);
+            // Tickets for one transaction are counted when they are presented.
+            if has_ended && self.transaction.tickets() == Tickets::None && !self.own.is_empty() {
+                self.events.push_back(Event::Fenced);
+            }
+            if forecast.ends_with(Effect::RollbackTo) {
+                self.loss.take_if(|loss| loss.ends_at_savepoint());
+            }
+            if let Some(loss) = self.loss.as_mut().filter(|_| status & IN_TRANSACTION != 0) {
+                loss.begun();
+            }
+        }
+        if self.held.is_some() {
+            let answer = self.down.rest().get(..header.total());
+            let answer = answer.unwrap_or_default().to_vec();
+            self.down.discard(header.total() as u64);
+            return self.held_succeeded(answer);
+        }
+        if status.is_some() && self.hides_transaction() {
+            report_transaction(self.down.rest_mut());
+        }
+        self.forward_to_client(header);
+        if had_tickets || had_locks && !self.transaction.locks_tables() {
+            self.release_if_expired();
+        }
+    }
+
+    fn command_failed(&mut self, forecast: Forecast, results: Results, code: u16) {
+        if self.transaction.stage() == Stage::Deferred {
+            // The client would take its next statements for a transaction.
+            self.phase = Phase::Broken("the server refused START TRANSACTION".into());
+            return;
+        }
+        if LOCK_TIMEOUTS.contains(&code) {
+            self.events.push_back(Event::LockTimeout);
+        }
+        let may_roll_back = ROLLBACKS.contains(&code);
+        let failure = self.transaction.failed(forecast, results, may_roll_back);
+        self.held_failed();
+        if self.transaction.has_valid_tickets() && (forecast.runs || self.transaction.has_begun()) {
+            self.send(Own::Recover(Box::new(failure)));
+        }
+    }
+
+    /// Whether the client has a transaction to end, of which the server may not know.
+    fn hides_transaction(&self) -> bool {
+        let loss = self.loss.as_ref();
+        self.transaction.is_unreported()
+            || loss.is_some_and(|loss| loss.awaits_rollback(&self.transaction))
+    }
+}

@@ -1,0 +1,131 @@
+//! The gateway's own commands on a client's connection, and the consequences of their answers. The
+//! client sees neither.
+
+use super::expected::Sender;
+use super::loss::{Cause, Loss, Span};
+use super::scope::Scope;
+use super::transaction::{Failure, Marker, Recovery, Tickets};
+use super::{Phase, Relay, Request};
+use crate::backend::mysql::wire::command::{PING, query};
+use crate::backend::mysql::wire::packet::packet;
+use crate::backend::mysql::wire::response::Response;
+
+pub(super) const BEGIN: &str = "start transaction";
+
+#[derive(Clone, Debug)]
+pub(super) enum Own {
+    /// Sends a `BEGIN` that the gateway has answered already.
+    Begin,
+    /// Asks whether the tickets' transaction has survived an error.
+    Recover(Box<Failure>),
+    /// Asks for the status flags, which an earlier error did not have.
+    Refresh,
+    AskIsolation,
+    SetMarker,
+    CheckMarker,
+    /// Removes the error of a failed [`Own::CheckMarker`] from `SHOW WARNINGS`.
+    ClearWarnings,
+    /// Rolls back for a successor. The client's transaction stays open, so that it must end it.
+    Undo,
+    /// Lets a successor have the named locks, which migration tools take beside their ticket.
+    ReleaseNamedLocks,
+    /// Rolls back a transaction that has lost its tickets.
+    Abandon,
+    SetScope,
+    /// Tells the triggers whether to ignore the session's registration.
+    Disown(bool),
+}
+
+impl Own {
+    /// Returns the statement, or `None` for a ping, which leaves the last statement's warnings.
+    /// A limit overrides `sql_select_limit`, and a cast overrides `character_set_results`.
+    fn sql(&self) -> Option<&'static str> {
+        Some(match self {
+            Own::Recover(_) | Own::Refresh => return None,
+            Own::Begin => BEGIN,
+            Own::AskIsolation => {
+                "select cast(/*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ as binary) \
+                 limit 1"
+            }
+            Own::SetMarker => "savepoint fence_marker",
+            Own::CheckMarker => "release savepoint fence_marker",
+            // MariaDB empties the list only for a statement that has a table.
+            Own::ClearWarnings => "do (select 1 from (select 1) as one)",
+            Own::Undo => "rollback and chain no release",
+            Own::ReleaseNamedLocks => "select cast(release_all_locks() as binary) limit 1",
+            Own::Abandon => "rollback and no chain no release",
+            Own::SetScope => "set @fence_scope = 'transaction'",
+            Own::Disown(true) => "set @fence_released = 1",
+            Own::Disown(false) => "set @fence_released = null",
+        })
+    }
+}
+
+impl Relay {
+    /// Sends a command as soon as the server has answered all earlier ones.
+    pub(super) fn send(&mut self, own: Own) {
+        let is_first = self.expected.is_empty();
+        let sender = Sender::Gateway(own, Vec::new());
+        self.expected.push(sender, Response::Result);
+        if is_first {
+            self.write_own_command();
+        }
+    }
+
+    /// Writes the command of the queue's first entry, if it is the gateway's own.
+    pub(super) fn write_own_command(&mut self) {
+        let payload = match self.expected.own().map(Own::sql) {
+            Some(Some(sql)) => query(sql, self.options.dialect),
+            Some(None) => vec![PING],
+            None => return,
+        };
+        self.up.insert(&packet(0, &payload));
+    }
+
+    /// Takes a complete answer: its status flags, or `None` after an error, and its value.
+    pub(super) fn own_answered(&mut self, own: Own, status: Option<u16>, value: &[u8]) {
+        match (own, status) {
+            (Own::AskIsolation, _) => self.isolation_known(value.starts_with(b"READ-")),
+            (Own::CheckMarker, None) => {
+                self.transaction.lost_marker();
+                self.send(Own::ClearWarnings);
+            }
+            (Own::ClearWarnings, _) => self.release_if_expired(),
+            (own, None) => {
+                let command = own.sql().unwrap_or("ping");
+                self.phase = Phase::Broken(format!("the server refused the gateway's `{command}`"));
+            }
+            (Own::Begin | Own::Refresh, Some(status)) => self.transaction.refreshed(status),
+            (Own::Recover(failure), Some(status)) => {
+                let recovery = self.transaction.recovered(&failure, status);
+                if recovery == Recovery::RolledBack && !self.counted.is_empty() {
+                    self.loss = Some(Loss::new(Cause::RolledBack, Span::Open));
+                }
+                self.release_if_expired();
+            }
+            (Own::SetMarker, _) => self.transaction.set_tickets(Tickets::Valid(Marker::Set)),
+            (Own::CheckMarker, _) => self.transaction.set_tickets(Tickets::Valid(Marker::None)),
+            (Own::Undo, Some(status)) => {
+                self.transaction.undone(status);
+                if self.expected.is_empty() {
+                    self.phase = Phase::Asking(Request::Unbind);
+                }
+            }
+            (Own::ReleaseNamedLocks, _) => {
+                if let Some(loss) = self.loss.as_mut().filter(|_| value != b"0") {
+                    loss.include_named_locks();
+                }
+                self.phase = Phase::Asking(Request::Unbind);
+            }
+            (Own::Abandon, Some(status)) => {
+                self.loss.take_if(|loss| !loss.is_of_connection());
+                self.transaction.abandoned(status);
+                if self.transaction.tickets() == Tickets::Expired && self.may_release() {
+                    self.release();
+                }
+            }
+            (Own::SetScope, _) => self.scope = Scope::Set,
+            (Own::Disown(is_set), _) => self.ownership.is_variable_set = is_set,
+        }
+    }
+}

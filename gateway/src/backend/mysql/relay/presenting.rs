@@ -1,0 +1,338 @@
+//! Handles the commands that change a session's tickets: a presentation, a reset and a change of
+//! user. The server's answer and all later commands wait until the fence has answered.
+//!
+//! A further ticket for a transaction adds to its earlier ones, and to the connection's own if they
+//! fence all of its work. After `SET a`, `SET b`, the successor of either lock stops the
+//! transaction, while guard rules see only b.
+
+use super::counted::Counted;
+use super::loss::{Cause, Loss, Span};
+use super::own_commands::Own;
+use super::scope::Scope;
+use super::transaction::{Marker, Tickets};
+use super::{Earlier, Event, Phase, Relay, Request};
+use crate::backend::mysql::wire::command::{Prepared, Special};
+use crate::backend::mysql::wire::messages::{self, Unwelcome};
+use crate::backend::mysql::wire::packet;
+use crate::backend::mysql::wire::response::report_transaction;
+use crate::backend::mysql::wire::statement::Isolation;
+use crate::fence::refusal::Refusal;
+
+const IN_TRANSACTION: Refusal =
+    Refusal::Misplaced("a transaction is open; use SET @fence_transaction_ticket within one");
+
+/// A command whose answer the gateway holds back.
+#[derive(Debug)]
+pub(super) struct Held {
+    special: Special,
+    /// The server's OK packet.
+    answer: Option<Vec<u8>>,
+    /// The outcome of an admission that ran while the server answered the command.
+    outcome: Option<Result<(), Refusal>>,
+}
+
+impl Held {
+    pub(super) fn new(special: Special) -> Held {
+        Held {
+            special,
+            answer: None,
+            outcome: None,
+        }
+    }
+
+    fn tickets(&self) -> &str {
+        match &self.special {
+            Special::Show(tickets) | Special::ShowForTransaction(tickets) => tickets,
+            Special::Reset | Special::ChangeUser => "",
+        }
+    }
+
+    /// Returns the sequence number of the answer.
+    fn sequence(&self) -> u8 {
+        let header = self.answer.as_deref().and_then(packet::header);
+        header.map_or(1, |header| header.sequence)
+    }
+}
+
+impl Relay {
+    /// Notes a forwarded command whose answer must be held back.
+    pub(super) fn hold(&mut self, special: Special) {
+        self.held = Some(Held::new(special));
+        // Such a command cannot change anything on which its admission depends.
+        if self.keeping.has_plain_presentation()
+            && self.transaction.tickets() == Tickets::Kept
+            && !self.transaction.is_working()
+        {
+            self.admit();
+        }
+    }
+
+    /// Takes the server's OK packet for the held command.
+    pub(super) fn held_succeeded(&mut self, answer: Vec<u8>) {
+        let Some(held) = &mut self.held else {
+            return;
+        };
+        held.answer = Some(answer);
+        if let Some(outcome) = held.outcome.take() {
+            return self.conclude(outcome);
+        }
+        match held.special.clone() {
+            Special::ShowForTransaction(tickets) => self.present_for_transaction(&tickets),
+            Special::Show(tickets) => self.present_for_connection(tickets),
+            Special::Reset => {
+                self.forget_session();
+                match self.transaction.tickets() {
+                    Tickets::Kept if self.login_tickets.is_empty() => self.conclude(Ok(())),
+                    _ => self.register(self.login_tickets.clone()),
+                }
+            }
+            Special::ChangeUser => {
+                self.forget_session();
+                self.transaction.set_tickets(Tickets::None);
+                self.phase = Phase::Asking(Request::Welcome(self.login_tickets.clone()));
+            }
+        }
+    }
+
+    /// Notes that the server has answered a command with an error, which the client gets.
+    pub(super) fn held_failed(&mut self) {
+        let Some(held) = self.held.take() else {
+            return;
+        };
+        self.keeping.forget_presentation();
+        match held.special {
+            Special::Show(_) => self.lose_own_tickets(),
+            Special::ShowForTransaction(_) => self.lose(Cause::Refused),
+            Special::Reset | Special::ChangeUser => {}
+        }
+        if held.outcome.is_some() {
+            self.transaction.set_tickets(Tickets::Expired);
+            self.release();
+        }
+    }
+
+    fn present_for_connection(&mut self, tickets: String) {
+        let has_purpose = self.options.fences_connections || self.options.has_rules;
+        if self.transaction.has_begun() {
+            if !tickets.is_empty() {
+                self.lose_own_tickets();
+            }
+            self.conclude(Err(IN_TRANSACTION));
+        } else if tickets.is_empty() || !self.is_counting() {
+            self.register(tickets);
+        } else if has_purpose {
+            // The tickets for the next transaction still count.
+            self.admit();
+        } else {
+            self.conclude(Err(Refusal::UNFENCED_CONNECTION));
+        }
+    }
+
+    /// Replaces all of the session's tickets by these, as its own.
+    fn register(&mut self, tickets: String) {
+        self.transaction.set_tickets(Tickets::None);
+        self.loss = None;
+        self.phase = Phase::Asking(Request::Register(tickets));
+    }
+
+    pub(super) fn registered(&mut self, outcome: Result<(), Refusal>) {
+        self.own.clone_from(&self.registration.carried);
+        if outcome.is_err() {
+            self.lose_own_tickets();
+        }
+        self.conclude(outcome);
+    }
+
+    fn present_for_transaction(&mut self, tickets: &str) {
+        let (state, used_at) = (self.transaction.tickets(), self.transaction.used_at());
+        let registration = &self.registration;
+        let is_carried = registration.carried == tickets;
+        let is_settled = registration.is_bound || tickets.is_empty() || !registration.can_bind;
+        let is_continued = registration.is_bound && self.is_counting() && !tickets.is_empty();
+        match used_at {
+            // The fence still has these tickets, and table locks may block a new admission.
+            _ if is_carried && !tickets.is_empty() && state == Tickets::Expired => {
+                self.admitted(Ok(()));
+            }
+            _ if is_carried && is_settled && (used_at.is_some() || is_continued) => {
+                self.presented(Ok(()));
+            }
+            _ if is_carried => self.admit(),
+            None | Some(Isolation::ReadCommitted) => self.admit(),
+            Some(Isolation::MayKeepSnapshot) => self.isolation_known(false),
+            Some(Isolation::OfSession) => self.send(Own::AskIsolation),
+        }
+    }
+
+    /// Continues a presentation in a transaction that has used tables.
+    pub(super) fn isolation_known(&mut self, sees_latest_commits: bool) {
+        match sees_latest_commits {
+            true => self.admit(),
+            false => self.presented(Err(messages::AFTER_SNAPSHOT)),
+        }
+    }
+
+    /// Asks the fence to admit the held tickets until the end of the transaction.
+    fn admit(&mut self) {
+        let Some(held) = &self.held else {
+            return;
+        };
+        let (tickets, state) = (held.tickets().to_owned(), self.transaction.tickets());
+        let is_used = self.transaction.used_at().is_some() && state != Tickets::Kept;
+        let is_withdrawal = tickets.is_empty() && !is_used;
+        let keeps_own = self.binds_connection() && !matches!(held.special, Special::Show(_));
+        let earlier = match state {
+            Tickets::None if self.registration.is_bound => Earlier::Retain,
+            Tickets::Valid(_) if self.registration.is_bound && !is_withdrawal => Earlier::Retain,
+            _ if keeps_own => Earlier::Restore(self.own.clone()),
+            _ => Earlier::Drop,
+        };
+        self.phase = Phase::Asking(Request::Admit {
+            tickets,
+            earlier,
+            is_used,
+        });
+    }
+
+    /// Takes the outcome of an admission for the transaction.
+    pub(super) fn admitted(&mut self, outcome: Result<(), Refusal>) {
+        let is_empty = self.held.as_ref().is_some_and(|it| it.tickets().is_empty());
+        let is_withdrawal = is_empty && self.transaction.used_at().is_none();
+        if is_withdrawal || !self.transaction.has_valid_tickets() {
+            self.counted = Counted::default();
+        }
+        let is_first = self.counted.is_empty();
+        let outcome = outcome.and_then(|()| self.counted.add(&self.registration.locks));
+        if is_first && !self.counted.is_empty() {
+            self.events.push_back(Event::Fenced);
+        }
+        let state = match !self.own.is_empty() || self.registration.is_in_fence {
+            true => Tickets::Valid(Marker::None),
+            false if self.counted.is_empty() => Tickets::None,
+            false => self.transaction.tickets(),
+        };
+        self.transaction.set_tickets(state);
+        if outcome.is_err() && self.binds_connection() && !self.registration.is_bound {
+            self.own.clear();
+            self.lose_own_tickets();
+        }
+        self.presented(outcome);
+    }
+
+    /// Records the outcome of a presentation for the transaction, and answers if the server has.
+    fn presented(&mut self, outcome: Result<(), Refusal>) {
+        let Some(held) = &self.held else {
+            return;
+        };
+        let is_harmless = held.tickets().is_empty() || self.has_transaction_tickets();
+        match (&outcome, &held.special) {
+            (Ok(()), special) => {
+                if let Special::Show(tickets) = special {
+                    self.own.clone_from(tickets);
+                }
+                self.loss = None;
+                if self.transaction.has_valid_tickets() {
+                    self.transaction.set_tickets(Tickets::Valid(Marker::None));
+                }
+            }
+            (Err(_), Special::Show(_)) => {
+                self.own.clear();
+                self.lose_own_tickets();
+            }
+            (Err(Refusal::Stale { .. }), _) => self.lose(Cause::Refused),
+            // The transaction continues under its earlier tickets, or has asked for none.
+            (Err(_), _) if is_harmless => {}
+            (Err(_), _) => self.lose(Cause::Refused),
+        }
+        match &mut self.held {
+            Some(held) if held.answer.is_none() => held.outcome = Some(outcome),
+            _ => self.conclude(outcome),
+        }
+    }
+
+    /// Answers the held command. The answer counts the tickets as affected rows. The server's own
+    /// answer has 0 there, so a client can tell that a gateway has accepted its tickets.
+    fn conclude(&mut self, outcome: Result<(), Refusal>) {
+        let Some(held) = self.held.take() else {
+            return;
+        };
+        let sequence = held.sequence();
+        match outcome {
+            Ok(()) => {
+                let count = self.registration.locks.len();
+                let mut ok = packet::with_affected_rows(&held.answer.unwrap_or_default(), count);
+                if self.transaction.is_unreported() {
+                    report_transaction(&mut ok);
+                }
+                self.down.insert(&ok);
+            }
+            Err(refusal) => {
+                self.down.insert(&messages::refusal(sequence, &refusal));
+                if self.registration.is_unsettled {
+                    self.phase = Phase::Dismissed(refusal.to_string());
+                }
+                self.events.push_back(Event::Refused(refusal));
+            }
+        }
+        if self.phase == Phase::Relaying {
+            self.release_if_expired();
+        }
+    }
+
+    /// Answers a change of user, once the gateway has checked the new account.
+    pub(super) fn welcomed(&mut self, outcome: Result<(), Unwelcome>) {
+        let Some(held) = self.held.take() else {
+            return;
+        };
+        self.own.clone_from(&self.registration.carried);
+        let answer = match outcome {
+            Ok(()) => held.answer.unwrap_or_default(),
+            Err(unwelcome) => {
+                let (error, reason) = messages::unwelcome(held.sequence(), &unwelcome);
+                self.phase = Phase::Dismissed(reason);
+                error
+            }
+        };
+        self.down.insert(&answer);
+    }
+
+    /// Forgets the state that the server drops when it resets a session.
+    fn forget_session(&mut self) {
+        self.transaction.reset();
+        self.prepared = Prepared::default();
+        self.tenants.reset();
+        self.loss = None;
+        self.scope = Scope::default();
+        self.ownership.is_variable_set = false;
+    }
+
+    /// Whether tickets were presented for the current or next transaction, even if they are lost.
+    fn is_counting(&self) -> bool {
+        self.transaction.has_valid_tickets() && !self.counted.is_empty()
+    }
+
+    pub(super) fn has_transaction_tickets(&self) -> bool {
+        self.is_counting() && !self.registration.carried.is_empty()
+    }
+
+    /// Whether the connection's own tickets fence all of its work.
+    fn binds_connection(&self) -> bool {
+        self.options.fences_connections && self.registration.can_bind && !self.own.is_empty()
+    }
+
+    /// Records the loss of the transaction's tickets.
+    pub(super) fn lose(&mut self, cause: Cause) {
+        let span = match self.transaction.has_begun() {
+            true => Span::Open,
+            false => Span::Next,
+        };
+        self.loss.get_or_insert(Loss::new(cause, span));
+    }
+
+    /// Records that the connection's own tickets were refused.
+    pub(super) fn lose_own_tickets(&mut self) {
+        if self.options.fences_connections {
+            self.loss = Some(Loss::new(Cause::Refused, Span::Connection));
+        }
+    }
+}

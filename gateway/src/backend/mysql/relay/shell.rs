@@ -1,0 +1,306 @@
+//! The I/O around a [`Relay`]: moves its bytes, asks the fence, and runs its timer.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::time::{Instant, Sleep};
+
+use super::tenants::Tenants;
+use super::{Answer, Earlier, Event, Options, Phase, Registration, Relay, Request};
+use crate::backend::mysql::fence::admin::Purpose;
+use crate::backend::mysql::fence::session::{LockWait, Session};
+use crate::backend::mysql::wire::login::LoggedIn;
+use crate::backend::mysql::wire::messages::Unwelcome;
+use crate::backend::mysql::wire::packet::HEADER_BYTES;
+use crate::backend::mysql::wire::response::ok_status;
+use crate::fence::refusal::Refusal;
+use crate::limits::{
+    ADMIN_CALL_TIMEOUT, CLEAR_PAUSE_MAX, DRAIN_LOCK_TIMEOUT, MYSQL_CONTENTION_TIME, MYSQL_KEEP_TIME,
+};
+use crate::net::legs::{Allowed, End, Legs, Silent};
+use crate::telemetry::health::Changes;
+
+/// A session's two connections, and the relay between them.
+pub(crate) struct Shell {
+    legs: Legs,
+    relay: Relay,
+    session: Session,
+    findings: Changes,
+    /// The state that the timer measures, and the timer's current pause.
+    stall: Option<(Stall, Duration)>,
+    timer: Pin<Box<Sleep>>,
+    /// The time at which a kept registration is released.
+    kept_until: Instant,
+    /// Until this time, the session expects successors that would wait for a kept registration.
+    contended_until: Option<Instant>,
+}
+
+/// A state of a session on which the gateway acts if it lasts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stall {
+    /// A holder's command awaits the answer with this number. An older holder may be blocking it.
+    Unanswered(u64),
+    /// A command of the gateway awaits the answer with this number.
+    OwnUnanswered(u64),
+    /// A registration is kept until this time.
+    Kept(Instant),
+}
+
+impl Shell {
+    pub(crate) fn new(login: LoggedIn, session: Session) -> Shell {
+        let server = &session.gateway.server;
+        let options = Options {
+            dialect: login.dialect,
+            is_mariadb: login.is_mariadb,
+            has_rules: session.gateway.has_rules(),
+            fences_connections: server.fences_connections,
+            own_account: server.own_account.clone(),
+        };
+        let status = login.done.get(HEADER_BYTES..).and_then(ok_status);
+        let (up, down) = (&login.client_ahead, &login.server_ahead);
+        let mut relay = Relay::new(options, status.unwrap_or_default(), up, down);
+        relay.down.put_ahead(&login.done);
+        relay.log_in_with(registration(&session));
+        let mut findings = session.gateway.health.changes();
+        relay.tenants = Tenants::new(server.tenants.iter(), &login.schema);
+        relay.tenants.set_unguarded(&findings.open_tenants());
+        Shell {
+            legs: Legs::new(login.client, login.server),
+            relay,
+            session,
+            findings,
+            stall: None,
+            timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+            kept_until: Instant::now(),
+            contended_until: None,
+        }
+    }
+
+    /// Relays until the session ends, forwards the last packets, and cleans up.
+    pub(crate) async fn run(mut self) -> End {
+        let end = loop {
+            if let Err(end) = self.step().await {
+                break end;
+            }
+        };
+        // The server may not have noticed the end yet. A successor needs the registration to end a
+        // connection that can still commit, or holds locks.
+        let is_done = self.relay.is_at_rest() && !self.relay.transaction.locks_tables();
+        if let Err(error) = self.finish(&end).await {
+            tracing::debug!(%error, "cannot forward the last packets to the client");
+        }
+        self.legs.close().await;
+        if is_done || !self.session.is_bound() {
+            self.session.end();
+        }
+        end
+    }
+
+    async fn step(&mut self) -> Result<(), End> {
+        let Some(request) = poll_fn(|cx| self.poll_relay(cx)).await? else {
+            let checked = self.session.recheck().await;
+            return checked.map_err(|refusal| End::Dismissed(refusal.to_string()));
+        };
+        self.legs.tell_server(&[]).await?;
+        let answer = Box::pin(self.ask(request)).await;
+        self.relay.answer(answer, registration(&self.session));
+        Ok(())
+    }
+
+    /// Moves bytes until the relay has a request for the fence. Returns `None` if the session's
+    /// tickets must be checked against a failback before more of its input reaches the server.
+    fn poll_relay(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Request>, End>> {
+        let mut silent = Silent::default();
+        loop {
+            self.advance()?;
+            let (relay, session) = (&mut self.relay, &mut self.session);
+            let has_input = !relay.up.all_sent();
+            if has_input && relay.expected.own().is_none() && session.needs_recheck() {
+                return Poll::Ready(Ok(None));
+            }
+            let allowed = Allowed {
+                hear_client: true,
+                end_server: relay.is_between_commands(),
+                at_rest: relay.is_at_rest(),
+            };
+            session.note_rest(allowed.at_rest && !relay.transaction.has_valid_tickets());
+            let (up, down) = (&mut relay.up, &mut relay.down);
+            let moved = self.legs.poll_move(cx, up, down, allowed, &mut silent)?;
+            if moved.is_ready() {
+                continue;
+            }
+            if self.legs.client_ended() && relay.awaits_client() {
+                return Poll::Ready(Err(End::Client));
+            }
+            if let Phase::Asking(request) = relay.phase()
+                && !has_input
+            {
+                return Poll::Ready(Ok(Some(request.clone())));
+            }
+            if relay.may_yield()
+                && let Poll::Ready(reason) =
+                    session.poll_revocation(cx, relay.transaction.is_working())
+            {
+                relay.yield_to_successor(reason);
+                continue;
+            }
+            ready!(self.poll_timer(cx))?;
+        }
+    }
+
+    /// Advances the relay, and handles the outputs that need no waiting.
+    fn advance(&mut self) -> Result<(), End> {
+        if self.findings.has_changed() {
+            let unguarded = self.findings.open_tenants();
+            self.relay.tenants.set_unguarded(&unguarded);
+        }
+        loop {
+            self.relay.advance();
+            while let Some(event) = self.relay.poll_event() {
+                self.report(event);
+            }
+            let answer = match self.relay.phase() {
+                Phase::Asking(Request::Keep { is_repeated }) => self.keep(*is_repeated),
+                Phase::Dismissed(reason) => return Err(End::Dismissed(reason.clone())),
+                Phase::Broken(reason) => {
+                    return Err(End::ServerBroke(io::Error::other(reason.clone())));
+                }
+                _ => return Ok(()),
+            };
+            self.relay.answer(answer, registration(&self.session));
+        }
+    }
+
+    fn report(&mut self, event: Event) {
+        let (client, telemetry) = (&self.session.client, &self.session.gateway.telemetry);
+        match event {
+            Event::Fenced => telemetry.count_fenced_transaction(),
+            Event::Refused(refusal) => client.refused(&refusal, ""),
+            Event::RefusedByServer(refused) => client.refused_by_server(refused.as_refusal()),
+            Event::LockTimeout => self.session.end_blockers(LockWait::TimedOut),
+            Event::Contended => self.contended_until = Some(Instant::now() + MYSQL_CONTENTION_TIME),
+            Event::RolledBack(reason) => {
+                telemetry.metrics.evictions.inc();
+                tracing::info!(%reason, "rolled back the transaction of an old holder");
+            }
+            Event::Ended => telemetry.count_ended_connections(1),
+        }
+    }
+
+    async fn ask(&mut self, request: Request) -> Answer {
+        match request {
+            Request::Register(tickets) => {
+                self.identify_for(&tickets).await;
+                Answer::Registered(self.session.show(&tickets).await)
+            }
+            Request::Admit {
+                tickets,
+                earlier,
+                is_used,
+            } => Answer::Admitted(self.admit(&tickets, earlier, is_used).await),
+            Request::Welcome(tickets) => Answer::Welcomed(self.welcome(&tickets).await),
+            Request::Keep { is_repeated } => self.keep(is_repeated),
+            Request::Unbind => Answer::Unbound(self.session.unbind().await),
+            Request::Restore(tickets) => Answer::Restored(self.session.show(&tickets).await),
+        }
+    }
+
+    async fn admit(&mut self, text: &str, earlier: Earlier, is_used: bool) -> Result<(), Refusal> {
+        self.identify_for(text).await;
+        if is_used && self.session.is_writing().await? {
+            return self.session.extend(text, Purpose::Add).await;
+        }
+        match earlier {
+            Earlier::Drop => return self.session.show_for_transaction(text).await,
+            Earlier::Retain => {}
+            Earlier::Restore(own) => self.session.show(&own).await?,
+        }
+        self.session.extend(text, Purpose::Retain).await
+    }
+
+    async fn welcome(&mut self, tickets: &str) -> Result<(), Unwelcome> {
+        // Log the user as unknown, because the gateway has not parsed the name of the new account.
+        self.session.client.is_known_as(b"?", b"");
+        let unregistered = self.session.unregister().await;
+        unregistered.map_err(Unwelcome::Refusal)?;
+        let (server, dialect) = (&mut self.legs.server, self.relay.options.dialect);
+        self.session.welcome(server, dialect).await?;
+        self.identify_for(tickets).await;
+        self.session.show(tickets).await.map_err(Unwelcome::Refusal)
+    }
+
+    /// Identifies the session if its login did not, or the fence may have been upgraded since.
+    /// Such a session has no registration, so no command is in flight during its request.
+    async fn identify_for(&mut self, tickets: &str) {
+        if !tickets.is_empty() && self.session.needs_identity() {
+            let (server, dialect) = (&mut self.legs.server, self.relay.options.dialect);
+            // The admission reports a failure.
+            let _ = Box::pin(self.session.identify(server, dialect)).await;
+        }
+    }
+
+    /// Keeps the registration, unless successors in other gateways are likely to wait for it.
+    fn keep(&mut self, is_repeated: bool) -> Answer {
+        let now = Instant::now();
+        let is_contended = self.contended_until.is_some_and(|end| now < end);
+        self.kept_until = now + MYSQL_KEEP_TIME;
+        Answer::Kept((is_repeated || !is_contended) && self.session.keep())
+    }
+
+    /// Becomes ready when a stall has lasted long enough for the gateway to act.
+    fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
+        let (answer, relay) = (self.relay.expected.completed(), &mut self.relay);
+        let (stall, pause) = if relay.expected.own().is_some() {
+            (Stall::OwnUnanswered(answer), ADMIN_CALL_TIMEOUT)
+        } else if relay.is_keeping() && relay.may_yield() {
+            let left = self.kept_until.saturating_duration_since(Instant::now());
+            (Stall::Kept(self.kept_until), left)
+        } else if !relay.expected.is_empty() && self.session.carries() {
+            (Stall::Unanswered(answer), DRAIN_LOCK_TIMEOUT)
+        } else {
+            return Poll::Pending;
+        };
+        if self.stall.is_none_or(|(measured, _)| measured != stall) {
+            self.stall = Some((stall, pause));
+            self.timer.as_mut().reset(Instant::now() + pause);
+        }
+        ready!(self.timer.as_mut().poll(cx));
+        match self.stall.take() {
+            Some((Stall::Unanswered(_), pause)) => {
+                let pause = CLEAR_PAUSE_MAX.min(2 * pause);
+                self.stall = Some((stall, pause));
+                self.timer.as_mut().reset(Instant::now() + pause);
+                self.session.end_blockers(LockWait::Ongoing);
+            }
+            Some((Stall::Kept(_), _)) => relay.release(),
+            _ => return Poll::Ready(Err(End::ServerBroke(io::ErrorKind::TimedOut.into()))),
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Forwards the packets that the relay has approved, such as the reason for the end.
+    async fn finish(&mut self, end: &End) -> Result<(), End> {
+        let is_client_gone = matches!(end, End::Client | End::ClientBroke(_) | End::Stopping);
+        let down = &mut self.relay.down;
+        while !is_client_gone && !down.all_sent() {
+            self.legs.tell_client(down.cleared()).await?;
+            down.sent(down.cleared().len());
+        }
+        Ok(())
+    }
+}
+
+fn registration(session: &Session) -> Registration {
+    let tickets = session.set.tickets().iter();
+    Registration {
+        carried: session.carried.clone(),
+        locks: tickets.map(|ticket| ticket.lock.clone()).collect(),
+        is_in_fence: session.carries(),
+        is_bound: session.is_bound(),
+        can_bind: session.can_bind(),
+        is_unsettled: session.is_unsettled(),
+    }
+}
