@@ -10,6 +10,7 @@ mod flood;
 mod handlers;
 mod holders;
 mod kept;
+mod lifetimes;
 mod relay;
 mod schema;
 mod sweep;

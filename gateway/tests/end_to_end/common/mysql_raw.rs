@@ -102,6 +102,12 @@ impl RawMysql {
         }
     }
 
+    /// Returns the server's number for this connection, which follows its version in the greeting.
+    pub fn connection_id(&self) -> u32 {
+        let end = self.greeting.iter().position(|byte| *byte == 0).unwrap();
+        u32::from_le_bytes(*self.greeting[end + 1..].first_chunk().unwrap())
+    }
+
     /// Sends bytes followed by a marker command, and returns all output before the marker's
     /// response.
     pub async fn ask(&mut self, bytes: &[u8]) -> Vec<u8> {

@@ -1,20 +1,30 @@
 //! Seeded random conversations get the same answers through the gateway as directly: results,
-//! errors, status flags, insert ids, row counts and warnings.
+//! errors, status flags, insert ids, row counts and warnings. [`handovers`] adds a successor.
+//!
+//! A [`Script`] looks for traces of the gateway's own statements. A [`Plan`] varies the ways in
+//! which tickets and transactions begin and end.
 //!
 //! `CONVERSATIONS` is the number of seeds, and `CONVERSATIONS_FIRST` the first one. Both runs of a
 //! seed use the same tables, which have no guard rule, so that their packets can be compared.
 
-mod client;
+pub(super) mod client;
+mod handovers;
+mod plan;
+mod promise;
 mod script;
+pub(super) mod statements;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use gateway::config::{Config, Upstream};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
 
+use crate::common::Running;
 use crate::common::mysql::{MysqlBed, run_all};
 use client::{Answer, Client};
+use plan::{LOCKS, Plan, Role, Stage};
 use script::{Script, Step};
 
 const SCHEMA: &[&str] = &[
@@ -37,6 +47,8 @@ const FRESH_ROWS: &str = "truncate items; insert into items (k, v) values (1, 'a
 /// The answers to all steps of a conversation, and the rows that it has committed.
 type Outcome = (Vec<Answer>, Vec<(u32, Option<u32>, Option<String>)>);
 
+type PlanOutcome = (Vec<Answer>, Vec<(u64, Option<Vec<u8>>)>);
+
 #[tokio::test]
 async fn random_conversations_match_a_direct_connection() {
     let bed = MysqlBed::new().await;
@@ -49,10 +61,8 @@ async fn random_conversations_match_a_direct_connection() {
         let connect = |address| Client::connect(address, &bed.database, has_eof);
         pairs.push((connect(server).await, connect(gateway.address).await));
     }
-    let first = variable("CONVERSATIONS_FIRST", 0);
     let mut differences = Vec::new();
-    let seeds = first..first + variable("CONVERSATIONS", 60);
-    for seed in seeds.chain(REGRESSIONS).collect::<BTreeSet<_>>() {
+    for seed in seeds(60).chain(REGRESSIONS).collect::<BTreeSet<_>>() {
         let ticket = |lock: &str, token| bed.tickets(&[(&format!("{lock}/{seed}"), token)]);
         let script = Script::draw(seed, &ticket);
         let (direct, relayed) = &mut pairs[seed as usize % 4];
@@ -66,11 +76,60 @@ async fn random_conversations_match_a_direct_connection() {
     assert!(differences.is_empty(), "seeds {differences:?}");
 }
 
-fn without_rules(config: &mut Config) {
+#[tokio::test]
+async fn random_plans_match_a_direct_connection() {
+    let bed = MysqlBed::new().await;
+    let mut admin = bed.admin().await;
+    for sql in statements::schema(0) {
+        run_all(&mut admin, &[&sql]).await;
+    }
+    let gateways = gateways(&bed).await;
+    let server = ([127, 0, 0, 1], bed.server.port()).into();
+    let mut differences = Vec::new();
+    for seed in seeds(60) {
+        let stage = Stage {
+            table: 0,
+            first_row: 0,
+            locks: &LOCKS,
+            first_token: 1,
+            ticket: &|lock, token| bed.tickets(&[(&format!("{seed}/{lock}"), token)]),
+        };
+        let plan = plan::draw(seed, stage, 1..6);
+        let (gateway, has_eof) = (&gateways[seed as usize % 2], seed % 4 < 2);
+        let connect = |address| Client::connect(address, &bed.database, has_eof);
+        let expected = follow(connect(server).await, &mut admin, &plan).await;
+        let found = follow(connect(gateway.address).await, &mut admin, &plan).await;
+        if let Some(difference) = difference_in_plan(&plan, expected, found) {
+            eprintln!("CONVERSATIONS=1 CONVERSATIONS_FIRST={seed}\n{difference}\n");
+            differences.push(seed);
+        }
+    }
+    assert!(differences.is_empty(), "seeds {differences:?}");
+}
+
+/// Starts two gateways that fence connections: one with rules for other tables, and one without.
+async fn gateways(bed: &MysqlBed) -> [Running; 2] {
+    let with_rules = |config: &mut Config| {
+        if let Upstream::Mysql(mysql) = &mut config.upstream {
+            mysql.fence_connections = true;
+        }
+    };
+    [
+        bed.gateway_with(with_rules).await,
+        bed.gateway_with(without_rules).await,
+    ]
+}
+
+pub(super) fn without_rules(config: &mut Config) {
     if let Upstream::Mysql(mysql) = &mut config.upstream {
         mysql.guards.clear();
         mysql.fence_connections = true;
     }
+}
+
+fn seeds(default_count: u64) -> Range<u64> {
+    let first = variable("CONVERSATIONS_FIRST", 0);
+    first..first + variable("CONVERSATIONS", default_count)
 }
 
 fn variable(name: &str, default: u64) -> u64 {
@@ -99,6 +158,41 @@ fn difference(script: &Script, direct: Outcome, relayed: Outcome) -> Option<Stri
         }
         is_announced &= !matches!(step, Step::End(_));
         if is_announced {
+            expected.open_implicit_transaction();
+            found.open_implicit_transaction();
+        }
+        if expected != found {
+            return Some(format!("{story}direct:  {expected:?}\nrelayed: {found:?}"));
+        }
+    }
+    let (expected, found) = (direct.1, relayed.1);
+    (expected != found).then(|| format!("{story}direct:  {expected:?}\nrelayed: {found:?}"))
+}
+
+/// Returns the answers to a plan's steps, and the rows that it has committed.
+async fn follow(mut client: Client, admin: &mut Conn, plan: &Plan) -> PlanOutcome {
+    run_all(admin, &["delete from log_0"]).await;
+    let mut answers = Vec::new();
+    for flight in plan.flights(0..plan.steps.len()) {
+        client.send(flight.iter().map(|step| &step.command)).await;
+        for step in flight {
+            answers.push(client.answer(&step.command).await);
+        }
+    }
+    let rows = admin.query("select * from log_0 order by id").await;
+    (answers, rows.unwrap())
+}
+
+/// Like [`difference`], with the same two exceptions.
+fn difference_in_plan(plan: &Plan, direct: PlanOutcome, relayed: PlanOutcome) -> Option<String> {
+    let mut story = String::new();
+    let answers = direct.0.into_iter().zip(relayed.0);
+    for (step, (mut expected, mut found)) in plan.steps.iter().zip(answers) {
+        story += &format!("  {step}\n");
+        if let Role::Tickets(count) = step.role {
+            expected.set_affected_rows(count);
+        }
+        if !step.exposed_to.is_empty() {
             expected.open_implicit_transaction();
             found.open_implicit_transaction();
         }

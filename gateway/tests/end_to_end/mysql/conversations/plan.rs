@@ -1,0 +1,92 @@
+//! A conversation together with its meaning: the tickets that count at each step, and the rows that
+//! it commits unless it is overtaken. The meaning follows the manual, not the relay.
+
+mod author;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::Range;
+
+use super::client::Command;
+pub(super) use author::draw;
+
+pub(super) const LOCKS: [char; 3] = ['a', 'b', 'c'];
+
+/// The place where a conversation runs.
+#[derive(Clone, Copy)]
+pub(super) struct Stage<'a> {
+    /// The number of the table and its procedures.
+    pub(super) table: usize,
+    pub(super) first_row: u64,
+    /// The locks whose tickets the conversation may present, if any.
+    pub(super) locks: &'a [char],
+    pub(super) first_token: u64,
+    /// Signs a token of a lock.
+    pub(super) ticket: &'a dyn Fn(char, u64) -> String,
+}
+
+/// A conversation. It ends without an open transaction, and without tickets.
+#[derive(Default)]
+pub(super) struct Plan {
+    pub(super) steps: Vec<Step>,
+    pub(super) writes: Vec<Write>,
+}
+
+pub(super) struct Step {
+    pub(super) command: Command,
+    /// Whether the client waits for all earlier answers before it sends the command.
+    pub(super) waits: bool,
+    /// Whether the server answers with an error of its own.
+    pub(super) fails: bool,
+    pub(super) role: Role,
+    /// The locks whose tickets certainly count when the step begins.
+    pub(super) fenced_by: BTreeSet<char>,
+    /// The locks whose successors may make the step fail.
+    pub(super) exposed_to: BTreeSet<char>,
+    /// The rows that the step inserts.
+    pub(super) rows: Range<u64>,
+    pub(super) has_named_gate: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Role {
+    Work,
+    /// The step presents this number of tickets.
+    Tickets(u8),
+    RollbackToSavepoint,
+    /// The step opens a transaction and works in it, or fails to end one. If the gateway refuses
+    /// it, no transaction may be open afterwards.
+    Boundary,
+    /// The step is or ends with `COMMIT`.
+    Commit,
+}
+
+pub(super) struct Write {
+    pub(super) row: u64,
+    pub(super) step: usize,
+    /// The steps of the write's transaction.
+    pub(super) transaction: Range<usize>,
+    /// The lock of the connection's ticket.
+    pub(super) connection: Option<char>,
+    /// The locks of the transaction's tickets, at the write and at the transaction's end.
+    pub(super) tickets: BTreeSet<char>,
+    pub(super) final_tickets: BTreeSet<char>,
+    pub(super) is_committed: bool,
+}
+
+impl Plan {
+    /// Returns the steps of a range in groups that are sent without waiting for an answer.
+    pub(super) fn flights(&self, steps: Range<usize>) -> impl Iterator<Item = &[Step]> {
+        self.steps[steps].chunk_by(|_, next| !next.waits)
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let doubtful: String = self.exposed_to.difference(&self.fenced_by).collect();
+        let certain: String = self.fenced_by.iter().collect();
+        let pipe = if self.waits { ' ' } else { '|' };
+        let command = format!("{:?}", self.command);
+        write!(f, "{certain:3} {doubtful:3} {pipe} {command:.200}")
+    }
+}
