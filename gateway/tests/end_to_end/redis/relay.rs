@@ -101,7 +101,10 @@ fn parts(protocol: &str) -> Vec<Vec<u8>> {
             &["ACL", "SETUSER", "app", "+@all"],
             &["MONITOR"],
             &["SYNC"],
-            &["AUTH", "app", "wrong"],
+        ]),
+        // Redis 8.0 sends no error for a failed login while earlier replies are pending.
+        all(&[&["AUTH", "app", "wrong"]]),
+        all(&[
             &["AUTH", "lockd-gateway", "wrong"],
             &["SELECT", "1"],
             &["SET", "free:other", "v"],
