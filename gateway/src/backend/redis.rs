@@ -6,7 +6,7 @@
 //! the keys that the tickets cover, and logs the connection in as that user. To keep an older
 //! holder out, the gateway revokes the rights of its registrations in the transaction that raises
 //! the mark. The server checks rights before each command, each queued command and each call of a
-//! script.
+//! script. A revoked registration also loses `EXEC` and scripts, so that neither runs halfway.
 //!
 //! A connection that clears its tickets keeps its registration for the same tickets. The relay
 //! releases it before it forwards any other command.
@@ -20,6 +20,7 @@
 //! | `hash`, `mark`, `seal_user`, `history`, `rule_change`, `sweeping` | keep the fence's state |
 //! | [`crate::rules::redis`], `acl`, `commands`, `profile` | express guard rules as access rules |
 //! | [`install`], `preflight`, [`uninstall`], `saved_users` | create and remove the fence |
+//! | `replay` | keep the append-only file replayable |
 //! | [`check`], `report`, `support`, `monitor` | find ways around the fence |
 //! | `nodes`, `sentinel` | find the primary and its replicas |
 //! | [`link`], `pipeline`, `administrator`, `resp` | the gateway's own connections |

@@ -2,6 +2,7 @@
 
 mod batches;
 mod data;
+mod durability;
 mod fence;
 mod flood;
 mod libraries;
@@ -11,3 +12,4 @@ mod server;
 mod sweeps;
 mod topology;
 mod transparency;
+mod units;

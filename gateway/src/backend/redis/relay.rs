@@ -46,7 +46,7 @@ pub(super) struct Relay {
     /// Whether, at the last `FENCE TICKET` command, the gateway knew the connection's Redis client
     /// ID and user and had counted its replies.
     is_identified: bool,
-    /// The connection's state in the server, tracked only if the fence uses watch keys.
+    /// The connection's state in the server. The access-list fence tracks only its `refusal`.
     connection: Connection,
 }
 
@@ -98,6 +98,10 @@ impl Relay {
                 Some(Intercepted::Sentinel(words)) => self.answer_as_sentinel(&words).await,
                 Some(Intercepted::OwnLogin) => {
                     self.refuse_own_login();
+                    Ok(())
+                }
+                Some(Intercepted::Script(arguments)) => {
+                    self.from_client.rename_script(arguments);
                     Ok(())
                 }
                 Some(Intercepted::Unreadable) => Err(self.refuse_unreadable().await),
@@ -255,13 +259,16 @@ impl Relay {
         if self.legs.tell_server(b"*invalid\r\n").await.is_ok() {
             let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.drain_server()).await;
         }
-        End::Dismissed("the client's login is too long or malformed".into())
+        End::Dismissed("the client's login or refused script is too long or malformed".into())
     }
 
     /// Handles `FENCE TICKET`. All earlier commands have been sent to the server.
     async fn show(&mut self, tickets: &str) -> Result<(), End> {
+        // Assume a refusal until the tickets are admitted, so that no early return overlooks it.
+        self.from_client.refuse_scripts(!tickets.is_empty());
         let unfit = self.from_client.in_multi() || self.from_client.is_muted();
         if unfit || self.from_server.is_blind() {
+            self.connection.refusal = Some(MISPLACED);
             self.is_identified = false;
             self.unregister().await?;
             self.from_client.take_out();
@@ -280,6 +287,7 @@ impl Relay {
         let commands = self.from_client.commands();
         if !(is_identified && self.from_server.has_answered(commands)) {
             if !self.becomes_idle().await? {
+                self.connection.refusal = Some(UNFIT);
                 self.unregister().await?;
                 self.from_client.take_out();
                 return Ok(());
@@ -303,6 +311,8 @@ impl Relay {
             (admitted, _) => admitted,
         };
         self.from_client.take_out();
+        self.from_client.refuse_scripts(settled.is_err());
+        self.connection.refusal = settled.clone().err();
         match settled {
             Ok(()) => self.answer(b"+OK\r\n"),
             Err(refusal) if self.session.is_unsettled() => {
@@ -425,6 +435,15 @@ impl Relay {
     async fn reword(&mut self) -> Result<(), End> {
         let refusal = match self.from_server.stopped() {
             Some(Stop::Denied) => Box::pin(self.session.why_denied()).await,
+            Some(Stop::Forbidden(line)) if self.session.has_lost_command(line) => {
+                Box::pin(self.session.why_denied()).await
+            }
+            Some(Stop::RefusedScript) => {
+                let refusal = self.connection.refusal.clone().unwrap_or(MISPLACED);
+                self.refused(&refusal);
+                self.from_server.replace(&refused_behind(&refusal));
+                return Ok(());
+            }
             Some(Stop::Forbidden(line)) => {
                 let line = line.clone();
                 self.forbidden(&line);
@@ -433,9 +452,7 @@ impl Relay {
                 self.from_server.replace(&advised);
                 return Ok(());
             }
-            _ => Refusal::Misplaced(
-                "send FENCE TICKET <ticket>.. outside MULTI, with replies switched on",
-            ),
+            _ => MISPLACED,
         };
         self.refused(&refusal);
         // Replace the reply in the buffer: a write could be cancelled while the client does not
@@ -519,6 +536,24 @@ impl Relay {
 fn refused(refusal: &Refusal) -> Vec<u8> {
     resp::line('-', &format!("FENCED {} {refusal}", refusal.code()))
 }
+
+/// Encodes the error for a command that was meant to run under a refused ticket.
+fn refused_behind(refusal: &Refusal) -> Vec<u8> {
+    let text = format!(
+        "FENCED {} this command follows a refused ticket ({refusal}); present another one, or send \
+         FENCE TICKET alone to continue without",
+        refusal.code()
+    );
+    resp::line('-', &text)
+}
+
+const MISPLACED: Refusal =
+    Refusal::Misplaced("send FENCE TICKET <ticket>.. outside MULTI, with replies switched on");
+
+const UNFIT: Refusal = Refusal::Misplaced(
+    "the connection was not logged in, or was in subscribe mode; log in or unsubscribe, and send \
+     FENCE TICKET again",
+);
 
 /// How long a `SENTINEL` command waits for the replies to the commands before it.
 const EARLIER_REPLIES_WAIT: Duration = Duration::from_secs(30);

@@ -98,8 +98,14 @@ impl RedisBed {
 
     /// A fresh server without the fence and without an administrator.
     pub fn bare(settings: &[&str]) -> RedisBed {
+        let server = lockd_servers::redis::start(settings);
+        RedisBed::around(server.unwrap_or_else(|error| panic!("{error}")))
+    }
+
+    /// Uses a server that the test has started, as it is.
+    pub fn around(server: Server) -> RedisBed {
         let bed = RedisBed {
-            server: lockd_servers::redis::start(settings).unwrap_or_else(|error| panic!("{error}")),
+            server,
             dir: tempfile::tempdir().unwrap(),
             cell: StaticCell::default(),
             is_in_data: false,

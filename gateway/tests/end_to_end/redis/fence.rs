@@ -153,11 +153,7 @@ async fn a_stale_holder_stays_connected_but_cannot_write() {
         "FN001",
     );
     assert_eq!(old.ask(&["SET", "free:1", "x"]).await, "+OK");
-    let said = queued.ask(&["EXEC"]).await;
-    assert!(
-        said.starts_with("[-FENCED FN001 ") && said.ends_with(" $new]"),
-        "{said}"
-    );
+    assert_code(&queued.ask(&["EXEC"]).await, "FN001");
     assert!(blocked.reply().await.starts_with("-UNBLOCKED"));
     assert_code(&blocked.reply().await, "FN001");
     assert_eq!(root.ask(&["LLEN", "orders:jobs"]).await, ":1");

@@ -106,24 +106,40 @@ async fn connections_from_before_the_fence_lose_their_rights() {
     let mut other = Client::connect(bed.direct()).await;
     until(async || other.ask(&["CLIENT", "LIST"]).await.contains("cmd=blpop")).await;
     bed.make_users().await;
-    assert!(
-        old.ask(&["SET", "orders:1", "late"])
-            .await
-            .starts_with("-NOPERM")
-    );
+    let said = old.ask(&["SET", "orders:1", "late"]).await;
+    assert!(said == "closed" || said.starts_with("-NOPERM"), "{said}");
     assert!(waiting.reply().await.starts_with("-UNBLOCKED"));
     let mut root = bed.root().await;
     assert_eq!(root.ask(&["GET", "orders:1"]).await, "$early");
     assert_eq!(bed.problems().await, Vec::<String>::new());
-    // Earlier releases left `default` switched off, but with all rights.
-    root.ask(&["ACL", "SETUSER", "default", "+@all"]).await;
-    let found = bed.problems().await;
-    assert!(
-        found[0].contains("connections of the user \"default\""),
-        "{found:?}"
-    );
+
+    // The first release left `default` switched off, but with its rights and connections.
     drop((old, waiting, other));
-    until(async || bed.problems().await.is_empty()).await;
+    let set_default = async |root: &mut Client, rules: &[&str]| {
+        let words = [&["ACL", "SETUSER", "default"], rules].concat();
+        assert_eq!(root.ask(&words).await, "+OK");
+    };
+    set_default(&mut root, &["on", "clearselectors", "+@all"]).await;
+    let mut old = Client::connect(bed.direct()).await;
+    assert_eq!(old.ask(&["PING"]).await, "+PONG");
+    set_default(&mut root, &["off"]).await;
+    // A connection that has only pinged looks like one that has not logged in, and stops nothing.
+    for (words, stops) in [(&["PING"][..], false), (&["GET", "orders:1"], true)] {
+        old.ask(words).await;
+        let found = check::check(&bed.redis()).await.unwrap();
+        let is_named = found[0]
+            .what
+            .contains("connections of the user \"default\"");
+        assert!(
+            is_named && found[0].severity == Severity::Problem,
+            "{found:?}"
+        );
+        assert_eq!(found[0].opens, stops);
+    }
+    bed.make_users_as_root().await;
+    let said = old.ask(&["SET", "orders:1", "late"]).await;
+    assert!(said == "closed" || said.starts_with("-NOPERM"), "{said}");
+    assert_eq!(bed.problems().await, Vec::<String>::new());
 }
 
 /// Restores an older value of the fence's key or an older ACL file, or deletes all keys.

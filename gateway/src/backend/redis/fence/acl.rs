@@ -5,7 +5,10 @@
 //! *registration* is a user with the same rights that may also write the keys covered by its
 //! tickets. Revoking a registration resets it to the application's rights. The server checks rights
 //! before each command, each queued command of a transaction and each call of a script, so no write
-//! sent before a revocation takes effect after it.
+//! sent before a revocation takes effect after it. A stale holder's registration also loses the
+//! commands that run several others, because their writes to free keys would still take effect.
+
+use std::borrow::Cow;
 
 use crate::backend::redis::wire::commands::Unusual;
 use crate::backend::redis::wire::resp::Value;
@@ -102,6 +105,54 @@ const READS_DECLARED_AS_WRITES: &[Special] = &[
 /// they cannot fail on any server.
 pub(crate) const STRIPPED: &[&str] = &["resetpass", "resetkeys", "clearselectors", "%R~*"];
 
+/// Commands that run a script that may write.
+pub(crate) const SCRIPTS: [&str; 3] = ["eval", "evalsha", "fcall"];
+
+/// ACL rules that deny a transaction or script as a whole. The server checks `EXEC` itself before
+/// it runs the first queued command, and discards the transaction.
+const WITHOUT_UNITS: [&str; 4] = ["-exec", "-eval", "-evalsha", "-fcall"];
+
+/// Marks the Redis user of a stale holder, until its connection presents or clears tickets.
+const STALE_MARKER: &str = "~lockd:stale";
+
+/// Restricts an application's rights to those of a stale holder, who may run only plain commands.
+pub(crate) fn stale(rights: &[String]) -> Vec<String> {
+    let denied = WITHOUT_UNITS.join(" ");
+    let restrict = |rule: &String| match rule.strip_suffix(')') {
+        Some(selector) if rule.starts_with('(') => format!("{selector} {denied})"),
+        _ => rule.clone(),
+    };
+    let mut rules: Vec<String> = rights.iter().map(restrict).collect();
+    rules.extend(WITHOUT_UNITS.map(str::to_owned));
+    rules.push(format!("({STALE_MARKER})"));
+    rules
+}
+
+/// Whether this reply to `ACL GETUSER` shows the rights of a stale holder.
+pub(crate) fn is_stale(user: &Value) -> bool {
+    has_marker(user, STALE_MARKER)
+}
+
+/// Whether an application may run this command, and loses it while its ticket is stale.
+pub(crate) fn is_lost_when_stale(user: &RedisUser, command: &str) -> bool {
+    match command {
+        "exec" => allows(&user.commands, command, &["transaction", "slow"]),
+        _ => SCRIPTS.contains(&command) && allows(&user.commands, command, &["scripting", "slow"]),
+    }
+}
+
+/// Whether a reply to `ACL GETUSER` has a marker: a selector with one key pattern and no commands.
+pub(crate) fn has_marker(user: &Value, marker: &str) -> bool {
+    let mut selectors = user.member("selectors").into_iter().flat_map(Value::items);
+    selectors.any(|one| one.member("keys").and_then(Value::text) == Some(marker))
+}
+
+/// Whether the user in a reply to `ACL GETUSER` may log in.
+pub(crate) fn is_enabled(user: &Value) -> bool {
+    let mut flags = user.member("flags").into_iter().flat_map(Value::items);
+    flags.any(|flag| flag.text() == Some("on"))
+}
+
 /// Returns the Redis users whose rights `install` restricts.
 pub(crate) fn restricted(config: &RedisConfig) -> Vec<&str> {
     let mut names: Vec<&str> = config.users.iter().map(|user| user.name.as_str()).collect();
@@ -170,7 +221,8 @@ pub(crate) fn rights(user: &RedisUser, unusual: &Unusual, writable: &[String]) -
     rules.extend(user.channels.iter().map(|channel| format!("&{channel}")));
 
     let with = |sign: &str, words: &[String]| -> String {
-        words.iter().map(|word| format!(" {sign}{word}")).collect()
+        let rule = |word: &String| format!(" {sign}{}", within_selector(word));
+        words.iter().map(rule).collect()
     };
     let (keys, channels) = (with("~", writable), with("&", &user.channels));
     let unmistakable = writable
@@ -200,6 +252,17 @@ pub(crate) fn rights(user: &RedisUser, unusual: &Unusual, writable: &[String]) -
         rules.extend(selector(allowed(&[XREADGROUP]), &unmistakable));
     }
     rules
+}
+
+/// Rewrites a glob so that it does not end with `)`. When the server loads its saved users, such a
+/// word would close the selector, and the server would not start.
+fn within_selector(glob: &str) -> Cow<'_, str> {
+    let Some(start) = glob.strip_suffix(')') else {
+        return glob.into();
+    };
+    let backslashes = start.len() - start.trim_end_matches('\\').len();
+    let unescaped = start.get(..start.len() - backslashes % 2);
+    format!("{}[)]", unescaped.unwrap_or(start)).into()
 }
 
 /// Converts the reply to `ACL GETUSER` into rules. Empty if there is no such user.
@@ -322,6 +385,18 @@ mod tests {
         let (alone, some) = selectors(&["+@json", "+vadd"], &unusual);
         assert!(alone.contains("-@write -json.set -vadd +echo"), "{alone}");
         assert_eq!(some[1], "(-@all +json.get ~*)");
+    }
+
+    #[test]
+    fn no_glob_in_a_selector_ends_with_a_bracket() {
+        for (glob, written) in [
+            ("a(b)", "a(b[)]"),
+            ("a)b", "a)b"),
+            (r"a\)", "a[)]"),
+            (r"a\\)", r"a\\[)]"),
+        ] {
+            assert_eq!(within_selector(glob), written);
+        }
     }
 
     #[test]

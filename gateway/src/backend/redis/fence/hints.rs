@@ -38,7 +38,7 @@ pub(crate) fn on(refusal: &[u8], user: Option<&RedisUser>) -> Vec<u8> {
 }
 
 /// Extracts the command from a refusal like `User app has no permissions to run the 'x|y' command`.
-fn command(refusal: &str) -> Option<&str> {
+pub(super) fn command(refusal: &str) -> Option<&str> {
     let (_, behind) = refusal.split_once("run the '")?;
     Some(behind.split_once('\'')?.0)
 }

@@ -20,6 +20,9 @@ pub(crate) struct Profile {
     /// The commands that the server knows and the gateway does not. Only a fence that uses watch
     /// keys needs them.
     pub(crate) commands: Table,
+    /// Whether a restart may lose the writes of a transaction. The data fence then gives each write
+    /// a transaction of its own, which the server stores as a plain command.
+    pub(crate) loses_transactions: bool,
     /// For each limited application, its databases as `ACL GETUSER` prints them: `db=1,3`, or an
     /// empty string for none.
     databases: BTreeMap<String, String>,
@@ -32,9 +35,10 @@ pub(crate) struct Profile {
 const ALL_DATABASES: &str = "alldbs";
 
 impl Profile {
-    pub(crate) fn with_commands(commands: Table) -> Profile {
+    pub(crate) fn of_data_fence(commands: Table, loses_transactions: bool) -> Profile {
         Profile {
             commands,
+            loses_transactions,
             ..Profile::default()
         }
     }

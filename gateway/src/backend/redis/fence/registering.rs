@@ -251,14 +251,14 @@ async fn closing(
 }
 
 /// Adds the commands of [`closing`], which revoke older holders' write access. `rights` looks up
-/// the rights that such a holder's Redis user keeps.
+/// the rights of such a holder's application.
 fn close_in<'r>(
     batch: &mut Batch,
     below: &[Registered],
     rights: impl Fn(&str) -> Option<&'r [String]>,
 ) {
     for Registered { name, .. } in below {
-        strip_in(batch, name, rights(name).unwrap_or_default());
+        strip_in(batch, name, &acl::stale(rights(name).unwrap_or_default()));
     }
     for connection in below.iter().filter_map(|one| connection_of(&one.name)) {
         batch.add(&["CLIENT", "UNBLOCK", &connection.to_string(), "ERROR"]);

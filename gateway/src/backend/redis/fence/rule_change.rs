@@ -1,7 +1,7 @@
 //! Applies newly installed rules (`free`, `[[guard]]`) to the Redis users of current holders, so
 //! that valid holders keep writing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lockd_protocol::types::{LockName, Token};
 
@@ -37,9 +37,9 @@ pub(crate) async fn apply(
             .era
             .and(state.eras)
             .filter(|_| installed == config.rules);
-        let held = match era {
+        let (held, stale) = match era {
             Some(eras) if !names.is_empty() => held_locks(server, &names, eras).await?,
-            _ => BTreeMap::new(),
+            _ => Default::default(),
         };
         let (mut batch, mut kept) = (Batch::default(), Vec::new());
         for name in &names {
@@ -49,7 +49,11 @@ pub(crate) async fn apply(
                 continue;
             };
             let locks = held.get(name).into_iter().flatten();
-            batch.set_user(name, &profile.rights(config, app, locks));
+            let rights = profile.rights(config, app, locks);
+            match stale.contains(name) {
+                true => batch.set_user(name, &acl::stale(&rights)),
+                false => batch.set_user(name, &rights),
+            }
             kept.push(name.as_str());
         }
         // Unblock waiting commands, because the server checked them against the previous rights.
@@ -63,17 +67,18 @@ pub(crate) async fn apply(
     }
 }
 
-/// Returns, for each holder's user, the locks under which it may still write.
+/// Returns, for each holder's user, the locks under which it may still write, and the users of
+/// stale holders.
 async fn held_locks(
     server: &mut Connected,
     names: &[String],
     eras: Eras,
-) -> Result<BTreeMap<String, Vec<LockName>>, CallError> {
+) -> Result<(BTreeMap<String, Vec<LockName>>, BTreeSet<String>), CallError> {
     let mut batch = Batch::default();
     for name in names {
         batch.add(&["ACL", "GETUSER", name]);
     }
-    let mut held = BTreeMap::new();
+    let (mut held, mut stale) = (BTreeMap::new(), BTreeSet::new());
     for (name, user) in names.iter().zip(server.link.send(&batch).await?) {
         refused(&user)?;
         // A holder's user with one stale ticket has lost its password and all of its locks,
@@ -81,6 +86,8 @@ async fn held_locks(
         let passwords = user.member("passwords").map_or(&[][..], Value::items);
         if !passwords.is_empty() {
             held.insert(name.clone(), Vec::new());
+        } else if acl::is_stale(&user) {
+            stale.insert(name.clone());
         }
     }
     let note = |lock: &str, mark: Mark| {
@@ -92,5 +99,5 @@ async fn held_locks(
         }
     };
     server.scan(usize::MAX, note).await?;
-    Ok(held)
+    Ok((held, stale))
 }

@@ -308,6 +308,16 @@ impl Session {
         self.why_uncovered()
     }
 
+    /// Whether the server's refusal of a command is due to a stale ticket, and not to the
+    /// application's configuration.
+    pub(crate) fn has_lost_command(&self, refusal: &[u8]) -> bool {
+        let config = &self.gateway.admin.config;
+        let app = self.writer.carried().and_then(|it| config.app(&it.app));
+        let refusal = String::from_utf8_lossy(refusal);
+        let denied = app.zip(hints::command(&refusal));
+        denied.is_some_and(|(app, command)| acl::is_lost_when_stale(app, command))
+    }
+
     /// Builds the refusal for a key that is neither free nor covered by the session's tickets.
     pub(crate) fn why_uncovered(&self) -> Refusal {
         let guards = &self.gateway.server.guards;

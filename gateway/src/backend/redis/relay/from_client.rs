@@ -6,7 +6,7 @@
 //!
 //! Under the data fence nothing is cleared here: the relay takes each command whole, and decides.
 
-use super::intercept::{self, Filter, Intercepted};
+use super::intercept::{self, Filter, Intercepted, REFUSED_SCRIPT};
 use crate::backend::redis::wire::request::{Reader, Request, Unreadable};
 use crate::backend::redis::wire::resp::{HEADER_BYTES_MAX, first_line, number, pass_line};
 use crate::limits::{COMMAND_LOOK_BYTES, RELAY_BUFFER_BYTES};
@@ -79,6 +79,8 @@ struct Modes {
     /// Whether the client has sent a command that may have several replies, or whose name could not
     /// be parsed.
     is_irregular: bool,
+    /// Whether the connection's last ticket was refused.
+    refuses_scripts: bool,
 }
 
 /// The user name and application name that a client has sent, whether or not the server accepted
@@ -254,6 +256,18 @@ impl FromClient {
         self.commands += 1;
     }
 
+    /// Sets whether the scanner stops at scripts. `RESET` switches that off.
+    pub(crate) fn refuse_scripts(&mut self, refuses: bool) {
+        self.modes.refuses_scripts = refuses;
+    }
+
+    /// Replaces the name of the intercepted script by [`REFUSED_SCRIPT`]. Its `arguments` follow.
+    pub(crate) fn rename_script(&mut self, arguments: u64) {
+        let (words, length) = (arguments + 1, REFUSED_SCRIPT.len());
+        self.replace(format!("*{words}\r\n${length}\r\n{REFUSED_SCRIPT}\r\n").as_bytes());
+        self.arguments = arguments;
+    }
+
     /// Whether all received bytes have been sent to the server.
     pub(crate) fn is_empty(&self) -> bool {
         match &self.requests {
@@ -353,6 +367,15 @@ impl Modes {
             Peek::Blind => return malformed(behind),
             Peek::Argument(name) => name,
         };
+        if self.refuses_scripts && intercept::is_script(name) {
+            let Some(Ok((_, length))) = whole(behind) else {
+                return Look::More;
+            };
+            return Look::Stop(Stop {
+                command: Intercepted::Script(arguments - 1),
+                total: header + length,
+            });
+        }
         self.keeps_user &= !intercept::may_log_in(name);
         self.is_irregular |= intercept::has_several_replies(name);
         // This is a hot path, so commands that the gateway need not inspect pass without
@@ -398,7 +421,7 @@ impl Modes {
         let Some(end) = rest.iter().position(|&byte| byte == b'\n') else {
             return if rest.len() < COMMAND_LOOK_BYTES {
                 Look::More
-            } else if intercept::may_begin_login(rest) {
+            } else if intercept::may_begin_login(rest) || self.refuses_inline(rest) {
                 UNREADABLE
             } else {
                 Look::Line
@@ -414,6 +437,7 @@ impl Modes {
         }
         let command = match self.filter.is_own_inline_login(line) {
             true => Some(Intercepted::OwnLogin),
+            false if self.refuses_inline(line) => Some(Intercepted::Script(0)),
             false => self.words(&words),
         };
         match command {
@@ -425,6 +449,10 @@ impl Modes {
         }
     }
 
+    fn refuses_inline(&self, start: &[u8]) -> bool {
+        self.refuses_scripts && intercept::begins_script(start)
+    }
+
     /// Tracks the commands without arguments, such as MULTI, that change how later commands are
     /// answered.
     fn note(&mut self, name: &[u8]) {
@@ -433,6 +461,7 @@ impl Modes {
             b"EXEC" | b"DISCARD" => self.in_multi = false,
             b"RESET" => {
                 (self.in_multi, self.muted, self.names, self.keeps_user) = Default::default();
+                self.refuses_scripts = false;
             }
             _ => {}
         }

@@ -4,6 +4,7 @@
 //! Only the end of a reply matters, not its nesting, so one count of the remaining elements is
 //! enough at any depth.
 
+use super::intercept::REFUSED_SCRIPT;
 use crate::backend::redis::fence::acl;
 use crate::backend::redis::wire::resp::{
     HEADER_BYTES_MAX, Value, first_line, number, parse, pass_line,
@@ -49,6 +50,8 @@ pub(crate) enum Stop {
     Denied,
     /// The server rejected a `FENCE` command as unknown, because the gateway had not handled it.
     NotTaken,
+    /// The server rejected [`REFUSED_SCRIPT`] as unknown.
+    RefusedScript,
     /// The server forbids this user a command or a channel. The client gets this error line.
     Forbidden(Vec<u8>),
 }
@@ -56,7 +59,10 @@ pub(crate) enum Stop {
 impl Stop {
     /// Whether the reply is a refusal for the client, and not a reply to the gateway.
     pub(crate) fn is_refusal(&self) -> bool {
-        matches!(self, Stop::Denied | Stop::NotTaken | Stop::Forbidden(_))
+        matches!(
+            self,
+            Stop::Denied | Stop::NotTaken | Stop::RefusedScript | Stop::Forbidden(_)
+        )
     }
 }
 
@@ -89,6 +95,8 @@ pub(crate) struct FromServer {
     demands_login: bool,
     /// Whether the server has run a command that needs a login.
     has_served: bool,
+    /// Whether the last reply, apart from any `QUEUED`, was an error.
+    follows_error: bool,
 }
 
 enum Look {
@@ -117,6 +125,7 @@ impl FromServer {
             is_resp3: false,
             demands_login: false,
             has_served: false,
+            follows_error: false,
         }
     }
 
@@ -223,7 +232,12 @@ impl FromServer {
             let look = self.element(rest, begins && !self.push);
             let is_own = matches!(&look, Look::Stop(stop, _) if !stop.is_refusal());
             let is_whole = !matches!(look, Look::More | Look::Blind);
-            self.replies += u64::from(begins && !self.push && is_whole && !is_own);
+            if begins && !self.push && is_whole && !is_own {
+                self.replies += 1;
+                if !rest.starts_with(b"+Q") {
+                    self.follows_error = rest.starts_with(b"-");
+                }
+            }
             match look {
                 Look::More => return,
                 Look::Pass(header, bytes, elements) => {
@@ -332,7 +346,14 @@ impl FromServer {
             {
                 Look::Stop(Stop::NotTaken, total)
             }
+            _ if line.starts_with(b"-ERR unknown command") && has(REFUSED_SCRIPT) => {
+                Look::Stop(Stop::RefusedScript, total)
+            }
             _ if line.starts_with(b"-NOPERM") => Look::Stop(Stop::Forbidden(line.to_vec()), total),
+            // After a refused command, drivers expect `EXECABORT` and report the first error.
+            _ if line.starts_with(b"-EXECABORT") && has("NOPERM") && !self.follows_error => {
+                Look::Stop(Stop::Forbidden(line.to_vec()), total)
+            }
             _ => Look::Line,
         }
     }

@@ -1,11 +1,15 @@
 //! Decides which of a client's commands the gateway handles itself instead of forwarding them. No
 //! I/O.
 
-use crate::backend::redis::fence::acl::serves_everybody;
+use crate::backend::redis::fence::acl::{SCRIPTS, serves_everybody};
 use crate::config::RedisConfig;
 
 /// Commands that Sentinel clients send besides `SENTINEL`.
 const OF_SENTINEL_CLIENTS: [&str; 5] = ["hello", "ping", "client", "subscribe", "psubscribe"];
+
+/// The unknown command that replaces the name of a refused script. The server refuses it in order
+/// with the other replies, which also aborts an open transaction.
+pub(crate) const REFUSED_SCRIPT: &str = "FENCE-REFUSED-SCRIPT";
 
 /// A command that the gateway handles itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +21,9 @@ pub(crate) enum Intercepted {
     OwnLogin,
     /// A command of a client that takes the gateway for a Sentinel.
     Sentinel(Vec<String>),
+    /// The name of a script that follows a refused ticket, with the number of arguments that have
+    /// not been read. The script would run without the ticket, and so only on its free keys.
+    Script(u64),
     /// A command that may be a login, but is too long or too malformed to tell which user it names.
     Unreadable,
 }
@@ -106,6 +113,18 @@ impl Filter {
 /// Whether the command with this name can carry a login.
 pub(crate) fn may_log_in(name: &[u8]) -> bool {
     is(name, "auth") || is(name, "hello")
+}
+
+/// Whether the command with this name runs a script that may write.
+pub(crate) fn is_script(name: &[u8]) -> bool {
+    SCRIPTS.iter().any(|script| is(name, script))
+}
+
+/// Whether an inline command that starts with these bytes runs a script that may write.
+pub(crate) fn begins_script(start: &[u8]) -> bool {
+    let start = unquoted(start);
+    let name = start.split(is_space).find(|word| !word.is_empty());
+    name.is_some_and(is_script)
 }
 
 /// Whether the command with this name can cause more than one reply.

@@ -11,7 +11,7 @@ use std::task::Poll;
 use super::from_server::{Awaited, Stop};
 use super::guarded::{Transaction, Watch, out_of_step};
 use super::intercept::Intercepted;
-use super::{LAST_WORDS_WAIT, Relay, refused};
+use super::{LAST_WORDS_WAIT, Relay, UNFIT, refused, refused_behind};
 use crate::backend::redis::fence::data::WATCH_PREFIX;
 use crate::backend::redis::fence::data::table::{Effect, blocking_timeout};
 use crate::backend::redis::wire::request::{Request, Unreadable};
@@ -42,7 +42,7 @@ pub(super) struct Connection {
     has_subscribed: bool,
     /// The refusal of the connection's last ticket. The client's scripts are meant to run under
     /// that ticket, and may write keys that they do not name, so they are refused as well.
-    refusal: Option<Refusal>,
+    pub(super) refusal: Option<Refusal>,
     /// Whether the next command was sent before the client could know of that refusal.
     is_behind_refusal: bool,
     /// The server's replication ID, as read before the last admission: see `full`.
@@ -251,7 +251,14 @@ impl Relay {
             return self.write_when_ready(&first, timeout).await;
         }
         let (mut bytes, mut group) = (first.bytes().len(), vec![first]);
-        while group.len() < GROUP_WRITES_MAX
+        let is_lossy = self
+            .session
+            .gateway
+            .admin
+            .known_profile()
+            .loses_transactions;
+        while !is_lossy
+            && group.len() < GROUP_WRITES_MAX
             && bytes < RELAY_BUFFER_BYTES
             && let Ok(Some(next)) = self.from_client.next_request()
         {
@@ -271,11 +278,7 @@ impl Relay {
     /// Handles `FENCE TICKET`.
     async fn present(&mut self, tickets: &str) -> Result<(), End> {
         // Assume a refusal until the tickets are admitted, so that no early return overlooks it.
-        let unfit = Refusal::Misplaced(
-            "the connection was not logged in, or was in subscribe mode; log in or unsubscribe, \
-             and send FENCE TICKET again",
-        );
-        self.connection.refusal = (!tickets.is_empty()).then_some(unfit);
+        self.connection.refusal = (!tickets.is_empty()).then_some(UNFIT);
         self.connection.is_behind_refusal = false;
         if self.connection.transaction.is_some() {
             self.unregister().await?;
@@ -332,12 +335,7 @@ impl Relay {
 
     async fn refuse_behind(&mut self, refusal: &Refusal) -> Result<(), End> {
         self.refused(refusal);
-        let text = format!(
-            "FENCED {} this command follows a refused ticket ({refusal}); present another one, or \
-             send FENCE TICKET alone to continue without",
-            refusal.code()
-        );
-        self.fail(&resp::line('-', &text)).await
+        self.fail(&refused_behind(refusal)).await
     }
 
     pub(super) fn forward(&mut self, request: &Request) {

@@ -5,7 +5,7 @@
 //! user's rights, for every command that this server has.
 
 use super::report::Report;
-use super::{install, support};
+use super::{install, replay, support};
 use crate::backend::redis::fence::acl::{self, REGISTRATION};
 use crate::backend::redis::fence::data;
 use crate::backend::redis::fence::nodes::{self, Nodes};
@@ -13,7 +13,7 @@ use crate::backend::redis::fence::profile::{self, Profile};
 use crate::backend::redis::fence::seal_user::{SEAL_USER, installed_rules};
 use crate::backend::redis::fence::state::{OTHER_RULES, OTHER_RULES_REMEDY};
 use crate::backend::redis::wire::commands::{self, Command};
-use crate::backend::redis::wire::link::{self, Batch, Link, field, refused};
+use crate::backend::redis::wire::link::{self, Batch, Link, fact, field, refused};
 use crate::backend::redis::wire::resp::Value;
 use crate::config::RedisConfig;
 use crate::net::upstream::CallError;
@@ -312,14 +312,16 @@ impl Checked<'_> {
         for name in names {
             let ways = [
                 &["SET", &key, "v"][..],
+                &["DEL", &key],
                 &["FLUSHALL"],
                 &["ACL", "SETUSER", "x"],
             ];
             if !self.may_each(name, &words_of(&ways)).await?.contains(&true) {
                 continue;
             }
-            if !self.is_on(name).await? {
-                self.switched_off(name).await?;
+            let user = self.link.ask(&["ACL", "GETUSER", name]).await?;
+            if !acl::is_enabled(&user) {
+                self.switched_off(name, &user).await?;
             } else if name == "default" {
                 let what = "the user \"default\" is on: anonymous clients get around the fence";
                 self.problem(what, INSTALL);
@@ -335,21 +337,26 @@ impl Checked<'_> {
     /// Reports the open connections of a disabled user, which keep its rights although it cannot
     /// log in. As for enabled users, only `default` is a problem: any other may be an
     /// administrator.
-    async fn switched_off(&mut self, name: &str) -> Outcome<()> {
+    async fn switched_off(&mut self, name: &str, user: &Value) -> Outcome<()> {
         let clients = self.link.ask(&["CLIENT", "LIST"]).await?;
-        let of_user = format!(" user={name} ");
         let lines = clients.text().unwrap_or_default().lines();
-        let count = lines.filter(|line| line.contains(&of_user)).count();
-        if count > 0 {
-            let what = format!(
-                "{count} connections of the user {name:?} were opened before the user was \
-                 disabled, and can still write without a ticket"
-            );
-            let remedy = format!("ACL SETUSER {name} -@all");
-            match name {
-                "default" => self.problem(what, remedy),
-                _ => self.note(what, Some(&remedy)),
-            }
+        let open: Vec<&str> = lines.filter(|it| fact(it, "user") == Some(name)).collect();
+        let at_work = open.iter().filter(|it| replay::is_at_work(it)).count();
+        let what = |count: usize| {
+            format!(
+                "{count} connections of the user {name:?} may have been opened before the user \
+                 was disabled, and could then write without a ticket"
+            )
+        };
+        // The server also names `default` for connections that have not logged in, so anyone who
+        // can reach it could raise these findings. They stop no installation that is complete.
+        match (name, replay::is_closed(user)) {
+            _ if open.is_empty() => {}
+            ("default", true) if at_work == 0 => {}
+            ("default", true) => self.note(what(at_work), Some(INSTALL)),
+            ("default", false) if at_work == 0 => self.harmless(what(open.len()), INSTALL),
+            ("default", false) => self.problem(what(at_work), INSTALL),
+            _ => self.note(what(open.len()), Some(&format!("ACL SETUSER {name} -@all"))),
         }
         Ok(())
     }
@@ -415,14 +422,6 @@ impl Checked<'_> {
             other => refused(other).map(|()| false),
         };
         replies.iter().map(open).collect()
-    }
-
-    async fn is_on(&mut self, user: &str) -> Outcome<bool> {
-        let Value::Array(fields) = self.link.ask(&["ACL", "GETUSER", user]).await? else {
-            return Ok(false);
-        };
-        Ok(matches!(fields.get(1), Some(Value::Array(flags))
-            if flags.iter().any(|flag| flag.text() == Some("on"))))
     }
 }
 

@@ -1,5 +1,6 @@
 //! `gateway install`: creates the fence's users. It changes nothing until all checks have passed.
 
+use super::replay::{self, Replay, Rights};
 use super::{preflight, saved_users, support};
 use crate::backend::redis::fence::acl::{restricted, serves_everybody};
 use crate::backend::redis::fence::hash::Connected;
@@ -39,6 +40,7 @@ const GATEWAY_RIGHTS: &[&str] = &[
     "+acl|whoami",
     "+client|list",
     "+client|unblock",
+    "+client|kill",
     "+client|setname",
     "+client|id",
     "+info",
@@ -48,9 +50,8 @@ const GATEWAY_RIGHTS: &[&str] = &[
     "+module|list",
 ];
 
-/// Builds the idempotent commands of an installation. Those for the user `runner` come last,
-/// because they may take away its right to run the others.
-fn commands_for(config: &RedisConfig, profile: &Profile, runner: &str) -> Vec<Vec<String>> {
+/// Builds the idempotent commands for the users of the gateway and the applications.
+fn commands_for(config: &RedisConfig, profile: &Profile) -> Vec<Vec<String>> {
     let mut gateway = set_user(&config.user);
     gateway.extend(GATEWAY_RIGHTS.iter().map(|&word| word.to_owned()));
     gateway.push(format!("~{}", FENCE_KEY));
@@ -65,15 +66,17 @@ fn commands_for(config: &RedisConfig, profile: &Profile, runner: &str) -> Vec<Ve
         command.extend(profile.rights(config, user, []));
         command
     }));
-    if !serves_everybody(&config.users) {
-        // Also revoke the rights of `default`: with `off` alone, its open connections would keep
-        // them.
-        let mut off = set_user("default");
-        off.extend(["off", "clearselectors", "-@all"].map(str::to_owned));
-        commands.push(off);
-    }
-    commands.sort_by_key(|command| command.get(2).is_some_and(|user| user == runner));
     commands
+}
+
+/// Moves the commands for the user `runner` to the end, because they may take away its right to
+/// run the others.
+fn put_last(commands: &mut [Vec<String>], runner: &str) {
+    commands.sort_by_key(|command| command.get(2).is_some_and(|user| user == runner));
+}
+
+fn owned(command: &str) -> Vec<String> {
+    command.split(' ').map(str::to_owned).collect()
 }
 
 fn set_user(name: &str) -> Vec<String> {
@@ -86,8 +89,16 @@ pub fn text(config: &RedisConfig) -> String {
     if config.is_in_data() {
         return data::setup::installation(config).join(" ") + "\n";
     }
+    let mut commands = commands_for(config, &Profile::default());
+    put_last(&mut commands, "default");
+    if !serves_everybody(&config.users) {
+        // The server is unknown, so assume one that needs all rights to keep its data.
+        commands.push(owned("ACL SETUSER default off"));
+        commands.push(owned("CLIENT KILL USER default"));
+        commands.push([set_user("default"), Rights::All.rules(config)].concat());
+    }
     let mut text = String::new();
-    for command in commands_for(config, &Profile::default(), "default") {
+    for command in commands {
         let words: Vec<_> = command.iter().map(|word| quoted(word)).collect();
         text += &words.join(" ");
         text.push('\n');
@@ -121,10 +132,17 @@ pub async fn install(
     if let Some(last) = plans.last_mut() {
         preflight::require(support::role(&mut last.node.link).await?)?;
     }
+    let has_earlier_gateway = plans.iter().any(|plan| plan.has_earlier_gateway);
     let mut all_notes = Vec::new();
     for mut plan in plans {
-        let mut link = plan.apply().await?;
-        for note in notes(&mut link, config).await? {
+        let mut link = plan.apply(has_earlier_gateway).await?;
+        let mut notes = notes(&mut link, config).await?;
+        if plan.replay.loses_transactions() && !plan.replay.is_enabled() {
+            let what = "with the users that were saved until now, a restart loses the writes of \
+                        transactions and scripts";
+            notes.push(Finding::note(what, Some("save the users now".into())));
+        }
+        for note in notes {
             if !all_notes.contains(&note) {
                 all_notes.push(note);
             }
@@ -158,6 +176,8 @@ async fn uncovered_replicas(
 struct Plan {
     node: Node,
     profile: Profile,
+    replay: Replay,
+    has_earlier_gateway: bool,
     commands: Vec<Vec<String>>,
 }
 
@@ -168,20 +188,30 @@ impl Plan {
         preflight::require(support::access_list(link).await?)?;
         preflight::administrator_remains(link, config).await?;
         preflight::replication_continues(link, config, can_fail_over).await?;
+        let replay = Replay::read(link).await?;
+        preflight::require(replay.obstacle(config))?;
+        let has_earlier_gateway = replay::has_earlier_gateway(link).await?;
         let (profile, _) = Profile::read(link, config).await?;
         preflight::rules_are_valid(link, config, &profile).await?;
         let runner = link.ask(&["ACL", "WHOAMI"]).await?;
-        let commands = commands_for(config, &profile, runner.text().unwrap_or_default());
+        let mut commands = commands_for(config, &profile);
+        if !serves_everybody(&config.users) && !replay.is_closed() {
+            // With `off` alone, the open connections of `default` would keep their rights.
+            commands.push(owned("ACL SETUSER default off clearselectors -@all"));
+        }
+        put_last(&mut commands, runner.text().unwrap_or_default());
         Ok(Plan {
             node,
             profile,
+            replay,
+            has_earlier_gateway,
             commands,
         })
     }
 
     /// Runs the installation's commands, which change the server's users. Returns a connection of
     /// the gateway's own user, since the administrator may have lost its rights.
-    async fn apply(&mut self) -> Result<Link, CallError> {
+    async fn apply(&mut self, has_earlier_gateway: bool) -> Result<Link, CallError> {
         let (admin, config) = (&mut self.node.link, &self.node.config);
         let names = restricted(config);
         let before = users(admin, &names).await?;
@@ -197,6 +227,10 @@ impl Plan {
         let changed = changed.filter(|(_, (before, after))| before != after);
         let changed: Vec<&str> = changed.map(|(name, _)| *name).collect();
         unblock(&mut link, &changed).await?;
+        if !serves_everybody(&config.users) {
+            let rights = self.replay.rights(has_earlier_gateway);
+            self.replay.grant(&mut link, config, rights).await?;
+        }
         Ok(link)
     }
 }
@@ -230,7 +264,7 @@ async fn unblock(link: &mut Link, users: &[&str]) -> Result<(), CallError> {
     link.send(&batch).await?.iter().try_for_each(refused)
 }
 
-/// Returns the notes that both `install` and `check` print.
+/// Returns the findings that both `install` and `check` print.
 pub(crate) async fn notes(
     link: &mut Link,
     config: &RedisConfig,
@@ -247,6 +281,7 @@ pub(crate) async fn notes(
         );
         notes.push(Finding::note(what, Some(remedy)));
     }
+    notes.extend(Replay::read(link).await?.finding(config));
     Ok(notes)
 }
 

@@ -1,5 +1,6 @@
 //! `gateway uninstall`: removes the fence, and restores the saved users.
 
+use super::replay::{Replay, Rights};
 use super::saved_users::{Before, KEPT, Users};
 use crate::backend::redis::fence::acl::{REGISTRATION, restricted};
 use crate::backend::redis::fence::data;
@@ -78,7 +79,23 @@ async fn remove(
     for reply in link.send(&batch).await? {
         refused(&reply)?;
     }
+    left.extend(keep_replayable(link, config).await?);
     Ok(left)
+}
+
+/// Keeps the restored rights of `default` from losing data at a restart, or reports that they do.
+async fn keep_replayable(
+    link: &mut Link,
+    config: &RedisConfig,
+) -> Result<Option<Finding>, InstallError> {
+    let replay = Replay::read(link).await?;
+    if !replay.loses_transactions() || replay.is_enabled() {
+        return Ok(replay.note_on_own_rights());
+    }
+    replay.grant(link, config, Rights::All).await?;
+    let what = "the user \"default\" stays disabled and keeps all rights, because the server needs \
+                them to replay its append-only file";
+    Ok(Some(Finding::note(what, None)))
 }
 
 /// Returns commands for `redis-cli`. They cannot read the saved users, so they give applications

@@ -40,11 +40,14 @@ pub(crate) fn target(config: &RedisConfig) -> Result<Target, TlsError> {
 }
 
 /// The name of the gateway's own connections in `CLIENT LIST`.
-const CONNECTION_NAME: &str = "lockd-gateway-2";
+const CONNECTION_NAME: &str = "lockd-gateway-3";
 
 /// The name in `CLIENT LIST` of connections from older gateway versions, which do not sweep old
 /// marks.
 pub(crate) const EARLIER_CONNECTION_NAME: &str = "lockd-gateway";
+
+/// The names in `CLIENT LIST` of connections from all gateways up to 0.4.0.
+pub(crate) const EARLIER_CONNECTION_NAMES: [&str; 2] = [EARLIER_CONNECTION_NAME, "lockd-gateway-2"];
 
 /// One of the gateway's own connections to Redis, already logged in.
 pub(crate) struct Link {

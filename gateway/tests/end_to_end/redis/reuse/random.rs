@@ -72,6 +72,11 @@ impl Run {
             18 => self.present(vec![(lock, self.marks[lock] + 1)]),
             19 => self.present(self.marks.into_iter().enumerate().collect()),
             20 => self.transaction(&write, self.verdict(lock)),
+            21 if self.is_stale() && !self.is_in_data => {
+                self.add("MULTI", "+OK");
+                self.add("GET free:1", "+QUEUED");
+                self.add("EXEC", "-FENCED FN001");
+            }
             21 => self.transaction("GET free:1", "+OK"),
             22 => self.add(&format!("SELECT {lock}"), "+OK"),
             23 => self.add("UNWATCH", "+OK"),

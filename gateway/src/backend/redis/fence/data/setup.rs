@@ -7,6 +7,7 @@ use crate::backend::redis::fence::nodes;
 use crate::backend::redis::fence::profile::Profile;
 use crate::backend::redis::fence::state::{OTHER_RULES, OTHER_RULES_REMEDY};
 use crate::backend::redis::setup::administrator::log_in;
+use crate::backend::redis::setup::replay::Replay;
 use crate::backend::redis::setup::report::Report;
 use crate::backend::redis::setup::{preflight, support};
 use crate::backend::redis::wire::commands;
@@ -89,7 +90,10 @@ pub(crate) async fn check(link: &mut Link, config: &RedisConfig) -> Result<Repor
         let what = "the server blocks COMMAND, so the gateway refuses the commands of modules";
         report.findings.push(Finding::note(what, None));
     }
-    report.profile = Some(Profile::with_commands(Table::of(&described)));
+    let replay = Replay::read(link).await?;
+    report.findings.extend(replay.note_on_own_rights());
+    let profile = Profile::of_data_fence(Table::of(&described), replay.loses_transactions());
+    report.profile = Some(profile);
     Ok(report)
 }
 
