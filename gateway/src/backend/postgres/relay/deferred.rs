@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use super::local_tickets::PIN;
 use super::transaction::{Progress, Savepoints, Step, Transaction};
-use crate::backend::postgres::wire::statement::control::Kind;
 use crate::limits::DEFERRED_PINS_MAX;
 
 /// The name of a flag, without the index of its presentation.
@@ -107,8 +106,7 @@ impl Deferred {
                 }
                 self.is_last_in_setting = false;
             }
-            (Step::Run(Kind::Unset | Kind::ResetAll), _) => self.is_last_in_setting = false,
-            _ => self.is_last_in_setting &= !step.presents(),
+            _ => self.is_last_in_setting &= !step.changes_setting(),
         }
     }
 

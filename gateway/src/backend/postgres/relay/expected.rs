@@ -371,7 +371,10 @@ impl Expected {
                 Kind::ResetAll | Kind::DiscardAll => set(Mark::Reset),
                 _ => {}
             }
-            if !matches!(kind, Kind::Begin | Kind::Setting | Kind::Savepoint) {
+            if !matches!(
+                kind,
+                Kind::Begin | Kind::Setting | Kind::ReadOnly | Kind::Savepoint
+            ) {
                 set(Mark::Slow);
             }
         }

@@ -176,7 +176,8 @@ impl Relay {
             self.await_mark(Mark::UnitEnd)?;
         }
         // The client's work must not run if a `BEGIN` or a setting of the gateway fails.
-        if self.expected.has(Mark::Aside) && message.runs(|kind| kind != Kind::Setting) {
+        let has_effect = |kind| !matches!(kind, Kind::Setting | Kind::ReadOnly);
+        if self.expected.has(Mark::Aside) && message.runs(has_effect) {
             return Err(Wait::Server);
         }
         let registration = self.register_session_tickets(&message)?;
@@ -312,8 +313,8 @@ impl Relay {
     fn forward_execute(&mut self, header: Header, portal: &[u8], meaning: &Prepared) {
         self.pin_before(meaning.step(), &Fate::Dropped);
         let step = self.qualify(meaning.step(), self.expected.forecast());
-        for flag in self.flags_before(step) {
-            self.run(&flag, &[], Step::Nothing, &Fate::Dropped);
+        for text in self.statements_before(step) {
+            self.run(&text, &[], Step::Nothing, &Fate::Dropped);
         }
         self.up.pass(header.total as u64);
         let position = self

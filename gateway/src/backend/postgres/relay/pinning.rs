@@ -38,16 +38,27 @@ use super::local_tickets::{NO_PASSES, PIN};
 use super::own_messages::Denial;
 use super::transaction::{Pin, Progress, Savepoints, Status, Step, Transaction};
 use super::{Phase, Relay, Wait};
+use crate::backend::postgres::wire::messages::raising_refusal_if;
 use crate::backend::postgres::wire::statement::control::Kind;
+use crate::fence::refusal::Refusal;
 
 /// The function that only makes a transaction known to the fence, so that it can be ended if it
 /// blocks a successor. Session tickets get this one unless they fence their whole connection.
 const ANNOUNCE: &str = "fence_api.announce";
 
+/// The SQL condition that a transaction uses one snapshot for all its statements.
+pub(super) const KEEPS_SNAPSHOT: &str =
+    "pg_catalog.current_setting('transaction_isolation') IN ('repeatable read', 'serializable')";
+
 pub(super) const UNREADABLE: Denial = Denial::misplaced(
     "the gateway cannot read this statement, and so cannot fence it: the message is longer than 16 \
      MiB, the session's settings make its backslashes ambiguous, or the session has too many \
      prepared statements; present the ticket with set_config, in a message of its own",
+);
+
+const IN_READ_ONLY_SAVEPOINT: Refusal = Refusal::Misplaced(
+    "under REPEATABLE READ and SERIALIZABLE, tickets cannot change in a read-only savepoint; \
+     release it first",
 );
 
 const NEEDS_BLOCK: Denial = Denial::misplaced(
@@ -140,11 +151,19 @@ impl Relay {
         }
     }
 
-    /// Returns the statements that record a presentation or withdrawal after a savepoint.
-    pub(super) fn flags_before(&self, step: Step) -> Vec<String> {
-        self.expected
-            .deferred()
-            .flags_before(step, self.expected.forecast())
+    /// Returns the statements that have to precede a change of `fence.ticket` after a savepoint.
+    pub(super) fn statements_before(&self, step: Step) -> Vec<String> {
+        let state = self.expected.forecast();
+        let mut statements = self.expected.deferred().flags_before(step, state);
+        // A read-only pin cannot notice that its snapshot is old. So the pin after the release has
+        // to find the same passes in the setting.
+        let may_lose_check = state.has_read_only_savepoint && state.has_tickets;
+        if may_lose_check && step.changes_setting() && state.progress == Progress::Snapshot {
+            let is_read_only = "pg_catalog.current_setting('transaction_read_only')::boolean";
+            let condition = format!("{KEEPS_SNAPSHOT} AND {is_read_only}");
+            statements.push(raising_refusal_if(&condition, &IN_READ_ONLY_SAVEPOINT));
+        }
+        statements
     }
 
     /// Sends the pin, if the client's next message needs one for this step.

@@ -10,7 +10,7 @@ use super::expected::{Fate, Mark, Sent};
 use super::inspection::{Bind, Message, Query};
 use super::local_tickets::{self, Edit, Edits, Presented, TicketStatement};
 use super::own_messages::Denial;
-use super::pinning::UNREADABLE;
+use super::pinning::{KEEPS_SNAPSHOT, UNREADABLE};
 use super::prepared::Prepared;
 use super::transaction::{Progress, Status, Step};
 use super::{Passes, Relay, Request, Wait};
@@ -181,11 +181,11 @@ impl Relay {
             self.insert_statement(edits, statement.span.start, text, Step::Pin);
         }
         let step = self.qualify(step, self.expected.forecast());
-        for flag in self.flags_before(step) {
+        for text in self.statements_before(step) {
             self.insert_statement(
                 edits,
                 statement.span.start,
-                format!("{flag}; "),
+                format!("{text}; "),
                 Step::Nothing,
             );
         }
@@ -261,10 +261,8 @@ impl Relay {
         let is_early = |pass: &str| self.early_passes.contains(pass);
         let is_late = state.progress == Progress::Snapshot && !passes.each().all(is_early);
         if is_late && !self.options.observes {
-            let keeps_snapshot = "pg_catalog.current_setting('transaction_isolation') \
-                                  IN ('repeatable read', 'serializable')";
             statements.push(messages::raising_refusal_if(
-                keeps_snapshot,
+                KEEPS_SNAPSHOT,
                 &AFTER_SNAPSHOT,
             ));
         }

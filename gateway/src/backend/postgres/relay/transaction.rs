@@ -13,6 +13,8 @@ pub(super) struct Transaction {
     /// Whether the client has presented tickets that need a pin. A rollback to a savepoint may have
     /// removed them since, which only the server knows.
     pub(super) has_tickets: bool,
+    /// Whether a savepoint may be read-only, although its release allows writes again.
+    pub(super) has_read_only_savepoint: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -95,6 +97,11 @@ impl Step {
         matches!(self, Step::Run(kind) if kind.is_work())
     }
 
+    /// Whether the step changes the value of `fence.ticket`.
+    pub(super) fn changes_setting(self) -> bool {
+        self.presents() || matches!(self, Step::Run(Kind::Unset | Kind::ResetAll))
+    }
+
     pub(super) fn presents(self) -> bool {
         matches!(
             self,
@@ -147,8 +154,11 @@ impl Transaction {
     }
 
     fn run(&mut self, kind: Kind) {
+        // A `BEGIN` in a transaction block applies its options too.
+        self.has_read_only_savepoint |=
+            matches!(kind, Kind::ReadOnly | Kind::Begin) && self.savepoints != Savepoints::None;
         match kind {
-            Kind::Setting => {}
+            Kind::Setting | Kind::ReadOnly => {}
             Kind::Begin if self.status == Status::Failed => {}
             Kind::Begin => self.status = Status::Open,
             Kind::End | Kind::TwoPhase => *self = Transaction::default(),

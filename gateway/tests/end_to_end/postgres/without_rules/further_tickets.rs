@@ -6,7 +6,7 @@ use gateway::limits::DEFERRED_PINS_MAX;
 
 use super::{count, gateway, unguarded};
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::raw::{pbe, query, sync};
+use crate::common::raw::{parse, pbe, query, sync};
 use crate::common::{Bed, show, ticket};
 use crate::postgres::schema::run;
 
@@ -61,6 +61,12 @@ fn statement(step: &str, round: usize) -> String {
     }
 }
 
+/// Returns the statement that admits the successor of `a`.
+fn admission(round: usize) -> String {
+    let successor = ticket(&format!("a/{round}"), 6);
+    format!("select set_config('fence.ticket', '{successor}', true)")
+}
+
 /// Runs the steps, admits the successor of `a`, and returns whether a later write commits.
 async fn commits_after_handover(bed: &Bed, address: SocketAddr, steps: &str, round: usize) -> bool {
     let (mut old, mut new) = (bed.raw(address).await, bed.raw(address).await);
@@ -76,9 +82,7 @@ async fn commits_after_handover(bed: &Bed, address: SocketAddr, steps: &str, rou
             "{steps}: {said:?}"
         );
     }
-    let successor = ticket(&format!("a/{round}"), 6);
-    let admission = format!("select set_config('fence.ticket', '{successor}', true)");
-    let admitted = new.outcome(&query(&admission), 1).await;
+    let admitted = new.outcome(&query(&admission(round)), 1).await;
     assert_eq!(admitted, ["done SELECT 1"]);
     let work = format!("insert into free values ({round}); commit");
     old.try_send(&query(&work)).await;
@@ -135,4 +139,32 @@ async fn several_tickets_precede_a_lasting_snapshot() {
     }
     run(&app, "insert into free values (1); commit").await;
     assert_eq!(count(&app, "free").await, 1);
+}
+
+#[tokio::test]
+async fn a_read_only_savepoint_hides_no_stale_ticket_behind_a_further_one() {
+    let bed = unguarded(Bed::new().await).await;
+    let (first, second) = (gateway(&bed, None).await, gateway(&bed, None).await);
+    let new = bed.app(&second).await;
+    for (round, further) in ["select 1; (b)", "=", "reset all"].into_iter().enumerate() {
+        let mut old = bed.raw(first.address).await;
+        // The gateway remembers both passes, and does not notice the snapshot of a Parse.
+        for step in ["(a)", "(b)", "begin isolation level repeatable read"] {
+            old.ask(&statement(step, round)).await;
+        }
+        old.outcome(&[parse("", "select 1"), sync()].concat(), 1)
+            .await;
+        run(&new, &admission(round)).await;
+        for steps in [
+            "savepoint s; set transaction read only",
+            "(a)",
+            further,
+            "release s",
+        ] {
+            let statements = Vec::from_iter(steps.split("; ").map(|it| statement(it, round)));
+            old.ask(&statements.join("; ")).await;
+        }
+        old.ask("insert into free values (1); commit").await;
+        assert_eq!(count(&new, "free").await, 0, "{further}");
+    }
 }

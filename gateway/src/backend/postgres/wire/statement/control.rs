@@ -31,6 +31,8 @@ pub(crate) enum Kind {
     Lock,
     /// A statement that takes no snapshot and has no effect on other sessions, such as `SET`.
     Setting,
+    /// A [`Kind::Setting`] that may make its transaction read-only.
+    ReadOnly,
     /// `SET LOCAL fence.ticket` without a ticket, which returns to the session's tickets.
     Unset,
     Begin,
@@ -110,6 +112,7 @@ impl Kind {
             b"discard" if rest.keyword("all") => Kind::DiscardAll,
             b"close" if rest.keyword("all") => Kind::CloseAll,
             b"set" if rest.keyword("local") && rest.ticket_setting() => Kind::Unset,
+            b"set" if may_set_read_only(statement) => Kind::ReadOnly,
             b"set" | b"reset" | b"show" | b"listen" | b"unlisten" | b"checkpoint" => Kind::Setting,
             // A query in parentheses has no first word.
             b"" | b"select" | b"insert" | b"update" | b"delete" | b"with" | b"merge"
@@ -204,6 +207,11 @@ pub(crate) fn may_keep_rows_locked(statement: &[u8]) -> bool {
     is_found
 }
 
+/// Whether a `SET` has `READ ONLY`, or names the setting `transaction_read_only`.
+fn may_set_read_only(statement: &[u8]) -> bool {
+    statement.windows(4).any(|it| is_one_of(it, &["only"]))
+}
+
 /// Whether a `COPY` has `FROM STDIN`, for which the server also accepts `FROM STDOUT`.
 fn reads_from_client(mut rest: Scanner<'_>) -> bool {
     while let Some(token) = rest.token() {
@@ -296,6 +304,10 @@ mod tests {
             (
                 "create view v as select begin atomic from t; end",
                 &[Utility, End],
+            ),
+            (
+                "SET TRANSACTION READ ONLY; set work_mem = 64",
+                &[ReadOnly, Setting],
             ),
             ("copy t from stdin; copy t to stdout", &[CopyIn, Query]),
             (
