@@ -147,28 +147,7 @@ impl Script<'_> {
                 self.parse("");
                 self.run("");
             }
-            24.. => {
-                // Presentations follow each other with no work between them.
-                for _ in 0..2 + self.dice.below(3) {
-                    let presentation = self.presentation(false);
-                    let between = [
-                        "savepoint s",
-                        "savepoint s",
-                        "rollback to s",
-                        "release s",
-                        UNSET,
-                        self.reset(),
-                    ];
-                    let between = self.dice.pick(&between);
-                    let sql = self.dice.pick(&[&presentation, &presentation, between]);
-                    if self.dice.below(2) == 0 {
-                        self.query(sql);
-                    } else {
-                        self.send(b'P', &format!("\0{sql}\0\0\0"));
-                        self.run("");
-                    }
-                }
-            }
+            24.. => self.present_several(),
             0..=8 => {
                 let count = self.dice.pick(&[1, 1, 1, 1, 2, 3, 5, 0]);
                 let statements: Vec<_> = (0..count).map(|_| self.statement(false)).collect();
@@ -213,6 +192,38 @@ impl Script<'_> {
         if let end @ (b'S' | b'H') = self.dice.pick(ends) {
             self.send(end, "");
             self.perhaps_wait();
+        }
+    }
+
+    /// Presents tickets with no work between them, mostly at the start of a transaction.
+    fn present_several(&mut self) {
+        if self.dice.below(4) > 0 {
+            self.send(b'S', "");
+            self.query("commit; begin");
+        }
+        for _ in 0..2 + self.dice.below(3) {
+            let presentation = self.presentation(false);
+            let between = [
+                "savepoint s",
+                "savepoint s",
+                "rollback to s",
+                "release s",
+                UNSET,
+                self.reset(),
+            ];
+            let between = self.dice.pick(&between);
+            let sql = self.dice.pick(&[&presentation, &presentation, between]);
+            if self.dice.below(2) == 0 {
+                self.query(sql);
+            } else {
+                self.send(b'P', &format!("\0{sql}\0\0\0"));
+                self.run("");
+            }
+        }
+        if self.dice.below(2) == 0 {
+            self.send(b'S', "");
+            self.perhaps_wait();
+            self.query(WRITE);
         }
     }
 
