@@ -134,7 +134,12 @@ impl Forecast {
                 }
                 state.is_used |= reads_tables;
                 state.autocommits = autocommit.unwrap_or(state.autocommits);
-                end_if(state.autocommits && !before.autocommits, End::Implied)
+                match state.autocommits && !before.autocommits {
+                    true => End::Implied,
+                    // A level is set for the work that follows, so that work keeps the tickets.
+                    false if reads_tables && isolation.is_none() => autocommit_ends(state),
+                    false => End::None,
+                }
             }
             Effect::Begin { snapshot } => {
                 if state.is_open {
