@@ -27,6 +27,9 @@ pub(crate) struct Progress {
     pub(crate) last_heard: Time,
     /// Whether the follower was sent anything since the last heartbeat was due.
     pub(crate) sent_lately: bool,
+    /// The slot from which entries were last resent because of an answer, since the last heartbeat
+    /// was due. [`Slot::NONE`] if none were.
+    resent_from: Slot,
     mode: Mode,
 }
 
@@ -52,6 +55,7 @@ impl Progress {
             echoed: ConfirmNumber(0),
             last_heard: now,
             sent_lately: false,
+            resent_from: Slot::NONE,
             mode: Mode::Probe {
                 start: next,
                 sent: false,
@@ -77,7 +81,14 @@ impl Progress {
 
     /// Handles a follower's report that it has all entries up to `received`. Messages up to
     /// `settled` no longer count as in flight. `gap` means that it missed entries after `received`.
+    ///
+    /// A report that lacks the first resent entry is ignored until the next heartbeat, because it
+    /// is probably older than that retransmission. Otherwise each late or duplicated report would
+    /// resend a window of messages, and each of those could cause another such report.
     pub(crate) fn heard(&mut self, received: Slot, settled: Slot, gap: bool) {
+        if received < self.resent_from {
+            return;
+        }
         match &mut self.mode {
             Mode::Replicate { inflight } => {
                 while inflight.front().is_some_and(|last| *last <= settled) {
@@ -88,7 +99,7 @@ impl Progress {
                     // sent it yet, or needs more before it can repair its log; continue there.
                     self.replicate_from(received.next());
                 } else if gap && received.next() < self.next {
-                    self.probe_from(received.next());
+                    self.resend_from(received.next());
                 }
             }
             Mode::Probe { start, .. } => {
@@ -97,7 +108,7 @@ impl Progress {
                 } else if received.next() != *start && (gap || received >= *start) {
                     // The follower has lost entries, or taken only part of the last message; probe
                     // again from the end of its log.
-                    self.probe_from(received.next());
+                    self.resend_from(received.next());
                 }
             }
         }
@@ -107,6 +118,7 @@ impl Progress {
     /// ends at `received`.
     pub(crate) fn came_under(&mut self, received: Slot) {
         self.synced = true;
+        self.resent_from = Slot::NONE;
         self.replicate_from(received.next());
     }
 
@@ -124,8 +136,10 @@ impl Progress {
     }
 
     /// Resends the single message in flight to a follower whose position is uncertain, since it may
-    /// be lost. Called when a heartbeat is due.
+    /// be lost, and heeds all reports again, since a restarted follower may have lost entries.
+    /// Called when a heartbeat is due.
     pub(crate) fn retry(&mut self) {
+        self.resent_from = Slot::NONE;
         if let Mode::Probe { start, sent: true } = self.mode {
             self.probe_from(start);
         }
@@ -142,6 +156,11 @@ impl Progress {
         self.mode = Mode::Replicate {
             inflight: VecDeque::new(),
         };
+    }
+
+    fn resend_from(&mut self, next: Slot) {
+        self.resent_from = next;
+        self.probe_from(next);
     }
 
     fn probe_from(&mut self, next: Slot) {
@@ -164,7 +183,7 @@ impl std::hash::Hash for Progress {
             Mode::Replicate { .. } => None,
         };
         (self.synced, self.persisted, self.next, self.sync_end).hash(state);
-        (self.echoed, probing).hash(state);
+        (self.echoed, self.resent_from, probing).hash(state);
     }
 }
 
@@ -294,10 +313,46 @@ mod tests {
     }
 
     #[test]
+    fn repeated_report_of_a_gap_does_not_open_the_window() {
+        let mut progress = replicating(1);
+        progress.sent(Slot(4));
+        for gap in [true, true, false] {
+            progress.heard(Slot(2), Slot(2), gap);
+            assert_eq!((progress.is_probing(), progress.next), (true, Slot(3)));
+        }
+    }
+
+    #[test]
+    fn closed_gap_is_resent_again_only_after_a_heartbeat() {
+        let mut progress = replicating(1);
+        progress.sent(Slot(4));
+        progress.heard(Slot(2), Slot(2), true);
+        progress.sent(Slot(4));
+        progress.heard(Slot(4), Slot(2), false);
+        progress.heard(Slot(2), Slot(2), true);
+        assert_eq!((progress.is_probing(), progress.next), (false, Slot(5)));
+        progress.retry();
+        progress.heard(Slot(2), Slot(2), true);
+        assert_eq!((progress.is_probing(), progress.next), (true, Slot(3)));
+    }
+
+    #[test]
+    fn gap_reported_before_the_sync_does_not_hide_later_ones() {
+        let mut progress = Progress::new(Slot(9), Time(0));
+        progress.heard(Slot(6), Slot(6), true);
+        progress.came_under(Slot(4));
+        progress.sent(Slot(8));
+        progress.heard(Slot(5), Slot(5), true);
+        assert_eq!(progress.next, Slot(6));
+    }
+
+    #[test]
     fn follower_that_lost_entries_is_probed_further_back() {
         let mut progress = replicating(10);
         progress.sent(Slot(12));
         progress.heard(Slot(9), Slot(9), true);
+        progress.sent(Slot(12));
+        progress.retry();
         progress.sent(Slot(12));
         progress.heard(Slot(5), Slot(5), true);
         assert_eq!(progress.next, Slot(6));

@@ -81,7 +81,7 @@ const FOUND_BY: [(Planted, u64, &[&str]); 23] = [
     (Planted::WatchSkipsAfterReconnect, 0, &["20 "]),
     (Planted::GapUntold, 0, &["20 "]),
     (Planted::SlewedClock, 0, &["13 ", "8 ", "9 "]),
-    (Planted::SetBackDiskVotes, 4271, &["4 "]),
+    (Planted::SetBackDiskVotes, 4943, &["4 "]),
 ];
 
 fn find(bugs: &[(Planted, u64, &[&str])]) {

@@ -227,6 +227,15 @@ impl Cell {
         true
     }
 
+    /// Removes and returns all messages in flight, for a test that delivers them itself.
+    pub(crate) fn take_messages(&mut self) -> Vec<(NodeId, NodeId, Message)> {
+        for node in 0..self.nodes.len() {
+            self.drain(node);
+            self.write(node);
+        }
+        self.queue.drain(..).collect()
+    }
+
     /// Drops all messages in flight.
     pub(crate) fn forget_messages(&mut self) {
         self.queue.clear();

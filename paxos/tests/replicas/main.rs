@@ -8,6 +8,7 @@ mod far_behind;
 mod interface;
 mod membership;
 mod planted;
+mod retransmission;
 mod simulation;
 mod spliced;
 mod topologies;

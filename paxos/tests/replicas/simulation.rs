@@ -62,12 +62,12 @@ fn seeds_with_rare_situations_keep_all_invariants() {
         // from a slow disk.
         9_124_805,
         // A deposed leader learns decided entries of a ballot older than its own.
-        9_132_926,
+        9_133_117,
         // A misdirected write destroys the marker file, which detects rollbacks, before the disk is
         // backed up.
         29_128_028,
-        // A deposed leader replaces a follower's copy of an entry that a later ballot has decided.
-        7_000_522,
+        // A follower refills a damaged log while its answers are reordered and duplicated.
+        7_660_482,
     ];
     for seed in seeds {
         if let Err(failure) = run(Options::seed(seed)) {
