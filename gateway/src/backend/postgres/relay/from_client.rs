@@ -5,6 +5,7 @@
 use super::expected::{Fate, Mark, Mode, Sent, Unit};
 use super::inspection::{Bind, Inspection, Message, Objection, Target};
 use super::own_messages::Denial;
+use super::pinning::UNREADABLE;
 use super::prepared::Prepared;
 use super::transaction::{Status, Step};
 use super::{Held, Phase, Quoting, Relay, Wait};
@@ -187,6 +188,7 @@ impl Relay {
         self.reset_session_tickets(&message)?;
         let denial = match (registration, objection) {
             (Some(Err(refusal)), _) => Some(Denial::Fence(refusal)),
+            (_, Some(Objection::Ambiguous)) => Some(UNREADABLE),
             (_, Some(_)) => Some(Denial::MISPLACED),
             _ => self
                 .enforce_read_only(header)?

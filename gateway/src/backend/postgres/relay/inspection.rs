@@ -61,6 +61,8 @@ pub(super) enum Target {
 pub(super) enum Objection {
     /// The message presents a ticket in a form that the gateway does not accept.
     Misplaced,
+    /// The session's settings make a part of the text ambiguous, and that part names the setting.
+    Ambiguous,
     /// A name is so long that the gateway cannot see the content behind it.
     LongName,
 }
@@ -176,7 +178,7 @@ impl Inspection<'_> {
                 .is_some_and(hidden::mentions_setting)
         };
         if is_named_behind(text) {
-            (tickets, objection) = (Vec::new(), Some(Objection::Misplaced));
+            (tickets, objection) = (Vec::new(), Some(Objection::Ambiguous));
         }
         let query = Query {
             statements,

@@ -496,6 +496,7 @@ impl Model {
             .iter_mut()
             .find(|it| it.position == self.answers)
         {
+            Some(refusal) if refusal.code == "25P02" && !self.transaction.has_failed => {}
             Some(refusal) if refusal.delay == 0 => return Err(refusal.code.clone()),
             Some(refusal) => refusal.delay -= 1,
             None => {}

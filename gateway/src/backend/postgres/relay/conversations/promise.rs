@@ -145,6 +145,8 @@ impl Replay {
             _ if start.refusals.iter().any(|it| it.position >= position) => return best,
             Some("EFN001") => "FN001",
             Some("EFN005") if start.dialect != Dialect::Standard => "FN005",
+            // In a failed transaction, the server refuses the statement that would raise FN005.
+            Some("E25P02") if start.dialect != Dialect::Standard => "25P02",
             _ => return best,
         };
         for delay in 0..SILENT_STEPS_MAX {
