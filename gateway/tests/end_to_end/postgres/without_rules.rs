@@ -3,9 +3,11 @@
 
 mod bystanders;
 mod connections;
+mod eras;
 mod flood;
 mod forms;
 mod further_tickets;
+mod maintenance;
 mod transactions;
 
 use std::sync::Arc;

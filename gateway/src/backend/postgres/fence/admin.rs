@@ -34,6 +34,7 @@ use crate::backend::postgres::wire::binding::AsItIs;
 use crate::backend::postgres::wire::bounded_stream::Bounded;
 use crate::backend::postgres::wire::upstream;
 use crate::config::{PostgresConfig, current_password};
+use crate::fence::admission::Era;
 use crate::fence::set::VerifiedTicket;
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::upstream::{CallError, Target};
@@ -240,6 +241,18 @@ impl Admin {
             )
             .await?;
         get(&row, 0)
+    }
+
+    /// Begins an era, or returns the one that has begun. The fence answers 0 while it has more
+    /// passes to delete, and the admission's timeout ends the repetitions.
+    pub(super) async fn begin_era(&self, link: i32) -> Result<Era, CallError> {
+        loop {
+            let era = get(&self.row(link, Call::BeginEra, &[]).await?, 0)?;
+            self.passes.clear();
+            if era != 0 {
+                return Ok(Era(era));
+            }
+        }
     }
 
     /// Whether any session may still write under a lower token of this lock.

@@ -218,9 +218,7 @@ impl Fence<Attempt> for Admitting<'_> {
     }
 
     async fn begin_era(&self, (): ()) -> Result<Era, CallError> {
-        let row = self.admin.row(self.link, Call::BeginEra, &[]).await?;
-        self.admin.passes.clear();
-        Ok(Era(get(&row, 0)?))
+        self.admin.begin_era(self.link).await
     }
 
     async fn set_horizon(&self, (): (), era: Era, horizon: Token) -> Result<(), CallError> {

@@ -8,6 +8,7 @@ use crate::rules::{LockPattern, TableLock, TableRule};
 const APPLY_RULES: &str = include_str!("../sql/apply_rules.sql");
 const BATCHES: &str = include_str!("../sql/batches.sql");
 const BLOCKERS: &str = include_str!("../sql/blockers.sql");
+const ERAS: &str = include_str!("../sql/eras.sql");
 const FENCE: &str = include_str!("../sql/fence.sql");
 const GATEWAY_ROLE: &str = include_str!("../sql/gateway_role.sql");
 const GUARDS: &str = include_str!("../sql/guards.sql");
@@ -30,7 +31,7 @@ pub(crate) const VERSION: u32 = 5;
 
 /// The revision within the fence's version. It rises with changes that earlier gateways can still
 /// work with.
-pub(crate) const REVISION: u32 = 6;
+pub(crate) const REVISION: u32 = 7;
 
 /// Begins the transaction of an installation or removal. Under READ COMMITTED, its checks see the
 /// result of a concurrent installation that it has waited for.
@@ -60,6 +61,7 @@ pub(crate) fn body(config: &PostgresConfig) -> String {
         &FENCE
             .replace("{join_owner}", JOIN_OWNER)
             .replace("{version}", &format!("{NAME}{VERSION}")),
+        ERAS,
         BLOCKERS,
         BATCHES,
         SWEEP,

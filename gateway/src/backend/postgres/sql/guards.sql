@@ -190,6 +190,31 @@ begin
   return locks;
 end $$;
 
+-- Raises a serialization failure if the writer's ticket was revoked after its snapshot was taken,
+-- and VACUUM FULL or CLUSTER has rewritten the ticket's table since. A rewrite loses the flag that
+-- makes a deleted row conflict with FOR KEY SHARE, so the triggers' own row locks would succeed.
+-- The stronger locks here would block an admission, so a rollback releases them.
+create or replace function fence.check_rewritten() returns void
+language plpgsql set search_path = pg_catalog, fence, pg_temp as $$
+begin
+  if fence.observes() then return; end if;
+  lock table fence.session, fence.epoch in access share mode;
+  begin
+    -- The snapshot shows a table's earlier file.
+    perform from pg_class c where c.oid in ('fence.session'::regclass, 'fence.epoch'::regclass)
+       and c.relfilenode <> pg_relation_filenode(c.oid);
+    if found then
+      perform from fence.session s
+       where s.pid = pg_backend_pid() and fence.is_own(s.port, s.addr, s.started) for share of s;
+      perform from fence.epoch e where e.pass = any (fence.passes_in(fence.told()) || array(
+        select substr(c.name, 15)::uuid from pg_cursors c where starts_with(c.name, 'fence.pass')))
+         for share of e;
+    end if;
+    raise sqlstate 'FN999';
+  exception when sqlstate 'FN999' then null;
+  end;
+end $$;
+
 -- Refuses a write because the session's tickets are stale, or do not include the required lock.
 -- Changes applied by a logical replication subscription were checked on the publisher: its row
 -- changes fire no statement trigger, and this function lets its TRUNCATE and its initial copy
@@ -307,6 +332,7 @@ end $$;
 create or replace function fence.guard() returns trigger language plpgsql security definer
 set enable_seqscan = off set enable_sort = off set jit = off as $$
 begin
+  if fence.keeps_snapshot() then perform fence.check_rewritten(); end if;
   if pg_catalog.starts_with(pg_catalog.current_setting('fence.ticket', true), '{') then
     perform pg_catalog.pg_try_advisory_xact_lock_shared(p.key) from fence.by_setting p
       where pg_catalog.like(p.lock, tg_argv[2]) is true for key share of p;

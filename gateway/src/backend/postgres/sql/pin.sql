@@ -6,6 +6,9 @@
 --
 -- An era may delete more passes than the server has room for locks. So all pins also share one
 -- lock, with the keys "lock" and "pins" in ASCII, which fence.begin_era takes instead.
+--
+-- A pin keeps no lock on a table or an index. REINDEX and VACUUM FULL would queue behind it, and
+-- all tickets behind them, including the one whose admission has to end a paused holder.
 
 create or replace function fence.pin_key(pass uuid) returns bigint
 language sql immutable return uuid_hash_extended(pass, 0);
@@ -120,25 +123,37 @@ grant usage on schema fence_api to public;
 create or replace function fence_api.pin(passes text) returns boolean
 language plpgsql security definer set enable_seqscan = off set jit = off as $$
 declare
+  pinned pg_catalog.uuid[];
   one pg_catalog.uuid;
-  scope pg_catalog.text;
   is_locked boolean;
 begin
   if fence.observes() then
     return pg_catalog.set_config('fence.scope', 'observe', true) is not null;
   end if;
-  foreach one in array fence.passes_in(passes) loop
+  pinned := fence.passes_in(passes);
+  foreach one in array pinned loop
     is_locked := fence.lock_pass(one);
-    -- A snapshot from before the lock still shows a deleted pass, and only a row lock notices that.
-    if fence.keeps_snapshot() and not fence.is_read_only() then
-      perform from fence.pinnable p where p.pass operator(pg_catalog.=) one for key share of p;
-    else
-      perform from fence.pinnable p where p.pass operator(pg_catalog.=) one;
-    end if;
-    if not found then perform fence.refuse_pin(passes, one); end if;
-    scope := pg_catalog.set_config('fence.scope', 'transaction', true);
   end loop;
-  return true;
+  if is_locked is null then return true; end if;
+  -- The lookups run in a subtransaction, whose rollback releases their locks. The code that ends it
+  -- must not end in 000, or the handler would catch its whole class, and so every refusal.
+  begin
+    foreach one in array pinned loop
+      perform from fence.pinnable p where p.pass operator(pg_catalog.=) one;
+      if not found then perform fence.refuse_pin(passes, one); end if;
+      -- A snapshot from before the advisory lock still shows a deleted pass, and only a row lock
+      -- notices that; after a rewrite, FOR KEY SHARE does not: see fence.check_rewritten. A row
+      -- without xmax was never deleted, and locking it would make the rollback write to the WAL,
+      -- which the commit of a mere reader would then have to flush.
+      if fence.keeps_snapshot() and not fence.is_read_only() then
+        perform from fence.epoch e where e.pass operator(pg_catalog.=) one
+          and e.xmax operator(pg_catalog.<>) '0'::pg_catalog.xid for share of e;
+      end if;
+    end loop;
+    raise sqlstate 'FN999';
+  exception when sqlstate 'FN999' then null;
+  end;
+  return pg_catalog.set_config('fence.scope', 'transaction', true) is not null;
 end $$;
 
 -- Announces session tickets that fence only guarded tables, in transaction mode: see blockers.sql.
@@ -151,18 +166,19 @@ begin
   return true;
 end $$;
 
--- The trigger that keeps a pinned pass from being deleted. It also binds the functions of an
--- earlier release whose `install` has run again. fence.boot is empty while an era begins.
+-- The trigger that keeps a pinned pass from being deleted or truncated. It also binds the functions
+-- of an earlier release whose `install` has run again. fence.boot is empty while an era begins.
 -- `gateway check` takes each trigger function in the schema fence for a guard.
 create or replace function fence_api.keep_pinned() returns trigger language plpgsql as $$
 begin
-  if (case when exists (select from fence.boot b where b.one)
+  if (case when tg_level = 'ROW' and exists (select from fence.boot b where b.one)
     then pg_try_advisory_xact_lock(fence.pin_key(old.pass))
     else pg_try_advisory_xact_lock(x'6c6f636b'::int, x'70696e73'::int) end)
   then
     return old;
   end if;
-  raise exception 'a transaction under the lock "%" is still open', old.lock
+  raise exception 'a transaction under % is still open',
+      coalesce('the lock "' || old.lock || '"', 'a ticket')
     using errcode = 'lock_not_available';
 end $$;
 

@@ -55,6 +55,10 @@ declare
   carried text[];
   needed text;
 begin
+  if tg_level <> 'ROW' and fence.keeps_snapshot() then
+    perform fence.check_rewritten();
+    found := false;
+  end if;
   if tg_level = 'ROW' then null;{usual}
   end if;
   if found then return null; end if;

@@ -30,6 +30,8 @@ begin
     end;
   end loop;
   begin
+    -- Wait for the pins, which lock no table: see pin.sql.
+    perform pg_advisory_xact_lock(x'6c6f636b'::int, x'70696e73'::int);
     drop schema if exists fence cascade;
   exception when lock_not_available then
     raise exception 'the fence is in use; end the open transactions that have presented a ticket'

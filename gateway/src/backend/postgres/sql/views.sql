@@ -52,4 +52,11 @@ do $lockd$ begin
       for each row execute function fence_api.keep_pinned();
     alter table fence.epoch enable always trigger keep_pinned;
   end if;
+  if not exists (select from pg_trigger g where g.tgrelid = 'fence.epoch'::regclass
+    and g.tgname = 'keep_all_pinned' and g.tgenabled = 'A')
+  then
+    create or replace trigger keep_all_pinned before truncate on fence.epoch
+      execute function fence_api.keep_pinned();
+    alter table fence.epoch enable always trigger keep_all_pinned;
+  end if;
 end $lockd$;
