@@ -13,6 +13,7 @@ mod kept;
 mod lifetimes;
 mod relay;
 mod schema;
+mod snapshots;
 mod sweep;
 mod tenants;
 mod topology;

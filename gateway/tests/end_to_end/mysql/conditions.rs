@@ -9,12 +9,14 @@ use crate::common::mysql::{MysqlBed, is_mysql, number, run_all, start_server};
 /// connection 9001 is registered for it; `b` and `c` are of an earlier era.
 const START: &str = "set time_zone = '+00:00';
     delete from boot; delete from era; delete from hw where lck <> '';
-    delete from session; delete from held; delete from added; update floor set floor = 0;
+    delete from session; delete from held; delete from added; delete from listed;
+    update floor set floor = 0;
     replace into hw values ('', 0, @table_id, 2), ('a', 5, 5, 2), ('b', 6, 6, 1), ('c', 6, 6, 1);
     insert into boot (one, nonce, server, era, horizon, marks) values (1, 1, here(), 0, 0, made());
     insert into era values (1, 1, 1, 0), (2, 1, 2, 10);
     insert into session (connection, boot, carried, number, server) values (9001, 1, '', 3, here());
     insert into held values (0, '', 0), (9001, 'a', 5);
+    insert into listed values (9001, 1, 'a');
     insert into added values (9001, 3, 4, 1, '')";
 
 const RESTART: &str = "insert into boot (one, nonce, server, era, horizon, marks)
@@ -22,7 +24,7 @@ const RESTART: &str = "insert into boot (one, nonce, server, era, horizon, marks
 const IS_REGISTERED: &str = "(select count(*) from session join held using (connection)
     join added using (connection) where not stale) = 1";
 const IS_RELEASED: &str = "not exists (select 1 from session) and not exists (select 1 from added)
-    and (select count(*) from held) = 1";
+    and not exists (select 1 from listed) and (select count(*) from held) = 1";
 const LOCK_TIMEOUT: &str = "error 1205";
 
 #[derive(Clone, Debug, Default)]
@@ -111,6 +113,11 @@ async fn each_condition_of_a_kept_registration_decides_a_case() {
 }
 
 #[tokio::test]
+async fn each_way_to_find_registered_tickets_decides_a_case() {
+    check(&MysqlBed::alone().await, lookups()).await;
+}
+
+#[tokio::test]
 async fn a_sweep_stops_when_a_timeout_rolls_it_back() {
     let bed = MysqlBed::on(start_server(&["--innodb-rollback-on-timeout"]).into()).await;
     let case = remove(&[("b", 6), ("c", 6)], "0").locked("hw where lck = 'b'");
@@ -186,6 +193,44 @@ fn batch_requests() -> Vec<Case> {
             .given("insert into held values (9003, 'new', 1)")
             .then(IS_REGISTERED),
     ]
+}
+
+/// The sequence number of a binding registration that retains the connection's earlier tickets.
+const RETAINING: i64 = (3 << 61) + 6;
+
+fn lookups() -> Vec<Case> {
+    let admit = |how: &str, lock: &str, connection: u64, answer| {
+        let arguments = format!("'{lock}', '20', 1, {connection}, 1, {RETAINING}, 0");
+        call(&format!("{how}({arguments})"), answer)
+    };
+    let lists_both = "(select group_concat(lck order by place) from listed) = 'a,new'";
+    // The procedures of version 6 list nothing, and leave an existing list as it is.
+    let mut cases = Vec::new();
+    for list in ["", "delete from listed", "update listed set lck = 'other'"] {
+        let both = [
+            batch(&request(9001, 3, "", 0), "o").then(IS_RELEASED),
+            call("give_back(9001, 1, 3, false)", "1").then(IS_RELEASED),
+            call("admit('a', '4', 1, 9001, 1, 5, 0)", "stale").then(IS_RELEASED),
+            admit("admit", "new", 9001, "ok").then(lists_both),
+            admit("admit_more", "new", 9001, "ok").then(lists_both),
+            admit("admit", "a", 9001, "advanced").then(
+                "(select group_concat(token) from listed join held using (connection, lck)) = '20'",
+            ),
+        ];
+        cases.extend(both.map(|case| case.given(list)));
+    }
+    for bound in [
+        "update held set binding = true",
+        "update held set binding = true; call raise_floor(10)",
+    ] {
+        cases.push(batch(&request(9002, 1, "a", 20), "-").given(bound));
+        cases.push(admit("admit", "a", 9002, "busy").given(bound));
+    }
+    // A connection whose ticket is stale registers under the token that has overtaken it.
+    let overtaken = admit("admit", "a", 9001, "ok");
+    let overtaken = overtaken.given("update hw set token = 20, drained = 20 where lck = 'a'");
+    cases.push(overtaken.then("(select token from held where binding) = 20"));
+    cases
 }
 
 fn remove(marks: &[(&str, u64)], answer: &'static str) -> Case {

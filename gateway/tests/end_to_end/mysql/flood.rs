@@ -239,7 +239,7 @@ async fn a_share_lock_lets_a_stale_xa_commit_land() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_drain_the_flood_finds_stale_writes() {
     let bed = flooded_bed(true).await;
-    bed.mutate(&[("where not s.stale and s.connection <> p", "where false")])
+    bed.mutate(&[("where not s.stale and s.connection + 0 <> p", "where false")])
         .await;
     let tally = flood(&bed, u64::MAX, true).await;
     eprintln!("without the drain: {tally:?}");

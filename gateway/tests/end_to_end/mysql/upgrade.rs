@@ -14,6 +14,7 @@ use crate::common::until;
 const VERSION_2: &str = include_str!("../released/mysql_fence_8254c1e.sql");
 const VERSION_3: &str = include_str!("../released/mysql_fence_a261fdc.sql");
 const VERSION_5: &str = include_str!("../released/mysql_fence_39728f5d.sql");
+const VERSION_6: &str = include_str!("../released/mysql_fence_3994a3c8.sql");
 
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
     where table_schema = 'fence' and engine <> 'InnoDB'";
@@ -77,6 +78,44 @@ async fn version_3_is_upgraded_under_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn version_5_is_upgraded_under_load() {
     upgrade_under_load(VERSION_5).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn version_6_is_upgraded_under_load() {
+    upgrade_under_load(VERSION_6).await;
+}
+
+#[tokio::test]
+async fn version_6_serves_without_rules_and_its_registrations_outlast_the_upgrade() {
+    let bed = MysqlBed::alone().await;
+    install_released(&bed, VERSION_6).await;
+    bed.begin_era().await;
+    let mut config = bed.mysql();
+    config.guards.clear();
+    let findings = gateway::backend::mysql::check::check(&config).await;
+    let findings = findings.unwrap();
+    assert!(findings[0].what.contains("version 6"), "{findings:#?}");
+    assert!(findings.iter().all(|it| !it.opens), "{findings:#?}");
+
+    let (mut admin, boot, holder) = (bed.admin().await, bed.boot().await, bed.bypass().await);
+    let (id, binding) = (holder.id(), (3_i64 << 61) + 2);
+    let admit = format!("call fence.admit('a\\nb', '5,5', 2, {id}, {boot}, {binding}, 0)");
+    run_all(&mut admin, &[&admit]).await;
+    bed.install().await;
+    let poll = format!("call fence.overtaken('[[{id},{boot}]]')");
+    let overtaken = async |admin: &mut Conn| {
+        let lock = |row: mysql_async::Row| row.get::<Option<String>, _>(1).unwrap();
+        admin.query_map(&poll, lock).await.unwrap()
+    };
+    assert_eq!(overtaken(&mut admin).await, []);
+    let successor = format!("call fence.admit('b', '6', 1, 0, {boot}, 0, 0)");
+    run_all(&mut admin, &[&successor]).await;
+    assert_eq!(overtaken(&mut admin).await, [Some("b".to_owned())]);
+    let release = format!("call fence.give_back({id}, {boot}, {binding}, false)");
+    run_all(&mut admin, &[&release]).await;
+    assert_eq!(overtaken(&mut admin).await, [None]);
+    let left = "select count(*) from fence.held where lck <> ''";
+    assert_eq!(number(&mut admin, left).await, 0);
 }
 
 #[tokio::test]

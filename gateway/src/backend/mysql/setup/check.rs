@@ -23,8 +23,11 @@ const VERSION_MIN: u32 = 3;
 /// The first version of the fence whose procedures can describe logins, schemas, columns and views.
 const VERSION_DESCRIBING: u32 = 4;
 
+/// The first version of the fence that works without guard rules.
+const VERSION_BINDING: u32 = 6;
+
 /// The tables of the fence, each with the schema version that introduced it.
-const FENCE_TABLES: [(&str, u32); 8] = [
+const FENCE_TABLES: [(&str, u32); 9] = [
     ("added", 4),
     ("boot", 3),
     ("era", 3),
@@ -32,6 +35,7 @@ const FENCE_TABLES: [(&str, u32); 8] = [
     ("guarded", 4),
     ("held", 3),
     ("hw", 3),
+    ("listed", 7),
     ("session", 3),
 ];
 
@@ -183,7 +187,7 @@ impl Checked {
         );
         match self.version {
             VERSION => self.own_grants(config).await?,
-            ..VERSION if config.guards.is_empty() => {
+            ..VERSION_BINDING if config.guards.is_empty() => {
                 self.problem(other, "run `gateway install` of this version");
                 return Ok(false);
             }

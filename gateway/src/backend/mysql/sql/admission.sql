@@ -14,7 +14,9 @@ proc: begin
   declare latest, v_nonce, v_era, v_horizon, v_lowest, m_token, m_drained, m_seen bigint;
   declare v_lock varbinary(256);
   declare v_token bigint;
-  declare v_needed, v_started, v_base bigint;
+  declare v_needed, v_started, v_base, v_older bigint;
+  declare v_place int default 0;
+  declare found int;
   declare serial bigint unsigned default uuid_short();
   declare advances, closes, checked, awaits_release boolean default false;
   declare binds boolean default fence.is_binding(p_number);
@@ -41,7 +43,9 @@ proc: begin
 
     -- Two connections that exchange their locks would otherwise wait for each other's release.
     if replaces and p_number <> 0 then
-      update fence.held force index (primary) set binding = false where connection = p and binding;
+      update fence.listed l force index (primary)
+        straight_join fence.held h force index (primary) on h.connection = p and h.lck = l.lck
+         set h.binding = false where l.connection = p and h.binding;
     end if;
 
     -- Lock the marks, sorted by lock name as everywhere else. The whole set of tickets is checked
@@ -73,16 +77,21 @@ proc: begin
       elseif m_seen <> v_era and v_token <= v_horizon then set answer = 'unknown';
       elseif m_token <> v_token or m_drained <> v_token or m_seen <> v_era then
         set advances = true;
-        select awaits_release or count(*) > 0 into awaits_release from fence.held h
-         where h.lck = v_lock and h.token < v_token and h.binding and h.connection <> p;
+        call fence.find_older(v_lock, m_drained, v_token, v_older);
+        select awaits_release or count(*) > 0 into awaits_release
+          from fence.held h force index (held_lock)
+         where h.lck = v_lock and h.token = v_older and h.binding and h.connection + 0 <> p;
         set closes = closes or (m_token > 0 and m_token < v_token);
       end if;
       set i = i + 1;
     end while;
     if answer = 'stale' and replaces then
       -- The client must not continue under its earlier tickets.
-      delete from fence.session where connection = p;
-      delete from fence.held where connection = p;
+      select s.number into v_base from fence.session s where s.connection = p for update;
+      if v_base is not null then
+        delete from fence.session where connection = p;
+        call fence.drop_tickets(p, v_base);
+      end if;
     end if;
     if answer is not null then leave work; end if;
     set checked = true;
@@ -91,33 +100,38 @@ proc: begin
     set i = 1;
     while i <= n and advances do
       set v_lock = fence.nth(locks, i, '\n'), v_token = fence.nth_token(tokens, i);
+      select h.drained into m_drained from fence.hw h where h.lck = v_lock;
+      call fence.find_older(v_lock, m_drained, v_token, v_older);
       -- MySQL waits at least one second for a row lock, so use NOWAIT if the caller does not want
       -- to wait.
       /*!80000 if wait_s = 0 then
         select count(*) into writers
-          from fence.held h straight_join fence.session s force index (primary)
-            on h.connection = s.connection and h.lck = v_lock and h.token < v_token
-         where not s.stale and s.connection <> p for update of s nowait;
+          from fence.held h force index (held_lock)
+          straight_join fence.session s force index (primary)
+            on h.connection = s.connection and h.lck = v_lock and h.token = v_older
+         where not s.stale and s.connection + 0 <> p for update of s nowait;
       end if; */
       -- Mark the sessions with a lower token as stale, which waits for their writes in flight. All
       -- tickets of a session go stale together. The session being admitted is idle. The join order
       -- and the index are fixed, or writers under other locks would be waited for as well: the
       -- optimiser prefers to scan a table of a few rows.
-      update fence.held h straight_join fence.session s force index (primary)
-          on h.connection = s.connection and h.lck = v_lock and h.token < v_token
+      update fence.held h force index (held_lock)
+        straight_join fence.session s force index (primary)
+          on h.connection = s.connection and h.lck = v_lock and h.token = v_older
          set s.stale = true, s.at_lock = v_lock, s.at_shown = h.token, s.at_needed = v_token
-       where not s.stale and s.connection <> p;
+       where not s.stale and s.connection + 0 <> p;
       if row_count() > 0 then
-        delete s, h from fence.held below
+        delete s, h, l from fence.held below force index (held_lock)
           straight_join fence.session s force index (primary) on s.connection = below.connection
           straight_join fence.held h force index (primary) on h.connection = s.connection
-         where below.lck = v_lock and s.stale
+          left join fence.listed l force index (primary)
+            on l.connection = s.connection and l.lck = h.lck
+         where below.lck = v_lock and below.token = v_older and s.stale
            and s.connection not in (select pr.id from information_schema.processlist pr);
       end if;
-      if not replaces then
-        -- The connection succeeds itself, and no binding token may stay below `drained`.
-        update fence.held set token = v_token where connection = p and lck = v_lock and binding;
-      end if;
+      -- The connection succeeds itself, and no valid token may stay below `drained`.
+      update fence.held force index (primary) set token = v_token
+       where connection = p and lck = v_lock;
       update fence.hw h set h.token = v_token, h.drained = v_token, h.seen_era = v_era
        where h.lck = v_lock;
       set i = i + 1;
@@ -136,8 +150,12 @@ proc: begin
         values (p, 0, true, '', 0) on duplicate key update connection = p;
       delete from fence.session where connection = p and number = 0;
     else
-      if replaces then delete from fence.held where connection = p; end if;
-      delete from fence.added where connection = p;
+      select s.number into v_base from fence.session s where s.connection = p for update;
+      if v_base is not null and replaces then
+        call fence.drop_tickets(p, v_base);
+      elseif v_base is not null then
+        delete from fence.added where connection = p and base = v_base;
+      end if;
       insert into fence.session
           (connection, boot, stale, carried, number, server, started, serial_min, serial_max)
         values (p, p_boot, false, if(n = 0, '', concat('\n', locks, '\n')), p_number, fence.here(),
@@ -147,11 +165,21 @@ proc: begin
           server = values(server), started = v_started, serial_min = serial,
           serial_max = values(serial_max);
     end if;
+    if p_number <> 0 and v_base is not null and not replaces then
+      call fence.complete_list(p, v_place);
+    end if;
     set i = 1;
     while i <= n and p_number <> 0 do
-      insert into fence.held (connection, lck, token, binding)
-        values (p, fence.nth(locks, i, '\n'), fence.nth_token(tokens, i), binds)
-        on duplicate key update binding = binding or binds;
+      set v_lock = fence.nth(locks, i, '\n'), v_token = fence.nth_token(tokens, i), found = 0;
+      if v_base is not null and not replaces then
+        select count(*) into found from fence.held h where h.connection = p and h.lck = v_lock;
+      end if;
+      if found = 0 then
+        set v_place = v_place + 1;
+        insert into fence.listed values (p, v_place, v_lock) on duplicate key update lck = v_lock;
+      end if;
+      insert into fence.held (connection, lck, token, binding) values (p, v_lock, v_token, binds)
+        on duplicate key update token = v_token, binding = binding or binds;
       set i = i + 1;
     end while;
     set answer = if(closes, 'advanced', 'ok');
@@ -352,7 +380,7 @@ create or replace definer = fence_owner@localhost procedure fence.give_back(
     p bigint unsigned, p_boot bigint, p_number bigint, skip boolean)
   modifies sql data sql security definer
 begin
-  declare v bigint unsigned;
+  declare v_base bigint;
   set session innodb_lock_wait_timeout = 1;
   set transaction isolation level read committed;
   start transaction;
@@ -360,18 +388,17 @@ begin
     begin
       declare exit handler for 1205 /*!80000 , 3572 */ begin end;
       /*M! set session innodb_lock_wait_timeout = 0; */
-      select s.connection into v from fence.session s
+      select s.number into v_base from fence.session s
        where s.connection = p and s.boot = p_boot and s.number <= p_number
          for update /*!80000 nowait */;
     end;
   else
-    select s.connection into v from fence.session s
+    select s.number into v_base from fence.session s
      where s.connection = p and s.boot = p_boot and s.number <= p_number for update;
   end if;
-  if v is not null then
+  if v_base is not null then
     delete from fence.session where connection = p;
-    delete from fence.held where connection = p;
-    delete from fence.added where connection = p;
+    call fence.drop_tickets(p, v_base);
   end if;
   commit;
   select 1;
@@ -399,6 +426,7 @@ begin
     delete from fence.session;
     delete from fence.added;
     delete from fence.held;
+    delete from fence.listed;
     insert into fence.held (connection, lck, token) values (0, '', 0);
     replace into fence.hw
       values ('', 0, /*M! (select t.table_id from information_schema.innodb_sys_tables t

@@ -20,11 +20,11 @@ begin
   declare p, v_serial_max bigint unsigned;
   declare serial bigint unsigned default uuid_short();
   declare p_number, v_token, v_started, v_era, v_horizon, v_floor bigint;
-  declare m_token, m_drained, m_seen, v_lowest bigint;
+  declare m_token, m_drained, m_seen, v_older, v_lowest, v_base, v_boot bigint;
   declare v_lock varbinary(256);
   declare v_server varbinary(300);
   declare v_marks, v_made datetime;
-  declare is_this_start, has_added, awaits_release boolean;
+  declare is_this_start, awaits_release boolean;
   set session innodb_lock_wait_timeout = /*M! 0 */ /*!80000 1 */,
     session lock_wait_timeout = /*M! 0 */ /*!80000 1 */, session time_zone = '+00:00';
   set transaction isolation level read committed;
@@ -51,7 +51,7 @@ begin
      where f.one = 1 and h.lck = '' and h.seen_era = v_era and d.connection = 0 and d.lck = ''
       /*M! lock in share mode */ /*!80000 for share nowait */;
     if v_floor is null then leave work; end if;
-    select t.create_time, exists (select 1 from fence.added) into v_made, has_added
+    select t.create_time into v_made
       from information_schema.tables t where t.table_schema = 'fence' and t.table_name = 'hw';
     if not v_made <=> v_marks then
       select fence.whole() into found;
@@ -66,14 +66,13 @@ begin
         p_number = cast(substring(requests, at + 20, 20) as signed),
         v_token = cast(substring(requests, at + 40, 20) as signed),
         v_lock = substring(requests, at + 60, line_end - at - 60), at = line_end + 1, answer = '-';
-      /*!80000 select count(*) into found from fence.session where connection = p
-        for update nowait; */
+      select max(number), max(boot) into v_base, v_boot from fence.session where connection = p
+        for update /*!80000 nowait */;
       request: begin
         if v_lock = '' then
-          delete from fence.session where connection = p and boot = p_boot and number <= p_number;
-          if row_count() > 0 then
-            delete from fence.held where connection = p;
-            if has_added then delete from fence.added where connection = p; end if;
+          if v_boot = p_boot and v_base <= p_number then
+            delete from fence.session where connection = p;
+            call fence.drop_tickets(p, v_base);
           end if;
           set answer = 'o';
           leave request;
@@ -86,11 +85,14 @@ begin
           leave request;
         end if;
         -- No lower token can be registered while the mark's row is locked, so a non-locking read
-        -- finds all lower tokens. Starting the scan at the token in `drained` skips the deleted
-        -- rows that an open snapshot keeps in the index.
-        select min(h.token), max(h.binding) into v_lowest, awaits_release
-          from fence.held h force index (held_lock)
-         where h.lck = v_lock and h.token >= m_drained and h.token < v_token and h.connection <> p;
+        -- finds all lower tokens.
+        call fence.find_older(v_lock, m_drained, v_token, v_older);
+        set v_lowest = null, awaits_release = false;
+        if v_older is not null then
+          select min(h.token), max(h.binding) into v_lowest, awaits_release
+            from fence.held h force index (held_lock)
+           where h.lck = v_lock and h.token = v_older and h.connection + 0 <> p;
+        end if;
         if awaits_release then
           leave request;
         elseif m_token is null then
@@ -108,22 +110,20 @@ begin
           on duplicate key update boot = p_boot, stale = false, carried = values(carried),
             number = p_number, at_lock = null, at_shown = null, at_needed = null,
             server = v_server, started = v_started, serial_min = serial, serial_max = v_serial_max;
-        if row_count() <> 1 then
-          delete from fence.held where connection = p;
-          if has_added then delete from fence.added where connection = p; end if;
-        end if;
+        if v_base is not null then call fence.drop_tickets(p, v_base); end if;
+        insert into fence.listed values (p, 1, v_lock) on duplicate key update lck = v_lock;
         insert into fence.held (connection, lck, token, binding)
           values (p, v_lock, v_token, fence.is_binding(p_number));
 
         if v_lowest < v_token then
           /*!80000 select count(*) into found
-            from fence.held h straight_join fence.session s force index (primary)
-              on h.connection = s.connection and h.lck = v_lock
-             and h.token >= m_drained and h.token < v_token
+            from fence.held h force index (held_lock)
+            straight_join fence.session s force index (primary)
+              on h.connection = s.connection and h.lck = v_lock and h.token = v_older
            where not s.stale for update nowait; */
-          update fence.held h straight_join fence.session s force index (primary)
-              on h.connection = s.connection and h.lck = v_lock
-             and h.token >= m_drained and h.token < v_token
+          update fence.held h force index (held_lock)
+            straight_join fence.session s force index (primary)
+              on h.connection = s.connection and h.lck = v_lock and h.token = v_older
              set s.stale = true, s.at_lock = v_lock, s.at_shown = h.token, s.at_needed = v_token
            where not s.stale;
         end if;

@@ -36,15 +36,13 @@ create or replace definer = fence_owner@localhost procedure fence.unbind_older(
 begin
   declare i, found int default 0;
   declare v_lock varbinary(256);
-  declare below bigint;
+  declare below, m_drained, v_older bigint;
   declare v bigint unsigned;
   declare no_more, is_gone boolean;
   declare seen mediumtext default '';
   declare older cursor for
     select d.connection from fence.held d force index (held_lock)
-      straight_join fence.hw h on h.lck = d.lck
-     where d.lck = v_lock and d.token < below and d.token < h.token and d.binding
-       and d.connection <> p
+     where d.lck = v_lock and d.token = v_older and d.binding and d.connection + 0 <> p
        -- Until an era has begun, the rows name the connections of another run or server.
        and (select e.boot from fence.era e order by e.one desc limit 1)
          = (select b.nonce from fence.boot b order by b.one desc limit 1);
@@ -53,7 +51,11 @@ begin
   set remaining = 0, killed = 0;
   while i < n do
     set i = i + 1;
-    set v_lock = fence.nth(locks, i, '\n'), below = fence.nth_token(tokens, i), no_more = false;
+    set v_lock = fence.nth(locks, i, '\n'), below = 0, m_drained = 0;
+    select least(h.token, fence.nth_token(tokens, i)), h.drained into below, m_drained
+      from fence.hw h where h.lck = v_lock;
+    call fence.find_older(v_lock, m_drained, below, v_older);
+    set no_more = false;
     open older;
     each_one: loop
       fetch older into v;
@@ -147,21 +149,4 @@ begin
   end loop;
   close bound;
 end
-//
-
--- Lists the tickets that a new admission would not simply confirm, with their position in
--- `requests`, a JSON array of [connection, boot]. The lock is NULL if the registration is lost.
--- Gateways poll this: it is one statement, which locks and writes nothing.
-create or replace definer = fence_owner@localhost procedure fence.overtaken(requests mediumtext)
-  reads sql data sql security definer
-  select r.position, d.lck, d.token, h.token
-    from json_table(requests, '$[*]' columns (position for ordinality,
-      connection bigint unsigned path '$[0]', boot bigint path '$[1]')) r
-    left join fence.held d force index (primary) on d.connection = r.connection
-    left join fence.hw h force index (primary) on h.lck = d.lck
-   where (h.token = d.token
-     and r.boot = (select b.nonce from fence.boot b order by b.one desc limit 1)
-     and h.seen_era = (select e.era from fence.era e order by e.one desc limit 1)
-     and d.token >= (select f.floor from fence.floor f where f.one = 1)
-     and concat(@@global.read_only) in ('0', 'OFF')) is not true
 //

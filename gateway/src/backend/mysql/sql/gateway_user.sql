@@ -1,8 +1,6 @@
 -- The account that the gateway logs in as.
 create user if not exists {user}@'%'{identified}
 //
-grant execute on procedure fence.identify to {user}@'%'
-//
 grant execute on procedure fence.admit to {user}@'%'
 //
 grant execute on procedure fence.evict to {user}@'%'
@@ -73,4 +71,8 @@ grant execute on procedure fence.look_at_table_rights to {user}@'%'
 grant execute on procedure fence.end_older to {user}@'%'
 //
 grant execute on procedure fence.overtaken to {user}@'%'
+//
+-- MySQL revokes the grants of the procedures that an upgrade replaces. This one comes last, so that
+-- no session is identified meanwhile, and takes the fence for one without binding registrations.
+grant execute on procedure fence.identify to {user}@'%'
 //

@@ -160,13 +160,15 @@ begin
   if found > 0 then
     delete from fence.session where connection = p;
     delete from fence.held where connection = p;
+    delete from fence.listed where connection = p;
+    delete from fence.added where connection = p;
   end if;
   commit;
   select fence.excess(pr.user) into excess from information_schema.processlist pr where pr.id = p;
   select pr.host, excess is not null as superuser,
          (select b.nonce from fence.boot b where b.one = fence.latest()) as boot, excess,
          pr.user, fence.here(), true as allows_keeping,
-         -- This grant is the last step of an upgrade, and each gateway's account needs its own.
+         -- An upgrade grants this after the other new rights, and each account needs its own.
          exists (select 1 from mysql.procs_priv r
            where r.db = 'fence' and r.routine_name = 'overtaken'
              and locate(cast(concat(r.user, '@') as binary), cast(user() as binary)) = 1) as binds

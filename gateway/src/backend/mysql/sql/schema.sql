@@ -78,6 +78,14 @@ create table if not exists fence.held (
   key held_lock (lck, token)
 ) engine = InnoDB
 //
+-- The locks of each connection's rows in fence.held, at places from 1: see lookups.sql.
+create table if not exists fence.listed (
+  connection bigint unsigned not null,
+  place int not null,
+  lck varbinary(256) not null,
+  primary key (connection, place)
+) engine = InnoDB
+//
 -- Locks whose tickets a transaction has added after a write, while its row in fence.session is
 -- locked. base: the number of the admission that they extend. Their tokens are in fence.held.
 create table if not exists fence.added (

@@ -118,6 +118,7 @@ begin
         for update /*!80000 nowait */;
       delete from fence.session where connection = v;
       delete from fence.held where connection = v;
+      delete from fence.listed where connection = v;
       delete from fence.added where connection = v;
     end;
     commit;
