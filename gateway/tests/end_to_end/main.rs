@@ -5,6 +5,7 @@
 
 mod capacity;
 mod common;
+mod durability;
 mod eager;
 mod edge_cases;
 mod failback;
