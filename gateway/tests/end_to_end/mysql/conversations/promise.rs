@@ -103,6 +103,8 @@ impl Record<'_> {
             return true;
         }
         match self.off_plan_from(write) {
+            // After a refused end, the transaction may continue with other tickets.
+            None if self.is_refused(write.transaction.end - 1) => write.tickets.contains(&lock),
             None => write.tickets.contains(&lock) || write.final_tickets.contains(&lock),
             Some(step) => write.step < step && write.tickets.contains(&lock),
         }
@@ -127,14 +129,16 @@ impl Record<'_> {
             return Some(write.transaction.start);
         }
         let starts_over = |step: &usize| match self.plan.steps[*step].role {
-            Role::Tickets(_) | Role::RollbackToSavepoint => {
-                !matches!(self.outcomes.get(*step), Some(Outcome::Refused(_)))
-            }
+            Role::Tickets(_) | Role::RollbackToSavepoint => !self.is_refused(*step),
             Role::Boundary => true,
             Role::Work | Role::Commit => false,
         };
         let step = (deviation..write.transaction.end).find(starts_over)?;
         Some(step + 1)
+    }
+
+    fn is_refused(&self, step: usize) -> bool {
+        matches!(self.outcomes.get(step), Some(Outcome::Refused(_)))
     }
 
     fn is_as_planned(&self, step: usize) -> bool {

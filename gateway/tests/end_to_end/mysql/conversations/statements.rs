@@ -7,8 +7,11 @@
 
 use crate::common::mysql::is_mysql;
 
-const SCHEMA: [&str; 6] = [
+const SCHEMA: [&str; 8] = [
     "create table log_{n} (id bigint primary key, note blob)",
+    "create procedure if not exists idle() do 1",
+    "create function put_{n}(r bigint) returns int deterministic begin \
+     insert into log_{n} values (r, ''); return 1; end",
     "create procedure results_{n}(r bigint) begin select 1; insert into log_{n} values (r, ''); \
      select 2, 3; {gate}; insert into log_{n} values (r + 1, ''); end",
     "create procedure fetches_{n}(r bigint) begin {cursor}; select one; {gate}; \
@@ -27,7 +30,7 @@ const CURSOR: &str = "declare one int; declare c cursor for select id from free;
                       open c; fetch c into one; close c";
 
 /// Returns the statements that create a table and its procedures.
-pub(super) fn schema(number: usize) -> [String; 6] {
+pub(super) fn schema(number: usize) -> [String; 8] {
     SCHEMA.map(|sql| {
         let sql = sql.replace("{gate}", GATE).replace("{cursor}", CURSOR);
         sql.replace("{n}", &number.to_string())
@@ -86,6 +89,7 @@ pub(super) const WRITES: &[Statement] = &[
         "insert into log_{n} select {row}, get_lock('gate{row}', 60) + release_lock('gate{row}')",
     ),
     writes(1, "load data local infile '{row}' into table log_{n} (id)"),
+    writes(1, "select put_{n}({row})").preparable(),
     writes(2, "call results_{n}({row})").preparable(),
     writes(2, "call fetches_{n}({row})").preparable(),
     writes(2, "call fetches_{n}({row})").preparable(),
@@ -129,6 +133,9 @@ pub(super) const INSIDE: &[Statement] = &[
     plain("do 1 /*!99999 ; commit and chain */"),
     plain("prepare never_run from 'commit'"),
     plain("unlock tables"),
+    plain("set @fence_ticket = null, @fence_transaction_ticket = null"),
+    writes(1, "set @n = put_{n}({row})"),
+    writes(1, "do put_{n}({row})"),
     plain("create temporary table if not exists scratch (id int)"),
     plain("drop temporary table if exists scratch"),
 ];
@@ -140,6 +147,9 @@ pub(super) const BEFORE_ANY_TABLE: &[Statement] = &[
     plain("create table broken (").failing(),
     plain("insert into missing values (1); commit").failing(),
     plain("select now() > 0"),
+    plain("call idle()").preparable(),
+    plain("call missing()").failing(),
+    plain("set @fence_transaction_ticket = null"),
     plain("show tables like 'free'"),
 ];
 

@@ -46,7 +46,7 @@ struct Session {
     completion_type: &'static str,
     /// The lock of the connection's ticket.
     ticket: Option<char>,
-    prepared: BTreeMap<Vec<u8>, usize>,
+    prepared: BTreeMap<(Vec<u8>, bool), usize>,
 }
 
 impl Session {
@@ -158,6 +158,12 @@ impl Author<'_> {
                 0 => self.withdraw(),
                 1 => self.say("set @n = 1"),
                 2 => self.push(Command::Ping, Role::Work),
+                3 if !self.transaction.has_begun && self.transaction.savepoint.is_none() => {
+                    self.transaction.lingering.extend(self.session.ticket);
+                    let lock = self.pick(self.stage.locks);
+                    self.present_for_connection(Some(lock));
+                    self.last_tickets.clear();
+                }
                 _ => {}
             }
         }
@@ -433,11 +439,12 @@ impl Author<'_> {
         let text = text.replace("{padding}", &" ".repeat(STATEMENT_LOOK_BYTES));
         let text = text.replace("{n}", &self.stage.table.to_string());
         let command = if statement.is_preparable && self.chance(0.35) {
+            // MySQL refuses a cursor for `COMMIT`.
+            let cursor = self.chance(0.5) && !(is_mysql() && role == Role::Commit);
             Command::Execute {
-                statement: self.prepare(syntax.encode(&text.replace("{row}", "?"))),
+                statement: self.prepare(syntax.encode(&text.replace("{row}", "?")), cursor),
                 parameter: text.contains("{row}").then_some(row),
-                // MySQL refuses a cursor for `COMMIT`.
-                cursor: self.chance(0.5) && !(is_mysql() && role == Role::Commit),
+                cursor,
             }
         } else {
             Command::Query(Sql(syntax.encode(&text.replace("{row}", &row.to_string()))))
@@ -483,14 +490,16 @@ impl Author<'_> {
     }
 
     /// Returns the number of a prepared statement, and prepares it if it is new.
-    fn prepare(&mut self, text: Vec<u8>) -> usize {
-        if !self.session.prepared.contains_key(&text) {
-            self.session.prepared.insert(text.clone(), self.prepares);
+    fn prepare(&mut self, text: Vec<u8>, cursor: bool) -> usize {
+        // MySQL leaves its answer unfinished if a statement runs with a cursor and then without.
+        let key = (text.clone(), cursor && is_mysql());
+        if !self.session.prepared.contains_key(&key) {
+            self.session.prepared.insert(key.clone(), self.prepares);
             self.prepares += 1;
-            self.push(Command::Prepare(Sql(text.clone())), Role::Work);
+            self.push(Command::Prepare(Sql(text)), Role::Work);
             self.must_wait = true;
         }
-        self.session.prepared[&text]
+        self.session.prepared[&key]
     }
 
     fn say(&mut self, sql: &str) {
