@@ -121,7 +121,7 @@ pub(super) enum Phase {
 pub(super) enum Request {
     /// Replace all tickets by these, which the client has presented for its connection.
     Register(String),
-    /// Admit tickets for one transaction, which has written already only if it `is_used`.
+    /// Admit tickets for one transaction. `is_used` says that it may have read or written a table.
     Admit {
         tickets: String,
         earlier: Earlier,
@@ -147,7 +147,7 @@ pub(super) enum Earlier {
     Restore(String),
 }
 
-/// The fence's answer to the [`Request`] of the same position.
+/// The fence's answer to a [`Request`]. Both list their variants in the same order.
 pub(super) enum Answer {
     Registered(Result<(), Refusal>),
     Admitted(Result<(), Refusal>),

@@ -17,6 +17,15 @@ impl Counted {
         self.locks.is_empty()
     }
 
+    pub(super) fn is_revoked(&self) -> bool {
+        self.revocation.is_some()
+    }
+
+    /// Whether these locks include all that the transaction relies on.
+    pub(super) fn is_covered_by(&self, locks: &[LockName]) -> bool {
+        self.locks.iter().all(|lock| locks.contains(lock))
+    }
+
     pub(super) fn revoke(&mut self, reason: Refusal) {
         self.revocation = Some(reason);
     }
@@ -25,7 +34,7 @@ impl Counted {
     /// the transaction would continue without a lock that it relies on.
     pub(super) fn add(&mut self, locks: &[LockName]) -> Result<(), Refusal> {
         if let Some(reason) = &self.revocation
-            && !self.locks.iter().all(|lock| locks.contains(lock))
+            && !self.is_covered_by(locks)
         {
             return Err(reason.clone());
         }

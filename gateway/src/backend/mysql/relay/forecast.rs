@@ -39,7 +39,7 @@ pub(super) enum End {
     Explicit,
 }
 
-/// The command's last word on the next transaction's isolation level.
+/// The command's last change to the next transaction's isolation level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Level {
     #[default]
@@ -84,6 +84,11 @@ impl Forecast {
     /// Whether the command is this one statement.
     pub(super) fn is_only(&self, effect: Effect) -> bool {
         self.statements == 1 && self.last == Some(effect) && !self.has_unread_text
+    }
+
+    /// Whether the tickets must outlast the command, although its `LOCK TABLES` may have committed.
+    pub(super) fn leaves_tables_locked(&self) -> bool {
+        self.after.tables == Tables::LockedUnderTickets && self.end == End::None
     }
 
     /// Whether the command ends with this statement.

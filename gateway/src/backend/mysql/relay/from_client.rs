@@ -73,7 +73,7 @@ impl Relay {
         }
     }
 
-    /// Drops a packet of a refused command. The error follows the command's last packet.
+    /// Drops a packet of a refused command, and queues the error at the command's last packet.
     fn drop_packet(&mut self, header: Header, why: Option<Refused>) {
         self.up.discard(header.total() as u64);
         if header.is_continued() {
@@ -165,7 +165,7 @@ impl Relay {
             (Look::Answered(..), _) if self.prepared.is_orphan(command) => {
                 Look::Refuse(Refused::NotPrepared)
             }
-            // A prepared statement is refused all the same: it could run later, under tickets.
+            // XA passes only as a query, because a prepared statement could run under tickets.
             (Look::Refuse(Refused::Xa), [QUERY, ..]) if allows_xa => {
                 Look::Answered(Response::Result, None)
             }

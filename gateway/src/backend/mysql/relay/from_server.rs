@@ -30,7 +30,8 @@ const _: () = assert!(HEADER_BYTES + ERROR_LOOK_BYTES < RELAY_BUFFER_BYTES);
 impl Relay {
     /// Handles the server's buffered packets.
     pub(super) fn read_server(&mut self) {
-        // The answer to a command that was sent before a request waits for the fence's answer.
+        // An early admission, or the release of a kept registration, can overlap with a command.
+        // That command's answer waits for the fence's.
         while match self.phase {
             Phase::Relaying => true,
             Phase::Asking(_) => self.expected.is_empty(),
@@ -168,7 +169,7 @@ impl Relay {
             Sender::Client(forecast) => forecast,
             Sender::Gateway(own, value) => {
                 self.down.discard(header.total() as u64);
-                return self.own_answered(own, outcome.ok().flatten(), &value);
+                return self.own_answered(own, outcome, &value);
             }
         };
         self.tenants.answered(outcome.is_ok());

@@ -12,6 +12,8 @@ use crate::backend::mysql::wire::response::Response;
 
 pub(super) const BEGIN: &str = "start transaction";
 
+const NO_SUCH_SAVEPOINT: u16 = 1305;
+
 #[derive(Clone, Debug)]
 pub(super) enum Own {
     /// Sends a `BEGIN` that the gateway has answered already.
@@ -82,11 +84,16 @@ impl Relay {
         self.up.insert(&packet(0, &payload));
     }
 
-    /// Takes a complete answer: its status flags, or `None` after an error, and its value.
-    pub(super) fn own_answered(&mut self, own: Own, status: Option<u16>, value: &[u8]) {
-        match (own, status) {
+    /// Takes a complete answer: its status flags or its error's code, and its value.
+    pub(super) fn own_answered(
+        &mut self,
+        own: Own,
+        outcome: Result<Option<u16>, u16>,
+        value: &[u8],
+    ) {
+        match (own, outcome.ok().flatten()) {
             (Own::AskIsolation, _) => self.isolation_known(value.starts_with(b"READ-")),
-            (Own::CheckMarker, None) => {
+            (Own::CheckMarker, None) if outcome == Err(NO_SUCH_SAVEPOINT) => {
                 self.transaction.lost_marker();
                 self.send(Own::ClearWarnings);
             }

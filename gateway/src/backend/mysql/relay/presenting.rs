@@ -58,7 +58,7 @@ impl Relay {
     /// Notes a forwarded command whose answer must be held back.
     pub(super) fn hold(&mut self, special: Special) {
         self.held = Some(Held::new(special));
-        // Such a command cannot change anything on which its admission depends.
+        // A plain presentation cannot change the transaction, so its admission need not wait.
         if self.keeping.has_plain_presentation()
             && self.transaction.tickets() == Tickets::Kept
             && !self.transaction.is_working()
@@ -113,12 +113,17 @@ impl Relay {
 
     fn present_for_connection(&mut self, tickets: String) {
         let has_purpose = self.options.fences_connections || self.options.has_rules;
+        // The Node.js client presents tickets for a transaction, and then makes them the
+        // connection's.
+        let is_promotion = has_purpose
+            && self.registration.carried == tickets
+            && self.counted.is_covered_by(&self.registration.locks);
         if self.transaction.has_begun() {
             if !tickets.is_empty() {
                 self.lose_own_tickets();
             }
             self.conclude(Err(IN_TRANSACTION));
-        } else if tickets.is_empty() || !self.is_counting() {
+        } else if tickets.is_empty() || is_promotion || !self.is_counting() {
             self.register(tickets);
         } else if has_purpose {
             // The tickets for the next transaction still count.
@@ -148,7 +153,10 @@ impl Relay {
         let registration = &self.registration;
         let is_carried = registration.carried == tickets;
         let is_settled = registration.is_bound || tickets.is_empty() || !registration.can_bind;
-        let is_continued = registration.is_bound && self.is_counting() && !tickets.is_empty();
+        let is_continued = registration.is_bound
+            && self.is_counting()
+            && !self.counted.is_revoked()
+            && !tickets.is_empty();
         match used_at {
             // The fence still has these tickets, and table locks may block a new admission.
             _ if is_carried && !tickets.is_empty() && state == Tickets::Expired => {
@@ -180,10 +188,11 @@ impl Relay {
         let (tickets, state) = (held.tickets().to_owned(), self.transaction.tickets());
         let is_used = self.transaction.used_at().is_some() && state != Tickets::Kept;
         let is_withdrawal = tickets.is_empty() && !is_used;
+        let is_intact = self.registration.is_bound && !self.counted.is_revoked();
         let keeps_own = self.binds_connection() && !matches!(held.special, Special::Show(_));
         let earlier = match state {
             Tickets::None if self.registration.is_bound => Earlier::Retain,
-            Tickets::Valid(_) if self.registration.is_bound && !is_withdrawal => Earlier::Retain,
+            Tickets::Valid(_) if is_intact && !is_withdrawal => Earlier::Retain,
             _ if keeps_own => Earlier::Restore(self.own.clone()),
             _ => Earlier::Drop,
         };

@@ -51,7 +51,7 @@ impl Relay {
             }
             _ => Cause::Revoked(reason),
         };
-        // Only the statements' text says that a transaction is unused, so the status decides.
+        // Roll back even if the statements' text suggests that no table was used.
         if self.transaction.has_begun() {
             self.send(Own::Undo);
         }

@@ -233,7 +233,8 @@ impl Shell {
     }
 
     /// Identifies the session if its login did not, or the fence may have been upgraded since.
-    /// Such a session has no registration, so no command is in flight during its request.
+    /// This uses the server's connection, which is idle during the requests of a session without a
+    /// registration.
     async fn identify_for(&mut self, tickets: &str) {
         if !tickets.is_empty() && self.session.needs_identity() {
             let (server, dialect) = (&mut self.legs.server, self.relay.options.dialect);

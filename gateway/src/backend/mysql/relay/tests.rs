@@ -126,7 +126,10 @@ impl Bench {
 
     /// Presents tickets for a transaction, and returns the fate of the earlier ones.
     fn present(&mut self, tickets: &str, status: u16) -> Earlier {
-        self.run(&present(tickets), status);
+        // The gateway answers a repeated presentation itself.
+        if !self.client(&query(&present(tickets)), 1000).is_empty() {
+            self.server(&packet::ok(1, status), 1000);
+        }
         match self.grant() {
             Request::Admit { earlier, .. } => earlier,
             other => panic!("{other:?}"),
@@ -192,12 +195,40 @@ fn after_a_revocation_a_further_ticket_must_renew_the_earlier_ones() {
     bench.present("a", IDLE);
     bench.overtake();
     assert_eq!(bench.grant(), Request::Unbind);
-    for other in ["b", "c"] {
+    for other in ["b", "b", "c"] {
         bench.present(other, IDLE);
         assert!(bench.error().contains("overtaken"));
     }
     bench.present("a b", IDLE);
     bench.run(WRITE, IDLE);
+}
+
+#[test]
+fn a_connections_ticket_replaces_only_equal_tickets_of_the_next_transaction() {
+    for (earlier, is_replaced) in [(&["a"][..], true), (&["b"], false), (&["b", "a"], false)] {
+        let mut bench = Bench::with_own_ticket();
+        for tickets in earlier {
+            bench.present(tickets, IDLE);
+        }
+        bench.run("set @fence_ticket = 'a'", IDLE);
+        let request = bench.grant();
+        assert_eq!(request == Request::Register("a".into()), is_replaced);
+    }
+}
+
+#[test]
+fn only_a_missing_marker_ends_an_unreported_transaction() {
+    for (code, is_missing) in [(1305, true), (1317, false)] {
+        let mut bench = Bench::new();
+        bench.present("a", 0);
+        bench.to_server = bench.client(&query("call p()"), 1000);
+        bench.own("savepoint", &packet::ok(1, 0));
+        bench.server(&packet::ok(1, 0), 1000);
+        bench.to_server = bench.client(&query(WRITE), 1000);
+        bench.own("release savepoint", &packet::error(1, code, "42000", "no"));
+        assert_eq!(bench.relay.transaction.has_valid_tickets(), !is_missing);
+        assert_eq!(bench.relay.phase == Phase::Relaying, is_missing);
+    }
 }
 
 #[test]

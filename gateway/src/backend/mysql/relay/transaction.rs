@@ -212,7 +212,7 @@ impl Transaction {
         };
         let has_ended = if is_open {
             stated_end == End::Explicit
-        } else if forecast.ends_with(Effect::LockTables) && forecast.end == End::None {
+        } else if forecast.leaves_tables_locked() {
             false
         } else if self.has_begun() || results.saw_open {
             true
@@ -287,6 +287,8 @@ impl Transaction {
             Recovery::Continues
         } else if may_roll_back && had_transaction && !is_own_end {
             Recovery::RolledBack
+        } else if forecast.leaves_tables_locked() {
+            Recovery::Continues
         } else if is_own_end && (was_open || may_roll_back)
             || self.autocommits() && (was_open || forecast.end != End::None)
         {

@@ -168,7 +168,7 @@ pub(crate) struct ServerRefusal {
 
 impl ServerRefusal {
     /// Whether an error packet begins like a refusal from the fence's triggers.
-    pub(crate) fn is_one(payload: &[u8]) -> bool {
+    fn is_one(payload: &[u8]) -> bool {
         let [low, high] = FENCE.to_le_bytes();
         payload.starts_with(&[packet::ERR, low, high, b'#', b'F', b'N'])
     }

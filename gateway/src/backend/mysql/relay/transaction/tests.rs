@@ -29,7 +29,7 @@ fn with_tickets(status: u16) -> Transaction {
 
 #[test]
 fn tickets_expire_with_the_last_step_only() {
-    let cases: [(u16, &[(&str, u16)]); 15] = [
+    let cases: [(u16, &[(&str, u16)]); 16] = [
         (
             IDLE,
             &[("set names utf8mb4", IDLE), ("delete from t", IDLE)],
@@ -44,6 +44,13 @@ fn tickets_expire_with_the_last_step_only() {
             &[("create temporary table t", OPEN), ("drop table t", IDLE)],
         ),
         (MANUAL_OPEN, &[("set autocommit = 1", IDLE)]),
+        (
+            OPEN,
+            &[
+                ("lock tables t write; delete from t", IDLE),
+                ("unlock tables", IDLE),
+            ],
+        ),
         (OPEN, &[(r"do '\', '; begin'", OPEN), ("commit", OPEN)]),
         (
             MANUAL_IDLE,
@@ -124,6 +131,7 @@ fn the_status_after_an_error_decides_about_the_tickets() {
     for (before, text, may_roll_back, after, expected) in [
         (OPEN, "call p()", false, OPEN, Continues),
         (OPEN, "call p()", false, IDLE, Ended),
+        (OPEN, "lock tables missing write", false, IDLE, Continues),
         (OPEN, "delete from t", true, OPEN, Continues),
         (OPEN, "delete from t", true, IDLE, RolledBack),
         (IDLE, "delete from t", true, IDLE, Ended),
