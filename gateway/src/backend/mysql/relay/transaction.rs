@@ -3,13 +3,12 @@
 //! Tickets that end too early let a stale write through, while tickets that end too late only fence
 //! more work than necessary. So they end only on the evidence of a complete answer:
 //!
-//! | the answer's status  | the tickets end if                                                     |
-//! |----------------------|------------------------------------------------------------------------|
-//! | in a transaction     | unambiguous text has replaced the transaction, as `COMMIT AND CHAIN`   |
-//! | idle, after open     | always, except at `LOCK TABLES`                                        |
-//! | idle, autocommit on  | a statement has used them up                                           |
-//! | idle, autocommit off | unambiguous text has ended the transaction, or the marker is gone      |
-//! | none (an error)      | the server then says that it is idle: see [`Transaction::recovered`]   |
+//! | the answer's status  | the tickets end if                                                   |
+//! |----------------------|----------------------------------------------------------------------|
+//! | in a transaction     | unambiguous text has replaced the transaction, as `COMMIT AND CHAIN` |
+//! | idle, autocommit on  | a transaction was open, or a statement has used them up              |
+//! | idle, autocommit off | unambiguous text has ended the transaction, or the marker is gone    |
+//! | none (an error)      | the server then says that it is idle: see [`Transaction::recovered`] |
 //!
 //! With autocommit off, the server reports a transaction only once a table was used, and drivers
 //! skip `COMMIT` and `ROLLBACK` until then. So the gateway reports an open transaction from the
@@ -206,6 +205,7 @@ impl Transaction {
     /// whether a transaction has ended.
     pub(super) fn succeeded(&mut self, forecast: &Forecast, results: Results, status: u16) -> bool {
         let (is_open, autocommits) = (status & IN_TRANSACTION != 0, status & AUTOCOMMIT != 0);
+        let was_open = self.has_begun() || results.saw_open;
         let stated_end = match forecast.is_confirmed_by(results.count) {
             true => forecast.end,
             false => End::None,
@@ -214,16 +214,17 @@ impl Transaction {
             stated_end == End::Explicit
         } else if forecast.leaves_tables_locked() {
             false
-        } else if self.has_begun() || results.saw_open {
-            true
         } else if autocommits {
-            forecast.end != End::None || !self.autocommits()
+            was_open || forecast.end != End::None || !self.autocommits()
         } else {
-            stated_end >= End::Ddl
+            // A procedure that handles a deadlock also leaves the session idle, and its client
+            // continues as if the transaction were intact.
+            stated_end >= End::Ddl || was_open && stated_end == End::Implied
         };
+        let has_closed = !is_open && (has_ended || was_open);
         self.isolation = match forecast.level {
-            Level::Unchanged if has_ended && !is_open => forecast.after.isolation.or_of_session(),
-            Level::Restored if has_ended && !is_open => Isolation::OfSession,
+            Level::Unchanged if has_closed => forecast.after.isolation.or_of_session(),
+            Level::Restored if has_closed => Isolation::OfSession,
             _ => forecast.after.isolation,
         };
         self.set_tables(forecast.after.tables);

@@ -228,7 +228,10 @@ pub(crate) fn used_schemas(text: &[u8]) -> impl Iterator<Item = &[u8]> {
         let mut rest = *statement;
         (rest.rest.contains(&b';') && rest.skip_statement()).then_some(rest)
     });
-    statements.filter_map(|mut rest| is_one_of(rest.word(), &["use"]).then(|| rest.name()))
+    statements.filter_map(|mut rest| {
+        let first = rest.word();
+        is_one_of(first, &["use"]).then(|| rest.name())
+    })
 }
 
 /// Returns the names that stand before a dot, among which are all schemas that the text names.

@@ -144,8 +144,8 @@ impl Replay {
                      serve if that user may run them",
                     tested_key(config)
                 ),
-                "replace any such gateway, then run `gateway install` and save the users before \
-                 the server restarts",
+                "run `gateway install` while no such gateway is connected, and save the users \
+                 before the server restarts",
             ),
             false => (
                 LOSS.to_owned(),

@@ -87,7 +87,11 @@ fn tickets_expire_with_the_last_step_only() {
         ),
         (
             MANUAL_IDLE,
-            &[("begin", MANUAL_OPEN), ("call commits()", MANUAL_IDLE)],
+            &[
+                ("begin", MANUAL_OPEN),
+                ("call handles_deadlock()", MANUAL_IDLE),
+                ("commit", MANUAL_IDLE),
+            ],
         ),
     ];
     for (status, steps) in cases {
