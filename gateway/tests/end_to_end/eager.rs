@@ -151,8 +151,8 @@ async fn a_grant_shuts_out_older_tokens_in_postgresql() {
             let first = acquire(&client, "orders/1").await;
             let begin = [query(&show(&first)), query("begin"), query(in_the_way)].concat();
             open.outcome(&begin, 3).await;
-            // `fence.is_obstructed` does not look for the row locks of a transaction that is younger
-            // than 50 ms.
+            // `fence.is_obstructed` does not look for the row locks of a transaction that is
+            // younger than 50 ms.
             open.outcome(&query("select pg_sleep(0.05)"), 1).await;
             first.release().await.unwrap();
             let second = acquire(&client, "orders/1").await;
