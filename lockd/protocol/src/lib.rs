@@ -11,6 +11,7 @@
 //! * [`client`]: the conversation between a client and a node (ALPN `lockd/1`).
 //! * [`peer`]: how nodes introduce themselves to each other (ALPN `lockd-peer/1` and `/2`).
 //! * [`ticket`]: the signed, printable form of a grant.
+//! * [`login`]: database user names that name a grant.
 //! * [`roles`], [`rights`]: the roles and permissions that certificates carry.
 //! * [`spans`]: trace events for grants.
 //! * [`elapsed`]: how much time has passed, by two clocks of which either may be wrong.
@@ -27,6 +28,7 @@ pub mod client;
 pub mod elapsed;
 pub mod frame;
 pub mod limits;
+pub mod login;
 pub mod pattern;
 pub mod peer;
 #[cfg(feature = "sim")]
