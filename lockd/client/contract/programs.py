@@ -6,6 +6,7 @@ A line is `seed | steps`; README.md explains the steps.
 from __future__ import annotations
 
 import argparse
+import os
 import random
 
 DEPTH_MAX = 2
@@ -35,6 +36,9 @@ POOL_BYSTANDERS = {"other": 4, "bare": 6, "free": 4}
 POOL_AUTOCOMMIT = {**POOL_STATEMENTS, **POOL_BYSTANDERS, "tx": 30, "abort": 8, "raise": 1}
 POOL_TRANSACTION = {**POOL_STATEMENTS, **POOL_BYSTANDERS, "free": 0, "keep": 8, "undo": 10}
 POOL_DEPTH_MAX = 3
+if os.environ.get("CONTRACT_NEW_STEPS"):
+    POOL_AUTOCOMMIT |= {"after": 8, "interrupt": 12}
+    POOL_TRANSACTION |= {"after": 4}
 
 
 class Generator:
@@ -73,6 +77,8 @@ class Generator:
             return [f"batch:{','.join(rows)}"]
         if kind == "reuse":
             return [f"reuse:{','.join(str(self.row(0)) for _ in range(3))}"]
+        if kind == "interrupt":
+            return [f"interrupt:{self.random.randrange(100)}"]
         if kind in POOL_BYSTANDERS:
             self.next_unrelated_row += 1
             return [f"{kind}:{self.next_unrelated_row - 1}"]
@@ -103,10 +109,10 @@ class PoolGenerator(Generator):
         steps: list[str] = []
         count = self.random.randint(1, STEPS_MAX if depth == 0 else 3)
         for kind in self.random.choices(list(weights), list(weights.values()), k=count):
-            if kind not in ("tx", "abort", "keep", "undo", "nest"):
+            if kind not in ("tx", "abort", "keep", "undo", "nest", "after"):
                 steps += self.step(kind, depth, in_savepoint=False)
             elif depth < POOL_DEPTH_MAX:
-                inner = weights if kind == "nest" else POOL_TRANSACTION
+                inner = weights if kind in ("nest", "after") else POOL_TRANSACTION
                 steps += [f"{kind}(", *self.body(inner, depth + 1), ")"]
         return steps
 
