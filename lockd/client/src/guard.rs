@@ -19,6 +19,7 @@ use crate::error::{
 use crate::handle::LockGuard;
 use crate::handle::command::Command;
 use crate::lease::{GuardState, HeldLock};
+use crate::login::{self, LoginError};
 use crate::trace::{self, Names};
 
 impl LockGuard {
@@ -55,6 +56,19 @@ impl LockGuard {
         let tickets = self.locks().iter().filter_map(|lock| lock.ticket.as_ref());
         let texts: Vec<&str> = tickets.map(TicketText::as_str).collect();
         texts.join(" ")
+    }
+
+    /// Returns a connection string whose user name also names this guard's locks, as in
+    /// `postgres://lk~17~nightly~app@gateway/shop`. The gateway fences all work of a connection
+    /// that logs in with it, and the database's own port refuses that user.
+    ///
+    /// `value` is a URL, a keyword string of libpq, a DSN of Go's MySQL driver, or a user name.
+    /// Close the connections before the release: an open one delays the next holder.
+    ///
+    /// # Errors
+    /// [`LoginError`], if a lock is shared, or `value` has no certain user or too long a one.
+    pub fn login(&self, value: &str) -> Result<String, LoginError> {
+        login::with_locks(value, self.locks())
     }
 
     /// Returns every lock that this guard holds, in the order in which they were requested.

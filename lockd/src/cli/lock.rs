@@ -4,11 +4,13 @@
 //! * `supervise`: decides when the command has to end. `signals`: handles signals to this process.
 //! * `job`: this process's handle of the command. `keeper`: the process between the two.
 //! * `exec`: executes the command.
+//! * `logins`: adds the locks to the user names in environment variables.
 //! * `ticket_fd`: passes the ticket to a descriptor.
 
 pub(super) mod exec;
 mod job;
 pub(super) mod keeper;
+mod logins;
 mod signals;
 mod supervise;
 mod ticket_fd;
@@ -29,6 +31,7 @@ use serde_json::Value;
 
 use self::job::Job;
 use self::keeper::HowEnded;
+use self::logins::Logins;
 use self::signals::{Sent, Signals};
 use self::supervise::{Lease, OnLost, Outcome, supervise};
 use self::ticket_fd::TicketFd;
@@ -100,11 +103,16 @@ pub(super) struct Args {
     /// default the rest of the lease
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     grace: Option<Duration>,
+    /// Fence the command's database connections: put the locks in front of the user name in this
+    /// environment variable, which has a connection string for the gateway or only the user name;
+    /// may be repeated
+    #[arg(long = "login", value_name = "VARIABLE")]
+    logins: Vec<String>,
     /// Write the ticket to this inherited file descriptor, and not into the environment
     #[arg(long, value_name = "N")]
     ticket_fd: Option<i32>,
-    /// Add the ticket to PGOPTIONS, so that the command presents it whenever it logs in at a
-    /// PostgreSQL gateway
+    /// Add the ticket to PGOPTIONS, for a command that uses libpq. Prefer --login: a driver may
+    /// silently ignore PGOPTIONS
     #[arg(long, conflicts_with_all = ["ticket_fd", "shared"])]
     pgoptions: bool,
     /// Exit code if the lock is not acquired
@@ -170,6 +178,12 @@ impl Args {
     }
 }
 
+/// The means by which the command gets its locks, checked before the locks are acquired.
+struct Handover {
+    logins: Logins,
+    ticket_fd: Option<TicketFd>,
+}
+
 /// The way in which `lockd lock` ends: with an exit code, or by a signal.
 enum End {
     Code(u8),
@@ -189,7 +203,10 @@ impl End {
 
 pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     let names = args.all_names()?;
-    let ticket_fd = args.ticket_fd.map(TicketFd::claim).transpose()?;
+    let handover = Handover {
+        logins: Logins::read(&args.logins, &names, args.mode(), args.any)?,
+        ticket_fd: args.ticket_fd.map(TicketFd::claim).transpose()?,
+    };
     let lease = Lease::new(args.ttl, args.on_lost, args.grace)?;
     let end = run_async(async {
         let mut signals = Signals::catch()?;
@@ -218,7 +235,7 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
             &names,
             builder,
             lease,
-            ticket_fd,
+            handover,
             &client,
             &mut signals,
         );
@@ -246,7 +263,7 @@ async fn hold(
     names: &[LockName],
     builder: LockBuilder,
     lease: Lease,
-    ticket_fd: Option<TicketFd>,
+    Handover { logins, ticket_fd }: Handover,
     client: &Client,
     signals: &mut Signals,
 ) -> Result<End, Failure> {
@@ -273,6 +290,7 @@ async fn hold(
         ticket_fd.write(&guard.tickets())?;
     }
     let mut variables = environment(&guard, in_environment);
+    variables.extend(logins.fenced(&guard)?);
     if args.pgoptions {
         variables.push((PGOPTIONS, Some(pgoptions(&guard.tickets())?)));
     }

@@ -357,6 +357,44 @@ fn pgoptions_gets_the_tickets_of_nested_commands_after_its_own_settings() {
 }
 
 #[test]
+fn login_puts_the_locks_of_nested_commands_in_front_of_each_user() {
+    let cell = Cell::start();
+    let mut command = cell.command(&["lock", "a", "b/1", "--login=URL", "--login=URL"]);
+    command.args(["--login=NAME", "--", env!("CARGO_BIN_EXE_lockd")]);
+    command.args(["lock", "c", "--permits=2", "--login=URL", "--"]);
+    command.args(["printenv", "URL", "NAME", "LOCKD_TOKEN"]);
+    command.env("URL", "postgres://app:secret@db/shop");
+    command.env("NAME", "app");
+    let said = cell_said(command);
+    assert_eq!(said.code, 0, "{}", said.err);
+    let lines = Vec::from_iter(said.out.lines());
+    let token: u64 = lines[2].parse().expect("a token");
+    let name = format!("lk~{}~a~lk~{}~b.2F1~app", token - 2, token - 1);
+    let url = format!("postgres://lk~{token}~c.230~{name}:secret@db/shop");
+    assert_eq!(lines[..2], [url, name]);
+}
+
+#[test]
+fn an_unusable_login_is_a_usage_error_before_the_cell_is_asked() {
+    let long = "n".repeat(90);
+    for (flags, value, problem) in [
+        (["a", "--login=UNSET"], "app", "UNSET is not set"),
+        (["a", "--login=mysql://a:s3cret@db"], "app", "not its value"),
+        (["a", "--try"], "postgres://:s3cret@db", "no user"),
+        (["a", "--try"], "app:s3cret", "cannot find the user"),
+        (["a", "--shared"], "app", "shared"),
+        ([&long, "--try"], "app", "96 bytes"),
+    ] {
+        let mut command = crate::cli_support::lockd(&["lock", "--config=/nonexistent"]);
+        command.args(flags).args(["--login=URL", "--", "true"]);
+        command.env("URL", value);
+        let said = cell_said(command);
+        assert!(said.one_line(2).contains(problem), "{}", said.err);
+        assert!(!said.err.contains("s3cret"), "{}", said.err);
+    }
+}
+
+#[test]
 fn ticket_fd_keeps_ticket_out_of_the_environment() {
     let cell = Cell::start();
     let lockd = env!("CARGO_BIN_EXE_lockd");

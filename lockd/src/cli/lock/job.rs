@@ -38,7 +38,7 @@ impl Job {
     /// terminal it leads a new process group.
     pub(super) fn start(
         command: Vec<OsString>,
-        environment: &[(&'static str, Option<String>)],
+        environment: &[(&str, Option<String>)],
     ) -> Result<Job, Failure> {
         let failed = |error: io::Error| {
             Failure::other(format!(
@@ -137,7 +137,7 @@ impl Job {
 /// Starts the keeper, the process that supervises the command, in a new process group, so that
 /// terminal signals do not reach it.
 fn start_keeper(
-    environment: &[(&'static str, Option<String>)],
+    environment: &[(&str, Option<String>)],
 ) -> io::Result<(PipeWriter, Lines<BufReader<pipe::Receiver>>)> {
     let (their_orders, orders) = io::pipe()?;
     let (reports, their_reports) = io::pipe()?;

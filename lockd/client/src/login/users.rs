@@ -1,0 +1,154 @@
+//! Finds the user names in a connection string. `contract/logins.txt` states the rules, which the
+//! Go and Java clients repeat.
+//!
+//! A missed user could log in without a lock, so every doubt makes the string unreadable. A prefix
+//! in a wrong place is less harmful: it makes the login fail.
+
+/// A user name in a connection string.
+pub(super) struct User {
+    /// The offset of the name's first byte.
+    pub(super) start: usize,
+    /// The length of the name as the driver sends it, with escapes decoded.
+    pub(super) bytes: usize,
+}
+
+/// Returns every user that `value` names, in order; `None` if `value` is unreadable.
+pub(super) fn find(value: &str) -> Option<Vec<User>> {
+    if keyword(value).is_some() {
+        in_keywords(value)
+    } else if let Some((scheme, rest)) = value.split_once("://") {
+        in_url(scheme, rest)
+    } else if let Some((front, _database)) = value.rsplit_once('/') {
+        in_go_dsn(front)
+    } else {
+        bare(value)
+    }
+}
+
+/// Reads a keyword string as libpq does: `host=db user='app'`.
+fn in_keywords(value: &str) -> Option<Vec<User>> {
+    let mut users = Vec::new();
+    let mut rest = value;
+    while !rest.chars().all(is_space) {
+        let (key, text) = keyword(rest)?;
+        let inside = text.strip_prefix('\'');
+        let start = value.len() - inside.unwrap_or(text).len();
+        let mut chars = inside.unwrap_or(text).chars();
+        let mut bytes = 0;
+        loop {
+            bytes += match (chars.next(), inside) {
+                (Some('\\'), _) => chars.next()?.len_utf8(),
+                (Some('\''), Some(_)) | (None, None) => break,
+                (Some(c), None) if is_space(c) => break,
+                (c, _) => c?.len_utf8(),
+            };
+        }
+        if key == "user" {
+            users.push(User { start, bytes });
+        }
+        rest = chars.as_str();
+    }
+    Some(users)
+}
+
+/// Splits `key = rest` into the key and the rest.
+fn keyword(text: &str) -> Option<(&str, &str)> {
+    let (key, rest) = text.split_once('=')?;
+    let key = key.trim_matches(is_space);
+    is_word(key, "_").then_some((key, rest.trim_start_matches(is_space)))
+}
+
+/// Reads the URL `scheme://rest`.
+fn in_url(scheme: &str, rest: &str) -> Option<Vec<User>> {
+    let jdbc = scheme.starts_with("jdbc:");
+    if !is_word(scheme, if jdbc { "+._-:" } else { "+._-" }) {
+        return None;
+    }
+    let mut users = Vec::new();
+    let mut start = scheme.len() + "://".len();
+    let mut rest = rest;
+    if let Some(end) = end_of_credentials(rest) {
+        let credentials = &rest[..end];
+        // MySQL's JDBC driver accepts other credentials for each host.
+        if jdbc && credentials.contains(',') {
+            return None;
+        }
+        let bytes = percent_decode(before(credentials, &[':'])).len();
+        users.push(User { start, bytes });
+        start += end + 1;
+        rest = &rest[end + 1..];
+    }
+    let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+    if location.contains(['=', '@', '#']) {
+        return None;
+    }
+    start += location.len() + 1;
+    for parameter in query.split('&') {
+        let (key, text) = parameter.split_once('=').unwrap_or((parameter, ""));
+        if key == "user" {
+            let start = start + parameter.len() - text.len();
+            let bytes = percent_decode(text).len();
+            users.push(User { start, bytes });
+        } else if let b"user" | b"username" = &percent_decode(key).to_ascii_lowercase()[..] {
+            return None;
+        }
+        start += parameter.len() + 1;
+    }
+    Some(users)
+}
+
+/// Returns the offset of the `@` that ends the credentials in the text after a URL's `://`.
+fn end_of_credentials(rest: &str) -> Option<usize> {
+    let head = before(rest, &['/', '?']);
+    head.rfind('@').or_else(|| {
+        // SQLAlchemy accepts `/` and `?` in a password, and libpq accepts `?`.
+        let (name, after) = head.split_once(':')?;
+        let is_port = before(after, &[',']).bytes().all(|b| b.is_ascii_digit());
+        rest.find('@').filter(|_| !is_port && !name.contains('['))
+    })
+}
+
+/// Reads `user:password@tcp(address)`, the part of a DSN of Go's MySQL driver before the database.
+fn in_go_dsn(front: &str) -> Option<Vec<User>> {
+    let (credentials, address) = front.rsplit_once('@')?;
+    let is_address = matches!(address, "" | "tcp" | "unix") || address.ends_with(')');
+    bare(before(credentials, &[':'])).filter(|_| is_address)
+}
+
+fn bare(name: &str) -> Option<Vec<User>> {
+    let is_syntax = |c: char| c <= ' ' || ":/='\"".contains(c);
+    let (start, bytes) = (0, name.len());
+    (!name.contains(is_syntax)).then(|| vec![User { start, bytes }])
+}
+
+/// Returns `text` up to the first of the `ends`.
+fn before<'a>(text: &'a str, ends: &[char]) -> &'a str {
+    text.split_once(ends).map_or(text, |(front, _)| front)
+}
+
+fn is_word(text: &str, punctuation: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
+    !text.is_empty() && text.chars().all(is_allowed)
+}
+
+fn is_space(c: char) -> bool {
+    matches!(c, '\t'..='\r' | ' ')
+}
+
+fn percent_decode(text: &str) -> Vec<u8> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let mut decoded = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let [first, after @ ..] = rest {
+        if let [b'%', high, low, after @ ..] = rest
+            && let (Some(high), Some(low)) = (digit(high), digit(low))
+        {
+            decoded.push((high * 16 + low) as u8);
+            rest = after;
+        } else {
+            decoded.push(*first);
+            rest = after;
+        }
+    }
+    decoded
+}
