@@ -49,7 +49,8 @@ type Config struct {
 	// Dial opens TCP connections, for example through a proxy. Default: a [net.Dialer].
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// Logger receives changes of the connection, lost locks, and failures of [Client.RunAsLeader].
-	// By default only repeated failures of RunAsLeader are logged, to [slog.Default].
+	// By default only repeated failures of RunAsLeader and warnings about the use of a wrapped pool
+	// are logged, to [slog.Default].
 	Logger *slog.Logger
 }
 

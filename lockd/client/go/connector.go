@@ -38,7 +38,7 @@ func NewDriver(inner driver.Driver) driver.Driver { return wrappedDriver{inner: 
 
 // NewTestConnector is [NewConnector] for tests that have no gateway, with any database. It refuses
 // the work of a lock that is known to be lost, and counts [Lock.FencedTransactions]. It presents no
-// ticket, so it does not stop a paused holder.
+// ticket, so it does not stop a paused holder, and it discards no connection after a loss.
 func NewTestConnector(inner driver.Connector) driver.Connector {
 	wrapped := newConnector(inner)
 	wrapped.isForTests = true
@@ -49,7 +49,7 @@ func NewTestConnector(inner driver.Connector) driver.Connector {
 // context. Pass it to [sql.OpenDB], and close that pool after the work; inner stays open.
 func (l *Lock) LendTo(inner driver.Connector) driver.Connector {
 	wrapped := newConnector(inner)
-	wrapped.locks, wrapped.isBorrowed = withLock(wrapped.locks, l), true
+	wrapped.locks, wrapped.isBorrowed = withLock(wrapped.locks, lentLock{lock: l}), true
 	return wrapped
 }
 
@@ -71,7 +71,7 @@ var hasConnectors atomic.Bool
 
 type connector struct {
 	driver.Connector
-	locks      []*Lock
+	locks      []lentLock
 	isBorrowed bool
 	isForTests bool
 }
@@ -90,12 +90,7 @@ func (c *connector) Connect(ctx context.Context) (driver.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	conn := &wrappedConn{connector: c, inner: inner}
-	// database/sql keeps a connection after a cancelled transaction only if it is a Validator.
-	if validator, ok := inner.(driver.Validator); ok {
-		return validatedConn{conn, validator}, nil
-	}
-	return conn, nil
+	return &wrappedConn{connector: c, inner: inner}, nil
 }
 
 // Driver returns a wrapped driver, because tracers open their own pools with it.

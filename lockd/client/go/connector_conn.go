@@ -1,5 +1,5 @@
 // The connections and statements of a wrapped pool. They pass each call to the driver, between the
-// steps of connector_fence.go.
+// steps of connector_statement.go and connector_fence.go.
 
 package lockd
 
@@ -9,25 +9,15 @@ import (
 	"errors"
 )
 
-var errDriverPanicked = errors.New("lockd: the driver has panicked")
-
 // A wrappedConn needs no mutex, because database/sql holds one during all calls of a connection,
 // its statements and its rows.
 type wrappedConn struct {
 	connector *connector
 	inner     driver.Conn
 	server    server // nil until a lock uses the connection
-	// isBroken reports that the wrapper has closed the connection, which might have kept a ticket.
-	isBroken bool
+	condition condition
 	transactionState
 }
-
-type validatedConn struct {
-	*wrappedConn
-	validator driver.Validator
-}
-
-func (c validatedConn) IsValid() bool { return !c.isBroken && c.validator.IsValid() }
 
 func (c *wrappedConn) ExecContext(
 	ctx context.Context, text string, values []driver.NamedValue,
@@ -63,35 +53,37 @@ func (c *wrappedConn) QueryContext(
 func (c *wrappedConn) exec(
 	ctx context.Context, text string, run func() (driver.Result, error),
 ) (result driver.Result, err error) {
-	leave, err := c.enter(ctx, text)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = leave(err) }()
-	err = errDriverPanicked
-	return run()
+	s := &statement{conn: c, ctx: ctx, text: text}
+	defer func() { err = s.finish(err) }()
+	err = errInterrupted
+	err = s.run(func() (err error) {
+		result, err = run()
+		return err
+	})
+	return result, err
 }
 
 func (c *wrappedConn) query(
 	ctx context.Context, text string, run func() (driver.Rows, func() error, error),
 ) (_ driver.Rows, err error) {
-	leave, err := c.enter(ctx, text)
-	if err != nil {
-		return nil, err
-	}
-	rows := &wrappedRows{leave: leave}
+	s := &statement{conn: c, ctx: ctx, text: text}
+	rows := &wrappedRows{leave: s.finish}
 	defer func() {
 		if err != nil {
 			err = rows.finish(err)
 		}
 	}()
-	err = errDriverPanicked
-	inner, closeInner, failed := run()
+	err = errInterrupted
+	failed := s.run(func() error {
+		inner, closeInner, err := run()
+		if err == nil {
+			rows.open(inner, closeInner)
+		}
+		return err
+	})
 	if failed != nil {
 		return nil, failed
-	}
-	rows.open(inner, closeInner)
-	if !c.isOpen {
+	} else if s.stage != untouched && !c.phase.isOpen() {
 		return rows, rows.readAhead()
 	}
 	return rows, nil
@@ -102,7 +94,10 @@ func (c *wrappedConn) Prepare(text string) (driver.Stmt, error) {
 }
 
 func (c *wrappedConn) PrepareContext(ctx context.Context, text string) (driver.Stmt, error) {
-	if !c.passes(ctx, text) && (c.isOpen || c.isUnsure) {
+	if c.condition == closed {
+		return nil, driver.ErrBadConn
+	}
+	if !c.passes(ctx, text) && (c.phase.isOpen() || c.phase.isInDoubt()) {
 		// Preparing takes PostgreSQL's snapshot, and begins the COPY of lib/pq.
 		if err := c.fenceIfOpen(ctx, text); err != nil {
 			return nil, err
@@ -121,12 +116,16 @@ func (c *wrappedConn) Begin() (driver.Tx, error) {
 
 // BeginTx leaves the tickets to the first statement, so that SET TRANSACTION can precede them.
 func (c *wrappedConn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
+	if c.condition == closed {
+		return nil, driver.ErrBadConn
+	}
 	tx, err := driverBegin(ctx, c.inner, options)
 	if err != nil {
 		return nil, err
 	}
 	c.transactionState = transactionState{
-		scope: c.scope, earlier: c.earlier, hasTx: true, isOpen: true, level: options.Isolation,
+		phase: inTransaction, owner: ownedByApplication, level: options.Isolation,
+		scope: c.scope, earlier: c.earlier,
 	}
 	wrapped := c.adopt(ctx, tx)
 	if _, err := c.join(ctx); err != nil {
@@ -134,7 +133,26 @@ func (c *wrappedConn) BeginTx(ctx context.Context, options driver.TxOptions) (dr
 		wrapped.Rollback()
 		return nil, err
 	}
+	if _, ok := c.inner.(driver.Validator); !ok {
+		return unvalidatedTx{wrapped, ctx}, nil
+	}
 	return wrapped, nil
+}
+
+// An unvalidatedTx is the transaction of a driver that is no [driver.Validator], such as pgx.
+// database/sql discards such a driver's connection after a cancelled transaction, but it takes the
+// wrapper for a driver that can be trusted with it.
+type unvalidatedTx struct {
+	driver.Tx
+	ctx context.Context
+}
+
+func (t unvalidatedTx) Rollback() error {
+	err := t.Tx.Rollback()
+	if t.ctx.Err() != nil {
+		return errors.Join(err, driver.ErrBadConn)
+	}
+	return err
 }
 
 func driverBegin(
@@ -157,15 +175,24 @@ func (c *wrappedConn) CheckNamedValue(value *driver.NamedValue) error {
 }
 
 func (c *wrappedConn) Ping(ctx context.Context) error {
+	if c.condition == closed {
+		return driver.ErrBadConn
+	}
 	if pinger, ok := c.inner.(driver.Pinger); ok {
 		return pinger.Ping(ctx)
 	}
 	return nil
 }
 
+// IsValid is the only call that a connection gets when it returns to the pool.
+func (c *wrappedConn) IsValid() bool {
+	validator, ok := c.inner.(driver.Validator)
+	return c.condition == reusable && (!ok || validator.IsValid())
+}
+
 func (c *wrappedConn) ResetSession(ctx context.Context) error {
 	// After a BEGIN in SQL text, a connection can return to the pool inside its transaction.
-	if c.isBroken || (c.scope != nil && c.scope.lost() != nil) {
+	if c.condition != reusable || (c.scope != nil && c.scope.lost() != nil) {
 		return driver.ErrBadConn
 	}
 	if resetter, ok := c.inner.(driver.SessionResetter); ok {
@@ -176,10 +203,22 @@ func (c *wrappedConn) ResetSession(ctx context.Context) error {
 
 func (c *wrappedConn) Close() error {
 	defer c.letGo(RolledBack)
-	if c.isBroken {
+	return c.closeInner()
+}
+
+func (c *wrappedConn) closeInner() error {
+	was := c.condition
+	if c.condition = closed; was == closed {
 		return nil
 	}
-	c.isBroken = true
+	// Under stdlib.GetPoolConnector, Close only returns the session to a pgxpool.
+	if was == retired {
+		if pgx := pgConnOf(belowTracers(c.inner)); pgx != nil {
+			ctx, cancel := forCleanup(context.Background())
+			defer cancel()
+			pgx.Close(ctx)
+		}
+	}
 	return c.inner.Close()
 }
 

@@ -81,7 +81,7 @@ func (c *wrappedConn) adopt(ctx context.Context, tx driver.Tx) driver.Tx {
 		return wrappedTx{ctx, c, tx}
 	}
 	c.letGo(Unknown) // of a transaction that SQL text has left open
-	c.scope, c.isFenced = t.scope, true
+	c.scope, c.owner = t.scope, ownedByFenced
 	t.inner, t.dialect = tx, wrappedDialect{t, c}
 	return t
 }
@@ -102,6 +102,9 @@ func (d wrappedDialect) finish(
 ) ending {
 	c := d.conn
 	defer func() { c.transactionState = transactionState{} }()
+	if c.scope != nil {
+		c.retireIfLost(c.scope.lost())
+	}
 	var failed error
 	if commit {
 		failed = c.refresh(ctx)

@@ -40,7 +40,8 @@ type column struct {
 }
 
 func (r *wrappedRows) open(inner driver.Rows, closeInner func() error) {
-	r.inner, r.closeInner, r.names, r.ahead, r.isAtEnd = inner, closeInner, inner.Columns(), nil, false
+	r.inner, r.closeInner, r.ahead, r.isAtEnd = inner, closeInner, nil, false
+	r.names = inner.Columns()
 	r.columns = make([]column, len(r.names))
 	for i := range r.columns {
 		c := &r.columns[i]
@@ -131,12 +132,19 @@ func (r *wrappedRows) NextResultSet() error {
 func (r *wrappedRows) Close() error { return r.finish(nil) }
 
 // finish ends the statement. Only the first call counts.
-func (r *wrappedRows) finish(err error) error {
+func (r *wrappedRows) finish(err error) (result error) {
 	if leave := r.leave; leave != nil {
-		if r.leave = nil; r.closeInner != nil {
-			err = cmp.Or(err, r.closeInner())
+		r.leave = nil
+		failed := errInterrupted
+		defer func() {
+			r.result = leave(cmp.Or(err, failed))
+			result = r.result
+		}()
+		if r.closeInner == nil {
+			failed = nil
+		} else {
+			failed = r.closeInner()
 		}
-		r.result = leave(err)
 	}
 	return r.result
 }

@@ -18,7 +18,7 @@ type server interface {
 	// unsettles reports whether a statement with this result may have ended the tickets, or begun or
 	// ended a transaction.
 	unsettles(kind sqltext.Kind, err error) bool
-	// refresh updates the connection's isOpen, tickets and isUnsure.
+	// refresh asks the server, and updates the connection's phase and tickets.
 	refresh(ctx context.Context) error
 	present(ctx context.Context, tickets string, sparesSnapshot bool) error
 	// verify checks, once for each connection, that the presented tickets fence the whole transaction.
@@ -78,7 +78,7 @@ func (*postgresServer) classify(text string) sqltext.Kind { return sqltext.OfPos
 func (p *postgresServer) unsettles(kind sqltext.Kind, err error) bool {
 	mayReset := kind == sqltext.Setting && p.conn.tickets != ""
 	// The application's own *sql.Tx reports the effect of an error by itself.
-	mayBeBroken := err != nil && p.conn.isOpen && (p.conn.isFenced || !p.conn.hasTx)
+	mayBeBroken := err != nil && p.conn.phase.isOpen() && p.conn.owner != ownedByApplication
 	return mayReset || mayBeBroken || !kind.KeepsTransaction()
 }
 
@@ -86,14 +86,16 @@ func (p *postgresServer) refresh(ctx context.Context) (err error) {
 	c := p.conn
 	if c.tickets != "" {
 		passes, err := p.show(ctx, showPasses)
-		if err != nil || passes == p.passes {
-			c.isUnsure = err != nil
+		if err != nil {
 			return err
+		} else if passes == p.passes {
+			c.confirm(true)
+			return nil
 		}
 		c.tickets = ""
 	}
 	if p.pgx != nil {
-		c.isOpen, c.isUnsure = p.pgx.TxStatus() != idleStatus, false
+		c.confirm(p.pgx.TxStatus() != idleStatus)
 		return nil
 	}
 	// A local setting outlasts its statement only in a transaction.
@@ -102,7 +104,7 @@ func (p *postgresServer) refresh(ctx context.Context) (err error) {
 		probe, err = p.show(ctx, "SHOW lockd.probe")
 	}
 	if err == nil {
-		c.isOpen, c.isUnsure = probe != "", false
+		c.confirm(probe != "")
 	}
 	return err
 }
@@ -141,7 +143,7 @@ func (p *postgresServer) beginAlone(ctx context.Context) error {
 }
 
 func (p *postgresServer) endAlone(ctx context.Context, _ sqltext.Kind, err error) error {
-	if p.conn.isBroken {
+	if p.conn.condition == closed {
 		return cmp.Or(err, ErrRolledBack)
 	}
 	if err = cmp.Or(err, p.conn.scope.lost()); err == nil {
@@ -155,8 +157,8 @@ func (p *postgresServer) endAlone(ctx context.Context, _ sqltext.Kind, err error
 	}
 	p.conn.cleanUp(ctx, "ROLLBACK")
 	if code := errorCode(err); code == activeTransaction || code == invalidTermination {
-		return errorf(ErrInvalid, "%w; under a lock each statement runs in a transaction; %s",
-			err, leaveTheLocks)
+		return errorf(ErrInvalid, "a wrapped pool cannot fence a statement that must run outside its "+
+			"transaction, such as a procedure that commits: %s; cause: %w", useALogin, err)
 	}
 	return err
 }
@@ -210,8 +212,8 @@ func (m *mysqlServer) refresh(ctx context.Context) error {
 	}
 	switch {
 	case err == nil || errorCode(err) == noSuchSavepoint:
-		c.isOpen, c.isUnsure = err == nil, false
-	case RefusalOf(err) == nil || c.isFenced:
+		c.confirm(err == nil)
+	case RefusalOf(err) == nil || c.owner == ownedByFenced:
 		return err
 	}
 	return nil // after a refusal, the gateway waits for tickets or the end of the transaction
@@ -242,10 +244,11 @@ func (*mysqlServer) beginAlone(context.Context) error { return nil }
 
 // endAlone clears tickets that the statement may not have used, unless it has begun a transaction.
 func (m *mysqlServer) endAlone(ctx context.Context, kind sqltext.Kind, err error) error {
-	if c := m.conn; !c.hasTx && (err != nil || kind != sqltext.Work) {
+	c := m.conn
+	if c.owner == noOwner && c.condition != closed && (err != nil || kind != sqltext.Work) {
 		ctx, cancel := forCleanup(ctx)
 		defer cancel()
-		if m.refresh(ctx); !c.isOpen {
+		if m.refresh(ctx); !c.phase.isOpen() {
 			c.cleanUp(ctx, setTransactionTickets(""))
 		}
 	}

@@ -113,7 +113,7 @@ func fenced[Tx any](
 			s.letGo(ended.outcome)
 		}
 	}()
-	if err = s.noteAnswer(s.tx.present(ctx, lock.Ticket())); err == nil {
+	if err = s.noteAnswer(s.tx.present(ctx, tickets(lock.ticketed()))); err == nil {
 		err = s.perform(s.attach(ctx), run)
 	}
 	interruption := cmp.Or(s.lost(), ctx.Err())

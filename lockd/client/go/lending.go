@@ -15,9 +15,15 @@ type loanKey struct{}
 
 // A loan is the locks of a context.
 type loan struct {
-	locks []*Lock
+	locks []lentLock
 	// hasLeft reports a [WithoutLocks], which also leaves the lock of [Lock.LendTo].
 	hasLeft bool
+}
+
+// A lentLock is one lock of a context.
+type lentLock struct {
+	lock  *Lock
+	block *block // from which the context has inherited the lock; nil after an explicit Lend
 }
 
 func loanOf(ctx context.Context) loan {
@@ -25,32 +31,15 @@ func loanOf(ctx context.Context) loan {
 	return found
 }
 
-// WithLock acquires a lock, calls work with a context from [Lock.Lend], and unlocks. It returns the
-// error of work, or else that of [Lock.Unlock]. For either, [OutcomeOf] covers all fenced work
-// under the lock, so test the error of work with [errors.Is] or [errors.As].
-func (c *Client) WithLock(
-	ctx context.Context, name string, work func(context.Context, *Lock) error, options ...Option,
-) (err error) {
-	lock, err := c.Lock(ctx, name, options...)
-	if err != nil {
-		return err
-	}
-	defer func() {
-		if unlocked := lock.unlockAfterWork(ctx); err == nil {
-			err = unlocked
-		}
-		err = afterWork(err, outcomeUnder(lock))
-	}()
-	return work(lock.Lend(ctx), lock)
-}
-
 // Lend returns a context that has this lock and those of ctx. A wrapped pool fences the
-// transactions and statements of that context, and refuses them once one of its locks is lost or
-// unlocked. Unlike [Lock.Context], the context does not end with the lock. A shared lock is
-// skipped.
-func (l *Lock) Lend(ctx context.Context) context.Context {
+// transactions and statements of that context, and refuses them once this lock is lost or unlocked.
+// The lock replaces an ended one of the same name in ctx. Unlike [Lock.Context], the context does
+// not end with the lock. A shared lock is skipped.
+func (l *Lock) Lend(ctx context.Context) context.Context { return lend(ctx, lentLock{lock: l}) }
+
+func lend(ctx context.Context, added lentLock) context.Context {
 	lent := loanOf(ctx)
-	lent.locks = withLock(lent.locks, l)
+	lent.locks = withLock(lent.locks, added)
 	return context.WithValue(ctx, loanKey{}, lent)
 }
 
@@ -66,12 +55,48 @@ func WithoutLocks(ctx context.Context) context.Context {
 // lock. A test can assert with it that neither the wrapper nor the context was forgotten.
 func (l *Lock) FencedTransactions() int { return int(l.presentations.Load()) }
 
-// withLock adds a lock that permits writes to a copy of a set.
-func withLock(locks []*Lock, lock *Lock) []*Lock {
-	if !permitsWrites(lock.grants) || slices.Contains(locks, lock) {
+// withLock adds a lock that permits writes to a copy of a set. It removes each ended lock whose
+// names are all held again, so that a job can start its next run from its own context.
+func withLock(locks []lentLock, added lentLock) []lentLock {
+	if !permitsWrites(added.lock.grants) {
 		return locks
 	}
-	return append(slices.Clip(locks), lock)
+	held, hasEnded := added.lock.writableNames(), make([]bool, len(locks))
+	for i, lent := range locks {
+		l := lent.lock
+		l.client.step(func(session.Time) { hasEnded[i] = l.ended != nil || l.unlocked })
+		if !hasEnded[i] {
+			held = append(held, l.writableNames()...)
+		}
+	}
+	isMissing := func(name string) bool { return !slices.Contains(held, name) }
+	var result []lentLock
+	for i, lent := range locks {
+		isReplaced := hasEnded[i] && !slices.ContainsFunc(lent.lock.writableNames(), isMissing)
+		if lent.lock != added.lock && !isReplaced {
+			result = append(result, lent)
+		}
+	}
+	return append(result, added)
+}
+
+func (l *Lock) writableNames() (names []string) {
+	for _, grant := range l.grants {
+		if !grant.Shared {
+			names = append(names, grant.Name)
+		}
+	}
+	return names
+}
+
+// find returns the entry of a lock, if the loan has one.
+func (n loan) find(lock *Lock) (lentLock, bool) {
+	for _, lent := range n.locks {
+		if lent.lock == lock {
+			return lent, true
+		}
+	}
+	return lentLock{}, false
 }
 
 // outcomeUnder returns the outcome of all fenced work under some locks.
@@ -86,18 +111,20 @@ func outcomeUnder(locks ...*Lock) (outcome Outcome) {
 // pool still keeps, or nil. Only the lock in its context, or its owner's name, identifies the
 // caller: unrelated goroutines may share every other context.
 func (c *Client) retake(ctx context.Context, request *wire.Acquire) (found *Lock) {
-	lent := loanOf(ctx).locks
-	if len(lent) == 0 && request.Owner == "" {
+	lent := loanOf(ctx)
+	if len(lent.locks) == 0 && request.Owner == "" {
 		return nil
 	}
 	c.step(func(session.Time) {
 		for lock := range c.lingering {
 			earlier := lock.request
 			isSame := earlier.Kind == request.Kind && slices.Equal(earlier.Wants, request.Wants)
-			isOwn := earlier.Owner == request.Owner && (request.Owner != "" || slices.Contains(lent, lock))
+			_, isLent := lent.find(lock)
+			isOwn := earlier.Owner == request.Owner && (request.Owner != "" || isLent)
 			if isSame && isOwn {
 				delete(c.lingering, lock)
 				found, lock.unlocked = lock, false
+				lock.stopReminder()
 				return
 			}
 		}

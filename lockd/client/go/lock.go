@@ -16,6 +16,9 @@ import (
 	"lockd.invalid/lockd/internal/wire"
 )
 
+// reminderDelay is the time for which a transaction can delay a release without a warning.
+const reminderDelay = 3 * time.Second
+
 // A Lock is a granted acquisition of one or more locks. It is safe for concurrent use.
 type Lock struct {
 	client  *Client
@@ -34,6 +37,8 @@ type Lock struct {
 	presentations atomic.Int64 // see FencedTransactions
 	commits       atomic.Int64 // that wrapped pools have attempted
 	hasJoined     atomic.Bool  // whether an open transaction of a wrapped pool has used the lock
+	hasWork       atomic.Bool  // whether a wrapped pool or Fenced has run or refused its work
+	isExposed     atomic.Bool  // whether the application has a ticket, whose commits are not seen
 
 	// The fields below are guarded by Client.mu.
 	id       session.ID
@@ -43,6 +48,7 @@ type Lock struct {
 	freed    bool         // the release was submitted
 	pins     int          // open fenced transactions, which delay the release
 	outcome  Outcome      // of all fenced work under the lock
+	reminder *time.Timer  // warns of a delayed release; stays set once it has fired
 }
 
 // A Grant is one of the locks of an acquisition. Its ticket permits writes, so fmt, slog and
@@ -64,11 +70,16 @@ func (l *Lock) Token() uint64 { return l.grants[0].Token }
 // Slot returns the number of a semaphore's permit, from 0.
 func (l *Lock) Slot() int { return l.grants[0].Slot }
 
-// Grants returns all locks of the acquisition, in the order of their tokens.
-func (l *Lock) Grants() []Grant { return slices.Clone(l.ticketed()) }
+// Grants returns all locks of the acquisition, in the order of their tokens. They have their
+// tickets, so the call affects the outcome like [Lock.Ticket].
+func (l *Lock) Grants() []Grant {
+	l.isExposed.Store(true)
+	return slices.Clone(l.ticketed())
+}
 
-// Ticket returns the text to present to a gateway. [Lock.Fenced] does that for SQL databases.
-func (l *Lock) Ticket() string { return tickets(l.ticketed()) }
+// Ticket returns the text to present to a gateway. [Lock.Fenced] does that for SQL databases. The
+// client does not see the work under that text, so the lock's outcome is never [RolledBack] again.
+func (l *Lock) Ticket() string { return tickets(l.Grants()) }
 
 // Context returns a context that ends when the lock is lost or unlocked; [context.Cause] says why.
 // It has the values of the context under which the lock was acquired, and the lock as after
@@ -102,10 +113,12 @@ func (l *Lock) Deadline() (deadline time.Time) {
 // An error does not undo fenced work: [OutcomeOf] says whether any has committed under the lock.
 func (l *Lock) Unlock(ctx context.Context) error {
 	err := l.unlock(ctx)
-	if err != nil {
-		err = afterWork(err, outcomeUnder(l))
+	if err == nil {
+		return nil
+	} else if !l.hasWork.Load() {
+		return afterWork(err, Unknown)
 	}
-	return err
+	return afterWork(err, outcomeUnder(l))
 }
 
 // UnlockNoWait is [Lock.Unlock] without the wait for the cell's confirmation, so it reports only a
@@ -167,6 +180,7 @@ func (l *Lock) unlock(ctx context.Context) error {
 
 // pin keeps the lock from being released until unpin.
 func (l *Lock) pin() (err error) {
+	l.hasWork.Store(true)
 	l.client.step(func(session.Time) {
 		if err = l.ended; err == nil && l.unlocked {
 			err = ErrUnlocked
@@ -274,6 +288,7 @@ func (l *Lock) end(cause error, deadline session.Time) {
 		l.deny(cause)
 	} else if l.ended == nil {
 		delete(l.client.lingering, l)
+		l.stopReminder()
 		l.ended, l.deadline = l.named(cause), deadline
 		l.client.ended = append(l.client.ended, cancellation{l.cancel, l.annotate(l.ended)})
 		if errors.Is(cause, ErrLost) {
@@ -298,8 +313,20 @@ func (l *Lock) annotate(err error) error {
 	return afterWork(err, l.outcomeSoFar())
 }
 
+// loss returns the lock's loss, which the client may have learned only from the release, or nil.
+func (l *Lock) loss() error {
+	for _, err := range []error{l.ended, l.result} {
+		if errors.Is(err, ErrLost) {
+			return err
+		}
+	}
+	return nil
+}
+
+// outcomeSoFar claims no rollback if work may have committed where the client cannot see it.
 func (l *Lock) outcomeSoFar() Outcome {
-	if l.outcome == RolledBack && l.commits.Load() > 0 {
+	isUnseen := l.isExposed.Load() || (!l.hasWork.Load() && l.loss() != nil)
+	if l.outcome == RolledBack && (l.commits.Load() > 0 || isUnseen) {
 		return Unknown
 	}
 	return l.outcome
@@ -309,10 +336,29 @@ func (l *Lock) outcomeSoFar() Outcome {
 func (l *Lock) requestRelease(now session.Time) (pinned bool) {
 	if l.unlocked = true; l.pins == 0 {
 		l.release(now)
-	} else if l.ended == nil && l.hasJoined.Load() {
-		l.client.lingering[l] = true
+	} else if l.ended == nil {
+		if l.hasJoined.Load() {
+			l.client.lingering[l] = true
+		}
+		l.startReminder()
 	}
 	return l.pins > 0
+}
+
+func (l *Lock) startReminder() {
+	const text = "lockd: lock %q is still held %.0f s after its release, because a transaction " +
+		"that ran under it is still open: commit, roll back or close that transaction"
+	if l.reminder == nil {
+		l.reminder = time.AfterFunc(reminderDelay, func() {
+			l.client.warn(fmt.Sprintf(text, l.Name(), reminderDelay.Seconds()))
+		})
+	}
+}
+
+func (l *Lock) stopReminder() {
+	if l.reminder != nil && l.reminder.Stop() {
+		l.reminder = nil
+	}
 }
 
 func (l *Lock) release(now session.Time) {
@@ -360,8 +406,12 @@ func (l *Lock) inSession() bool {
 }
 
 // bind lends the lock to a context that ends with ctx or with the lock. The function frees it.
+// Inside the lock's own block, the context still counts as inherited from that block.
 func (l *Lock) bind(ctx context.Context) (context.Context, context.CancelCauseFunc) {
-	ctx, cancel := context.WithCancelCause(l.Lend(ctx))
+	if lent, _ := loanOf(ctx).find(l); !lent.isFromBlockThat(blockRuns) {
+		ctx = l.Lend(ctx)
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(l.ctx, func() { cancel(context.Cause(l.ctx)) })
 	return lockContext{ctx, cancel, l}, func(cause error) {
 		stop()

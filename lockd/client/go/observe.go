@@ -3,6 +3,7 @@
 package lockd
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -58,6 +59,12 @@ func (c *Client) log(level slog.Level, message string, attributes ...any) {
 	case c.records <- record:
 	default:
 	}
+}
+
+// warn logs a likely mistake of the application, even without [Config.Logger]. It does not wait,
+// because the handler may need the caller's own connection.
+func (c *Client) warn(message string) {
+	go cmp.Or(c.config.Logger, slog.Default()).Warn(message)
 }
 
 // writeLog passes the queued records to the logger, until the client has stopped.

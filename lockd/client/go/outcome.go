@@ -36,6 +36,9 @@ func (o Outcome) String() string {
 // [Lock.Fenced] and its relatives concerns that call. A loss from [Lock.Err] and an error of
 // [Lock.Unlock] concern all fenced work under the lock, as do the result of [Client.WithLock] and
 // lockd's own errors on a wrapped pool. Do not pass other errors, which carry no outcome.
+//
+// If neither a wrapped pool nor Fenced has seen work under a lock, its loss is [Unknown]. The error
+// of work in WithLock is then returned unchanged unless the lock was lost, and carries no outcome.
 func OutcomeOf(err error) Outcome {
 	var marked *outcomeError
 	switch {

@@ -8,7 +8,10 @@ import (
 )
 
 // A pgConn is the *pgconn.PgConn below a connection of pgx.
-type pgConn interface{ TxStatus() byte }
+type pgConn interface {
+	TxStatus() byte
+	Close(context.Context) error
+}
 
 // pgConnOf returns the pgConn of a pgx.Tx or of pgx's connection for database/sql, or nil.
 func pgConnOf(owner any) pgConn {

@@ -52,7 +52,7 @@ func FencedRedis[
 	outcome := RolledBack
 	defer func() { s.letGo(outcome) }()
 
-	conn, err := presentInRedis(ctx, client, lock.Ticket())
+	conn, err := presentInRedis(ctx, client, tickets(lock.ticketed()))
 	if err != nil {
 		conn.Close()
 		if strings.Contains(err.Error(), "unknown command") {

@@ -97,7 +97,7 @@ var mariadb = sync.OnceValue(func() *database {
 		insert into shop.counters select seq, 0 from shop.seq_1_to_300;
 		create database scratch;
 		create user app@'%';
-		grant create, alter, drop, insert, select on scratch.* to app@'%';
+		grant create, create temporary tables, alter, drop, insert, select on scratch.* to app@'%';
 		grant select, insert, update on shop.* to app@'%'`))
 	upstream := "[mysql]\nurl = 'mysql://gateway:secret@127.0.0.1:" + port + "/shop'"
 	admin := "mysql://root@127.0.0.1:" + port

@@ -25,7 +25,9 @@ const patience = 2 * time.Minute
 // roleVariable makes this program play one of the roles instead of running tests.
 const roleVariable = "LOCKD_TEST_ROLE"
 
-var roles = map[string]func(){"holder": playHolder, "laptop": playLaptop, "function": playFunction}
+var roles = map[string]func(){
+	"holder": playHolder, "laptop": playLaptop, "function": playFunction, "late": playLate,
+}
 
 // cleanups are run after all tests, for the servers that the tests share.
 var cleanups struct {

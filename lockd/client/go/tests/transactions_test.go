@@ -85,7 +85,7 @@ func TestErrorsAfterACommitHaveTheirOwnOutcomes(t *testing.T) {
 		}
 		unused := must(client.Lock(t.Context(), lock.Name()))
 		unused.SimulateLoss()
-		equal(t, lockd.OutcomeOf(unused.Unlock(t.Context())), lockd.RolledBack)
+		equal(t, lockd.OutcomeOf(unused.Unlock(t.Context())), lockd.Unknown)
 	})
 }
 

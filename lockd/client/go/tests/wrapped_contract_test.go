@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"errors"
 	"fmt"
 	"os"
@@ -14,6 +15,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"lockd.invalid/lockd"
 )
@@ -38,7 +40,8 @@ func TestScenariosOfWrappedPoolsHold(t *testing.T) {
 	client := connect(t)
 	var runs []func()
 	for i, u := range poolUsers {
-		for j, row := range scenarios(t, "pool-scenarios.txt", u.database()) {
+		rows := scenarios(t, "pool-scenarios.txt", u.database())
+		for j, row := range append(rows, scenarios(t, "block-scenarios.txt", u.database())...) {
 			// The short form gives each row to every third library of its server.
 			if i/3 != j%3 && os.Getenv("CONTRACT_PROGRAMS") == "" {
 				continue
@@ -85,6 +88,7 @@ type poolExecution struct {
 	pool    handle
 	network *network // of the outer lock's client
 	note    *result  // taken after the successor's admission
+	ended   string   // the name of the lock whose block has ended last
 }
 
 func runOnPool(t *testing.T, u poolUser, client *lockd.Client, program string) *poolExecution {
@@ -160,6 +164,17 @@ func (e *poolExecution) step(ctx context.Context, h handle, s step) error {
 		return tx.savepoint(s.kind == "keep", func(txn) error { return e.steps(ctx, h, s.inner) })
 	case "nest":
 		return e.locked(ctx, func(ctx context.Context) error { return e.steps(ctx, h, s.inner) })
+	case "after", "afterfail", "afterloss", "afterlend":
+		return e.steps(e.outlive(ctx, s.kind), h, s.inner)
+	case "retake":
+		return e.client.WithLock(ctx, e.ended, func(ctx context.Context, _ *lockd.Lock) error {
+			return e.steps(ctx, h, s.inner)
+		})
+	case "interrupt":
+		if e.lock != nil {
+			e.interrupt(ctx, h, s.rows[0])
+		}
+		return nil
 	case "other":
 		return e.locked(e.t.Context(), insert)
 	case "bare":
@@ -183,6 +198,45 @@ func (e *poolExecution) locked(ctx context.Context, work func(context.Context) e
 	lock := must(e.client.Lock(ctx, fmt.Sprint(e.lock.Name(), "/", e.inner)))
 	defer lock.UnlockNoWait()
 	return work(lock.Lend(ctx))
+}
+
+// outlive runs a block of one more lock, and returns the context of that block.
+func (e *poolExecution) outlive(ctx context.Context, kind string) context.Context {
+	if e.lock == nil {
+		return ctx
+	}
+	e.ended = fmt.Sprint(e.lock.Name(), "/", e.inner)
+	e.client.WithLock(ctx, e.ended, func(inner context.Context, lock *lockd.Lock) error {
+		switch ctx = inner; kind {
+		case "afterfail":
+			return errInner
+		case "afterloss":
+			check(breakLock(lock.Name(), "--now"))
+			receive(e.t, lock.Context().Done())
+		case "afterlend":
+			ctx = lock.Lend(ctx)
+		}
+		return nil
+	})
+	return ctx
+}
+
+// A panickingValue panics inside the wrapper's transaction if the driver is pgx.
+type panickingValue struct{}
+
+func (panickingValue) Value() (driver.Value, error) { panic(errWork) }
+
+// interrupt cancels a statement after a delay, or for every fourth delay makes it panic.
+func (e *poolExecution) interrupt(ctx context.Context, h handle, delay int) {
+	const update = "UPDATE plain_items SET id = id WHERE id = "
+	if delay%4 == 2 {
+		defer func() { recover() }()
+		h.exec(ctx, update+e.placeholder(), panickingValue{})
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, time.Duration(delay)*50*time.Microsecond)
+	defer cancel()
+	h.exec(ctx, update+"0")
 }
 
 func (e *poolExecution) handOver(isKnown bool) {

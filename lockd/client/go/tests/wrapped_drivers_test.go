@@ -136,8 +136,9 @@ func TestSettingsAndTableLocksPrecedeTheSnapshot(t *testing.T) {
 
 func TestStatementThatLeavesItsTransactionNamesTheRemedy(t *testing.T) {
 	forPostgresDrivers(t, func(t *testing.T, j *job) {
-		for _, statement := range []string{"VACUUM items", "DO 'BEGIN COMMIT; END'", "COMMIT; SELECT"} {
-			contains(t, j.exec(statement), "lockd.WithoutLocks")
+		const setsLevel = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SELECT"
+		for _, statement := range []string{setsLevel, "DO 'BEGIN COMMIT; END'", "COMMIT; SELECT"} {
+			contains(t, j.exec(statement), "lock.Login(url), or without the lock's protection")
 			must(j.db.ExecContext(lockd.WithoutLocks(j.ctx), statement))
 		}
 		check(j.exec("BEGIN; " + j.write + "; COMMIT;"))

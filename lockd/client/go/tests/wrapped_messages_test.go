@@ -30,6 +30,7 @@ func TestRefusedTextOfSeveralStatementsSaysThatItDidNotRun(t *testing.T) {
 	equal(t, lockd.OutcomeOf(err), lockd.Unknown)
 	for _, want := range []string{
 		"did not run", "in a transaction", "one by one", "lockd.WithoutLocks", "earlier fenced work may",
+		"lock.Login",
 	} {
 		contains(t, err, want)
 	}

@@ -185,7 +185,8 @@ func TestLockCannotJoinATransactionWithAnOldSnapshot(t *testing.T) {
 			return failure(tx.ExecContext(j.ctx, j.write))
 		})
 		expect(t, err, lockd.ErrMisplacedTicket)
-		contains(t, err, "snapshot")
+		contains(t, err, fmt.Sprintf("lock %q cannot join", j.lock.Name()))
+		contains(t, err, "first read, or use READ COMMITTED")
 		expect(t, transact(t.Context(), j.db, options, func(tx *sql.Tx) error {
 			return errors.Join(j.lock.Fence(t.Context(), tx), failure(tx.Exec(j.write)))
 		}))
@@ -227,6 +228,7 @@ func TestHolderWithoutAGatewayIsRefusedBeforeItWrites(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
 		db, insert := j.openAt(t, j.port), fmt.Sprintf("INSERT INTO plain_items VALUES (%d)", -j.order)
 		expect(t, failure(db.ExecContext(j.ctx, insert)), lockd.ErrNoGateway)
+		contains(t, failure(db.QueryContext(j.ctx, "SELECT 1")), "read from the primary")
 		expect(t, transact(j.ctx, db, nil, func(tx *sql.Tx) error {
 			tx.Exec(insert)
 			return failure(tx.Exec(insert))

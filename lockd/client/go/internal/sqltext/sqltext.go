@@ -14,6 +14,9 @@ type Kind int
 const (
 	// Work reads or writes, and leaves an open transaction open.
 	Work Kind = iota
+	// Maintenance is like Work, but is a single statement of DDL or maintenance, some of which cannot
+	// run in a transaction. PostgreSQL only.
+	Maintenance
 	// Minor is like Work, but outside a transaction it may not count as one. MySQL only.
 	Minor
 	// LockTable is like Work, but must precede the transaction's snapshot. PostgreSQL only.
@@ -22,6 +25,8 @@ const (
 	MayCommit
 	// Setting touches no data, and may have to precede the tickets.
 	Setting
+	// Inert is like Setting, but changes no setting either. PostgreSQL only.
+	Inert
 	// Begin only begins a transaction. PostgreSQL only.
 	Begin
 	// Commit only commits.
@@ -36,7 +41,7 @@ const (
 func (k Kind) NeedsTickets() bool { return k <= MayCommit }
 
 // KeepsTransaction reports whether a successful statement neither begins nor ends a transaction.
-func (k Kind) KeepsTransaction() bool { return k < MayCommit || k == Setting }
+func (k Kind) KeepsTransaction() bool { return k < MayCommit || k == Setting || k == Inert }
 
 var (
 	commitsInSet = regexp.MustCompile(`(?i)autocommit|/\*`)
@@ -49,10 +54,15 @@ func IsWrite(text string) bool {
 	return slices.Contains([]string{"insert", "update", "delete", "replace", "merge"}, first)
 }
 
+// MayHaveSeveral reports whether a semicolon precedes the end of a text.
+func MayHaveSeveral(text string) bool {
+	return strings.Contains(strings.TrimRight(text, "; \t\r\n"), ";")
+}
+
 // OfMySQL classifies a text for MariaDB and MySQL. It need not split several statements, because
 // the gateway refuses a text that continues after the end of its tickets.
 func OfMySQL(text string) Kind {
-	if strings.Contains(strings.TrimRight(text, "; \t\r\n"), ";") {
+	if MayHaveSeveral(text) {
 		return MayCommit
 	}
 	first, rest := word(text, skipMySQL)
@@ -65,8 +75,21 @@ func OfMySQL(text string) Kind {
 		return Work
 	case "insert", "update", "delete", "replace", "with":
 		return Work
-	case "savepoint", "release", "do", "use":
+	case "savepoint", "release", "do", "use", "deallocate":
 		return Minor
+	case "create", "drop":
+		if second == "or" {
+			_, rest = word(rest, skipMySQL)
+			second, rest = word(rest, skipMySQL)
+		}
+		// CREATE TEMPORARY SEQUENCE commits.
+		if third, _ := word(rest, skipMySQL); second == "temporary" && third == "table" {
+			return Minor
+		}
+	case "analyze":
+		if slices.Contains([]string{"select", "insert", "update", "delete", "replace"}, second) {
+			return Minor
+		}
 	case "commit":
 		return Commit
 	case "rollback":
@@ -92,13 +115,19 @@ func OfMySQL(text string) Kind {
 // OfPostgres classifies a text for PostgreSQL, which may have several statements.
 func OfPostgres(text string) Kind {
 	kind, begins := Setting, false
+	last, count := Setting, 0
 	for ; text != ""; text = afterStatement(text) {
 		first, rest := word(text, skipPostgres)
+		if first == "" && (rest == "" || rest[0] == ';') {
+			continue
+		}
 		second, _ := word(rest, skipPostgres)
 		next := ofPostgresWords(first, second)
-		isEmpty := first == "" && (rest == "" || rest[0] == ';')
+		if last, count = next, count+1; next == Maintenance {
+			next = Work
+		}
 		switch {
-		case isEmpty || next == Setting || (kind == Rollback && first == "release"):
+		case next == Setting || next == Inert:
 		case kind == Setting:
 			kind, begins = next, next == Begin
 		case kind == Commit || kind == Rollback || kind == MayCommit || next == Begin:
@@ -109,7 +138,9 @@ func OfPostgres(text string) Kind {
 			kind = Work
 		}
 	}
-	if begins && kind != Begin {
+	if count == 1 {
+		return last
+	} else if begins && kind != Begin {
 		return Mixed
 	}
 	return kind
@@ -119,6 +150,10 @@ func ofPostgresWords(first, second string) Kind {
 	switch first {
 	case "set", "reset", "show", "discard":
 		return Setting
+	case "release", "deallocate", "listen", "unlisten", "close":
+		return Inert
+	case "create", "alter", "drop", "reindex", "vacuum", "cluster":
+		return Maintenance
 	case "lock":
 		return LockTable
 	case "begin", "start":
