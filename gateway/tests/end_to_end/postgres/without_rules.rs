@@ -4,7 +4,6 @@
 mod bystanders;
 mod connections;
 mod eras;
-mod fenced_logins;
 mod flood;
 mod forms;
 mod further_tickets;

@@ -40,10 +40,12 @@ final class Coverage {
             + " setAutoCommit(false) first, or unwrap in Lockd.withoutLocks"),
     AFTER_END(
         "a statement that follows COMMIT or ROLLBACK in the same text has no tickets: send it"
-            + " separately, or in Lockd.withoutLocks"),
+            + " separately, or "
+            + SqlErrors.USE_A_LOGIN),
     OUTSIDE_TRANSACTION(
         "this text cannot run in the transaction that has the tickets: send its statements"
-            + " separately after setAutoCommit(false), or in Lockd.withoutLocks"),
+            + " separately after setAutoCommit(false), or "
+            + SqlErrors.USE_A_LOGIN),
     AFTER_SNAPSHOT(
         "a lock has no ticket here, as it was taken after the transaction's first read: take it"
             + " first, or use READ COMMITTED"),
@@ -94,11 +96,11 @@ final class Coverage {
     return mode != Mode.WARNS;
   }
 
-  /** Returns the guards that a thread's statements depend on. */
-  List<Guard> guards(ThreadLocks thread) {
-    List<Guard> guards = thread.active();
-    guards.removeIf(guard -> isStrict() && guard.hold.countTickets() == 0);
-    return guards;
+  /** Returns the bindings that the calling thread's statements depend on. */
+  List<Binding> bindings() {
+    List<Binding> bindings = client.threadLocks().active();
+    bindings.removeIf(binding -> isStrict() && binding.hold().countTickets() == 0);
+    return bindings;
   }
 
   /** Returns the limit on tickets that holds before {@link #check}. */

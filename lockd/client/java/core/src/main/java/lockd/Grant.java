@@ -21,6 +21,11 @@ public record Grant(String name, boolean shared, long token, int slot, String ti
         .collect(Collectors.joining(" "));
   }
 
+  /** Returns whether a later grant can take this one's place: a shared one has no ticket. */
+  boolean yieldsTo(Grant next) {
+    return name.equals(next.name) && (shared || !next.shared);
+  }
+
   /** Leaves out the ticket. */
   @Override
   public String toString() {

@@ -22,6 +22,12 @@ public final class Guard implements AutoCloseable {
   /** Tells the acquiring thread whether it still does the work for which it took the lock. */
   volatile BooleanSupplier scope = () -> true;
 
+  /** The acquiring thread's binding. */
+  final Binding binding = new Binding(this, Binding.Origin.BLOCK);
+
+  /** The acquiring thread's bindings to ended grants, which this guard hides while it is open. */
+  volatile List<Binding> replaced;
+
   private final Lockd client;
   private final AtomicBoolean isClosed = new AtomicBoolean();
 
@@ -29,6 +35,7 @@ public final class Guard implements AutoCloseable {
     this.client = client;
     this.hold = hold;
     this.home = home;
+    this.replaced = home.borrowed.stream().filter(it -> it.isReplacedBy(hold)).toList();
     home.guards.add(this);
   }
 
@@ -47,9 +54,27 @@ public final class Guard implements AutoCloseable {
     return grants().get(0).token();
   }
 
-  /** Returns the tickets of the locks that are not shared, in the form that a gateway takes. */
+  /**
+   * Returns the tickets of the locks that are not shared, in the form that a gateway takes. The
+   * client cannot see the work under them, so the lock's {@link Outcome} is unknown from now on.
+   */
   public String tickets() {
+    hold.expose();
     return Grant.tickets(grants().stream());
+  }
+
+  /**
+   * Returns a JDBC URL or a user name with these locks in front of the user, for a library that
+   * makes its own pool. A gateway fences all work of a connection that logs in with it, so close
+   * that pool with the guard. The lock's {@link Outcome} is unknown from now on.
+   *
+   * @throws IllegalArgumentException if the value has no user, or cannot be read with certainty
+   * @throws IllegalStateException if a lock is shared
+   */
+  public String login(String url) {
+    String login = Login.of(grants(), hold.wants::isSemaphore, url);
+    hold.expose();
+    return login;
   }
 
   /** Returns whether the lock is held at this moment. Once false, it stays false. */
@@ -98,7 +123,8 @@ public final class Guard implements AutoCloseable {
 
   /**
    * Runs {@code work} on the calling thread, whose transactions meanwhile present this guard's
-   * tickets too. The {@link Outcome} of an error in it covers only those transactions.
+   * tickets too. The {@link Outcome} of an error in it covers only those transactions. If the work
+   * throws, the tasks that have {@linkplain Lockd#inherit inherited} the lock from it are refused.
    *
    * @throws LockLostException if the lock is no longer held; the work has then not started
    */
@@ -108,7 +134,13 @@ public final class Guard implements AutoCloseable {
         thread,
         () -> {
           check();
-          return thread.with(List.of(this), work::call);
+          Binding block = new Binding(this, Binding.Origin.BLOCK);
+          try {
+            return thread.with(List.of(block), work::call);
+          } catch (Exception | Error e) {
+            block.hasFailed().set(true);
+            throw e;
+          }
         });
   }
 
@@ -121,7 +153,7 @@ public final class Guard implements AutoCloseable {
 
   /** Is {@link #lend(Callable)} for a task without a result. */
   public Runnable lend(Runnable task) {
-    return client.bind(List.of(this), task);
+    return client.withBindings(List.of(binding.lent()), task);
   }
 
   /**
@@ -156,10 +188,11 @@ public final class Guard implements AutoCloseable {
       try {
         ThreadLocks thread = client.threadLocks();
         boolean wasBound = home.guards.remove(this) && thread == home && scope.getAsBoolean();
-        if (wasBound || thread.borrowed.contains(this)) {
+        if (wasBound || thread.borrowed.stream().anyMatch(it -> it.guard() == this)) {
           keepForJpa(thread);
         }
       } finally {
+        replaced = List.of();
         hold.closeGuard();
       }
     }
@@ -168,6 +201,10 @@ public final class Guard implements AutoCloseable {
   @Override
   public String toString() {
     return "Guard" + grants();
+  }
+
+  boolean isClosed() {
+    return isClosed.get();
   }
 
   /** Returns false once the acquiring thread must no longer present this guard's tickets. */

@@ -1,11 +1,14 @@
 package lockd;
 
+import static java.lang.System.Logger.Level.WARNING;
+
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Consumer;
 import lockd.LockLostException.Reason;
@@ -18,6 +21,11 @@ import lockd.Session.Loss;
  */
 final class Hold {
   static final Loss RELEASED = new Loss(Reason.RELEASED, "its guard was closed");
+  static final Loss BLOCK_FAILED =
+      new Loss(Reason.RELEASED, "its block failed before this work started");
+
+  /** The time for which an open transaction may defer a release before a warning is logged. */
+  private static final long DEFERRAL_WARNING_S = 3;
 
   final Wants wants;
   final List<Grant> grants;
@@ -46,7 +54,18 @@ final class Hold {
 
   private volatile boolean hadTasks;
   private volatile boolean hasGuard = true;
-  private boolean isReleased;
+
+  /** Whether the program has the tickets or a login, and so may write unseen. */
+  private volatile boolean isExposed;
+
+  /** The cell's answer to the release, or null before the release. */
+  private CompletableFuture<Frame.Outcome> released;
+
+  /** Whether the job is over, and only a pin without a thread keeps the locks. */
+  private volatile boolean hasOutlivedJob;
+
+  /** The timer of the warning about a deferred release, or null. */
+  private Future<?> warning;
 
   Hold(LockRequest request, Session session, Session.Call call, List<Grant> grants) {
     this.client = request.client;
@@ -71,8 +90,40 @@ final class Hold {
     }
   }
 
+  /** Returns whether the client has learnt of a loss before the release. */
+  boolean wasLost() {
+    return call.loss.isDone();
+  }
+
+  /** Returns whether the guard was closed without a loss. May wait, as {@link #lossUpToRelease}. */
+  boolean hasEndedNormally() {
+    // Without a release and without pins, the guard is still being closed.
+    return !hasGuard
+        && engine.apply(now -> released != null || !pins.isEmpty())
+        && lossUpToRelease() == null;
+  }
+
+  /**
+   * Is {@link #loss}, except that the holder's own release does not count. Waits for the answer to
+   * a release in flight, because that may be the first news of a loss.
+   */
+  Loss lossUpToRelease() {
+    CompletableFuture<Frame.Outcome> sent =
+        engine.apply(
+            now -> {
+              session.isAlive(now);
+              return released;
+            });
+    Loss known = call.loss.getNow(null);
+    return hasOutlivedJob ? null : known != null ? known : lossIn(answer(sent));
+  }
+
+  void expose() {
+    isExposed = true;
+  }
+
   LockLostException lost(Loss loss) {
-    return new LockLostException(wants, loss, outcome(), false);
+    return new LockLostException(this, loss, outcome(), false);
   }
 
   /** Returns the outcome of the calling thread's task, or else that of all transactions. */
@@ -80,7 +131,7 @@ final class Hold {
     ThreadLocks thread = client.threadLocks();
     return engine.apply(
         now -> {
-          if (!tasks.containsKey(thread)) {
+          if (isExposed || !tasks.containsKey(thread)) {
             return totalOutcome();
           }
           boolean isInDoubt = pins.stream().anyMatch(it -> it.thread == thread && it.isCommitting);
@@ -102,12 +153,15 @@ final class Hold {
   }
 
   private LockLostException lostAtClose(Loss loss) {
-    return new LockLostException(wants, loss, totalOutcome(), hadTasks);
+    return new LockLostException(this, loss, totalOutcome(), hadTasks);
   }
 
   private Outcome totalOutcome() {
     return engine.apply(
-        now -> pins.stream().anyMatch(pin -> pin.isCommitting) ? Outcome.UNKNOWN : outcome);
+        now ->
+            isExposed || pins.stream().anyMatch(pin -> pin.isCommitting)
+                ? Outcome.UNKNOWN
+                : outcome);
   }
 
   int countTickets() {
@@ -160,34 +214,73 @@ final class Hold {
   /** Ends the guard's share, and by default waits for a release. Throws after a loss. */
   void closeGuard() {
     hasGuard = false;
-    CompletableFuture<Frame.Outcome> released;
+    CompletableFuture<Frame.Outcome> sent;
     try {
-      released =
+      sent =
           engine.apply(
               now -> {
                 // Another thread may have ended the last pin, and so released the locks.
                 session.isAlive(now);
                 Loss loss = call.loss.getNow(null);
-                CompletableFuture<Frame.Outcome> sent = releaseIfUnused(now);
+                CompletableFuture<Frame.Outcome> own = releaseIfUnused(now);
                 if (loss != null) {
                   throw lostAtClose(loss);
+                } else if (warning == null && isDeferred()) {
+                  warning =
+                      Timers.schedule(
+                          () -> engine.threads.execute(this::warnIfDeferred),
+                          DEFERRAL_WARNING_S * 1000);
                 }
-                return sent;
+                return own;
               });
     } catch (Error e) {
       engine.postpone(release);
       throw e;
     }
-    // The wait for the release's confirmation ends with the session's lease at the latest.
-    Frame.Outcome answer =
-        released == null || !waitsForRelease ? Frame.Plain.DONE : Signal.join(released);
-    if (answer == Frame.Plain.SESSION_ENDED) {
-      throw lostAtClose(engine.apply(now -> session.end()));
-    } else if (answer instanceof Frame.Refusal refusal) {
+    Frame.Outcome answer = answer(sent);
+    if (answer instanceof Frame.Refusal refusal) {
       String text = "cannot release lock " + wants + ": " + refusal.text();
       throw totalOutcome().attachTo(new LockdException(LockdException.Code.REFUSED, text));
     } else if (answer != Frame.Plain.DONE) {
-      throw lostAtClose(new Loss(Reason.BROKEN, "an operator broke it (`lockd break`)"));
+      throw lostAtClose(lossIn(answer));
+    }
+  }
+
+  /** Waits for the answer to a release, which comes with the end of the lease at the latest. */
+  private Frame.Outcome answer(CompletableFuture<Frame.Outcome> sent) {
+    return sent == null || !waitsForRelease ? Frame.Plain.DONE : Signal.join(sent);
+  }
+
+  private Loss lossIn(Frame.Outcome answer) {
+    if (answer == Frame.Plain.DONE) {
+      return null;
+    } else if (answer == Frame.Plain.SESSION_ENDED) {
+      return engine.apply(now -> session.end());
+    }
+    return answer instanceof Frame.Refusal
+        ? BLOCK_FAILED
+        : new Loss(Reason.BROKEN, "an operator broke it (`lockd break`)");
+  }
+
+  private boolean isDeferred() {
+    return !hasGuard && released == null && !wasLost() && hasTransaction();
+  }
+
+  private boolean hasTransaction() {
+    return pins.stream().anyMatch(pin -> pin.thread != null);
+  }
+
+  private void warnIfDeferred() {
+    if (engine.apply(now -> isDeferred())) {
+      Engine.LOG.log(
+          WARNING,
+          "lock "
+              + wants
+              + " is still held "
+              + DEFERRAL_WARNING_S
+              + " s after its release, because a transaction that ran under it is still open:"
+              + " commit, roll back or close that transaction. A read after a commit begins a new"
+              + " one.");
     }
   }
 
@@ -201,7 +294,7 @@ final class Hold {
   CompletableFuture<Frame.Outcome> abandon(Loss loss) {
     return engine.apply(
         now -> {
-          if (isReleased) {
+          if (released != null) {
             return CompletableFuture.completedFuture(Frame.Plain.DONE);
           }
           call.loss.complete(loss);
@@ -211,28 +304,29 @@ final class Hold {
 
   /** Returns whether a job still works under a lock that closing the client must not release. */
   boolean outlivesClient() {
-    return isKeptAtClose
-        && !call.loss.isDone()
-        && (hasGuard || pins.stream().anyMatch(pin -> pin.thread != null));
+    return isKeptAtClose && !call.loss.isDone() && (hasGuard || hasTransaction());
   }
 
   private Loss loss(long now) {
     session.isAlive(now);
-    return call.loss.getNow(isReleased ? RELEASED : null);
+    return call.loss.getNow(released == null ? null : RELEASED);
   }
 
   private CompletableFuture<Frame.Outcome> releaseIfUnused(long now) {
     // An open transaction does not keep a lost lock: it cannot commit, and a broken lock passes to
     // the next holder only when it is released.
     boolean isUsed = hasGuard || !pins.isEmpty() && !call.loss.isDone();
-    return isUsed || isReleased ? null : release(now);
+    hasOutlivedJob |= isUsed && !hasGuard && !hasTransaction();
+    return isUsed || released != null ? null : release(now);
   }
 
   private CompletableFuture<Frame.Outcome> release(long now) {
-    Session.Call sent = session.release(now, call);
-    isReleased = true;
+    released = session.release(now, call).outcome;
     engine.holds.remove(this);
-    return sent.outcome;
+    if (warning != null) {
+      warning.cancel(false);
+    }
+    return released;
   }
 
   /** Keeps the locks held until {@link #end}, and records the outcome of a transaction. */

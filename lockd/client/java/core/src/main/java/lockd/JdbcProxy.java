@@ -40,7 +40,10 @@ final class JdbcProxy implements InvocationHandler {
   private final JdbcProxy parent;
 
   /** The text of a prepared statement, or null. */
-  private final SqlText sql;
+  private final String text;
+
+  /** The analysis of {@link #text}, from its first execution. */
+  private SqlText sql;
 
   /** The texts in a plain statement's batch. */
   private final List<String> batch = new ArrayList<>();
@@ -51,11 +54,11 @@ final class JdbcProxy implements InvocationHandler {
   private SQLWarning warnings;
 
   private JdbcProxy(
-      Transactions transactions, Class<?> type, Object target, JdbcProxy parent, SqlText sql) {
+      Transactions transactions, Class<?> type, Object target, JdbcProxy parent, String text) {
     this.transactions = transactions;
     this.target = target;
     this.parent = parent;
-    this.sql = sql;
+    this.text = text;
     this.proxy = Proxy.newProxyInstance(getClass().getClassLoader(), new Class<?>[] {type}, this);
   }
 
@@ -77,7 +80,7 @@ final class JdbcProxy implements InvocationHandler {
       Object result = dispatch(self, method, arguments);
       return result == null ? null : wrapResult(method, arguments, result);
     } catch (SQLException e) {
-      throw transactions.withOutcome(e, transaction);
+      throw transactions.reported(e, transaction);
     }
   }
 
@@ -90,8 +93,11 @@ final class JdbcProxy implements InvocationHandler {
       case "unwrap" ->
           ((Class<?>) first).isInstance(self) ? self : transactions.unwrap(call, canSend());
       case "execute", "executeQuery", "executeUpdate", "executeLargeUpdate" -> {
-        SqlText text = first instanceof String it ? new SqlText(it) : textOrUnseen();
-        yield transactions.execute((Statement) target, text, () -> executeAndKeepWarnings(call));
+        SqlText sent =
+            first instanceof String it
+                ? new SqlText(it, transactions.dialect())
+                : preparedOr(SqlText.UNSEEN);
+        yield transactions.execute((Statement) target, sent, () -> executeAndKeepWarnings(call));
       }
       case "getWarnings" -> warnings == null ? transactions.watch(call) : warnings;
       case "clearWarnings" -> {
@@ -140,8 +146,11 @@ final class JdbcProxy implements InvocationHandler {
     return result;
   }
 
-  private SqlText textOrUnseen() {
-    return sql == null ? SqlText.UNSEEN : sql;
+  private SqlText preparedOr(SqlText other) throws SQLException {
+    if (sql == null && text != null) {
+      sql = new SqlText(text, transactions.dialect());
+    }
+    return sql == null ? other : sql;
   }
 
   private static boolean queriesCatalog(Method method) {
@@ -154,8 +163,8 @@ final class JdbcProxy implements InvocationHandler {
     if (method.equals("addBatch")) {
       call.run();
       transactions.addedToBatch();
-      if (first instanceof String text) {
-        batch.add(text);
+      if (first instanceof String added) {
+        batch.add(added);
       }
       return null;
     }
@@ -164,7 +173,11 @@ final class JdbcProxy implements InvocationHandler {
       return method.equals("clearBatch")
           ? call.run()
           : transactions.executeBatch(
-              (Statement) target, sql, batch, isLarge, () -> executeAndKeepWarnings(call));
+              (Statement) target,
+              preparedOr(SqlText.WRITE),
+              batch,
+              isLarge,
+              () -> executeAndKeepWarnings(call));
     } finally {
       batch.clear();
     }
@@ -225,8 +238,8 @@ final class JdbcProxy implements InvocationHandler {
       }
     }
     boolean isPrepared = parent == null && arguments != null && arguments[0] instanceof String;
-    SqlText text = isPrepared ? new SqlText((String) arguments[0]) : null;
-    return new JdbcProxy(transactions, type, result, this, text).proxy;
+    String prepared = isPrepared ? (String) arguments[0] : null;
+    return new JdbcProxy(transactions, type, result, this, prepared).proxy;
   }
 
   /** Calls a method of the driver, whose exceptions pass unchanged. */

@@ -41,7 +41,7 @@ final class LargeObjectStream extends OutputStream {
     try {
       transactions.writeLargeObject(() -> null);
     } catch (SQLException e) {
-      throw new IOException(e.getMessage(), transactions.withOutcome(e, transaction));
+      throw new IOException(e.getMessage(), transactions.reported(e, transaction));
     }
   }
 }

@@ -27,11 +27,14 @@ public final class LockLostException extends LockdException {
   /** Whether this comes from closing a guard whose tasks had outcomes of their own. */
   final boolean coversTasks;
 
-  LockLostException(Object locks, Session.Loss loss, Outcome outcome, boolean coversTasks) {
+  /** Whether the lock was taken from its holder, and not just given up before this work. */
+  final boolean wasTaken;
+
+  LockLostException(Hold hold, Session.Loss loss, Outcome outcome, boolean coversTasks) {
     super(
         Code.LOCK_LOST,
         "lock "
-            + locks
+            + hold.wants
             + " is no longer held: "
             + loss.text()
             + (outcome == Outcome.ROLLED_BACK
@@ -40,6 +43,7 @@ public final class LockLostException extends LockdException {
     this.reason = loss.reason();
     this.outcome = outcome;
     this.coversTasks = coversTasks;
+    this.wasTaken = loss.reason() != Reason.RELEASED || hold.wasLost();
   }
 
   /** Returns whether fenced writes were committed under the lock, or in {@link Guard#call}. */

@@ -111,12 +111,27 @@ public final class Lockd implements AutoCloseable {
    * of them is lost or released, the task's statements are refused.
    */
   public <T> Callable<T> lend(Callable<T> task) {
-    return bind(threadLocks().active(), task);
+    return withBindings(threadLocks().toLend(), task);
   }
 
-  /** Is {@link #lend(Callable)} for a task without a result, and fits Spring's TaskDecorator. */
+  /** Is {@link #lend(Callable)} for a task without a result. */
   public Runnable lend(Runnable task) {
-    return bind(threadLocks().active(), task);
+    return withBindings(threadLocks().toLend(), task);
+  }
+
+  /**
+   * Returns a task that runs on any thread with the locks that the calling thread has now, for as
+   * long as their guards are open. Its later statements run without the lock, and are not fenced.
+   * They are refused if the lock was lost, or if the {@link Guard#call} around the caller has
+   * thrown. A lock that the caller has by {@link #lend(Callable)} stays lent.
+   */
+  public <T> Callable<T> inherit(Callable<T> task) {
+    return withBindings(threadLocks().toInherit(), task);
+  }
+
+  /** Is {@link #inherit(Callable)} for a task without a result, and fits Spring's TaskDecorator. */
+  public Runnable inherit(Runnable task) {
+    return withBindings(threadLocks().toInherit(), task);
   }
 
   /**
@@ -173,21 +188,26 @@ public final class Lockd implements AutoCloseable {
     return threads.get().ofRunningTask();
   }
 
+  /** Lends these guards to a task. */
   <T> Callable<T> bind(List<Guard> guards, Callable<T> task) {
-    Objects.requireNonNull(task);
-    return () -> threadLocks().with(guards, task::call);
+    return withBindings(guards.stream().map(it -> it.binding.lent()).toList(), task);
   }
 
-  Runnable bind(List<Guard> guards, Runnable task) {
+  Runnable withBindings(List<Binding> bindings, Runnable task) {
     Objects.requireNonNull(task);
     return () ->
         threadLocks()
             .with(
-                guards,
+                bindings,
                 () -> {
                   task.run();
                   return null;
                 });
+  }
+
+  private <T> Callable<T> withBindings(List<Binding> bindings, Callable<T> task) {
+    Objects.requireNonNull(task);
+    return () -> threadLocks().with(bindings, task::call);
   }
 
   private LockRequest one(String name, Mode mode, int permits) {

@@ -35,7 +35,7 @@ record MySqlBatches(Transactions transactions, Connection connection) {
     int firstUncommitted = 0;
     for (int i = 0; i < counts.length && !transactions.current().wasRolledBack(); i++) {
       String text = texts.get(i);
-      SqlText sql = new SqlText(text);
+      SqlText sql = new SqlText(text, Dialect.MYSQL);
       try {
         counts[i] =
             (Long) transactions.execute(statement, sql, () -> statement.executeLargeUpdate(text));

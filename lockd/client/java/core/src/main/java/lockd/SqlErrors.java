@@ -19,6 +19,11 @@ final class SqlErrors {
   /** The SQLSTATE for work that lockd refuses because it would not be fenced. */
   static final String CANNOT_FENCE = "55000";
 
+  /** The remedy for work that does not fit into one transaction. */
+  static final String USE_A_LOGIN =
+      "run it on a connection that logs in with Guard.login(url), or without the lock's protection"
+          + " in Lockd.withoutLocks";
+
   /** Limits a search, because causes can form a cycle. */
   private static final int CAUSES_MAX = 16;
 
@@ -73,7 +78,9 @@ final class SqlErrors {
   static SQLException noGateway() {
     return new SQLNonTransientException(
         "no gateway accepted the tickets, so writes would not be fenced: connect the pool to"
-            + " lockd's gateway, not to the database",
+            + " lockd's gateway, not to the database. If this is a replica, which may miss the"
+            + " previous holder's writes, read from the primary, or leave the locks with"
+            + " Lockd.withoutLocks",
         CANNOT_FENCE);
   }
 
@@ -83,6 +90,29 @@ final class SqlErrors {
             + ". To record the failure, or for unrelated work, use Lockd.withoutLocks (FN001)",
         FenceRefusal.STALE.sqlState(),
         loss);
+  }
+
+  /** Returns whether the error refuses work because its lock was taken from the holder. */
+  static boolean followsLoss(SQLException error) {
+    return is(FenceRefusal.STALE, error)
+        && causes(error).stream()
+            .noneMatch(it -> it instanceof LockLostException lost && !lost.wasTaken);
+  }
+
+  /** Adds the remedy to a gateway's refusal of tickets that follow the snapshot. */
+  static SQLException ofPresentation(SQLException error, Wants locks) {
+    if (!is(FenceRefusal.MISPLACED, error) || !("" + error.getMessage()).contains("snapshot")) {
+      return error;
+    }
+    String text =
+        "lock %s cannot join this transaction: take the lock before the transaction's first read,"
+            + " or use READ COMMITTED (%s)";
+    String reason = error.getMessage().lines().findFirst().orElseThrow();
+    return new SQLNonTransientException(
+        text.formatted(locks, reason),
+        FenceRefusal.MISPLACED.sqlState(),
+        error.getErrorCode(),
+        error);
   }
 
   /** Reports a transaction that cannot commit. It is transient if its cause was a conflict. */
@@ -100,8 +130,9 @@ final class SqlErrors {
   static SQLException endsTransaction(SQLException cause) {
     String text =
         "under a lock, lockd runs each statement in a transaction, which a procedure or DO block"
-            + " cannot end: remove its COMMIT and ROLLBACK, or call it in Lockd.withoutLocks. The"
-            + " error was: ";
+            + " cannot end: remove its COMMIT and ROLLBACK, or "
+            + USE_A_LOGIN
+            + ". The error was: ";
     return new SQLNonTransientException(text + cause.getMessage(), state(cause), cause);
   }
 

@@ -1,64 +1,83 @@
 package lockd;
 
-import java.util.Arrays;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Locale;
 import java.util.Set;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** Classifies a statement by its first words, and never changes it. */
+/**
+ * Classifies the statements of a text by their first words, as lockd/client/contract/statements.txt
+ * prescribes. It never changes the text.
+ */
 final class SqlText {
-  /** The kinds of statements. The first pattern that matches decides. */
+  /**
+   * The kinds of statements, each with its pattern for PostgreSQL and for MariaDB and MySQL. The
+   * first pattern that matches the start of a {@linkplain SqlScanner#heads head} decides.
+   */
   enum Kind {
-    BEGIN("begin(?!\\s+not\\s+atomic)\\b|start\\s+transaction\\b"),
-    ROLLBACK_TO("rollback(?:\\s+\\w+)?\\s+to\\s+(?:savepoint\\s+)?([^\\s;]+)"),
-    END("(?:commit|end|abort|rollback)\\b"),
-    SAVEPOINT("savepoint\\s+([^\\s;]+)"),
+    BEGIN("begin(?! not )|start transaction"),
+    ROLLBACK_TO("rollback(?: \\w+)? to(?: savepoint)? \"?(\\S+)"),
+    END("commit|end|abort|rollback"),
+    SAVEPOINT("savepoint \"?(\\S+)"),
     /** Sets the isolation level or access mode of a transaction. */
-    SETTINGS("set\\s+(?:session\\s+)?transaction\\b[^;]*+;?\\s*+\\z"),
-    QUERY("select\\b|with\\b(?!.*\\b(?:insert|update|delete|merge)\\b)"),
-    WRITE("(?:insert|update|delete|replace|merge|with)\\b"),
-    /** Commits the open transaction in MariaDB and MySQL. */
-    DDL("(?:alter|create|drop|rename|truncate|grant|revoke)\\b(?!(?:\\s+\\w+){0,2}\\s+temporary)"),
-    /** Writes no rows. */
-    UTILITY("(?:set|show|describe|desc|use|release)\\b"),
-    OTHER("");
+    SETTINGS("set(?: session)? transaction"),
+    QUERY("select|with"),
+    WRITE("insert|update|delete|replace|merge"),
+    /** DDL and maintenance, which commit the open transaction in MariaDB and MySQL. */
+    DDL(
+        "create|alter|drop|reindex|vacuum|cluster",
+        "(?:create|drop)(?!(?: or replace)? (?:temporary|prepare|/) )|alter|rename|truncate|grant"
+            + "|revoke|optimize|repair|check|flush|analyze(?: local| no_write_to_binlog)? tables?"),
+    /** Touches no table. */
+    UTILITY(
+        "set|reset|show|release|discard|deallocate|close|listen|unlisten",
+        "set(?! statement | password | default |.*(?:\\(|autocommit| / \\* | next value ))"
+            + "|show|describe|desc|use|release|deallocate|drop prepare"),
+    /** Any other statement that stays in its transaction. */
+    WORK(
+        "\\S+",
+        "set(?! statement | password | default |.*(?:autocommit| / \\* ))|analyze(?! / )"
+            + "|(?:create(?: or replace)?|drop) temporary"),
+    /** May write, and may commit. */
+    OPAQUE("\\S+");
 
-    private final Pattern pattern;
+    private final Pattern postgres;
+    private final Pattern mySql;
 
-    Kind(String start) {
-      pattern = Pattern.compile(start, Pattern.CASE_INSENSITIVE | Pattern.DOTALL);
+    Kind(String both) {
+      this(both, both);
+    }
+
+    Kind(String postgres, String mySql) {
+      this.postgres = Pattern.compile("(?s)(?:" + postgres + ") ");
+      this.mySql = Pattern.compile("(?s)(?:" + mySql + ") ");
     }
   }
 
+  /** One statement, with the name of the savepoint that it sets or returns to, or null. */
+  record Part(Kind kind, String savepoint) {}
+
   /** Stands for a write whose text is unknown. */
-  static final SqlText WRITE = new SqlText("update");
+  static final SqlText WRITE = new SqlText(new Part(Kind.WRITE, null));
 
   /** Stands for a query that the driver makes, as for metadata. */
-  static final SqlText LOOKUP = new SqlText("show");
+  static final SqlText LOOKUP = new SqlText(new Part(Kind.UTILITY, null));
 
   /** Stands for a savepoint that the driver sets. */
-  static final SqlText SAVEPOINT = new SqlText("savepoint lockd");
+  static final SqlText SAVEPOINT = new SqlText(new Part(Kind.SAVEPOINT, "lockd"));
 
   /** Stands for the statements that a caller sends through an object of the driver. */
-  static final SqlText UNSEEN = new SqlText("");
+  static final SqlText UNSEEN = new SqlText(new Part(Kind.OPAQUE, null));
 
+  /** MariaDB's and MySQL's definitions whose bodies may contain semicolons. */
+  private static final Pattern ROUTINE =
+      Pattern.compile(
+          "create (?:or replace )?(?:definer .*?)?(?:procedure|function|trigger|event) ");
+
+  private static final Pattern CHANGE = Pattern.compile("(?i)\\b(?:insert|update|delete|merge)\\b");
   private static final Pattern CALL = Pattern.compile("\\b(\\w++)[\"`]?\\s*+\\(");
-
-  private static final Pattern MAINTENANCE = Pattern.compile("(?i)vacuum|reindex|cluster|discard");
-
-  /** PostgreSQL's strings, quoted names and comments. */
-  private static final Pattern QUOTED =
-      Pattern.compile(
-          "(?s)\\b[eE]'(?:[^'\\\\]++|\\\\.|'')*+'|'[^']*+'|\"[^\"]*+\"|(?<![\\w$])(\\$\\w*+\\$).*?(?:\\1|\\z)|--[^\\n"
-              + "]*+|/\\*.*?(?:\\*/|\\z)");
-
-  /** Also matches in a quoted text, which only makes an outcome unknown. */
-  private static final Pattern LATER_COMMIT =
-      Pattern.compile(
-          "(?i);(?:\\s++|--.*+|/\\*[^*]*+\\*/)*+"
-              + "(?:commit\\b|end\\s++(?:work|transaction)\\b|end[\\s;]*+\\z)");
 
   /** The keywords and functions before a parenthesis that show a query to be free of writes. */
   private static final Set<String> PURE =
@@ -68,114 +87,102 @@ final class SqlText {
                   + " cast lower upper length concat trim substring abs round now")
               .split(" "));
 
+  /** The kind of the first statement. */
   final Kind kind;
 
-  /** The name of the savepoint that the statement sets or returns to, or null. */
-  final String savepoint;
+  /** The statements. There is at least one. */
+  final List<Part> parts = new ArrayList<>();
 
   private final String text;
+  private final boolean isDiscard;
 
-  SqlText(String text) {
-    Matcher matcher = Kind.OTHER.pattern.matcher(text).region(start(text), text.length());
-    Kind found = Kind.OTHER;
-    for (Kind each : Kind.values()) {
-      if (matcher.usePattern(each.pattern).lookingAt()) {
-        found = each;
+  SqlText(String text, Dialect dialect) {
+    this.text = text;
+    List<String> heads = SqlScanner.heads(text, dialect);
+    for (String head : heads.isEmpty() ? List.of("; ") : heads) {
+      Part part = classify(head, dialect);
+      parts.add(part);
+      // The semicolons that follow may be those of a compound statement.
+      if (part.kind == Kind.OPAQUE
+          || dialect == Dialect.MYSQL && ROUTINE.matcher(head).lookingAt()) {
         break;
       }
     }
-    this.text = text;
-    this.kind = found;
-    this.savepoint =
-        matcher.groupCount() == 0
-            ? null
-            : matcher.group(1).replaceAll("[\"`]", "").toLowerCase(Locale.ROOT);
+    this.kind = parts.get(0).kind;
+    this.isDiscard = heads.contains("discard all ");
   }
 
-  /** Stands for a batch of these texts, which counts as a write. */
+  private SqlText(Part part) {
+    this.text = "";
+    this.kind = part.kind;
+    this.isDiscard = false;
+    parts.add(part);
+  }
+
+  /** Stands for a batch of these texts for PostgreSQL, which counts as a write. */
   static SqlText ofBatch(List<String> texts) {
-    return new SqlText(WRITE.text + ";" + String.join("\n;", texts));
+    return new SqlText("update;" + String.join("\n;", texts), Dialect.POSTGRESQL);
   }
 
   boolean beginsOrEnds() {
     return kind == Kind.BEGIN || kind == Kind.END;
   }
 
-  /** Splits a text for PostgreSQL into its statements, without their quoted parts. */
-  List<SqlText> parts() {
-    if (text.indexOf(';') < 0) {
-      return List.of(this);
-    }
-    String[] parts =
-        QUOTED
-            .matcher(text)
-            .replaceAll(
-                it -> it.group().startsWith("\"") ? it.group().replaceAll("[^\\w\"]", "_") : " ")
-            .split(";");
-    return Arrays.stream(parts).filter(it -> !it.isBlank()).map(SqlText::new).toList();
+  /** Returns whether the text is a single statement of this kind. */
+  boolean isOnly(Kind wanted) {
+    return kind == wanted && parts.size() == 1;
   }
 
   /** Returns whether the text continues after a statement that may end PostgreSQL's tickets. */
   boolean continuesAfterEnd() {
-    List<SqlText> parts = parts();
     return parts.stream()
-        .limit(Math.max(0, parts.size() - 1))
+        .limit(parts.size() - 1)
         .anyMatch(part -> part.kind == Kind.END || part.kind == Kind.ROLLBACK_TO);
   }
 
-  /** Returns whether this is one statement that cannot write rows of the application. */
+  /** Returns whether the text may run without tickets if PostgreSQL refuses it in a transaction. */
   boolean isMaintenance() {
-    return !hasSeveral()
-        && (kind == Kind.DDL
-            || MAINTENANCE.matcher(text).region(start(text), text.length()).lookingAt());
+    return isOnly(Kind.DDL) || isOnly(Kind.UTILITY) && isDiscard;
   }
 
-  /** Returns whether a COMMIT may follow the first statement of the text. */
-  boolean mayHideCommit() {
-    return text.indexOf(';') >= 0 && LATER_COMMIT.matcher(text).find();
+  /** Returns whether the text may commit in a way that its success or failure does not show. */
+  boolean mayHideCommit(Dialect dialect) {
+    Set<Kind> committing =
+        dialect == Dialect.MYSQL
+            ? Set.of(Kind.END, Kind.BEGIN, Kind.DDL, Kind.OPAQUE)
+            : Set.of(Kind.END);
+    return !isOnly(Kind.DDL) && parts.stream().anyMatch(part -> committing.contains(part.kind));
   }
 
-  /** Returns whether MariaDB or MySQL may end the transaction's tickets at this statement. */
+  /** Returns whether MariaDB or MySQL may end the transaction's tickets at this text. */
   boolean mayEndTickets() {
-    return kind == Kind.DDL || kind == Kind.UTILITY || kind == Kind.OTHER || hasSeveral();
+    // Under NO_BACKSLASH_ESCAPES, a semicolon may be outside what looks like a string.
+    return parts.size() > 1
+        || Set.of(Kind.DDL, Kind.UTILITY, Kind.WORK, Kind.OPAQUE).contains(kind)
+        || text.contains("\\'") && text.indexOf(';', text.indexOf("\\'")) >= 0;
   }
 
-  /** Returns false only if a commit after this statement certainly stores nothing. */
+  /** Returns false only if a commit after this text certainly stores nothing. */
   boolean mayWrite() {
-    if (hasSeveral()) {
-      return true;
-    } else if (kind != Kind.QUERY) {
-      return kind == Kind.WRITE || kind == Kind.DDL || kind == Kind.OTHER;
+    if (!isOnly(Kind.QUERY)) {
+      return parts.size() > 1
+          || Set.of(Kind.WRITE, Kind.DDL, Kind.WORK, Kind.OPAQUE).contains(kind);
     }
     return CALL.matcher(text)
         .results()
         .anyMatch(call -> !PURE.contains(call.group(1).toLowerCase(Locale.ROOT)));
   }
 
-  boolean hasSeveral() {
-    return parts().size() > 1;
-  }
-
-  /** Skips white space, parentheses and comments, except the comments that MySQL executes. */
-  private static int start(String text) {
-    int at = 0;
-    while (at < text.length()) {
-      String end;
-      if (Character.isWhitespace(text.charAt(at)) || text.charAt(at) == '(') {
-        at++;
-        continue;
-      } else if (text.startsWith("--", at) || text.startsWith("#", at)) {
-        end = "\n";
-      } else if (text.startsWith("/*", at)
-          && !text.startsWith("/*!", at)
-          && !text.startsWith("/*M!", at)) {
-        end = "*/";
-      } else {
-        break;
-      }
-      int found = text.indexOf(end, at + 1);
-      at = found < 0 ? text.length() : found + end.length();
+  private Part classify(String head, Dialect dialect) {
+    if (head.startsWith("with ") && CHANGE.matcher(text).find()) {
+      return new Part(Kind.WRITE, null);
     }
-    return at;
+    for (Kind each : Kind.values()) {
+      Matcher matcher = (dialect == Dialect.MYSQL ? each.mySql : each.postgres).matcher(head);
+      if (matcher.lookingAt()) {
+        return new Part(each, matcher.groupCount() == 0 ? null : matcher.group(1));
+      }
+    }
+    return new Part(Kind.OPAQUE, null);
   }
 }

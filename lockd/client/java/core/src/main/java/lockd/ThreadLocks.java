@@ -1,21 +1,28 @@
 package lockd;
 
+import static java.lang.System.Logger.Level.WARNING;
+
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicLong;
+import java.util.stream.Stream;
 
 /** The locks that one thread has from one client. */
 final class ThreadLocks {
+  /** Whether this process has logged a statement that outlived its block. */
+  static final AtomicBoolean HAS_WARNED = new AtomicBoolean();
+
   private static final AtomicLong OWNERS = new AtomicLong();
 
   /** The guards that this thread has acquired, and that are neither closed nor detached. */
   final List<Guard> guards = new CopyOnWriteArrayList<>();
 
-  /** The guards that were lent to the running task. They stay here even if closed. */
-  final List<Guard> borrowed = new ArrayList<>();
+  /** The bindings that the running task has brought along, the innermost last. */
+  final List<Binding> borrowed = new ArrayList<>();
 
   /** The {@link #guards} that {@link Lockd#withoutLocks} has set aside. */
   final List<Guard> setAside = new ArrayList<>();
@@ -54,37 +61,89 @@ final class ThreadLocks {
     return depth == 0 ? this : guests.computeIfAbsent(depth, key -> new ThreadLocks(owner));
   }
 
-  /** Returns the guards whose tickets this thread's transactions present. */
-  List<Guard> active() {
-    List<Guard> active = new ArrayList<>();
+  /** Returns the bindings whose tickets this thread's transactions present. */
+  List<Binding> active() {
+    List<Binding> active = new ArrayList<>();
     for (Guard guard : guards) {
-      if (guard.staysWithThread()) {
-        active.add(guard);
-      } else {
+      if (!guard.staysWithThread()) {
         guard.detach();
+      } else if (!setAside.contains(guard)) {
+        active.add(guard.binding);
       }
     }
-    active.removeAll(setAside);
-    active.addAll(borrowed);
+    if (borrowed.isEmpty()) {
+      return active;
+    }
+    borrowed.stream().filter(it -> !it.hasLapsed()).forEach(active::add);
+    // Remove only one occurrence: a task that runs inside the new block keeps its own ended grant.
+    active.stream()
+        .filter(it -> it.origin() == Binding.Origin.BLOCK && it.guard().home == this)
+        .map(Binding::guard)
+        .distinct()
+        .flatMap(guard -> guard.replaced.stream())
+        .toList()
+        .forEach(active::remove);
     return active;
   }
 
-  /** Runs work with these guards too. */
-  <T, E extends Exception> T with(List<Guard> lent, Lockd.Work<T, E> work) throws E {
-    lent.stream().filter(guard -> guard.home != this).forEach(guard -> guard.home.changeOwner());
-    borrowed.addAll(lent);
+  List<Binding> toLend() {
+    return active().stream().map(Binding::lent).distinct().toList();
+  }
+
+  /** Passes on one lapsed binding for the warning. More would pile up in a chain of tasks. */
+  List<Binding> toInherit() {
+    Stream<Binding> active = active().stream().map(Binding::inherited);
+    return Stream.concat(active, lapsed().limit(1)).distinct().toList();
+  }
+
+  /** Logs the first statement of the process that runs without a lock that it has inherited. */
+  void warnIfLapsed(Transaction transaction) {
+    if (borrowed.isEmpty() || HAS_WARNED.get()) {
+      return;
+    }
+    List<Hold> active = active().stream().map(Binding::hold).toList();
+    lapsed()
+        .map(Binding::hold)
+        .filter(hold -> !transaction.keeps(hold))
+        .filter(hold -> active.stream().noneMatch(it -> it.wants.equals(hold.wants)))
+        .findFirst()
+        .filter(hold -> !HAS_WARNED.getAndSet(true))
+        .ifPresent(
+            hold ->
+                Engine.LOG.log(
+                    WARNING,
+                    "lock "
+                        + hold.wants
+                        + ": a statement started after the lock's block had ended, so it runs"
+                        + " without that lock and is not fenced. If it belongs to the job, await it"
+                        + " in the block, or `lend` the lock to it. This is logged once."));
+  }
+
+  private Stream<Binding> lapsed() {
+    return borrowed.stream().filter(it -> it.hold().countTickets() > 0 && it.hasLapsed());
+  }
+
+  /** Runs work with these bindings too. */
+  <T, E extends Exception> T with(List<Binding> added, Lockd.Work<T, E> work) throws E {
+    inForce(added).filter(guard -> guard.home != this).forEach(guard -> guard.home.changeOwner());
+    int before = borrowed.size();
+    borrowed.addAll(added);
     try {
       return work.run();
     } finally {
-      lent.forEach(borrowed::remove);
+      borrowed.subList(before, borrowed.size()).clear();
       // Even a closed guard joins the unflushed changes, which are then refused.
-      lent.forEach(guard -> guard.keepForJpa(this));
+      inForce(added).forEach(guard -> guard.keepForJpa(this));
     }
+  }
+
+  private static Stream<Guard> inForce(List<Binding> bindings) {
+    return bindings.stream().filter(it -> !it.hasLapsed()).map(Binding::guard);
   }
 
   /** Runs work with only the guards that it acquires or borrows itself. */
   <T, E extends Exception> T withoutLocks(Lockd.Work<T, E> work) throws E {
-    List<Guard> lent = List.copyOf(borrowed);
+    List<Binding> lent = List.copyOf(borrowed);
     List<Guard> own = guards.stream().filter(guard -> !setAside.contains(guard)).toList();
     try {
       setAside.addAll(own);
@@ -98,7 +157,9 @@ final class ThreadLocks {
 
   /** Returns the outcome of the transactions under this thread's locks. */
   Outcome outcome() {
-    return active().stream().map(it -> it.hold.outcome()).reduce(Outcome.ROLLED_BACK, Outcome::and);
+    return active().stream()
+        .map(it -> it.hold().outcome())
+        .reduce(Outcome.ROLLED_BACK, Outcome::and);
   }
 
   /** Returns the name under which the cell checks this thread's waits for deadlocks. */

@@ -1,13 +1,11 @@
 package lockd;
 
 import static java.lang.System.Logger.Level.WARNING;
-import static java.util.concurrent.TimeUnit.MILLISECONDS;
 
 import java.time.Duration;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.Future;
-import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.BooleanSupplier;
 
@@ -22,20 +20,8 @@ import java.util.function.BooleanSupplier;
  * </ul>
  */
 public final class TimedLock {
-  private static final long IDLE_THREAD_MS = 1000;
-
   /** Longer times are shortened to this, so that deadlines cannot overflow. */
   private static final Duration TIME_MAX = Duration.ofDays(36_500);
-
-  /** Runs no action that waits for the cell, so that no expiry is delayed. */
-  private static final ScheduledThreadPoolExecutor TIMER =
-      new ScheduledThreadPoolExecutor(1, Engine::daemon);
-
-  static {
-    TIMER.setRemoveOnCancelPolicy(true);
-    TIMER.setKeepAliveTime(IDLE_THREAD_MS, MILLISECONDS);
-    TIMER.allowCoreThreadTimeOut(true);
-  }
 
   private final Lockd client;
   private final Guard guard;
@@ -153,7 +139,7 @@ public final class TimedLock {
     }
     long extension = ++extensions;
     long left = expireAt - System.currentTimeMillis();
-    expiry = TIMER.schedule(() -> expire(extension), left, MILLISECONDS);
+    expiry = Timers.schedule(() -> expire(extension), left);
     return true;
   }
 
@@ -175,7 +161,7 @@ public final class TimedLock {
   private void linger(Hold.Pin pin) {
     long left = keepUntil - System.currentTimeMillis();
     if (left <= Cooldown.REFRESH_MS || pin.hold().loss() != null) {
-      TIMER.schedule(pin::end, pin.hold().loss() == null ? left : 0, MILLISECONDS);
+      Timers.schedule(pin::end, pin.hold().loss() == null ? left : 0);
       return;
     }
     Runnable refresh =
@@ -191,7 +177,7 @@ public final class TimedLock {
             linger(pin);
           }
         };
-    TIMER.schedule(() -> client.engine.threads.execute(refresh), Cooldown.REFRESH_MS, MILLISECONDS);
+    Timers.schedule(() -> client.engine.threads.execute(refresh), Cooldown.REFRESH_MS);
   }
 
   private interface Question {

@@ -106,8 +106,23 @@ final class Transaction {
     }
   }
 
-  /** Takes over the locks of the caller's guards, and checks all locks. */
-  void join(ThreadLocks caller, List<Guard> guards) throws SQLException {
+  /** Is {@link #keep(Hold, ThreadLocks)}, unless the binding has lapsed since it was looked up. */
+  boolean keep(Binding binding, ThreadLocks caller) {
+    Hold hold = binding.hold();
+    keep(hold, caller);
+    // The pin now prevents a release, so only an earlier one can have ended the hold.
+    if (binding.hasLapsed() && hold.loss() != null && keeps(hold)) {
+      pins.remove(hold).end();
+    }
+    return keeps(hold);
+  }
+
+  boolean keeps(Hold hold) {
+    return pins.containsKey(hold);
+  }
+
+  /** Takes over the locks of the caller's bindings, and checks all locks. */
+  void join(ThreadLocks caller, List<Binding> bindings) throws SQLException {
     if (thread != null && thread != caller) {
       throw new SQLNonTransientException(
           "this connection's transaction has the tickets of another thread: borrow a connection for"
@@ -116,24 +131,23 @@ final class Transaction {
     }
     thread = caller;
     dialect = dialect == null ? Dialect.of(connection) : dialect;
-    checkLocks(guards);
-    for (Guard guard : guards) {
-      if (!ticketed.contains(guard.hold)) {
-        keep(guard.hold, caller);
-        ticketed.add(guard.hold);
+    checkLocks(bindings);
+    for (Binding binding : bindings) {
+      if (!ticketed.contains(binding.hold()) && keep(binding, caller)) {
+        ticketed.add(binding.hold());
         // Another thread may have closed the guard before the pin.
         checkLocks(List.of());
       }
     }
   }
 
-  void checkLocks(List<Guard> guards) throws SQLException {
+  void checkLocks(List<Binding> bindings) throws SQLException {
     if (stale != null) {
       throw new SQLNonTransientException(stale.getMessage(), stale.getSQLState(), stale);
     }
     try {
       pins.keySet().forEach(Hold::check);
-      guards.forEach(Guard::check);
+      bindings.forEach(Binding::check);
     } catch (LockLostException e) {
       throw SqlErrors.lost(e);
     }
@@ -141,7 +155,7 @@ final class Transaction {
 
   /** Presents the tickets that this statement needs, unless they are in force. */
   void presentBefore(SqlText sql) throws SQLException {
-    if (rollback != null && (sql.kind == SqlText.Kind.DDL || sql.kind == SqlText.Kind.OTHER)) {
+    if (rollback != null && (sql.kind == SqlText.Kind.DDL || sql.mayHideCommit(dialect))) {
       // The statement could commit the work that has followed the rollback.
       throw SqlErrors.aborted(rollback);
     } else if (sql.kind == SqlText.Kind.ROLLBACK_TO) {
@@ -188,7 +202,8 @@ final class Transaction {
     try {
       isAccepted = !hasPresented || dialect.present(connection, tickets);
     } catch (SQLException e) {
-      throw SqlErrors.withoutTickets(e);
+      Wants newest = List.copyOf(pins.keySet()).get(pins.size() - 1).wants;
+      throw SqlErrors.ofPresentation(SqlErrors.withoutTickets(e), newest);
     }
     if (!isAccepted) {
       throw SqlErrors.noGateway();
@@ -199,18 +214,16 @@ final class Transaction {
   /** Notes a statement that was sent, whether or not it has succeeded. */
   void ran(SqlText sql, boolean hasSucceeded) {
     hasRun |= hasSucceeded;
-    if (mayCommitUnseen(sql)) {
-      presented = "";
-      mayHaveCommitted = true;
-      pins.values().forEach(Hold.Pin::doubt);
+    if (dialect != null && sql.mayHideCommit(dialect)) {
+      mayHaveCommitted();
     }
     hasWritten = hasWritten || mayHaveCommitted || sql.mayWrite();
     if (hasSucceeded) {
-      for (SqlText part : sql.hasSeveral() ? sql.parts() : List.of(sql)) {
-        if (part.kind == SqlText.Kind.SAVEPOINT) {
-          setSavepoint(part.savepoint);
-        } else if (part.kind == SqlText.Kind.ROLLBACK_TO) {
-          rolledBackTo(part.savepoint);
+      for (SqlText.Part part : sql.parts) {
+        if (part.kind() == SqlText.Kind.SAVEPOINT) {
+          setSavepoint(part.savepoint());
+        } else if (part.kind() == SqlText.Kind.ROLLBACK_TO) {
+          rolledBackTo(part.savepoint());
         }
       }
     }
@@ -225,10 +238,24 @@ final class Transaction {
     }
   }
 
-  private boolean mayCommitUnseen(SqlText sql) {
-    return dialect == Dialect.POSTGRESQL
-        ? sql.parts().stream().anyMatch(part -> part.kind == SqlText.Kind.END)
-        : dialect != null && (sql.kind == SqlText.Kind.OTHER || sql.mayHideCommit());
+  /** Notes a call that may have committed the work so far, and so ended the tickets. */
+  void mayHaveCommitted() {
+    presented = "";
+    mayHaveCommitted = true;
+    pins.values().forEach(Hold.Pin::doubt);
+  }
+
+  /** Notes a statement that commits by itself, and has no tickets. */
+  void beginUnfenced(SqlText sql) {
+    hasWritten = sql.mayWrite();
+    if (hasWritten) {
+      mayHaveCommitted();
+    }
+  }
+
+  /** Notes an unchecked exception, after which the server may or may not have run the call. */
+  void interrupted(Throwable cause) {
+    failure = failure == null ? new SQLException(cause.toString(), cause) : failure;
   }
 
   void setSavepoint(Object savepoint) {
@@ -302,8 +329,8 @@ final class Transaction {
   }
 
   /** Checks that the locks are held, and that this is still the transaction that was fenced. */
-  void beginCommit(List<Guard> guards) throws SQLException {
-    checkLocks(guards);
+  void beginCommit(List<Binding> bindings) throws SQLException {
+    checkLocks(bindings);
     if (rollback != null) {
       throw SqlErrors.aborted(rollback);
     } else if (failure != null && !dialect.canCommit(connection)) {

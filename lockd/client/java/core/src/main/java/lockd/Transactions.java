@@ -1,13 +1,11 @@
 package lockd;
 
-import java.sql.BatchUpdateException;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.SQLNonTransientException;
 import java.sql.Statement;
 import java.util.Arrays;
 import java.util.List;
-import java.util.Set;
 import java.util.concurrent.locks.ReentrantLock;
 
 /**
@@ -16,15 +14,6 @@ import java.util.concurrent.locks.ReentrantLock;
  * after they have borrowed the connection.
  */
 final class Transactions {
-  /** PostgreSQL's state for a statement that cannot run in a transaction, such as VACUUM. */
-  private static final String NEEDS_AUTO_COMMIT = "25001";
-
-  /** PostgreSQL's state for a COMMIT or ROLLBACK in a procedure that runs in a transaction. */
-  private static final String ENDS_TRANSACTION = "2D000";
-
-  /** PostgreSQL's states for a prepared statement that DDL has outdated, or that is gone. */
-  private static final Set<String> NEEDS_PREPARING = Set.of("0A000", "26000");
-
   private static final int VALIDATION_TIMEOUT_S = 5;
 
   /** A call of the driver. */
@@ -35,6 +24,7 @@ final class Transactions {
   private final Lockd client;
   private final Coverage coverage;
   private final Connection connection;
+  private final AutoCommit autoCommit;
   private final boolean isBorrowedByJpa = JpaBorrower.isOnStack();
 
   /** Keeps a thread that shares the connection out of another thread's auto-commit statement. */
@@ -48,17 +38,20 @@ final class Transactions {
   /** The thread that lists this connection in {@link ThreadLocks#jpaConnections}, or null. */
   private ThreadLocks jpaThread;
 
+  private Dialect dialect;
   private boolean isBegunBySql;
   private boolean isDiscarded;
   private boolean isUnwrapped;
+  private boolean isReturned;
 
-  /** Whether the open transaction is lockd's own, around an auto-commit statement. */
-  private boolean isAlone;
+  /** Whether work was refused after a loss, so that the session must not outlive the loan. */
+  private volatile boolean hasSeenLoss;
 
   Transactions(Coverage coverage, Connection connection) throws SQLException {
     this.client = coverage.client;
     this.coverage = coverage;
     this.connection = connection;
+    this.autoCommit = new AutoCommit(this, coverage, connection);
     this.open = new Transaction(coverage, connection);
     noteJpaTransaction();
   }
@@ -67,21 +60,31 @@ final class Transactions {
     return open;
   }
 
+  Dialect dialect() throws SQLException {
+    if (dialect == null) {
+      dialect = Dialect.of(connection);
+    }
+    return dialect;
+  }
+
   boolean isStrict() {
     return coverage.isStrict();
   }
 
   /** pgjdbc's large objects call the server, whereas those of the other drivers are copies. */
   boolean fencesLargeObjects() throws SQLException {
-    return isStrict() && Dialect.of(connection) == Dialect.POSTGRESQL;
+    return isStrict() && dialect() == Dialect.POSTGRESQL;
   }
 
   boolean willClearWarnings() throws SQLException {
-    return isAlone && Dialect.of(connection) == Dialect.MYSQL;
+    return autoCommit.isOpen() && dialect() == Dialect.MYSQL;
   }
 
-  /** Keeps an error of this transaction from counting as a rollback of earlier commits. */
-  SQLException withOutcome(SQLException error, Transaction failed) {
+  /** Notes an error that the application gets, and keeps it from hiding earlier commits. */
+  SQLException reported(SQLException error, Transaction failed) {
+    if (SqlErrors.followsLoss(error)) {
+      hasSeenLoss = true;
+    }
     ThreadLocks thread = client.threadLocks();
     Outcome earlier = thread.active().isEmpty() ? lastOutcome : thread.outcome();
     return earlier.and(failed.outcomeOfLocks()).precede(error);
@@ -92,23 +95,26 @@ final class Transactions {
     return exclusively(
         () -> {
           noteJpaTransaction();
-          if (!isUnderLock()) {
+          boolean isUnderLock = isUnderLock();
+          client.threadLocks().warnIfLapsed(open);
+          if (!isUnderLock) {
             return executeWithoutLock(sql, action);
           } else if (sql.beginsOrEnds() || isBegunBySql) {
             throw new SQLNonTransientException(
                 "lockd cannot fence a transaction that SQL text begins or ends: use"
-                    + " setAutoCommit(false), commit() and rollback()",
+                    + " setAutoCommit(false), commit() and rollback(), or "
+                    + SqlErrors.USE_A_LOGIN,
                 SqlErrors.INVALID_STATE);
-          } else if (sql.kind == SqlText.Kind.SETTINGS) {
+          } else if (sql.isOnly(SqlText.Kind.SETTINGS)) {
             // SET TRANSACTION must precede every query, including the one that presents tickets.
             return action.run();
-          } else if (sql.continuesAfterEnd() && Dialect.of(connection) == Dialect.POSTGRESQL) {
+          } else if (sql.continuesAfterEnd() && dialect() == Dialect.POSTGRESQL) {
             coverage.report(Coverage.Gap.AFTER_END);
-          } else if (sql.kind == SqlText.Kind.ROLLBACK_TO && !sql.hasSeveral()) {
-            return rollback(sql.savepoint, action);
+          } else if (sql.isOnly(SqlText.Kind.ROLLBACK_TO)) {
+            return rollback(sql.parts.get(0).savepoint(), action);
           }
           return connection.getAutoCommit()
-              ? executeInAutoCommit(statement, sql, action)
+              ? autoCommit.execute(statement, sql, action)
               : executeInTransaction(sql, action);
         });
   }
@@ -119,23 +125,26 @@ final class Transactions {
       throws SQLException {
     return exclusively(
         () -> {
-          SqlText sql = prepared == null ? SqlText.WRITE : prepared;
+          SqlText sql = prepared;
           if (!isUnderLock()) {
             return execute(statement, sql, action);
           }
           MySqlBatches batches = new MySqlBatches(this, connection);
-          List<SqlText> each = texts.stream().map(SqlText::new).toList();
+          Dialect server = dialect();
+          List<SqlText> each = texts.stream().map(it -> new SqlText(it, server)).toList();
           sql = each.stream().filter(SqlText::beginsOrEnds).findFirst().orElse(sql);
           if (sql.beginsOrEnds()) {
             return execute(statement, sql, action);
-          } else if (Dialect.of(connection) != Dialect.MYSQL) {
+          } else if (server != Dialect.MYSQL) {
             return execute(statement, texts.isEmpty() ? sql : SqlText.ofBatch(texts), action);
           } else if (each.stream().anyMatch(SqlText::mayEndTickets)) {
             long[] counts = batches.executeOneByOne(statement, texts);
             return isLarge ? counts : Arrays.stream(counts).mapToInt(it -> (int) it).toArray();
           }
           return execute(
-              statement, sql, sql.mayEndTickets() ? action : () -> batches.watch(action, isAlone));
+              statement,
+              sql,
+              sql.mayEndTickets() ? action : () -> batches.watch(action, autoCommit.isOpen()));
         });
   }
 
@@ -144,9 +153,9 @@ final class Transactions {
     exclusively(
         () -> {
           ThreadLocks caller = client.threadLocks();
-          for (Guard guard : coverage.guards(caller)) {
+          for (Binding binding : coverage.bindings()) {
             if (!connection.getAutoCommit()) {
-              open.keep(guard.hold, caller);
+              open.keep(binding, caller);
             }
           }
           return null;
@@ -162,7 +171,7 @@ final class Transactions {
               // them.
               presentIfInTransaction(SqlText.UNSEEN, () -> null);
             }
-            open.beginCommit(coverage.guards(client.threadLocks()));
+            open.beginCommit(coverage.bindings());
           } catch (SQLException e) {
             throw rolledBack(e);
           }
@@ -174,7 +183,10 @@ final class Transactions {
             if (!isCommitted) {
               throw failedCommit(e);
             }
-            discard(e);
+            discard();
+          } catch (RuntimeException | Error e) {
+            open.mayHaveCommitted();
+            throw e;
           }
           open.record(Outcome.COMMITTED);
           forget();
@@ -207,21 +219,27 @@ final class Transactions {
   Object rollback(Object savepoint, Action action) throws SQLException {
     return exclusively(
         () -> {
-          Object result = watch(action);
-          open.rolledBackTo(savepoint);
-          return result;
+          try {
+            Object result = watch(action);
+            open.rolledBackTo(savepoint);
+            return result;
+          } catch (RuntimeException | Error e) {
+            // The tickets may have ended. Presenting them again does no harm.
+            open.rolledBackTo(savepoint);
+            throw e;
+          }
         });
   }
 
-  Object setAutoCommit(boolean autoCommit) throws SQLException {
+  Object setAutoCommit(boolean isOn) throws SQLException {
     return exclusively(
         () -> {
           // JDBC commits the open transaction when autocommit is switched on.
-          if (autoCommit && (open.isFenced() || mayHaveUnseenWrites())) {
+          if (isOn && (open.isFenced() || mayHaveUnseenWrites())) {
             commit();
           }
-          connection.setAutoCommit(autoCommit);
-          if (autoCommit) {
+          connection.setAutoCommit(isOn);
+          if (isOn) {
             forget();
           }
           noteJpaTransaction();
@@ -240,8 +258,8 @@ final class Transactions {
   }
 
   /** Is {@link #lookUp} for a call in which only the drivers of this database make a query. */
-  Object lookUpIn(Dialect dialect, Action action) throws SQLException {
-    return isUnderLock() && Dialect.of(connection) == dialect ? lookUp(action) : watch(action);
+  Object lookUpIn(Dialect wanted, Action action) throws SQLException {
+    return isUnderLock() && dialect() == wanted ? lookUp(action) : watch(action);
   }
 
   /** Presents tickets before the caller gets an object of the driver, as it needs for COPY. */
@@ -250,7 +268,7 @@ final class Transactions {
         () -> {
           if (canSend && isUnderLock() && connection.getAutoCommit()) {
             coverage.report(Coverage.Gap.UNWRAPPED);
-            open.checkLocks(coverage.guards(client.threadLocks()));
+            open.checkLocks(coverage.bindings());
           }
           isUnwrapped |= canSend;
           Object own = presentIfInTransaction(SqlText.UNSEEN, action);
@@ -290,7 +308,11 @@ final class Transactions {
     return exclusively(
         () -> {
           try (connection) {
-            return open.isFenced() ? rollbackFenced() : null;
+            try {
+              return open.isFenced() ? rollbackFenced() : null;
+            } finally {
+              retireIfNecessary();
+            }
           } catch (SQLException e) {
             // The server rolls back for a discarded connection, which is all that was asked for.
             if (isDiscarded) {
@@ -318,7 +340,7 @@ final class Transactions {
       return true;
     }
     ThreadLocks thread = client.threadLocks();
-    return !coverage.guards(thread).isEmpty() || !thread.unflushed.isEmpty();
+    return !coverage.bindings().isEmpty() || !thread.unflushed.isEmpty();
   }
 
   private boolean mayHaveUnseenWrites() throws SQLException {
@@ -354,7 +376,7 @@ final class Transactions {
       forget();
     } else if (connection.getAutoCommit()) {
       isBegunBySql |= sql.kind == SqlText.Kind.BEGIN;
-    } else if (sql.kind != SqlText.Kind.SETTINGS) {
+    } else if (!sql.isOnly(SqlText.Kind.SETTINGS)) {
       open.ran(sql, true);
     }
     return result;
@@ -366,101 +388,22 @@ final class Transactions {
     return fenced(sql, action);
   }
 
-  private Object executeInAutoCommit(Statement statement, SqlText sql, Action action)
-      throws SQLException {
-    int fetchSize = statement == null ? 0 : statement.getFetchSize();
-    Dialect dialect = Dialect.of(connection);
-    boolean streams = dialect == Dialect.MYSQL && sql.kind == SqlText.Kind.QUERY && fetchSize != 0;
-    if (streams && !(coverage.isStrict() && sql.mayWrite())) {
-      // No COMMIT can follow a result that is still streaming. Presenting the tickets before the
-      // query shuts out earlier holders, and only a function that writes needs more.
-      executeAlone(null, 0, SqlText.LOOKUP, () -> null);
-      try {
-        return action.run();
-      } catch (SQLException e) {
-        if (!SqlErrors.is(FenceRefusal.NO_TICKET, e)) {
-          throw SqlErrors.nonTransient(e);
-        }
-      }
-    }
+  /** Runs a statement outside any transaction. The locks stay held, and learn its outcome. */
+  Object executeWithoutTickets(SqlText sql, Action action) throws SQLException {
     try {
-      return executeAlone(statement, fetchSize, sql, action);
-    } catch (SQLException e) {
-      if (dialect == Dialect.POSTGRESQL && SqlErrors.state(e).equals(ENDS_TRANSACTION)) {
-        throw SqlErrors.endsTransaction(e);
-      } else if (dialect != Dialect.POSTGRESQL || e instanceof BatchUpdateException) {
-        throw e;
-      } else if (NEEDS_PREPARING.contains(SqlErrors.state(e)) && !sql.mayHideCommit()) {
-        // pgjdbc makes this retry itself, but only outside a transaction.
-        return executeAlone(statement, fetchSize, sql, action);
-      } else if (!SqlErrors.state(e).equals(NEEDS_AUTO_COMMIT)) {
-        throw e;
-      } else if (!sql.isMaintenance()) {
-        coverage.report(Coverage.Gap.OUTSIDE_TRANSACTION);
-      }
-      // Statements such as VACUUM write no rows, so they need no ticket.
-      return action.run();
-    }
-  }
-
-  /** Runs an auto-commit statement in a transaction of its own, which can carry tickets. */
-  private Object executeAlone(Statement statement, int fetchSize, SqlText sql, Action action)
-      throws SQLException {
-    connection.setAutoCommit(false);
-    isAlone = true;
-    try {
-      // In a transaction, a fetch size makes pgjdbc read through a cursor, which the commit closes.
-      if (fetchSize != 0) {
-        statement.setFetchSize(0);
-      }
-      Object result;
-      try {
-        result = fenced(sql, action);
-      } catch (SQLException e) {
-        throw e instanceof BatchUpdateException batch && keepsPartOf(batch)
-            ? commitPartOf(batch)
-            : rolledBack(SqlErrors.withoutRows(e));
-      }
-      commit();
+      open.join(client.threadLocks(), coverage.bindings());
+      open.beginUnfenced(sql);
+      Object result = action.run();
+      open.record(Outcome.COMMITTED);
       return result;
     } finally {
-      isAlone = false;
-      if (open.isFenced()) {
-        rolledBack(new SQLException("an exception has left the transaction open"));
-      }
-      restore(statement, fetchSize);
-    }
-  }
-
-  /** In auto-commit mode, MariaDB and MySQL store the statements of a batch that succeed. */
-  private boolean keepsPartOf(BatchUpdateException batch) throws SQLException {
-    return !open.wasRolledBack()
-        && SqlErrors.reportsRows(batch)
-        && Dialect.of(connection) == Dialect.MYSQL;
-  }
-
-  private SQLException commitPartOf(BatchUpdateException batch) throws SQLException {
-    commit();
-    return Outcome.COMMITTED.attachTo(batch);
-  }
-
-  private void restore(Statement statement, int fetchSize) {
-    try {
-      connection.setAutoCommit(true);
-      if (fetchSize != 0) {
-        statement.setFetchSize(fetchSize);
-      }
-    } catch (SQLException e) {
-      // Do not throw, because the statement's own outcome matters more; but discard the connection,
-      // on which later statements would never be committed.
-      discard(e);
+      forget();
     }
   }
 
   /** Checks the locks, presents the tickets that the transaction lacks, and runs the action. */
-  private Object fenced(SqlText sql, Action action) throws SQLException {
-    ThreadLocks caller = client.threadLocks();
-    open.join(caller, coverage.guards(caller));
+  Object fenced(SqlText sql, Action action) throws SQLException {
+    open.join(client.threadLocks(), coverage.bindings());
     boolean isSent = false;
     try {
       open.presentBefore(sql);
@@ -474,6 +417,15 @@ final class Transactions {
       }
       open.failed(e);
       throw open.explain(e);
+    } catch (RuntimeException | Error e) {
+      if (isSent && sql.kind == SqlText.Kind.DDL && dialect() == Dialect.MYSQL) {
+        open.mayHaveCommitted();
+      }
+      if (isSent) {
+        open.ran(sql, false);
+      }
+      open.interrupted(e);
+      throw e;
     }
   }
 
@@ -488,13 +440,13 @@ final class Transactions {
     }
     open.record(Outcome.UNKNOWN);
     // A framework's rollback now does nothing. Its failure would replace this error.
-    discard(error);
+    discard();
     forget();
     return Outcome.UNKNOWN.attachTo(error);
   }
 
   /** Rolls back after a failure, and returns that failure. */
-  private SQLException rolledBack(SQLException failure) {
+  SQLException rolledBack(SQLException failure) {
     try {
       rollbackFenced();
     } catch (SQLException e) {
@@ -503,14 +455,14 @@ final class Transactions {
     return failure;
   }
 
-  private Object rollbackFenced() throws SQLException {
+  Object rollbackFenced() throws SQLException {
     try {
       open.endTickets("ROLLBACK");
       connection.rollback();
       return null;
     } catch (SQLException e) {
-      if (open.mayHaveTickets() || open.wasRefused()) {
-        discard(e);
+      if (open.mayHaveTickets() || open.wasRefused() || autoCommit.isOpen()) {
+        discard();
       }
       // The fence ends a stale writer's session, and so its transaction. Reporting the ended
       // session here would make frameworks replace the fence's refusal by that error.
@@ -518,18 +470,44 @@ final class Transactions {
         return null;
       }
       throw e;
+    } catch (RuntimeException | Error e) {
+      // The transaction may still be open, with its tickets.
+      discard();
+      throw e;
     } finally {
       forget();
     }
   }
 
   /** Closes the physical connection, so that the pool cannot lend it out with tickets on it. */
-  private void discard(SQLException cause) {
+  void discard() {
     try {
       connection.abort(Runnable::run);
       isDiscarded = true;
     } catch (SQLException e) {
-      cause.addSuppressed(e);
+      Engine.LOG.log(System.Logger.Level.DEBUG, "cannot discard a connection", e);
+    }
+  }
+
+  /**
+   * Ends the session after a loss, as a crash would: its cleanup was refused too, so it may still
+   * have advisory locks that the next holder needs.
+   */
+  private void retireIfNecessary() {
+    // After the first close, the pool may have lent the session to another caller.
+    if (isReturned) {
+      return;
+    }
+    isReturned = true;
+    if (hasSeenLoss && !isDiscarded) {
+      discard();
+    }
+    try {
+      if (isDiscarded) {
+        Dialect.send(connection, "SELECT 1");
+      }
+    } catch (SQLException expected) {
+      // HikariCP evicts a connection only for an error that it has seen.
     }
   }
 

@@ -54,6 +54,10 @@ record Wants(Kind kind, List<Want> each) {
         && name.equals(new String(bytes, UTF_8));
   }
 
+  boolean isSemaphore(String name) {
+    return each.stream().anyMatch(want -> want.name.equals(name) && want.mode == Mode.PERMIT);
+  }
+
   /** Encodes these locks and the wait: 0 for a try, milliseconds, or {@link Session#NEVER}. */
   Encoder encode(long wait) {
     Encoder out = new Encoder().number(kind.ordinal());

@@ -134,7 +134,7 @@ enum Database {
   };
 
   /** Databases refuse to run as root. */
-  private static final List<String> AS_USER =
+  static final List<String> AS_USER =
       System.getProperty("user.name").equals("root")
           ? List.of("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
           : List.of();

@@ -226,6 +226,19 @@ class MySqlDriversTest {
     assertEquals(List.of(), MARIADB.ledger(order));
   }
 
+  @Test
+  void poolDoesNotLendAConnectionThatWasDiscardedAfterALoss() throws Exception {
+    pool.setMaximumPoolSize(1);
+    Guard guard = lock.acquire();
+    try (Connection db = fenced.getConnection()) {
+      client.simulateLoss(guard.name());
+      assertThrows(SQLException.class, () -> append(db, order, 1));
+    }
+    try (Connection next = pool.getConnection()) {
+      assertEquals(List.of(1L), numbers(next, "select 1"));
+    }
+  }
+
   private int[] failBatch(Connection db, String table) throws SQLException {
     try (PreparedStatement insert =
         db.prepareStatement("insert into " + table + " (id) values (?)")) {

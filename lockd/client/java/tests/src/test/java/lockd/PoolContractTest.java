@@ -26,7 +26,9 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedClass;
+import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.EnumSource;
+import org.junit.jupiter.params.provider.ValueSource;
 
 /**
  * Runs the programs for wrapped pools in lockd/client/contract, on a table without a guard rule.
@@ -37,36 +39,42 @@ import org.junit.jupiter.params.provider.EnumSource;
 class PoolContractTest {
   private static final String COUNT = System.getenv().getOrDefault("CONTRACT_PROGRAMS", "40");
 
+  /** Roughly the number of starts and ends of the driver's calls for one fenced statement. */
+  private static final int INTERRUPTION_POINTS = 30;
+
   private final Lockd client = Cell.shared().connect();
 
   /** Holds the outer lock, so that a program can keep the cell's notices from that lock alone. */
   private final Lockd holder = Cell.shared().connect();
 
+  private final Tracer tracer = new Tracer();
   private final Database database;
+  private final HikariDataSource pool;
   private final FencedDataSource fenced;
   private final HikariDataSource direct;
 
   PoolContractTest(Database database) throws Exception {
     this.database = database;
-    HikariDataSource pool = database.pool(2);
+    pool = database.pool(2);
     direct = database.pool(2);
     direct.setJdbcUrl(database.url(database.direct));
     pool.setTransactionIsolation("TRANSACTION_READ_COMMITTED");
     direct.setTransactionIsolation("TRANSACTION_READ_COMMITTED");
-    fenced = client.fence(pool).strict();
+    fenced = client.fence(tracer.wrap(DataSource.class, pool)).strict();
   }
 
   @AfterEach
-  void close() throws IOException {
-    fenced.close();
+  void close() {
+    pool.close();
     direct.close();
     client.close();
     holder.close();
   }
 
-  @Test
-  void scenariosHaveTheirExpectedResults() throws Exception {
-    for (String[] row : ContractTest.scenarios("pool-scenarios.txt", database)) {
+  @ParameterizedTest
+  @ValueSource(strings = {"pool-scenarios.txt", "block-scenarios.txt"})
+  void scenariosHaveTheirExpectedResults(String table) throws Exception {
+    for (String[] row : ContractTest.scenarios(table, database)) {
       Run run = new Run(fenced, row[2]);
       assertEquals(row[3], run.ending, row[0] + ": " + run.error);
       assertTrue(ContractTest.accepts(row[4], run.records), row[0] + ": " + run.records);
@@ -115,6 +123,9 @@ class PoolContractTest {
     private String ending = "ok";
     private SQLException error;
     private Note atLoss;
+
+    /** The lock of the last block that has ended before its work. */
+    private String ended;
 
     Run(DataSource source, String program) throws Exception {
       this.source = source;
@@ -166,6 +177,12 @@ class PoolContractTest {
                   : db -> db.rollback(savepoint));
         }
         case "nest(" -> under(name + "/" + steps.size(), this::runSteps);
+        case "after(", "afterfail(", "afterloss(", "afterlend(" -> outliveBlock(kind).call();
+        case "retake(" -> under(ended, this::runSteps);
+        case "interrupt" -> {
+          int point = Integer.parseInt(rows[0]) * INTERRUPTION_POINTS / 100;
+          use(db -> tracer.interrupt(point, db, "update unguarded set n = 0 where id = -1"));
+        }
         case "other" -> spawn(() -> under(name + "/other", () -> putUnrelated(rows))).get();
         case "bare" -> spawn(() -> putUnrelated(rows)).get();
         case "free" -> client.withoutLocks(() -> putUnrelated(rows));
@@ -173,6 +190,30 @@ class PoolContractTest {
         case "raise" -> throw new IOException("the program's own error");
         default -> throw new AssertionError("unknown step " + kind);
       }
+    }
+
+    /** Returns the following steps as a task from a block that has ended in the given way. */
+    private Callable<Void> outliveBlock(String kind) throws Exception {
+      ended = name + "/" + steps.size();
+      if (source == direct) {
+        return this::runSteps;
+      }
+      List<Callable<Void>> tasks = new ArrayList<>();
+      Guard guard = client.exclusive(ended).acquire();
+      try (guard) {
+        guard.call(
+            () -> {
+              Callable<Void> task = this::runSteps;
+              tasks.add(kind.equals("afterlend(") ? client.lend(task) : client.inherit(task));
+              if (kind.equals("afterfail(")) {
+                throw new IOException("the block's own error");
+              }
+              return kind.equals("afterloss(") && client.simulateLoss(ended);
+            });
+      } catch (IOException | LockLostException e) {
+        assertTrue(kind.equals("afterfail(") || kind.equals("afterloss("), e.toString());
+      }
+      return tasks.get(0);
     }
 
     private void runTransaction(boolean commits) throws Exception {

@@ -1,0 +1,147 @@
+package lockd;
+
+import java.sql.BatchUpdateException;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.Set;
+import lockd.Transactions.Action;
+
+/**
+ * Runs each auto-commit statement under a lock in a transaction of its own, which can carry
+ * tickets. No exception leaves that transaction open, or auto-commit switched off.
+ */
+final class AutoCommit {
+  /** PostgreSQL's state for a statement that cannot run in a transaction, such as VACUUM. */
+  private static final String NEEDS_AUTO_COMMIT = "25001";
+
+  /** PostgreSQL's state for a COMMIT or ROLLBACK in a procedure that runs in a transaction. */
+  private static final String ENDS_TRANSACTION = "2D000";
+
+  /** PostgreSQL's states for a prepared statement that DDL has outdated, or that is gone. */
+  private static final Set<String> NEEDS_PREPARING = Set.of("0A000", "26000");
+
+  private final Transactions transactions;
+  private final Coverage coverage;
+  private final Connection connection;
+  private boolean isOpen;
+
+  AutoCommit(Transactions transactions, Coverage coverage, Connection connection) {
+    this.transactions = transactions;
+    this.coverage = coverage;
+    this.connection = connection;
+  }
+
+  /** Returns whether the connection's open transaction is lockd's own. */
+  boolean isOpen() {
+    return isOpen;
+  }
+
+  /** Runs a statement. {@code statement} is null for a write through a result set. */
+  Object execute(Statement statement, SqlText sql, Action action) throws SQLException {
+    int fetchSize = statement == null ? 0 : statement.getFetchSize();
+    Dialect dialect = transactions.dialect();
+    boolean streams = dialect == Dialect.MYSQL && sql.kind == SqlText.Kind.QUERY && fetchSize != 0;
+    if (streams && !(coverage.isStrict() && sql.mayWrite())) {
+      // No COMMIT can follow a result that is still streaming. Presenting the tickets before the
+      // query shuts out earlier holders, and only a function that writes needs more.
+      presentOnly();
+      try {
+        return action.run();
+      } catch (SQLException e) {
+        if (!SqlErrors.is(FenceRefusal.NO_TICKET, e)) {
+          throw SqlErrors.nonTransient(e);
+        }
+      }
+    }
+    try {
+      return executeAlone(statement, fetchSize, sql, action);
+    } catch (SQLException e) {
+      if (dialect == Dialect.POSTGRESQL && SqlErrors.state(e).equals(ENDS_TRANSACTION)) {
+        throw SqlErrors.endsTransaction(e);
+      } else if (dialect != Dialect.POSTGRESQL || e instanceof BatchUpdateException) {
+        throw e;
+      } else if (NEEDS_PREPARING.contains(SqlErrors.state(e)) && !sql.mayHideCommit(dialect)) {
+        // pgjdbc makes this retry itself, but only outside a transaction.
+        return executeAlone(statement, fetchSize, sql, action);
+      } else if (!SqlErrors.state(e).equals(NEEDS_AUTO_COMMIT)) {
+        throw e;
+      } else if (!sql.isMaintenance()) {
+        coverage.report(Coverage.Gap.OUTSIDE_TRANSACTION);
+      }
+      presentOnly();
+      return transactions.executeWithoutTickets(sql, action);
+    }
+  }
+
+  /** Lets the gateway refuse a stale holder, and shut out earlier ones. */
+  private void presentOnly() throws SQLException {
+    executeAlone(null, 0, SqlText.LOOKUP, () -> null);
+  }
+
+  private Object executeAlone(Statement statement, int fetchSize, SqlText sql, Action action)
+      throws SQLException {
+    try {
+      isOpen = true;
+      connection.setAutoCommit(false);
+      // In a transaction, a fetch size makes pgjdbc read through a cursor, which the commit closes.
+      if (fetchSize != 0) {
+        statement.setFetchSize(0);
+      }
+      Object result;
+      try {
+        result = transactions.fenced(sql, action);
+      } catch (SQLException e) {
+        if (e instanceof BatchUpdateException batch && keepsPartOf(batch)) {
+          transactions.commit();
+          throw Outcome.COMMITTED.attachTo(batch);
+        }
+        throw transactions.rolledBack(SqlErrors.withoutRows(e));
+      }
+      transactions.commit();
+      return result;
+    } finally {
+      end(statement, fetchSize);
+    }
+  }
+
+  /** In auto-commit mode, MariaDB and MySQL store the statements of a batch that succeed. */
+  private boolean keepsPartOf(BatchUpdateException batch) throws SQLException {
+    return !transactions.current().wasRolledBack()
+        && SqlErrors.reportsRows(batch)
+        && transactions.dialect() == Dialect.MYSQL;
+  }
+
+  /** Restores the connection, or else discards it: its later statements would never commit. */
+  private void end(Statement statement, int fetchSize) {
+    boolean isRestored = false;
+    try {
+      isRestored = restore(statement, fetchSize);
+    } catch (RuntimeException | Error e) {
+      // The cause may be over, as with a heap that was full for a moment.
+      isRestored = restore(statement, fetchSize);
+      throw e;
+    } finally {
+      isOpen = false;
+      if (!isRestored) {
+        transactions.discard();
+      }
+    }
+  }
+
+  private boolean restore(Statement statement, int fetchSize) {
+    try {
+      if (transactions.current().isFenced()) {
+        transactions.rollbackFenced();
+      }
+      connection.setAutoCommit(true);
+      if (fetchSize != 0) {
+        statement.setFetchSize(fetchSize);
+      }
+      return true;
+    } catch (SQLException e) {
+      // The statement's own outcome matters more than this error.
+      return false;
+    }
+  }
+}
