@@ -30,7 +30,8 @@ record Binding(Guard guard, Origin origin, AtomicBoolean hasFailed) {
 
   /** A lent task depends only on the guard, unless its lender has itself inherited the lock. */
   Binding lent() {
-    return new Binding(guard, Origin.LENT, origin == Origin.BLOCK ? new AtomicBoolean() : hasFailed);
+    return new Binding(
+        guard, Origin.LENT, origin == Origin.BLOCK ? new AtomicBoolean() : hasFailed);
   }
 
   /** A lent lock stays lent, so that a task cannot shed it by starting another task. */
