@@ -21,7 +21,8 @@ import javax.sql.DataSource;
 /**
  * A database behind a gateway of the shared cell, started at its first use. The table {@code
  * writes} is a ledger, whose rows with id N need the lock {@code orders/N}. The table {@code
- * contract} needs any lock {@code contract/..}, and {@code unguarded} needs none.
+ * contract} needs any lock {@code contract/..}, and {@code unguarded} needs none. The user {@code
+ * importer} can only log in with a lock.
  */
 enum Database {
   POSTGRESQL {
@@ -70,6 +71,8 @@ enum Database {
           create table unguarded (id bigint primary key, n int);
           grant select, insert, update on orders, writes, contract, unguarded to app;
           grant create on schema public to app;
+          create role importer login;
+          grant select, insert on unguarded to importer;
           """;
       run(programs.resolve("psql"), "-h", "127.0.0.1", "-p", direct, "-U", "postgres", "-c", sql);
       return "postgres://postgres@127.0.0.1:" + direct + "/postgres";
@@ -117,6 +120,8 @@ enum Database {
           create table shop.unguarded (id bigint primary key, n int);
           create user app@'%';
           grant select, insert, update, delete, create, alter, index, execute on shop.* to app@'%';
+          create user importer@'%';
+          grant select, insert on shop.* to importer@'%';
           """;
       run("mariadb", "--no-defaults", socket, "-u", "root", "-e", sql);
       return "mysql://root@127.0.0.1:" + direct;
@@ -219,6 +224,7 @@ enum Database {
         """
         listen = "127.0.0.1:0"
         %1$s
+        fenced_users = ["importer"]
         [[guard]]
         table = "%2$sorders"
         lock = "orders/%%"

@@ -1,17 +1,24 @@
 package lockd;
 
+import static lockd.Interpreter.numbers;
+import static lockd.Interpreter.send;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.nio.file.Files;
+import java.sql.Connection;
+import java.sql.DriverManager;
+import java.sql.SQLException;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.function.Consumer;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.EnumSource;
 
 /** Tests {@link Guard#login}. */
 class LoginTest {
@@ -85,6 +92,27 @@ class LoginTest {
       var inTask = assertThrows(LockLostException.class, () -> guard.call(() -> null));
       assertEquals(Outcome.UNKNOWN, inTask.outcome());
       assertEquals(Outcome.UNKNOWN, assertThrows(LockLostException.class, guard::close).outcome());
+    }
+  }
+
+  @ParameterizedTest
+  @EnumSource(Database.class)
+  void gatewayFencesABareConnectionByItsLogin(Database database) throws Exception {
+    String url = database.url().replace("user=app", "user=importer");
+    long base = Interpreter.newRange();
+    String insert = "insert into unguarded (id) values (" + base + " + %d)";
+    Guard first = client.exclusive(name + "/ü").acquire();
+    try (Connection stale = DriverManager.getConnection(first.login(url))) {
+      send(stale, insert.formatted(1));
+      client.simulateLoss(first.name());
+      try (Guard next = client.exclusive(first.name()).acquire();
+          Connection db = DriverManager.getConnection(next.login(url))) {
+        send(db, insert.formatted(2));
+        assertThrows(SQLException.class, () -> send(stale, insert.formatted(3)));
+        assertThrows(SQLException.class, () -> DriverManager.getConnection(first.login(url)));
+        String rows = "select id - %1$d from unguarded where id - %1$d between 0 and 9 order by id";
+        assertEquals(List.of(1L, 2L), numbers(db, rows.formatted(base)));
+      }
     }
   }
 
