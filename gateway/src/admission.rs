@@ -1,16 +1,17 @@
 //! Admits tickets to a fence, for every backend that has one.
 //!
 //! `gateway` has the parts that PostgreSQL, MariaDB and Redis share, `accept` their client
-//! connections, and `session` the tickets of one client. `steps` runs one admission, and `eager`
-//! starts one as soon as a lock is granted. `batch` combines concurrent admissions into one call,
-//! and `sweep` removes old marks. `failback` checks tickets if a switchover may have been rolled
-//! back.
+//! connections, `session` the tickets of one client, and `login` the locks in its user name.
+//! `steps` runs one admission, and `eager` starts one as soon as a lock is granted. `batch`
+//! combines concurrent admissions into one call, and `sweep` removes old marks. `failback` checks
+//! tickets if a switchover may have been rolled back.
 
 pub(crate) mod accept;
 pub(crate) mod batch;
 pub(crate) mod eager;
 mod failback;
 pub(crate) mod gateway;
+pub(crate) mod login;
 pub(crate) mod session;
 pub(crate) mod steps;
 pub(crate) mod sweep;

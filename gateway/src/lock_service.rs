@@ -1,7 +1,7 @@
 //! The gateway's queries to the lock service: check that a token is still granted, and obtain a
-//! fresh one. They are made only to clean up old marks, and for a ticket whose mark may have been
-//! lost or cleaned up. A gateway that has to be the only active one also holds a lock in that
-//! service.
+//! fresh one. They are made only to clean up old marks, for a ticket whose mark may have been lost
+//! or cleaned up, and for a fenced login. A gateway that has to be the only active one also holds a
+//! lock in that service.
 //!
 //! How a ticket proves that its token was granted is another matter: see
 //! [`crate::lock_service::tickets`].
@@ -43,6 +43,14 @@ pub trait Cell: Send + Sync {
     /// Whether the lock is granted under exactly this token now.
     fn grants<'a>(&'a self, lock: &'a LockName, token: Token) -> Answer<'a, bool>;
 
+    /// Succeeds if the cell would sign a ticket that allows writes for this claim of a login: the
+    /// lock is granted under this token now, exclusively or as exactly this permit.
+    fn confirm_claim<'a>(&'a self, _claim: &'a VerifiedTicket) -> Answer<'a, (), Refusal> {
+        let reason = "a user name can name only a lock of lockd, and this gateway's locks are in \
+                      another service; present that service's ticket";
+        Box::pin(async { Err(Refusal::Misplaced(reason)) })
+    }
+
     /// Given sorted marks, returns their locks that had no holder at some moment during this call.
     /// The result may be incomplete: it only saves calls of [`Cell::grants`] for services that can
     /// list locks.
@@ -55,6 +63,15 @@ pub trait Cell: Send + Sync {
 
     /// Waits for a lock for as long as it takes, and holds it for the gateway itself.
     fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn Hold>>;
+}
+
+/// Returns the refusal of a claim that the lock service does not confirm.
+fn ended(claim: &VerifiedTicket) -> Refusal {
+    Refusal::Stale {
+        lock: claim.lock.clone(),
+        presented: claim.token,
+        needed: None,
+    }
 }
 
 /// A lock service that signs no tickets, and so must confirm each presented ticket.
@@ -94,6 +111,11 @@ impl Cell for StaticCell {
     fn grants<'a>(&'a self, lock: &'a LockName, token: Token) -> Answer<'a, bool> {
         let granted = self.granted.contains(&(lock.clone(), token));
         Box::pin(async move { Ok(granted) })
+    }
+
+    fn confirm_claim<'a>(&'a self, claim: &'a VerifiedTicket) -> Answer<'a, (), Refusal> {
+        let is_granted = self.granted.contains(&(claim.lock.clone(), claim.token));
+        Box::pin(async move { is_granted.then_some(()).ok_or_else(|| ended(claim)) })
     }
 
     fn draw(&self) -> Answer<'_, Token> {

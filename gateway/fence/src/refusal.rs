@@ -1,6 +1,7 @@
 //! The fence's refusals, each with a code and a message. Each protocol wraps them in its own error
 //! format. None is worth a retry with the same ticket.
 
+use lockd_protocol::login::InvalidLogin;
 use lockd_protocol::ticket::TicketError;
 use lockd_protocol::types::{LockName, Token};
 
@@ -32,6 +33,9 @@ pub enum Refusal {
         /// The writer's tickets, none of which covers the write.
         presented: Vec<VerifiedTicket>,
     },
+    /// `FN002`: this user is one of `fenced_users`, and has logged in without a lock.
+    #[error("the user {0:?} may log in only under a lock")]
+    NoLogin(String),
     /// `FN003`: the presented text is not a ticket of this cell, or the ticket does not allow
     /// writes.
     #[error("bad ticket: {0}")]
@@ -50,6 +54,14 @@ pub enum Refusal {
 pub enum BadTicket {
     #[error(transparent)]
     NotGenuine(#[from] TicketError),
+    #[error(transparent)]
+    NotALogin(#[from] InvalidLogin),
+    /// A ticket would grant rights, and this user has claimed a lock without a signature.
+    #[error(
+        "this database has guard rules, so only the gateway's `fenced_users` may name a lock in \
+         their user name; list {0:?} there, or present the signed ticket"
+    )]
+    Unsigned(String),
     /// The ticket is genuine, but its lock belongs to another cell.
     #[error(
         "lock {lock:?} belongs to {belongs_to}, and this ticket is of {granted_by}: clients and \
@@ -154,7 +166,7 @@ impl Refusal {
     pub fn code(&self) -> &'static str {
         match self {
             Refusal::Stale { .. } => "FN001",
-            Refusal::NoTicket { .. } => "FN002",
+            Refusal::NoTicket { .. } | Refusal::NoLogin(_) => "FN002",
             Refusal::BadTicket(_) => "FN003",
             Refusal::Unavailable(_) => "FN004",
             Refusal::Misplaced(_) => "FN005",
@@ -190,6 +202,10 @@ impl Refusal {
             }
             Refusal::NoTicket { .. } => {
                 "Acquire the lock and present its ticket first, on this same session."
+            }
+            Refusal::NoLogin(_) => {
+                "Run the job with `lockd lock NAME --login VARIABLE`, and let it take its user \
+                 from that variable. The gateway lists this user in `fenced_users`."
             }
             Refusal::BadTicket(
                 BadTicket::NotOfZookeeper | BadTicket::NodeWaits(_) | BadTicket::OtherCzxid { .. },

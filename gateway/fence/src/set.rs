@@ -36,6 +36,15 @@ impl TicketSet {
         Ok(TicketSet(presented))
     }
 
+    /// Returns the union of two sets.
+    ///
+    /// # Errors
+    /// The errors of [`TicketSet::new`].
+    pub fn with(mut self, other: &TicketSet) -> Result<TicketSet, Refusal> {
+        self.0.extend_from_slice(&other.0);
+        TicketSet::new(self.0)
+    }
+
     /// Returns the tickets, sorted by lock name.
     #[must_use]
     pub fn tickets(&self) -> &[VerifiedTicket] {

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use lockd_protocol::types::LockName;
+
 use crate::admission::gateway::{Backend, Gateway};
 use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
@@ -44,8 +46,12 @@ pub(crate) struct Session<W: Writer> {
     pub(crate) client: Client,
     /// The session's current tickets as the client presented them, or an empty string.
     pub(crate) carried: String,
-    /// The session's current tickets, parsed and verified.
+    /// The locks of [`Session::carried`].
+    pub(crate) carried_locks: Vec<LockName>,
+    /// The session's current tickets, parsed and verified, together with its login's.
     pub(crate) set: TicketSet,
+    /// The confirmed locks in the session's user name. Every admission of the session has them.
+    pub(crate) login: TicketSet,
     /// Releasing tickets failed, so the session may still be able to write under them.
     unsettled: bool,
     /// The term in which the session's tickets were last checked against a failback.
@@ -61,7 +67,9 @@ impl<W: Writer> Session<W> {
             writer,
             client,
             carried: String::new(),
+            carried_locks: Vec::new(),
             set: TicketSet::default(),
+            login: TicketSet::default(),
             unsettled: false,
             term: Term::default(),
             local: Vec::new(),
@@ -73,18 +81,36 @@ impl<W: Writer> Session<W> {
         self.unsettled
     }
 
+    /// Whether the session has logged in under a lock.
+    pub(crate) fn has_login(&self) -> bool {
+        !self.login.is_empty()
+    }
+
+    /// Whether the fence may have no registration of the session's login. None of the client's work
+    /// may be forwarded then.
+    pub(crate) fn has_lost_login(&self) -> bool {
+        self.has_login() && self.set.is_empty()
+    }
+
     /// Replaces the session's tickets. The session must be idle, and none of its input may be
     /// forwarded until this returns. After a refusal the session carries no tickets, because its
-    /// next writes are not meant for the previous ones.
+    /// next writes are not meant for the previous ones. The locks of its login stay, unless
+    /// [`Session::has_lost_login`].
     pub(crate) async fn show(&mut self, text: &str) -> Result<(), Refusal> {
-        let most = W::Server::TICKETS_MAX;
-        let refusal = match self.gateway.tickets.read_at_most(text, most).await {
-            Ok(set) if set.is_empty() => return self.unregister().await,
-            Ok(set) => match self.writer.register(&self.gateway, &set).await {
+        let shown = self.replace(text).await;
+        if shown.is_err() && self.has_login() && !text.is_empty() {
+            self.replace("").await?;
+        }
+        shown
+    }
+
+    async fn replace(&mut self, text: &str) -> Result<(), Refusal> {
+        let refusal = match self.read(text).await {
+            Ok((_, set)) if set.is_empty() => return self.unregister().await,
+            Ok((locks, set)) => match self.writer.register(&self.gateway, &set).await {
                 Ok(()) => {
-                    self.client.carries(&set);
-                    text.clone_into(&mut self.carried);
-                    (self.set, self.unsettled) = (set, false);
+                    self.now_carries(text, locks, set);
+                    self.unsettled = false;
                     return Ok(());
                 }
                 Err(refusal) => refusal,
@@ -93,6 +119,27 @@ impl<W: Writer> Session<W> {
         };
         self.unregister().await?;
         Err(refusal)
+    }
+
+    /// Verifies tickets. Returns their locks, and their set together with the login's.
+    pub(crate) async fn read(&mut self, text: &str) -> Result<(Vec<LockName>, TicketSet), Refusal> {
+        let most = W::Server::TICKETS_MAX;
+        let set = self.gateway.tickets.read_at_most(text, most).await?;
+        let locks = set.tickets().iter().map(|it| it.lock.clone()).collect();
+        Ok((locks, set.with(&self.login)?))
+    }
+
+    /// Records admitted tickets, as [`Session::read`] has returned them. Returns the earlier ones.
+    pub(crate) fn now_carries(
+        &mut self,
+        text: &str,
+        locks: Vec<LockName>,
+        set: TicketSet,
+    ) -> TicketSet {
+        self.client.carries(&set);
+        text.clone_into(&mut self.carried);
+        self.carried_locks = locks;
+        std::mem::replace(&mut self.set, set)
     }
 
     /// Releases the session's tickets. The session must be idle.
@@ -160,6 +207,7 @@ impl<W: Writer> Session<W> {
     pub(crate) fn carries_nothing(&mut self) {
         self.client.carries_nothing();
         self.carried.clear();
+        self.carried_locks.clear();
         self.set = TicketSet::default();
     }
 

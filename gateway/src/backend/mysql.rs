@@ -28,7 +28,6 @@ pub use self::setup::{check, install, uninstall};
 pub use self::wire::connection;
 use self::wire::handshake::Greeting;
 use self::wire::login::{Greeted, LoggedIn, LoginError};
-use self::wire::messages::Unwelcome;
 use self::wire::{login, messages};
 use crate::admission::gateway::{self, Backend, NoSession};
 use crate::config::{Config, MysqlConfig, Upstream, UpstreamTls};
@@ -58,6 +57,7 @@ pub struct Mysql {
     allow_superusers: bool,
     /// Whether a session's own tickets fence all of its work, and not only guarded tables.
     fences_connections: bool,
+    fenced_users: Vec<String>,
     /// The name of the gateway's own account. No client may log in under it.
     own_account: String,
     /// The guard rules' patterns of schemas.
@@ -93,6 +93,7 @@ impl Backend for Mysql {
             tenants: of_tenants.map(|rule| rule.schema.clone()).collect(),
             allow_superusers: mysql.allow_superusers,
             fences_connections: mysql.fence_connections,
+            fenced_users: mysql.fenced_users.clone(),
             own_account: mysql.user.clone(),
             target: login::target(mysql, mysql.tls)?,
             encrypted: match mysql.tls == UpstreamTls::Disable && !mysql.forbids_tls {
@@ -214,21 +215,13 @@ impl Gateway {
                 NoSession::Tell(client, messages::no_login(sequence, &reason), reason)
             }
         })?;
-        let who = Who::new(peer, &login.user, &login.application);
+        let who = Who::new(peer, &login.name.user, &login.application);
         let client = Client::new(Arc::clone(&self.telemetry), who);
         let writer = Writer::new(login.connection, port);
         let mut session = Session::new(Arc::clone(&self), writer, client);
-        let mut welcome = match login.tickets {
-            Some(_) => session.identify(&mut login.server, login.dialect).await,
-            None => session.welcome(&mut login.server, login.dialect).await,
-        };
-        if let (Ok(()), Some(tickets)) = (&welcome, &login.tickets) {
-            welcome = session.show(tickets).await.map_err(Unwelcome::Refusal);
-        }
-        if let Err(unwelcome) = welcome {
-            if let Unwelcome::Refusal(refusal) = &unwelcome {
-                session.client.refused(refusal, "");
-            }
+        let (server, tickets) = (&mut login.server, login.tickets.as_deref());
+        let welcome = session.welcome(server, login.dialect, &login.name, tickets);
+        if let Err(unwelcome) = Box::pin(welcome).await {
             session.end();
             let (message, reason) = messages::unwelcome(login.sequence, &unwelcome);
             return Err(NoSession::Tell(login.client, message, reason));

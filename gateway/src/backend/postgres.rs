@@ -14,9 +14,9 @@
 //! # Session tickets
 //!
 //! A session's tickets are registered for its backend, and change only while the session is idle.
-//! With `fence_connections`, an admission ends the backends of lower tokens. Behind a pooler a
-//! session has no backend of its own, so in transaction mode the relay sends its passes in front of
-//! each transaction.
+//! Under a fenced login or with `fence_connections`, an admission ends the backends of lower
+//! tokens. Behind a pooler a session has no backend of its own, so in transaction mode the relay
+//! sends its passes in front of each transaction.
 //!
 //! # Guard rules
 //!
@@ -92,6 +92,7 @@ pub struct Postgres {
     pooled: bool,
     places: Places,
     fence_connections: bool,
+    fenced_users: Vec<String>,
 }
 
 impl Backend for Postgres {
@@ -126,6 +127,7 @@ impl Backend for Postgres {
             pooled: postgres.pooler.is_some(),
             places: Places::new(config.connections),
             fence_connections: postgres.fence_connections,
+            fenced_users: postgres.fenced_users.clone(),
         })
     }
 
@@ -302,6 +304,11 @@ impl Gateway {
                      server.",
                 ));
             }
+            Err(error @ login::LoginError::Md5) => {
+                let hint = "Set the role's password again with password_encryption = \
+                            'scram-sha-256'. In PgBouncer, set auth_type = scram-sha-256.";
+                return Err(refused(client, "FN005", &error.to_string(), hint));
+            }
             Err(error) => return Err(NoSession::Quiet(error.to_string())),
         };
         let who = Who::new(peer, startup.user(), startup.application());
@@ -311,7 +318,9 @@ impl Gateway {
             is_superuser: logged_in.superuser,
             is_in_other_database,
         });
-        if let Err((code, text)) = self.identify_at_login(&mut writer).await {
+        if !startup.name.claims_locks()
+            && let Err((code, text)) = self.identify_at_login(&mut writer).await
+        {
             let login = Refused {
                 code,
                 resource: "",
@@ -324,13 +333,19 @@ impl Gateway {
         }
         let seen = Client::new(Arc::clone(&self.telemetry), who);
         let mut session = Session::new(Arc::clone(self), writer, seen);
-        if let Some(tickets) = &startup.tickets
-            && let Err(refusal) = session.show(tickets).await
-        {
+        let mut admitted = session.log_in(&startup.name).await;
+        if admitted.is_ok() && (startup.tickets.is_some() || session.has_login()) {
+            let tickets = startup.tickets.as_deref().unwrap_or_default();
+            admitted = session.show(tickets).await;
+        }
+        if let Err(refusal) = admitted {
             session.client.refused(&refusal, "");
             if !self.server.observes {
                 session.end();
-                let message = messages::refusal(Severity::Fatal, &refusal);
+                let message = match startup.name.claims_locks() {
+                    true => messages::login_refusal(&refusal),
+                    false => messages::refusal(Severity::Fatal, &refusal),
+                };
                 return Err(NoSession::Tell(client, message, refusal.to_string()));
             }
         }
@@ -361,7 +376,8 @@ impl Gateway {
     ) -> Result<(login::LoggedIn, Option<Reached>), login::LoginError> {
         let answer = upstream::start_login(&self.server.target, server, &startup.encode()).await;
         let answer = answer.map_err(login::LoginError::Server)?;
-        let mut logged_in = login::relay(client, server, answer).await?;
+        let is_renamed = startup.name.claims_locks();
+        let mut logged_in = login::relay(client, server, answer, is_renamed).await?;
         let reached = incarnation::ask(server, &mut logged_in.server_ahead).await?;
         Ok((logged_in, reached))
     }

@@ -49,6 +49,8 @@ pub struct MysqlConfig {
     pub eager: bool,
     /// Whether a session ticket fences all work of its connection, and not only guarded tables.
     pub fence_connections: bool,
+    /// The users that may log in only under a lock.
+    pub fenced_users: Vec<String>,
     /// The size of each of the gateway's pools of admin connections to the database server.
     pub admin_connections: usize,
     pub guards: Vec<TableRule>,
@@ -84,6 +86,8 @@ pub(super) struct Raw {
     eager: bool,
     #[serde(default)]
     fence_connections: bool,
+    #[serde(default)]
+    fenced_users: Vec<String>,
     admin_connections: Option<usize>,
 }
 
@@ -136,6 +140,7 @@ impl Raw {
             allow_superusers: self.allow_superusers,
             eager: self.eager,
             fence_connections: self.fence_connections,
+            fenced_users: section.fenced_users(self.fenced_users)?,
             admin_connections: section.admin_connections(self.admin_connections)?,
             guards: section.table_rules(guards, |table, guard| {
                 table_rule(table, guard, database.as_deref())

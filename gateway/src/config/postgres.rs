@@ -96,6 +96,8 @@ pub struct PostgresConfig {
     pub eager: bool,
     /// Whether a session ticket fences all work of its connection, and not only guarded tables.
     pub fence_connections: bool,
+    /// The users that may log in only under a lock.
+    pub fenced_users: Vec<String>,
     /// The access that sessions without a current ticket have to objects that no trigger guards.
     pub unguarded: Unguarded,
     /// The pooler that clients' sessions pass through, if any.
@@ -136,6 +138,8 @@ pub(super) struct Raw {
     eager: bool,
     #[serde(default)]
     fence_connections: bool,
+    #[serde(default)]
+    fenced_users: Vec<String>,
     #[serde(default)]
     unguarded: Unguarded,
     pooler: Option<RawPooler>,
@@ -233,6 +237,7 @@ impl Raw {
             mode: self.mode,
             eager: self.eager,
             fence_connections: self.fence_connections,
+            fenced_users: section.fenced_users(self.fenced_users)?,
             unguarded: self.unguarded,
             pooler: self.pooler.map(|pooler| pooler.check(dir)).transpose()?,
             guards: section.table_rules(guards, |table, guard| {

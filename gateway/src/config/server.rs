@@ -82,6 +82,19 @@ pub(crate) fn current_password(file: Option<&Path>, at_start: Option<&str>) -> O
 pub(super) struct Section(pub(super) &'static str);
 
 impl Section {
+    /// Checks the names in `fenced_users`.
+    pub(super) fn fenced_users(self, users: Vec<String>) -> Result<Vec<String>, Wrong> {
+        let is_plain = |user: &String| {
+            let split = lockd_protocol::login::split(user.as_bytes());
+            !user.is_empty() && split.is_ok_and(|(claims, _)| claims.is_empty())
+        };
+        if !users.iter().all(is_plain) {
+            let reason = "must list the database's own user names, such as [\"importer\"]";
+            return self.wrong("fenced_users", reason);
+        }
+        Ok(users)
+    }
+
     /// Returns an error about a field of this section.
     pub(super) fn wrong<T>(self, field: &str, reason: impl Into<String>) -> Result<T, Wrong> {
         wrong(format!("{}.{field}", self.0), reason)

@@ -8,12 +8,13 @@ use std::time::{Duration, SystemTime};
 
 use lockd_client::{Cells, Client, LockGuard, Wait};
 use lockd_protocol::limits::{PAGE_ITEMS_MAX, TOKEN_END};
-use lockd_protocol::types::{LockName, Token};
+use lockd_protocol::types::{LockName, Mode, Token};
 use lockd_runtime::reload::Reloads;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
-use super::{Answer, Cell, CellError, Hold};
+use super::{Answer, Cell, CellError, Hold, ended};
+use crate::fence::refusal::{BadTicket, Refusal};
 use crate::fence::set::VerifiedTicket;
 use crate::limits::ACTIVE_TTL;
 
@@ -84,17 +85,20 @@ impl Cell for LockdCell {
     fn grants<'a>(&'a self, lock: &'a LockName, token: Token) -> Answer<'a, bool> {
         Box::pin(async move {
             let client = self.client().await?;
-            if holds(client, lock, token).await? {
-                return Ok(true);
-            }
-            // The fence knows a semaphore permit under the lock name `<semaphore>#<permit number>`.
-            let semaphore = lock
-                .as_str()
-                .rsplit_once('#')
-                .map(|(name, _)| LockName::new(name));
-            match semaphore {
-                Some(Ok(semaphore)) => holds(client, &semaphore, token).await,
-                _ => Ok(false),
+            Ok(grant_of(client, lock, token).await?.is_some())
+        })
+    }
+
+    fn confirm_claim<'a>(&'a self, claim: &'a VerifiedTicket) -> Answer<'a, (), Refusal> {
+        Box::pin(async move {
+            let asking = async { grant_of(self.client().await?, &claim.lock, claim.token).await };
+            let unavailable = |error: CellError| Refusal::Unavailable(error.to_string());
+            match asking.await.map_err(unavailable)? {
+                Some(Mode::Exclusive | Mode::Permit { .. }) => Ok(()),
+                Some(_) => Err(Refusal::BadTicket(BadTicket::NotExclusive(
+                    claim.lock.clone(),
+                ))),
+                None => Err(ended(claim)),
             }
         })
     }
@@ -226,9 +230,28 @@ fn failed(error: impl std::fmt::Display) -> CellError {
     CellError(error.to_string())
 }
 
-/// Whether the cell reports a live holder with this token.
-async fn holds(client: &Client, lock: &LockName, token: Token) -> Result<bool, CellError> {
-    let detail = client.who(lock).await.map_err(failed)?;
-    let mut holders = detail.iter().flat_map(|detail| &detail.holders);
-    Ok(holders.any(|holder| holder.token == token && !holder.is_lost()))
+/// Returns the mode of the live grant that has this token, and whose ticket has this name. A
+/// semaphore's permit has the name `<semaphore>#<permit number>`.
+async fn grant_of(
+    client: &Client,
+    name: &LockName,
+    token: Token,
+) -> Result<Option<Mode>, CellError> {
+    let semaphore = name.as_str().rsplit_once('#');
+    let semaphore = semaphore.and_then(|(semaphore, _)| LockName::new(semaphore).ok());
+    for lock in std::iter::once(name).chain(&semaphore) {
+        let Some(detail) = client.who(lock).await.map_err(failed)? else {
+            continue;
+        };
+        let mut holders = detail.holders.iter();
+        let Some(holder) = holders.find(|it| it.token == token && !it.is_lost()) else {
+            continue;
+        };
+        let has_name = |mode: &Mode| match mode {
+            Mode::Permit { .. } => lock.of_permit(holder.slot).as_ref() == Ok(name),
+            _ => lock == name,
+        };
+        return Ok(detail.summary.mode.filter(has_name));
+    }
+    Ok(None)
 }

@@ -54,6 +54,22 @@ pub fn ticket(lock: &str, token: u64) -> String {
         .to_string()
 }
 
+/// Builds the user name of a fenced login.
+pub fn login(locks: &[(&str, u64)], user: &str) -> String {
+    let prefix = |(lock, token): &(&str, u64)| {
+        lockd_protocol::login::prefix(&LockName::new(lock).unwrap(), Token(*token))
+    };
+    locks.iter().map(prefix).collect::<String>() + user
+}
+
+/// Builds a stub lock service that confirms the tokens below `end` for each of these locks.
+pub fn granting(locks: &[&str], end: u64) -> StaticCell {
+    let grants = locks
+        .iter()
+        .flat_map(|lock| (1..end).map(|token| (*lock, token)));
+    granted(&Vec::from_iter(grants), 0)
+}
+
 /// Builds the statement that presents tickets.
 pub fn show(tickets: &[(&str, u64)]) -> String {
     let tickets: Vec<_> = tickets

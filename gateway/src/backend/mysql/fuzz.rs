@@ -63,7 +63,7 @@ pub(super) fn grant(request: &Request, admits: bool) -> (Outcome, Registration) 
     let (outcome, tickets) = match request {
         Request::Register(tickets) => (Outcome::Registered(result), tickets.as_str()),
         Request::Admit { tickets, .. } => (Outcome::Admitted(result), tickets.as_str()),
-        Request::Welcome(tickets) => (Outcome::Welcomed(Ok(())), tickets.as_str()),
+        Request::Welcome(_, tickets) => (Outcome::Welcomed(Ok(())), tickets.as_str()),
         Request::Keep { .. } => (Outcome::Kept(admits), ""),
         Request::Unbind => (Outcome::Unbound(admits), ""),
         Request::Restore(tickets) => (Outcome::Restored(result), tickets.as_str()),
@@ -76,6 +76,7 @@ pub(super) fn grant(request: &Request, admits: bool) -> (Outcome, Registration) 
         locks: locks.collect(),
         is_in_fence: is_bound,
         is_bound,
+        has_login: false,
         can_bind: true,
         is_unsettled: false,
     };

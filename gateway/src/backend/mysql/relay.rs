@@ -37,6 +37,7 @@ use self::transaction::Transaction;
 use super::wire::command::Prepared;
 use super::wire::messages::{Refused, ServerRefusal, Unwelcome};
 use super::wire::response::Dialect;
+use crate::admission::login::UserName;
 use crate::fence::refusal::Refusal;
 use crate::limits::RELAY_BUFFER_BYTES;
 use crate::net::buffer::Buffer;
@@ -128,7 +129,7 @@ pub(super) enum Request {
         is_used: bool,
     },
     /// Check the account after a change of user, and replace all tickets by those of the login.
-    Welcome(String),
+    Welcome(UserName, String),
     /// Leave the registration of an ended transaction for the next one, if that is worthwhile.
     Keep { is_repeated: bool },
     /// Release a binding registration.
@@ -169,6 +170,8 @@ pub(super) struct Registration {
     pub(super) is_in_fence: bool,
     /// Whether a successor waits for this session's release, or ends its connection.
     pub(super) is_bound: bool,
+    /// Whether the user name has locks, which the fence adds to all of the session's tickets.
+    pub(super) has_login: bool,
     /// Whether the installed fence supports binding registrations.
     pub(super) can_bind: bool,
     /// Whether a release has failed, so that the session may still write under its old tickets.
@@ -243,10 +246,20 @@ impl Relay {
     /// Records the session's state in the fence after its login.
     pub(super) fn log_in_with(&mut self, registration: Registration) {
         self.own.clone_from(&registration.carried);
-        if self.options.fences_connections {
-            self.login_tickets.clone_from(&registration.carried);
-        }
         self.registration = registration;
+        if self.fences_connection() {
+            self.login_tickets.clone_from(&self.own);
+        }
+    }
+
+    /// Whether the connection's own tickets fence all of its work.
+    fn fences_connection(&self) -> bool {
+        self.options.fences_connections || self.registration.has_login
+    }
+
+    /// Whether the connection has tickets of its own, or a lock in its user name.
+    fn has_own_tickets(&self) -> bool {
+        !self.own.is_empty() || self.registration.has_login
     }
 
     /// Handles as much of the buffered input as possible.
@@ -263,8 +276,12 @@ impl Relay {
             return;
         }
         self.phase = Phase::Relaying;
-        self.ownership.is_given_up &= registration.carried.is_empty();
+        self.ownership.is_given_up &= registration.carried.is_empty() && !registration.is_bound;
         self.registration = registration;
+        let has_failed = matches!(
+            answer,
+            Answer::Registered(Err(_)) | Answer::Admitted(Err(_)) | Answer::Restored(Err(_))
+        );
         match answer {
             Answer::Registered(outcome) => self.registered(outcome),
             Answer::Admitted(outcome) => self.admitted(outcome),
@@ -273,6 +290,14 @@ impl Relay {
             Answer::Unbound(is_released) => self.unbound(is_released),
             Answer::Restored(outcome) => self.restored(outcome),
         }
+        if has_failed && self.lacks_login() && self.held.is_none() {
+            self.phase = Phase::Dismissed("the locks of the login were not admitted again".into());
+        }
+    }
+
+    /// Whether the session has a lock in its user name, and no successor would wait for it.
+    fn lacks_login(&self) -> bool {
+        self.registration.has_login && !self.registration.is_bound
     }
 
     pub(super) fn phase(&self) -> &Phase {

@@ -44,6 +44,7 @@ pub(crate) fn dialog(input: &[u8]) {
         shares_backend: bits & 1 != 0,
         read_only: bits & 4 != 0,
         fences_connection: bits & 8 != 0,
+        has_login: bits & 128 != 0,
         has_rules: bits & 64 == 0,
         observes: bits & 16 != 0,
     };
@@ -89,7 +90,9 @@ fn answer(request: &Request, admits: bool) -> Answer {
         Request::Recall(_) => Answer::Recalled(result.ok()),
         Request::Admit(tickets) if admits => Answer::Admitted(vec![passes(); tickets.len()], None),
         Request::Admit(_) => Answer::Admitted(Vec::new(), result.err()),
-        Request::Register(_) => Answer::Registered(result),
+        Request::Register(_) => {
+            Answer::Registered(result.clone().map(drop), result.unwrap_or_default())
+        }
         Request::Check => Answer::Checked(result.map(drop)),
     }
 }

@@ -83,6 +83,8 @@ pub(super) struct Options {
     pub(super) shares_backend: bool,
     /// A session ticket fences all work of its connection.
     pub(super) fences_connection: bool,
+    /// The user name has locks, which the fence adds to all of the session's tickets.
+    pub(super) has_login: bool,
 }
 
 /// The phase of a session.
@@ -120,8 +122,9 @@ pub(super) enum Request {
 pub(super) enum Answer {
     Recalled(Option<Passes>),
     Admitted(Vec<Passes>, Option<Refusal>),
-    /// The passes are empty unless the gateway is in transaction mode.
-    Registered(Result<Passes, Refusal>),
+    /// The session's passes are empty unless the gateway is in transaction mode. After a refusal
+    /// they are those of its login.
+    Registered(Result<(), Refusal>, Passes),
     Checked(Result<(), Refusal>),
 }
 
@@ -240,10 +243,10 @@ impl Relay {
             (Answer::Admitted(passes, refusal), _) => {
                 self.held.admission = Admission::Done(passes, refusal);
             }
-            (Answer::Registered(result), Request::Register(tickets)) => {
-                self.registered(tickets.clone(), result);
+            (Answer::Registered(result, passes), Request::Register(tickets)) => {
+                self.registered(tickets.clone(), result, passes);
             }
-            (Answer::Registered(_), _) => return,
+            (Answer::Registered(..), _) => return,
             (Answer::Checked(result), _) => {
                 if let Some(read_only) = &mut self.read_only {
                     read_only.checked(result);

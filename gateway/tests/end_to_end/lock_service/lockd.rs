@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::common::{Bed, connect, refused};
+use crate::common::{Bed, connect, login, refused, try_connect};
 
 async fn client(config: &Path) -> Client {
     Client::builder()
@@ -78,6 +78,52 @@ async fn the_cell_confirms_tickets_after_marks_are_lost() {
         refused(app.batch_execute("update orders set v = 'y'").await).0,
         "FN002"
     );
+    serving.abort();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_cell_confirms_only_the_logins_whose_tickets_it_would_sign() {
+    let cell = DevCell::start(None).unwrap();
+    let bed = Bed::new().await;
+    let mut config: Config = bed.config();
+    config.locks = LockService::Lockd(cell.gateway_config());
+    if let Upstream::Postgres(postgres) = &mut config.upstream {
+        postgres.fenced_users = vec!["app".into()];
+    }
+    let (address, serving) = process::bind(&config).await.unwrap();
+    let serving = tokio::spawn(serving);
+    let client = client(&cell.client_config()).await;
+    let log_in = async |lock: &str, guard: &LockGuard| {
+        try_connect(&bed.url(&login(&[(lock, guard.token().0)], "app"), &address)).await
+    };
+
+    let workers = client.semaphore("orders/w", 2);
+    let first = workers.acquire().acquire().await.unwrap();
+    let second = workers.acquire().acquire().await.unwrap();
+    let holder = log_in("orders/w#0", &first).await.unwrap();
+    // The second permit's token is higher, and would shut the first one out under its name.
+    for guess in ["orders/w#0", "orders/w#01", "orders/w#2", "orders/w"] {
+        assert_eq!(refused(log_in(guess, &second).await).0, "FN001", "{guess}");
+    }
+    log_in("orders/w#1", &second).await.unwrap();
+    let write = "update orders set v = 'valid'";
+    holder.batch_execute(write).await.unwrap();
+
+    let shared = client.lock("orders/s").shared().acquire().await.unwrap();
+    let (code, text) = refused(log_in("orders/s", &shared).await);
+    assert!(code == "FN003" && text.contains("exclusively"), "{text}");
+
+    let held = acquire(&client, "orders/1").await;
+    assert_eq!(refused(log_in("orders/1#0", &held).await).0, "FN001");
+    let ended = login(&[("orders/1", held.token().0)], "app");
+    log_in("orders/1", &held).await.unwrap();
+    held.release().await.unwrap();
+    let too_late = try_connect(&bed.url(&ended, &address)).await;
+    assert_eq!(refused(too_late).0, "FN001");
+
+    drop(cell);
+    assert_eq!(refused(log_in("orders/w#0", &first).await).0, "FN004");
+    holder.batch_execute(write).await.unwrap();
     serving.abort();
 }
 

@@ -4,6 +4,7 @@
 mod bystanders;
 mod connections;
 mod eras;
+mod fenced_logins;
 mod flood;
 mod forms;
 mod further_tickets;

@@ -194,6 +194,20 @@ impl Admin {
         )
     }
 
+    /// Whether any table of the server has a guard, from whichever gateway.
+    pub(crate) async fn has_guards(&self, connection: u64) -> Result<bool, CallError> {
+        let candidates = self.call(connection, "call fence.look_at_guarded()", ());
+        for row in &candidates.await? {
+            let table: (String, String) = (field(row, 0)?, field(row, 1)?);
+            // The answer has one row for the table, and one for each trigger of the fence.
+            let rows = self.call(connection, "call fence.look_at_table(?, ?)", table);
+            if rows.await?.len() > 1 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Kills older holders that block a statement of this connection, or blocked it until it
     /// `gave_up`. Returns their number.
     pub(crate) async fn end_blockers(

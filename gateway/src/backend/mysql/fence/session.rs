@@ -10,6 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, Sleep};
 
 use super::admin::{Applicant, Identity, Purpose, Thread, Watch};
+use crate::admission::login::{FencedLogin, UserName};
 use crate::admission::session;
 use crate::backend::mysql::wire::messages::{self, Unwelcome};
 use crate::backend::mysql::wire::probe;
@@ -55,6 +56,8 @@ pub(crate) struct Writer {
     can_bind: bool,
     /// Whether the admission in progress is for one transaction.
     is_for_transaction: bool,
+    /// Whether the user name has locks, so that every registration is binding.
+    is_bound_by_login: bool,
     binding: Option<Binding>,
     /// The result of a release that is still being retried. Dropping it ends the retries.
     releasing: Option<oneshot::Receiver<()>>,
@@ -80,6 +83,7 @@ impl Writer {
             carries: false,
             can_bind: false,
             is_for_transaction: false,
+            is_bound_by_login: false,
             binding: None,
             releasing: None,
             clearing: None,
@@ -149,7 +153,8 @@ impl session::Writer for Writer {
     type Server = Mysql;
 
     async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
-        let binds = self.is_for_transaction || gateway.server.fences_connections;
+        let binds =
+            self.is_for_transaction || self.is_bound_by_login || gateway.server.fences_connections;
         self.binding.take_if(|it| !(binds && it.watch.reuse(set)));
         let purpose = match self.binding {
             Some(_) => Purpose::Reuse,
@@ -178,6 +183,26 @@ impl session::Writer for Writer {
             }
             None => Ok(()),
         }
+    }
+}
+
+impl FencedLogin for Writer {
+    fn is_fenced_user(gateway: &Gateway, user: &[u8]) -> bool {
+        let mut listed = gateway.server.fenced_users.iter();
+        listed.any(|it| it.as_bytes() == user)
+    }
+
+    async fn bind_connection(&mut self, _: &Gateway) -> Result<(), Refusal> {
+        if !self.can_bind {
+            return Err(too_old());
+        }
+        self.is_bound_by_login = true;
+        Ok(())
+    }
+
+    async fn tickets_grant_rights(&self, gateway: &Gateway) -> Result<bool, Refusal> {
+        let connection = u64::from(self.connection);
+        Ok(gateway.has_rules() || gateway.admin.has_guards(connection).await?)
     }
 }
 
@@ -278,7 +303,7 @@ impl Session {
 
     /// Admits tickets beside the session's earlier ones, which stay even if this fails.
     pub(crate) async fn extend(&mut self, text: &str, purpose: Purpose) -> Result<(), Refusal> {
-        let set = self.gateway.tickets.read(text).await?;
+        let (locks, set) = self.read(text).await?;
         let is_kept = |old| set.tickets().contains(old);
         if purpose == Purpose::Add && !self.set.tickets().iter().all(is_kept) {
             return Err(messages::AFTER_WRITE);
@@ -286,9 +311,7 @@ impl Session {
         self.writer
             .admit(&self.gateway, &set, purpose, true)
             .await?;
-        self.client.carries(&set);
-        text.clone_into(&mut self.carried);
-        let earlier = std::mem::replace(&mut self.set, set);
+        let earlier = self.now_carries(text, locks, set);
         self.note_local(&earlier);
         Ok(())
     }
@@ -326,18 +349,34 @@ impl Session {
         }));
     }
 
-    /// Decides whether a session that has just logged in is served. Without guard rules, the fence
-    /// is not asked until the session presents a ticket.
+    /// Decides whether a session that has just logged in or changed its user is served, and admits
+    /// the locks in its user name and these tickets. Without either and without guard rules, the
+    /// fence is not asked until the session presents a ticket.
     pub(crate) async fn welcome(
         &mut self,
         server: &mut Stream,
         dialect: Dialect,
+        name: &UserName,
+        tickets: Option<&str>,
     ) -> Result<(), Unwelcome> {
         (self.writer.thread, self.writer.can_bind) = (Err(unidentified()), false);
-        match self.gateway.has_rules() {
-            true => self.identify(server, dialect).await,
-            false => Ok(()),
+        let is_under_lock = name.claims_locks() || self.has_login();
+        let admitting = async {
+            if is_under_lock || tickets.is_some() || self.gateway.has_rules() {
+                self.identify(server, dialect).await?;
+            }
+            self.log_in(name).await.map_err(Unwelcome::Login)?;
+            let shown = self.show(tickets.unwrap_or_default()).await;
+            shown.map_err(match is_under_lock {
+                true => Unwelcome::Login,
+                false => Unwelcome::Refusal,
+            })
+        };
+        let welcome = admitting.await;
+        if let Err(Unwelcome::Refusal(refusal) | Unwelcome::Login(refusal)) = &welcome {
+            self.client.refused(refusal, "");
         }
+        welcome
     }
 
     /// Whether [`Session::identify`] should precede the next admission.
@@ -398,12 +437,16 @@ impl Session {
             return Err(Unwelcome::Superuser(rights));
         }
         if !identity.binds && !gateway.has_rules() {
-            let reason = "the installed fence is too old to work without guard rules; run \
-                          `gateway install`";
-            return Err(Unwelcome::Refusal(Refusal::Unavailable(reason.into())));
+            return Err(Unwelcome::Refusal(too_old()));
         }
         Ok(identity)
     }
+}
+
+fn too_old() -> Refusal {
+    let reason =
+        "the installed fence is too old to work without guard rules; run `gateway install`";
+    Refusal::Unavailable(reason.into())
 }
 
 fn unidentified() -> Refusal {

@@ -9,12 +9,15 @@ use super::presenting::Held;
 use super::scope::Scope;
 use super::transaction::{Marker, Stage, Tickets};
 use super::{Event, Input, Relay};
+use crate::admission::login::UserName;
 use crate::backend::mysql::wire::command::{CHANGE_USER, Command, Look, QUERY, Special, query};
 use crate::backend::mysql::wire::messages::{self, Refused};
-use crate::backend::mysql::wire::packet::{self, Fields, HEADER_BYTES, Header};
+use crate::backend::mysql::wire::packet::{self, HEADER_BYTES, Header};
 use crate::backend::mysql::wire::response::Response;
 use crate::backend::mysql::wire::statement::Effect;
 use crate::fence::refusal::Refusal;
+
+const LOGIN_LOST: &str = "the lock in this connection's user name was lost. Connect again.";
 
 /// The relay's next step for the command at the front of the client's buffer.
 enum Step {
@@ -139,6 +142,10 @@ impl Relay {
         if let Some(step) = self.step_before(command, &forecast) {
             return step;
         }
+        let changes_user = matches!(special, Some(Special::ChangeUser(_)));
+        if self.lacks_login() && command.may_use_table() && !changes_user {
+            return Step::Refuse(Refused::Lost(LOGIN_LOST));
+        }
         if forecast.continues_after_end && transaction.has_valid_tickets() {
             return Step::Refuse(Refused::PastTransaction);
         }
@@ -157,8 +164,8 @@ impl Relay {
         let allows_xa = !is_fenced && !self.options.has_rules;
         let look = command.look(self.transaction.has_backslash_escapes());
         match (look, command.payload()) {
-            (_, [CHANGE_USER, login @ ..])
-                if Fields(login).text() == Some(self.options.own_account.as_bytes()) =>
+            (Look::Answered(_, Some(Special::ChangeUser(name))), _)
+                if name.user == self.options.own_account.as_bytes() =>
             {
                 Look::Refuse(Refused::OwnAccount)
             }
@@ -251,11 +258,34 @@ impl Relay {
                     self.overwrite_with_begin(header);
                 }
                 self.expected.push(Sender::Client(forecast), response);
-                self.forward_to_server(header);
+                match &special {
+                    Some(Special::ChangeUser(name)) => self.forward_without_locks(header, name),
+                    _ => self.forward_to_server(header),
+                }
                 if let Some(special) = special {
                     self.hold(special);
                 }
             }
+        }
+    }
+
+    /// Forwards a change of user, without the locks in its user name. A command of several packets
+    /// stays as it is, and the server knows no such user.
+    fn forward_without_locks(&mut self, header: Header, name: &UserName) {
+        let command = Command::read(header, self.up.rest(), self.options.dialect);
+        let sent = command.map_or(0, |it| it.new_user().len());
+        let prefix = sent.saturating_sub(name.user.len());
+        if prefix == 0 || header.is_continued() {
+            return self.forward_to_server(header);
+        }
+        let [low, middle, high, ..] = (header.payload - prefix).to_le_bytes();
+        self.up
+            .insert(&[low, middle, high, header.sequence, CHANGE_USER]);
+        let replaced = HEADER_BYTES + 1 + prefix;
+        self.up.discard(replaced as u64);
+        self.up.pass((header.total() - replaced) as u64);
+        if let Some(entry) = self.expected.first_mut() {
+            entry.passed(header);
         }
     }
 

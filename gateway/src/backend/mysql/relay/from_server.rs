@@ -196,7 +196,7 @@ impl Relay {
         if let Some(status) = status {
             let has_ended = self.transaction.succeeded(forecast, results, status);
             // Tickets for one transaction are counted when they are presented.
-            if has_ended && self.transaction.tickets() == Tickets::None && !self.own.is_empty() {
+            if has_ended && self.transaction.tickets() == Tickets::None && self.has_own_tickets() {
                 self.events.push_back(Event::Fenced);
             }
             if forecast.ends_with(Effect::RollbackTo) {

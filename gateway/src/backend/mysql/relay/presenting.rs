@@ -43,7 +43,7 @@ impl Held {
     fn tickets(&self) -> &str {
         match &self.special {
             Special::Show(tickets) | Special::ShowForTransaction(tickets) => tickets,
-            Special::Reset | Special::ChangeUser => "",
+            Special::Reset | Special::ChangeUser(_) => "",
         }
     }
 
@@ -86,10 +86,10 @@ impl Relay {
                     _ => self.register(self.login_tickets.clone()),
                 }
             }
-            Special::ChangeUser => {
+            Special::ChangeUser(name) => {
                 self.forget_session();
                 self.transaction.set_tickets(Tickets::None);
-                self.phase = Phase::Asking(Request::Welcome(self.login_tickets.clone()));
+                self.phase = Phase::Asking(Request::Welcome(name, self.login_tickets.clone()));
             }
         }
     }
@@ -103,7 +103,7 @@ impl Relay {
         match held.special {
             Special::Show(_) => self.lose_own_tickets(),
             Special::ShowForTransaction(_) => self.lose(Cause::Refused),
-            Special::Reset | Special::ChangeUser => {}
+            Special::Reset | Special::ChangeUser(_) => {}
         }
         if held.outcome.is_some() {
             self.transaction.set_tickets(Tickets::Expired);
@@ -112,7 +112,7 @@ impl Relay {
     }
 
     fn present_for_connection(&mut self, tickets: String) {
-        let has_purpose = self.options.fences_connections || self.options.has_rules;
+        let has_purpose = self.fences_connection() || self.options.has_rules;
         // The Node.js client presents tickets for a transaction, and then makes them the
         // connection's.
         let is_promotion = has_purpose
@@ -324,9 +324,9 @@ impl Relay {
         self.is_counting() && !self.registration.carried.is_empty()
     }
 
-    /// Whether the connection's own tickets fence all of its work.
+    /// Whether the connection has tickets of its own that fence all of its work.
     fn binds_connection(&self) -> bool {
-        self.options.fences_connections && self.registration.can_bind && !self.own.is_empty()
+        self.fences_connection() && self.registration.can_bind && self.has_own_tickets()
     }
 
     /// Records the loss of the transaction's tickets.
@@ -340,7 +340,7 @@ impl Relay {
 
     /// Records that the connection's own tickets were refused.
     pub(super) fn lose_own_tickets(&mut self) {
-        if self.options.fences_connections {
+        if self.fences_connection() {
             self.loss = Some(Loss::new(Cause::Refused, Span::Connection));
         }
     }

@@ -78,7 +78,7 @@ impl Relay {
             return;
         }
         let request = self.keeping.tickets_expired(&self.registration.carried);
-        match request.filter(|_| !self.transaction.is_working() && self.own.is_empty()) {
+        match request.filter(|_| !self.transaction.is_working() && !self.has_own_tickets()) {
             Some(request) => self.phase = Phase::Asking(request),
             None => self.release(),
         }
@@ -102,7 +102,7 @@ impl Relay {
     /// Replaces expired or kept tickets by the connection's own.
     pub(super) fn release(&mut self) {
         let may_unbind = self.registration.is_bound && !self.transaction.locks_tables();
-        self.phase = Phase::Asking(match self.own.is_empty() && may_unbind {
+        self.phase = Phase::Asking(match !self.has_own_tickets() && may_unbind {
             true => Request::Unbind,
             false => Request::Restore(self.own.clone()),
         });

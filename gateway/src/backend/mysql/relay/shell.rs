@@ -10,6 +10,7 @@ use tokio::time::{Instant, Sleep};
 
 use super::tenants::Tenants;
 use super::{Answer, Earlier, Event, Options, Phase, Registration, Relay, Request};
+use crate::admission::login::UserName;
 use crate::backend::mysql::fence::admin::Purpose;
 use crate::backend::mysql::fence::session::{LockWait, Session};
 use crate::backend::mysql::wire::login::LoggedIn;
@@ -201,7 +202,9 @@ impl Shell {
                 earlier,
                 is_used,
             } => Answer::Admitted(self.admit(&tickets, earlier, is_used).await),
-            Request::Welcome(tickets) => Answer::Welcomed(self.welcome(&tickets).await),
+            Request::Welcome(name, tickets) => {
+                Answer::Welcomed(self.welcome(&name, &tickets).await)
+            }
             Request::Keep { is_repeated } => self.keep(is_repeated),
             Request::Unbind => Answer::Unbound(self.session.unbind().await),
             Request::Restore(tickets) => Answer::Restored(self.session.show(&tickets).await),
@@ -221,15 +224,13 @@ impl Shell {
         self.session.extend(text, Purpose::Retain).await
     }
 
-    async fn welcome(&mut self, tickets: &str) -> Result<(), Unwelcome> {
-        // Log the user as unknown, because the gateway has not parsed the name of the new account.
-        self.session.client.is_known_as(b"?", b"");
+    async fn welcome(&mut self, name: &UserName, tickets: &str) -> Result<(), Unwelcome> {
+        self.session.client.is_known_as(&name.user, b"");
         let unregistered = self.session.unregister().await;
         unregistered.map_err(Unwelcome::Refusal)?;
         let (server, dialect) = (&mut self.legs.server, self.relay.options.dialect);
-        self.session.welcome(server, dialect).await?;
-        self.identify_for(tickets).await;
-        self.session.show(tickets).await.map_err(Unwelcome::Refusal)
+        let tickets = Some(tickets).filter(|it| !it.is_empty());
+        self.session.welcome(server, dialect, name, tickets).await
     }
 
     /// Identifies the session if its login did not, or the fence may have been upgraded since.
@@ -295,12 +296,12 @@ impl Shell {
 }
 
 fn registration(session: &Session) -> Registration {
-    let tickets = session.set.tickets().iter();
     Registration {
         carried: session.carried.clone(),
-        locks: tickets.map(|ticket| ticket.lock.clone()).collect(),
+        locks: session.carried_locks.clone(),
         is_in_fence: session.carries(),
         is_bound: session.is_bound(),
+        has_login: session.has_login(),
         can_bind: session.can_bind(),
         is_unsettled: session.is_unsettled(),
     }

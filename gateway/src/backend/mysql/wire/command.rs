@@ -5,9 +5,10 @@ use std::collections::HashMap;
 
 use super::attributes::text_behind;
 use super::messages::Refused;
-use super::packet::{HEADER_BYTES, Header, OK};
+use super::packet::{Fields, HEADER_BYTES, Header, OK};
 use super::response::{Dialect, Response};
 use super::statement::{self, Effect, Verdict, effects, judge};
+use crate::admission::login::UserName;
 use crate::limits::{MYSQL_PREPARED_MAX, STATEMENT_LOOK_BYTES};
 
 // The codes of the commands, named as in the protocol's `COM_` constants.
@@ -51,7 +52,7 @@ pub(crate) enum Special {
     Show(String),
     ShowForTransaction(String),
     Reset,
-    ChangeUser,
+    ChangeUser(UserName),
 }
 
 /// The treatment that a command's form calls for, whatever the session's state.
@@ -94,6 +95,12 @@ impl<'a> Command<'a> {
         }
     }
 
+    /// Returns the name in a change of user, or an empty one.
+    pub(crate) fn new_user(self) -> &'a [u8] {
+        let body = self.payload.strip_prefix(&[CHANGE_USER]);
+        body.and_then(|it| Fields(it).text()).unwrap_or_default()
+    }
+
     /// Returns the ID of the prepared statement that the command refers to.
     pub(crate) fn statement(self) -> Option<[u8; 4]> {
         match self.payload.split_first()? {
@@ -130,7 +137,10 @@ impl<'a> Command<'a> {
             // These answers are series of packets without a leading count.
             [FIELD_LIST | FETCH, ..] => (Response::Rows, None),
             [STATISTICS, ..] => (Response::Count(1), None),
-            [CHANGE_USER, ..] => (Response::Login, Some(Special::ChangeUser)),
+            [CHANGE_USER, ..] => match UserName::parse(self.new_user()) {
+                Ok(name) => (Response::Login, Some(Special::ChangeUser(name))),
+                Err(refusal) => return Look::Refuse(Refused::Tickets(refusal)),
+            },
             [RESET_CONNECTION, ..] => (Response::Result, Some(Special::Reset)),
             _ => (Response::Result, None),
         };

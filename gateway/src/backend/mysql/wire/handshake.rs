@@ -1,9 +1,12 @@
 //! The first packets of a connection: the server's greeting and the client's answer to it, parsed
-//! only as far as the gateway needs, and changed only in their capability bits. No I/O.
+//! only as far as the gateway needs, and changed only in their capability bits and the user name.
+//! No I/O.
 
 use super::packet::Fields;
 use super::response::Dialect;
 use super::statement::VARIABLE;
+use crate::admission::login::UserName;
+use crate::fence::refusal::Refusal;
 
 const CONNECT_WITH_DB: u32 = 1 << 3;
 const COMPRESS: u32 = 1 << 5;
@@ -202,6 +205,17 @@ impl Answer {
                 query_attributes: both & QUERY_ATTRIBUTES != 0,
             },
         })
+    }
+
+    /// Removes the locks from the user name, and returns its parts.
+    pub(crate) fn take_locks(&mut self) -> Result<UserName, Refusal> {
+        let name = UserName::parse(&self.user)?;
+        // The user name follows the part that is also a request for TLS.
+        let prefix = self.user.len() - name.user.len();
+        self.payload
+            .drain(SSL_REQUEST_BYTES..SSL_REQUEST_BYTES + prefix);
+        self.user.clone_from(&name.user);
+        Ok(name)
     }
 
     /// Encodes the client's handshake response for the server. Its prefix also serves as the

@@ -13,6 +13,7 @@ use super::handshake::{Answer, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
 use super::messages::Unwelcome;
 use super::packet::{self, ERR, Fields, HEADER_BYTES, Header, OK};
 use super::response::{Dialect, KNOWN_PASSWORD};
+use crate::admission::login::UserName;
 use crate::backend::mysql::Gateway;
 use crate::config::{MysqlConfig, UpstreamTls};
 use crate::limits::{MYSQL_LOGIN_PACKET_BYTES_MAX, UPSTREAM_CONNECT_TIMEOUT};
@@ -28,7 +29,7 @@ pub(crate) struct LoggedIn {
     /// The server's number for this connection.
     pub(crate) connection: u32,
     /// The user name and the application name that the client gave.
-    pub(crate) user: Vec<u8>,
+    pub(crate) name: UserName,
     pub(crate) application: Vec<u8>,
     /// The session's default schema, or an empty name.
     pub(crate) schema: Vec<u8>,
@@ -146,21 +147,25 @@ pub(crate) async fn log_in(
         }
         _ => Stream::Plain(client),
     };
-    let answer = match Answer::parse(&payload, greeting) {
+    let mut answer = match Answer::parse(&payload, greeting) {
         Ok(answer) => answer,
         Err(error) => return Err(tell(client, header, error)),
     };
-    let unwelcome = match answer.user == gateway.server.own_account.as_bytes() {
-        true => Some(Unwelcome::OwnAccount),
-        false => gateway.lacks_tls(&client).then_some(Unwelcome::Unencrypted),
+    let name = match answer.take_locks() {
+        Err(refusal) => Err(Unwelcome::Login(refusal)),
+        Ok(name) if name.user == gateway.server.own_account.as_bytes() => {
+            Err(Unwelcome::OwnAccount)
+        }
+        Ok(_) if gateway.lacks_tls(&client) => Err(Unwelcome::Unencrypted),
+        Ok(name) => Ok(name),
     };
-    if let Some(why) = unwelcome {
-        return Err(LoginError::Unwelcome(
-            client,
-            header.sequence.wrapping_add(1),
-            why,
-        ));
-    }
+    let name = match name {
+        Ok(name) => name,
+        Err(why) => {
+            let sequence = header.sequence.wrapping_add(1);
+            return Err(LoginError::Unwelcome(client, sequence, why));
+        }
+    };
     let client_is_safe = client_by_socket || matches!(client, Stream::Client(_));
     let wishes_tls = client_is_safe && !server_by_socket;
     let target = gateway.server.target_for(greeting, wishes_tls);
@@ -194,7 +199,7 @@ pub(crate) async fn log_in(
                     client,
                     server,
                     connection: greeting.connection,
-                    user: answer.user,
+                    name,
                     schema: answer.schema,
                     application: answer.application,
                     tickets: answer.tickets,

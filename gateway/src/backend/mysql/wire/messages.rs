@@ -1,6 +1,7 @@
 //! The gateway's own messages to clients: refusals in the form of server errors.
 
 use super::packet;
+use crate::admission::login;
 use crate::fence::refusal::Refusal;
 use crate::telemetry;
 
@@ -51,6 +52,8 @@ pub(crate) enum Unwelcome {
     /// The client connected without TLS, which the configuration requires.
     Unencrypted,
     Refusal(Refusal),
+    /// The refusal of a login under a lock, or of one that needs a lock.
+    Login(Refusal),
 }
 
 /// The refusal for a ticket in an unsupported form.
@@ -210,8 +213,8 @@ pub(crate) fn unwelcome(sequence: u8, why: &Unwelcome) -> (Vec<u8>, String) {
         Unwelcome::Superuser(rights) => {
             let text = format!(
                 "this account could switch the fence off ({rights}) and is refused here: let \
-                 backups and administrators connect to the server itself, or grant such rights \
-                 on single databases"
+                 backups and administrators connect to the server itself, grant such rights on \
+                 single databases, or see `allow_superusers` in the gateway's configuration"
             );
             (packet::error(sequence, DENIED, "28000", &text), text)
         }
@@ -228,6 +231,11 @@ pub(crate) fn unwelcome(sequence: u8, why: &Unwelcome) -> (Vec<u8>, String) {
             )
         }
         Unwelcome::Refusal(why) => (refusal(sequence, why), why.to_string()),
+        Unwelcome::Login(why) => {
+            let (code, (text, hint)) = (why.code(), login::explain(why));
+            let message = format!("{text}. {hint} ({code})");
+            (packet::error(sequence, FENCE, code, &message), text)
+        }
     }
 }
 

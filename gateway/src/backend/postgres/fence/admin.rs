@@ -93,10 +93,11 @@ pub(crate) enum Call {
     MarksAfter,
     RaiseHorizon,
     RemoveMarks,
+    HasGuards,
 }
 
 /// The SQL of each [`Call`], in the order of the variants.
-const CALLS: [&str; 20] = [
+const CALLS: [&str; 21] = [
     "select started, superuser, port, here from fence.identify($1)",
     "select status, at_lock, at_shown, at_needed, era, told
        from fence.admit($1, $2, $3, $4, $5, $6, $7)",
@@ -125,6 +126,8 @@ const CALLS: [&str; 20] = [
     "select lock, token from fence.marks_after($1, $2)",
     "select fence.raise_horizon($1)",
     "select fence.remove_marks($1, $2)",
+    // A rule may match no table yet, and a table may have outlived its rule.
+    "select fence.rules() <> '[]' or exists (select from pg_trigger where tgname = 'fence_guard')",
 ];
 
 /// A backend that serves a client, as the server knows it.
@@ -298,6 +301,11 @@ impl Admin {
             self.passes.clear();
         }
         Ok(has_pin)
+    }
+
+    /// Whether the database has a guard rule of any gateway.
+    pub(crate) async fn has_guards(&self, server: Option<Incarnation>) -> Result<bool, CallError> {
+        get(&self.row_on(server, 0, Call::HasGuards, &[]).await?, 0)
     }
 
     /// Whether a backend has admitted tickets, and none of them is stale.

@@ -8,7 +8,9 @@ use super::admin::batches::Registration;
 use super::identity::Login;
 use super::incarnation::Incarnation;
 use super::remembered::Origin;
+use crate::admission::login::FencedLogin;
 use crate::admission::session::{self, Writer as _};
+use crate::backend::postgres::wire::messages::significant;
 use crate::backend::postgres::{Gateway, Postgres};
 use crate::config::{FenceMode, Unguarded};
 use crate::fence::continuity::Term;
@@ -36,6 +38,8 @@ pub(crate) struct Writer {
     backend: Option<Backend>,
     /// Whether the fence had the pin at the session's login or latest admission.
     has_pin: bool,
+    /// Whether the user name has locks, so that the session's tickets fence all of its work.
+    is_bound_by_login: bool,
     /// The passes to inject before each transaction, in the format of `fence.admit`; may be empty.
     passes: String,
     /// The sequence number of the session's latest request for admission.
@@ -55,6 +59,7 @@ impl Writer {
             is_identified: false,
             backend: None,
             has_pin: false,
+            is_bound_by_login: false,
             passes: String::new(),
             registration: 0,
             succeeded: 0,
@@ -74,6 +79,10 @@ impl Writer {
             true => Ok(()),
             false => Err(Refusal::Unavailable(NO_PIN.into())),
         }
+    }
+
+    fn fences_connection(&self, gateway: &Gateway) -> bool {
+        self.is_bound_by_login || gateway.server.fence_connections
     }
 
     /// Returns the server that the session's connection reached at its login.
@@ -103,10 +112,13 @@ impl session::Writer for Writer {
 
     async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
         let server = &gateway.server;
-        if !server.fence_connections && !gateway.has_rules() {
+        if !self.fences_connection(gateway) && !gateway.has_rules() {
             return Err(Refusal::UNFENCED_CONNECTION);
         }
         self.identify(gateway).await?;
+        if self.is_bound_by_login && !self.has_pin {
+            return Err(Refusal::Unavailable(NO_PIN.into()));
+        }
         if server.mode == FenceMode::Transaction {
             self.passes = gateway.obtain_passes(self.server(), set).await?;
             return Ok(());
@@ -119,7 +131,7 @@ impl session::Writer for Writer {
             ));
         };
         self.wait_for_last_admission(gateway).await?;
-        if server.fence_connections && !server.observes {
+        if self.fences_connection(gateway) && !server.observes {
             self.registration = self.registration.max(FENCED_REGISTRATIONS_FROM);
         }
         self.registration += 1;
@@ -159,6 +171,24 @@ impl session::Writer for Writer {
     }
 }
 
+impl FencedLogin for Writer {
+    fn is_fenced_user(gateway: &Gateway, user: &[u8]) -> bool {
+        let mut listed = gateway.server.fenced_users.iter();
+        listed.any(|it| significant(it.as_bytes()) == significant(user))
+    }
+
+    async fn bind_connection(&mut self, gateway: &Gateway) -> Result<(), Refusal> {
+        self.identify(gateway).await?;
+        self.is_bound_by_login = true;
+        Ok(())
+    }
+
+    async fn tickets_grant_rights(&self, gateway: &Gateway) -> Result<bool, Refusal> {
+        let is_configured = gateway.has_rules() || gateway.server.unguarded == Unguarded::ReadOnly;
+        Ok(is_configured || gateway.admin.has_guards(self.server()).await?)
+    }
+}
+
 impl Session {
     /// Whether refusals are only recorded, not enforced.
     pub(crate) fn observes(&self) -> bool {
@@ -183,7 +213,7 @@ impl Session {
 
     /// Whether a session ticket fences all work of the connection.
     pub(crate) fn fences_connection(&self) -> bool {
-        self.gateway.server.fence_connections
+        self.writer.fences_connection(&self.gateway)
     }
 
     /// Admits tickets for one transaction, and leaves the session's own tickets as they are.
@@ -194,7 +224,10 @@ impl Session {
     ) -> Result<(String, TicketSet), Refusal> {
         let gateway = &self.gateway;
         let forget = |_: &Refusal| gateway.admin.passes.remove(text);
-        let set = gateway.tickets.read(text).await.inspect_err(forget)?;
+        let mut set = gateway.tickets.read(text).await.inspect_err(forget)?;
+        if self.adds_login() {
+            set = set.with(&self.login)?;
+        }
         if set.is_empty() {
             return Ok((String::new(), set));
         }
@@ -208,6 +241,12 @@ impl Session {
         }
         self.note_local(&admitted.1);
         Ok(admitted)
+    }
+
+    /// Whether a transaction's tickets have to include the login's, which they would otherwise hide
+    /// from the guards' triggers.
+    fn adds_login(&self) -> bool {
+        self.has_login() && self.gateway.has_rules()
     }
 
     /// Returns the last result of [`Session::admit_for_transaction`] for this text, in any session,
@@ -231,7 +270,7 @@ impl Session {
             false => Term::default(),
         };
         let server = self.writer.server()?;
-        (self.pins() && !self.observes()).then_some(Origin { server, term })
+        (self.pins() && !self.observes() && !self.adds_login()).then_some(Origin { server, term })
     }
 
     /// Whether the session is read-only while it carries no tickets.
@@ -260,13 +299,16 @@ impl Session {
     }
 
     /// Admits the session's tickets again after the fence has lost their admission. Returns `false`
-    /// if there are none. A refusal changes nothing for the client.
+    /// if there are none. A refusal changes nothing for the client, except that it ends a login.
     pub(crate) async fn renew(&mut self) -> Result<bool, Refusal> {
         if self.set.is_empty() {
             return Ok(false);
         }
-        let registered = self.writer.register(&self.gateway, &self.set);
-        registered.await.map(|()| true)
+        let registered = self.writer.register(&self.gateway, &self.set).await;
+        if registered.is_err() && self.has_login() {
+            self.carries_nothing();
+        }
+        registered.map(|()| true)
     }
 
     /// Has the fence end the stale holders of this session's locks that have rows locked, in the

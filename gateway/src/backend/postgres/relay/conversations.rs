@@ -171,7 +171,7 @@ impl World {
                 tickets.iter().map_while(|it| self.admit(it).ok()).collect(),
                 tickets.iter().find_map(|it| self.admit(it).err()),
             ),
-            Request::Register(it) => Answer::Registered(passes(&it).map(|_| Passes::default())),
+            Request::Register(it) => Answer::Registered(passes(&it).map(drop), Passes::default()),
             Request::Check => Answer::Checked(Ok(())),
         };
         self.relay.answer(answer);

@@ -248,7 +248,7 @@ impl Relay {
         if message.runs(|kind| kind == Kind::TwoPhase) {
             let has_tickets = self.expected.forecast().has_tickets
                 || !message.tickets().is_empty()
-                || !self.session.is_empty();
+                || self.has_session_tickets();
             if has_tickets || self.options.has_rules {
                 return Some(Denial::TwoPhase);
             }

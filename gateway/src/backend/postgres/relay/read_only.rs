@@ -145,11 +145,12 @@ impl Relay {
     fn correct_read_only(&mut self) -> Result<(), Wait> {
         self.await_answers()?;
         let status = self.expected.transaction().status;
+        let has_tickets = self.has_session_tickets();
         let Some(read_only) = &mut self.read_only else {
             return Ok(());
         };
         if status == Status::Outside && read_only.stage != Stage::Checked {
-            if !self.session.is_empty() && read_only.stale.is_none() {
+            if has_tickets && read_only.stale.is_none() {
                 return Err(Wait::Fence(Request::Check));
             }
             read_only.may_write = false;

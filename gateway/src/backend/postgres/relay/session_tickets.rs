@@ -45,10 +45,6 @@ enum Reset {
 }
 
 impl SessionTickets {
-    pub(super) fn is_empty(&self) -> bool {
-        self.current.chars().all(|c| c == ',' || c.is_whitespace())
-    }
-
     pub(super) fn passes(&self) -> &Passes {
         &self.passes
     }
@@ -82,13 +78,19 @@ impl Relay {
         };
     }
 
+    /// Whether the session has tickets of its own, or a lock in its user name.
+    pub(super) fn has_session_tickets(&self) -> bool {
+        let mut current = self.session.current.chars();
+        self.options.has_login || !current.all(|c| c == ',' || c.is_whitespace())
+    }
+
     /// Whether a successor would end this session's backend, so that all its work is fenced.
     pub(super) fn has_fenced_backend(&self) -> bool {
         let options = self.options;
         options.fences_connection
             && !options.shares_backend
             && !options.observes
-            && !self.session.is_empty()
+            && self.has_session_tickets()
     }
 
     /// Has the session tickets of a message registered. Returns `None` if it presents none.
@@ -119,13 +121,17 @@ impl Relay {
     }
 
     /// Takes the fence's answer to [`Request::Register`]. After a refusal the session has no
-    /// tickets.
-    pub(super) fn registered(&mut self, tickets: String, result: Result<Passes, Refusal>) {
+    /// tickets but the locks in its user name.
+    pub(super) fn registered(
+        &mut self,
+        tickets: String,
+        outcome: Result<(), Refusal>,
+        passes: Passes,
+    ) {
         let is_strict = self.options.fences_connection && !self.options.observes;
-        let outcome = result.as_ref().map(drop).map_err(Refusal::clone);
         self.session.refusal = outcome.clone().err().filter(|_| is_strict);
-        (self.session.current, self.session.passes) =
-            result.map(|passes| (tickets, passes)).unwrap_or_default();
+        self.session.current = outcome.as_ref().map(|()| tickets).unwrap_or_default();
+        self.session.passes = passes;
         self.session.reset = Reset::None;
         if !self.held.is_reset {
             self.held.registration = Some(outcome);
@@ -185,6 +191,7 @@ impl Relay {
             return Ok(());
         }
         self.await_answers()?;
+        let returns_to_none = self.session.login.is_empty() && !self.options.has_login;
         match self.expected.transaction().status {
             Status::Outside => {
                 self.held.is_reset = true;
@@ -192,7 +199,7 @@ impl Relay {
             }
             // The transaction may have locked the session's rows in the fence, so they have to
             // stay.
-            Status::Open if self.session.reset == Reset::Due && self.session.login.is_empty() => {
+            Status::Open if self.session.reset == Reset::Due && returns_to_none => {
                 let hide = format!("set local fence.ticket = '{NO_PASSES}'");
                 self.run(
                     &hide,

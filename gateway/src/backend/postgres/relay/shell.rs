@@ -53,6 +53,7 @@ impl Shell {
             read_only: session.is_read_only_without_tickets(),
             shares_backend: session.injects(),
             fences_connection: session.fences_connection(),
+            has_login: session.has_login(),
         };
         let down = [messages::ready(), login.server_ahead].concat();
         let mut relay = Relay::new(options, login.quoting, &login.client_ahead, &down);
@@ -184,17 +185,20 @@ impl Shell {
                 }
             },
             // A registration runs to its end, or the session's tickets would be unknown.
-            Request::Register(tickets) => match self.session.show(&tickets).await {
-                Err(refusal) if self.session.is_unsettled() && !self.session.observes() => {
-                    self.session.client.refused(&refusal, "");
-                    return self.dismiss(&refusal);
-                }
-                Err(refusal) => Answer::Registered(Err(refusal)),
-                Ok(()) => Answer::Registered(Ok(passes(&self.session, self.session.passes()))),
-            },
+            Request::Register(tickets) => {
+                let shown = self.session.show(&tickets).await;
+                Answer::Registered(shown, passes(&self.session, self.session.passes()))
+            }
             Request::Check if self.session.is_current().await => Answer::Checked(Ok(())),
             Request::Check => Answer::Checked(self.session.renew().await.map(drop)),
         };
+        if let Answer::Registered(Err(refusal), _) | Answer::Checked(Err(refusal)) = &answer
+            && (self.session.is_unsettled() || self.session.has_lost_login())
+            && !self.session.observes()
+        {
+            self.session.client.refused(refusal, "");
+            return self.dismiss(refusal);
+        }
         if waiting.finish() {
             self.relay.cancel();
         }

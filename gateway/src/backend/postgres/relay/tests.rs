@@ -167,7 +167,7 @@ fn a_reset_drops_session_tickets_after_a_skipped_query() {
         sync(),
     ];
     assert_eq!(errors(&mut world, &sent), "42703");
-    assert!(!world.relay.session.is_empty());
+    assert!(world.relay.has_session_tickets());
     offer(&mut world.relay, &[query("reset all")]);
     assert_eq!(
         *world.relay.phase(),

@@ -75,6 +75,7 @@ pub async fn check(config: &PostgresConfig) -> Result<Vec<Finding>, CallError> {
     let mut checked = Checked::connect(config).await?;
     checked.all(config).await?;
     checked.probe_logins(config).await?;
+    checked.fenced_users(config).await?;
     checked.dumps(&config.user).await?;
     if let Some(differs) = checked.later_revision.take() {
         checked.note(differs, Some("upgrade this gateway".to_owned()));

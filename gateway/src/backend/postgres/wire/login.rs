@@ -10,6 +10,9 @@ use super::statement::Quoting;
 use crate::limits::LOGIN_MESSAGE_BYTES_MAX;
 use crate::net::stream::Stream;
 
+/// The start of the body of an AuthenticationMD5Password.
+const ASKS_FOR_MD5: &[u8] = &[0, 0, 0, 5];
+
 /// A login that the server has accepted. Its ReadyForQuery has not been sent to the client yet.
 pub(crate) struct LoggedIn {
     /// The process ID of the server's backend, if the server reported one.
@@ -36,17 +39,25 @@ pub(crate) enum LoginError {
     Client(io::Error),
     #[error("{0}")]
     Violation(String),
+    /// An md5 password is salted with the user name, which client and server do not share.
+    #[error("cannot log in under a lock: the server asks for an md5 password (FN005)")]
+    Md5,
 }
 
 /// Relays the login messages until the server sends ReadyForQuery. `from_server` contains the
-/// bytes that were already read from the server.
+/// bytes that were already read from the server. `is_renamed` says that the gateway has changed the
+/// user name.
 pub(crate) async fn relay(
     client: &mut Stream,
     server: &mut Stream,
     mut from_server: Vec<u8>,
+    is_renamed: bool,
 ) -> Result<LoggedIn, LoginError> {
     let mut from_client = Vec::new();
-    let mut login = Login::default();
+    let mut login = Login {
+        is_renamed,
+        ..Login::default()
+    };
     loop {
         if login.take_from_server(&mut from_server, client).await? {
             return Ok(LoggedIn {
@@ -85,6 +96,7 @@ struct Login {
     quoting: Quoting,
     superuser: bool,
     said_error: bool,
+    is_renamed: bool,
 }
 
 impl Login {
@@ -114,6 +126,9 @@ impl Login {
             }
             let body = message.get(messages::HEADER_BYTES..).unwrap_or_default();
             match header.kind {
+                b'R' if self.is_renamed && body.starts_with(ASKS_FOR_MD5) => {
+                    return Err(LoginError::Md5);
+                }
                 backend::BACKEND_KEY => self.cancel_key = body.to_vec(),
                 backend::PARAMETER_STATUS => {
                     self.superuser |= body == b"is_superuser\0on\0";

@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use crate::admission::login;
 use crate::fence::refusal::Refusal;
 use crate::telemetry;
 
@@ -140,6 +141,13 @@ pub(crate) fn refusal(severity: Severity, refusal: &Refusal) -> Vec<u8> {
         refusal.detail().as_deref(),
         Some(refusal.hint()),
     )
+}
+
+/// Encodes the refusal of a login under a lock.
+pub(crate) fn login_refusal(refusal: &Refusal) -> Vec<u8> {
+    let (code, (text, hint)) = (refusal.code(), login::explain(refusal));
+    let (text, detail) = (format!("{text} ({code})"), refusal.detail());
+    error(Severity::Fatal, code, &text, detail.as_deref(), Some(hint))
 }
 
 /// Returns whether the fields of an ErrorResponse announce the end of the session.

@@ -1,5 +1,6 @@
 //! The messages that a client sends before it logs in: TLS negotiation, a cancel request, or the
-//! start-up packet, from which tickets are removed. Nothing here talks to the server.
+//! start-up packet, from which tickets and a login's locks are removed. Nothing here talks to the
+//! server.
 
 use std::io;
 
@@ -11,6 +12,7 @@ use super::messages::{Severity, error};
 use super::statement::SETTING;
 use super::statement::hidden::{contains_signed_ticket, mentions_setting};
 use super::upstream::{ALPN, SSL_REQUEST};
+use crate::admission::login::UserName;
 use crate::limits::{CANCEL_REQUEST_BYTES_MAX, STARTUP_PACKET_BYTES_MAX};
 use crate::net::stream::Stream;
 use crate::net::wire::Wire;
@@ -45,6 +47,7 @@ pub(crate) struct Startup {
     parameters: Vec<(Vec<u8>, Vec<u8>)>,
     /// The tickets presented in the start-up packet.
     pub(crate) tickets: Option<String>,
+    pub(crate) name: UserName,
 }
 
 /// Negotiates encryption until the client sends its start-up packet or a cancel request.
@@ -180,7 +183,24 @@ impl Startup {
             rest = after;
             startup.take(name, value)?;
         }
+        startup.take_locks()?;
         Ok(startup)
+    }
+
+    /// Removes the locks from the user name, and from a database that defaults to that name.
+    fn take_locks(&mut self) -> Result<(), (&'static str, &'static str)> {
+        let sent = self.parameter(b"user").unwrap_or_default().to_vec();
+        self.name = UserName::parse(&sent).or(Err((
+            "FN003",
+            "the user name is not of the form lk~TOKEN~LOCK~USER: pass it on unaltered, and check \
+             that the driver does not truncate it (FN003)",
+        )))?;
+        for (name, value) in &mut self.parameters {
+            if matches!(name.as_slice(), b"user" | b"database") && *value == sent {
+                value.clone_from(&self.name.user);
+            }
+        }
+        Ok(())
     }
 
     fn take(&mut self, name: &[u8], value: &[u8]) -> Result<(), (&'static str, &'static str)> {
@@ -234,7 +254,7 @@ impl Startup {
     }
 
     pub(crate) fn user(&self) -> &[u8] {
-        self.parameter(b"user").unwrap_or_default()
+        &self.name.user
     }
 
     pub(crate) fn application(&self) -> &[u8] {
@@ -421,6 +441,19 @@ mod tests {
         assert!(asks.asks_for_readiness() && !startup.asks_for_readiness());
         asks.set_database("shop");
         assert_eq!(asks.database(), b"shop");
+    }
+
+    #[test]
+    fn the_server_gets_the_user_name_without_its_locks() {
+        let name = "lk~17~nightly~app";
+        let plain = parse(&[("user", "app"), ("database", "app")]);
+        let fenced = parse(&[("user", name), ("database", name)]);
+        assert_eq!(fenced.encode(), plain.encode());
+        assert!(fenced.name.claims_locks() && !plain.name.claims_locks());
+        assert_eq!(parse(&[("user", name)]).database(), b"app");
+        let truncated = packet(&[("user", "lk~17~night")]);
+        let refused = Startup::parse([0, 3, 0, 0], &truncated).unwrap_err();
+        assert_eq!(refused.0, "FN003");
     }
 
     #[test]

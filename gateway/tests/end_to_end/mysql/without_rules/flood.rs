@@ -9,8 +9,8 @@ use tokio::task::JoinSet;
 
 use super::{MANUAL, job, serve, serve_with};
 use crate::common::flood::length;
-use crate::common::mysql::{MysqlBed, number, run, run_all};
-use crate::common::until;
+use crate::common::mysql::{MysqlBed, connect, number, run, run_all};
+use crate::common::{granting, login, until};
 
 #[derive(Default)]
 struct Progress {
@@ -34,7 +34,10 @@ async fn repeat(mut conn: Conn, statements: Vec<String>, progress: Arc<Progress>
 }
 
 /// Returns the number of stale writes in the first of these handovers that has any.
-async fn flood(bed: &MysqlBed, handovers: u64) -> i64 {
+async fn flood(mut bed: MysqlBed, handovers: u64) -> i64 {
+    let lock = bed.lock("job");
+    bed.cell = granting(&[&lock], 2 * handovers + 1);
+    let bed = &bed;
     let mut admin = bed.admin().await;
     let schema = [
         "create table ledger (token bigint not null, key (token))",
@@ -43,7 +46,10 @@ async fn flood(bed: &MysqlBed, handovers: u64) -> i64 {
     ];
     run_all(&mut admin, &schema).await;
     let gateways = [
-        serve_with(bed, |it| it.fence_connections = true).await,
+        serve_with(bed, |it| {
+            (it.fence_connections, it.fenced_users) = (true, vec!["native".into()]);
+        })
+        .await,
         serve(bed).await,
     ];
     let rows = |token| format!("select count(*) from ledger where token = {token}");
@@ -79,6 +85,12 @@ async fn flood(bed: &MysqlBed, handovers: u64) -> i64 {
                 Arc::clone(&progress),
             ));
         }
+        let user = login(&[(&lock, token)], "native:pencil");
+        let (clear, call) = (bed.show(&[]), format!("call commits({token})"));
+        for form in [vec![insert.clone(), call], vec![clear, insert.clone()]] {
+            let job = connect(&bed.url(&user, gateways[0].address)).await;
+            holders.spawn(repeat(job, form, Arc::clone(&progress)));
+        }
         // The requests borrow a connection that the old holder has just used.
         let (mut pooled, serving) = (bed.app(&gateways[0]).await, Arc::new(Progress::default()));
         run_all(&mut pooled, &[&set, &insert]).await;
@@ -106,12 +118,12 @@ async fn flood(bed: &MysqlBed, handovers: u64) -> i64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_stale_write_lands_and_no_request_fails() {
-    assert_eq!(flood(&MysqlBed::new().await, length(6)).await, 0);
+    assert_eq!(flood(MysqlBed::new().await, length(6)).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_binding_registrations_the_flood_finds_stale_writes() {
     let bed = MysqlBed::alone().await;
     bed.mutate(&[("p_number & 2 <> 0", "false")]).await;
-    assert!(flood(&bed, 500).await > 0);
+    assert!(flood(bed, 500).await > 0);
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use gateway::config::{Config, LockService};
+use gateway::config::{Config, LockService, Upstream};
 use gateway::process;
 use lockd::dev::DevCell;
 use tokio::task::JoinHandle;
@@ -45,6 +45,9 @@ impl Site {
         let text = text_with(&bed, block("toml", "migration_lock"));
         let mut config = Config::parse(&bed.dir.path().join("gateway.toml"), &text).unwrap();
         config.locks = LockService::Lockd(cell.gateway_config());
+        if let Upstream::Postgres(postgres) = &mut config.upstream {
+            postgres.fenced_users = vec!["app".into()];
+        }
         let (address, serving) = process::bind(&config).await.unwrap();
         let address = address.to_string();
         Site {
@@ -154,8 +157,7 @@ async fn workers_that_share_the_lock_wait_for_a_migration() {
     let site = Site::new().await;
     site.write(
         "work",
-        "#!/bin/sh\nPGOPTIONS=\"-c fence.ticket=$LOCKD_TICKET\" \
-         psql -c \"insert into orders select 42, min(v) from orders\"\n",
+        "#!/bin/sh\npsql -c \"insert into orders select 42, min(v) from orders\"\n",
     );
     // The migration pauses until its standard input is closed.
     let migration = "\\! touch begun; cat\nupdate orders set v = 'migrated';\n";
@@ -250,24 +252,29 @@ async fn django_and_yoyo_migrate_under_the_lock() {
     );
     site.run(&prepare).unwrap();
     site.write("manage.py", MANAGE);
-    site.write(
-        "settings.py",
-        &format!("{SETTINGS}{}", block("python", "LOCKD_TICKET")),
-    );
+    site.write("settings.py", SETTINGS);
     site.write("store/__init__.py", "");
     site.write("store/models.py", "");
     site.write("store/migrations/__init__.py", "");
     site.write("store/migrations/0001_note.py", DJANGO_MIGRATION);
     let refusal = site.run("./manage.py migrate").unwrap_err();
-    assert!(refusal.contains("needs the ticket of lock"), "{refusal}");
+    assert!(refusal.contains("only under a lock"), "{refusal}");
     site.run(block("sh", "manage.py")).unwrap();
     assert_eq!(site.bed.value("orders").await, "django");
-    site.run("./manage.py migrate store zero --fake").unwrap();
+    site.run("lockd lock migrate --login PGUSER -- ./manage.py migrate store zero --fake")
+        .unwrap();
     run(&site.bed.admin().await, "alter table orders drop note").await;
-    site.run("lockd lock migrate stock/migrate -- ./manage.py migrate")
+    site.run("lockd lock migrate stock/migrate --login PGUSER -- ./manage.py migrate")
         .unwrap();
 
     site.write("migrations/0001.sql", "update orders set v = 'yoyo';");
-    site.run(block("sh", "yoyo")).unwrap();
+    let yoyo = GUIDE
+        .split('`')
+        .find(|it| it.contains("yoyo apply"))
+        .unwrap();
+    site.run(&format!(
+        "lockd lock migrate --login DATABASE_URL -- {yoyo}"
+    ))
+    .unwrap();
     assert_eq!(site.bed.value("orders").await, "yoyo");
 }

@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use super::{LEVELS, LOCK, commit, count, gateway, present, unguarded};
 use crate::common::flood::{BROKEN_ROUNDS, length, mutate};
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::{Bed, show, until};
+use crate::common::{Bed, connect, granting, login, show, until};
 use crate::postgres::schema::run;
 use crate::postgres::transaction_tickets::local;
 
@@ -26,7 +26,9 @@ async fn repeat(client: Client, statements: Vec<String>, stop: Arc<AtomicBool>) 
 }
 
 /// Returns whether a write took effect after its successor's admission, within so many handovers.
-async fn finds_late_write(bed: &Bed, pooler: Option<&PrivatePooler>, rounds: u64) -> bool {
+async fn finds_late_write(mut bed: Bed, pooler: Option<&PrivatePooler>, rounds: u64) -> bool {
+    bed.cell = granting(&[LOCK], 10 + 2 * rounds);
+    let bed = &bed;
     let admin = bed.admin().await;
     run(
         &admin,
@@ -55,6 +57,14 @@ async fn finds_late_write(bed: &Bed, pooler: Option<&PrivatePooler>, rounds: u64
                 statements,
                 Arc::clone(&stop),
             ));
+        }
+        if round % 4 >= 2 {
+            let user = login(&[(LOCK, token)], "app");
+            for (writer, escape) in [(7, "select 1"), (8, "discard all"), (9, &show(&[]))] {
+                let job = connect(&bed.url(&user, gateways[0].address)).await;
+                let statements = vec![escape.to_owned(), insert(writer)];
+                writers.spawn(repeat(job, statements, Arc::clone(&stop)));
+            }
         }
         if round % 2 == 1 {
             let job = bed.app(&gateways[0]).await;
@@ -88,26 +98,26 @@ async fn finds_late_write(bed: &Bed, pooler: Option<&PrivatePooler>, rounds: u64
 #[tokio::test]
 async fn no_late_write_takes_effect() {
     let bed = unguarded(Bed::new().await).await;
-    assert!(!finds_late_write(&bed, None, length(4)).await);
+    assert!(!finds_late_write(bed, None, length(4)).await);
 }
 
 #[tokio::test]
 async fn no_late_write_takes_effect_behind_a_pooler() {
     let bed = unguarded(Bed::new().await).await;
-    let pooler = PrivatePooler::start(bed.server.port(), 12);
-    assert!(!finds_late_write(&bed, Some(&pooler), length(4)).await);
+    let pooler = PrivatePooler::start(bed.server.port(), 15);
+    assert!(!finds_late_write(bed, Some(&pooler), length(4)).await);
 }
 
 #[tokio::test]
 async fn the_flood_detects_a_pin_without_a_lock() {
     let bed = unguarded(Bed::new().await).await;
     mutate(&bed, "lock_pass", "fence.pin_key(pass)", "0").await;
-    assert!(finds_late_write(&bed, None, BROKEN_ROUNDS).await);
+    assert!(finds_late_write(bed, None, BROKEN_ROUNDS).await);
 }
 
 #[tokio::test]
 async fn the_flood_detects_a_connection_that_is_not_ended() {
     let bed = unguarded(Bed::new().await).await;
     mutate(&bed, "covers_connection", ">=", "<").await;
-    assert!(finds_late_write(&bed, None, BROKEN_ROUNDS).await);
+    assert!(finds_late_write(bed, None, BROKEN_ROUNDS).await);
 }

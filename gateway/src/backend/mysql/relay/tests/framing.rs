@@ -1,6 +1,7 @@
 //! Tests of the packets that the relay forwards, holds back and drops.
 
 use super::*;
+use crate::admission::login::UserName;
 use crate::backend::mysql::wire::messages;
 use crate::backend::mysql::wire::packet::PAYLOAD_MAX;
 
@@ -110,7 +111,8 @@ fn a_file_is_forwarded_until_its_empty_packet() {
 fn a_change_of_user_is_a_login_whose_end_is_held() {
     let mut bench = Bench::new();
     let change = packet(0, b"\x11app\0");
-    assert_eq!(bench.client(&change, 4), change);
+    let fenced = packet(0, b"\x11lk~17~nightly~app\0");
+    assert_eq!(bench.client(&fenced, 4), change);
     let ask = packet(1, b"\xfemysql_native_password\0nonce\0");
     assert_eq!(bench.server(&ask, 4), ask);
     let proof = packet(2, b"\x03proof");
@@ -119,7 +121,8 @@ fn a_change_of_user_is_a_login_whose_end_is_held() {
         proof
     );
     assert_eq!(bench.server(&ok(3), 4), b"");
-    assert_eq!(bench.grant(), Request::Welcome(String::new()));
+    let name = UserName::parse(b"lk~17~nightly~app").unwrap();
+    assert_eq!(bench.grant(), Request::Welcome(name, String::new()));
     assert_eq!((bench.to_client, bench.to_server), (ok(3), query(WRITE)));
 }
 

@@ -83,6 +83,20 @@ impl Checked {
         Ok(())
     }
 
+    /// Finds misspelt names in `fenced_users`, which would leave the real role open.
+    pub(super) async fn fenced_users(&mut self, config: &PostgresConfig) -> Outcome<()> {
+        let sql = "select u from unnest($1::text[]) u
+            where not exists (select from pg_roles r where r.rolname = u::name)";
+        for row in &self.rows(sql, &[&config.fenced_users]).await? {
+            let user: &str = get(row, 0)?;
+            self.note(
+                format!("postgres.fenced_users lists {user:?}, and the server has no such role"),
+                Some("correct the name, or create the role".to_owned()),
+            );
+        }
+        Ok(())
+    }
+
     fn unproven(&mut self, rule: &str) {
         self.note(
             format!(

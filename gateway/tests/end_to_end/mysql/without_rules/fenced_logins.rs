@@ -1,0 +1,192 @@
+//! Logins whose user name has locks, and `fenced_users`.
+
+use gateway::config::Upstream;
+use mysql_async::prelude::Queryable;
+use mysql_async::{ChangeUserOpts, Conn};
+
+use super::{MANUAL, READ_COMMITTED, WRITE, job, serve, serve_with, writes};
+use crate::common::mysql::{MysqlBed, code, connect, refused, run, run_all, try_connect};
+use crate::common::{Running, granting, login};
+use crate::mysql::transaction_tickets::present;
+
+/// Stand for the commands of the protocol that no SQL text can send.
+const RESET: &str = "COM_RESET_CONNECTION";
+const SAME_USER: &str = "COM_CHANGE_USER";
+const BARE_USER: &str = "COM_CHANGE_USER to a name without locks";
+
+/// The shared server has guard rules, so only a fenced user may claim a lock there.
+const USER: &str = "native:pencil";
+
+fn granting_all(mut bed: MysqlBed) -> MysqlBed {
+    let locks = ["job", "other", "orders/1"].map(|lock| bed.lock(lock));
+    bed.cell = granting(&locks.each_ref().map(String::as_str), 1000);
+    bed
+}
+
+async fn gateway(bed: &MysqlBed) -> Running {
+    serve_with(bed, |it| it.fenced_users = vec!["native".into()]).await
+}
+
+fn name(bed: &MysqlBed, lock: &str, token: u64, user: &str) -> String {
+    login(&[(&bed.lock(lock), token)], user)
+}
+
+async fn change_user(conn: &mut Conn, user: &str) -> Result<(), mysql_async::Error> {
+    let password = user.ends_with("native").then(|| "pencil".to_owned());
+    let user = ChangeUserOpts::new().with_user(Some(user.to_owned()));
+    conn.change_user(user.with_pass(password)).await
+}
+
+async fn step(conn: &mut Conn, step: &str) -> Result<(), mysql_async::Error> {
+    match step {
+        RESET => conn.reset().await.map(drop),
+        SAME_USER => conn.change_user(ChangeUserOpts::new()).await,
+        BARE_USER => change_user(conn, "native").await,
+        sql => run(conn, sql).await,
+    }
+}
+
+#[tokio::test]
+async fn no_command_removes_the_locks_of_a_login() {
+    let bed = granting_all(MysqlBed::new().await);
+    let (gateway, second) = (gateway(&bed).await, serve(&bed).await);
+    let (other, in_transaction) = (bed.show(&[("other", 5)]), present(&bed, &[("other", 5)]));
+    let (clear, withdraw) = (bed.show(&[]), present(&bed, &[]));
+    let (stale, stale_in_transaction) = (bed.show(&[("other", 4)]), present(&bed, &[("other", 4)]));
+    let escapes: [&[&str]; 15] = [
+        &[],
+        &[&clear],
+        &[&other],
+        &[&other, &clear],
+        &[&stale, &clear],
+        &[RESET],
+        &[SAME_USER],
+        &[BARE_USER, RESET],
+        &[&withdraw],
+        &["begin", &withdraw],
+        &["begin", &in_transaction],
+        &["begin", &in_transaction, "commit"],
+        &[MANUAL, &in_transaction, &withdraw],
+        &["begin", &stale_in_transaction, "rollback"],
+        &[&in_transaction, &other, "select 1", &clear],
+    ];
+    for (token, escape) in (10..).step_by(2).zip(escapes) {
+        let user = name(&bed, "job", token, USER);
+        let mut old = connect(&bed.url(&user, gateway.address)).await;
+        for sql in escape {
+            let is_refused = *sql == stale || *sql == stale_in_transaction;
+            let result = step(&mut old, sql).await;
+            assert_eq!(result.is_err(), is_refused, "{escape:?}: {result:?}");
+        }
+        run_all(&mut old, &[WRITE]).await;
+        run_all(&mut bed.app(&second).await, &[&job(&bed, token + 1)]).await;
+        let before = writes(&bed).await;
+        // The old holder ignores all errors, and tries the same way out again.
+        for sql in [&[WRITE, "commit", "rollback"], escape, &[&clear]].concat() {
+            let _ = step(&mut old, sql).await;
+            assert!(run(&mut old, WRITE).await.is_err(), "{escape:?}: {sql}");
+        }
+        assert_eq!(writes(&bed).await, before, "{escape:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_wrapped_pool_works_on_top_of_a_login() {
+    let bed = granting_all(MysqlBed::new().await);
+    let gateway = gateway(&bed).await;
+    let user = name(&bed, "other", 5, USER);
+    let mut holder = connect(&bed.url(&user, gateway.address)).await;
+    for set in [job(&bed, 5), present(&bed, &[("other", 5)]), job(&bed, 5)] {
+        run_all(&mut holder, &["begin", &set]).await;
+        // Clients compare this with the number of their own tickets.
+        assert_eq!(holder.affected_rows(), 1);
+        run_all(&mut holder, &[WRITE, "commit", WRITE]).await;
+    }
+    run_all(&mut holder, &["begin", &job(&bed, 5), WRITE]).await;
+    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    assert!(run(&mut holder, "commit").await.is_err());
+    assert_eq!(writes(&bed).await, 6);
+}
+
+#[tokio::test]
+async fn a_change_of_user_is_checked_like_a_login() {
+    let bed = granting_all(MysqlBed::new().await);
+    let gateway = gateway(&bed).await;
+    let changed = change_user(&mut bed.app(&gateway).await, "native").await;
+    assert_eq!(refused(changed).0, "FN002");
+    let own = name(&bed, "job", 5, "fence_gateway");
+    let changed = change_user(&mut bed.app(&gateway).await, &own).await;
+    assert_eq!(refused(changed).0, "28000");
+
+    let (mut old, user) = (bed.app(&gateway).await, name(&bed, "job", 5, "native"));
+    change_user(&mut old, &user).await.unwrap();
+    run_all(&mut old, &[WRITE]).await;
+    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    assert!(run(&mut old, WRITE).await.is_err());
+
+    // The login's locks must not give their rights to a user that could not claim them.
+    let mut holder = connect(&bed.url(&name(&bed, "job", 7, USER), gateway.address)).await;
+    assert_eq!(refused(change_user(&mut holder, "app").await).0, "FN003");
+}
+
+#[tokio::test]
+async fn a_login_that_cannot_be_fenced_fails_with_its_cause() {
+    let bed = granting_all(MysqlBed::new().await);
+    let gateway = gateway(&bed).await;
+    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    for (user, expected, cause) in [
+        (name(&bed, "job", 5, USER), "FN001", "needs 6"),
+        (name(&bed, "job", 2000, USER), "FN001", "does not grant"),
+        (name(&bed, "job", 6, "root"), "28000", "allow_superusers"),
+        (
+            name(&bed, "job", 6, "fence_gateway"),
+            "28000",
+            "own account",
+        ),
+        (name(&bed, "job", 2000, "native:x"), "28000", "denied"),
+        (name(&bed, "job", 6, "app"), "FN003", "fenced_users"),
+        (USER.to_owned(), "FN002", "only under a lock"),
+        ("lk~6~jo".to_owned(), "FN003", "truncate"),
+    ] {
+        let (code, text) = refused(try_connect(&bed.url(&user, gateway.address)).await);
+        assert!(code == expected && text.contains(cause), "{user}: {text}");
+    }
+    let user = name(&bed, "job", 6, USER);
+    let direct = try_connect(&bed.server.url(&user, &bed.database)).await;
+    assert!(direct.is_err());
+}
+
+#[tokio::test]
+async fn the_locks_of_a_fenced_user_satisfy_guard_rules() {
+    let bed = granting_all(MysqlBed::new().await);
+    let gateway = bed.gateway_with(|config| {
+        if let Upstream::Mysql(mysql) = &mut config.upstream {
+            mysql.fenced_users = vec!["native".into()];
+        }
+    });
+    let gateway = gateway.await;
+    let user = name(&bed, "orders/1", 5, USER);
+    let mut holder = connect(&bed.url(&user, gateway.address)).await;
+    let (orders, stock) = ("update orders set n = n + 1", "update stock set n = n + 1");
+    assert_eq!(code(&mut holder, stock).await, "FN002");
+    let further = present(&bed, &[("stock/1", 5)]);
+    run_all(&mut holder, &["begin", &further, orders, stock, "commit"]).await;
+    run_all(&mut holder, &[READ_COMMITTED]).await;
+    run_all(&mut holder, &["begin", orders, &further, stock, "commit"]).await;
+    run_all(&mut holder, &[orders]).await;
+    assert_eq!(code(&mut holder, stock).await, "FN002");
+}
+
+#[tokio::test]
+async fn without_guard_rules_any_user_may_claim_a_lock() {
+    let bed = granting_all(MysqlBed::alone().await);
+    let drop_guarded = ["drop table orders, stock"];
+    run_all(&mut bed.admin().await, &drop_guarded).await;
+    let gateway = serve(&bed).await;
+    let mut holder = connect(&bed.url(&name(&bed, "job", 5, "app"), gateway.address)).await;
+    let user = holder.query_first::<String, _>("select current_user()");
+    assert_eq!(user.await.unwrap().unwrap(), "app@%");
+    run_all(&mut holder, &[WRITE, "alter table free add m int"]).await;
+    run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
+    assert!(run(&mut holder, WRITE).await.is_err());
+}
