@@ -100,17 +100,19 @@ func fenced[Tx any](
 	if err != nil {
 		return withOutcome(err, RolledBack)
 	}
+	defer s.letGo(RolledBack) // has an effect only if begin fails or panics
 	if s.tx, err = begin(ctx, s); err != nil {
-		defer s.letGo(RolledBack)
 		return withOutcome(s.explain(ctx, err, false), RolledBack)
 	}
 	commits := lock.commits.Load()
 	var ended *ending
 	defer func() {
+		outcome := Unknown // if the rollback panics
+		defer func() { s.letGo(outcome) }()
 		if ended == nil { // the work has panicked
-			s.letGo(s.tx.end(ctx, false).outcome)
+			outcome = s.tx.end(ctx, false).outcome
 		} else {
-			s.letGo(ended.outcome)
+			outcome = ended.outcome
 		}
 	}()
 	if err = s.noteAnswer(s.tx.present(ctx, tickets(lock.ticketed()))); err == nil {

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/jackc/pgx/v5/stdlib"
 
@@ -128,6 +129,21 @@ func TestInterruptionAtAnyCallLeavesNoTransactionTicketOrLock(t *testing.T) {
 			equal(t, call > 4, true)
 		}
 	})
+}
+
+// A panickingPool stands for a pool of pgx whose tracer panics.
+type panickingPool struct{}
+
+func (panickingPool) BeginTx(context.Context, pgx.TxOptions) (pgx.Tx, error) { panic(errWork) }
+
+func TestPanicAtTheBeginningOfFencedDoesNotKeepTheLock(t *testing.T) {
+	_, lock := lockOrder(t, connect(t))
+	func() {
+		defer func() { equal[any](t, recover(), errWork) }()
+		lockd.FencedPgx(t.Context(), lock, panickingPool{}, nil)
+	}()
+	check(lock.Unlock(t.Context()))
+	expect(t, lock.Err(), lockd.ErrUnlocked)
 }
 
 func TestCancelledTransactionOfPgxStillCostsItsConnection(t *testing.T) {
