@@ -28,7 +28,8 @@ import (
 )
 
 // A database has a table ledger, whose rows are guarded by the locks orders/{order_id}, and a table
-// items, guarded by items/%. Its tables plain_items and counters have no guard.
+// items, guarded by items/%. Its tables plain_items and counters have no guard. The user importer
+// logs in only with a lock.
 type database struct {
 	port, gateway string
 	driver        string // of database/sql
@@ -38,6 +39,7 @@ type database struct {
 }
 
 const guards = `
+fenced_users = ["importer"]
 [[guard]]
 table = "%[1]sorders"
 lock = "orders/%%"
@@ -63,6 +65,7 @@ var postgres = sync.OnceValue(func() *database {
 	admin := "postgres://postgres@127.0.0.1:" + port + "/postgres"
 	run(command(bin+"psql", admin, "-c", `
 		create role app login;
+		create role importer login in role app;
 		create table orders (id bigint primary key, shipped boolean);
 		insert into orders values (42, false);
 		create table ledger (position int generated always as identity, order_id int, token bigint);
@@ -98,7 +101,8 @@ var mariadb = sync.OnceValue(func() *database {
 		create database scratch;
 		create user app@'%';
 		grant create, create temporary tables, alter, drop, insert, select on scratch.* to app@'%';
-		grant select, insert, update on shop.* to app@'%'`))
+		create user importer@'%';
+		grant select, insert, update on shop.* to app@'%', importer@'%'`))
 	upstream := "[mysql]\nurl = 'mysql://gateway:secret@127.0.0.1:" + port + "/shop'"
 	admin := "mysql://root@127.0.0.1:" + port
 	return &database{

@@ -4,10 +4,29 @@ package tests
 
 import (
 	"fmt"
+	"slices"
+	"strings"
 	"testing"
 
 	"lockd.invalid/lockd"
 )
+
+func TestLoginFencesAPoolThatIsNotWrapped(t *testing.T) {
+	forEachLibrary(t, func(t *testing.T, p pool) {
+		client := connect(t)
+		order, lock := lockOrder(t, client)
+		dsn := strings.Replace(fmt.Sprintf(p.dsn, p.gateway), "app@", "importer@", 1)
+		index := slices.IndexFunc(libraries, func(l library) bool { return l.name == p.library })
+		own := libraries[index].open(t, must(lock.Login(dsn)))
+		check(own.execute(entry(order, lock.Token())))
+		lock.SimulateLoss()
+		admitSuccessor(t, p.database, must(client.Lock(t.Context(), lock.Name())))
+		for range 2 { // on the old connection, and then perhaps on a new one
+			equal(t, own.execute(entry(order, 0)) != nil, true)
+		}
+		expectLedger(t, p.database, order, lock)
+	})
+}
 
 func TestLoginNamesThePermitAndMakesTheOutcomeUnknown(t *testing.T) {
 	client := connect(t)
