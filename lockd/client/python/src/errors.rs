@@ -4,8 +4,8 @@
 use std::fmt::Display;
 
 use lockd_client::{
-    AcquireError, ConfigError, ConnectError, ErrorKind, MetadataError, QueryError, ReleaseError,
-    WatchError,
+    AcquireError, ConfigError, ConnectError, ErrorKind, LoginError, MetadataError, QueryError,
+    ReleaseError, WatchError,
 };
 use lockd_testkit::KitError;
 use pyo3::{PyErr, Python};
@@ -120,6 +120,12 @@ impl From<MetadataError> for Exception {
             MetadataError::Lost(_) => Exception::lost(error),
             _ => Exception::of_kind(error.kind(), &error),
         }
+    }
+}
+
+impl From<LoginError> for Exception {
+    fn from(error: LoginError) -> Exception {
+        Exception::invalid(&error)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use lockd_client::{GuardState, LockGuard, ReleaseOutcome};
+use lockd_client::{GuardState, HeldLock, LockGuard, ReleaseOutcome, login};
 use pyo3::prelude::*;
 use tokio::sync::{RwLock, watch};
 
@@ -36,6 +36,8 @@ pub(crate) struct Held {
     ticket: String,
     #[pyo3(get)]
     slot: u32,
+    /// A copy of the guard's locks, which a forked process can read too.
+    locks: Vec<HeldLock>,
     hold: ProcessLocal<Arc<Hold>>,
 }
 
@@ -60,6 +62,7 @@ impl Held {
                 .collect(),
             ticket: guard.tickets(),
             slot: guard.slot(),
+            locks: guard.locks().to_vec(),
             hold: ProcessLocal::new(Arc::new(Hold {
                 connected,
                 guard: RwLock::new(Some(guard)),
@@ -121,6 +124,11 @@ impl Held {
             Ok(hold) => py.detach(|| hold.loss()),
             Err(_) => Some(INHERITED.to_owned()),
         }
+    }
+
+    /// Returns `value` with the locks in front of its user name.
+    fn login(&self, value: &str) -> Result<String, Exception> {
+        Ok(login::with_locks(value, &self.locks)?)
     }
 
     /// Whether the lock was released.

@@ -49,6 +49,7 @@ def postgres(cell: Path) -> Iterator[Server]:
             create table counters (id int primary key, n int);
             insert into counters select generate_series(1, 300), 0;
             grant select, insert, update on entries, unguarded_entries, counters to app;
+            create role importer login in role app;
             alter role app set deadlock_timeout = '10ms';
         """
         psql = [f"{binaries}/psql", "-h", "127.0.0.1", "-p", str(port), "-U", "postgres"]
@@ -56,6 +57,7 @@ def postgres(cell: Path) -> Iterator[Server]:
         upstream = f"""
             [postgres]
             url = "postgres://gateway:secret@127.0.0.1:{port}/postgres"
+            fenced_users = ["importer"]
             [[guard]]
             table = "public.orders"
             lock = "orders/%"
@@ -110,6 +112,8 @@ def mariadb(cell: Path) -> Iterator[Server]:
                 create table shop.counters (id int primary key, n int);
                 insert into shop.counters select seq, 0 from shop.seq_1_to_300;
                 grant select, insert, update on shop.* to app@'%';
+                create user importer@'%';
+                grant insert on shop.* to importer@'%';
                 create database scratch;
                 grant create, drop, select, create temporary tables on scratch.* to app@'%';
                 create procedure scratch.finish() commit;
@@ -120,6 +124,7 @@ def mariadb(cell: Path) -> Iterator[Server]:
             upstream = f"""
                 [mysql]
                 url = "mysql://gateway:secret@127.0.0.1:{port}/shop"
+                fenced_users = ["importer"]
                 [[guard]]
                 table = "orders"
                 lock = "orders/%"

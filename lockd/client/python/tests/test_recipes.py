@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 import time
@@ -54,8 +55,9 @@ def script(path: Path, text: str) -> None:
     path.chmod(0o755)
 
 
-def test_a_cron_job_runs_on_one_machine(here: Path) -> None:
-    script(here / "nightly", "#!/bin/sh\necho ran >> log\n")
+def test_a_cron_job_runs_on_one_machine(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script(here / "nightly", '#!/bin/sh\necho "$DATABASE_URL" >> log\nexit 7\n')
+    monkeypatch.setenv(*recipe("Cron").splitlines()[0].split("=", 1))
     # The job keeps its lock until the other machines have tried, however late they start.
     keep = "until [ -e tried ]; do sleep 0.1; done"
     line = recipe("Cron").partition("lockd")[2].replace("sleep 60", keep)
@@ -64,8 +66,8 @@ def test_a_cron_job_runs_on_one_machine(here: Path) -> None:
     while sum(machine.poll() is None for machine in machines) > 1 and time.monotonic() < deadline:
         time.sleep(0.1)
     (here / "tried").touch()
-    assert [machine.wait() for machine in machines] == [0, 0, 0]
-    assert (here / "log").read_text() == "ran\n"
+    assert sorted(machine.wait() for machine in machines) == [0, 0, 7]
+    assert re.fullmatch(r"postgres://lk~\d+~nightly~app:.*\n", (here / "log").read_text())
 
 
 def test_a_script_waits_for_its_turn(here: Path) -> None:

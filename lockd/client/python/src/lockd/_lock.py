@@ -71,6 +71,17 @@ class Lock(Fencing):
             return lending(self._hold, self._turn)
         return run_within(function, self.lend)
 
+    def login(self, url: str) -> str:
+        """Return a database's URL or user name, with this lock in front of the user.
+
+        A gateway fences all work of the connections that log in with it, so it serves a library
+        that makes its own pool. Close them before the release. lockd does not see their commits,
+        so the outcome of a loss becomes unknown.
+        """
+        login = self._held.login(url)
+        self._hold.expose()
+        return login
+
     def show(self, connection: object) -> None:
         """Present the ticket for the rest of a connection's session. Prefer `fenced`.
 
