@@ -138,7 +138,7 @@ def test_the_level_is_kept_and_an_old_snapshot_is_refused(
         async with library.lock(client, order):
             undone = ["savepoint s", insert(order, 0), "rollback to s"]
             await send(library, library.ordinary, level, *undone, insert(order))
-        with pytest.raises(lockd.InvalidArgument, match="snapshot"):
+        with pytest.raises(lockd.InvalidArgument, match=r"use READ COMMITTED.*snapshot"):
             async with library.ordinary() as handle:
                 await library.execute(handle, level)
                 await library.execute(handle, "select count(*) from orders")
@@ -203,23 +203,6 @@ def test_the_work_after_an_implicit_commit_is_fenced(
     assert written(server, order) == [1] * 8
 
 
-@on_postgres
-def test_a_statement_that_needs_autocommit_names_the_way_out(
-    client: lockd.Client, server: Server, order: int, kind: Any
-) -> None:
-    library = kind(server.port)
-
-    async def scenario() -> None:
-        async with library.lock(client, order), library.statement() as handle:
-            for statement in ("vacuum counters", "do $$ begin commit; end $$"):
-                with pytest.raises(lockd.InvalidArgument, match="without_locks"):
-                    await library.execute(handle, statement)
-                with lockd.without_locks():
-                    await library.execute(handle, statement)
-
-    library.run(scenario())
-
-
 @everywhere
 def test_a_connection_without_a_gateway_writes_nothing(
     client: lockd.Client, server: Server, order: int, kind: Any
@@ -230,7 +213,7 @@ def test_a_connection_without_a_gateway_writes_nothing(
         for block in (library.statement, library.ordinary):
             async with block() as handle, library.lock(client, order):
                 for _ in range(2):
-                    with pytest.raises(lockd.NoGateway):
+                    with pytest.raises(lockd.NoGateway, match="read from the primary"):
                         await library.execute(handle, insert(order))
 
     library.run(scenario())

@@ -6,8 +6,10 @@ import asyncio
 import contextvars
 import gc
 import sqlite3
+import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any
 
 import django.db.transaction
@@ -19,6 +21,7 @@ from sqlalchemy import orm, text
 from test_fenced_postgres import Base, Order
 
 import lockd
+from lockd._context import Binding
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -68,28 +71,100 @@ def test_a_lost_lock_refuses_only_its_own_work(lockd_cell: Cell, engine: sqlalch
     assert "repeat only the rest" in str(caught.value)
 
 
-def test_a_task_that_outlives_its_lock_is_refused(engine: sqlalchemy.Engine) -> None:
+def test_a_task_that_outlives_a_failed_block_is_refused(engine: sqlalchemy.Engine) -> None:
     async def later(order: int) -> None:
-        await may_continue.wait()
         put(engine, order)
 
     async def main() -> None:
-        nonlocal may_continue
-        may_continue = asyncio.Event()
-        async with client.lock("job") as lock:
+        with suppress(KeyError), client.lock("job") as lock:
             await asyncio.to_thread(put, engine, 1)
             sibling = asyncio.ensure_future(later(0))
             with lockd.without_locks():
                 unrelated = asyncio.ensure_future(later(2))
-        may_continue.set()
-        with pytest.raises(lockd.LockLost, match="released"):
+            raise KeyError
+        with pytest.raises(lockd.LockLost, match="block failed"):
             await sibling
         await unrelated
         assert lock.fenced_transactions == 1
 
-    may_continue: Any = None
     asyncio.run(main())
     assert rows(engine) == [1, 2]
+
+
+def test_only_the_first_statement_that_outlives_its_block_is_logged(
+    engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Binding, "has_warned", False)
+    with engine.connect() as connection:
+        with client.lock("job") as lock:
+            context = contextvars.copy_context()
+            connection.execute(text("insert into orders (id) values (1)"))
+        context.run(connection.execute, text("insert into orders (id) values (2)"))
+        assert client.who("job") is not None
+        context.run(connection.commit)
+    assert "lend" not in caplog.text
+    context.run(put, engine, 3)
+    context.run(put, engine, 4)
+    (warning,) = [it for it in caplog.messages if "lend" in it]
+    assert warning.startswith("lock job: ")
+    assert (lock.fenced_transactions, rows(engine)) == (1, [1, 2, 3, 4])
+
+
+def test_a_new_grant_does_not_replace_a_lost_one_inside_its_block(
+    lockd_cell: Cell, engine: sqlalchemy.Engine
+) -> None:
+    with pytest.raises(lockd.LockLost), client.lock("job"):
+        lockd_cell.lose("job")
+        with client.lock("job"):
+            put(engine, 1)
+    assert rows(engine) == []
+
+
+def test_a_chain_of_jobs_does_not_collect_their_locks() -> None:
+    def job(number: int) -> contextvars.Context:
+        with client.lock(f"job/{number}") as lock:
+            losses.add(lock.lost)
+            return contextvars.copy_context()
+
+    losses: weakref.WeakSet[object] = weakref.WeakSet()
+    context = contextvars.copy_context()
+    for number in range(10):
+        context = context.run(job, number)
+    gc.collect()
+    assert len(losses) == 2
+
+
+@pytest.mark.parametrize("finder", ["check", "release"])
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_a_loss_has_an_outcome_only_if_lockd_has_seen_work(
+    lockd_cell: Cell, engine: sqlalchemy.Engine, finder: str, is_refused: bool
+) -> None:
+    with pytest.raises(lockd.LockLost) as caught, client.lock("job") as lock:
+        lockd_cell.lose("job")
+        if is_refused:
+            with pytest.raises(lockd.LockLost):
+                put(engine, 1)
+        if finder == "check":
+            lock.check()
+    expected = lockd.Outcome.ROLLED_BACK if is_refused else lockd.Outcome.UNKNOWN
+    assert caught.value.outcome is expected
+
+
+def test_a_release_that_a_transaction_defers_for_long_is_logged(
+    engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    with orm.Session(engine) as session:
+        with client.lock("brief"):
+            session.add(Order(id=1))
+        session.commit()
+        with client.lock("kept"):
+            session.execute(text("delete from orders"))
+        deadline = time.monotonic() + PATIENCE
+        while "lock kept is still held" not in caplog.text:
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+    assert "close that transaction" in caplog.text
+    assert "brief" not in caplog.text
 
 
 def test_a_lock_is_lent_to_a_thread_for_one_call(engine: sqlalchemy.Engine) -> None:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextvars
 import subprocess
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
+import libraries
 import pytest
 import wrapped_libraries
 from contract import FIRST_UNRELATED_ROW, Administrator, DirectRun, Result, Step, Undo
+from interruptions import interrupt
 from libraries import ORDERS, PATIENCE, unaware
 from test_contract import CONTRACT, FIRST, PROGRAMS, administrator, server, table  # noqa: F401
 
@@ -86,6 +90,12 @@ class PoolRun(DirectRun):
     async def step_lose(self, _: Step) -> None:
         self.note = list(self.result.records), self.own_rows()
 
+    async def step_after(self, step: Step) -> None:
+        await self.steps(step.inner)
+
+    async def step_interrupt(self, _: Step) -> None:
+        pass
+
     step_other, step_stale = step_bare, step_lose
 
 
@@ -134,6 +144,36 @@ class WrappedRun(PoolRun):
         await self.step_lose(step)
         self.patches.enter_context(unaware())
 
+    async def step_after(self, step: Step) -> None:
+        with suppress(Undo, lockd.LockLost) if step.kind != "after" else nullcontext():
+            async with self.locked() as self.ended:
+                with self.ended.lend() if step.kind == "afterlend" else nullcontext():
+                    context = contextvars.copy_context()
+                if step.kind == "afterfail":
+                    raise Undo
+                if step.kind == "afterloss":
+                    self.cell.break_lock(self.ended.name, "--now")
+                    assert self.ended.lost.wait(PATIENCE)
+        if isinstance(self.library, libraries.Async):
+            await context.run(asyncio.ensure_future, self.steps(step.inner))
+        else:
+            context.run(libraries.finish, self.steps(step.inner))
+
+    step_afterfail = step_afterloss = step_afterlend = step_after
+
+    async def step_retake(self, step: Step) -> None:
+        async with self.library.lock(self.client, self.ended.name.removeprefix("orders/")):
+            await self.steps(step.inner)
+
+    async def step_interrupt(self, step: Step) -> None:
+        # A statement enters about 300 functions of lockd, and is suspended up to 10 times.
+        moment = (
+            step.rows[0] // 10 if isinstance(self.library, libraries.Async) else step.rows[0] * 3
+        )
+        async with self.catching(), self.library.statement() as handle:
+            work = self.library.execute(handle, f"update {self.table} set id = id where id < 0")
+            await interrupt(self.library, work, moment)
+
 
 def runs(library: Any, kind: type[PoolRun], programs: list[str], *arguments: Any) -> list[PoolRun]:
     found = [kind(library, *arguments) for _ in programs]
@@ -150,7 +190,8 @@ def runs(library: Any, kind: type[PoolRun], programs: list[str], *arguments: Any
 def test_each_scenario_has_the_result_in_the_table(
     cell: Cell, client: lockd.Client, server: Server, administrator: Administrator, kind: Any
 ) -> None:
-    rows = table((CONTRACT / "pool-scenarios.txt").read_text())
+    files = ("pool-scenarios.txt", "block-scenarios.txt")
+    rows = [row for file in files for row in table((CONTRACT / file).read_text())]
     rows = [row for row in rows if row[1] in ("both", server.kind)]
     programs = [row[2] for row in rows]
     found = runs(kind(server.port), WrappedRun, programs, administrator, cell, client, server)

@@ -363,26 +363,38 @@ def test_a_gateway_that_fences_only_guarded_tables_is_refused(
     assert written(server, order) == []
 
 
-def test_a_forked_process_has_the_ticket_until_the_release(
-    cell: Cell, server: Server, order: int
+@pytest.mark.parametrize(
+    ("ending", "error"),
+    [
+        ("pass", "needs a ticket"),
+        ("raise KeyError", "its block failed"),
+        ("print(flush=True); input()", "its block failed"),
+    ],
+    ids=["normal", "failed", "lost"],
+)
+def test_a_forked_process_learns_how_the_block_has_ended(
+    cell: Cell, server: Server, order: int, ending: str, error: str
 ) -> None:
     source = f"""
-import multiprocessing, sqlalchemy, warnings
+import contextlib, multiprocessing, sqlalchemy, warnings
 warnings.simplefilter("ignore", DeprecationWarning)
 engine = lockd.fence(sqlalchemy.create_engine("{wrapped.SqlAlchemy.url.format(server.port)}"))
 def write():
     with engine.begin() as connection:
         connection.exec_driver_sql("{insert(order)}")
-with client.lock("orders/{order}") as lock:
+with contextlib.suppress(KeyError, lockd.LockLost), client.lock("orders/{order}") as lock:
     workers = multiprocessing.get_context("fork").Pool(1)
     workers.apply(write)
     lock.check()
+    {ending}
 with workers:
     workers.apply(write)
 """
     with cell.python(source) as process:
-        last = process.communicate()[0].splitlines()[-1]
-    assert "it was released" in last
+        if "input" in ending:
+            process.stdout.readline()
+            cell.break_lock(f"orders/{order}", "--now")
+        assert error in process.communicate("\n")[0]
     assert written(server, order) == [1]
 
 
@@ -398,10 +410,10 @@ with workers:
         (POSTGRES, "create function f() begin atomic select 1; end; end", Kind.SCRIPT),
         (POSTGRES, "ROLLBACK WORK TO s", Kind.MAY_DROP_TICKETS),
         (MYSQL, "# x\nset session transaction isolation level serializable", Kind.SETTING),
-        (MYSQL, "set @a = writes()", Kind.MAY_COMMIT),
+        (MYSQL, "set @a = writes()", Kind.WRITE),
         (MYSQL, "set statement a = 1 for delete from t", Kind.MAY_COMMIT),
         (MYSQL, "/*!50000 drop table t */", Kind.DDL),
-        (MYSQL, "create temporary table t (n int)", Kind.MAY_COMMIT),
+        (MYSQL, "create temporary table t (n int)", Kind.WRITE),
         (MYSQL, "create procedure p() begin commit; end", Kind.DDL),
         (MYSQL, "create table event (n int); delete from t", Kind.SCRIPT),
         (MYSQL, "insert into t values ('\\';commit')", Kind.WRITE),

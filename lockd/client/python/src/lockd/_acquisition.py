@@ -7,9 +7,9 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
-from lockd._context import Binding
+from lockd._context import Binding, Ending
 from lockd._decorator import decorate
-from lockd._errors import Error, widen_outcome
+from lockd._errors import Error, LockLost, widen_outcome
 from lockd._fencing import Fencing
 from lockd._hold import Hold, check_not_deferred, release_kept_for_tests, take_deferred
 from lockd._lock import Lock
@@ -106,9 +106,11 @@ class Acquisition(Fencing):
         return Lock(self._hold)
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
-        hold = self._take()
+        binding = self._end_block(error)
+        hold = binding.hold
         if error is None:
-            hold.release()
+            with _noting_loss(binding):
+                hold.release()
             return
         widen_outcome(error, hold.outcome)
         try:
@@ -128,9 +130,11 @@ class Acquisition(Fencing):
         return Lock(self._hold)
 
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
-        hold = self._take()
+        binding = self._end_block(error)
+        hold = binding.hold
         if error is None:
-            await hold.arelease()
+            with _noting_loss(binding):
+                await hold.arelease()
             return
         widen_outcome(error, hold.outcome)
         try:
@@ -216,12 +220,24 @@ class Acquisition(Fencing):
             self._block.release()
             raise
 
-    def _take(self) -> Hold:
+    def _end_block(self, error: BaseException | None) -> Binding:
         hold, self._hold = self._hold, None
         if hold is None:
             raise RuntimeError(f"the block of lock {self._names} was not entered: use `with`")
         binding = self._binding
         del self._binding
         self._block.release()
+        is_normal = error is None and (hold.is_inherited or not hold.lost.is_set())
+        binding.end(Ending.NORMAL if is_normal else Ending.FAILED)
         binding.close()
-        return hold
+        return binding
+
+
+@contextmanager
+def _noting_loss(binding: Binding) -> Iterator[None]:
+    """Refuse the work that outlives a block whose release finds the lock lost."""
+    try:
+        yield
+    except LockLost:
+        binding.end(Ending.FAILED)
+        raise

@@ -132,6 +132,7 @@ class Block:
     is_committing = False
 
     def __init__(self, hold: Hold, target: Target) -> None:
+        hold.has_seen_work = True
         hold.check(Outcome.ROLLED_BACK)
         self.hold = hold
         self.source = target.source

@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Protocol
 from weakref import WeakKeyDictionary
 
-from lockd._context import bound
+from lockd._context import Ending, bound, outlived, warn_outlived
 from lockd._errors import Outcome, lock_lost
 from lockd._hold import release_all
 from lockd._waiting import current_actor
@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 
     from lockd._errors import LockLost
     from lockd._hold import Hold
+
+_RELEASED = "it was released before this work ended"
+_FAILED = "its block failed before this work started"
 
 
 class Joined:
@@ -40,8 +43,10 @@ class Joined:
 
     def leave(self) -> list[Hold]:
         """Return the locks that are due for release."""
-        holds, self.holds, self._actor = self.holds, [], None
-        return [hold for hold in holds if hold.unpin(self)]
+        # Forget the locks last, so that a second call completes an interrupted one.
+        due = [hold for hold in self.holds if hold.unpin(self)]
+        self.holds, self._actor = [], None
+        return due
 
     def abandon(self) -> None:
         """Leave without waiting for the cell, as a finalizer must."""
@@ -70,6 +75,9 @@ class Carried(Joined):
         super().__init__()
         # A guest refers to the connection, so a strong reference would keep that in memory.
         self.guests: WeakKeyDictionary[Guest, None] = WeakKeyDictionary()
+        # Whether work was refused after a loss. The pool then discards the connection, so that the
+        # job's advisory locks and other session state end as after a crash.
+        self.has_met_loss = False
         self.leave()
 
     def leave(self) -> list[Hold]:
@@ -79,6 +87,8 @@ class Carried(Joined):
         # Whether the server may have dropped the presented tickets.
         self.is_in_doubt = False
         self.has_writes = self.has_failed = self.is_committing = False
+        # Whether the wrapper has begun this transaction for an autocommit statement.
+        self.is_short = False
         # A joined lock for which a statement was refused. The rest of its work must not commit.
         self.refused: Hold | None = None
         return super().leave()
@@ -93,16 +103,24 @@ class Carried(Joined):
         bindings = bound()
         guests = [hold for guest in self.guests for hold in guest.holds if hold.permits_writes]
         holds = list(dict.fromkeys([*self.holds, *guests, *(it.hold for it in bindings)]))
-        _check_not_lost(holds)
+        for hold in holds:
+            hold.has_seen_work = True
+        self._check_not_lost(holds)
         for binding in bindings:
-            if binding.is_released:
+            # Read the ending last: a block that ends in another thread sets it before the release.
+            is_released, ending = binding.is_released, binding.ending
+            if ending is Ending.NORMAL:
+                return self.wanted()
+            if is_released or ending is Ending.FAILED:
                 if binding.hold in self.holds:
                     self.refused = binding.hold
-                raise refusal([binding.hold], "it was released before this work ended")
+                raise refusal([binding.hold], _FAILED if ending else _RELEASED)
+        if unfenced := [hold for hold in outlived() if hold not in holds]:
+            warn_outlived(unfenced[-1])
         return holds
 
     def check_commit(self) -> None:
-        _check_not_lost(self.holds)
+        self._check_not_lost(self.holds)
         if self.refused:
             raise refusal([self.refused], "it was released before this transaction ended")
 
@@ -121,6 +139,13 @@ class Carried(Joined):
             else:
                 hold.expose()
 
+    def _check_not_lost(self, holds: list[Hold]) -> None:
+        for hold in holds:
+            # A forked process does not hear from the cell, so it leaves this check to the gateway.
+            if not hold.is_inherited and (reason := hold.lost.reason) is not None:
+                self.has_met_loss = True
+                raise refusal([hold], reason)
+
 
 def refusal(holds: list[Hold], reason: str) -> LockLost:
     """Build the error for work whose lock has ended. Its outcome covers all the caller's locks."""
@@ -131,10 +156,3 @@ def refusal(holds: list[Hold], reason: str) -> LockLost:
         "unrelated work, use `with lockd.without_locks()`)",
         next(widest, Outcome.ROLLED_BACK),
     )
-
-
-def _check_not_lost(holds: list[Hold]) -> None:
-    for hold in holds:
-        # A forked process does not hear from the cell, so it leaves this check to the gateway.
-        if not hold.is_inherited and (reason := hold.lost.reason) is not None:
-            raise refusal([hold], reason)

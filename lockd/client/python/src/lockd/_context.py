@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import enum
+import logging
+import mmap
 import weakref
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -23,19 +26,55 @@ _BOUND: ContextVar[tuple[Binding, ...]] = ContextVar("lockd_locks", default=())
 on_unbind: list[Callable[[Hold], None]] = []
 
 
+class Ending(enum.IntEnum):
+    """How the block that took a lock has ended. A lent lock has no such block."""
+
+    NONE = 0
+    NORMAL = 1
+    # The block has raised an exception, or its lock was lost.
+    FAILED = 2
+
+
 class Binding:
     """A lock in the current context, and in the copies that are made of it until `close`."""
+
+    # Whether this process has logged a statement that has outlived its block.
+    has_warned = False
 
     def __init__(self, hold: Hold, turn: int) -> None:
         self.hold = hold
         self._turn = turn
+        self._ending = Ending.NONE
+        # A byte of shared memory, which tells forked processes how the block has ended.
+        self._shared_ending: mmap.mmap | None = None
         self._actor = weakref.ref(current_actor())
         self._has_ended_elsewhere = False
-        self._token = _BOUND.set((*(it for it in _BOUND.get() if it.applies()), self))
+        self._token = _BOUND.set((*_kept_beside(hold), self))
 
     @property
     def is_released(self) -> bool:
         return self.hold.has_ended(self._turn)
+
+    @property
+    def ending(self) -> Ending:
+        hold = self.hold
+        if hold.is_inherited:
+            shared = self._shared_ending
+            return self._ending if shared is None else max(self._ending, Ending(shared[0]))
+        if self._ending is Ending.NORMAL and hold.lost.is_set():
+            self.end(Ending.FAILED)
+        return self._ending
+
+    def end(self, ending: Ending) -> None:
+        self._ending = ending
+        if self._shared_ending is not None and not self.hold.is_inherited:
+            self._shared_ending[0] = ending
+
+    def share_with_child(self) -> None:
+        self.hold.share_with_child()
+        if self._shared_ending is None:
+            self._shared_ending = mmap.mmap(-1, 1)
+            self._shared_ending[0] = self._ending
 
     def applies(self) -> bool:
         """Return false for the code after a block whose end could not change that context."""
@@ -56,8 +95,46 @@ class Binding:
 
 
 def bound() -> list[Binding]:
-    """Return the running code's locks, except for the shared ones."""
+    """Return the running code's locks, except shared ones and those that it has outlived."""
+    return [it for it in _writing() if it.ending is not Ending.NORMAL]
+
+
+def outlived() -> list[Hold]:
+    """Return the locks whose blocks have ended normally, until the warning has been logged."""
+    if Binding.has_warned:
+        return []
+    return [it.hold for it in _writing() if it.ending is Ending.NORMAL]
+
+
+def warn_outlived(hold: Hold) -> None:
+    Binding.has_warned = True
+    logging.getLogger("lockd").warning(
+        "lock %s: a statement started after the lock's block had ended, so it runs without that "
+        "lock and is not fenced. If it belongs to the job, await it in the block, or `lend` the "
+        "lock to it. This is logged once.",
+        hold.name,
+    )
+
+
+def _writing() -> list[Binding]:
     return [it for it in _BOUND.get() if it.applies() and it.hold.permits_writes]
+
+
+def _kept_beside(hold: Hold) -> list[Binding]:
+    """Return the context's bindings, without the ended ones that a new lock replaces.
+
+    A lost lock stays while its block runs. Otherwise a reentrant function would write for the stale
+    job under a fresh grant.
+    """
+    bindings = [it for it in _BOUND.get() if it.applies()]
+    ended = [it for it in bindings if it.ending or it.is_released]
+    if not ended:
+        return bindings
+    held = set(hold.tokens).union(*(it.hold.tokens for it in bindings if it not in ended))
+    replaced = [it for it in ended if held.issuperset(it.hold.tokens)]
+    # One outlived lock is enough for the warning, and a chain of tasks must not collect them all.
+    replaced += [it for it in ended if it.ending is Ending.NORMAL][:-1]
+    return [it for it in bindings if it not in replaced]
 
 
 @contextmanager

@@ -9,7 +9,7 @@ import mmap
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol
 
-from lockd import _lockd
+from lockd import _lockd, _overdue
 from lockd._errors import Deadlock, Error, Outcome, lock_lost
 from lockd._lost import Lost
 from lockd._scope import Scope
@@ -62,6 +62,10 @@ class Hold:
         # Whether `show` or a wrapped pool has presented the ticket on some connection.
         self.is_shown = False
         self._outcome = Outcome.ROLLED_BACK
+        # Whether a wrapped pool or `fenced` has run or refused work under this lock.
+        self.has_seen_work = False
+        # Whether the warning of a deferred release was logged.
+        self.was_overdue = False
         self.fenced_transactions = 0
         # The number of transactions on wrapped pools that may have committed.
         self.wrapped_commits = 0
@@ -90,6 +94,11 @@ class Hold:
     def outcome(self, outcome: Outcome) -> None:
         self._outcome = outcome
 
+    @property
+    def outcome_of_loss(self) -> Outcome:
+        """The outcome for this lock's own errors, which claims nothing for unseen work."""
+        return self.outcome if self.has_seen_work else Outcome.UNKNOWN
+
     @cached_property
     def permits_writes(self) -> bool:
         return not all(map(is_shared, self.held.ticket.split()))
@@ -102,6 +111,16 @@ class Hold:
     @property
     def is_kept_only_for_test(self) -> bool:
         return self.is_released and bool(self.test_cases) and not self._pins
+
+    def is_kept_by_transaction(self, turn: int) -> bool:
+        """Return whether an open transaction still defers the release of this turn."""
+        is_deferred = self.is_released and turn == self.turn and bool(self._pins)
+        return is_deferred and not self.lost.is_set()
+
+    @property
+    def is_due(self) -> bool:
+        """Whether nothing defers the release any more."""
+        return self.is_released and not (self._pins or self.test_cases)
 
     def share_with_child(self) -> None:
         self.expose()
@@ -136,7 +155,7 @@ class Hold:
         """
         if outcome is None:
             running = filter(None, (pin.running_outcome() for pin in self._pins.copy()))
-            outcome = next(running, self.outcome)
+            outcome = next(running, self.outcome_of_loss)
         self.check_not_lost(outcome)
         if self.is_released:
             raise lock_lost(f"lock {self.name}: it was released by this program", outcome)
@@ -157,7 +176,7 @@ class Hold:
             yield
         except Error as error:
             error.args = (f"lock {self.name}: {error.args[0]}", *error.args[1:])
-            error.outcome = self.outcome
+            error.outcome = self.outcome_of_loss
             raise
 
     def release(self, *, waits: bool = True) -> None:
@@ -181,9 +200,11 @@ class Hold:
             self._shared_end[0] = 1
         if (self._pins or self.test_cases) and self not in _DEFERRED:
             _DEFERRED[self] = Scope(self)
+            if self._pins:
+                _overdue.watch(self)
         # Read the pins again, because another thread may have ended the transaction meanwhile.
         if self._pins or self.test_cases:
-            self.check_not_lost(self.outcome)
+            self.check_not_lost(self.outcome_of_loss)
             return False
         if scope := _DEFERRED.pop(self, None):
             scope.close()
@@ -191,6 +212,7 @@ class Hold:
 
     def pin(self, pin: Pin) -> None:
         """Defer a release until `unpin`."""
+        self.has_seen_work = True
         self._pins.add(pin)
 
     def unpin(self, pin: Pin) -> bool:
@@ -239,6 +261,11 @@ def take_deferred(session: Session, request: object) -> Hold | None:
         if is_same and hold.take_again(scope):
             return hold
     return None
+
+
+def due_releases() -> list[Hold]:
+    """Return the deferred releases that an interruption has left undone."""
+    return [hold for hold in _DEFERRED.copy() if hold.is_due]
 
 
 def release_kept_for_tests(names: list[str]) -> None:

@@ -59,6 +59,11 @@ def is_misplaced(error: BaseException) -> bool:
     return any(sqlstate_of(it) == "FN005" or "(FN005)" in str(it) for it in _driver_errors(error))
 
 
+def is_interruption(error: BaseException) -> bool:
+    """Return whether an error comes from neither lockd nor a driver, as that of a signal does."""
+    return not isinstance(error, Error) and next(_driver_errors(error), None) is None
+
+
 def may_be_fence(error: BaseException) -> bool:
     """Return whether the error is one that a session gets when the fence ends it."""
     return any(map(_is_ended, _driver_errors(error)))
@@ -83,7 +88,7 @@ def lock_lost_and_driver_error(hold: Hold, error: BaseException) -> BaseExceptio
 
     Programs that call `show` may have such a handler around the lock's `with` block.
     """
-    return _combine(stopped_by_fence([hold], error, hold.outcome), error)
+    return _combine(stopped_by_fence([hold], error, hold.outcome_of_loss), error)
 
 
 def unknown_commit(holds: list[Hold], error: BaseException) -> BaseException:

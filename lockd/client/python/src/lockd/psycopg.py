@@ -49,5 +49,8 @@ def _returned(connection: Any) -> Any:
     """Return the bare connection, and free its locks: the pool rolls its transaction back."""
     if not isinstance(connection, Proxy):
         return connection
-    connection.lockd_fence.carried.abandon()
+    fence = connection.lockd_fence
+    if fence.must_be_discarded():
+        fence.close()
+    fence.carried.abandon()
     return connection.lockd_target

@@ -15,7 +15,7 @@ from lockd._drivers import package_of, sql
 from lockd._drivers.link import Status, run
 from lockd._drivers.versions import require_supported
 from lockd._errors import Error, Outcome
-from lockd._refusals import hiding_tickets, unknown_commit
+from lockd._refusals import hiding_tickets, is_stale, unknown_commit
 from lockd._tickets import presentable
 
 if TYPE_CHECKING:
@@ -47,8 +47,12 @@ class Channel:
         if self._is_wrapped:
             holds = list(dict.fromkeys([*holds, *carried.wanted()]))
             carried.invite(self.transaction)
-        with hiding_tickets(clears_frames=True):
-            await self._present(presentable(holds))
+        try:
+            with hiding_tickets(clears_frames=True):
+                await self._present(presentable(holds))
+        except Exception as error:
+            carried.has_met_loss |= is_stale(error)
+            raise
         carried.note_presented(holds)
         self.is_fenced = True
 
@@ -140,6 +144,8 @@ class Channel:
     async def _roll_back_or_close(self) -> None:
         is_rolled_back = False
         try:
+            holds = self.transaction.holds
+            self.carried.has_met_loss |= any(it.lost.is_set() for it in holds)
             if not self.transaction.is_committing:
                 with suppress(Exception):
                     await self._notice_commit()

@@ -6,7 +6,6 @@ new transaction without any sign. A savepoint ends with its transaction, so it s
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +13,7 @@ from lockd._drivers import sql
 from lockd._drivers.channel import Channel
 from lockd._drivers.link import run
 from lockd._errors import Outcome, UnknownError
+from lockd._wrapper.statements import COMMITS, MYSQL, Kind
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,18 +29,13 @@ _STATEMENT_MARKER = "SAVEPOINT lockd_statement"
 # How much of a statement is searched for its first keywords.
 STATEMENT_HEAD_CHARACTERS_MAX = 4096
 
-_COMMENTS = re.compile(r"(?:\s+|/\*.*?\*/|(?:--|#)[^\n]*)*", re.DOTALL)
 # The statements that may end a transaction. The marker then tells whether one has done so.
-_ENDINGS = re.compile(
-    r"""(?:
-        (?P<control>commit|begin(?!\s+not)|start\s+transaction|(?:un)?lock|set\s+\S*autocommit)
-      | (?P<rollback>rollback(?!(?:\s+work)?\s+to\b))
-      | (?P<ddl>(?:create|drop)(?!\s+(?:or\s+replace\s+)?temporary)|alter|rename|truncate
-          |grant|revoke|analyze|optimize|repair|check|flush)
-      | (?P<program>call|execute|begin)
-    )\b""",
-    re.IGNORECASE | re.VERBOSE,
-)
+_ENDINGS: dict[Kind | None, str] = {
+    **dict.fromkeys([*COMMITS, Kind.LOCK_TABLES, Kind.MODE], "control"),
+    Kind.ROLLBACK: "rollback",
+    Kind.DDL: "ddl",
+    Kind.MAY_COMMIT: "program",
+}
 
 
 class MysqlChannel(Channel):
@@ -183,6 +178,4 @@ class MysqlChannel(Channel):
 def _ending(statement: str | bytes) -> str | None:
     head = statement[:STATEMENT_HEAD_CHARACTERS_MAX]
     text = head if isinstance(head, str) else bytes(head).decode("latin-1")
-    comments = _COMMENTS.match(text)
-    found = _ENDINGS.match(text, comments.end() if comments else 0)
-    return found and found.lastgroup
+    return _ENDINGS.get(MYSQL.first_kind(text))

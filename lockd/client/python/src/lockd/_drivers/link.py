@@ -39,6 +39,7 @@ class Status(enum.Enum):
 
 # The values of libpq's `PGTransactionStatusType`, except for a statement in flight.
 _LIBPQ = {0: Status.IDLE, 2: Status.OPEN, 3: Status.FAILED, 4: Status.CLOSED}
+_LIBPQ_ACTIVE = 1
 
 _NOTES: WeakKeyDictionary[object, dict[Any, Any]] = WeakKeyDictionary()
 
@@ -161,6 +162,11 @@ def status_of(connection: Any) -> Status:
     if connection.closed:
         return Status.CLOSED
     return _LIBPQ.get(connection.info.transaction_status, Status.OPEN)
+
+
+def is_active(connection: Any) -> bool:
+    """Return whether a statement is in flight on a connection of psycopg."""
+    return bool(connection.info.transaction_status == _LIBPQ_ACTIVE)
 
 
 def status_of_asyncpg(connection: Any) -> Status:

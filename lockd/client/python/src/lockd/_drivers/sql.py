@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from lockd._errors import DefiniteError, InvalidArgument, NoGateway
 from lockd._shown import warn_no_gateway
 from lockd._tickets import Secret
+from lockd._wrapper.statements import POSTGRES, Kind
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,10 +21,6 @@ POSTGRES_RESET = "RESET fence.ticket"
 POSTGRES_ECHO = "SELECT current_setting('fence.ticket', true)"
 MYSQL_RESET = "SET @fence_ticket = ''"
 _MYSQL_DOES_NOT_EXIST = 1305
-_POSTGRES_COMMIT = re.compile(
-    r";(?:\s|--[^\n]*\n|/\*[^*]*\*/)*(?:commit\b|end\s+(?:work|transaction|and)\b|end[\s;]*$)",
-    re.IGNORECASE,
-)
 
 
 def postgres_for_transaction(placeholder: str) -> str:
@@ -40,8 +36,7 @@ def mysql_for_transaction(tickets: str) -> str:
 
 
 def may_commit_in_postgres(text: str) -> bool:
-    """Find a COMMIT among statements. A match in quoted text only makes an outcome unknown."""
-    return _POSTGRES_COMMIT.search(f";{text}") is not None
+    return Kind.COMMIT in POSTGRES.kinds(text)
 
 
 def postgres_accepted(result: str) -> bool:
@@ -67,7 +62,9 @@ def expect(is_accepted: bool, hold: Hold) -> None:
 def no_gateway(database: str = "this database") -> NoGateway:
     return NoGateway(
         f"no gateway has accepted the lock's ticket, so nothing would fence the writes to "
-        f"{database}: connect to a current lockd gateway instead of the database"
+        f"{database}: connect to a current lockd gateway instead of the database. If this is a "
+        "replica, which may miss the previous holder's writes, read from the primary, or leave the "
+        "locks with `with lockd.without_locks()`"
     )
 
 

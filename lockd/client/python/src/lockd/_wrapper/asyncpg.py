@@ -77,8 +77,9 @@ def _running(name: str) -> Any:
     """Define a method that runs its object's statement, or a part of it."""
 
     async def run(self: Any, *arguments: object, **options: object) -> object:
-        async with self.lockd_fence.call(self.lockd_query):
-            return await getattr(self.lockd_target, name)(*arguments, **options)
+        method = getattr(self.lockd_target, name)
+        call = self.lockd_fence.call(self.lockd_query, is_batch=name == "executemany")
+        return await call.run_async(lambda: method(*arguments, **options))
 
     return run
 

@@ -57,7 +57,8 @@ class Connection(StandIn):
 
     def close(self) -> Any:
         try:
-            return self.lockd_driver.close()
+            with self.lockd_fence.closing_again():
+                return self.lockd_driver.close()
         finally:
             self.lockd_fence.carried.abandon()
 
@@ -66,8 +67,8 @@ class Connection(StandIn):
         return self
 
     def __exit__(self, *failure: object) -> Any:
-        with self.lockd_fence.call(Kind.COMMIT if failure[0] is None else Kind.ROLLBACK):
-            return self.lockd_driver.__exit__(*failure)
+        call = self.lockd_fence.call(Kind.COMMIT if failure[0] is None else Kind.ROLLBACK)
+        return call.run(lambda: self.lockd_driver.__exit__(*failure))
 
 
 class MysqlCalls(Connection):
@@ -81,8 +82,8 @@ class MysqlCalls(Connection):
     def autocommit(self, value: object) -> None:
         fence = self.lockd_fence
         commits = value and fence.is_open() and not fence.wire.is_autocommit()
-        with fence.call(Kind.COMMIT if commits else Kind.SETTING):
-            self.lockd_driver.autocommit(value)
+        call = fence.call(Kind.COMMIT if commits else Kind.SETTING)
+        call.run(lambda: self.lockd_driver.autocommit(value))
 
 
 class MysqlConnection(MysqlCalls):

@@ -8,20 +8,29 @@ from __future__ import annotations
 
 import os
 import weakref
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
 from lockd._carried import Carried, refusal
-from lockd._context import bound
+from lockd._context import bound, outlived
 from lockd._drivers import sql
-from lockd._drivers.link import Status, run
+from lockd._drivers.link import Status
 from lockd._errors import InvalidArgument, LockLost, NoGateway, Outcome
-from lockd._refusals import hiding_tickets, is_misplaced, is_stale, outcome_of_failed_commit
+from lockd._hold import due_releases
+from lockd._refusals import (
+    hiding_tickets,
+    is_interruption,
+    is_misplaced,
+    is_stale,
+    outcome_of_failed_commit,
+)
 from lockd._tickets import presentable
+from lockd._wrapper.call import Call
 from lockd._wrapper.statements import COMMITS, HARMLESS, POSTGRES, Kind, combined
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractContextManager
 
     from lockd._hold import Hold
     from lockd._wrapper.wire import Wire
@@ -45,15 +54,23 @@ class Fence:
         self.join_test: Callable[[list[Hold]], None] | None = None
         # Whether the connection was closed without its pool's knowledge.
         self.is_broken = False
+        # A call that was interrupted again before it had cleaned up.
+        self.unsettled: Call | None = None
 
     def call(self, statement: object, *, is_batch: bool = False) -> Call:
-        """Return the context for a driver's call that sends a statement, or one of a `Kind`."""
+        """Prepare a driver's call that sends a statement, or one of a `Kind`."""
         return Call(self, statement, is_batch=is_batch)
 
     def is_needed(self) -> bool:
         carried = self.carried
         has_guests = carried.guests and any(guest.holds for guest in carried.guests)
-        return bool(carried.presented or has_guests or (not self.is_paused and bound()))
+        has_locks = not self.is_paused and (bound() or outlived())
+        return bool(carried.presented or has_guests or has_locks)
+
+    def must_be_discarded(self) -> bool:
+        """Return whether the pool must not use the connection again once it has it back."""
+        # An SQLite connection may hold the only copy of its database.
+        return self.is_broken or (self.carried.has_met_loss and type(self) is not Fence)
 
     def bypass(self, what: str) -> None:
         """Refuse a call that cannot be fenced, unless its caller holds no lock."""
@@ -82,11 +99,12 @@ class Fence:
             await self._finish(Outcome.UNKNOWN)
         if call.kind in COMMITS:
             await self._before_commit()
-        elif call.kind not in HARMLESS and not self.is_paused and (holds := self.carried.wanted()):
+        elif call.kind not in HARMLESS and not self.is_paused and (holds := self._reserve(call)):
             if call.kind is Kind.SCRIPT:
                 raise cannot_fence("a string whose statements are not all in one transaction")
             if await self._prepare(call):
                 await self._join(call, holds)
+        await self.wire.release(call.reserved.leave())
 
     async def after(self, call: Call, error: BaseException | None) -> None:
         """Follow a call that has reached the driver."""
@@ -107,6 +125,33 @@ class Fence:
         else:
             carried.is_committing = False
 
+    async def recover(self, call: Call, error: BaseException | None) -> None:  # noqa: ARG002
+        """Distrust the recorded state, because an interruption has ended a step half-way."""
+        carried = self.carried
+        carried.is_in_doubt = True
+        if carried.is_committing:
+            carried.record(Outcome.UNKNOWN)
+            carried.is_committing = False
+        if not (carried.is_short or self.is_open()):
+            await self._finish(Outcome.ROLLED_BACK)
+
+    async def clean_up(self, call: Call) -> None:
+        """End a failed call's short transaction, and release the locks that only it has kept."""
+        try:
+            if call.is_short and self.carried.is_short:
+                await self.roll_back(is_short=True)
+        finally:
+            await self.wire.release(list({*call.reserved.leave(), *due_releases()}))
+
+    def close(self) -> None:
+        self.is_broken = True
+        with suppress(Exception):
+            self.wire.close()
+
+    def closing_again(self) -> AbstractContextManager[None]:
+        """Ignore the error with which MySQL's drivers refuse to close a connection twice."""
+        return suppress(Exception) if self.is_broken else nullcontext()
+
     async def roll_back(self, *, is_short: bool) -> None:
         """End the transaction without replacing the error that has caused this."""
         self.is_broken = True
@@ -120,9 +165,21 @@ class Fence:
                 self.is_broken = False
         finally:
             if self.is_broken:
-                with suppress(Exception):
-                    self.wire.close()
+                self.close()
             await self._finish(Outcome.ROLLED_BACK)
+
+    def _reserve(self, call: Call) -> list[Hold]:
+        """Return the locks for a statement, whose blocks can no longer release them before it."""
+        holds = self.carried.wanted()
+        if holds == self.carried.holds:
+            return holds
+        call.reserved.join(holds)
+        # Another thread may have released a lock in between.
+        return self.carried.wanted()
+
+    async def _begin_short(self, call: Call) -> None:
+        call.is_short = self.carried.is_short = True
+        await self.wire.execute("BEGIN")
 
     async def _join(self, call: Call, holds: list[Hold]) -> None:
         carried = self.carried
@@ -134,14 +191,15 @@ class Fence:
             except Exception as error:
                 carried.is_in_doubt = True
                 if is_stale(error):
+                    carried.has_met_loss = True
                     raise refusal(holds, "the fence has refused a stale ticket") from error
                 if is_misplaced(error):
                     # The further lines are hints for programs that present tickets themselves.
                     reason = str(error).partition("\n")[0]
                     if "snapshot" in reason:
                         reason = (
-                            "take the lock before the transaction's first read, and end the "
-                            f"transaction of a pool's listener that reads ({reason})"
+                            "take the lock before the transaction's first read, or use READ "
+                            f"COMMITTED. A pool's listener that reads must commit ({reason})"
                         )
                     raise InvalidArgument(
                         f"lock {holds[-1].name} cannot join this transaction: {reason}"
@@ -176,9 +234,9 @@ class Fence:
             await self.wire.execute("COMMIT")
         except BaseException as failure:
             self.carried.record(outcome_of_failed_commit(failure))
-            if self.is_open():
-                await self.roll_back(is_short=True)
-            await self._finish(Outcome.ROLLED_BACK)
+            self.carried.is_committing = False
+            if not (self.is_open() or is_interruption(failure)):
+                await self._finish(Outcome.ROLLED_BACK)
             raise
         await self._finish(Outcome.COMMITTED)
 
@@ -217,7 +275,8 @@ class Fence:
 
     def _has_taken_effect(self, error: BaseException) -> bool:
         """Return whether autocommit would have kept the work of a call that ended in this way."""
-        return isinstance(error, (Exception, GeneratorExit)) and self.wire.status() is Status.OPEN
+        is_intact = self.wire.status() is Status.OPEN and not self.wire.is_busy()
+        return is_intact and isinstance(error, (Exception, GeneratorExit))
 
     async def _prepare(self, call: Call) -> bool:  # noqa: ARG002
         """Begin a short transaction if necessary. Return whether the locks join now."""
@@ -228,61 +287,16 @@ class Fence:
             raise sql.no_gateway("SQLite")
 
 
-class Call:
-    """A `with` or `async with` block around one call of the driver."""
-
-    def __init__(self, fence: Fence, statement: object, *, is_batch: bool) -> None:
-        self._fence = fence
-        self.statement = statement
-        self.is_batch = is_batch
-        # The kind is determined only if a lock is involved.
-        self.kind: Kind | None = None
-        # Whether the fence has begun a transaction for this call.
-        self.is_short = False
-
-    async def __aenter__(self) -> None:
-        fence = self._fence
-        # Threads or tasks that share the connection must not enter each other's short transactions.
-        await fence.wire.take_turn()
-        try:
-            if fence.is_needed():
-                self.kind = fence.kind_of(self.statement)
-                await fence.before(self)
-        except BaseException:
-            try:
-                if self.is_short:
-                    await fence.roll_back(is_short=True)
-            finally:
-                fence.wire.end_turn()
-            raise
-
-    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
-        fence = self._fence
-        try:
-            if error is None:
-                fence.observe(self.statement)
-            if self.kind is not None:
-                await fence.after(self, error)
-        finally:
-            fence.wire.end_turn()
-
-    def __enter__(self) -> None:
-        run(self.__aenter__())
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        run(self.__aexit__(kind, error, traceback))
-
-
-def cannot_fence(what: str) -> InvalidArgument:
-    return InvalidArgument(
-        f"a wrapped pool cannot fence {what}: to run it without the lock's protection, put it in "
-        "`with lockd.without_locks()`"
+def cannot_fence(what: str, kind: type[InvalidArgument] = InvalidArgument) -> InvalidArgument:
+    return kind(
+        f"a wrapped pool cannot fence {what}: run it on a connection that logs in with "
+        "`lock.login(url)`, or without the lock's protection in `with lockd.without_locks()`"
     )
 
 
 def _before_fork() -> None:
     for binding in bound():
-        binding.hold.share_with_child()
+        binding.share_with_child()
 
 
 os.register_at_fork(before=_before_fork)

@@ -8,13 +8,22 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from lockd._drivers import sql
 from lockd._drivers.link import Status
 from lockd._errors import Outcome
+from lockd._refusals import is_interruption
 from lockd._tickets import presentable
-from lockd._wrapper.fence import Call, Fence, cannot_fence
+from lockd._wrapper.fence import Fence, cannot_fence
 from lockd._wrapper.statements import MYSQL, Kind, combined
+
+if TYPE_CHECKING:
+    from lockd._wrapper.call import Call
+
+_MAY_COMMIT = (Kind.DDL, Kind.MAY_COMMIT, Kind.LOCK_TABLES, Kind.MODE)
+_PROBE = "SELECT 'lockd'"
+_PROBE_ANSWERS = ("lockd", b"lockd")
 
 # Spares most statements without a lock the full analysis.
 _ORDINARY = re.compile(r"\s*(?:select|insert|update|delete)", re.IGNORECASE)
@@ -37,18 +46,40 @@ class MysqlFence(Fence):
 
     async def after(self, call: Call, error: BaseException | None) -> None:
         carried = self.carried
-        is_unusual = call.kind in (Kind.DDL, Kind.MAY_COMMIT, Kind.SET_AUTOCOMMIT)
+        is_unusual = call.kind in _MAY_COMMIT
         if is_unusual or (error is not None and self._has_begun):
             carried.record(Outcome.UNKNOWN)
         if call.kind is Kind.DDL and error is None and not call.is_short:
             await self._finish(Outcome.COMMITTED)
             return
         carried.is_in_doubt |= is_unusual or error is not None or self._has_begun
-        is_pending = isinstance(error, Exception) and not (call.is_short or self.is_open())
+        has_failed = error is not None and not is_interruption(error)
+        is_pending = has_failed and not (call.is_short or self.is_open())
         if is_pending and presentable(carried.holds):
             # A call that has failed in the driver has not used up its tickets.
             await self._restore("")
         await super().after(call, error)
+
+    async def recover(self, call: Call, error: BaseException | None) -> None:
+        """Take back unused tickets, and close a connection on which an answer is unread.
+
+        PyMySQL would take that answer for the one to the next statement.
+        """
+        carried, is_in_step = self.carried, False
+        if call.kind in _MAY_COMMIT:
+            carried.record(Outcome.UNKNOWN)
+        # After a cancellation, the probe would wait for the end of the running statement.
+        is_cancelled = self.wire.is_async and not isinstance(error, Exception)
+        try:
+            with suppress(Exception):
+                if not is_cancelled:
+                    is_open = carried.is_short or self.is_open()
+                    await self._restore(presentable(carried.holds) if is_open else "")
+                    is_in_step = await self.wire.execute(_PROBE) in _PROBE_ANSWERS
+        finally:
+            if not is_in_step:
+                self.close()
+        await super().recover(call, error)
 
     def _combine(self, kinds: list[Kind]) -> Kind:
         kind = combined(kinds)
@@ -65,8 +96,7 @@ class MysqlFence(Fence):
             # The rows after a commit would have no ticket.
             raise cannot_fence("`executemany` of a statement that may commit (execute each row)")
         if call.is_batch and not self.is_open():
-            call.is_short = True
-            await self.wire.execute("BEGIN")
+            await self._begin_short(call)
         return call.kind is not Kind.SAVEPOINT or self.is_open()
 
     async def _present(self, call: Call, tickets: str, *, is_new: bool) -> None:  # noqa: ARG002
@@ -76,11 +106,15 @@ class MysqlFence(Fence):
             rows = await self.wire.execute(sql.mysql_for_transaction(tickets))
             sql.require(sql.mysql_accepted(rows))
             await self._verify("SELECT @fence_scope")
-        except Exception:
+        except Exception as error:
             # After a refusal, the gateway would refuse the connection's other work too.
-            await self._restore(presentable(self.carried.holds))
+            if not is_interruption(error):
+                await self._restore(presentable(self.carried.holds))
             raise
 
     async def _restore(self, tickets: str) -> None:
-        with suppress(Exception):
+        try:
             await self.wire.execute(sql.mysql_for_transaction(tickets))
+        except Exception as error:
+            if is_interruption(error):
+                raise

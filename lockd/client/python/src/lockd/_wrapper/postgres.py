@@ -4,22 +4,39 @@ from __future__ import annotations
 
 from lockd._drivers import sql
 from lockd._drivers.link import Status
+from lockd._errors import Outcome
 from lockd._refusals import sqlstate_of
 from lockd._tickets import Secret
-from lockd._wrapper.fence import Call, Fence, cannot_fence
+from lockd._wrapper.call import Call, NeedsAutocommit
+from lockd._wrapper.fence import Fence, cannot_fence
 from lockd._wrapper.statements import Kind
 
 # The SQLSTATEs of a statement such as VACUUM, and of a procedure that commits, in a transaction.
-_NEEDS_AUTOCOMMIT = ("25001", "2D000")
+_IN_TRANSACTION = "25001"
+_ENDS_TRANSACTION = "2D000"
 # Unlike a SELECT, a SHOW does not take the transaction's snapshot.
 _SHOW_LEVEL = "SHOW transaction_isolation"
 
 
 class PostgresFence(Fence):
+    async def before(self, call: Call) -> None:
+        await super().before(call)
+        if call.is_repeated and call.is_short:
+            # The gateway has accepted the tickets just now. The statement runs without them, and
+            # can leave effects even if it fails. Its locks stay held until it ends.
+            await self.wire.execute("COMMIT")
+            call.is_short = self.carried.is_short = False
+            self.carried.record(Outcome.UNKNOWN)
+            self.carried.is_committing = True
+
     async def after(self, call: Call, error: BaseException | None) -> None:
         await super().after(call, error)
-        if call.is_short and error is not None and sqlstate_of(error) in _NEEDS_AUTOCOMMIT:
-            raise cannot_fence(f"a statement that needs autocommit ({error})") from error
+        state = sqlstate_of(error) if call.is_short and error is not None else None
+        if state in (_IN_TRANSACTION, _ENDS_TRANSACTION):
+            what = f"a statement that needs autocommit ({error})"
+            if state == _IN_TRANSACTION and self._may_repeat(call):
+                raise cannot_fence(what, NeedsAutocommit) from error
+            raise cannot_fence(what) from error
 
     async def _prepare(self, call: Call) -> bool:
         wire = self.wire
@@ -59,5 +76,11 @@ class PostgresFence(Fence):
             raise cannot_fence(
                 "an autocommit pipeline (use `transaction()`, or turn autocommit off)"
             )
-        call.is_short = True
-        await self.wire.execute("BEGIN")
+        await super()._begin_short(call)
+
+    def _may_repeat(self, call: Call) -> bool:
+        """Accept only DDL and maintenance, because a text that writes can get 25001 too."""
+        text = self.wire.text(call.statement)
+        if text is None or call.is_batch or call.is_repeated:
+            return False
+        return self.dialect.kinds(text) == [Kind.DEFINITION]

@@ -7,17 +7,18 @@ harmless. `pgconn` stays bare, because psycopg's C code reads that attribute and
 
 from __future__ import annotations
 
+import logging
 import re
 import sys
 import weakref
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any
 
-from psycopg import AsyncConnection, Connection, Rollback
+from psycopg import AsyncConnection, BaseConnection, Connection, Rollback
 from psycopg.pq import PipelineStatus
 
 from lockd._carried import Carried
-from lockd._drivers.link import run
+from lockd._drivers.link import is_active, run
 from lockd._drivers.psycopg import PsycopgLink
 from lockd._proxy import Proxy, unwrapped
 from lockd._wrapper import dbapi
@@ -53,17 +54,36 @@ class _Wire(PsycopgLink, Wire):
     def is_pipelining(self) -> bool:
         return bool(self.connection.pgconn.pipeline_status != PipelineStatus.OFF)
 
+    def is_busy(self) -> bool:
+        return is_active(self.connection)
+
+    def close(self) -> None:
+        _DISCARDED.add(self.connection)
+        super().close()
+
+
+def _is_unexpected(record: logging.LogRecord) -> bool:
+    """Drop the pool's warning that a connection came back closed, if lockd has closed it."""
+    connections = (it for it in record.args or () if isinstance(it, BaseConnection))
+    return not any(it in _DISCARDED for it in connections)
+
+
+_DISCARDED: weakref.WeakSet[object] = weakref.WeakSet()
+logging.getLogger("psycopg.pool").addFilter(_is_unexpected)
+
 
 class _Cursor(dbapi.Cursor):
     @contextmanager
     def copy(self, *arguments: object, **options: object) -> Iterator[Any]:
-        call = self.lockd_fence.call(statement_in(arguments, options))
-        with call, self.lockd_driver.copy(*arguments, **options) as copy:
-            yield copy
+        def copying() -> Iterator[Any]:
+            with self.lockd_driver.copy(*arguments, **options) as copy:
+                yield copy
+
+        yield from self.lockd_fence.call(statement_in(arguments, options)).run_generator(copying)
 
     def stream(self, *arguments: object, **options: object) -> Iterator[Any]:
-        with self.lockd_fence.call(statement_in(arguments, options)):
-            yield from self.lockd_driver.stream(*arguments, **options)
+        call = self.lockd_fence.call(statement_in(arguments, options))
+        yield from call.run_generator(lambda: self.lockd_driver.stream(*arguments, **options))
 
     def results(self) -> Iterator[Any]:
         return (self for _ in self.lockd_driver.results())
@@ -201,8 +221,9 @@ class _Transaction:
 
     async def _step(self, kind: Kind, *failure: object) -> Any:
         """Enter psycopg's block, or leave it with the three arguments of `__exit__`."""
-        wire, block = self._fence.wire, self._block
-        async with self._fence.call(kind):
-            if wire.is_async:
-                return await (block.__aexit__(*failure) if failure else block.__aenter__())
-            return block.__exit__(*failure) if failure else block.__enter__()
+        call, block = self._fence.call(kind), self._block
+        if self._fence.wire.is_async:
+            return await call.run_async(
+                lambda: block.__aexit__(*failure) if failure else block.__aenter__()
+            )
+        return call.run(lambda: block.__exit__(*failure) if failure else block.__enter__())

@@ -9,7 +9,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
-from lockd._drivers.link import Status
+from lockd._drivers.link import Status, run
 from lockd._wrapper import dbapi
 from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import statement_in
@@ -19,7 +19,8 @@ from lockd._wrapper.wire import Wire
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from lockd._wrapper.fence import Call, Fence
+    from lockd._wrapper.call import Call
+    from lockd._wrapper.fence import Fence
 
 _extensions = import_module("psycopg2.extensions")
 _BaseConnection: Any = _extensions.connection
@@ -98,7 +99,8 @@ def _sending(base: Any, name: str) -> Any:
         fence = _fence_of(self)
         if fence is None:
             return method(self, *arguments, **options)
-        with fence.call(kind or statement_in(arguments, options)):
+
+        def action() -> object:
             is_committing = fence.carried.is_committing
             try:
                 return method(self, *arguments, **options)
@@ -106,6 +108,9 @@ def _sending(base: Any, name: str) -> Any:
                 # An override of `commit` may run statements, which clear `is_committing`. The
                 # commit would then be recorded as a rollback.
                 fence.carried.is_committing = is_committing
+
+        call = fence.call(kind or statement_in(arguments, options), is_batch=name == "executemany")
+        return call.run(action)
 
     return send
 
@@ -124,14 +129,25 @@ class _Cursor(_BaseCursor):  # type: ignore[misc]
             super().executemany(query, vars_list)
             return
 
+        call: Call | None = None
+
         def rows() -> Iterator[object]:
+            nonlocal call
             for row in vars_list:
-                current.enter_context(fence.call(query))
+                call = fence.call(query, is_batch=True)
+                current.enter_context(call)
                 yield row
                 current.close()
 
-        with ExitStack() as current:
-            super().executemany(query, rows())
+        with fence.wire.thread_turn:
+            try:
+                with ExitStack() as current:
+                    super().executemany(query, rows())
+            except BaseException as error:
+                fence.unsettled = call
+                if call:
+                    run(call.settle(error))
+                raise
 
 
 class _Connection(_BaseConnection):  # type: ignore[misc]
@@ -208,8 +224,8 @@ def _open_large_object(fence: Fence, lobject: Any, *arguments: Any, **options: A
     names = ("oid", "mode", "new_oid", "new_file", "lobject_factory")
     options = dict(zip(names, arguments), **options)
     factory = options.pop("lobject_factory", None) or _BaseLargeObject
-    with fence.call(Kind.WRITE):
-        opened = lobject(**options, lobject_factory=_combined(factory, _LargeObject))
+    options["lobject_factory"] = _combined(factory, _LargeObject)
+    opened = fence.call(Kind.WRITE).run(lambda: lobject(**options))
     if isinstance(opened, _LargeObject):
         opened.lockd_fence = fence
     return opened

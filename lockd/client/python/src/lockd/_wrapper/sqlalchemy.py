@@ -44,13 +44,18 @@ def install(target: Any) -> None:
         connection = record.dbapi_connection = pooled.dbapi_connection = drivers.wrap(connection)
         connection.lockd_fence.is_paused = False
 
+    def check_in(connection: object, record: Any) -> None:
+        fence = getattr(connection, "lockd_fence", None)
+        if fence and (fence.is_broken if is_shared else fence.must_be_discarded()):
+            record.invalidate()
+
     event.listen(engine, "checkout", check_out)
     event.listen(engine, "before_cursor_execute", _require_wrapped)
     # A connection of a shared pool may still have other users when one returns it.
     if not is_shared:
         event.listen(engine, "reset", _pause, insert=True)
     event.listen(engine, "handle_error", _report_broken)
-    event.listen(engine, "checkin", _check_in)
+    event.listen(engine, "checkin", check_in)
     event.listen(engine, "close", _close)
     event.listen(engine, "close_detached", _close)
     if driver == "psycopg2":
@@ -98,11 +103,6 @@ def _report_broken(context: Any) -> None:
         return
     if (fence := getattr(connection.connection, "lockd_fence", None)) and fence.is_broken:
         context.is_disconnect, context.invalidate_pool_on_disconnect = True, False
-
-
-def _check_in(connection: object, record: Any) -> None:
-    if (fence := getattr(connection, "lockd_fence", None)) and fence.is_broken:
-        record.invalidate()
 
 
 def _close(connection: object, *_: object) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from lockd._drivers.link import Status, status_of, status_of_asyncpg
+from lockd._drivers.link import Status, is_active, status_of, status_of_asyncpg
 from lockd._wrapper import dbapi
 from lockd._wrapper.fence import Fence
 from lockd._wrapper.mysql import MysqlFence
@@ -54,6 +54,9 @@ class _AdapterWire(Wire):
         if self._driver == "asyncpg":
             return status_of_asyncpg(inner)
         return status_of(inner)
+
+    def is_busy(self) -> bool:
+        return self._driver == "psycopg" and is_active(self.driver_connection())
 
     def notes(self) -> dict[Any, Any]:
         return self._notes

@@ -79,8 +79,8 @@ def sending(name: str, kind: Kind | None = None) -> Any:
 
         def send(*arguments: object, **options: object) -> object:
             statement = kind or statement_in(arguments, options)
-            with self.lockd_fence.call(statement, is_batch=name == "executemany"):
-                result = method(*arguments, **options)
+            call = self.lockd_fence.call(statement, is_batch=name == "executemany")
+            result = call.run(lambda: method(*arguments, **options))
             return self if result is self.lockd_target else result
 
         return send
@@ -90,8 +90,11 @@ def sending(name: str, kind: Kind | None = None) -> Any:
 
 def sending_async(name: str, kind: Kind | None = None) -> Any:
     async def send(self: Any, *arguments: object, **options: object) -> object:
-        async with self.lockd_fence.call(kind or statement_in(arguments, options)):
-            result = await getattr(self.lockd_driver, name)(*arguments, **options)
+        statement = kind or statement_in(arguments, options)
+        call = self.lockd_fence.call(statement, is_batch=name == "executemany")
+        result = await call.run_async(
+            lambda: getattr(self.lockd_driver, name)(*arguments, **options)
+        )
         return self if result is self.lockd_target else result
 
     return send

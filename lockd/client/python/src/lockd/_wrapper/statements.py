@@ -1,4 +1,7 @@
-"""Tells from a statement's leading keywords how it affects the transaction."""
+"""Tells from a statement's leading keywords how it affects the transaction.
+
+Wrapped pools and `fenced` share this classifier, which `contract/statements.txt` specifies.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,11 @@ class Kind(enum.Enum):
     QUERY = enum.auto()
     SAVEPOINT = enum.auto()
     LOCK = enum.auto()
-    # MySQL commits around DDL, and a procedure may commit.
+    # PostgreSQL's DDL and maintenance are writes, of which some cannot run in a transaction.
+    DEFINITION = enum.auto()
+    # MySQL commits around DDL and before it locks tables, and a procedure may commit.
     DDL = enum.auto()
+    LOCK_TABLES = enum.auto()
     MAY_COMMIT = enum.auto()
     # Several statements, of which some would run after the end of the fenced transaction.
     SCRIPT = enum.auto()
@@ -32,12 +38,13 @@ class Kind(enum.Enum):
     BEGIN = enum.auto()
     ROLLBACK = enum.auto()
     SETTING = enum.auto()
-    SET_AUTOCOMMIT = enum.auto()
+    # MySQL's change of autocommit, and its UNLOCK, may commit.
+    MODE = enum.auto()
     MAY_DROP_TICKETS = enum.auto()
 
 
 COMMITS = (Kind.COMMIT, Kind.COMMIT_AND_BEGIN)
-HARMLESS = (Kind.BEGIN, Kind.ROLLBACK, Kind.SETTING, Kind.SET_AUTOCOMMIT, Kind.MAY_DROP_TICKETS)
+HARMLESS = (Kind.BEGIN, Kind.ROLLBACK, Kind.SETTING, Kind.MODE, Kind.MAY_DROP_TICKETS)
 _SAFE_IN_SCRIPTS = (Kind.WRITE, Kind.QUERY, Kind.SAVEPOINT, Kind.LOCK, Kind.SETTING)
 
 _COMMENT_BRACKETS = re.compile(r"/\*|\*/")
@@ -53,8 +60,14 @@ class Dialect:
 
     def kinds(self, text: str) -> list[Kind]:
         """Return the kind of each statement in the text."""
-        found = map(self._kinds.match, self._heads(text))
-        return [Kind[str(it.lastgroup)] if it else self._other for it in found]
+        return list(map(self._kind, self._heads(text)))
+
+    def first_kind(self, text: str) -> Kind | None:
+        return next(map(self._kind, self._heads(text)), None)
+
+    def _kind(self, head: str) -> Kind:
+        found = self._kinds.match(head)
+        return Kind[str(found.lastgroup)] if found else self._other
 
     def _heads(self, text: str) -> Iterator[str]:
         """Yield the first words of each statement, each followed by a space."""
@@ -96,6 +109,7 @@ class Dialect:
 
 def combined(kinds: list[Kind]) -> Kind:
     """Return the kind of a call that sends these statements."""
+    kinds = [Kind.WRITE if it is Kind.DEFINITION else it for it in kinds]
     if len(kinds) == 1:
         return kinds[0]
     if all(it is Kind.SETTING for it in kinds):
@@ -113,6 +127,7 @@ POSTGRES = Dialect(
     QUERY="select",
     SAVEPOINT="savepoint",
     LOCK="lock",
+    DEFINITION="create|alter|drop|reindex|vacuum|cluster",
     BEGIN="begin|start",
     COMMIT="commit|end|prepare transaction",
     MAY_DROP_TICKETS="rollback(?: work| transaction)? to|reset all|(?:re)?set(?: local)? fence",
@@ -123,19 +138,22 @@ POSTGRES = Dialect(
 MYSQL = Dialect(
     r"""(?:--(?=\s)|\#)[^\n]* | /\*M?!\d* | /\*.*?(?:\*/|\Z) | `[^`]*`?
       | '(?:[^'\\]+|\\.)*'? | "(?:[^"\\]+|\\.)*"? | (?P<word>[\w$]+|[;(@])""",
-    compound="begin not |create (?:or replace )?(?:definer .*)?"
+    compound="(?:begin not|if|case|loop|while|repeat|for) |create (?:or replace )?(?:definer .*)?"
     "(?:procedure|function|trigger|event) ",
     other=Kind.MAY_COMMIT,
-    SET_AUTOCOMMIT=r"set(?! statement |.*\().* autocommit",
+    MODE=r"set(?! statement |.*\().* autocommit|unlock",
     # The gateway would keep the tickets of these statements for the next one, whoever sends it.
     SETTING=r"(?:set(?! statement | password | default )|select @)(?!.*(?:\(| from | next value ))"
-    "|show|use|release",
+    "|show|use|release|deallocate|drop prepare",
     QUERY=r"(?:\( )*select",
-    WRITE="insert|update|delete|replace|with",
+    DDL="(?:create|drop)(?!(?: or replace)? temporary )|alter|rename|truncate|grant|revoke"
+    "|optimize|repair|check|flush|analyze(?: local| no_write_to_binlog)? tables?",
+    WRITE="insert|update|delete|replace|with|do|load (?:data|xml)|create|drop|analyze"
+    "|explain|describe|desc|get|set(?! statement | password | default |.* autocommit )",
     SAVEPOINT="savepoint",
-    DDL="(?:create|drop)(?!(?: or replace)? temporary | prepare )|alter|rename|truncate",
+    LOCK_TABLES="lock",
     COMMIT_AND_BEGIN="begin(?! not )|start transaction|commit(?: work)? and chain",
     COMMIT="commit",
-    MAY_DROP_TICKETS="rollback(?: work)? to|unlock",
+    MAY_DROP_TICKETS="rollback(?: work)? to",
     ROLLBACK="rollback",
 )

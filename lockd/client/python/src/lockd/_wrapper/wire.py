@@ -17,7 +17,7 @@ class Wire(Link):
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
-        self._thread_turn = threading.RLock()
+        self.thread_turn = threading.RLock()
 
     def is_autocommit(self) -> bool:
         # The MySQL drivers have methods where the others have an attribute.
@@ -26,6 +26,10 @@ class Wire(Link):
         return bool(inner.get_autocommit() if is_mysql else self.connection.autocommit)
 
     def is_pipelining(self) -> bool:
+        return False
+
+    def is_busy(self) -> bool:
+        """Return whether an interruption has left a statement's answer unread."""
         return False
 
     def text(self, statement: Any) -> str | None:
@@ -41,13 +45,11 @@ class Wire(Link):
         return statement if isinstance(statement, str) else None
 
     async def take_turn(self) -> None:
-        if self.is_async:
-            await self._task_turn.acquire()
-        else:
-            self._thread_turn.acquire()
+        """Keep tasks that share the connection out of each other's short transactions."""
+        await self._task_turn.acquire()
 
     def end_turn(self) -> None:
-        (self._task_turn if self.is_async else self._thread_turn).release()
+        self._task_turn.release()
 
     @cached_property
     def _task_turn(self) -> asyncio.Lock:

@@ -7,7 +7,7 @@ For another backend, such as PostGIS, put `FenceMixin` first among a `DatabaseWr
 
 from __future__ import annotations
 
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cached_property, partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -90,14 +90,22 @@ class FenceMixin(_Base):  # type: ignore[misc]
     def close(self) -> None:
         self.validate_thread_sharing()
         fence = self._fence()
+        if fence and fence.must_be_discarded() and getattr(self, "pool", None):
+            fence.close()
         try:
             # Django's pool must get its own connection back.
-            with self._bare_connection():
+            with fence.closing_again() if fence else nullcontext(), self._bare_connection():
                 super().close()
         finally:
             if fence and (self.connection is None or self.closed_in_transaction):
                 fence.carried.abandon()
                 self._kept_grants.roll_back()
+
+    def close_if_unusable_or_obsolete(self) -> None:
+        """Django calls this between requests, where a persistent connection changes hands."""
+        if (fence := self._fence()) and fence.must_be_discarded() and not self.in_atomic_block:
+            self.close()
+        super().close_if_unusable_or_obsolete()
 
     @cached_property
     def _kept_grants(self) -> KeptGrants:

@@ -1,0 +1,134 @@
+"""Runs one call of a driver between the steps of its `Fence`, whatever interrupts them.
+
+A signal's handler can raise an exception at any function's entry, including that of `__exit__`. So
+the `run` methods settle the call again outside their `with` block. If that is interrupted too, the
+connection's next call settles it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeVar
+
+from lockd._carried import Joined
+from lockd._drivers.link import run
+from lockd._errors import InvalidArgument
+from lockd._refusals import is_interruption, is_stale
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from lockd._wrapper.fence import Fence
+    from lockd._wrapper.statements import Kind
+
+T = TypeVar("T")
+
+
+class NeedsAutocommit(InvalidArgument):
+    """PostgreSQL has refused DDL or maintenance in the short transaction, so it may be repeated."""
+
+
+class Call:
+    """One call of the driver. Under asyncio, it can also be an `async with` block."""
+
+    def __init__(
+        self, fence: Fence, statement: object, *, is_batch: bool = False, is_repeated: bool = False
+    ) -> None:
+        self._fence = fence
+        self.statement = statement
+        self.is_batch = is_batch
+        # Whether the statement has raised `NeedsAutocommit`, and now runs outside a transaction.
+        self.is_repeated = is_repeated
+        # The kind is determined only if a lock is involved.
+        self.kind: Kind | None = None
+        # Whether the fence has begun a transaction for this call.
+        self.is_short = False
+        # Keeps the locks while their tickets are presented, because their blocks may end meanwhile.
+        self.reserved = Joined()
+        self._has_turn = self._is_settled = False
+
+    def run(self, action: Callable[[], T]) -> T:
+        fence = self._fence
+        # Threads that share the connection must not enter each other's short transactions.
+        with fence.wire.thread_turn:
+            try:
+                with self:
+                    return action()
+            except BaseException as error:
+                fence.unsettled = self
+                run(self.settle(error))
+                if not isinstance(error, NeedsAutocommit):
+                    raise
+            return Call(fence, self.statement, is_repeated=True).run(action)
+
+    async def run_async(self, action: Callable[[], Awaitable[T]]) -> T:
+        try:
+            async with self:
+                return await action()
+        except BaseException as error:
+            await self.settle(error)
+            if not isinstance(error, NeedsAutocommit):
+                raise
+        return await Call(self._fence, self.statement, is_repeated=True).run_async(action)
+
+    def run_generator(self, action: Callable[[], Iterator[T]]) -> Iterator[T]:
+        with self._fence.wire.thread_turn:
+            try:
+                with self:
+                    yield from action()
+            except BaseException as error:
+                self._fence.unsettled = self
+                run(self.settle(error))
+                raise
+
+    async def settle(self, error: BaseException | None) -> None:
+        """Clean up after an error, or with `None` after an earlier interruption. Idempotent."""
+        fence = self._fence
+        try:
+            if self.kind is not None and not self._is_settled:
+                fence.carried.has_met_loss |= error is not None and is_stale(error)
+                if error is None or is_interruption(error):
+                    await fence.recover(self, error)
+                await fence.clean_up(self)
+            self._is_settled, fence.unsettled = True, None
+        finally:
+            self._end_turn()
+
+    async def __aenter__(self) -> None:
+        fence = self._fence
+        if fence.wire.is_async:
+            await fence.wire.take_turn()
+            self._has_turn = True
+        try:
+            if fence.unsettled:
+                await fence.unsettled.settle(None)
+            if fence.is_needed():
+                self.kind = fence.kind_of(self.statement)
+                await fence.before(self)
+        except BaseException as error:
+            await self.settle(error)
+            raise
+
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        fence = self._fence
+        try:
+            if error is None:
+                fence.observe(self.statement)
+            if self.kind is not None:
+                await fence.after(self, error)
+        except BaseException as failure:
+            await self.settle(failure)
+            raise
+        if error is not None:
+            await self.settle(error)
+        self._end_turn()
+
+    def __enter__(self) -> None:
+        run(self.__aenter__())
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        run(self.__aexit__(kind, error, traceback))
+
+    def _end_turn(self) -> None:
+        if self._has_turn:
+            self._fence.wire.end_turn()
+            self._has_turn = False

@@ -1,0 +1,150 @@
+"""The statements that need autocommit, and the end of a connection's session after a loss."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing, nullcontext
+from typing import TYPE_CHECKING, Any
+
+import django.db
+import libraries
+import psycopg
+import pytest
+import wrapped_libraries as wrapped
+from libraries import ORDERS, PATIENCE, unaware, written
+from test_contract import server  # noqa: F401
+from test_fenced_postgres import insert, order  # noqa: F401
+from test_wrapped import on_postgres, send
+
+import lockd
+from lockd._wrapper.postgres import PostgresFence
+
+if TYPE_CHECKING:
+    from conftest import Cell
+    from databases import Server
+
+# The fixtures above are parameters of the tests below.
+# ruff: noqa: F811
+
+
+class DjangoPool(wrapped.Django):
+    def open(self) -> None:
+        pool = {"min_size": 1, "max_size": 1, "timeout": PATIENCE}
+        self.alias = libraries.django_alias(self.port, OPTIONS={"pool": pool}, **self.database())
+        self.closing.callback(django.db.connections[self.alias].close_pool)
+
+    def source(self) -> Any:
+        return libraries.DjangoPool.autocommit(self)
+
+
+def as_administrator(server: Server, statement: str) -> list[Any]:
+    url = f"postgresql://postgres@127.0.0.1:{server.direct}"
+    with closing(psycopg.connect(url, autocommit=True)) as connection:
+        cursor = connection.execute(statement)
+        return cursor.fetchall() if cursor.description else []
+
+
+@pytest.fixture
+def table(server: Server, order: int) -> str:
+    name = f"migrated{order}"
+    schema = f"create schema {name} authorization app; create table {name}.t (n int)"
+    as_administrator(server, f"{schema}; alter table {name}.t owner to app")
+    return f"{name}.t"
+
+
+def indexes(server: Server, table: str) -> list[Any]:
+    query = f"select indisvalid from pg_index where indrelid = '{table}'::regclass"
+    return as_administrator(server, query)
+
+
+@on_postgres
+@pytest.mark.lowest_versions
+def test_maintenance_runs_outside_a_transaction(
+    client: lockd.Client, server: Server, order: int, table: str, kind: Any
+) -> None:
+    library = kind(server.port)
+    statements = [f"create index concurrently on {table} (n)", f"vacuum {table}", insert(order)]
+
+    async def scenario() -> None:
+        async with library.lock(client, order) as lock:
+            await send(library, library.statement, *statements)
+        assert client.who(lock.name) is None
+
+    library.run(scenario())
+    assert (indexes(server, table), written(server, order)) == ([(True,)], [1])
+
+
+@pytest.mark.parametrize("kind", [wrapped.Psycopg, wrapped.SqlAlchemyAsyncpg])
+def test_maintenance_presents_its_ticket_again_before_it_runs(  # noqa: PLR0913, PLR0917
+    cell: Cell, client: lockd.Client, server: Server, table: str, monkeypatch: Any, kind: Any
+) -> None:
+    library, order, after = kind(server.port), next(ORDERS), PostgresFence.after
+
+    async def lose_between_attempts(*arguments: Any) -> None:
+        try:
+            await after(*arguments)
+        except lockd.InvalidArgument:
+            lockd.without_locks(wrapped.succeed)(cell, client, server, f"orders/{order}")
+            raise
+
+    async def scenario() -> None:
+        with pytest.raises(lockd.LockLost, match="stale"), unaware():
+            async with library.lock(client, order):
+                await send(library, library.statement, f"create index concurrently on {table} (n)")
+
+    monkeypatch.setattr(PostgresFence, "after", lose_between_attempts)
+    library.run(scenario())
+    assert indexes(server, table) == []
+
+
+@on_postgres
+def test_no_other_text_is_repeated_without_its_ticket(
+    client: lockd.Client, server: Server, table: str, kind: Any
+) -> None:
+    library, write = kind(server.port), f"insert into {table} values (1)"
+    level = "set transaction isolation level serializable"
+    texts = [f"do $$ begin {write}; commit; end $$", f"do $$ begin {level}; {write}; end $$"]
+    # asyncpg prepares each statement, so it takes no text with several.
+    texts += [] if kind is wrapped.SqlAlchemyAsyncpg else [f"{level}; {write}", f"vacuum; {write}"]
+
+    async def scenario() -> None:
+        async with library.lock(client, next(ORDERS)), library.statement() as handle:
+            for text in texts:
+                with pytest.raises(lockd.InvalidArgument, match=r"lock\.login.*without_locks"):
+                    await library.execute(handle, text)
+
+    library.run(scenario())
+    assert as_administrator(server, f"select from {table}") == []
+
+
+@pytest.mark.parametrize("kind", [*wrapped.ALL, DjangoPool])
+@pytest.mark.parametrize("is_known", [True, False])
+def test_a_connection_is_discarded_at_its_return_after_a_loss(  # noqa: PLR0913, PLR0917
+    cell: Cell, client: lockd.Client, server: Server, monkeypatch: Any, kind: Any, is_known: bool
+) -> None:
+    monkeypatch.setattr(libraries, "POOL_SIZE", 1)
+    library, order = kind(server.port), next(ORDERS)
+    session = "select pg_backend_pid()" if server.kind == "postgres" else "select connection_id()"
+
+    async def next_session() -> object:
+        async with library.statement() as handle:
+            return await library.value(handle, session)
+
+    async def scenario() -> None:
+        first = await next_session()
+        with pytest.raises(lockd.LockLost, match="released"):
+            async with library.lock(client, order) as lock:
+                lock.release()
+                await next_session()
+        assert await next_session() == first
+        async with library.statement() as handle:
+            with pytest.raises(lockd.LockLost), ExitStack() as stack:
+                async with library.lock(client, order) as lock:
+                    wrapped.succeed(cell, client, server, lock.name)
+                    assert lock.lost.wait(PATIENCE)
+                    stack.enter_context(nullcontext() if is_known else unaware())
+                    await library.execute(handle, insert(order))
+            assert await library.value(handle, session) == first
+        second = await next_session()
+        assert first != second == await next_session()
+
+    library.run(scenario())
