@@ -203,8 +203,10 @@ impl End {
 
 pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     let names = args.all_names()?;
+    let logins = Logins::read(&args.logins, &names, args.mode(), args.any)?;
+    logins.check_unexpanded(&args.command)?;
     let handover = Handover {
-        logins: Logins::read(&args.logins, &names, args.mode(), args.any)?,
+        logins,
         ticket_fd: args.ticket_fd.map(TicketFd::claim).transpose()?,
     };
     let lease = Lease::new(args.ttl, args.on_lost, args.grace)?;

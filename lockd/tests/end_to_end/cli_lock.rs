@@ -383,13 +383,38 @@ fn an_unusable_login_is_a_usage_error_before_the_cell_is_asked() {
         (["a", "--try"], "postgres://:s3cret@db", "no user"),
         (["a", "--try"], "app:s3cret", "cannot find the user"),
         (["a", "--shared"], "app", "shared"),
-        ([&long, "--try"], "app", "96 bytes"),
+        ([long.as_str(), "--try"], "app", "96 bytes"),
     ] {
         let mut command = crate::cli_support::lockd(&["lock", "--config=/nonexistent"]);
         command.args(flags).args(["--login=URL", "--", "true"]);
         command.env("URL", value);
         let said = cell_said(command);
         assert!(said.one_line(2).contains(problem), "{}", said.err);
+        assert!(!said.err.contains("s3cret"), "{}", said.err);
+    }
+}
+
+#[test]
+fn a_login_that_the_shell_has_expanded_is_refused() {
+    let cell = Cell::start();
+    let url = "postgres://app:s3cret@db/shop";
+    for (value, arguments, code) in [
+        (url, &[url][..], 2),
+        (url, &["--url=postgres://app:s3cret@db/shop?a=b"], 2),
+        ("user=app password=s3cret", &["user=app password=s3cret"], 2),
+        ("app", &["-U", "app"], 2),
+        ("app", &["-uapp"], 2),
+        ("app", &["-user=app"], 2),
+        ("app", &["--username", "app"], 2),
+        ("app", &["-c", "mariadb --user='app'; exit"], 2),
+        (url, &["-c", "psql \"$URL\""], 0),
+        ("app", &["app", "--database", "app", "-U", "apple"], 0),
+    ] {
+        let mut command = cell.command(&["lock", "a", "--login=URL", "--", "true"]);
+        command.args(arguments).env("URL", value);
+        let said = cell_said(command);
+        assert_eq!(said.code, code, "{arguments:?}: {}", said.err);
+        assert_eq!(said.err.contains("read the variable"), code == 2);
         assert!(!said.err.contains("s3cret"), "{}", said.err);
     }
 }

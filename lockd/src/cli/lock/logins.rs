@@ -4,11 +4,15 @@
 
 use std::collections::BTreeMap;
 use std::env::{self, VarError};
+use std::ffi::OsString;
 
 use lockd_client::protocol::LockName;
 use lockd_client::{LockGuard, LoginError, Mode, login};
 
 use crate::cli::exit::Failure;
+
+/// The flags with which database programs take a user name.
+const USER_FLAGS: [&str; 5] = ["-u", "-U", "-user", "--user", "--username"];
 
 /// The inherited value of each variable that `--login` names.
 pub(super) struct Logins(BTreeMap<String, String>);
@@ -32,6 +36,21 @@ impl Logins {
             values.insert(variable.clone(), value);
         }
         Ok(Logins(values))
+    }
+
+    /// Refuses a command whose arguments have a variable's inherited value. The caller's shell has
+    /// then expanded the variable too early, and the command would log in without the locks.
+    pub(super) fn check_unexpanded(&self, command: &[OsString]) -> Result<(), Failure> {
+        let arguments = Vec::from_iter(command.iter().map(|it| it.to_string_lossy()));
+        let line = arguments.join(" ");
+        match self.0.iter().find(|(_, value)| passes_on(&line, value)) {
+            None => Ok(()),
+            Some((variable, _)) => Err(Failure::usage(format!(
+                "--login {variable}: the command's arguments have this variable's value without \
+                 the locks, so it would not be fenced: let the command read the variable, as in \
+                 sh -c 'PROGRAM \"${variable}\"'"
+            ))),
+        }
     }
 
     /// Returns each variable with its value for the command.
@@ -60,6 +79,20 @@ fn value_of(variable: &str) -> Result<String, Failure> {
         Failure::usage(format!(
             "--login: {variable} {problem}: export it with a connection string or a user name"
         ))
+    })
+}
+
+/// Returns whether a command line has a connection string, or a bare user name behind a user's
+/// flag. Words are split inside arguments too, for the script of `sh -c`.
+fn passes_on(line: &str, value: &str) -> bool {
+    if value.contains(['/', '=']) {
+        return line.contains(value);
+    }
+    let words = line.split(|c: char| c.is_whitespace() || "=;'\"".contains(c));
+    let words = Vec::from_iter(words.filter(|word| !word.is_empty()));
+    USER_FLAGS.iter().any(|&flag| {
+        let is_attached = |word: &&str| word.strip_prefix(flag) == Some(value);
+        words.iter().any(is_attached) || words.windows(2).any(|pair| pair == [flag, value])
     })
 }
 
