@@ -1,12 +1,12 @@
 //! A mail queue with sqlx. Requests enqueue without a lock, and one job at a time drains the queue.
 //!
-//! Rust has no wrapped pool: the job calls [`begin`] in place of `pool.begin()`.
+//! Rust has no wrapped pool: the job calls `guard.begin(pool)` in place of `pool.begin()`.
 
 use std::error::Error;
 use std::time::Duration;
 
-use lockd_client::{Client, LockGuard, Wait};
-use sqlx::{PgPool, Postgres, Transaction};
+use lockd_client::{Client, LockGuard};
+use sqlx::PgPool;
 
 const USAGE: &str = "usage: mail-queue init | enqueue RECIPIENT | send [--confirm]";
 
@@ -36,12 +36,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn send(pool: &PgPool, confirms: bool) -> Result<(), Box<dyn Error>> {
     let builder = Client::builder().config_from_env()?;
     let client = builder.ttl(Duration::from_secs(5)).connect().await?;
-    let guard = client
-        .lock("send-mail")
-        .wait(Wait::Forever)
-        .acquire()
-        .await?;
+    let guard = client.lock("send-mail").await?;
+    // No `?` before the release: a program that exits first may keep the lock until its TTL ends.
     let drained = drain(pool, &guard, confirms).await;
+    if let Err(error) = &drained
+        && guard.is_lost_after(error.as_ref())
+    {
+        eprintln!("the lock was lost; its next holder sends the remaining mails");
+    }
     let released = guard.release().await;
     drained?;
     released?;
@@ -51,7 +53,7 @@ async fn send(pool: &PgPool, confirms: bool) -> Result<(), Box<dyn Error>> {
 /// Handles each mail in a transaction of its own, which commits while the guard is borrowed.
 async fn drain(pool: &PgPool, guard: &LockGuard, confirms: bool) -> Result<(), Box<dyn Error>> {
     loop {
-        let mut transaction = begin(pool, guard).await?;
+        let mut transaction = guard.begin(pool).await?;
         let next = sqlx::query_scalar::<_, String>(MARK_NEXT).bind(i64::try_from(guard.token().0)?);
         let Some(recipient) = next.fetch_optional(&mut *transaction).await? else {
             return Ok(transaction.rollback().await?);
@@ -62,25 +64,5 @@ async fn drain(pool: &PgPool, guard: &LockGuard, confirms: bool) -> Result<(), B
         }
         transaction.commit().await?;
         println!("sent to {recipient}");
-    }
-}
-
-/// Begins a transaction that cannot commit once the lock's next holder has begun one.
-async fn begin(
-    pool: &PgPool,
-    guard: &LockGuard,
-) -> Result<Transaction<'static, Postgres>, Box<dyn Error>> {
-    let mut transaction = pool.begin().await?;
-    let present = sqlx::query("SELECT set_config('fence.ticket', $1, true)");
-    present
-        .bind(guard.tickets())
-        .execute(&mut *transaction)
-        .await?;
-    // PostgreSQL itself would accept the ticket, and fence nothing.
-    let scope = sqlx::query_scalar("SELECT current_setting('fence.scope', true)");
-    let scope: Option<String> = scope.fetch_one(&mut *transaction).await?;
-    match scope.as_deref() {
-        Some("transaction" | "observe") => Ok(transaction),
-        _ => Err("DATABASE_URL leads to no gateway that fences whole transactions".into()),
     }
 }

@@ -56,6 +56,9 @@ const FENCES: &[&str] = &[
 /// A module with an ignored test that needs the current PgBouncer.
 const NEEDS_NEWEST: &str = "postgres::transaction_pooler::";
 
+/// A module with an ignored test that builds the Rust client with its other cryptography library.
+const OTHER_CRYPTOGRAPHY: &str = "aws_lc::";
+
 /// The modules whose ignored tests need the programs of a release.
 const UPGRADES: &str = "upgrading::";
 
@@ -87,6 +90,7 @@ const SHIPPED: &[&str] = &[
     "--no-fail-fast",
     "--package=lockd",
     "--package=lockd-client",
+    "--package=lockd-client-tests",
     "--package=lockd-commit",
     "--package=lockd-otlp",
     "--package=lockd-runtime",
@@ -224,6 +228,8 @@ fn test_others(root: &Path, arguments: &TestArgs, variables: &Variables) -> Resu
     if !arguments.fast {
         results.push(run_cargo(root, CLIPPY, variables));
         results.push(run_cargo(root, DOC, variables));
+        let step = ["--test=end_to_end", "--", "--ignored", OTHER_CRYPTOGRAPHY];
+        results.push(run_cargo(root, &[SHIPPED, &step].concat(), variables));
         let long = arguments
             .long
             .then(|| ("CONTRACT_PROGRAMS", LONG_CONTRACT_PROGRAMS.into()));
@@ -265,7 +271,7 @@ fn test_long(root: &Path, variables: &Variables) -> Result<(), Failure> {
     results.push(released::clients::ReleasedArgs::default().check(variables));
     for packages in [SHIPPED, SIMULATED] {
         let selection = [packages, &["--tests"]].concat();
-        let elsewhere = [NEEDS_NEWEST, UPGRADES, PACKAGED];
+        let elsewhere = [NEEDS_NEWEST, OTHER_CRYPTOGRAPHY, UPGRADES, PACKAGED];
         let not_run = ignored::run(root, &selection, &elsewhere, variables);
         for line in not_run.iter().flatten() {
             println!("xtask: not run: {line}");
@@ -338,6 +344,35 @@ mod tests {
         members.sort();
         tested.sort_unstable();
         assert_eq!(tested, members);
+    }
+
+    /// Returns whether the tree's rustls has the features `ring` and `aws_lc_rs`.
+    fn providers(tree: &str) -> [bool; 2] {
+        let rustls = tree.lines().find(|line| line.starts_with("rustls v"));
+        let features = Vec::from_iter(rustls.unwrap().split(['[', ',', ']']));
+        ["ring", "aws_lc_rs"].map(|provider| features.contains(&provider))
+    }
+
+    #[test]
+    fn programs_and_native_modules_use_only_ring() {
+        assert_eq!(providers(&tree(&packages(SHIPPED))), [true, false]);
+        for selection in [
+            "--package=lockd",
+            "--package=gateway",
+            "--package=lockd-client",
+            "--manifest-path=lockd/client/python/Cargo.toml",
+            "--manifest-path=lockd/client/node/Cargo.toml",
+        ] {
+            let tree = tree(&[selection, "--edges=normal", "--locked"]);
+            assert_eq!(providers(&tree), [true, false], "{selection}");
+            assert!(!tree.contains("sqlx"), "{selection}");
+        }
+    }
+
+    #[test]
+    fn the_test_kit_leaves_the_choice_of_cryptography_to_the_program() {
+        let tree = tree(&["--package=lockd-testkit", "--edges=normal"]);
+        assert_eq!(providers(&tree), [false, false]);
     }
 
     #[test]

@@ -4,9 +4,10 @@
 //! nodes in this process. With a cell of yours, give the builder its `client.toml`.
 
 use std::error::Error;
+use std::time::Duration;
 
 use lockd::dev::DevCell;
-use lockd_client::{Client, Leadership};
+use lockd_client::{AcquireError, Client, ErrorKind, Leadership};
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
@@ -18,7 +19,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let mut observer = watcher.election("jobs/leader").observe();
     assert_eq!(observer.next().await?, None, "nobody leads yet");
 
-    let first = one.election("jobs/leader").campaign("10.0.0.1:80").await?;
+    let first = campaign(&one, "10.0.0.1:80").await?;
     let leader = observer.next().await?.ok_or("nobody leads")?;
     println!(
         "term {}: {}",
@@ -27,8 +28,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     );
 
     // The second candidate waits until the first one stops leading.
-    let second =
-        tokio::spawn(async move { two.election("jobs/leader").campaign("10.0.0.2:80").await });
+    let second = tokio::spawn(async move { campaign(&two, "10.0.0.2:80").await });
 
     // The leader publishes its status. The systems that it leads should check its ticket or token;
     // otherwise a leader that was paused for long could still act after its term.
@@ -52,6 +52,20 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let asked = watcher.election("jobs/leader").leader().await?;
     assert_eq!(asked, Some(seen), "the cell says the same");
     Ok(())
+}
+
+/// Waits until this client leads. A campaign fails if the cell is unreachable for a while, so a
+/// candidate that gave up then could leave the service without a leader.
+async fn campaign(client: &Client, address: &str) -> Result<Leadership, AcquireError> {
+    loop {
+        match client.election("jobs/leader").campaign(address).await {
+            Err(error) if error.kind() == ErrorKind::Retry => {
+                eprintln!("campaigning again: {error}");
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            result => return result,
+        }
+    }
 }
 
 async fn lead(leadership: &Leadership) -> Result<(), Box<dyn Error>> {

@@ -231,6 +231,8 @@ impl ClientBuilder {
         let runtime = self.place.clone().start(Box::pin(opening)).await?;
         let timeouts = (self.request_timeout, within);
         let shared = Shared::new(commands, cell, timeouts, clock, dial_history, runtime);
+        #[cfg(feature = "test-kit")]
+        let shared = shared.reporting_to(&self.place);
         Ok(Arc::new(shared))
     }
 }

@@ -110,6 +110,11 @@ impl Clock {
         }
     }
 
+    /// Returns whether this is the clock of a test kit.
+    pub(crate) fn is_manual(&self) -> bool {
+        !matches!(self, Clock::Boot)
+    }
+
     pub(crate) async fn sleep(&self, span: Duration) {
         match self {
             Clock::Boot => tokio::time::sleep(span).await,

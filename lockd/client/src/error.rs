@@ -120,7 +120,8 @@ pub enum AcquireError {
         /// its holder's session expired.
         holder: Option<SessionId>,
     },
-    /// The lock did not become free in time.
+    /// The lock did not become free in time. [`NotAcquired`](crate::NotAcquired), the error of an
+    /// awaited builder, also names the lock.
     #[error("the lock did not become free in time")]
     TimedOut,
     /// The acquisition ended while the cell was unreachable: its wait expired, or it was granted
@@ -172,6 +173,16 @@ pub enum AcquireError {
 }
 
 impl AcquireError {
+    /// Returns whether the acquisition failed only because a lock was taken, at once or for the
+    /// whole wait. The cell is healthy then, and a later attempt may succeed.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        matches!(
+            self,
+            AcquireError::NotAvailable { .. } | AcquireError::TimedOut
+        )
+    }
+
     /// Classifies the error. Never returns [`ErrorKind::Unknown`], because a grant that reaches no
     /// guard is released.
     #[must_use]

@@ -48,7 +48,7 @@ impl FenceRefusal {
     ///
     /// The fence also ends the session of a stale writer that blocks a newer one. The driver then
     /// reports `57P01` or a closed connection, as it does for a restart of the server: use
-    /// [`LockGuard::check`](crate::LockGuard::check) to distinguish the two.
+    /// [`LockGuard::is_lost_after`](crate::LockGuard::is_lost_after) to distinguish the two.
     #[must_use]
     pub fn from_sqlstate(code: &str) -> Option<FenceRefusal> {
         match code {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lockd_protocol::client::{Metadata, Value};
 use lockd_protocol::ticket::TicketText;
-use lockd_protocol::{EventNumber, LockName, SessionId, Token};
+use lockd_protocol::{EventNumber, LockName, Mode, SessionId, Token};
 use tokio::sync::oneshot;
 use tracing::{Instrument as _, field};
 
@@ -50,12 +50,18 @@ impl LockGuard {
         self.first().ticket.as_ref()
     }
 
-    /// Returns all tickets, separated by spaces, ready to present to a gateway.
+    /// Returns the tickets, separated by spaces, ready to present to a gateway. Shared locks are
+    /// left out, because a gateway refuses their tickets. So the result may be empty, and then
+    /// fences nothing.
     #[must_use]
     pub fn tickets(&self) -> String {
-        let tickets = self.locks().iter().filter_map(|lock| lock.ticket.as_ref());
-        let texts: Vec<&str> = tickets.map(TicketText::as_str).collect();
-        texts.join(" ")
+        joined_tickets(self.locks().iter().filter(|lock| lock.mode != Mode::Shared))
+    }
+
+    /// Like [`tickets`](LockGuard::tickets), but includes the tickets of shared locks.
+    #[must_use]
+    pub fn all_tickets(&self) -> String {
+        joined_tickets(self.locks().iter())
     }
 
     /// Returns a connection string whose user name also names this guard's locks, as in
@@ -272,6 +278,11 @@ impl LockGuard {
         trace::outcome(&span, &result, well);
         result
     }
+}
+
+fn joined_tickets<'a>(locks: impl Iterator<Item = &'a HeldLock>) -> String {
+    let tickets = locks.filter_map(|lock| lock.ticket.as_ref());
+    Vec::from_iter(tickets.map(TicketText::as_str)).join(" ")
 }
 
 impl fmt::Debug for LockGuard {

@@ -34,6 +34,8 @@ pub(crate) struct Shared {
     /// The runtime whose timers [`blocking`](crate::blocking) uses: that of the background task, if
     /// it runs on one.
     pub(crate) runtime: Option<Handle>,
+    #[cfg(feature = "test-kit")]
+    on_request: Option<crate::test_kit::OnRequest>,
 }
 
 /// The error of sending a command after the client's background task has ended.
@@ -58,11 +60,27 @@ impl Shared {
             clock,
             dial_history,
             runtime,
+            #[cfg(feature = "test-kit")]
+            on_request: None,
         }
     }
 
+    /// Reports each command to the test kit, if `runner` is one.
+    #[cfg(feature = "test-kit")]
+    pub(crate) fn reporting_to(mut self, runner: &crate::background::TaskRunner) -> Shared {
+        if let crate::background::TaskRunner::Kit(edges) = runner {
+            self.on_request = Some(edges.on_request.clone());
+        }
+        self
+    }
+
     pub(crate) fn send(&self, command: Command) -> Result<(), Gone> {
-        self.commands.send(command).map_err(|_| Gone)
+        self.commands.send(command).map_err(|_| Gone)?;
+        #[cfg(feature = "test-kit")]
+        if let Some(on_request) = &self.on_request {
+            on_request.0();
+        }
+        Ok(())
     }
 
     /// Returns an id that this client has not used before.

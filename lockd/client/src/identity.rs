@@ -8,14 +8,13 @@ use std::time::{Duration, Instant};
 use lockd_protocol::CellId;
 use lockd_protocol::limits::{CLIENT_ALPN, RELAY_ALPN, SESSION_TICKETS};
 use quinn::TransportConfig;
-use quinn::crypto::rustls::QuicClientConfig;
-use rustls::CipherSuite;
 use rustls::client::{Resumption, TicketRequest};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
 use crate::cells::Cells;
 use crate::config::{ClientConfig, field};
+use crate::crypto;
 use crate::error::{ConfigError, ConnectError};
 
 /// The shortest time between two readings of the identity's files. During an outage, connection
@@ -166,12 +165,7 @@ impl Loaded {
         tcp.resumption = Resumption::in_memory_sessions(1);
         let mut tcp_with_relay = tcp.clone();
         tcp_with_relay.alpn_protocols.push(RELAY_ALPN.to_vec());
-        let crypto = QuicClientConfig::try_from(tls).map_err(|error| {
-            ConnectError::Socket(std::io::Error::other(format!(
-                "cannot set up TLS for QUIC: {error}"
-            )))
-        })?;
-        let mut quic = quinn::ClientConfig::new(Arc::new(crypto));
+        let mut quic = crypto::quic(tls).map_err(ConnectError::Socket)?;
         quic.transport_config(Arc::clone(transport));
         Ok(Loaded {
             ca: config.ca.clone(),
@@ -200,12 +194,7 @@ fn tls(config: &ClientConfig) -> Result<rustls::ClientConfig, ConnectError> {
         roots.add(authority).map_err(wrong("ca"))?;
     }
     let (chain, key) = config.identity()?;
-    let mut provider = rustls::crypto::ring::default_provider();
-    // Prefer the cipher suite with SHA-256, for which CPUs have instructions; SHA-384 would be a
-    // tenth of a handshake's work.
-    let preferred = CipherSuite::TLS13_AES_128_GCM_SHA256;
-    let suites = &mut provider.cipher_suites;
-    suites.sort_by_key(|suite| suite.suite() != preferred);
+    let provider = crypto::provider().map_err(ConnectError::Socket)?;
     let mut tls = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(wrong("certificate"))?

@@ -18,7 +18,6 @@
 //! let guard = client
 //!     .lock("orders/42")
 //!     .wait(Wait::For(Duration::from_secs(5)))
-//!     .acquire()
 //!     .await?; // an error unless the lock is held
 //!
 //! println!("show this to the gateway: {:?}", guard.ticket());
@@ -50,10 +49,21 @@
 //!
 //! # Writing through a gateway
 //!
-//! Begin a transaction and present [`LockGuard::tickets`] in it, in PostgreSQL as the parameter of
-//! `SELECT set_config('fence.ticket', $1, true)`. The tickets end with the transaction, so this is
-//! safe on a pooled connection. [`FenceRefusal`] classifies the driver's errors. The example
-//! `fenced_transaction` has the whole program.
+//! [`LockGuard::begin`] begins a fenced transaction of sqlx or tokio-postgres, and
+//! [`LockGuard::is_lost_after`] interprets its errors. [`LockGuard::login`] fences whole
+//! connections of any driver. A program can also present [`LockGuard::tickets`] itself.
+//!
+//! # Features
+//!
+//! | feature | effect |
+//! |---|---|
+//! | `ring` (default), `aws-lc-rs` | the cryptography library of TLS |
+//! | `sqlx-postgres`, `sqlx-mysql` | [`LockGuard::begin`] for sqlx 0.8 |
+//! | `sqlx09-postgres`, `sqlx09-mysql` | the same for sqlx 0.9 |
+//! | `tokio-postgres` | the same for tokio-postgres |
+//!
+//! If the program uses rustls with its default features, turn this crate's off and choose
+//! `aws-lc-rs`. With both libraries, rustls panics where the program relies on a default provider.
 //!
 //! # Sessions
 //!
@@ -91,7 +101,9 @@
 )]
 
 mod ask;
+mod awaited;
 mod background;
+mod begin;
 pub mod blocking;
 mod builder;
 mod cells;
@@ -99,6 +111,11 @@ mod check;
 mod client;
 mod clock;
 mod config;
+#[cfg_attr(
+    not(any(feature = "ring", feature = "aws-lc-rs")),
+    path = "crypto/absent.rs"
+)]
+mod crypto;
 mod dial_error;
 mod dial_history;
 mod dialer;
@@ -132,7 +149,9 @@ mod transport;
 mod watch;
 
 pub use ask::Page;
+pub use awaited::NotAcquired;
 pub use background::Background;
+pub use begin::{Begin, BeginError, Beginning};
 pub use builder::ClientBuilder;
 pub use cells::Cells;
 pub use client::Client;

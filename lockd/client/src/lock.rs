@@ -6,7 +6,7 @@ use std::time::Duration;
 use lockd_protocol::client::{
     self as protocol, Acquire, EndReason, MetadataTooLong, Operation, Owner, Value, Want, Wants,
 };
-use lockd_protocol::{InvalidName, Millis, Mode};
+use lockd_protocol::{InvalidName, LockName, Millis, Mode};
 use tokio::sync::{oneshot, watch};
 use tracing::{Instrument as _, field};
 
@@ -66,9 +66,9 @@ impl WantArg {
     }
 }
 
-/// The options of an acquisition.
+/// The options of an acquisition. Await the builder to acquire the locks.
 #[derive(Clone, Debug)]
-#[must_use = "nothing happens until `acquire`"]
+#[must_use = "nothing happens until the builder is awaited"]
 pub struct LockBuilder {
     session: Arc<Session>,
     wants: Result<Wants, InvalidName>,
@@ -110,6 +110,12 @@ impl LockBuilder {
 
     pub(crate) fn session(&self) -> Arc<Session> {
         Arc::clone(&self.session)
+    }
+
+    /// Returns the names of the requested locks; none if one of them is invalid.
+    pub(crate) fn names(&self) -> Vec<LockName> {
+        let wants = self.wants.iter().flat_map(Wants::each);
+        wants.map(|want| want.lock.clone()).collect()
     }
 
     /// Makes the acquisition fail with this error.

@@ -30,6 +30,16 @@ pub type Dial = Arc<dyn Fn(&str) -> Option<Pipe> + Send + Sync>;
 /// A function that spawns a client's background task, which has to be polled until it ends.
 pub type Spawn = Arc<dyn Fn(Pin<Box<dyn Future<Output = ()> + Send>>) + Send + Sync>;
 
+/// A function that is called on the requesting thread after each request to a background task.
+#[derive(Clone)]
+pub struct OnRequest(pub Arc<dyn Fn() + Send + Sync>);
+
+impl fmt::Debug for OnRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OnRequest").finish_non_exhaustive()
+    }
+}
+
 /// A test kit's replacements for a client's clock, network and executor. See
 /// [`ClientBuilder::edges`](crate::ClientBuilder::edges).
 #[derive(Clone)]
@@ -40,6 +50,8 @@ pub struct Edges {
     pub dial: Dial,
     /// Spawns the client's background task.
     pub spawn: Spawn,
+    /// Learns of each request to the client's background task.
+    pub on_request: OnRequest,
 }
 
 impl fmt::Debug for Edges {

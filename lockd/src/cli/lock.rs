@@ -289,7 +289,7 @@ async fn hold(
     };
     let in_environment = ticket_fd.is_none();
     if let Some(ticket_fd) = ticket_fd {
-        ticket_fd.write(&guard.tickets())?;
+        ticket_fd.write(&guard.all_tickets())?;
     }
     let mut variables = environment(&guard, in_environment);
     variables.extend(logins.fenced(&guard)?);
@@ -358,7 +358,7 @@ async fn give_back(guard: LockGuard, client: &Client) {
 /// Returns the variables to set in the command's environment, and with `None` the variables to
 /// remove: this process may have inherited them from an outer `lockd lock`.
 fn environment(guard: &LockGuard, with_tickets: bool) -> Vec<(&'static str, Option<String>)> {
-    let tickets = Some(guard.tickets()).filter(|tickets| with_tickets && !tickets.is_empty());
+    let tickets = Some(guard.all_tickets()).filter(|tickets| with_tickets && !tickets.is_empty());
     let grants = guard.locks().iter();
     let grants: Vec<Value> = grants
         .map(|lock| grant_to_json(lock, with_tickets))

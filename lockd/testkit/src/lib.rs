@@ -56,11 +56,19 @@
 //! # Time
 //!
 //! A client's timers (leases, `Wait::For`, timeouts, retries) fire only when [`TestCell::advance`]
-//! reaches them. A program's own `tokio::time` is not affected; see `tokio::time::pause` for that.
+//! reaches them. A program's own `tokio::time` is separate, and may be paused: it then does not
+//! jump while the cell can answer a request, but does while the program waits for a taken lock.
+//!
 //! While no node leads, or a client has lost its connection, requests complete only as time passes:
 //! use [`TestCell::until`]. A guard's [`remaining`](lockd_client::LockGuard::remaining) and
 //! [`state`](lockd_client::LockGuard::state) use the test's clock, but [`lockd_client::now`] does
 //! not.
+//!
+//! # Databases
+//!
+//! The kit has no gateway. With one of its locks, [`begin`](lockd_client::LockGuard::begin) returns
+//! a plain transaction, and fails once the lock is lost. It does not stop a transaction that is
+//! already open. A [login](lockd_client::LockGuard::login) works only at a real gateway.
 //!
 //! # Layout
 //!
@@ -85,7 +93,7 @@ use std::time::Duration;
 use lockd_client::protocol::{NodeId, SessionId};
 use lockd_client::test_kit::{Edges, ManualClock};
 use lockd_client::{
-    BreakError, Client, ClientBuilder, ClientConfig, ConnectError, QueryError, Time,
+    BreakError, Client, ClientBuilder, ClientConfig, ConnectError, QueryError, Time, WatchError,
 };
 
 use wire::Wires;
@@ -104,6 +112,9 @@ pub enum KitError {
     /// A query to the cell failed.
     #[error(transparent)]
     Query(#[from] QueryError),
+    /// A lock could not be watched.
+    #[error(transparent)]
+    Watch(#[from] WatchError),
     /// A lock could not be broken.
     #[error(transparent)]
     Break(#[from] BreakError),
@@ -215,10 +226,12 @@ impl TestCell {
         settings: impl FnOnce(ClientBuilder) -> ClientBuilder,
     ) -> Result<TestClient, KitError> {
         let number = self.last_client.fetch_add(1, Ordering::Relaxed) + 1;
+        let on_request = world::settle_before_idle(&self.world);
         let edges = Edges {
             clock: self.clock.clone(),
             dial: self.wires.dial(number),
-            spawn: self.wires.spawn(),
+            spawn: self.wires.spawn(on_request.clone()),
+            on_request,
         };
         let builder = Client::builder().config(self.config.clone());
         let description = format!("client {number}");
@@ -267,6 +280,20 @@ impl TestCell {
             }
         }
         Err(KitError::NotDone { within: PATIENCE })
+    }
+
+    /// Waits until a lock has a holder, without advancing the clock. Call this between spawning a
+    /// worker and scripting its failure, or the failure may come before the worker has its lock.
+    ///
+    /// # Errors
+    /// [`KitError::Watch`], for instance if the name is invalid.
+    pub async fn wait_for_holder(&self, name: &str) -> Result<(), KitError> {
+        let operator = self.operator.as_ref().ok_or(KitError::NoLeader)?;
+        let mut holders = operator.election(name).observe();
+        while holders.next().await?.is_none() {}
+        // Deliver the grant to its holder too.
+        self.world().settle();
+        Ok(())
     }
 
     /// Takes a lock from its holders, as an operator does: the holder is told at once, and the lock

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Wake;
 use std::thread::Thread;
 
-use lockd_client::test_kit::{Dial, Pipe, Spawn};
+use lockd_client::test_kit::{Dial, OnRequest, Pipe, Spawn};
 use lockd_protocol::NodeId;
 use tokio::io::DuplexStream;
 
@@ -119,11 +119,12 @@ impl Wires {
     }
 
     /// Returns the function that spawns background tasks.
-    pub(crate) fn spawn(self: &Arc<Wires>) -> Spawn {
+    pub(crate) fn spawn(self: &Arc<Wires>, on_request: OnRequest) -> Spawn {
         let wires = Arc::clone(self);
         Arc::new(move |task| {
             wires.desk().spawned.push(task);
             wires.bell.ring();
+            on_request.0();
         })
     }
 

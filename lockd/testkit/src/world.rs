@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use lockd_client::test_kit::ManualClock;
+use lockd_client::test_kit::{ManualClock, OnRequest};
 use lockd_client::{ClientConfig, Time};
 use lockd_core::node::clients::ConnectionId;
 use lockd_core::node::members::{Member, Members, encode_members};
@@ -20,6 +20,7 @@ use lockd_protocol::ticket::Signer;
 use lockd_protocol::{CellId, NodeId, SessionId};
 use paxos::{Membership, Message};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::node::Node;
 use crate::wire::{Dialled, Task, Wires, address};
@@ -333,6 +334,30 @@ pub(crate) fn drive(world: Arc<Mutex<World>>, wires: Arc<Wires>) -> io::Result<J
     }
     bell.ring();
     Ok(driver)
+}
+
+/// Returns a function that makes the caller's runtime run the test cell's pending work.
+///
+/// A paused tokio clock jumps to its next timer whenever the runtime is idle, and would not wait
+/// for the cell's thread. The spawned task keeps the runtime busy until the request is answered or
+/// queued. Only a runtime without worker threads can be paused.
+pub(crate) fn settle_before_idle(world: &Arc<Mutex<World>>) -> OnRequest {
+    let world = Arc::downgrade(world);
+    OnRequest(Arc::new(move || {
+        let Ok(runtime) = Handle::try_current() else {
+            return;
+        };
+        if runtime.runtime_flavor() == RuntimeFlavor::CurrentThread {
+            let world = world.clone();
+            // Tokio's budget for a task would make the clients' channels look empty.
+            runtime.spawn(tokio::task::unconstrained(async move {
+                if let Some(world) = world.upgrade() {
+                    let mut world = world.lock().unwrap_or_else(PoisonError::into_inner);
+                    world.settle();
+                }
+            }));
+        }
+    }))
 }
 
 fn paxos_time(time: Time) -> paxos::Time {

@@ -36,6 +36,11 @@ const ALLOWED: &[Allowed] = &[
         tests_on: &["lockd"],
     },
     Allowed {
+        package: "lockd-client-tests",
+        on: &["lockd-client"],
+        tests_on: &["lockd", "lockd-servers", "lockd-testkit"],
+    },
+    Allowed {
         package: "lockd-core",
         on: &["planted", "paxos", "lockd-protocol"],
         // The models of leases need the client's side of a session as well as the node's.

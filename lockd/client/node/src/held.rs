@@ -46,7 +46,7 @@ impl Held {
         });
         Held {
             locks: locks.collect(),
-            ticket: guard.tickets(),
+            ticket: guard.all_tickets(),
             slot: guard.slot(),
             hold: Arc::new(Hold {
                 guard: RwLock::new(Some(guard)),

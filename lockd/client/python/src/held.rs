@@ -60,7 +60,7 @@ impl Held {
             tokens: locks
                 .map(|lock| (lock.name.to_string(), lock.token.0))
                 .collect(),
-            ticket: guard.tickets(),
+            ticket: guard.all_tickets(),
             slot: guard.slot(),
             locks: guard.locks().to_vec(),
             hold: ProcessLocal::new(Arc::new(Hold {

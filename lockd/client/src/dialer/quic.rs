@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::congestion::CubicConfig;
-use quinn::{EndpointConfig, IdleTimeout, TransportConfig, VarInt};
+use quinn::{IdleTimeout, TransportConfig, VarInt};
 use socket2::{Domain, Socket, Type};
 
 /// QUIC receive window: the bytes that may be in flight from the node on the connection's only
@@ -31,7 +31,7 @@ pub(super) fn endpoint() -> io::Result<quinn::Endpoint> {
     // Fall back to IPv4 on a machine without IPv6.
     let socket = dual_stack().or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
     quinn::Endpoint::new(
-        EndpointConfig::default(),
+        crate::crypto::endpoint()?,
         None,
         socket,
         Arc::new(quinn::TokioRuntime),

@@ -110,6 +110,31 @@ fn guide_lists_the_kinds_of_connection_errors() {
 }
 
 #[test]
+fn guide_lists_the_kinds_of_fencing_errors() {
+    use crate::{BeginError, FenceRefusal, LoginError};
+    for error in [
+        BeginError::Lost(LostReason::Closed),
+        BeginError::NoTicket,
+        BeginError::NoGateway,
+        BeginError::Refused {
+            refusal: FenceRefusal::Stale,
+            source: "stale".into(),
+        },
+        BeginError::Database("closed".into()),
+    ] {
+        check("BeginError", &error, error.kind());
+    }
+    for error in [
+        LoginError::Shared(LockName::new("a").expect("a good name")),
+        LoginError::Unreadable,
+        LoginError::NoUser,
+        LoginError::TooLong,
+    ] {
+        check("LoginError", &error, error.kind());
+    }
+}
+
+#[test]
 fn guide_lists_the_kinds_of_lock_errors() {
     let lock = LockName::new("a").expect("a good name");
     let all = [

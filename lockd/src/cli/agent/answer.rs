@@ -62,7 +62,7 @@ pub(super) fn granted(guard: &LockGuard, until: Time) -> Value {
         .collect();
     object["lock"] = json!(guard.name().as_str());
     object["token"] = json!(guard.token().to_string());
-    object["ticket"] = json!(guard.tickets());
+    object["ticket"] = json!(guard.all_tickets());
     object["session"] = json!(guard.session().to_string());
     object["grants"] = Value::Array(grants);
     object

@@ -1,0 +1,47 @@
+//! Runs the Rust blocks of `docs/clients/rust.md`, which `build.rs` extracts.
+
+use std::process::Command;
+
+use lockd_client::Wait;
+use lockd_testkit::TestCell;
+
+use crate::bed::Bed;
+
+#[tokio::test]
+async fn the_first_example_writes_only_through_the_gateway_and_always_releases() {
+    let bed = Bed::postgres().await;
+    let client = bed.client().await;
+    let pool = sqlx::PgPool::connect(&bed.direct).await.expect("a login");
+    let insert = sqlx::query("INSERT INTO orders (id) VALUES (42)");
+    insert.execute(&pool).await.expect("inserted");
+    for (url, is_fenced) in [(&bed.direct, false), (&bed.fenced, true)] {
+        let mut example = Command::new(env!("CARGO_BIN_EXE_first-example"));
+        example.env("LOCKD_CONFIG", bed.cell.client_config());
+        let output = example.env("DATABASE_URL", url).output().expect("it runs");
+        assert_eq!(output.status.success(), is_fenced, "{output:?}");
+        let shipped = sqlx::query_scalar::<_, bool>("SELECT shipped FROM orders");
+        assert_eq!(shipped.fetch_one(&pool).await.expect("a row"), is_fenced);
+        let guard = client.lock("orders/42").wait(Wait::Try).await;
+        guard.expect("released").release().await.expect("held");
+    }
+}
+
+mod hold_a_lock {
+    include!(concat!(env!("OUT_DIR"), "/block_2.rs"));
+
+    #[tokio::test]
+    async fn only_a_busy_lock_is_skipped() {
+        let cell = super::TestCell::start().await.expect("a cell");
+        let client = cell.client().await.expect("connected");
+        let attempt = async || cell.until(lock_unless_busy(&client)).await.expect("done");
+        let held = attempt().await;
+        assert!(matches!(held, Ok(Some(_))), "{held:?}");
+        assert!(matches!(attempt().await, Ok(None)));
+        cell.cut(&client);
+        assert!(attempt().await.is_err());
+    }
+}
+
+mod testing {
+    include!(concat!(env!("OUT_DIR"), "/block_3.rs"));
+}
