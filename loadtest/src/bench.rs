@@ -13,6 +13,7 @@ use lockd_harness::upstream::Upstream;
 
 use crate::driver::{Start, etcd, mariadb, postgres, zookeeper};
 use crate::machine::environment;
+use crate::run::cell::Cell;
 use crate::run::report::Report;
 use crate::run::round::{self, Setup, Stage};
 use crate::run::scene::holders::HoldersArgs;
@@ -35,6 +36,8 @@ pub struct Bench {
     used: BTreeSet<Service>,
     /// Versions of each service's programs, by program name.
     versions: BTreeMap<Service, BTreeMap<String, String>>,
+    /// The cell as it was before its first round.
+    cell: Option<Cell>,
 }
 
 /// A running gateway with its data store.
@@ -74,6 +77,7 @@ impl Bench {
             gateways: Vec::new(),
             used: BTreeSet::new(),
             versions: BTreeMap::new(),
+            cell: None,
         }
     }
 
@@ -85,6 +89,12 @@ impl Bench {
         let mut report = self.drive(setup).await?;
         let service = setup.peer.service();
         self.used.insert(service);
+        if let Running::Given { .. } = self.running(service).await? {
+            // This machine's disk says nothing about servers that may run elsewhere.
+            report.servers_given = true;
+            report.disk_bytes_per_cycle = None;
+        }
+        report.cell = self.cell.clone().filter(|_| service == Service::Cell);
         if !self.versions.contains_key(&service) {
             let versions = match self.running(service).await? {
                 Running::Given { .. } => BTreeMap::new(),
@@ -105,10 +115,9 @@ impl Bench {
         let (program, directory) = (self.program.clone(), self.directory.clone());
         let pids = paper
             .iter()
-            .flat_map(|it| [Some(it.gateway_pid), it.database_pid]);
+            .flat_map(|it| [it.gateway_pid, it.database_pid]);
         let mut pids: Vec<u32> = pids.flatten().collect();
-        let running = self.running(peer.service()).await?;
-        let mut urls = running.urls();
+        let mut urls = self.running(peer.service()).await?.urls();
         let mut client_config = None;
         match peer.service() {
             Service::Cell => client_config = urls.first().map(PathBuf::from),
@@ -146,7 +155,10 @@ impl Bench {
         };
         let clients = clients.connect().await;
         let clients = clients.map_err(|trouble| trouble.to_string())?;
-        let (own, cell) = match running {
+        if let (Some(config), None) = (&client_config, &self.cell) {
+            self.cell = Some(Box::pin(Cell::identify(config, setup.transport)).await?);
+        }
+        let (own, cell) = match self.running(peer.service()).await? {
             Running::Given { pids, .. } => (pids.clone(), None),
             Running::Started(Servers::Cell(cell)) => (cell.pids(), Some(cell.as_mut())),
             Running::Started(servers) => (servers.pids(), None),
@@ -166,6 +178,9 @@ impl Bench {
     /// Returns the write targets, starting a gateway for our cell on first use.
     async fn paper(&mut self, route: &Route) -> Result<Paper, String> {
         route.check()?;
+        if let Some(table) = &route.table {
+            return Ok(Paper::of_table(table));
+        }
         let serves = |it: &&Gateway| {
             it.route.upstream == route.upstream && it.route.gateway == route.gateway
         };

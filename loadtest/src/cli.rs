@@ -13,7 +13,7 @@ use crate::chaos::ChaosArgs;
 use crate::compare::CompareArgs;
 use crate::overhead::OverheadArgs;
 use crate::report::ReportArgs;
-use crate::run::RunArgs;
+use crate::run::{EXAMPLES, RunArgs};
 use crate::scale::ScaleArgs;
 use crate::trips::TripsArgs;
 
@@ -22,6 +22,7 @@ use crate::trips::TripsArgs;
 #[command(
     version,
     bin_name = "loadtest",
+    before_help = EXAMPLES,
     after_help = "Exit codes: 0 all checks passed; 1 a guarantee was violated, or a \
          threshold exceeded; 2 wrong usage; 3 the command could not run; 130 \
          interrupted."
@@ -46,6 +47,7 @@ enum Command {
 #[derive(Subcommand)]
 enum Measurement {
     /// Runs a workload on a cell, checks every answer for safety, and reports the performance.
+    #[command(before_help = EXAMPLES)]
     Run(RunArgs),
     /// Runs the same workload on lockd and on other common lock services, and reports the
     /// performance of each.
@@ -112,6 +114,18 @@ mod tests {
             let error = parsed.err().map(|error| error.to_string());
             assert_eq!(error, None, "{:?}", words.collect::<Vec<_>>());
         }
+    }
+
+    #[test]
+    fn the_help_begins_with_three_examples_that_are_understood() {
+        for words in [&["loadtest", "--help"][..], &["loadtest", "run", "--help"]] {
+            let help = Arguments::try_parse_from(words).err().unwrap().to_string();
+            assert!(help.starts_with("Examples:"), "{help}");
+        }
+        let lines = EXAMPLES.lines().map(str::trim);
+        let commands = lines.filter(|line| line.starts_with("loadtest "));
+        let parsed = commands.map(|line| Arguments::try_parse_from(line.split(' ')).is_ok());
+        assert_eq!(Vec::from_iter(parsed), [true; 3]);
     }
 
     #[test]

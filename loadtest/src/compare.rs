@@ -19,6 +19,7 @@ use crate::report::files::{self, Files, WriteError};
 use crate::run::CLIENTS_MAX;
 use crate::run::arrivals::RateArgs;
 use crate::run::chance::ChanceArgs;
+use crate::run::interrupt::Interrupt;
 use crate::run::round::Setup;
 use crate::run::scene::route::GatewayArgs;
 use crate::run::workload::{Phases, Plan, Shape, Workload};
@@ -313,6 +314,7 @@ pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Comparis
                 kill_leader_at: None,
                 keep_histograms: false,
                 route: row.planned_route.clone(),
+                interrupt: Interrupt::default(),
             };
             eprintln!("round {round} of {}: {}", arguments.rounds, row.describe());
             match bench.round(&setup).await {

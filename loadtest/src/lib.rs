@@ -20,6 +20,7 @@ pub mod chaos;
 pub mod cli;
 mod clock;
 pub mod compare;
+mod connection;
 pub mod driver;
 pub mod machine;
 pub mod oracle;

@@ -8,6 +8,7 @@ pub mod files;
 pub mod page;
 pub mod plots;
 pub mod results;
+mod search;
 pub mod threshold;
 
 use std::path::PathBuf;

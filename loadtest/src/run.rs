@@ -3,11 +3,14 @@
 //! All clients share one thread. On a small machine that is cheapest, and leaves the most CPU to
 //! the servers.
 
+pub mod activity;
 pub mod arrivals;
+pub mod cell;
 pub mod chance;
 pub mod choice;
 pub mod clients;
 pub mod histories;
+pub mod interrupt;
 pub mod interval;
 pub mod latency;
 pub mod measure;
@@ -15,6 +18,7 @@ pub mod progress;
 pub mod report;
 pub mod round;
 pub mod scene;
+pub mod search;
 pub mod spending;
 pub mod surge;
 pub mod workload;
@@ -22,6 +26,7 @@ pub mod workload;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::builder::ArgPredicate::IsPresent;
 use lockd_harness::keeper::KeepOptions;
 
 use crate::bench::peer::{Peer, Service};
@@ -31,19 +36,42 @@ use crate::machine::{self, SyncLatency};
 use crate::report::files::{self, Files, WriteError};
 use arrivals::RateArgs;
 use chance::ChanceArgs;
+use choice::Needs;
+use interrupt::Interrupt;
 use report::Report;
 use round::Setup;
-use scene::route::GatewayArgs;
+use scene::route::{GatewayArgs, Route};
+use scene::table::Table;
+use search::SearchArgs;
 use workload::{Phases, Plan, Shape, Workload};
 
 /// Maximum number of clients in a run.
 pub(crate) const CLIENTS_MAX: u64 = 100_000;
 
+/// The start of `--help`.
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  Measure your cell at a fixed rate:
+    loadtest run --config client.toml --tickets --rate 500 --duration 30s
+  Find the highest rate at which 99 % of the grants take at most 20 ms:
+    loadtest run --config client.toml --tickets --find-rate 20ms --html rate.html
+  Do the same with a fenced write through your gateway under each lock:
+    loadtest run --config client.toml --find-rate 50ms --through postgres://app:pw@gate:6543/shop";
+
+/// The reason of a round or a search that the user has ended.
+const INTERRUPTED: &str = "interrupted";
+
 /// Options of `loadtest run`.
 #[derive(Clone, Debug, clap::Args)]
+#[command(mut_arg("ticket_scope", |it| it.default_value_if("through", IsPresent, "transaction")))]
 pub struct RunArgs {
     /// The workload, which determines the locks that clients request.
-    #[arg(long, value_enum, default_value = "uncontended")]
+    #[arg(
+        long,
+        value_enum,
+        default_value = "uncontended",
+        default_value_if("through", IsPresent, "fenced-writes")
+    )]
     pub workload: Workload,
     /// The numeric parameters of the workload.
     #[command(flatten)]
@@ -51,6 +79,9 @@ pub struct RunArgs {
     /// The flags that set when requests are sent.
     #[command(flatten)]
     pub rate: RateArgs,
+    /// The flags that search for the highest rate.
+    #[command(flatten)]
+    pub search: SearchArgs,
     /// Multiply the request rate by this factor during the middle third of the run. Requests that
     /// no client has begun by its end are dropped.
     #[arg(long, value_name = "TIMES", requires = "rate",
@@ -62,6 +93,13 @@ pub struct RunArgs {
     /// The flags that select the data store and statements for writes.
     #[command(flatten)]
     pub gateway: GatewayArgs,
+    /// Run `fenced-writes` through your own gateway, with tickets for one transaction:
+    /// `postgres://USER:PASSWORD@HOST:PORT/DATABASE` or `mysql://...`. The run creates a table
+    /// `lockd_loadtest_*` there, and drops it at the end.
+    // The type is not `GatewayUrl`, because clap would print an invalid value with its password.
+    #[arg(long, value_name = "URL", requires = "config",
+          conflicts_with_all = ["upstream", "gateway"])]
+    pub through: Option<String>,
     /// The number of clients, each with a session of its own and one operation at a time.
     #[arg(long, default_value_t = 64,
           value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX))]
@@ -123,11 +161,23 @@ pub enum RunError {
     #[error("--kill-leader-at lies after the end of the run: give less than --duration")]
     KillTooLate,
     /// The duration of the measurement is zero.
-    #[error("--duration is zero: give at least 1ms")]
+    #[error("--duration, --find-rate or --confirm is zero: give at least 1ms")]
     NoDuration,
-    /// A write workload needs a cell started by this run.
-    #[error("fenced-writes and unfenced-writes start a cell of their own: give no --config")]
+    /// A gateway that this run starts needs a cell that this run has started.
+    #[error(
+        "with --config, only fenced-writes can write, and it needs your gateway: give --through \
+         URL, or no --config"
+    )]
     NotOurCell,
+    /// `--through` was given for a workload that would not use it.
+    #[error("--through is for fenced-writes: give no other --workload")]
+    NotFenced,
+    /// The workload has no rate to search for.
+    #[error("--find-rate needs a workload whose clients acquire and release locks")]
+    NoRate,
+    /// The user interrupted the run before anything was measured.
+    #[error("interrupted before the measurement began")]
+    Interrupted,
     /// An option has several values, which only a comparison can measure.
     #[error("run takes one --upstream, --ticket-scope and --gateway: use compare for several")]
     SeveralRoutes,
@@ -152,14 +202,21 @@ impl RunArgs {
                 clients,
             });
         }
-        if self.duration.is_zero() {
+        let SearchArgs { find_rate, confirm } = self.search;
+        if [Some(self.duration), find_rate, Some(confirm)].contains(&Some(Duration::ZERO)) {
             return Err(RunError::NoDuration);
         }
         if self.kill_leader_at.is_some_and(|at| at >= self.duration) {
             return Err(RunError::KillTooLate);
         }
-        if self.workload.writes() && self.config.is_some() {
+        if self.through.is_some() && self.workload != Workload::FencedWrites {
+            return Err(RunError::NotFenced);
+        }
+        if self.workload.writes() && self.config.is_some() && self.through.is_none() {
             return Err(RunError::NotOurCell);
+        }
+        if find_rate.is_some() && self.workload.needs() == Needs::Sessions {
+            return Err(RunError::NoRate);
         }
         if self.gateway.has_alternatives() {
             return Err(RunError::SeveralRoutes);
@@ -167,15 +224,26 @@ impl RunArgs {
         Ok(())
     }
 
-    fn setup(&self, disk: SyncLatency) -> Setup {
+    fn setup(&self, disk: SyncLatency, table: Option<&Table>, interrupt: &Interrupt) -> Setup {
         let workload = self.workload;
+        let mut prefix = workload.prefix("run");
+        let mut gateway = self.gateway.clone();
+        if let Some(table) = table {
+            // The usual names begin with `orders/`, which may be in use in the user's cell.
+            prefix = format!("loadtest/{}", table.name);
+            gateway.upstream = vec![table.upstream()];
+        }
+        let route = gateway.routes(workload).pop().map(|route| Route {
+            table: table.cloned(),
+            ..route
+        });
         Setup {
             peer: Peer::Lockd,
             plan: Plan {
                 workload,
                 shape: self.shape,
                 clients: usize::try_from(self.clients).unwrap_or(usize::MAX),
-                prefix: workload.prefix("run"),
+                prefix,
                 hold: self.hold,
                 think: self.chance.think,
                 rate: self.rate.rate(),
@@ -193,16 +261,28 @@ impl RunArgs {
             surge: self.surge,
             kill_leader_at: self.kill_leader_at,
             keep_histograms: self.hdr.is_some(),
-            route: (self.gateway.routes(workload).pop()).filter(|_| workload.writes()),
+            route: route.filter(|_| workload.writes()),
+            interrupt: interrupt.clone(),
         }
     }
+}
+
+/// The result of a run that has measured something.
+pub struct Finished {
+    pub report: Report,
+    /// An error that came after the measurement, such as a table that could not be removed.
+    pub late_error: Option<String>,
 }
 
 /// Runs a workload. `program` is this executable, which is also started for the nodes.
 ///
 /// # Errors
 /// [`RunError`], if the workload could not be run. Violations are in the report.
-pub async fn run(arguments: &RunArgs, program: &Path) -> Result<Report, RunError> {
+pub async fn run(
+    arguments: &RunArgs,
+    program: &Path,
+    interrupt: &Interrupt,
+) -> Result<Finished, RunError> {
     arguments.check()?;
     let directory = files::temporary_directory(arguments.dir.as_deref())?;
     let data = arguments.dir.as_deref().unwrap_or(directory.path());
@@ -218,16 +298,46 @@ pub async fn run(arguments: &RunArgs, program: &Path) -> Result<Report, RunError
         None => {
             let options = KeepOptions::default();
             let cell = Servers::start(Service::Cell, program, directory.path(), &options);
-            Running::Started(cell.await.map_err(RunError::Failed)?)
+            let cell = interrupt.or(Box::pin(cell)).await;
+            let cell = cell.ok_or(RunError::Interrupted)?;
+            Running::Started(cell.map_err(RunError::Failed)?)
         }
+    };
+    let table = match &arguments.through {
+        Some(url) => {
+            let url = url.parse().map_err(RunError::Failed)?;
+            Some(Table::create(url).await.map_err(RunError::Failed)?)
+        }
+        None => None,
     };
     let cell = [(Service::Cell, cell)];
     let mut bench = Bench::new(program, directory.path(), arguments.clients, cell);
-    let report = Box::pin(bench.round(&arguments.setup(disk))).await;
-    let stopped = bench.stop().await;
-    let report = report.map_err(RunError::Failed)?;
-    stopped.map_err(RunError::Failed)?;
-    Ok(report)
+    let setup = arguments.setup(disk, table.as_ref(), interrupt);
+    let SearchArgs { find_rate, confirm } = arguments.search;
+    let report = match find_rate {
+        Some(p99) => search::run(&mut bench, &setup, p99, confirm).await,
+        None => round_unless_interrupted(&mut bench, &setup).await,
+    };
+    let mut cleaned = bench.stop().await;
+    if let Some(table) = table {
+        cleaned = cleaned.and(table.remove().await);
+    }
+    match (report, cleaned) {
+        (Ok(report), cleaned) => Ok(Finished {
+            report,
+            late_error: cleaned.err(),
+        }),
+        (Err(_), Ok(())) if interrupt.is_raised() => Err(RunError::Interrupted),
+        (Err(error), Ok(())) => Err(RunError::Failed(error)),
+        (Err(error), Err(left)) => Err(RunError::Failed(format!("{error}; {left}"))),
+    }
+}
+
+/// Runs a round. An interrupt cancels its preparation, or shortens its measurement.
+async fn round_unless_interrupted(bench: &mut Bench, setup: &Setup) -> Result<Report, String> {
+    let round = Box::pin(bench.round(setup));
+    let report = setup.interrupt.or_deferred(round).await;
+    report.unwrap_or_else(|| Err(INTERRUPTED.to_owned()))
 }
 
 /// Writes the interval log to `path`, if given.

@@ -182,17 +182,20 @@ impl Writer {
                 table,
                 id,
             } => {
-                let connected = tokio_postgres::connect(connection, NoTls).await;
-                let (client, connection) = connected.map_err(sql_error)?;
-                tokio::spawn(async move { drop(connection.await) });
-                let update = format!("UPDATE {table} SET state = $1 WHERE id = $2");
-                Ok(Writer::Row {
-                    update: client.prepare(&update).await.map_err(sql_error)?,
-                    present: None,
-                    client,
-                    table: table.clone(),
-                    id: *id,
-                })
+                let connecting = async {
+                    let connected = tokio_postgres::connect(connection, NoTls).await;
+                    let (client, connection) = connected.map_err(sql_error)?;
+                    tokio::spawn(async move { drop(connection.await) });
+                    let update = format!("UPDATE {table} SET state = $1 WHERE id = $2");
+                    Ok(Writer::Row {
+                        update: client.prepare(&update).await.map_err(sql_error)?,
+                        present: None,
+                        client,
+                        table: table.clone(),
+                        id: *id,
+                    })
+                };
+                within(connecting).await
             }
             Target::MariadbRow { url, table, id } => {
                 let row = within(mariadb::Row::connect(url, table, *id)).await;

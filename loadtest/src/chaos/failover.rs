@@ -2,14 +2,13 @@
 //! that are paused past their lease, and checks the surviving history for stale writes.
 //!
 //! - `keeper`: the process that runs the two servers and changes their roles.
-//! - `database`: the schema and the gateways' configuration; `connection`: a client's connection.
+//! - `database`: the schema and the gateways' configuration.
 //! - `writer`: appends tokens to the guarded log; `load`: the clients that do so all the time.
 //! - `holder`: the client process that is paused.
 //! - `director`: sets everything up, and stages each failover.
 //! - `judge`: compares the log with the clients' records. Pure.
 //! - `report`: the results.
 
-pub(super) mod connection;
 pub mod database;
 mod director;
 pub mod holder;

@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::failover::connection::Connection;
 use super::failover::database::{Database, Scope};
 use super::plan::LONGEST_TTL;
 use super::reason;
+use crate::connection::Connection;
 
 /// Pause after each round.
 const PAUSE: Duration = Duration::from_millis(100);

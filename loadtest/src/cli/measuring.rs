@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Subcommand;
 use lockd_harness::program::{INTERRUPTED, exit_code, in_runtime, interrupted, this_program};
@@ -19,12 +20,17 @@ use crate::compare::accident::holder::{self, HolderArgs};
 use crate::compare::{accident, failover};
 use crate::report::files::{self, WriteError};
 use crate::report::results::Results;
+use crate::run::interrupt::Interrupt;
 use crate::run::scene::holders::{self, HoldersArgs};
+use crate::run::{Finished, RunError};
 use crate::trips::{self, TripsArgs};
 use crate::{chaos, compare, overhead, report, run, scale};
 
 /// Exit code for an unusable result file; the same as for a usage error.
 const UNUSABLE: u8 = 2;
+
+/// Signals within this time count as one, because `timeout` signals a process and then its group.
+const SAME_INTERRUPT_WITHIN: Duration = Duration::from_secs(1);
 
 /// The hidden subcommands, each of which runs a child process of a measurement.
 #[derive(Subcommand)]
@@ -105,17 +111,44 @@ async fn conclude<R: Display + Serialize, E: Display>(
     conclusion(result)
 }
 
+/// Runs a workload. The first interrupt ends it with a report, and a second one at once.
 async fn put_load(arguments: &RunArgs) -> Result<ExitCode, String> {
-    let program = this_program()?;
-    let work = Box::pin(run::run(arguments, &program));
-    conclude(work, arguments.json.as_deref(), |report| {
-        let failed = |error: WriteError| error.to_string();
-        run::write_interval_log(&report, arguments.hdr.as_deref()).map_err(failed)?;
-        let passed = report.passed();
-        arguments.files.write(&report.into()).map_err(failed)?;
-        Ok(exit_code(passed))
-    })
-    .await
+    let (program, interrupt) = (this_program()?, Interrupt::default());
+    let first = interrupted()?;
+    let second = async {
+        first.await;
+        interrupt.raise();
+        tokio::time::sleep(SAME_INTERRUPT_WITHIN).await;
+        interrupted()?.await;
+        Ok(ExitCode::from(INTERRUPTED))
+    };
+    let Finished { report, late_error } = tokio::select! {
+        code = second => return code,
+        result = Box::pin(run::run(arguments, &program, &interrupt)) => match result {
+            Ok(finished) => finished,
+            Err(error @ RunError::Interrupted) => {
+                eprintln!("loadtest: {error}");
+                return Ok(ExitCode::from(INTERRUPTED));
+            }
+            Err(error) => return Err(error.to_string()),
+        },
+    };
+    let failed = |error: WriteError| error.to_string();
+    if let Some(error) = &late_error {
+        eprintln!("loadtest: {error}");
+    }
+    files::write_report(&report, arguments.json.as_deref()).map_err(failed)?;
+    run::write_interval_log(&report, arguments.hdr.as_deref()).map_err(failed)?;
+    let passed = report.passed();
+    let stopped_by = report.search.as_ref().and_then(|it| it.stopped_by.clone());
+    arguments.files.write(&report.into()).map_err(failed)?;
+    match stopped_by {
+        _ if !passed => Ok(exit_code(false)),
+        _ if late_error.is_some() => Err("the run could not clean up; see above".to_owned()),
+        _ if interrupt.is_raised() => Ok(ExitCode::from(INTERRUPTED)),
+        Some(error) => Err(error),
+        None => Ok(ExitCode::SUCCESS),
+    }
 }
 
 fn report_on(arguments: &ReportArgs) -> ExitCode {

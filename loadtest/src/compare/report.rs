@@ -201,8 +201,8 @@ impl fmt::Display for Comparison {
             .fold(0.0, f64::max);
         writeln!(
             f,
-            "machine: {} cores, at most {busiest:.2} of them busy with other work; disk sync p50 \
-             {:.0} us, p99 {:.0} us",
+            "machine: {} cores, at most {busiest:.2} of them busy with other work; its disk sync \
+             p50 {:.0} us, p99 {:.0} us",
             self.machine.cores, self.disk_sync_us.p50, self.disk_sync_us.p99
         )?;
         if let Some(left) = &self.left_behind {

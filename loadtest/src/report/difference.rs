@@ -224,6 +224,14 @@ impl fmt::Display for Overview<'_> {
                 let text = spread.map_or("unknown".to_owned(), |it| it.to_string());
                 writeln!(f, "  {:<18} {text:>28}", metric.describe())?;
             }
+            for round in &measured.rounds {
+                for incident in round.incidents() {
+                    writeln!(f, "WARNING: {incident}")?;
+                }
+                if let Some(search) = &round.search {
+                    writeln!(f, "\n{search}")?;
+                }
+            }
             writeln!(f)?;
         }
         for (key, why) in &self.0.missing {

@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::chart::short;
-use super::plots;
 use super::results::{self, Measured, Results};
+use super::{plots, search};
 use crate::run::latency::milliseconds;
 use crate::run::report::Report;
-use crate::run::scene::special::NamedValue;
+use crate::run::scene::special::{NamedValue, Special};
+use crate::run::search::result::Search;
 
 /// The content security policy, which forbids the page to load anything, even if a name in a result
 /// contains markup.
@@ -35,6 +36,7 @@ pub fn html(results: &Results) -> String {
                 main {
                     (head(results))
                     (verdict(results))
+                    @for search in searches(results) { (search::section(search)) }
                     @for workload in workloads(results) { (section(results, &workload)) }
                     (environment(results))
                     (reading())
@@ -62,6 +64,10 @@ fn workloads(results: &Results) -> Vec<String> {
     each.filter(|it| seen.insert(it.clone())).collect()
 }
 
+fn searches(results: &Results) -> impl Iterator<Item = &Search> {
+    results.rounds().filter_map(|round| round.search.as_ref())
+}
+
 fn head(results: &Results) -> Markup {
     let times: BTreeSet<&str> = results.rounds().map(|it| it.measured_at.as_str()).collect();
     let cycles: u64 = results.rounds().map(|round| round.cycles).sum();
@@ -81,18 +87,36 @@ fn head(results: &Results) -> Markup {
     }
 }
 
-/// Renders the violations, and warnings about unreliable measurements.
+/// Renders the violations, outages and errors, and warnings about unreliable measurements.
 fn verdict(results: &Results) -> Markup {
     let violations = results.violations();
     let saturated = results
         .rounds()
-        .filter(|round| round.generator.saturated)
+        .filter(|round| round.warns_of_saturation())
         .count();
     let busiest = results.rounds().map(|round| round.other_load_cores);
     let busiest = busiest.fold(0.0, f64::max);
+    let incidents = incidents(results);
+    let hides_nodes = |round: &Report| round.servers_given && round.memory_bytes.servers.is_none();
     html! {
+        @if !incidents.is_empty() {
+            div.bad { @for incident in &incidents { p { (incident) } } }
+        }
+        @for search in searches(results) { (search::banner(search)) }
+        @for round in results.rounds() {
+            @if round.interrupted {
+                p.warn { (format!("The run was interrupted after {:.1} s.", round.duration_s)) }
+            }
+        }
+        @for measured in &results.measured {
+            @if let Some(lack) = measured.median_round().and_then(Report::lack_of_clients) {
+                p.warn { (measured.key) ": " (lack) "." }
+            }
+        }
         @if violations == 0 {
-            p.good { "0 violations: every answer was checked, and no promise was broken." }
+            p class=(if incidents.is_empty() { "good" } else { "plain" }) {
+                "0 violations: every answer of the lock service was checked."
+            }
         } @else {
             div.bad {
                 p { (violations) " violations. The service broke its promises:" }
@@ -111,10 +135,29 @@ fn verdict(results: &Results) -> Markup {
             p.warn {
                 (format!("{busiest:.2}")) " cores were busy with other work: above 0.3, the \
                  results say little. Repeat the run on an idle machine."
+                @if results.rounds().any(hides_nodes) {
+                    " Servers on the generator's machine count as other work, unless --pids names \
+                     them."
+                }
             }
         }
         @for (key, why) in &results.missing { p.warn { (key) ": not measured: " (why) } }
     }
+}
+
+/// Describes the failures, outages and errors of all rounds.
+fn incidents(results: &Results) -> Vec<String> {
+    let mut incidents = Vec::new();
+    for Measured { key, rounds, .. } in &results.measured {
+        let of_round = |round: &Report| round.failure().into_iter().chain(round.incidents());
+        for incident in rounds.iter().flat_map(of_round) {
+            incidents.push(match results.measured.len() {
+                1 => incident,
+                _ => format!("{key}: {incident}"),
+            });
+        }
+    }
+    incidents
 }
 
 fn stories(measured: &Measured) -> Vec<String> {
@@ -133,7 +176,7 @@ fn section(results: &Results, workload: &str) -> Markup {
     let plots = plots::of_workload(&measured, &plots::drivers(results));
     html! {
         section {
-            h2 { (workload) }
+            h2 { (workload) @if searches(results).next().is_some() { ", in the last step" } }
             div.plots { @for plot in plots { (plot) } }
             div.wide {
                 @if measured.iter().any(|it| !metrics(it).is_empty()) {
@@ -273,7 +316,7 @@ fn notes(measured: &Measured) -> Vec<String> {
     let open = |of: fn(&Report) -> Option<u64>| sum_of(measured, of);
     for (count, what) in [
         (sum(|it| it.violations), "violations"),
-        (sum(|it| it.errors.values().sum()), "errors"),
+        (sum(Report::error_count), "errors"),
         (sum(|it| it.unfinished_clients as u64), "clients unfinished"),
         (
             open(|it| it.open_loop.as_ref().map(|it| it.late)),
@@ -288,7 +331,7 @@ fn notes(measured: &Measured) -> Vec<String> {
             notes.push(format!("{count} {what}"));
         }
     }
-    if measured.rounds.iter().any(|it| it.generator.saturated) {
+    if measured.rounds.iter().any(Report::warns_of_saturation) {
         notes.push("generator saturated".to_owned());
     }
     let handovers = measured.spread(|it| Some(it.handovers_per_s));
@@ -312,41 +355,52 @@ fn environment(results: &Results) -> Markup {
     let machine = &round.machine;
     let mut versions: BTreeSet<String> = BTreeSet::new();
     for round in results.rounds() {
-        versions.insert(format!("loadtest and lockd {}", round.version));
+        versions.insert(format!("loadtest {}", round.version));
         let servers = round.server_versions.iter();
         versions.extend(servers.map(|(name, version)| format!("{name}: {version}")));
     }
-    let disk = &round.disk_sync_us;
-    let rows = [
-        (
-            "processors",
-            format!("{} of {}", machine.cores, machine.cpu),
-        ),
-        ("memory", memory(machine.memory_bytes as f64)),
-        (
-            "system",
-            format!("{}, Linux {}", machine.os, machine.kernel),
-        ),
-        ("file system", disk.filesystem.clone()),
-        (
-            "disk sync (128 bytes)",
-            format!("p50 {:.0} µs, p99 {:.0} µs", disk.p50, disk.p99),
-        ),
-        (
-            "warm-up and measuring",
-            format!(
-                "{:.1} s and {:.1} s a round",
-                round.warmup_s, round.duration_s
-            ),
-        ),
+    let mut rows = Vec::new();
+    if let Some(cell) = results.rounds().find_map(|round| round.cell.as_ref()) {
+        let nodes = cell.nodes.iter().map(ToString::to_string);
+        rows.push(("cell", [cell.id.clone()].into_iter().chain(nodes).collect()));
+    }
+    if let (Some(route), Some(Special::FencedWrites(writes))) = (&round.route, &round.special)
+        && let Some(table) = &writes.table
+    {
+        rows.push(("data", vec![format!("{route}, table {table}")]));
+    }
+    let has_given = results.rounds().any(|round| round.servers_given);
+    let host = vec![
+        format!("{} processors: {}", machine.cores, machine.cpu),
+        format!("{} of memory", memory(machine.memory_bytes as f64)),
+        format!("{}, Linux {}", machine.os, machine.kernel),
     ];
+    rows.push((
+        if has_given {
+            "generator's machine"
+        } else {
+            "machine"
+        },
+        host,
+    ));
+    if let Some(own) = results.rounds().find(|round| !round.servers_given) {
+        let disk = &own.disk_sync_us;
+        let sync = format!("p50 {:.0} µs, p99 {:.0} µs", disk.p50, disk.p99);
+        rows.push(("file system", vec![disk.filesystem.clone()]));
+        rows.push(("disk sync (128 bytes)", vec![sync]));
+    }
+    let (warmup, duration) = (round.warmup_s, round.duration_s);
+    let phases = format!("{warmup:.1} s and {duration:.1} s a round");
+    rows.push(("warm-up and measuring", vec![phases]));
+    rows.push(("programs", versions.into_iter().collect()));
     html! {
         section {
             h2 { "Where" }
             dl {
-                @for (name, value) in rows { dt { (name) } dd { (value) } }
-                dt { "programs" }
-                dd { @for version in versions { div { (version) } } }
+                @for (name, lines) in rows {
+                    dt { (name) }
+                    dd { @for line in lines { div { (line) } } }
+                }
             }
         }
     }
@@ -381,9 +435,11 @@ mod tests {
     use super::super::results::tests::measured;
     use super::*;
     use crate::oracle::Violation;
+    use crate::run::activity::Outage;
     use crate::run::interval::Interval;
     use crate::run::latency::{Latency, Quantile};
     use crate::run::measure::Fault;
+    use crate::run::search::result::tests::search;
 
     fn page_of(measured: Vec<Measured>) -> String {
         html(&Results {
@@ -472,6 +528,35 @@ mod tests {
             assert!(head.contains(part), "{part}\n{head}");
         }
         assert!(rest.contains("generator saturated"));
+    }
+
+    #[test]
+    fn an_outage_or_an_error_replaces_the_green_banner() {
+        assert!(page_of(vec![run()]).contains("class=\"good\""));
+        let (mut stalled, mut failing) = (run(), run());
+        let (at_s, for_s) = (1.0, 3.5);
+        stalled.rounds[0].outages.push(Outage { at_s, for_s });
+        failing.rounds[0].errors.insert("lost".to_owned(), 13);
+        for (measured, banner) in [
+            (stalled, "1 outage: no cycle completed for 3.5 of 5.0 s"),
+            (failing, "13 errors, most often: lost"),
+        ] {
+            let page = page_of(vec![measured]);
+            let banner = format!("<div class=\"bad\"><p>{banner}");
+            assert!(page.contains(&banner), "{page}");
+            assert!(!page.contains("class=\"good\""), "{page}");
+        }
+    }
+
+    #[test]
+    fn a_search_has_its_answer_on_top_and_its_chart() {
+        let mut searched = run();
+        searched.rounds[0].search = Some(search());
+        let page = page_of(vec![searched]);
+        let (head, rest) = page.split_once("<section>").unwrap();
+        assert!(head.contains("680 requests/s hold"), "{head}");
+        assert!(head.contains("The generator is the limit"), "{head}");
+        assert!(rest.contains("p99: 90.0 ms at 1600 requests/s"), "{rest}");
     }
 
     #[test]

@@ -302,7 +302,7 @@ fn timelines(measured: &[(usize, &Measured)]) -> Vec<Markup> {
             course(*style, name.clone(), round, value, "cycles/s")
         })
         .collect();
-    let latency = match rounds.as_slice() {
+    let mut latency: Vec<Line> = match rounds.as_slice() {
         [(_, _, round)] => percentile_courses(round),
         several => several
             .iter()
@@ -312,6 +312,10 @@ fn timelines(measured: &[(usize, &Measured)]) -> Vec<Markup> {
             })
             .collect(),
     };
+    // A second without grants has no latency, and would be drawn as the fastest.
+    for line in &mut latency {
+        line.points.retain(|point| point.y > 0.0);
+    }
     let alone = rounds.len() == 1;
     let of = if alone { "" } else { " (p99)" };
     let mut marks = Vec::new();
@@ -319,6 +323,10 @@ fn timelines(measured: &[(usize, &Measured)]) -> Vec<Markup> {
         marks.extend(round.faults.iter().map(|fault| Mark {
             x: fault.at_s,
             what: format!("{:.1} s: {}", fault.at_s, fault.what),
+        }));
+        marks.extend(round.outages.iter().map(|outage| Mark {
+            x: outage.at_s,
+            what: format!("{:.1} s: an outage of {:.1} s", outage.at_s, outage.for_s),
         }));
     }
     let plot = |title: String, y: Axis, lines| {

@@ -23,7 +23,7 @@ pub const WAITING_MAX: usize = 100_000;
 const BURST_MAX: usize = 4096;
 
 /// Maximum rate, in requests per second.
-const RATE_MAX: f64 = 1e7;
+pub const RATE_MAX: f64 = 1e7;
 
 /// How requests are spread over time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::{JoinSet, LocalSet};
 
+use super::choice::Choice;
 use super::scene::Scene;
 use super::workload::{Shared, acquire, release, schedule};
 use crate::driver::{Driver, DriverError, Guard};
@@ -13,6 +14,9 @@ use crate::oracle::ClientIndex;
 
 /// How long clients may take to finish their last cycle.
 const FINISH_GRACE: Duration = Duration::from_secs(10);
+
+/// Replaces [`FINISH_GRACE`] after an interrupt, when the user is waiting.
+const INTERRUPTED_GRACE: Duration = Duration::from_secs(2);
 
 /// Runs one client per driver concurrently with `conductor`, which decides when to start measuring
 /// and when to stop ([`Shared::stop`]). Returns the conductor's result and the number of clients
@@ -40,7 +44,11 @@ pub async fn run_clients<D: Driver + 'static, R>(
             let result = conductor.await;
             shared.stop();
             let finish = async { while clients.join_next().await.is_some() {} };
-            let _ = tokio::time::timeout(FINISH_GRACE, finish).await;
+            let grace = match shared.is_interrupted() {
+                true => INTERRUPTED_GRACE,
+                false => FINISH_GRACE,
+            };
+            let _ = tokio::time::timeout(grace, finish).await;
             schedule.abort();
             (result, clients.len())
         })
@@ -62,8 +70,14 @@ async fn client<D: Driver>(client: ClientIndex, driver: D, shared: Rc<Shared>, s
 }
 
 async fn cycles<D: Driver>(client: ClientIndex, mut driver: D, shared: &Shared, scene: &Scene) {
-    while let Some(due) = shared.next_request().await {
-        if let Err(trouble) = cycle(client, &mut driver, due, shared, scene).await {
+    while let Some(mut due) = shared.next_request().await {
+        let (choice, think) = shared.next_choice(client);
+        if !think.is_zero() {
+            tokio::time::sleep(think).await;
+            due = Instant::now();
+        }
+        let cycle = cycle(client, &mut driver, &choice, due, shared, scene);
+        if let Err(trouble) = shared.track(cycle).await {
             shared.trouble(client, trouble).await;
         }
     }
@@ -74,20 +88,16 @@ async fn cycles<D: Driver>(client: ClientIndex, mut driver: D, shared: &Shared, 
 async fn cycle<D: Driver>(
     client: ClientIndex,
     driver: &mut D,
-    mut due: Instant,
+    choice: &Choice,
+    due: Instant,
     shared: &Shared,
     scene: &Scene,
 ) -> Result<(), DriverError> {
-    let (choice, think) = shared.next_choice(client);
-    if !think.is_zero() {
-        tokio::time::sleep(think).await;
-        due = Instant::now();
-    }
     shared.measure.borrow_mut().asks(client, due);
-    let held = acquire(client, driver, &choice, shared).await?;
+    let held = acquire(client, driver, choice, shared).await?;
     shared.measure.borrow_mut().granted(client, due, held.at);
-    let done = hold(client, &held.guard, shared, scene).await;
-    let answer = release(client, driver, held, &choice, shared).await?;
+    let done = hold(client, &held.guard, due, shared, scene).await;
+    let answer = release(client, driver, held, choice, shared).await?;
     done?;
     answer.count(client, shared);
     Ok(())
@@ -98,11 +108,13 @@ async fn cycle<D: Driver>(
 async fn hold<G: Guard>(
     client: ClientIndex,
     guard: &G,
+    due: Instant,
     shared: &Shared,
     scene: &Scene,
 ) -> Result<(), DriverError> {
     if let Scene::Writes(pens) = scene {
         pens.write(client, guard, shared).await?;
+        shared.measure.borrow_mut().wrote(due, Instant::now());
     }
     if shared.plan().hold > Duration::ZERO {
         tokio::time::sleep(shared.plan().hold).await;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use super::interval::{Interval, Intervals};
+use super::interval::{INTERVAL, Interval, Intervals};
 use super::latency::{self, Latency, Quantile};
 use crate::driver::DriverError;
 use crate::machine::{latencies, nanoseconds};
@@ -25,6 +25,8 @@ pub struct Measure {
     /// The latency of the grants after the first injected fault.
     acquire_after_mark: Histogram<u64>,
     release: Histogram<u64>,
+    /// The latency from a request to the end of its write.
+    written: Histogram<u64>,
     keeps_histograms: bool,
     cycles_per_client: Vec<u64>,
     /// Time of each client's last grant since the measurement began.
@@ -100,6 +102,7 @@ impl Measure {
             acquire: latencies(),
             acquire_after_mark: latencies(),
             release: latencies(),
+            written: latencies(),
             keeps_histograms: false,
             cycles_per_client: vec![0; clients],
             last_grants: vec![None; clients],
@@ -213,6 +216,22 @@ impl Measure {
         if marked {
             self.acquire_after_mark.saturating_record(took);
         }
+    }
+
+    /// Records the successful write of a request that was made at `asked`.
+    pub fn wrote(&mut self, asked: Instant, now: Instant) {
+        if self.counts() {
+            let took = nanoseconds(now.saturating_duration_since(asked));
+            self.written.saturating_record(took);
+        }
+    }
+
+    /// Closes the intervals that have ended, even if nothing has happened in them. Returns the time
+    /// until the next one ends, if the measurement is running.
+    pub fn pass(&mut self, now: Instant) -> Option<Duration> {
+        let start = self.open_window(now)?.start;
+        let begun = (now - start).as_nanos() % INTERVAL.as_nanos();
+        Some(INTERVAL - Duration::from_nanos(begun as u64))
     }
 
     /// Records that this client was granted a lock exclusively.
@@ -378,6 +397,12 @@ impl Measure {
     #[must_use]
     pub fn acquire_spectrum(&self) -> Vec<Quantile> {
         latency::spectrum(&self.acquire)
+    }
+
+    /// Returns the latency from request to write, if there were writes.
+    #[must_use]
+    pub fn written(&self) -> Option<Latency> {
+        (!self.written.is_empty()).then(|| latency::summary(&self.written))
     }
 
     /// Returns the latency from sending a release to its answer.

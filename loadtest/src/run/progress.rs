@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use lockd_client::{ClientConfig, NodeReader};
 
+use super::interval::Interval;
 use super::latency::milliseconds;
 use super::measure::Measure;
+use super::report::several;
 use super::workload::{Phases, Shared};
 
 /// The interval at which the live progress view on a terminal is redrawn.
@@ -34,7 +36,7 @@ pub async fn show(shared: &Shared, title: &str, phases: Phases, cell: Option<&Pa
             () = Box::pin(watch_leader(cell, &leader)) => {}
         }
     } else {
-        write_lines(shared, phases).await;
+        write_lines(shared).await;
     }
 }
 
@@ -58,9 +60,12 @@ async fn draw(
             Some(node) => format!("node {node} leads"),
             None => "no leader is known".to_owned(),
         });
-        let measure = shared.measure.borrow();
+        let now = Instant::now();
+        let mut measure = shared.measure.borrow_mut();
+        measure.pass(now);
         let violations = shared.oracle.borrow().violations();
-        let view = view(&measure, violations, leads.as_deref());
+        let outage = shared.activity.borrow().current_outage(now);
+        let view = view(&measure, violations, outage, leads.as_deref());
         bar.set_message(format!(
             "{:.1} of {:.1} s\n{title}{}\n{view}",
             elapsed.as_secs_f64(),
@@ -76,25 +81,41 @@ async fn draw(
 }
 
 /// Formats the metrics of the last second and of the run so far.
-fn view(measure: &Measure, violations: u64, leads: Option<&str>) -> String {
-    let now = match measure.intervals().last() {
-        Some(last) => format!(
-            "{:.0} cycles/s, acquire {}",
-            last.cycles as f64 / last.for_s,
-            last.acquire_us
-        ),
-        None => "-".to_owned(),
-    };
+fn view(
+    measure: &Measure,
+    violations: u64,
+    outage: Option<Duration>,
+    leads: Option<&str>,
+) -> String {
+    let now = measure.intervals().last().map_or("-".to_owned(), second);
     let failed: u64 = measure.troubles().values().sum();
     let mut lines = vec![
         format!("  last second  {now}"),
         format!("  so far       {}", overall(measure)),
         format!("  checks       {violations} violations, {failed} errors"),
     ];
+    lines.extend(outage.map(|lasted| format!("  outage       {}", stalled(lasted))));
     lines.extend(leads.map(|leads| format!("  cell         {leads}")));
     let faults = measure.faults().iter();
     lines.extend(faults.map(|it| format!("  fault        {:.1} s: {}", it.at_s, it.what)));
     lines.join("\n")
+}
+
+fn second(interval: &Interval) -> String {
+    let mut text = format!("{:.0} cycles/s", interval.cycles as f64 / interval.for_s);
+    let acquire = interval.acquire_us;
+    if acquire.max > 0.0 {
+        let (p50, p99) = (milliseconds(acquire.p50), milliseconds(acquire.p99));
+        text += &format!(", acquire p50 {p50}, p99 {p99}");
+    }
+    if interval.errors > 0 {
+        text += &format!(", {}", several(interval.errors, "error"));
+    }
+    text
+}
+
+fn stalled(lasted: Duration) -> String {
+    format!("stalled for {:.1} s", lasted.as_secs_f64())
 }
 
 fn overall(measure: &Measure) -> String {
@@ -131,29 +152,36 @@ async fn connect(cell: &Path) -> Option<NodeReader> {
     NodeReader::connect_any(&config, LEADER_INTERVAL).await.ok()
 }
 
-async fn write_lines(shared: &Shared, phases: Phases) {
+/// Writes a line at the end of each interval of the measurement.
+async fn write_lines(shared: &Shared) {
     let start = Instant::now();
-    let mut told = 0;
+    let (mut faults_shown, mut intervals_shown) = (0, 0);
+    let mut pause = LINE_INTERVAL;
     loop {
-        tokio::time::sleep(LINE_INTERVAL).await;
-        let measure = shared.measure.borrow();
-        let seconds = start.elapsed().as_secs_f64();
-        for fault in &measure.faults()[told..] {
+        tokio::time::sleep(pause).await;
+        let now = Instant::now();
+        let seconds = (now - start).as_secs_f64();
+        let mut measure = shared.measure.borrow_mut();
+        let Some(until_next) = measure.pass(now) else {
+            eprintln!("{seconds:5.1} s  warming up");
+            continue;
+        };
+        pause = until_next;
+        for fault in &measure.faults()[faults_shown..] {
             eprintln!(
                 "{seconds:5.1} s  {} {:.1} s after counting began",
                 fault.what, fault.at_s
             );
         }
-        told = measure.faults().len();
-        if start.elapsed() < phases.warmup {
-            eprintln!("{seconds:5.1} s  warming up");
-            continue;
+        faults_shown = measure.faults().len();
+        if let Some(last) = measure.intervals()[intervals_shown..].last() {
+            let violations = shared.oracle.borrow().violations();
+            let outage = shared.activity.borrow().current_outage(now);
+            let outage = outage.map_or_else(String::new, |it| format!(", {}", stalled(it)));
+            let last = second(last);
+            eprintln!("{seconds:5.1} s  {last}{outage}, {violations} violations");
         }
-        let violations = shared.oracle.borrow().violations();
-        eprintln!(
-            "{seconds:5.1} s  {}, {violations} violations",
-            overall(&measure)
-        );
+        intervals_shown = measure.intervals().len();
     }
 }
 
@@ -173,7 +201,7 @@ mod tests {
         measure.mark(at(500), "node 1, the leader, was killed".to_owned());
         measure.granted(ClientIndex(0), at(1000), at(1010));
         measure.released(ClientIndex(0), at(1010), at(1011));
-        let view = view(&measure, 7, Some("node 2 leads"));
+        let view = view(&measure, 7, None, Some("node 2 leads"));
         let lines: Vec<&str> = view.lines().collect();
         assert!(
             lines[0].starts_with("  last second  1 cycles/s, acquire p50 2.00 ms"),
@@ -187,5 +215,19 @@ mod tests {
             "  fault        0.5 s: node 1, the leader, was killed"
         );
         assert_eq!(lines.len(), 5);
+    }
+
+    #[test]
+    fn a_second_without_any_event_replaces_the_last_busy_one() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut measure = Measure::new(1, 1);
+        measure.begin(at(0), Duration::from_secs(9));
+        measure.granted(ClientIndex(0), at(0), at(2));
+        measure.released(ClientIndex(0), at(2), at(3));
+        assert_eq!(measure.pass(at(3200)), Some(Duration::from_millis(800)));
+        let view = view(&measure, 0, Some(Duration::from_secs(3)), None);
+        assert!(view.starts_with("  last second  0 cycles/s\n"), "{view}");
+        assert!(view.ends_with("stalled for 3.0 s"), "{view}");
     }
 }

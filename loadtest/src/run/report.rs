@@ -4,16 +4,20 @@ mod text;
 
 use std::collections::BTreeMap;
 
+use clap::ValueEnum as _;
 use lockd_harness::names::Named as _;
 use serde::{Deserialize, Serialize};
 
-use super::choice::Shape;
+use super::activity::Outage;
+use super::cell::Cell;
+use super::choice::{Shape, Workload};
 use super::histories::Judged;
 use super::interval::Interval;
-use super::latency::{Latency, Quantile};
+use super::latency::{Latency, Quantile, milliseconds};
 use super::measure::Fault;
 use super::scene::route::RouteSummary;
 use super::scene::special::{NamedValue, Special};
+use super::search::result::Search;
 use super::spending::{Cpu, ServerCpu};
 use super::surge::Surge;
 use crate::bench::peer::Peer;
@@ -31,6 +35,9 @@ const GENERATOR_CORES_MAX: f64 = 0.9;
 
 /// The generator is saturated if the p99 of its scheduling lag exceeds this, microseconds.
 const GENERATOR_LAG_MAX_US: f64 = 2000.0;
+
+/// The share of the latency's p99 below which the generator's lag causes no warning.
+const NEGLIGIBLE_LAG_SHARE: f64 = 0.1;
 
 /// The result of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -99,6 +106,13 @@ pub struct Report {
     pub acquire_spectrum: Vec<Quantile>,
     /// Latency from sending a release to its answer, microseconds.
     pub release_us: Latency,
+    /// Latency from request (in an open loop, from the due time) to the end of the write,
+    /// microseconds, if the workload writes.
+    #[serde(default)]
+    pub written_us: Option<Latency>,
+    /// The mean number of clients that were in a cycle.
+    #[serde(default)]
+    pub busy_clients: f64,
     /// CPU time, user and system, microseconds for each cycle.
     pub cpu_us_per_cycle: Cpu,
     /// The servers' CPU time broken down by component, if the workload writes.
@@ -111,7 +125,7 @@ pub struct Report {
     /// least three seconds.
     #[serde(default)]
     pub slowest_to_median_second: Option<f64>,
-    /// Bytes per cycle that this machine wrote to the servers' disk.
+    /// Bytes per cycle that this machine wrote to the servers' disk; unknown for given servers.
     #[serde(default)]
     pub disk_bytes_per_cycle: Option<f64>,
     /// Memory use (proportional set size) of the servers and the load generator at the end of the
@@ -120,13 +134,20 @@ pub struct Report {
     /// CPU use of all other processes on this machine, in cores. Above about 0.3, the results are
     /// unreliable.
     pub other_load_cores: f64,
-    /// Latency of a small append with `fdatasync`, measured before the run, microseconds.
+    /// Latency of a small append with `fdatasync`, measured before the run, microseconds. With
+    /// `servers_given`, this describes the generator's disk and not the servers'.
     pub disk_sync_us: SyncLatency,
     /// The longest time in which no client was granted anything, milliseconds.
     pub longest_gap_ms: f64,
     /// The longest time that any one client went without a grant, milliseconds.
     #[serde(default)]
     pub worst_client_gap_ms: f64,
+    /// The periods of more than a second in which clients tried, and completed no cycle.
+    #[serde(default)]
+    pub outages: Vec<Outage>,
+    /// Whether the user ended the measurement early.
+    #[serde(default)]
+    pub interrupted: bool,
     /// Workload-specific results.
     #[serde(default)]
     pub special: Option<Special>,
@@ -155,6 +176,15 @@ pub struct Report {
     /// Versions of third-party server programs.
     #[serde(default)]
     pub server_versions: BTreeMap<String, String>,
+    /// Whether the user supplied the servers, which may then run on other machines.
+    #[serde(default)]
+    pub servers_given: bool,
+    /// The cell under load, if the service is lockd.
+    #[serde(default)]
+    pub cell: Option<Cell>,
+    /// The outcome of `--find-rate`. All other fields then describe its last step.
+    #[serde(default)]
+    pub search: Option<Search>,
     /// The histograms of each interval as an interval log, if they were kept.
     #[serde(skip)]
     pub interval_log: Option<String>,
@@ -249,6 +279,75 @@ impl Report {
         self.violations == 0 && !(had_to_work && self.failure().is_some())
     }
 
+    /// Returns whether the cell or the fence has violated a guarantee.
+    #[must_use]
+    pub fn has_broken_a_promise(&self) -> bool {
+        self.violations > 0 || self.special.as_ref().and_then(Special::failure).is_some()
+    }
+
+    /// Returns the number of failed operations.
+    #[must_use]
+    pub fn error_count(&self) -> u64 {
+        self.errors.values().sum()
+    }
+
+    /// Returns the mean time for which a cycle occupied its client, in microseconds.
+    #[must_use]
+    pub fn cycle_us(&self) -> Option<f64> {
+        (self.cycles > 0).then(|| self.busy_clients / self.cycles_per_s * 1e6)
+    }
+
+    /// Returns whether to warn of a saturated generator. A search has a diagnosis of its own, and a
+    /// lag that is small beside the latency does not explain it.
+    #[must_use]
+    pub fn warns_of_saturation(&self) -> bool {
+        let generator = self.generator;
+        let is_small = |lag: Latency| lag.p99 < self.acquire_us.p99 * NEGLIGIBLE_LAG_SHARE;
+        let is_harmless =
+            generator.cores <= GENERATOR_CORES_MAX && generator.lag_us.is_some_and(is_small);
+        generator.saturated && !is_harmless && self.search.is_none()
+    }
+
+    /// Describes the outages and the errors, in one sentence each.
+    #[must_use]
+    pub fn incidents(&self) -> Vec<String> {
+        let mut incidents = Vec::new();
+        let outages = self.outages.iter();
+        if let Some(longest) = outages.clone().max_by(|a, b| a.for_s.total_cmp(&b.for_s)) {
+            incidents.push(format!(
+                "{}: no cycle completed for {:.1} of {:.1} s; the longest lasted {:.1} s, from \
+                 {:.1} s on",
+                several(self.outages.len() as u64, "outage"),
+                outages.map(|outage| outage.for_s).sum::<f64>(),
+                self.duration_s,
+                longest.for_s,
+                longest.at_s
+            ));
+        }
+        if let Some((commonest, _)) = self.errors.iter().max_by_key(|(_, count)| **count) {
+            let errors = several(self.error_count(), "error");
+            incidents.push(format!("{errors}, most often: {commonest}"));
+        }
+        incidents
+    }
+
+    /// Explains that an open loop had too few clients for its rate, if so. More clients would not
+    /// help if they compete for locks, or if the service stood still.
+    #[must_use]
+    pub fn lack_of_clients(&self) -> Option<String> {
+        let workload = Workload::from_str(&self.workload, false).ok()?;
+        let (rate, cycle_us) = (self.open_loop.as_ref()?.rate_per_s, self.cycle_us()?);
+        let needed = rate * cycle_us / 1e6;
+        let is_plain = !workload.is_contended() && workload.others() == 0 && self.surge.is_none();
+        (is_plain && self.outages.is_empty() && needed > self.clients as f64).then(|| {
+            format!(
+                "a cycle took {}, so this rate needs more than {needed:.0} clients: raise \
+                 --clients. If cycles then take longer, the service is the limit",
+                milliseconds(cycle_us)
+            )
+        })
+    }
+
     /// Returns whether the workload acquires and releases locks during the measurement.
     #[must_use]
     pub fn has_cycles(&self) -> bool {
@@ -275,186 +374,18 @@ impl Report {
     /// Describes why the workload failed, if it did.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
-        if self.cycles == 0 && self.has_cycles() {
-            return Some("no cycle completed during the measurement: raise --duration".to_owned());
+        let special = self.special.as_ref().and_then(Special::failure);
+        match &self.search {
+            Some(search) if search.stopped_by.is_none() && search.rate_per_s.is_none() => {
+                Some("no rate holds the p99 of --find-rate".to_owned())
+            }
+            None if self.cycles == 0 && self.has_cycles() && !self.interrupted => {
+                Some("no cycle completed during the measurement: raise --duration".to_owned())
+            }
+            _ => special,
         }
-        self.special.as_ref().and_then(Special::failure)
     }
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use super::*;
-
-    /// Builds sample statistics of an open-loop load, with late and skipped requests.
-    pub(crate) fn late_schedule() -> OpenLoop {
-        OpenLoop {
-            rate_per_s: 500.0,
-            arrivals: "poisson".into(),
-            due: 2500,
-            late: 7,
-            skipped: 1,
-            delay_us: Latency::default(),
-        }
-    }
-
-    /// Builds the report of a successful run.
-    pub(crate) fn report() -> Report {
-        Report {
-            schema: SCHEMA,
-            version: "0.0.0".into(),
-            measured_at: "2001-02-03T04:05:06Z".into(),
-            workload: "uncontended".into(),
-            shape: Shape::default(),
-            driver: "lockd".into(),
-            kind: "closed".into(),
-            open_loop: None,
-            generator: Generator::new(0.5, None),
-            clients: 64,
-            connections: 64,
-            tickets: false,
-            transport: None,
-            ttl_ms: 10_000.0,
-            hold_ms: 0.0,
-            think_ms: 0.0,
-            seed: 7,
-            warmup_s: 1.0,
-            duration_s: 5.0,
-            cycles: 100,
-            cycles_per_s: 20.0,
-            cycles_per_client: Spread { min: 1, max: 2 },
-            fairness_jain: 1.0,
-            handovers_per_s: 0.0,
-            acquire_us: Latency::default(),
-            acquire_spectrum: Vec::new(),
-            release_us: Latency::default(),
-            cpu_us_per_cycle: Cpu {
-                servers: Some(40.0),
-                client: 20.0,
-            },
-            server_cpu_us_per_cycle: None,
-            route: None,
-            slowest_to_median_second: None,
-            disk_bytes_per_cycle: Some(3000.0),
-            memory_bytes: Memory {
-                servers: Some(1 << 20),
-                client: 1 << 20,
-            },
-            other_load_cores: 0.0,
-            disk_sync_us: SyncLatency {
-                p50: 100.0,
-                p99: 200.0,
-                filesystem: "ext4 on /dev/vda1".into(),
-            },
-            longest_gap_ms: 1.0,
-            worst_client_gap_ms: 2.0,
-            special: None,
-            intervals: Vec::new(),
-            faults: Vec::new(),
-            surge: None,
-            leader_killed: None,
-            errors: BTreeMap::new(),
-            unfinished_clients: 0,
-            violations: 0,
-            histories: Judged::default(),
-            violation_details: Vec::new(),
-            machine: Machine {
-                cores: 2,
-                kernel: "6".into(),
-                ..Machine::default()
-            },
-            server_versions: BTreeMap::new(),
-            interval_log: None,
-        }
-    }
-
-    #[test]
-    fn the_json_has_the_fields_that_others_rely_on() {
-        let json = serde_json::to_value(report()).unwrap();
-        for (pointer, expected) in [
-            ("/schema", serde_json::json!(1)),
-            ("/workload", "uncontended".into()),
-            ("/driver", "lockd".into()),
-            ("/loop", "closed".into()),
-            ("/open_loop", serde_json::Value::Null),
-            ("/generator/saturated", false.into()),
-            ("/seed", 7.into()),
-            ("/worst_client_gap_ms", 2.0.into()),
-            ("/special", serde_json::Value::Null),
-            ("/fairness_jain", 1.0.into()),
-            ("/handovers_per_s", 0.0.into()),
-            ("/acquire_spectrum", serde_json::json!([])),
-            ("/intervals", serde_json::json!([])),
-            ("/faults", serde_json::json!([])),
-            ("/disk_sync_us/filesystem", "ext4 on /dev/vda1".into()),
-            ("/clients", 64.into()),
-            ("/cycles_per_s", 20.0.into()),
-            ("/acquire_us/p50", 0.0.into()),
-            ("/acquire_us/p99", 0.0.into()),
-            ("/acquire_us/p999", 0.0.into()),
-            ("/acquire_us/max", 0.0.into()),
-            ("/cpu_us_per_cycle/servers", 40.0.into()),
-            ("/cpu_us_per_cycle/client", 20.0.into()),
-            ("/violations", 0.into()),
-        ] {
-            assert_eq!(json.pointer(pointer), Some(&expected), "{pointer}");
-        }
-    }
-
-    #[test]
-    fn a_violation_or_an_empty_run_fails() {
-        assert!(report().passed());
-        let mut violated = report();
-        violated.violations = 1;
-        violated.violation_details.push(Violation {
-            what: "order: broken".into(),
-            history: vec!["an event".into()],
-        });
-        assert!(!violated.passed());
-        let text = violated.to_string();
-        assert!(text.contains("FAILED: 1 violations"), "{text}");
-        assert!(text.contains("order: broken\n    an event"), "{text}");
-        let mut empty = report();
-        empty.cycles = 0;
-        assert!(!empty.passed());
-    }
-
-    #[test]
-    fn a_result_without_the_later_fields_is_still_read() {
-        let mut json = serde_json::to_value(report()).unwrap();
-        let later = [
-            "measured_at",
-            "shape",
-            "loop",
-            "open_loop",
-            "generator",
-            "fairness_jain",
-            "handovers_per_s",
-            "acquire_spectrum",
-            "intervals",
-            "faults",
-            "seed",
-            "think_ms",
-            "worst_client_gap_ms",
-            "special",
-            "surge",
-            "disk_bytes_per_cycle",
-            "server_cpu_us_per_cycle",
-            "route",
-            "slowest_to_median_second",
-        ];
-        for field in later {
-            assert!(json.as_object_mut().unwrap().remove(field).is_some());
-        }
-        let read: Report = serde_json::from_value(json).unwrap();
-        assert_eq!((read.kind.as_str(), read.cycles), ("closed", 100));
-    }
-
-    #[test]
-    fn jain_index_ranges_from_one_nth_to_one() {
-        assert_eq!(jain(&[5, 5, 5, 5]), 1.0);
-        assert_eq!(jain(&[0, 9, 0, 0]), 0.25);
-        assert_eq!(jain(&[0, 0]), 1.0);
-        assert_eq!(jain(&[]), 1.0);
-    }
-}
+pub(crate) mod tests;

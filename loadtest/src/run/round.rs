@@ -14,6 +14,7 @@ use lockd_servers::process::Process;
 
 use super::arrivals::Rate;
 use super::clients::run_clients;
+use super::interrupt::Interrupt;
 use super::interval::slowest_to_median;
 use super::measure::Measure;
 use super::progress;
@@ -56,6 +57,8 @@ pub struct Setup {
     pub keep_histograms: bool,
     /// The data store and statements used for the writes, if the workload has any.
     pub route: Option<Route>,
+    /// Ends the round early.
+    pub interrupt: Interrupt,
 }
 
 /// The processes that a round measures and controls.
@@ -81,6 +84,8 @@ pub enum RoundError {
     /// The clients could not be prepared.
     #[error(transparent)]
     Driver(#[from] DriverError),
+    #[error("interrupted during the warm-up")]
+    Interrupted,
 }
 
 /// Runs one client per driver. `drivers` covers the requested clients and the [extra
@@ -135,6 +140,7 @@ pub async fn measure(
             () = progress::show(&shared, &title, setup.phases, config.as_deref()) => conduct.await,
         }
     };
+    setup.interrupt.defer();
     let (outcome, unfinished) = run_clients(drivers, &shared, Rc::clone(&scene), conductor).await;
     let Conducted {
         spent,
@@ -142,7 +148,8 @@ pub async fn measure(
         killed,
         surge,
     } = outcome?;
-    if let Some(cell) = stage.cell {
+    // Ctrl-C in a terminal also ends the nodes.
+    if let Some(cell) = stage.cell.filter(|_| !setup.interrupt.is_raised()) {
         cell.check()?;
     }
     let outcome = Outcome {
@@ -173,44 +180,44 @@ async fn conduct(
     shared: &Rc<Shared>,
     scene: &Scene,
     stage: &mut Stage<'_>,
-) -> Result<Conducted, CellError> {
-    if !scene.until_ready().await {
-        let what = format!(
-            "not all clients were ready after {} s: try fewer --clients",
-            READY_WITHIN.as_secs()
-        );
-        shared
-            .measure
-            .borrow_mut()
-            .trouble(DriverError(what), Instant::now());
+) -> Result<Conducted, RoundError> {
+    let warming_up = warm_up(setup, shared, scene);
+    if setup.interrupt.or(warming_up).await.is_none() {
+        shared.interrupt();
+        return Err(RoundError::Interrupted);
     }
-    tokio::time::sleep(setup.phases.warmup).await;
     let begin = Instant::now();
     let planned = setup.phases.duration;
-    shared.measure.borrow_mut().begin(begin, planned);
+    shared.begin(begin, planned);
     let mut meter = Meter::begin(&stage.pids);
     let written = setup.disk.written();
-    let mut killed = None;
-    if let (Some(at), Some(cell)) = (setup.kill_leader_at, &mut stage.cell) {
-        tokio::time::sleep(at).await;
-        let leader = cell.leader().await?;
-        meter.look();
-        cell.kill(leader);
-        let what = format!("node {}, the leader, was killed", leader.0);
-        shared.measure.borrow_mut().mark(Instant::now(), what);
-        killed = Some((leader, begin.elapsed()));
-    }
-    let surge = match setup.surge {
-        Some(times) => Some(surge::make(times, begin, planned, shared).await),
-        None => None,
+    let (mut killed, mut surge) = (None, None);
+    let measuring = async {
+        if let (Some(at), Some(cell)) = (setup.kill_leader_at, &mut stage.cell) {
+            tokio::time::sleep(at).await;
+            let leader = cell.leader().await?;
+            meter.look();
+            cell.kill(leader);
+            let what = format!("node {}, the leader, was killed", leader.0);
+            shared.measure.borrow_mut().mark(Instant::now(), what);
+            killed = Some((leader, begin.elapsed()));
+        }
+        if let Some(times) = setup.surge {
+            surge = Some(surge::make(times, begin, planned, shared).await);
+        }
+        tokio::time::sleep(planned.saturating_sub(begin.elapsed())).await;
+        if let (Scene::Expiry(expiry), Some(holders)) = (scene, &mut stage.holders) {
+            holders.kill();
+            let died = Instant::now();
+            let what = format!("{} sessions died", setup.plan.clients);
+            shared.measure.borrow_mut().mark(died, what);
+            expiry.until_served(died, setup.ttl).await;
+        }
+        Ok::<(), CellError>(())
     };
-    tokio::time::sleep(planned.saturating_sub(begin.elapsed())).await;
-    if let (Scene::Expiry(expiry), Some(holders)) = (scene, &mut stage.holders) {
-        holders.kill();
-        let died = Instant::now();
-        let what = format!("{} sessions died", setup.plan.clients);
-        shared.measure.borrow_mut().mark(died, what);
-        expiry.until_served(died, setup.ttl).await;
+    match setup.interrupt.or(Box::pin(measuring)).await {
+        Some(result) => result?,
+        None => shared.interrupt(),
     }
     shared.end(Instant::now());
     let written = setup.disk.written().zip(written);
@@ -220,6 +227,18 @@ async fn conduct(
         killed,
         surge,
     })
+}
+
+async fn warm_up(setup: &Setup, shared: &Shared, scene: &Scene) {
+    if !scene.until_ready().await {
+        let what = format!(
+            "not all clients were ready after {} s: try fewer --clients",
+            READY_WITHIN.as_secs()
+        );
+        let mut measure = shared.measure.borrow_mut();
+        measure.trouble(DriverError(what), Instant::now());
+    }
+    tokio::time::sleep(setup.phases.warmup).await;
 }
 
 /// Collects the workload-specific results.
@@ -240,6 +259,7 @@ fn special(
             let soak = soak.outcome(renewals, measure.duration(), spent);
             Some(Special::SessionSoak(soak))
         }
+        Scene::Expiry(_) if shared.is_interrupted() => None,
         Scene::Expiry(expiry) => Some(Special::MassExpiry(expiry.outcome(&measure))),
         Scene::FanOut(fan_out) => Some(Special::WatchFanOut(fan_out.outcome())),
     }
@@ -269,6 +289,7 @@ fn report(setup: &Setup, shared: &Shared, outcome: &Outcome) -> Report {
         0 => 0.0,
         cycles => cpu.as_secs_f64() * 1e6 / cycles as f64,
     };
+    let activity = shared.activity.borrow();
     let open_loop = plan.rate.map(|rate| open_loop(rate, &measure));
     let lag = open_loop.is_some().then(|| measure.schedule().lag());
     Report {
@@ -304,12 +325,14 @@ fn report(setup: &Setup, shared: &Shared, outcome: &Outcome) -> Report {
         acquire_us: measure.acquire(),
         acquire_spectrum: measure.acquire_spectrum(),
         release_us: measure.release(),
+        written_us: measure.written(),
+        busy_clients: activity.busy().as_secs_f64() / seconds,
         cpu_us_per_cycle: Cpu {
             servers: spent.servers_cpu.map(per_cycle),
             client: per_cycle(spent.client_cpu),
         },
         server_cpu_us_per_cycle: (outcome.paper.as_ref())
-            .map(|paper| spent.split(paper.gateway_pid, paper.database_pid, per_cycle)),
+            .and_then(|it| Some(spent.split(it.gateway_pid?, it.database_pid, per_cycle))),
         route: (setup.route.as_ref()).map(|route| route.summary(plan.workload)),
         slowest_to_median_second: slowest_to_median(measure.intervals()),
         disk_bytes_per_cycle: match cycles {
@@ -324,6 +347,8 @@ fn report(setup: &Setup, shared: &Shared, outcome: &Outcome) -> Report {
         disk_sync_us: setup.disk.clone(),
         longest_gap_ms: milliseconds(measure.longest_gap()),
         worst_client_gap_ms: milliseconds(measure.worst_client_gap()),
+        outages: activity.outages().to_vec(),
+        interrupted: shared.is_interrupted(),
         special: outcome.special.clone(),
         intervals: measure.intervals().to_vec(),
         faults: measure.faults().to_vec(),
@@ -340,6 +365,9 @@ fn report(setup: &Setup, shared: &Shared, outcome: &Outcome) -> Report {
         violation_details: oracle.stories().to_vec(),
         machine: Machine::describe(),
         server_versions: BTreeMap::new(),
+        servers_given: false,
+        cell: None,
+        search: None,
         interval_log: measure.interval_log().map(str::to_owned),
     }
 }

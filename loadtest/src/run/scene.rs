@@ -6,6 +6,7 @@ pub mod holders;
 pub mod route;
 pub mod soak;
 pub mod special;
+pub mod table;
 pub mod writes;
 
 use std::time::{Duration, Instant};

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
+use super::activity::Activity;
 use super::arrivals::{self, Arrivals, Rate};
 use super::chance::{Dice, Seed};
 use super::choice::{Choice, Chooser, Kind};
@@ -66,6 +67,8 @@ pub struct Shared {
     arrivals: Option<Arrivals>,
     stopping: Cell<bool>,
     over: Notify,
+    is_interrupted: Cell<bool>,
+    pub activity: RefCell<Activity>,
     pub measure: RefCell<Measure>,
     pub oracle: RefCell<Oracle>,
     /// The history of requests and answers for each lock.
@@ -93,6 +96,8 @@ impl Shared {
             arrivals: plan.rate.map(Arrivals::new),
             stopping: Cell::new(false),
             over: Notify::new(),
+            is_interrupted: Cell::new(false),
+            activity: RefCell::new(Activity::new(plan.hold, now)),
             measure: RefCell::new(Measure::new(cycling, locks)),
             oracle: RefCell::new(Oracle::new(now, drivers, locks)),
             histories: RefCell::new(Histories::new(workload.model(shape), now)),
@@ -105,6 +110,12 @@ impl Shared {
         &self.plan
     }
 
+    /// Ends the warm-up, and starts a measurement of the `planned` length.
+    pub fn begin(&self, now: Instant, planned: Duration) {
+        self.measure.borrow_mut().begin(now, planned);
+        self.activity.borrow_mut().begin(now);
+    }
+
     /// Ends the measurement. Requests still waiting for a client count as skipped.
     pub fn end(&self, now: Instant) {
         let waiting = self.arrivals.as_ref().map(Arrivals::waiting);
@@ -112,6 +123,30 @@ impl Shared {
         let mut measure = self.measure.borrow_mut();
         measure.skipped(waiting.len() as u64, now);
         measure.end(now, waiting);
+        self.activity.borrow_mut().end(now);
+    }
+
+    /// Notes that the user has interrupted the run. Later errors are not counted, because Ctrl-C
+    /// also ends the servers that the run has started.
+    pub fn interrupt(&self) {
+        self.is_interrupted.set(true);
+    }
+
+    #[must_use]
+    pub fn is_interrupted(&self) -> bool {
+        self.is_interrupted.get()
+    }
+
+    /// Runs one cycle of a client, and tracks it as [activity](Activity).
+    pub async fn track(
+        &self,
+        cycle: impl Future<Output = Result<(), DriverError>>,
+    ) -> Result<(), DriverError> {
+        self.activity.borrow_mut().cycle_begins(Instant::now());
+        let result = cycle.await;
+        let mut activity = self.activity.borrow_mut();
+        activity.cycle_ends(result.is_ok(), Instant::now());
+        result
     }
 
     /// Sets the rate multiplier of an open loop.
@@ -147,7 +182,9 @@ impl Shared {
     /// Records a client's failed operation and pauses. The client may continue with a new session.
     pub async fn trouble(&self, client: ClientIndex, trouble: DriverError) {
         self.oracle.borrow_mut().gives_up(client);
-        self.measure.borrow_mut().trouble(trouble, Instant::now());
+        if !self.is_interrupted() {
+            self.measure.borrow_mut().trouble(trouble, Instant::now());
+        }
         tokio::time::sleep(AFTER_TROUBLE).await;
     }
 

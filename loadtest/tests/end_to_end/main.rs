@@ -12,6 +12,7 @@ mod console;
 mod demo;
 mod durability;
 mod failover;
+mod installation;
 mod overhead;
 mod readme;
 mod report;

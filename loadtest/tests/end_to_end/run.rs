@@ -413,6 +413,17 @@ fn wrong_usage_is_refused_with_a_hint() {
             "/nonexistent/client.toml",
         ),
         (vec!["run", "--dir", "/nonexistent"], 3, "/nonexistent"),
+        (
+            vec!["run", "--config=c.toml", "--workload=fenced-writes"],
+            3,
+            "give --through",
+        ),
+        (vec!["run", "--through=mysql://h"], 2, "--config"),
+        (
+            vec!["run", "--find-rate=1s", "--workload=session-soak"],
+            3,
+            "acquire and release",
+        ),
         (vec!["run", "--rate", "0"], 2, "more than 0"),
         (vec!["run", "--arrivals", "uniform"], 2, "--rate"),
         (vec!["run", "--locks", "2"], 2, "2 is not in 3..=1000000"),

@@ -1,7 +1,7 @@
 //! Writes and reads one row in MariaDB or MySQL.
 
 use mysql_async::prelude::Queryable as _;
-use mysql_async::{Conn, Statement};
+use mysql_async::{Conn, Opts, OptsBuilder, Statement};
 
 use super::{TargetError, TicketScope, broken};
 
@@ -13,9 +13,19 @@ pub struct Row {
     id: i64,
 }
 
+/// Logs in at the URL's own address. By default, the driver would switch to the server's Unix
+/// socket and bypass the gateway.
+///
+/// # Errors
+/// The driver's error.
+pub async fn connect(url: &str) -> Result<Conn, mysql_async::Error> {
+    let options = OptsBuilder::from_opts(Opts::from_url(url)?);
+    Conn::new(options.prefer_socket(false)).await
+}
+
 impl Row {
     pub(super) async fn connect(url: &str, table: &str, id: i64) -> Result<Row, TargetError> {
-        let mut connection = Conn::from_url(url).await.map_err(error)?;
+        let mut connection = connect(url).await.map_err(error)?;
         // Also increment a counter: the server would neither log nor sync an update that leaves the
         // row unchanged.
         let update = format!("UPDATE {table} SET state = ?, writes = writes + 1 WHERE id = ?");

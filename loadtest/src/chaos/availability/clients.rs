@@ -16,9 +16,9 @@ use tokio::time::{sleep, timeout};
 use super::judge::{Attempt, History, Role};
 use super::resolver::NAME;
 use super::stage::{Gateway, Stage};
-use crate::chaos::failover::connection::Connection;
 use crate::chaos::failover::database::{Database, Scope, lock};
 use crate::chaos::reason;
+use crate::connection::Connection;
 
 /// TTL of the holders' session, which is not meant to expire.
 const TTL: Duration = Duration::from_secs(60);

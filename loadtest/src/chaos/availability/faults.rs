@@ -14,10 +14,10 @@ use super::judge::Period;
 use super::plan::{Fault, Kind};
 use super::resolver::Answer;
 use super::stage::{Gateway, Stage};
-use crate::chaos::failover::connection::Connection;
 use crate::chaos::failover::database::Database;
 use crate::chaos::failover::keeper::Order;
 use crate::chaos::reason;
+use crate::connection::Connection;
 
 /// Interval between polls of the clients' progress.
 const LOOK_EVERY: Duration = Duration::from_millis(50);

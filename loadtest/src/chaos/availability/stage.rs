@@ -19,11 +19,11 @@ use tempfile::TempDir;
 
 use super::plan::Topology;
 use super::resolver::{Answer, NAME, Resolver};
-use crate::chaos::failover::connection::Connection;
 use crate::chaos::failover::database::Database;
 use crate::chaos::failover::keeper::Keeper;
 use crate::chaos::handovers::FenceArgs;
 use crate::chaos::reason;
+use crate::connection::Connection;
 
 /// The addresses that the servers' name can have.
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3)];

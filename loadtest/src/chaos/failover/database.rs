@@ -8,8 +8,8 @@ use lockd_harness::upstream::{Starter, WITHOUT_RULES};
 use lockd_servers::redis::sentinel::MASTER;
 use serde::{Deserialize, Serialize};
 
-use super::connection::Connection;
 use super::text;
+use crate::connection::Connection;
 
 /// The number of lanes in the test's guarded log. A lane is the sequence of writes under one lock.
 pub(super) const LANES: usize = 6;

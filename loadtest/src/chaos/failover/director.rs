@@ -10,7 +10,6 @@ use lockd_servers::cell::OwnCell;
 use lockd_servers::process::Process;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::connection::Connection;
 use super::database::{Database, Entry, LOAD_LANES, insert_aside};
 use super::holder::{self, Holder, Part, Successor, parts};
 use super::judge::{Attempt, Failover, Fault, Outcome};
@@ -20,6 +19,7 @@ use super::text;
 use super::writer::{Attempts, Grant, RETRY_PAUSE, SERVED_WITHIN, Target, Writer};
 use crate::chaos::handovers::{FenceArgs, Handovers, Site};
 use crate::chaos::history::now;
+use crate::connection::Connection;
 
 /// Interval at which the replica is asked whether it has been promoted.
 const PROMOTION_POLL: Duration = Duration::from_millis(20);

@@ -11,11 +11,11 @@ use lockd_client::{Background, Client, LockGuard, Wait};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::connection::Connection;
 use super::database::{Database, Entry, Scope, lock};
 use super::judge::{Attempt, Outcome};
 use super::text;
 use crate::chaos::history::now;
+use crate::connection::Connection;
 
 /// The error code for a stale ticket.
 const STALE: &str = "FN001";

@@ -11,9 +11,7 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write_head(f)?;
         writeln!(f)?;
-        if let Some(route) = &self.route {
-            writeln!(f, "  data in     {route}")?;
-        }
+        self.write_subject(f)?;
         for metric in self.special.iter().flat_map(Special::metrics) {
             writeln!(f, "  {:<11} {}", metric.name, metric.value)?;
         }
@@ -23,6 +21,9 @@ impl fmt::Display for Report {
         self.write_load(f)?;
         self.write_costs(f)?;
         self.write_events(f)?;
+        if let Some(search) = &self.search {
+            writeln!(f, "\nThat was the last step of this search:\n\n{search}")?;
+        }
         self.write_verdict(f)
     }
 }
@@ -53,6 +54,24 @@ impl Report {
         )
     }
 
+    fn write_subject(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(cell) = &self.cell {
+            writeln!(f, "  cell        {}", cell.id)?;
+            for node in &cell.nodes {
+                writeln!(f, "              {node}")?;
+            }
+        }
+        if let Some(route) = &self.route {
+            writeln!(f, "  data in     {route}")?;
+        }
+        if let Some(Special::FencedWrites(writes)) = &self.special
+            && let Some(table) = &writes.table
+        {
+            writeln!(f, "  table       {table}")?;
+        }
+        Ok(())
+    }
+
     fn write_cycles(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
@@ -73,6 +92,9 @@ impl Report {
             writeln!(f, "  handovers   {:>10.0} /s", self.handovers_per_s)?;
         }
         writeln!(f, "  acquire     {}", self.acquire_us)?;
+        if let Some(written) = self.written_us {
+            writeln!(f, "  with write  {written}")?;
+        }
         writeln!(f, "  release     {}", self.release_us)?;
         writeln!(
             f,
@@ -92,7 +114,10 @@ impl Report {
                  the latency of acquire counts from when they were due"
             )?;
         }
-        if self.generator.saturated {
+        if let Some(lack) = self.lack_of_clients() {
+            writeln!(f, "  CLIENTS     {lack}")?;
+        }
+        if self.warns_of_saturation() {
             writeln!(
                 f,
                 "  SATURATED   the load generator itself ({:.2} cores{}): these are its results, \
@@ -131,14 +156,20 @@ impl Report {
         let Memory { servers, client } = self.memory_bytes;
         let servers = servers.map_or_else(unknown, mib);
         writeln!(f, "  memory      nodes {servers}, client {}", mib(client))?;
+        if !self.servers_given {
+            writeln!(
+                f,
+                "  disk sync   p50 {:.0} us, p99 {:.0} us (128 bytes, before the run; {})",
+                self.disk_sync_us.p50, self.disk_sync_us.p99, self.disk_sync_us.filesystem
+            )?;
+        }
+        let whose = match self.servers_given {
+            true => "the generator's: ",
+            false => "",
+        };
         writeln!(
             f,
-            "  disk sync   p50 {:.0} us, p99 {:.0} us (128 bytes, before the run; {})",
-            self.disk_sync_us.p50, self.disk_sync_us.p99, self.disk_sync_us.filesystem
-        )?;
-        writeln!(
-            f,
-            "  machine     {} cores ({}), {:.2} of them busy with other work; Linux {}",
+            "  machine     {whose}{} cores ({}), {:.2} of them busy with other work; Linux {}",
             self.machine.cores, self.machine.cpu, self.other_load_cores, self.machine.kernel
         )
     }
@@ -194,6 +225,12 @@ impl Report {
         }
         if let Some(failure) = self.failure() {
             writeln!(f, "FAILED: {failure}")?;
+        }
+        if self.interrupted {
+            writeln!(f, "INTERRUPTED after {:.1} s", self.duration_s)?;
+        }
+        for incident in self.incidents() {
+            writeln!(f, "WARNING: {incident}")?;
         }
         if self.violations == 0 {
             return write!(f, "0 violations");
@@ -252,6 +289,20 @@ mod tests {
     }
 
     #[test]
+    fn too_few_clients_are_named_unless_more_would_not_help() {
+        let mut report = Report {
+            open_loop: Some(late_schedule()),
+            busy_clients: 64.0,
+            cycles_per_s: 320.0,
+            ..report()
+        };
+        let advice = "a cycle took 200 ms, so this rate needs more than 100 clients";
+        assert!(report.to_string().contains(advice), "{report}");
+        report.workload = "contended".to_owned();
+        assert_eq!(report.lack_of_clients(), None);
+    }
+
+    #[test]
     fn open_loop_text_reports_late_and_skipped_requests() {
         let lag = Latency {
             p99: 2001.0,
@@ -273,5 +324,8 @@ mod tests {
         }
         assert!(!Generator::new(0.9, None).saturated && Generator::new(0.91, None).saturated);
         assert!(!report().to_string().contains("SATURATED"));
+        let mut stalled = open;
+        stalled.acquire_us.p99 = 3e6;
+        assert!(!stalled.to_string().contains("SATURATED"));
     }
 }

@@ -75,7 +75,8 @@ impl FanOut {
             tokio::time::sleep(super::LOOK_INTERVAL).await;
         }
         while let Some(due) = shared.next_request().await {
-            if let Err(trouble) = self.cycle(client, &mut driver, due, shared).await {
+            let cycle = self.cycle(client, &mut driver, due, shared);
+            if let Err(trouble) = shared.track(cycle).await {
                 self.doubtful.set(self.change.get());
                 shared.trouble(client, trouble).await;
             }

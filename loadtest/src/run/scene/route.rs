@@ -10,6 +10,7 @@ use lockd_harness::target::{Manner, TicketScope};
 use lockd_harness::upstream::{Locks, Starter, UpstreamChoice};
 use serde::{Deserialize, Serialize};
 
+use super::table::Table;
 use crate::run::workload::Workload;
 
 /// The value of `--gateway` for the gateway inside this program.
@@ -109,6 +110,8 @@ pub struct Route {
     /// Duration of each baseline measurement of the write rate, if it differs from the duration of
     /// the benchmark round.
     pub baselines: Option<Duration>,
+    /// The table behind the user's own gateway. With it, no gateway is started.
+    pub table: Option<Table>,
 }
 
 /// Describes a [`Route`] (data store, gateway and ticket scope) in the benchmark's results.
@@ -120,7 +123,8 @@ pub struct RouteSummary {
     pub ticket_scope: TicketScope,
     /// Whether the ticket and the write were sent in one round trip.
     pub pipelined: bool,
-    /// The value of `--gateway`, if the writes passed another gateway than the default one.
+    /// The value of `--gateway`, or the address in `--through`, if the writes passed another
+    /// gateway than the default one.
     pub gateway: Option<String>,
 }
 
@@ -141,6 +145,7 @@ impl GatewayArgs {
                     gateway: gateway.clone(),
                     manner: Manner { scope, pipelined },
                     baselines: self.baselines,
+                    table: None,
                 }));
             }
         }
@@ -178,7 +183,8 @@ impl Route {
 
     #[must_use]
     pub fn summary(&self, workload: Workload) -> RouteSummary {
-        let passed = self.gateway.name();
+        let given = self.table.as_ref().map(|it| it.gateway.address());
+        let passed = given.map(str::to_owned).or_else(|| self.gateway.name());
         let passed = passed.filter(|_| workload == Workload::FencedWrites);
         RouteSummary {
             upstream: self.upstream.name().to_owned(),

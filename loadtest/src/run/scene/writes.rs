@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, LocalSet};
 
 use super::route::Route;
+use super::table::Table;
 use crate::driver::{AnyDriver, Driver as _, DriverError, Guard};
 use crate::machine::{latencies, nanoseconds};
-use crate::oracle::ClientIndex;
+use crate::oracle::{ClientIndex, LockIndex};
 use crate::run::latency::{self, Latency};
 use crate::run::workload::{Phases, Shared};
 
@@ -27,7 +28,8 @@ pub struct Paper {
     guarded: Target,
     /// A table that no fence guards, if the data store has tables.
     plain: Option<Target>,
-    pub gateway_pid: u32,
+    /// The gateway's process ID, if the load test started it.
+    pub gateway_pid: Option<u32>,
     /// The ID of the parent process of the database server, if the load test started that server.
     pub database_pid: Option<u32>,
 }
@@ -35,6 +37,8 @@ pub struct Paper {
 /// The clients' write connections, and their write latencies.
 pub struct Pens {
     pens: Vec<RefCell<Option<Writer>>>,
+    /// The target from which each client's record is derived, to replace a broken connection.
+    target: Target,
     manner: Manner,
     wrote: RefCell<Histogram<u64>>,
     /// Baseline write rates, measured before the acquire-write-release cycles. `None` if the
@@ -54,9 +58,12 @@ pub struct FencedWrites {
     /// Write rate without lock and gateway, if the upstream is directly reachable.
     pub plain: Option<Rate>,
     /// Writes accepted after a newer ticket of their lock was presented. Each client attempts one,
-    /// and the count must be zero.
+    /// or only the first with `--through`. The count must be zero.
     #[serde(default)]
     pub stale: u64,
+    /// The table that the run created with `--through`.
+    #[serde(default)]
+    pub table: Option<String>,
 }
 
 /// Throughput and latency of clients that only write.
@@ -78,9 +85,20 @@ impl Paper {
                 .make_plain_table()
                 .await
                 .map_err(DriverError::new)?,
-            gateway_pid: upstream.gateway_pid(),
+            gateway_pid: Some(upstream.gateway_pid()),
             database_pid: upstream.database_pid(),
         })
+    }
+
+    /// Returns the write target behind the user's own gateway.
+    #[must_use]
+    pub fn of_table(table: &Table) -> Paper {
+        Paper {
+            guarded: table.target(),
+            plain: None,
+            gateway_pid: None,
+            database_pid: None,
+        }
     }
 }
 
@@ -145,8 +163,11 @@ impl Pens {
             let late = (late, ticket_of(&guard)?);
             driver.release(guard).await?;
             let mut pen = connect(&paper.guarded, client, lock).await?;
-            let landed = writes_late(late, &mut pen, route.manner, &mut driver, lock).await?;
-            stale += u64::from(landed);
+            // Each refusal counts in the metrics of the user's gateway, and may raise an alert.
+            if route.table.is_none() || client == 0 {
+                let landed = writes_late(late, &mut pen, route.manner, &mut driver, lock).await?;
+                stale += u64::from(landed);
+            }
             drivers.push(driver);
             pens.push(pen);
         }
@@ -156,8 +177,10 @@ impl Pens {
             lock_kept,
             plain,
             stale,
+            table: route.table.as_ref().map(|table| table.name.clone()),
         };
-        Ok((Pens::new(pens, route.manner, Some(fenced)), drivers))
+        let pens = Pens::new(pens, &paper.guarded, route.manner, Some(fenced));
+        Ok((pens, drivers))
     }
 
     /// Connects `clients` writers to the unguarded table.
@@ -176,12 +199,18 @@ impl Pens {
         for client in 0..clients {
             pens.push(connect(plain, client, "").await?);
         }
-        Ok(Pens::new(pens, route.manner, None))
+        Ok(Pens::new(pens, plain, route.manner, None))
     }
 
-    fn new(pens: Vec<Writer>, manner: Manner, fenced: Option<FencedWrites>) -> Pens {
+    fn new(
+        pens: Vec<Writer>,
+        target: &Target,
+        manner: Manner,
+        fenced: Option<FencedWrites>,
+    ) -> Pens {
         Pens {
             pens: pens.into_iter().map(Some).map(RefCell::new).collect(),
+            target: target.clone(),
             manner,
             wrote: RefCell::new(latencies()),
             fenced,
@@ -197,14 +226,20 @@ impl Pens {
     ) -> Result<(), DriverError> {
         let ticket = self.fenced.as_ref().map(|_| ticket_of(guard)).transpose()?;
         let begun = Instant::now();
-        let pen = self.pens.get(client.0).and_then(|pen| pen.take());
-        let mut pen = pen.ok_or_else(|| DriverError::new("a client has no database connection"))?;
+        let mut pen = match self.pens[client.0].take() {
+            Some(pen) => pen,
+            None => {
+                let lock = shared.name(LockIndex(client.0));
+                Box::pin(connect(&self.target, client.0, lock)).await?
+            }
+        };
         let written = pen.write_as(self.manner, ticket.as_deref(), VALUE).await;
         if written.is_ok() && shared.measure.borrow().counts() {
             let took = nanoseconds(begun.elapsed());
             self.wrote.borrow_mut().saturating_record(took);
         }
-        self.pens[client.0].replace(Some(pen));
+        // After a failure the connection may be broken, or still wait for its answer.
+        self.pens[client.0].replace(written.is_ok().then_some(pen));
         written.map_err(DriverError::new)
     }
 

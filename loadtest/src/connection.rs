@@ -2,19 +2,18 @@
 
 use std::time::Duration;
 
+use lockd_harness::target::mariadb;
 use mysql_async::prelude::Queryable as _;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Value};
 use tokio::time::timeout;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
-use super::text;
-
 /// Timeout for a login or a command. Longer than a gateway's own timeouts, so that a client
 /// does not hide a slow gateway by reconnecting.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-pub(in crate::chaos) enum Connection {
+pub(crate) enum Connection {
     Postgres(tokio_postgres::Client),
     Mariadb(mysql_async::Conn),
     Redis(MultiplexedConnection),
@@ -22,7 +21,7 @@ pub(in crate::chaos) enum Connection {
 
 impl Connection {
     /// Logs in. The URL's scheme selects the protocol.
-    pub(in crate::chaos) async fn open(url: &str) -> Result<Connection, String> {
+    pub(crate) async fn open(url: &str) -> Result<Connection, String> {
         let opening = Box::pin(async {
             if url.starts_with("postgres") {
                 let connected = tokio_postgres::connect(url, NoTls).await;
@@ -30,11 +29,7 @@ impl Connection {
                 tokio::spawn(connection);
                 Ok(Connection::Postgres(client))
             } else if url.starts_with("mysql:") {
-                // Set `prefer_socket=false`: the driver would otherwise switch to the server's Unix
-                // socket and bypass the gateway.
-                let url = url.split('?').next().unwrap_or(url);
-                let url = format!("{url}?prefer_socket=false");
-                let connected = mysql_async::Conn::from_url(url).await;
+                let connected = mariadb::connect(url).await;
                 connected.map(Connection::Mariadb).map_err(text)
             } else {
                 let client = redis::Client::open(url).map_err(text)?;
@@ -49,7 +44,7 @@ impl Connection {
     }
 
     /// Logs out. MariaDB would otherwise log every dropped connection as aborted.
-    pub(in crate::chaos) async fn close(self) {
+    pub(crate) async fn close(self) {
         if let Connection::Mariadb(connection) = self {
             // A broken connection needs no logout.
             let _ = timeout(PATIENCE, connection.disconnect()).await;
@@ -58,7 +53,7 @@ impl Connection {
 
     /// Runs one statement, or one Redis command whose words have no spaces. Returns the first
     /// column of each row, or the elements of the reply. An error's text contains its code.
-    pub(in crate::chaos) async fn run(&mut self, command: &str) -> Result<Vec<String>, String> {
+    pub(crate) async fn run(&mut self, command: &str) -> Result<Vec<String>, String> {
         let running = Box::pin(async {
             match self {
                 Connection::Postgres(client) => {
@@ -87,8 +82,15 @@ impl Connection {
 fn postgres_error(error: tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("{} {}", error.code().code(), error.message()),
-        None => error.to_string(),
+        None => match std::error::Error::source(&error) {
+            Some(cause) => format!("{error}: {cause}"),
+            None => error.to_string(),
+        },
     }
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
 }
 
 fn strings(reply: Value) -> Vec<String> {
