@@ -20,7 +20,7 @@ use lockd_harness::target::ROWS;
 use lockd_servers::cell::OwnCell;
 
 use crate::machine::{self, Machine};
-use crate::run::scene::route::{BUILT_IN, GatewayProgram};
+use crate::run::scene::route::{BUILT_IN, GatewayProgram, WITHOUT_RULES};
 use client::{Client, Session, Worker};
 use report::{Cpu, Figures, Row, Trips};
 use stage::{Stage, Way};
@@ -91,13 +91,19 @@ pub enum Database {
     RedisData,
 }
 
-/// Whether transactions share a grant.
+/// How transactions through the gateway are fenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Lock {
+    /// Each transaction presents the ticket of the same grant.
     Kept,
     /// The lock is released and acquired again before each transaction.
     New,
+    /// The connection has logged in under a kept lock, and presents no ticket.
+    Login,
+    /// The transactions pass the gateway unfenced, as a baseline for a login.
+    #[serde(rename = "none")]
+    Absent,
 }
 
 /// Measures every client on every chosen database. Needs a `LocalSet`.
@@ -134,12 +140,23 @@ pub async fn measure(arguments: &TripsArgs, program: &Path) -> Result<Trips, Str
         }
         for client in &mut clients {
             for row in client.rows(database, arguments.connections.into()) {
-                let title = format!("{}, {}", database.name(), row.title());
-                eprintln!("measuring {title}");
-                let rows = Box::pin(fill(&row, arguments, &stages, client)).await;
-                let rows = rows.map_err(|error| format!("cannot measure {title}: {error}"))?;
-                trips.rows.extend(rows);
+                let cases = stages.iter().map(|stage| (row.clone(), stage));
+                let rows = Box::pin(fill(cases.collect(), arguments, client)).await;
+                trips.rows.extend(rows?);
             }
+        }
+        // Another program may be too old for logins. Under guard rules, a user with logins cannot
+        // also work without a lock, which the baseline needs.
+        if is_sql && stages.iter().any(|stage| stage.gateway.is_built_in()) {
+            stages.retain(|stage| stage.gateway == WITHOUT_RULES);
+            if stages.is_empty() {
+                let home = directory.join(format!("stage-{}-logins", trips.rows.len()));
+                let gateway = &WITHOUT_RULES;
+                let starting = Stage::start(arguments, database, gateway, program, &home, &cell);
+                stages.push(Box::pin(starting).await?);
+            }
+            let rows = Box::pin(fill_logins(arguments, &stages[0], &mut clients[0])).await;
+            trips.rows.extend(rows?);
         }
     }
     if to_leader.is_some() && cell.leader().await.map_err(text)? != leader {
@@ -149,32 +166,60 @@ pub async fn measure(arguments: &TripsArgs, program: &Path) -> Result<Trips, Str
     Ok(trips)
 }
 
-/// Fills a copy of an empty row for each stage. All rates are measured in alternating rounds.
-async fn fill(
-    empty: &Row,
+/// Measures the built-in client's logins, in turns with its work without a ticket.
+async fn fill_logins(
     arguments: &TripsArgs,
-    stages: &[Stage],
+    stage: &Stage,
     client: &mut Client,
 ) -> Result<Vec<Row>, String> {
-    let mut rows = vec![empty.clone(); stages.len()];
-    let mut turns = Vec::new();
-    for (row, stage) in rows.iter_mut().zip(stages) {
-        row.gateway = stage.gateway.name();
-        let [direct, fenced] = count_trips(row, arguments, stage, client).await?;
-        turns.push((stage, direct, &mut row.direct));
-        turns.push((stage, fenced, &mut row.fenced));
+    let mut rows = Vec::new();
+    for connections in [1, arguments.connections.into()] {
+        let case = |lock| (Row::new(stage.database, BUILT_IN, lock, connections), stage);
+        let cases = [Lock::Login, Lock::Absent].map(case);
+        rows.extend(fill(cases.into(), arguments, client).await?);
     }
-    let duration = match empty.connections {
+    Ok(rows)
+}
+
+/// Fills empty rows, each on its stage. Errors name the first row.
+async fn fill(
+    mut cases: Vec<(Row, &Stage)>,
+    arguments: &TripsArgs,
+    client: &mut Client,
+) -> Result<Vec<Row>, String> {
+    let (first, _) = &cases[0];
+    let title = format!("{}, {}", first.database.name(), first.title());
+    let duration = match first.connections {
         1 => arguments.duration / SINGLE_DURATION_DIVISOR,
         _ => arguments.duration,
     };
+    eprintln!("measuring {title}");
+    let measured = take_turns(&mut cases, arguments, client, duration).await;
+    measured.map_err(|error| format!("cannot measure {title}: {error}"))?;
+    Ok(cases.into_iter().map(|(row, _)| row).collect())
+}
+
+/// Counts the trips of each row, and then measures all rates in alternating rounds.
+async fn take_turns(
+    cases: &mut [(Row, &Stage)],
+    arguments: &TripsArgs,
+    client: &mut Client,
+    duration: Duration,
+) -> Result<(), String> {
+    let mut turns = Vec::new();
+    for (row, stage) in cases {
+        row.gateway = stage.gateway.name();
+        let [direct, fenced] = count_trips(row, arguments, stage, client).await?;
+        turns.push((*stage, direct, &mut row.direct));
+        turns.push((*stage, fenced, &mut row.fenced));
+    }
     for _ in 0..arguments.rounds {
         for (stage, session, figures) in &mut turns {
             add_round(figures, stage, client, session, duration).await?;
         }
         turns.reverse();
     }
-    Ok(rows)
+    Ok(())
 }
 
 /// Counts the trips of a row's transaction. Returns the direct and the fenced session.
@@ -232,7 +277,7 @@ async fn add_round(
     let (begun, mut transactions) = (Instant::now(), 0);
     let until = match session.lock {
         Some(Lock::New) => begun,
-        Some(Lock::Kept) | None => begun + duration,
+        Some(Lock::Kept | Lock::Login | Lock::Absent) | None => begun + duration,
     };
     while transactions == 0 || begun.elapsed() < duration {
         client.prepare_lock(session).await?;

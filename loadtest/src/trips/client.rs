@@ -10,7 +10,7 @@ use lockd_servers::process::Process;
 use tokio::task::JoinSet;
 
 use super::report::Row;
-use super::stage::{Stage, Way};
+use super::stage::{Stage, Way, url_of};
 use super::{Database, Lock, text};
 use crate::chaos::worker::EXTERNAL_COMMAND;
 
@@ -45,7 +45,7 @@ pub(super) struct Worker {
 
 /// A client's connections along one [`Way`].
 pub(super) struct Session {
-    /// `None` for unfenced transactions.
+    /// `None` for direct transactions.
     pub(super) lock: Option<Lock>,
     /// The built-in client's connections, each of which writes a different record.
     writers: Vec<Writer>,
@@ -90,9 +90,15 @@ impl Client {
         way: Way,
     ) -> Result<Session, String> {
         let mut writers = Vec::new();
-        if let Client::BuiltIn(_) = self {
+        if let Client::BuiltIn(holder) = self {
             for number in 0..row.connections {
-                let target = stage.target(way).of_client(number, LOCK);
+                let mut target = stage.target(way).of_client(number, LOCK);
+                if let (Some(guard), Lock::Login) = (&holder.guard, row.lock)
+                    && way != Way::Direct
+                {
+                    let url = url_of(&mut target);
+                    *url = guard.login(url).map_err(text)?;
+                }
                 writers.push(Writer::connect(&target).await.map_err(text)?);
             }
         }
@@ -129,8 +135,9 @@ impl Client {
     ) -> Result<u64, String> {
         let guard = match self {
             Client::Worker(worker) => return worker.run(&session.command).await.map(|()| 1),
-            Client::BuiltIn(holder) => session.lock.and(holder.guard.as_ref()),
+            Client::BuiltIn(holder) => holder.guard.as_ref(),
         };
+        let guard = guard.filter(|_| matches!(session.lock, Some(Lock::Kept | Lock::New)));
         let ticket = guard.and_then(LockGuard::ticket).map(|it| it.to_string());
         let mut writing = JoinSet::new();
         for mut writer in session.writers.drain(..) {

@@ -36,6 +36,7 @@ pub struct Row {
     pub connections: usize,
     /// Without lock, gateway and guard.
     pub direct: Figures,
+    /// Through the gateway. With the lock `none`, these transactions are not fenced.
     pub fenced: Figures,
     /// Sequential round trips of a fenced transaction between client and gateway.
     pub trips_to_gateway: u64,
@@ -99,7 +100,13 @@ impl Row {
     }
 
     pub(super) fn title(&self) -> String {
-        let title = format!("{}, {} lock", self.client, self.lock.name());
+        let lock = match self.lock {
+            Lock::Kept => "kept lock",
+            Lock::New => "new lock",
+            Lock::Login => "login",
+            Lock::Absent => "no ticket",
+        };
+        let title = format!("{}, {lock}", self.client);
         match self.connections {
             1 => title,
             connections => format!("{title}, {connections} connections"),
@@ -175,6 +182,7 @@ impl fmt::Display for Trips {
                     None => writeln!(f)?,
                 }
             }
+            write_login_costs(f, rows)?;
             writeln!(f)?;
         }
         writeln!(f, "in brackets: direct, without lock and gateway")?;
@@ -189,6 +197,21 @@ impl fmt::Display for Trips {
             self.machine.cores, self.machine.cpu, self.disk_sync_us.p50
         )
     }
+}
+
+/// Compares the CPU time of each login's row with that of its baseline, which follows it.
+fn write_login_costs(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
+    for (login, baseline) in rows.iter().zip(rows.iter().skip(1)) {
+        let cpu = login.fenced.median_cpu().zip(baseline.fenced.median_cpu());
+        if let (Lock::Login, Some((with, without))) = (login.lock, cpu) {
+            let (title, ratio) = (login.title(), with.total() / without.total());
+            writeln!(
+                f,
+                "  {title}: {ratio:.2} times the CPU time without a ticket"
+            )?;
+        }
+    }
+    Ok(())
 }
 
 fn write_cells(

@@ -141,7 +141,7 @@ async fn reroute(url: &mut String, line: &Arc<Line>) -> Result<Forwarder, String
     Ok(forwarder)
 }
 
-fn url_of(target: &mut Target) -> &mut String {
+pub(super) fn url_of(target: &mut Target) -> &mut String {
     match target {
         Target::Row { connection, .. } => connection,
         Target::MariadbRow { url, .. } | Target::Key { url, .. } => url,

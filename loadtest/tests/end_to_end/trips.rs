@@ -52,11 +52,10 @@ fn each_gateway_of_a_run_has_its_own_cpu_time() {
     let rows = measure(&format!(
         "--databases=postgres --connections=2 --rounds=1 --duration=1ms {gateways}"
     ));
-    assert_eq!(rows.len(), 6);
-    for (row, gateway) in rows
-        .iter()
-        .zip([Some("no-rules"), None].into_iter().cycle())
-    {
+    assert_eq!(rows.len(), 6 + 4);
+    let with_tickets = [Some("no-rules"), None].repeat(3).into_iter();
+    let gateways = with_tickets.chain([Some("no-rules"); 4]);
+    for (row, gateway) in rows.iter().zip(gateways) {
         assert_eq!(row["gateway"].as_str(), gateway);
         for part in ["database", "gateway", "client"] {
             assert!(

@@ -19,6 +19,12 @@ pub const BUILT_IN: &str = "built-in";
 /// The value or prefix of `--gateway` for a configuration without guard rules.
 const NO_RULES: &str = "no-rules";
 
+/// The gateway inside this program, without guard rules.
+pub const WITHOUT_RULES: GatewayProgram = GatewayProgram {
+    path: None,
+    has_rules: false,
+};
+
 /// Options of the workloads that write. `run` takes one value of each, and `compare` several.
 #[derive(Clone, Debug, clap::Args)]
 pub struct GatewayArgs {
