@@ -4,6 +4,9 @@
 //! whose commit must fail, and those of two bystanders without a lock, whose commits must succeed.
 //! One bystander has borrowed a connection that presented the old ticket before. A fault that
 //! breaks all connections also breaks the other bystander's, and so is told from the fence's harm.
+//!
+//! The old holder has a transaction ticket, a session ticket or a login in turn. Its successor has
+//! a transaction ticket or a login.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -12,7 +15,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use lockd_client::{Background, Client};
+use lockd_client::{Background, Client, LockGuard};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -37,11 +40,19 @@ const REFUSALS: [&str; 4] = ["FN001", "FN002", "FN003", "FN005"];
 /// A number for the next lock or row, unique among the runs of this process.
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
+/// The way in which a holder's connection is fenced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Proof {
+    TransactionTicket,
+    SessionTicket,
+    Login,
+}
+
 /// Options of all kinds of runs.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct FenceArgs {
-    /// Configure no guard rule (PostgreSQL and MariaDB), and add delayed commits and writers
-    /// without a lock
+    /// Configure no guard rule (PostgreSQL and MariaDB), and add delayed commits, holders with
+    /// logins, and writers without a lock
     #[arg(long, conflicts_with = "unguarded")]
     pub no_rules: bool,
     /// With --no-rules: change the fence, so that an admission ignores open transactions. The run
@@ -92,7 +103,11 @@ impl FenceArgs {
 pub(super) struct Tally {
     /// The number of rounds that no fault interrupted.
     completed: u64,
-    /// The number of commits that succeeded after the next holder's.
+    /// The number of those rounds in which the old holder had a login.
+    #[serde(default)]
+    logins: u64,
+    /// The number of commits and logins of an old holder that succeeded after its successor's
+    /// commit.
     stale_writes: u64,
     /// The number of transactions without a lock that the fence refused or ended.
     disturbed_bystanders: u64,
@@ -105,8 +120,9 @@ impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} handovers beside open transactions, {} stale writes, {} disturbed bystanders",
-            self.completed, self.stale_writes, self.disturbed_bystanders
+            "{} handovers beside open transactions ({} from logins), {} stale writes, {} disturbed \
+             bystanders",
+            self.completed, self.logins, self.stale_writes, self.disturbed_bystanders
         )
     }
 }
@@ -150,8 +166,8 @@ impl Handovers {
     }
 }
 
-/// Waits for one more complete round with each scope of tickets, if the run has handovers. Passes
-/// each violation to `report`.
+/// Waits for one more complete round with each kind of old holder, if the run has handovers.
+/// Passes each violation to `report`.
 pub(super) async fn finish(
     handovers: Option<Handovers>,
     mut report: impl FnMut(String),
@@ -172,12 +188,13 @@ pub(super) async fn finish(
 
 impl Rounds {
     async fn repeat(self: Rc<Self>) {
-        let mut due = vec![Scope::Transaction, Scope::Session];
+        let mut due = vec![Proof::TransactionTicket, Proof::SessionTicket, Proof::Login];
+        let successors = [Proof::TransactionTicket, Proof::Login].into_iter().cycle();
         let mut session = None;
-        for scope in due.clone().into_iter().cycle() {
+        for (old, new) in due.clone().into_iter().cycle().zip(successors) {
             let is_finishing = self.is_finishing.get();
-            match Box::pin(self.hand_over(scope, &mut session)).await {
-                Ok(()) => due.retain(|it| !is_finishing || *it != scope),
+            match Box::pin(self.hand_over(old, new, &mut session)).await {
+                Ok(()) => due.retain(|it| !is_finishing || *it != old),
                 Err(error) => drop(self.last_error.replace(error)),
             }
             if due.is_empty() {
@@ -187,9 +204,14 @@ impl Rounds {
         }
     }
 
-    /// Runs one round, in which the old holder's ticket has this scope. Only a complete round
+    /// Runs one round, in which the old and the new holder have these proofs. Only a complete round
     /// leaves its session in `kept`.
-    async fn hand_over(&self, scope: Scope, kept: &mut Option<Client>) -> Result<(), String> {
+    async fn hand_over(
+        &self,
+        old_proof: Proof,
+        new_proof: Proof,
+        kept: &mut Option<Client>,
+    ) -> Result<(), String> {
         let session = match kept.take() {
             Some(session) => session,
             None => self.connect().await?,
@@ -205,10 +227,13 @@ impl Rounds {
             .acquire()
             .await
             .map_err(reason)?;
-        let mut borrowed = self.commit_under(first, &old.tickets()).await?;
+        let mut borrowed = self
+            .write_under(first, Proof::TransactionTicket, &old)
+            .await?;
+        borrowed.run("commit").await?;
         self.note_refusal(self.begin(&mut borrowed, None).await)?;
-        let mut late = Connection::open(first).await?;
-        self.begin(&mut late, Some((scope, &old.tickets()))).await?;
+        let mut late = self.write_under(first, old_proof, &old).await?;
+        let old_login = old.login(first).map_err(reason)?;
         old.release().await.map_err(reason)?;
 
         let new = session
@@ -216,13 +241,11 @@ impl Rounds {
             .acquire()
             .await
             .map_err(reason)?;
-        let successor = self.commit_under(second, &new.tickets()).await?;
+        let mut successor = self.write_under(second, new_proof, &new).await?;
+        successor.run("commit").await?;
         if late.run("commit").await.is_ok() {
-            let mut tally = self.tally.borrow_mut();
-            tally.stale_writes += 1;
-            tally.broken.push(format!(
-                "fence: a transaction with a {scope:?} ticket of {lock} committed after the next \
-                 holder's"
+            self.note_stale(format!(
+                "a transaction with a {old_proof:?} of {lock} committed after the next holder's"
             ));
         }
         let committed = borrowed.run("commit").await;
@@ -232,6 +255,13 @@ impl Rounds {
         self.note_refusal(plain.run("commit").await)?;
         if let Err(error) = committed {
             self.note_disturbance(&error);
+        }
+        if old_proof == Proof::Login {
+            // A driver reconnects when the fence has ended its connection.
+            if Connection::open(&old_login).await.is_ok() {
+                self.note_stale(format!("a login under an ended grant of {lock} succeeded"));
+            }
+            self.tally.borrow_mut().logins += 1;
         }
         self.tally.borrow_mut().completed += 1;
         for connection in [plain, borrowed, late, successor] {
@@ -250,12 +280,21 @@ impl Rounds {
         builder.connect().await.map_err(reason)
     }
 
-    /// Commits a write under a transaction ticket, and returns its connection.
-    async fn commit_under(&self, url: &str, ticket: &str) -> Result<Connection, String> {
-        let mut connection = Connection::open(url).await?;
-        self.begin(&mut connection, Some((Scope::Transaction, ticket)))
-            .await?;
-        connection.run("commit").await?;
+    /// Writes under a grant on a new connection, and leaves the transaction open.
+    async fn write_under(
+        &self,
+        url: &str,
+        proof: Proof,
+        guard: &LockGuard,
+    ) -> Result<Connection, String> {
+        let (url, scope) = match proof {
+            Proof::TransactionTicket => (url.to_owned(), Some(Scope::Transaction)),
+            Proof::SessionTicket => (url.to_owned(), Some(Scope::Session)),
+            Proof::Login => (guard.login(url).map_err(reason)?, None),
+        };
+        let (mut connection, tickets) = (Connection::open(&url).await?, guard.tickets());
+        let ticket = scope.map(|scope| (scope, tickets.as_str()));
+        self.begin(&mut connection, ticket).await?;
         Ok(connection)
     }
 
@@ -284,6 +323,12 @@ impl Rounds {
                 self.note_disturbance(error);
             }
         })
+    }
+
+    fn note_stale(&self, story: String) {
+        let mut tally = self.tally.borrow_mut();
+        tally.stale_writes += 1;
+        tally.broken.push(format!("fence: {story}"));
     }
 
     fn note_disturbance(&self, error: &str) {

@@ -51,6 +51,7 @@ pub(crate) fn assert_fenced_without_rules((output, run): (Output, Value)) {
     assert!(output.status.success(), "{}", printed(&output));
     let handovers = &run["handovers"];
     assert!(handovers["completed"].as_u64() >= Some(2), "{run}");
+    assert!(handovers["logins"].as_u64() >= Some(1), "{run}");
     assert_eq!(handovers["stale_writes"], 0);
     assert_eq!(handovers["disturbed_bystanders"], 0);
 }
@@ -59,7 +60,7 @@ pub(crate) fn assert_fenced_without_rules((output, run): (Output, Value)) {
 pub(crate) fn assert_sabotage_is_found((output, run): (Output, Value)) {
     assert_eq!(output.status.code(), Some(1), "{}", printed(&output));
     assert!(
-        run["handovers"]["stale_writes"].as_u64() >= Some(2),
+        run["handovers"]["stale_writes"].as_u64() >= Some(3),
         "{run}"
     );
     std::fs::remove_dir_all(run["kept"].as_str().unwrap()).unwrap();
