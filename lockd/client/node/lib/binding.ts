@@ -120,6 +120,7 @@ export interface Held {
   readonly locks: { name: string; token: bigint }[];
   readonly ticket: string;
   readonly slot: number;
+  login(value: string): string | Failure;
   loss(): string | null;
   onLoss(tell: (reason: string) => void): void;
   setMetadata(metadata: string | Uint8Array): Promise<bigint | Failure>;

@@ -114,7 +114,7 @@ export class Client {
     }
     const lock = await this.lock(name, options);
     try {
-      const result = await lock.lend(() => work(lock));
+      const result = await lock.runBlock(() => work(lock));
       await lock.endBlock();
       return result;
     } catch (error) {

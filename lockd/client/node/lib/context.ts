@@ -1,10 +1,27 @@
-/** Binds locks to the async context, from which wrapped pools read them. */
+/**
+ * Binds locks to the async context, from which wrapped pools read them.
+ *
+ * A context leaks into timers, queues and connections that have nothing to do with the job. So a
+ * lock covers its block: once the block has ended normally, inherited work runs without the lock.
+ */
 
 import { AsyncLocalStorage } from 'node:async_hooks';
 import type { Grant } from './grant.js';
 
+/** @internal */
+export interface Binding {
+  readonly grant: Grant;
+  /** The state of the block that has bound the lock. A loan by `lend` never ends. */
+  state: 'lent' | 'running' | 'completed' | 'failed';
+}
+
+/** Limits the released locks in a context, which a job that schedules itself would collect. */
+const RELEASED_MAX = 64;
+
 /** The store is a function, because a logged promise or socket would otherwise show the tickets. */
-const context = new AsyncLocalStorage<(() => readonly Grant[]) | undefined>();
+const context = new AsyncLocalStorage<(() => readonly Binding[]) | undefined>();
+
+let hasWarned = false;
 
 /**
  * Runs `work`, and everything that it starts, without the caller's locks. Use it to record a
@@ -15,25 +32,73 @@ export function withoutLocks<T>(work: () => T | PromiseLike<T>): Promise<T> {
 }
 
 /**
- * Runs `work` under one more lock. The result is awaited in the same context, because the query
- * builders of ORMs run only then.
+ * Runs `work` as a block under one more lock. Inside another block or a loan of the same lock, that
+ * one decides what becomes of work that outlives the lock.
  *
  * @internal
  */
-export function underLock<T>(grant: Grant, work: () => T | PromiseLike<T>): Promise<T> {
-  // One released lock refuses the work. A job that schedules itself would collect them for ever.
-  const released = boundLocks().find((it) => it.isReleased);
-  const others = boundLocks().filter((it) => it !== grant && (!it.isReleased || it === released));
-  const locks = grant.isShared ? others : [...others, grant];
-  return context.run(
-    () => locks,
-    async () => await work(),
+export function inBlock<T>(grant: Grant, work: () => T | PromiseLike<T>): Promise<T> {
+  const block: Binding = { grant, state: 'running' };
+  const outer = bindings().find(
+    (it) => it.grant === grant && (it.state === 'running' || it.state === 'lent'),
   );
+  return bind(outer ?? block, async () => {
+    try {
+      // Await in this context, because the query builders of ORMs run only then.
+      const result = await work();
+      block.state = 'completed';
+      return result;
+    } catch (error) {
+      block.state = 'failed';
+      throw error;
+    }
+  });
 }
 
-/** @internal */
-export function boundLocks(): readonly Grant[] {
+/**
+ * Runs `work` under one more lock, whose release refuses the remaining work.
+ *
+ * @internal
+ */
+export function onLoan<T>(grant: Grant, work: () => T | PromiseLike<T>): Promise<T> {
+  return bind({ grant, state: 'lent' }, async () => await work());
+}
+
+/**
+ * Returns all locks of the context. The array is the same for all work of one block.
+ *
+ * @internal
+ */
+export function bindings(): readonly Binding[] {
   return context.getStore()?.() ?? [];
+}
+
+/**
+ * Returns the locks that fence or refuse work which starts now.
+ *
+ * @internal
+ */
+export function locksInForce(all = bindings()): Binding[] {
+  return all.filter((it) => !hasLapsed(it));
+}
+
+/**
+ * Is `locksInForce` for a statement, and warns once if the statement has outlived a lock. `joined`
+ * has the locks that still fence the statement's transaction.
+ *
+ * @internal
+ */
+export function locksOfStatement(all = bindings(), joined?: ReadonlySet<Grant>): Binding[] {
+  const lapsed = !hasWarned && all.find((it) => hasLapsed(it) && !joined?.has(it.grant));
+  if (lapsed) {
+    hasWarned = true;
+    const text =
+      `lock ${lapsed.grant.name}: a statement started after the lock's block had ended, so it ` +
+      'runs without that lock and is not fenced. If it belongs to the job, await it in the ' +
+      'block, or `lend` the lock to it. This is logged once.';
+    process.emitWarning(text, { code: 'LOCKD_AFTER_BLOCK' });
+  }
+  return locksInForce(all);
 }
 
 /**
@@ -59,4 +124,31 @@ export function withCallersLocks(callback: unknown): unknown {
     : function (this: unknown, ...results: unknown[]) {
         return context.run(locks, () => callback.apply(this, results));
       };
+}
+
+function bind<T>(added: Binding, work: () => Promise<T>): Promise<T> {
+  const others = bindings().filter((it) => it.grant !== added.grant && !replaces(added.grant, it));
+  const released = others.filter((it) => it.grant.isReleased);
+  // A lapsed lock serves only the warning, so it is the first to be dropped.
+  const kept = [...locksInForce(released), ...released.filter(hasLapsed)].slice(0, RELEASED_MAX);
+  const all = others.filter((it) => !it.grant.isReleased || kept.includes(it));
+  if (!added.grant.isShared) {
+    all.push(added);
+  }
+  return context.run(() => all, work);
+}
+
+/**
+ * Whether `newer` has taken all locks of an ended grant again. A lost lock whose block still runs
+ * is not replaced, or a helper that takes the same lock would write for the stale job.
+ */
+function replaces(newer: Grant, { grant, state }: Binding): boolean {
+  const hasEnded = grant.isReleased || (grant.isLost && state !== 'running' && state !== 'lent');
+  const isCovered = [...grant.tokens.keys()].every((name) => newer.tokens.has(name));
+  return hasEnded && isCovered && !newer.isReleased;
+}
+
+/** Whether the block has ended normally, and its lock was released without a loss. */
+function hasLapsed({ grant, state }: Binding): boolean {
+  return state === 'completed' && grant.isReleased && !grant.hasFailed && !grant.isLost;
 }

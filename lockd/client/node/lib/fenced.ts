@@ -1,6 +1,6 @@
 /** Decides whether a call of `fenced` joins an open transaction or begins its own. */
 
-import { underLock } from './context.js';
+import { inBlock } from './context.js';
 import type { TransactionOptions } from './drivers/driver.js';
 import { driverOf } from './drivers/index.js';
 import { connectionBelow } from './drivers/orm.js';
@@ -15,6 +15,7 @@ const busy = new WeakSet<object>();
 
 /** Returns a promise only if the target may belong to an open transaction. Await it at once. */
 export function placeOf(grant: Grant, target: object): Place | Promise<Place> {
+  grant.hasSeenWork = true;
   grant.check('rolled-back');
   const explicit = (below: object | undefined): Place => {
     const scope = scopeOf(target) ?? (below && scopeOf(below));
@@ -47,7 +48,7 @@ export async function fenced<T>(
   const { driver, outer } = place;
   if (outer !== undefined) {
     checkOptions('a nested `fenced`', options, []);
-    return await underLock(grant, () => outer.scope.join(grant, () => work(outer.connection)));
+    return await inBlock(grant, () => outer.scope.join(grant, () => work(outer.connection)));
   }
   if (busy.has(driver.source)) {
     throw new InvalidArgument(
@@ -59,7 +60,7 @@ export async function fenced<T>(
     busy.add(driver.source);
   }
   try {
-    return await underLock(grant, () => new Scope(grant.name, place, work).run(grant, options));
+    return await inBlock(grant, () => new Scope(grant.name, place, work).run(grant, options));
   } finally {
     busy.delete(driver.source);
   }

@@ -9,6 +9,9 @@ import type { Wants } from './wants.js';
 /** How long the cell may take to say whether a lock is still held, after a database error. */
 const INQUIRY_MS_MAX = 3000;
 
+/** How long a transaction may keep a released lock without a warning. */
+const KEPT_WARNING_MS = 3000;
+
 /** The position of the mode in a decoded ticket, and its value for a shared lock. */
 const MODE_AT = 37;
 const SHARED = 1;
@@ -39,6 +42,12 @@ export class Grant {
   /** Whether all of the locks are shared. */
   readonly isShared: boolean;
   isReleased = false;
+  /** Whether the block of `withLock` has thrown. */
+  hasFailed = false;
+  /** Whether the fence has refused the tickets. The cell's notice of the loss may come later. */
+  isStale = false;
+  /** Whether a wrapped pool or `fenced` has run or refused work under this lock. */
+  hasSeenWork = false;
   /** Whether a newer grant has the duty to release `held`. */
   isTakenAgain = false;
   /** The number of transactions of wrapped pools that have presented the tickets. */
@@ -55,6 +64,7 @@ export class Grant {
   readonly keepers = new Set<Keeper>();
   /** Called once, when the program releases the lock. */
   readonly onRelease = new Set<() => void>();
+  #keptWarning: NodeJS.Timeout | undefined;
 
   constructor(held: Held, origin: Origin, wants: Wants) {
     this.held = held;
@@ -67,6 +77,15 @@ export class Grant {
     this.isShared = exclusive.length === 0;
     // A gateway refuses a set that has a shared ticket. If all are shared, its refusal says so.
     this.tickets = origin.isTestCell ? [] : this.isShared ? all : exclusive;
+  }
+
+  get isLost(): boolean {
+    return this.isStale || this.held.loss() !== null;
+  }
+
+  /** Records that the program can write under the lock without lockd's knowledge. */
+  expose(): void {
+    this.outcome = 'unknown';
   }
 
   /** Returns the outcome for an error, which must allow for transactions that are still open. */
@@ -84,7 +103,7 @@ export class Grant {
 
   lost(reason: string, options: ErrorOptions & { outcome?: Outcome } = {}): LockLost {
     this.told = new LockLost(this.#lossText(reason), options);
-    this.told.outcome = options.outcome ?? this.outcomeSoFar();
+    this.told.outcome = this.#outcomeOfLoss(options.outcome ?? this.outcomeSoFar());
     return this.told;
   }
 
@@ -115,11 +134,13 @@ export class Grant {
     }
     if (this.pins.size + this.keepers.size > 0) {
       this.origin.kept.add(this);
+      this.#keptWarning ??= setTimeout(() => this.#warnIfKept(), KEPT_WARNING_MS).unref();
       return;
     }
     const result = await this.#sendRelease();
     if (result instanceof Failure && result.code === 'LOCK_LOST') {
-      throw Object.assign(new LockLost(this.#lossText(result.message)), { outcome: this.outcome });
+      const outcome = this.#outcomeOfLoss(this.outcome);
+      throw Object.assign(new LockLost(this.#lossText(result.message)), { outcome });
     }
     try {
       checked(result);
@@ -138,6 +159,7 @@ export class Grant {
 
   async releaseIfUnused(): Promise<void> {
     if (this.pins.size + this.keepers.size === 0 && this.origin.kept.delete(this)) {
+      clearTimeout(this.#keptWarning);
       // A failed release does not change the transaction's outcome. A lock that is not released
       // ends with its lease.
       await this.#sendRelease();
@@ -147,6 +169,21 @@ export class Grant {
   async #sendRelease(): Promise<Failure | undefined> {
     const isSent = !this.waitsForRelease && this.held.tryReleaseWithoutWaiting();
     return isSent ? undefined : await this.held.release();
+  }
+
+  #warnIfKept(): void {
+    if (this.keepers.size > 0 && this.origin.kept.has(this)) {
+      const text =
+        `lock ${this.name} is still held ${KEPT_WARNING_MS / 1000} s after its release, because ` +
+        'a transaction that ran under it is still open: commit, roll back or close that ' +
+        'transaction. A read after a commit begins a new one.';
+      process.emitWarning(text, { code: 'LOCKD_STILL_HELD' });
+    }
+  }
+
+  /** If lockd has seen no work, the program probably writes through a pool that is not wrapped. */
+  #outcomeOfLoss(seen: Outcome): Outcome {
+    return this.hasSeenWork ? seen : 'unknown';
   }
 
   #lossText(reason: string): string {
@@ -174,6 +211,9 @@ export async function lossBehind(
   const reasons = isStale || mayBeFencing(cause) ? await Promise.all(grants.map(ask)) : [];
   const at = reasons.findIndex((it) => it !== null);
   const grant = grants[at] ?? (isStale ? grants[0] : undefined);
+  if (grant !== undefined && isStale) {
+    grant.isStale = true;
+  }
   return grant && { grant, reason: reasons[at] ?? 'the fence has admitted a newer holder' };
 }
 

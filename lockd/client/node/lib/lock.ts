@@ -2,7 +2,7 @@
 
 import { setMaxListeners } from 'node:events';
 import { isPromise } from 'node:util/types';
-import { underLock } from './context.js';
+import { inBlock, onLoan } from './context.js';
 import type { TransactionOptions } from './drivers/driver.js';
 import type { Database, Fenced } from './drivers/index.js';
 import { checked, InvalidArgument, LockdError, LockLost } from './errors.js';
@@ -66,10 +66,27 @@ export class Lock {
 
   /**
    * What a gateway takes; of several locks, all tickets. Anyone who has it can write under the
-   * lock, so it is a getter, which loggers and `JSON.stringify` leave out.
+   * lock, so it is a getter, which loggers and `JSON.stringify` leave out. Reading it makes the
+   * outcome of a loss unknown, because lockd does not see the work that presents it.
    */
   get ticket(): string {
+    this.#grant.expose();
     return this.#grant.held.ticket;
+  }
+
+  /**
+   * Returns a database URL, or a bare user name, with this lock in front of the user. The gateway
+   * fences all work on connections that log in with it, whatever their driver. The outcome of a
+   * loss is then unknown, because lockd does not see that work. A shared lock has no login.
+   */
+  login(url: string | URL): string {
+    const value: unknown = typeof url === 'string' ? url : url?.href;
+    if (typeof value !== 'string') {
+      throw new InvalidArgument(`\`login\` takes a URL or a user name, not ${typeof url}`);
+    }
+    const login = checked(this.#grant.held.login(value));
+    this.#grant.expose();
+    return login;
   }
 
   /** Keeps the ticket out of `util.inspect`, also with the options `showHidden` and `getters`. */
@@ -109,10 +126,11 @@ export class Lock {
 
   /**
    * Binds the lock to `work` and to everything that it starts, so that wrapped pools present its
-   * ticket. `withLock` and `locked` do this by themselves; `await using` cannot.
+   * ticket, and refuse that work after the release. `withLock` and `locked` bind the lock only
+   * until their function has returned; `await using` cannot bind it.
    */
   lend<T>(work: () => T | PromiseLike<T>): Promise<T> {
-    return underLock(this.#grant, () => unlessGenerator(work()));
+    return onLoan(this.#grant, () => unlessGenerator(work()));
   }
 
   /**
@@ -176,6 +194,20 @@ export class Lock {
   }
 
   /**
+   * Runs the function of `withLock`.
+   *
+   * @internal
+   */
+  async runBlock<T>(work: () => T | PromiseLike<T>): Promise<T> {
+    try {
+      return await inBlock(this.#grant, () => unlessGenerator(work()));
+    } catch (error) {
+      this.#grant.hasFailed = true;
+      throw error;
+    }
+  }
+
+  /**
    * Releases the lock at the end of its block. Rolls back the transactions that the block left
    * open, which would hold the lock and their connections indefinitely, and then throws.
    *
@@ -185,6 +217,7 @@ export class Lock {
     const leftOpen = await this.#transactions.abandon();
     if (leftOpen !== undefined) {
       leftOpen.outcome = this.#grant.outcome;
+      this.#grant.hasFailed = true;
     }
     try {
       await this.release();

@@ -55,6 +55,11 @@ export function isDisconnection(error: unknown): boolean {
   );
 }
 
+/** Whether pg's `query_timeout` has expired. That error has no code. */
+export function isReadTimeout(error: unknown): boolean {
+  return Object(error).message === 'Query read timeout';
+}
+
 /** Whether the server may have executed the statement that failed with this error. */
 export function isUnanswered(error: unknown): boolean {
   const isAnswer = (it: Fields) => codesOf(it).some((code) => ANSWER.test(code));

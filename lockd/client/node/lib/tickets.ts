@@ -63,6 +63,7 @@ const warned = new WeakSet<object>();
 export async function show(grant: Grant, connection: Connection): Promise<void> {
   const carrier = carrierOf(connection);
   grant.check();
+  grant.expose();
   if (grant.tickets.length === 0) {
     return;
   }

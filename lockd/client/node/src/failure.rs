@@ -72,7 +72,7 @@ impl Failure {
         Failure::new(code, error)
     }
 
-    fn invalid(error: &impl Display) -> Failure {
+    pub(crate) fn invalid(error: &impl Display) -> Failure {
         Failure::new(Code::InvalidArgument, error)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use lockd_client::{GuardState, LockGuard, ReleaseOutcome};
+use lockd_client::{GuardState, HeldLock, LockGuard, ReleaseOutcome, login};
 use napi::Status;
 use napi::bindgen_prelude::{Either, Uint8Array, spawn};
 use napi::threadsafe_function::{ThreadsafeFunction, ThreadsafeFunctionCallMode};
@@ -12,20 +12,19 @@ use tokio::sync::{RwLock, watch};
 use crate::failure::{Failure, outcome};
 
 /// A lock's name and fencing token.
-#[derive(Clone)]
 #[napi(object, object_from_js = false)]
 pub struct Granted {
     pub name: String,
     pub token: u64,
 }
 
+// The fields have getter methods, because napi's own accessors borrow the object exclusively, and
+// so throw while an asynchronous method is running.
 #[napi]
 pub struct Held {
-    locks: Vec<Granted>,
-    #[napi(readonly)]
-    pub ticket: String,
-    #[napi(readonly)]
-    pub slot: u32,
+    locks: Vec<HeldLock>,
+    ticket: String,
+    slot: u32,
     hold: Arc<Hold>,
 }
 
@@ -40,12 +39,8 @@ struct Hold {
 
 impl Held {
     pub(crate) fn new(guard: LockGuard) -> Held {
-        let locks = guard.locks().iter().map(|lock| Granted {
-            name: lock.name.to_string(),
-            token: lock.token.0,
-        });
         Held {
-            locks: locks.collect(),
+            locks: guard.locks().to_vec(),
             ticket: guard.all_tickets(),
             slot: guard.slot(),
             hold: Arc::new(Hold {
@@ -105,7 +100,27 @@ impl Held {
     /// Returns the locks in the order in which they were requested.
     #[napi(getter)]
     pub fn locks(&self) -> Vec<Granted> {
-        self.locks.clone()
+        let granted = self.locks.iter().map(|lock| Granted {
+            name: lock.name.to_string(),
+            token: lock.token.0,
+        });
+        granted.collect()
+    }
+
+    #[napi(getter)]
+    pub fn ticket(&self) -> String {
+        self.ticket.clone()
+    }
+
+    #[napi(getter)]
+    pub fn slot(&self) -> u32 {
+        self.slot
+    }
+
+    /// Returns a connection string or user name with the locks in front of its user.
+    #[napi]
+    pub fn login(&self, value: String) -> Either<String, Failure> {
+        outcome(login::with_locks(&value, &self.locks).map_err(|error| Failure::invalid(&error)))
     }
 
     /// Returns the reason for the lock's loss, if it was lost.

@@ -49,6 +49,7 @@ export async function postgres(): Promise<number> {
     create table counters as select generate_series(0, ${COUNTERS - 1}) as id, 0 as n;
     alter table counters add primary key (id);
     grant select, insert, update on items, plain_items, counters to app;
+    create role importer login in role app;
     alter role app set deadlock_timeout = '20ms';
   `;
   const admin = `postgres://postgres@127.0.0.1:${port}/postgres`;
@@ -56,6 +57,7 @@ export async function postgres(): Promise<number> {
   const upstream = `
     [postgres]
     url = "postgres://gateway:secret@127.0.0.1:${port}/postgres"
+    fenced_users = ["importer"]
     [[guard]]
     table = "public.orders"
     lock = "orders/%"
@@ -98,13 +100,14 @@ export async function mariadb(...settings: string[]): Promise<number> {
     create table shop.counters (id int primary key, n int);
     use shop;
     insert into counters select seq, 0 from seq_0_to_${COUNTERS - 1};
-    create user app@'%';
-    grant select, insert, update, create on shop.* to app@'%';
+    create user app@'%', importer@'%';
+    grant select, insert, update, create on shop.* to app@'%', importer@'%';
   `;
   await run('mariadb', ['--no-defaults', socket, '--user=root', '--execute', sql]);
   const upstream = `
     [mysql]
     url = "mysql://gateway:secret@127.0.0.1:${port}/shop"
+    fenced_users = ["importer"]
     [[guard]]
     table = "orders"
     lock = "orders/%"

@@ -41,9 +41,9 @@ describe('the contract of a wrapped pool', { concurrency: 12 }, () => {
       const setting = await open(test, true);
       // Unless the long form is asked for, only the two drivers run every row.
       const isWhole = 'CONTRACT_PROGRAMS' in process.env || name === 'pg' || name === 'mysql2';
-      const rows = readScenarios('pool-scenarios.txt', server).filter(
-        (_, line) => isWhole || line % 7 === at % 7,
-      );
+      const rows = ['pool-scenarios.txt', 'block-scenarios.txt']
+        .flatMap((it) => readScenarios(it, server))
+        .filter((_, line) => isWhole || line % 7 === at % 7);
       for (const [title, , program = '', ...expected] of rows) {
         const run = new PoolRun(setting);
         const found = mismatch(await run.perform(program), expected);

@@ -10,7 +10,7 @@ import { PrismaPg } from '@prisma/adapter-pg';
 import { PrismaClient } from '@prisma/client';
 import knex from 'knex';
 import { Kysely, PostgresDialect, sql } from 'kysely';
-import { fence, type Lock, NoGateway, prismaLocks, withoutLocks } from 'lockd';
+import { fence, type Lock, prismaLocks, withoutLocks } from 'lockd';
 import { startCell } from 'lockd/testing';
 import mysql from 'mysql2/promise';
 import pg from 'pg';
@@ -26,7 +26,7 @@ import { countFlights } from './flights.js';
 import { mysqlOptions, pgPool, postgresUrl } from './libraries.js';
 import { lowest } from './lowest.js';
 import { atEnd } from './programs.js';
-import { loseUnnoticed } from './wrapped/interpreter.js';
+import { capture, loseUnnoticed } from './wrapped/interpreter.js';
 import { ORMS } from './wrapped/orms.js';
 
 const own = await client();
@@ -52,10 +52,8 @@ for (const name of ['pg', 'pg, lowest version', 'mysql2']) {
   describe(name, async () => {
     const { pool, send, transaction } = await open();
 
-    test('inherited work is refused after the release, and can leave the lock', async () => {
-      const inBlock = await locked(() =>
-        AsyncResource.bind((work: () => Promise<unknown>) => work()),
-      );
+    test('lent work is refused after the release, and can leave the lock', async () => {
+      const inBlock = await locked((lock) => lock.lend(capture));
       const work = () => send(insert('plain_items'));
       await assert.rejects(inBlock(work), REFUSED);
       await inBlock(() => withoutLocks(work));
@@ -112,7 +110,10 @@ for (const name of ['pg', 'pg, lowest version', 'mysql2']) {
           });
         });
       await job(false);
-      await assert.rejects(job(true), /cannot join this transaction, whose snapshot/);
+      await assert.rejects(
+        job(true),
+        /cannot join this transaction, whose snapshot.*READ COMMITTED/,
+      );
     });
 
     test('the transaction after a chained commit is fenced', async () => {
@@ -159,7 +160,7 @@ for (const name of ['pg', 'pg, lowest version', 'mysql2']) {
       const { send } = await open(behind.get(ports[server]));
       await assert.rejects(
         locked(() => send(insert('plain_items'))),
-        NoGateway,
+        { name: 'NoGateway', message: /replica.*primary.*withoutLocks/ },
       );
       assert.deepEqual(await send(`SELECT id FROM plain_items WHERE id = ${lastItem}`), []);
       await using cell = await startCell();
@@ -211,13 +212,18 @@ for (const [version, module] of Object.entries({ newest: pg, lowest: lowest.pg }
     atEnd(() => pool.end());
 
     test('a statement that cannot be fenced names the way out', async () => {
-      for (const text of ['VACUUM items', 'DO $$ BEGIN COMMIT; END $$', `COMMIT; ${insert()}`]) {
+      for (const text of [
+        'DO $$ BEGIN COMMIT; END $$',
+        `COMMIT; ${insert()}`,
+        `DO $$ BEGIN SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; ${insert()}; END $$`,
+        `SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; ${insert('plain_items')}`,
+      ]) {
         await assert.rejects(
           locked(() => pool.query(text)),
-          /cannot be fenced.*withoutLocks/,
+          /cannot be fenced.*lock\.login.*withoutLocks/,
         );
       }
-      await locked(() => withoutLocks(() => pool.query('VACUUM items')));
+      await locked(() => withoutLocks(() => pool.query('DO $$ BEGIN COMMIT; END $$')));
       await assert.rejects(
         locked(() => pool.query('BEGIN')),
         /take a connection/,

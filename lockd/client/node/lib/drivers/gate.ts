@@ -10,8 +10,8 @@
 import { DefiniteError, InvalidArgument, type Outcome, UnknownError } from '../errors.js';
 import { isDisconnection, isRefusal, isUnanswered, withoutTickets } from '../refusals.js';
 import { type Block, blockEnded, requireGateway, type Unit } from './driver.js';
+import { Script } from './script.js';
 import { limitLockWaits } from './sql.js';
-import { type Kind, kindOf, mayCommit } from './statements.js';
 
 /** A connection's own calls, which bypass the gate. */
 export interface Link {
@@ -110,7 +110,8 @@ export class Gate {
   }
 
   readonly run: Run = (text, send, stop) => {
-    const kind = kindOf(text, this.#link.isMysql);
+    const script = new Script(text, this.#link.isMysql);
+    const { kind } = script;
     if (this.#isClosed || (this.#isSealed && kind !== 'commit' && kind !== 'rollback')) {
       return Promise.reject(blockEnded(this.#block.lock));
     }
@@ -121,7 +122,7 @@ export class Gate {
     const isBarrier =
       this.#link.isMysql || kind !== 'other' || this.#state !== 'open' || stop !== undefined;
     const sent = stop === undefined ? send : () => this.#stream(send, stop);
-    return this.#enqueue(isBarrier, () => this.#execute(kind, text, sent));
+    return this.#enqueue(isBarrier, () => this.#execute(script, sent));
   };
 
   /** Records that the work has got an object whose statements bypass the gate. */
@@ -159,7 +160,8 @@ export class Gate {
     return started.then();
   }
 
-  async #execute<T>(kind: Kind, text: string, send: () => Promise<T>): Promise<T> {
+  async #execute<T>(script: Script, send: () => Promise<T>): Promise<T> {
+    const { kind } = script;
     if (this.#examining !== undefined) {
       await this.#examining;
     }
@@ -193,20 +195,20 @@ export class Gate {
       return await this.#open().then(() => result);
     }
     const commits = kind === 'commit' || (kind === 'begin' && this.#link.isMysql);
-    return await (commits ? this.#commit(send) : this.#statement(kind, text, send));
+    return await (commits ? this.#commit(send) : this.#statement(script, send));
   }
 
-  async #statement<T>(kind: Kind, text: string, send: () => Promise<T>): Promise<T> {
-    if (kind === 'definition') {
+  async #statement<T>(script: Script, send: () => Promise<T>): Promise<T> {
+    if (script.kind === 'definition') {
       this.#block.check();
     }
     this.#isUsed = true;
     const result = await send().catch(async (cause) => {
       // An error hides the results of the earlier statements in the same text.
-      if (mayCommit(text)) {
+      if (script.effects.includes('commit')) {
         this.#block.doubt();
       }
-      this.#examining = this.#examine(kind, cause);
+      this.#examining = this.#examine(script, cause);
       // After a timeout the server is still busy, and the caller must not wait for it.
       await (isUnanswered(cause) ? undefined : this.#examining);
       throw cause;
@@ -214,14 +216,14 @@ export class Gate {
     const { isOpen, commands } = this.#link.inspect(result);
     if (commands?.includes('COMMIT') || (isOpen === false && this.#link.isMysql)) {
       await this.#ended('committed', result);
-    } else if (!(isOpen ?? !/;\s*rollback[\s;]*$/i.test(text))) {
+    } else if (!(isOpen ?? script.effects.at(-1) !== 'rollback')) {
       await this.#ended('rolled-back', result);
     }
     return result;
   }
 
   /** Finds out whether a failed statement has taken its transaction with it. */
-  async #examine(kind: Kind, cause: unknown): Promise<void> {
+  async #examine({ kind, effects }: Script, cause: unknown): Promise<void> {
     const ask = async () => this.#link.inspect(await this.#link.send('DO 0')).isOpen;
     // PostgreSQL keeps a failed transaction open, and reports the failure at the commit.
     const isOpen = this.#link.isMysql
@@ -229,6 +231,13 @@ export class Gate {
       : !isDisconnection(cause);
     if (kind === 'definition' && !isOpen) {
       await this.#ended(isOpen === false ? 'committed' : 'unknown');
+    } else if (
+      !isOpen &&
+      (effects.includes('opaque') || effects.includes('ddl')) &&
+      this.#link.isMysql
+    ) {
+      // A procedure, or DDL later in the text, may have committed before the error.
+      this.#block.doubt();
     }
     const hasCommitted = kind === 'definition' && isOpen === false;
     if (isRefusal(cause, 'FN001') || !(isOpen || hasCommitted)) {

@@ -8,6 +8,7 @@ import { Gate, type Link } from './gate.js';
 import { checkoutOfMysql, mysql, takeFromMysql } from './mysql.js';
 import { checkoutOfPg, pg, takeFromPg } from './pg.js';
 import { postgresJs, type Sql, transactInPostgresJs } from './postgres-js.js';
+import { Script } from './script.js';
 import {
   alreadyInTransaction,
   beginning,
@@ -17,7 +18,6 @@ import {
   presentInMysql,
   presentInPostgres,
 } from './sql.js';
-import { kindOf } from './statements.js';
 import { type Begin, type Checkout, finishPast, inCallback, transact } from './transact.js';
 
 export interface Knex {
@@ -220,7 +220,7 @@ function viewOfPrisma(transaction: Prisma, gate: Gate): Prisma {
       return (statement: string | string[] | { sql?: string }, ...rest: unknown[]) => {
         const call = () => Reflect.apply(value as never, transaction, [statement, ...rest]);
         const text = String((statement as { sql?: string })?.sql ?? statement);
-        const kind = kindOf(text, false);
+        const { kind } = new Script(text, false);
         if (kind !== 'commit' && kind !== 'rollback') {
           return call();
         }

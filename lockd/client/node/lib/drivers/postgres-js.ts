@@ -16,6 +16,7 @@ import {
   unsupported,
 } from './driver.js';
 import { Gate, type Link, type Run } from './gate.js';
+import { Script } from './script.js';
 import {
   alreadyInTransaction,
   beginning,
@@ -23,7 +24,6 @@ import {
   postgresAccepted,
   presentInPostgres,
 } from './sql.js';
-import { kindOf } from './statements.js';
 import { type Begin, finishPast, inCallback } from './transact.js';
 
 export interface Sql {
@@ -147,7 +147,7 @@ class Connection {
 
   /** Sends a statement of the work by calling `handler`, and returns its result. */
   async execute(query: Query, handler: Query['handler']): Promise<unknown> {
-    const kind = kindOf(query.strings.join('?'), false);
+    const { kind } = new Script(query.strings.join('?'), false);
     const chains = this.#isVersion3 && (kind === 'commit' || kind === 'rollback');
     if (chains) {
       query.strings = [`${kind} and chain`];

@@ -1,6 +1,7 @@
 /** The course of a SQL block: from the checkout of a connection to its return. */
 
-import { InvalidArgument, LockdError } from '../errors.js';
+import { InvalidArgument, LockdError, LockLost } from '../errors.js';
+import { isRefusal } from '../refusals.js';
 import { type Block, type Emitter, type TransactionOptions, type Unit, Watch } from './driver.js';
 import { Gate, type Link, type Run } from './gate.js';
 import { beginning } from './sql.js';
@@ -42,6 +43,7 @@ export async function transact(
   const watch = new Watch(connection);
   const gate = new Gate({ ...link, confirm: () => watch.check() }, block, begin);
   const restore = isShared ? reserve(connection, block, gate.run, methodsOf) : undefined;
+  let isRefused = false;
   try {
     const plain = view(gate.run);
     block.alias(plain);
@@ -57,11 +59,16 @@ export async function transact(
     const result = await gate.perform({ connection: plain, plain }, false);
     await gate.run('COMMIT', () => link.send('COMMIT'));
     return result;
+  } catch (error) {
+    isRefused = error instanceof LockLost || isRefusal(error, 'FN001');
+    throw error;
   } finally {
     // An ORM that leaves a statement in flight has timed out, so its connection is closed.
     await (inOrm ? undefined : gate.drained());
     const rollback = gate.close() && !gate.isBusy ? link.send('ROLLBACK') : Promise.resolve();
-    const isClean = await rollback.then(() => !gate.isBusy).catch(() => false);
+    const isIdle = await rollback.then(() => !gate.isBusy).catch(() => false);
+    // A refused holder could not clean up its session, so a pooled connection ends with it.
+    const isClean = isIdle && (isShared || !isRefused);
     restore?.();
     release(isClean);
     if (isClean) {

@@ -1,5 +1,6 @@
 /** The locks that have joined one transaction of a wrapped connection. It sends nothing. */
 
+import type { Binding } from '../context.js';
 import type { LockLost, Outcome } from '../errors.js';
 import { combined, type Grant, type Keeper, ticketsOf } from '../grant.js';
 
@@ -7,6 +8,8 @@ export class Joined implements Keeper {
   readonly grants = new Set<Grant>();
   /** The tickets that `fenced` or the application has presented itself. */
   explicit: string[] = [];
+  /** The locks that were already released at `BEGIN`. They refuse the whole transaction. */
+  readonly released: Binding[] = [];
   hasSavepoint = false;
   hasWork = false;
   /** Whether the fence has refused the transaction. */
@@ -61,12 +64,16 @@ export class Joined implements Keeper {
   }
 
   /** Throws if a lock is lost, or if one of the caller's is released. */
-  check(bound: readonly Grant[]): void {
-    for (const grant of [...bound, ...this.grants]) {
-      const isReleased = grant.isReleased && bound.includes(grant);
-      const reason = grant.held.loss() ?? (isReleased ? 'it was released' : null);
+  check(ofCaller: readonly Binding[] = []): void {
+    const bound = [...ofCaller, ...this.released];
+    const all = [...bound.map((it) => it.grant), ...this.grants];
+    for (const grant of all) {
+      grant.hasSeenWork = true;
+    }
+    for (const [at, grant] of all.entries()) {
+      const reason = grant.held.loss() ?? releaseOf(bound[at]);
       if (reason !== null) {
-        throw refusal(grant, reason, [...bound, ...this.grants]);
+        throw refusal(grant, reason, all);
       }
     }
   }
@@ -99,4 +106,17 @@ export function refusal(
 
 export function outcomeOf(grants: Grant[]): Outcome {
   return grants.map((it) => it.outcomeSoFar()).reduce(combined, 'rolled-back');
+}
+
+/** Returns why the release of a caller's lock refuses work, or `null` if it is not released. */
+function releaseOf(binding: Binding | undefined): string | null {
+  if (!binding?.grant.isReleased) {
+    return null;
+  }
+  const { grant, state } = binding;
+  if (grant.isStale) {
+    return 'the fence has admitted a newer holder';
+  }
+  const hasFailed = state !== 'lent' && (state === 'failed' || grant.hasFailed);
+  return hasFailed ? 'its block failed before this work started' : 'it was released';
 }

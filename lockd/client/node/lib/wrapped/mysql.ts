@@ -4,7 +4,7 @@
  */
 
 import type { EventEmitter } from 'node:events';
-import { boundLocks, callDriver } from '../context.js';
+import { callDriver, locksOfStatement } from '../context.js';
 import { captured, capturedStatement } from '../drivers/captured.js';
 import { type Method, unsupported } from '../drivers/driver.js';
 import type { Run } from '../drivers/gate.js';
@@ -23,7 +23,8 @@ import {
 import { mysqlAccepted } from '../drivers/sql.js';
 import { overriding } from '../drivers/transact.js';
 import { InvalidArgument } from '../errors.js';
-import { refusalOfBegin, Session, type Wire } from './session.js';
+import { refusalOfBegin } from './refusing.js';
+import { Session, type Wire } from './session.js';
 import { addedMethods, memoized, moduleWith } from './views.js';
 
 type Core = MysqlCore & EventEmitter & Record<'execute' | 'connect' | 'ping' | 'end', Method>;
@@ -95,7 +96,7 @@ function viewOfPool(pool: Pool): Pool {
       method.call(view, capturedStatement(sql), captured(values));
     const underLock = gated(send, run, name === 'query' ? streamed : refuseEvents);
     return (...values) =>
-      boundLocks().length > 0 ? underLock(...values) : callDriver(method.bind(pool), values);
+      locksOfStatement().length > 0 ? underLock(...values) : callDriver(method.bind(pool), values);
   };
   const members = {
     getConnection(...values: unknown[]) {
@@ -139,7 +140,7 @@ const connectionOf = memoized((core: Core): Core => {
       if (text === PRESENT) {
         values[1] = { tickets: session.widen(Object(values[1]).tickets) };
       }
-      const run: Run = (_, send) => session.run(text, send, values[1]);
+      const run: Run = (_, send) => session.run(text, send, { values: values[1] });
       const streamed = () => (method === query ? stream(core, query, values, run) : refuseEvents());
       return gated(method, run, streamed)(...values);
     };

@@ -76,7 +76,7 @@ export function startCursor(cursor: Cursor, send: Method, session: Session): Cur
         isAutocommit = isShort;
         return start();
       };
-      const result = session.run(text, sending, cursor.values);
+      const result = session.run(text, sending, { values: cursor.values });
       running = result;
       result.catch(fail);
       return result;

@@ -1,7 +1,7 @@
 /** Views of node-postgres: of the module, a pool and a client. The originals stay unchanged. */
 
 import type { EventEmitter } from 'node:events';
-import { boundLocks, callDriver, withCallersLocks } from '../context.js';
+import { callDriver, locksInForce, locksOfStatement, withCallersLocks } from '../context.js';
 import { captured, capturedStatement } from '../drivers/captured.js';
 import type { Method } from '../drivers/driver.js';
 import { gated, inspectPg, inTransaction, type PgClient, presentLocally } from '../drivers/pg.js';
@@ -10,7 +10,8 @@ import { overriding } from '../drivers/transact.js';
 import { InvalidArgument } from '../errors.js';
 import { isRefusal } from '../refusals.js';
 import { isCursor, startCursor } from './pg-cursor.js';
-import { refusalOfBegin, Session, type Wire } from './session.js';
+import { refusalOfBegin } from './refusing.js';
+import { Session, type Wire } from './session.js';
 import { addedMethods, construct, memoized, moduleWith } from './views.js';
 
 type Client = PgClient & EventEmitter & { connect: Method };
@@ -79,7 +80,7 @@ export const pgPool = memoized((pool: Pool): Pool => {
     });
   };
   const query = (given: Statement, ...rest: unknown[]) => {
-    if (boundLocks().length === 0 || given == null || typeof given === 'function') {
+    if (locksOfStatement().length === 0 || given == null || typeof given === 'function') {
       return callDriver(pool.query.bind(pool), [given, ...rest]);
     }
     const callback = rest.find((it) => typeof it === 'function') as Method | undefined;
@@ -113,7 +114,8 @@ const pgClient = memoized((client: Client): Client => {
         values = [session.widen(values?.[0])];
         rest.splice(0, Number(typeof rest[0] !== 'function'), values);
       }
-      return gated(send, (text, sending) => session.run(text, sending, values))(given, ...rest);
+      const options = { values, isRepeatable: Object(given).submit === undefined };
+      return gated(send, (text, sending) => session.run(text, sending, options))(given, ...rest);
     },
     connect(...values: unknown[]) {
       const shown = (result: unknown) => (result === client ? view : result);
@@ -144,7 +146,7 @@ const pgClient = memoized((client: Client): Client => {
  */
 function listening(client: Client, view: () => Client): object {
   const add = (name: (typeof ADDERS)[number]) => (event: string, listener: Method) => {
-    const inherits = client.release !== undefined && boundLocks().length > 0;
+    const inherits = client.release !== undefined && locksInForce().length > 0;
     const added = inherits ? (withCallersLocks(listener.bind(view())) as Method) : listener;
     client[name](event, added);
     if (inherits) {

@@ -1,7 +1,7 @@
 /** Keeps Prisma from running one caller's operation under the locks of another. */
 
 import { setImmediate as nextTurn } from 'node:timers/promises';
-import { boundLocks } from '../context.js';
+import { bindings } from '../context.js';
 
 /** The next turn of the event loop for each set of locks. */
 const turns = new Map<object | undefined, Promise<unknown>>();
@@ -20,7 +20,7 @@ export const prismaLocks = {
       args: A;
       query(args: A): PromiseLike<R>;
     }): Promise<R> {
-      const locks = boundLocks().length > 0 ? boundLocks() : undefined;
+      const locks = bindings().length > 0 ? bindings() : undefined;
       const turn = turns.get(locks) ?? nextTurn().then(() => turns.delete(locks));
       turns.set(locks, turn);
       await turn;

@@ -7,15 +7,29 @@
  */
 
 import { type EventEmitter, errorMonitor } from 'node:events';
-import { boundLocks } from '../context.js';
-import { requireGateway, Watch } from '../drivers/driver.js';
+import { type Binding, bindings, locksInForce, locksOfStatement } from '../context.js';
+import { Watch } from '../drivers/driver.js';
 import type { Report } from '../drivers/gate.js';
-import { DefiniteError, InvalidArgument, LockdError, NoGateway, type Outcome } from '../errors.js';
-import { type Grant, lossBehind, ticketsOf } from '../grant.js';
-import { isDisconnection, isRefusal, isUnanswered, TICKET, withoutTickets } from '../refusals.js';
-import { Joined, outcomeOf, refusal } from './joined.js';
+import { Script } from '../drivers/script.js';
+import { LockdError, LockLost, type Outcome } from '../errors.js';
+import { type Grant, ticketsOf } from '../grant.js';
+import {
+  isDisconnection,
+  isReadTimeout,
+  isRefusal,
+  isUnanswered,
+  TICKET,
+  withoutTickets,
+} from '../refusals.js';
+import { Joined } from './joined.js';
+import {
+  explain,
+  IN_TRANSACTION_BLOCK,
+  requireAccepted,
+  requireWholeTransactions,
+  unfenceable,
+} from './refusing.js';
 import { awaitKeepers } from './retaking.js';
-import { Script } from './script.js';
 
 /** A driver's own calls on one connection. */
 export interface Wire {
@@ -31,17 +45,29 @@ export interface Wire {
   destroy(): void;
 }
 
+interface RunOptions {
+  /** The statement's parameters, which are searched for explicit tickets. */
+  values?: unknown;
+  /** Whether the statement can be sent again after an error, unlike a cursor or a stream. */
+  isRepeatable?: boolean;
+}
+
 /** One call of the application. */
-interface Call {
+interface Call extends RunOptions {
   script: Script;
-  bound: readonly Grant[];
+  /** The locks of the caller's context. Their blocks may end while the call waits for its turn. */
+  context: readonly Binding[];
+  /** The caller's locks that apply to the statement. */
+  bound: Grant[];
+  /** The released locks under which the call begins a transaction. */
+  released?: Binding[];
   /** Whether this file has sent `BEGIN` for the call. */
   hasBegun?: boolean;
   isSent?: boolean;
 }
 
-/** PostgreSQL's SQLSTATEs for statements that cannot run in a transaction block. */
-const NEEDS_AUTOCOMMIT = ['25001', '2D000'];
+/** How long a cleanup waits behind a timed-out statement before it closes the connection. */
+const CLEANUP_MS_MAX = 60_000;
 
 export class Session {
   readonly #wire: Wire;
@@ -49,6 +75,8 @@ export class Session {
   /** Whether a transaction is open; missing if the server has to be asked. */
   #isOpen: boolean | undefined = false;
   #isScopeChecked = false;
+  /** Whether work was refused after a loss. It may have been the cleanup of session state. */
+  #mustDiscard = false;
   /** Keeps the process alive if a successor's admission ends the connection. */
   #watch: Watch | undefined;
   #tail: Promise<unknown> = Promise.resolve();
@@ -62,7 +90,7 @@ export class Session {
   /** Returns whether no lock concerns a statement. The caller must then send it at once. */
   letsPass(text: string): boolean {
     const { grants, explicit } = this.#joined;
-    if (this.#pending + grants.size + explicit.length + boundLocks().length > 0) {
+    if (this.#pending + grants.size + explicit.length > 0 || locksOfStatement().length > 0) {
       return false;
     }
     const script = new Script(text, this.#wire.isMysql);
@@ -76,17 +104,18 @@ export class Session {
 
   /**
    * Calls `send` when the statement may run, with whether it runs in a short transaction that this
-   * session commits. `values` are searched for explicit tickets.
+   * session commits.
    */
-  run<T>(text: string, send: (isShort: boolean) => Promise<T>, values?: unknown): Promise<T> {
-    const call: Call = { script: new Script(text, this.#wire.isMysql), bound: boundLocks() };
-    const explicit = call.script.has('ticket')
-      ? (JSON.stringify([text, values]).match(TICKET) ?? [])
+  run<T>(text: string, send: (isShort: boolean) => Promise<T>, options: RunOptions): Promise<T> {
+    const script = new Script(text, this.#wire.isMysql);
+    const call: Call = { ...options, script, context: bindings(), bound: [] };
+    const explicit = script.has('ticket')
+      ? (JSON.stringify([text, options.values]).match(TICKET) ?? [])
       : undefined;
     this.#pending += 1;
     return new Promise((resolve, reject) => {
       this.#tail = this.#tail.then(async () => {
-        const grants = [...new Set([...call.bound, ...this.#joined.grants])];
+        const earlier = [...this.#joined.grants];
         this.#joined.idleSince = undefined;
         try {
           await this.#prepare(call);
@@ -94,9 +123,13 @@ export class Session {
         } catch (cause) {
           const recovering = this.#recover(call, cause);
           // After a timeout the server is still busy, and the caller must not wait for it.
-          const isTimeout = call.isSent && isUnanswered(cause) && !isDisconnection(cause);
+          const isTimeout =
+            isReadTimeout(cause) || (call.isSent && isUnanswered(cause) && !isDisconnection(cause));
           await (isTimeout && !(cause instanceof LockdError) ? undefined : recovering);
-          reject(await explain(call, cause, grants));
+          const grants = [...new Set([...call.bound, ...earlier])];
+          const error = await explain({ ...call, isShort: isShort(call) }, cause, grants);
+          this.#mustDiscard ||= error instanceof LockLost && grants.some((it) => it.isLost);
+          reject(error);
           await recovering;
         }
         this.#joined.idleSince = performance.now();
@@ -107,7 +140,7 @@ export class Session {
 
   /** Adds the caller's other tickets to those of a `fenced` block, which would replace them. */
   widen(tickets: unknown): string {
-    const others = ticketsOf([...this.#joined.grants, ...boundLocks()]);
+    const others = ticketsOf([...this.#joined.grants, ...locksInForce().map((it) => it.grant)]);
     return [...new Set([...String(tickets).split(' '), ...others])].join(' ').trim();
   }
 
@@ -130,7 +163,7 @@ export class Session {
           'closed: commit or roll back before you release a connection';
         process.emitWarning(text, { code: 'LOCKD_NOT_COMMITTED' });
       }
-      giveBack(kept === undefined);
+      giveBack(kept === undefined && !this.#mustDiscard);
     });
   }
 
@@ -143,19 +176,36 @@ export class Session {
 
   /** Refuses the call, or puts the tickets in place for it. */
   async #prepare(call: Call): Promise<void> {
-    const { script, bound } = call;
+    const { script } = call;
     const joined = this.#joined;
-    if (script.hasOnly('rollback', 'undo', 'setting') || bound.length + joined.grants.size === 0) {
+    call.bound = locksInForce(call.context).map((it) => it.grant);
+    if (script.hasOnly('rollback', 'undo', 'setting')) {
       return;
     }
-    for (const grant of bound) {
+    for (const grant of call.bound) {
       await awaitKeepers(grant, joined);
     }
+    // No `await` may separate this decision from `keep`, or the block could end between them.
+    const bound = locksOfStatement(call.context, joined.grants);
+    call.bound = bound.map((it) => it.grant);
+    if (bound.length + joined.grants.size === 0) {
+      return;
+    }
     // A released lock stays held for the commit of the transaction that it has joined.
-    const newcomers = bound.filter((it) => !joined.grants.has(it));
-    joined.check(script.hasOnly('commit') ? newcomers : bound);
+    const joining = bound.filter((it) => !joined.grants.has(it.grant));
+    if (script.hasOnly('begin') && joined.grants.size === 0) {
+      // Refuse the transaction's first statement instead, because Drizzle never returns a
+      // connection whose `BEGIN` has failed.
+      call.released = bound.filter((it) => it.grant.isReleased);
+    } else {
+      joined.check(script.hasOnly('commit') ? joining : bound);
+    }
+    const newcomers = joining.map((it) => it.grant);
     this.#watch ??= new Watch(this.#wire.events);
     if (!script.has('work', 'committing', 'savepoint')) {
+      for (const grant of script.has('begin') ? newcomers : []) {
+        joined.keep(grant);
+      }
       return;
     }
     if (script.outlivesTickets) {
@@ -203,22 +253,32 @@ export class Session {
     const [joined, tickets] = [this.#joined, this.#joined.tickets()];
     const { isAccepted, isOpen } = await this.#wire.present(tickets);
     this.#isOpen = isOpen ?? this.#isOpen;
-    requireGateway(isAccepted);
+    requireAccepted(isAccepted);
     joined.notePresented(tickets);
   }
 
   async #perform<T>(call: Call, send: () => Promise<T>, explicit?: string[]): Promise<T> {
     const [wire, joined, { script }] = [this.#wire, this.#joined, call];
     const commits = script.has('commit') || (wire.isMysql && script.has('begin'));
-    joined.isCommitting = commits || script.has('committing') || !this.#isOpen;
+    joined.isCommitting =
+      commits || script.has('committing') || script.effects.includes('mode') || !this.#isOpen;
     joined.hasSavepoint ||= script.has('savepoint');
     if (script.has('undo') && !wire.isMysql) {
       joined.noteUndo();
     }
     call.isSent = true;
-    const result = await send();
+    let result: T;
+    try {
+      result = await send();
+    } catch (cause) {
+      const mayRepeat = isShort(call) && call.isRepeatable && script.isDdl;
+      if (mayRepeat && isRefusal(cause, IN_TRANSACTION_BLOCK)) {
+        return await this.#performWithoutTickets(call, send);
+      }
+      throw cause;
+    }
     if (isShort(call)) {
-      joined.check([]);
+      joined.check();
       joined.isCommitting = true;
       await wire.send('COMMIT');
       this.#isOpen = false;
@@ -239,18 +299,42 @@ export class Session {
       const isUndone = commands
         ? !commands.some((it) => it === 'COMMIT' || it === 'PREPARE')
         : script.steps[0] === 'rollback';
-      await this.#end(isUndone ? 'rolled-back' : 'committed');
+      const next = this.#isOpen && script.has('begin') ? call.bound : [];
+      await this.#end(isUndone ? 'rolled-back' : 'committed', next);
     } else if (script.has('committing') && !script.heads[0]?.endsWith('snapshot')) {
       // The statement may have committed and begun another transaction.
       joined.record('unknown');
       joined.notePresented([]);
     }
     joined.isCommitting = false;
-    if (this.#isOpen && script.has('begin')) {
-      for (const grant of call.bound.filter((it) => !it.isReleased)) {
-        this.#joined.keep(grant);
-      }
+    this.#joined.released.push(...(call.released ?? []));
+    return result;
+  }
+
+  /**
+   * Repeats DDL or maintenance that PostgreSQL has refused in the short transaction. No ticket can
+   * cover it, so the tickets are presented just before it, which refuses a holder that is stale.
+   */
+  async #performWithoutTickets<T>(call: Call, send: () => Promise<T>): Promise<T> {
+    const [wire, joined] = [this.#wire, this.#joined];
+    call.isSent = false;
+    await wire.send('ROLLBACK');
+    if (joined.tickets().length > 0) {
+      await wire.send('BEGIN');
+      await this.#present().catch((error) => Promise.reject(withoutTickets(error)));
+      await wire.send('ROLLBACK');
     }
+    this.#isOpen = false;
+    call.hasBegun = false;
+    joined.check();
+    call.isSent = true;
+    joined.isCommitting = true;
+    const result = await send().catch((error) => {
+      // Such a statement commits several times. A failed concurrent index, for example, remains.
+      joined.record('unknown');
+      throw error;
+    });
+    await this.#end('committed');
     return result;
   }
 
@@ -282,10 +366,10 @@ export class Session {
       if (mustEnd) {
         this.#isOpen = false;
       } else if (mayHaveEnded || isDisconnection(cause)) {
-        this.#isOpen = await wire.askIsOpen();
+        this.#isOpen = await despiteTimeouts(() => wire.askIsOpen());
       }
       if (mustEnd || (wire.isMysql && !this.#isOpen)) {
-        await wire.send('ROLLBACK');
+        await despiteTimeouts(() => wire.send('ROLLBACK'));
       }
     } catch {
       this.noteClosed();
@@ -298,9 +382,13 @@ export class Session {
     }
   }
 
-  async #end(outcome: Outcome): Promise<void> {
+  /** Ends the transaction. `next` has the locks of one that the same statement has begun. */
+  async #end(outcome: Outcome, next: Grant[] = []): Promise<void> {
     const ended = this.#joined;
     this.#joined = new Joined();
+    for (const grant of next) {
+      this.#joined.keep(grant);
+    }
     this.#joined.hasSavepoint = ended.hasSavepoint && this.#isOpen !== false;
     if (!this.#isOpen) {
       this.#watch?.stop();
@@ -311,49 +399,20 @@ export class Session {
   }
 }
 
-/** Refuses a transaction that a pool's own `query` would spread over several checkouts. */
-export function refusalOfBegin(text: string, isMysql: boolean): Error | undefined {
-  const script = new Script(text, isMysql);
-  return script.has('begin') && !script.has('commit', 'rollback')
-    ? new InvalidArgument('under a lock, take a connection from the pool to begin a transaction')
-    : undefined;
-}
-
 function isShort({ hasBegun, script }: Call): boolean {
   return hasBegun === true && !script.has('begin', 'commit', 'rollback');
 }
 
-function requireWholeTransactions(scope: unknown): void {
-  if (scope !== 'transaction' && scope !== 'observe') {
-    throw new NoGateway(
-      'this gateway or its fence is too old to fence whole transactions, which a wrapped pool ' +
-        'needs: upgrade the gateway, and run `gateway install`',
-    );
+/** Repeats a cleanup that pg's `query_timeout` has dropped while the server was still busy. */
+async function despiteTimeouts<T>(cleanUp: () => Promise<T>): Promise<T> {
+  const deadline = performance.now() + CLEANUP_MS_MAX;
+  while (true) {
+    try {
+      return await cleanUp();
+    } catch (error) {
+      if (!isReadTimeout(error) || performance.now() > deadline) {
+        throw error;
+      }
+    }
   }
-}
-
-function unfenceable(what: string, options?: ErrorOptions): InvalidArgument {
-  return new InvalidArgument(`${what} cannot be fenced: run it in \`withoutLocks\``, options);
-}
-
-/** Returns this package's error if the fence or the wrapper has caused the failure. */
-async function explain(call: Call, cause: unknown, grants: Grant[]): Promise<unknown> {
-  const loss = cause instanceof LockdError ? undefined : await lossBehind(cause, grants);
-  if (loss !== undefined) {
-    return refusal(loss.grant, loss.reason, grants, { cause });
-  }
-  let error = cause;
-  const codes = isShort(call) ? NEEDS_AUTOCOMMIT : call.script.has('committing') ? ['FN005'] : [];
-  if (call.isSent && codes.some((code) => isRefusal(cause, code))) {
-    error = unfenceable(`this statement (${(cause as Error).message})`, { cause });
-  } else if (!call.isSent && isRefusal(cause, 'FN005')) {
-    const { message } = cause as Error;
-    const reason = message.includes('snapshot')
-      ? ", whose snapshot may lack the last holder's writes: take the lock before the " +
-        'transaction, or use READ COMMITTED'
-      : `: ${message}`;
-    const text = `lock ${call.bound.at(-1)?.name} cannot join this transaction${reason}`;
-    error = new DefiniteError(text, { cause });
-  }
-  return error instanceof LockdError ? Object.assign(error, { outcome: outcomeOf(grants) }) : error;
 }

@@ -1,6 +1,6 @@
 /** Helpers for the views of both drivers. */
 
-import { boundLocks } from '../context.js';
+import { locksInForce } from '../context.js';
 import type { Around } from '../drivers/transact.js';
 import type { Session } from './session.js';
 
@@ -25,7 +25,7 @@ export function addedMethods(original: object, session?: Session): Around {
     driver = 'query' in it || 'getConnection' in it ? it : driver;
   }
   // Without a lock, the session does not see an added method's SQL, so it must assume a `BEGIN`.
-  const isUnderLock = () => (session ? !session.letsPass('BEGIN') : boundLocks().length > 0);
+  const isUnderLock = () => (session ? !session.letsPass('BEGIN') : locksInForce().length > 0);
   return (call, name) => call(!(name in driver) && (isUnderLock() || constructed.has(original)));
 }
 

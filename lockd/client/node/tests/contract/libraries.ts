@@ -26,6 +26,8 @@ export interface Library<C = Database> {
   query(on: C, text: string): Promise<Rows>;
   /** Starts a statement with the placeholder `?`. Only the plain drivers have it. */
   start?(on: C, text: string, values: number[]): Promise<unknown>;
+  /** Runs a statement with the driver's own timeout. Only the plain drivers have it. */
+  expire?(text: string, timeoutMs: number): Promise<unknown>;
   /** Releases the savepoint if `work` resolves, and otherwise rolls back to it. */
   savepoint(on: C, work: (connection: C) => Promise<void>): Promise<unknown>;
   /** Missing if the library ends a transaction in the middle only by SQL. */
@@ -93,6 +95,10 @@ export function ofPg(pool: pg.Pool): Library<pg.PoolClient> {
     ...bySql(() => pool.connect(), query),
     pool,
     start: (on, text, values) => on.query(text.replace('?', '$$1'), values),
+    async expire(text, query_timeout) {
+      const db = await pool.connect();
+      await db.query({ text, query_timeout } as pg.QueryConfig).finally(() => db.release());
+    },
     close: () => pool.end(),
   };
 }
@@ -103,6 +109,7 @@ export function ofMysql(pool: mysql.Pool): Library<mysql.PoolConnection> {
     ...bySql(() => pool.getConnection(), query),
     pool,
     start: (on, text, values) => on.query(text, values),
+    expire: (sql, timeout) => pool.query({ sql, timeout }),
     end: (on, how) => on[how](),
     close: () => pool.end(),
   };

@@ -7,6 +7,11 @@ import type { Result } from './interpreter.js';
 
 const { CONTRACT = '../contract', CONTRACT_FIRST = '0', CONTRACT_PROGRAMS } = process.env;
 
+/** Returns the lines of a file, without its comments. */
+export function readLines(name: string): string[] {
+  return linesOf(readFileSync(join(CONTRACT, name), 'utf8'));
+}
+
 export function readScenarios(name: string, server: string): string[][] {
   const all = table(readFileSync(join(CONTRACT, name), 'utf8'));
   return all.filter(([, servers]) => servers === 'both' || servers === server);
@@ -31,6 +36,9 @@ export function mismatch(
 }
 
 function table(text: string): string[][] {
-  const lines = text.split('\n').filter((line) => line !== '' && !line.startsWith('#'));
-  return lines.map((line) => line.split('|').map((cell) => cell.trim()));
+  return linesOf(text).map((line) => line.split('|').map((cell) => cell.trim()));
+}
+
+function linesOf(text: string): string[] {
+  return text.split('\n').filter((line) => line !== '' && !line.startsWith('#'));
 }

@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { AsyncResource } from 'node:async_hooks';
+import { setImmediate as nextTurn } from 'node:timers/promises';
 import { type Client, type Database, type Lock, withoutLocks } from 'lockd';
 import { breakLock } from '../cell.js';
 import { lose, parse, type Result, type Setting, type Step } from '../contract/interpreter.js';
@@ -29,6 +30,13 @@ export async function loseUnnoticed(lock: Lock): Promise<void> {
   await breakLock(lock.name, '--now');
 }
 
+/** Returns a function that runs work in the caller's context, as a timer or a queue would. */
+export function capture(): Resume {
+  return AsyncResource.bind((work) => work());
+}
+
+export type Resume = <T>(work: () => T) => T;
+
 export class PoolRun {
   /** The records and the program's own committed rows at its loss. */
   atLoss: Omit<Result, 'ending'> | undefined;
@@ -39,7 +47,10 @@ export class PoolRun {
   readonly #setting: Setting;
   readonly #base = ++lastRun * 1000;
   readonly #records: string[] = [];
+  readonly #interrupted: Promise<unknown>[] = [];
   #lock: Lock | undefined;
+  /** The lock of the last `after` step, for `retake`. */
+  #endedName: string | undefined;
 
   constructor(setting: Setting) {
     this.#setting = setting;
@@ -55,6 +66,7 @@ export class PoolRun {
       assert(!(error instanceof TypeError), error);
       this.error = error;
     });
+    await Promise.all(this.#interrupted);
     ending ??= this.error instanceof Raised ? 'raised' : 'failed';
     return { ending, records: this.#records, rows: await this.#committed() };
   }
@@ -104,6 +116,15 @@ export class PoolRun {
         return await library.savepoint(on, body).catch(unlessUndo);
       case 'nest':
         return await this.#locked(() => body(on));
+      case 'after':
+      case 'afterfail':
+      case 'afterloss':
+      case 'afterlend':
+        return await (await this.#outlive(name))(() => body(on));
+      case 'retake':
+        return await this.#locked(() => body(on), this.#endedName);
+      case 'interrupt':
+        return this.#setting.client && (await this.#interrupt(rows[0] ?? 0));
       case 'other':
         return await outside.runInAsyncScope(() => this.#locked(() => insert(library.pool)));
       case 'bare':
@@ -122,6 +143,31 @@ export class PoolRun {
     }
   }
 
+  /** Runs a block that ends as the step says, and returns its context. */
+  async #outlive(step: string): Promise<Resume> {
+    let resume: Resume | undefined;
+    await this.#locked(async (lock) => {
+      this.#endedName = lock?.name;
+      resume = step === 'afterlend' ? await lock?.lend(capture) : capture();
+      if (step === 'afterfail') {
+        throw new Undo();
+      }
+      await (step === 'afterloss' && lose(lock as Lock));
+    }).catch((error) => step === 'afterfail' || step === 'afterloss' || Promise.reject(error));
+    return resume as Resume;
+  }
+
+  /** Node.js interrupts a statement by a driver's timeout, or by no longer awaiting it. */
+  async #interrupt(moment: number): Promise<void> {
+    const { library } = this.#setting;
+    const text = 'UPDATE plain_items SET id = id WHERE id = -1';
+    const expiring = moment % 20 < 10 ? undefined : library.expire?.(text, 1 + (moment % 3));
+    this.#interrupted.push((expiring ?? library.query(library.pool, text)).catch(() => {}));
+    for (let turn = 0; turn < moment; turn++) {
+      await nextTurn();
+    }
+  }
+
   async #lose(how: typeof lose): Promise<void> {
     const { client, library } = this.#setting;
     if (this.#lock !== undefined) {
@@ -134,8 +180,11 @@ export class PoolRun {
     this.atLoss = { records: [...this.#records], rows };
   }
 
-  async #locked(work: (lock?: Lock) => Promise<unknown>): Promise<unknown> {
-    return await (this.#setting.client?.withLock(`programs/${++lastLock}`, {}, work) ?? work());
+  async #locked(
+    work: (lock?: Lock) => Promise<unknown>,
+    name = `programs/${++lastLock}`,
+  ): Promise<unknown> {
+    return await (this.#setting.client?.withLock(name, {}, work) ?? work());
   }
 
   #committed(): Promise<number[]> {

@@ -1,55 +1,83 @@
-/** Reads the leading keywords of each statement in a text. It never changes the text. */
+/**
+ * Classifies each statement of a text by its leading keywords. It never changes the text.
+ *
+ * `lockd/client/contract/statements.txt` defines the effects for all clients.
+ */
 
-export type Step =
+/** `ticket` is a presentation of tickets by `fenced` or by the application. */
+export type Effect =
+  | 'work'
+  | 'setting'
   | 'begin'
   | 'commit'
   | 'rollback'
   | 'savepoint'
-  /** A rollback to a savepoint. */
   | 'undo'
-  /** A statement that touches no data, such as those with which a pool sets up a connection. */
-  | 'setting'
-  /** PostgreSQL's `LOCK`, which must precede the snapshot that the tickets take. */
+  | 'lock'
+  | 'ddl'
+  | 'mode'
+  | 'opaque'
+  | 'ticket';
+
+/**
+ * The meaning of a statement for a wrapped pool. `committing` is work that may commit the
+ * transaction. `lock` is only PostgreSQL's, which must precede the snapshot that the tickets take.
+ */
+export type Step = Exclude<Effect, 'ddl' | 'mode' | 'opaque'> | 'committing';
+
+/** The meaning of a whole text for a `fenced` block. */
+export type Kind =
+  | 'begin'
+  | 'commit'
+  | 'rollback'
+  /** `SET TRANSACTION`, which precedes `BEGIN` in MySQL, and the first query in PostgreSQL. */
+  | 'setup'
+  /** A statement before which MySQL commits. */
+  | 'definition'
+  /** MySQL's `LOCK TABLES`, which commits, and whose locks the next `BEGIN` would release. */
   | 'table-lock'
-  /** A presentation of tickets by `fenced` or by the application. */
-  | 'ticket'
-  /** Work that may commit the transaction. */
-  | 'committing'
-  | 'work';
+  | 'other';
 
 /** The number of characters that are read of a statement, without its comments. */
 const HEAD_MAX = 200;
 
 /** The first match decides. Heads are in lower case, with single spaces. */
-const COMMON: [RegExp, Step][] = [
+const COMMON: [RegExp, Effect][] = [
   [/^(commit|rollback) prepared\b/, 'work'],
   [/^rollback( work| transaction)? to\b/, 'undo'],
   [/^(rollback|abort)\b/, 'rollback'],
   [/^commit\b/, 'commit'],
   [/^(begin|start transaction)\b/, 'begin'],
   [/^savepoint\b/, 'savepoint'],
+  [/^lock\b/, 'lock'],
   [/^(set|show|release|deallocate)\b|^select version\(\)( as \S+)?$/, 'setting'],
 ];
 
-const OF_POSTGRES: [RegExp, Step][] = [
+const OF_POSTGRES: [RegExp, Effect][] = [
   [/^(select set_config ?\( ?'|set local )fence\.ticket\b/, 'ticket'],
   [/^(end|prepare transaction)\b/, 'commit'],
-  [/^lock\b/, 'table-lock'],
+  [/^(create|alter|drop|reindex|vacuum|cluster)\b/, 'ddl'],
   [/^(reset|discard|listen|unlisten|close)\b/, 'setting'],
   ...COMMON,
 ];
 
-const OF_MYSQL: [RegExp, Step][] = [
+const OF_MYSQL: [RegExp, Effect][] = [
   [/^set @fence_transaction_ticket\b/, 'ticket'],
   [/^(create( or replace)?|drop) temporary\b/, 'work'],
-  [/^(create|drop|alter|rename|truncate|analyze|optimize|check|repair|lock)\b/, 'committing'],
-  [/^(call|execute|begin not atomic|set statement)\b|^\/\*/, 'committing'],
-  // The tickets must precede the snapshot, and a function or subquery in `SET` may touch data.
-  [/^start transaction .*snapshot/, 'committing'],
+  [/^(use|drop prepare)\b/, 'setting'],
+  [/^(create|drop|alter|rename|truncate|grant|revoke|optimize|repair|check|flush)\b/, 'ddl'],
+  [/^analyze( local| no_write_to_binlog)? tables?\b/, 'ddl'],
+  [/^(begin not atomic|set (statement|password|default role))\b/, 'opaque'],
+  // A function or subquery in `SET` may touch data.
   [/^set (.*\(|.{150})/, 'work'],
-  [/^(use|unlock)\b/, 'setting'],
+  [/^unlock\b|^set\b.*\bautocommit\b/, 'mode'],
   ...COMMON,
+  [/^(select|with|values|table|insert|update|delete|replace|load (data|xml))\b|^\(|^$/, 'work'],
+  [/^(do|analyze|explain|desc|describe|checksum|handler|prepare|xa)\b/, 'work'],
 ];
+
+/** A commit or rollback without further clauses, which a driver may replace by its own. */
+const BARE_END = /^(commit|end|rollback|abort)( work| transaction)?( and( no)? chain)?$/;
 
 /** Semicolons, and the beginnings of comments and quoted text. */
 const POSTGRES_MARK =
@@ -58,16 +86,44 @@ const MYSQL_MARK = /[;'"`#]|--(?=\s)|\/\*(?!M?!)/g;
 
 export class Script {
   readonly heads: string[];
+  readonly effects: Effect[];
   readonly steps: Step[];
+  readonly #isMysql: boolean;
 
   constructor(text: string, isMysql: boolean) {
-    const patterns = isMysql ? OF_MYSQL : OF_POSTGRES;
+    const [patterns, unknown] = isMysql
+      ? [OF_MYSQL, 'opaque' as const]
+      : [OF_POSTGRES, 'work' as const];
+    this.#isMysql = isMysql;
     this.heads = headsOf(text, isMysql);
-    this.steps = this.heads.map((head) => patterns.find(([it]) => it.test(head))?.[1] ?? 'work');
+    this.effects = this.heads.map((head) => patterns.find(([it]) => it.test(head))?.[1] ?? unknown);
+    this.steps = this.effects.map((it, at) => stepOf(it, this.heads[at] ?? '', isMysql));
     // MySQL's compound statements contain semicolons, so the server's status has to decide.
     if (isMysql && this.steps.length > 1 && this.has('work', 'committing')) {
       this.steps = ['committing'];
     }
+  }
+
+  get kind(): Kind {
+    const [[first, ...others], [head = '']] = [this.effects, this.heads];
+    if (this.#isMysql && (first === 'ddl' || first === 'lock')) {
+      return first === 'ddl' ? 'definition' : 'table-lock';
+    }
+    if (others.length > 0) {
+      return 'other';
+    }
+    if (
+      first === 'begin' ||
+      ((first === 'commit' || first === 'rollback') && BARE_END.test(head))
+    ) {
+      return first;
+    }
+    return head.startsWith('set transaction ') ? 'setup' : 'other';
+  }
+
+  /** Whether the text is a single statement of DDL or maintenance. */
+  get isDdl(): boolean {
+    return this.effects.length === 1 && this.effects[0] === 'ddl';
   }
 
   has(...steps: Step[]): boolean {
@@ -96,6 +152,24 @@ export class Script {
       (end >= 0 && this.steps.includes('work', end)) ||
       (this.steps[0] === 'undo' && this.has('work'))
     );
+  }
+}
+
+function stepOf(effect: Effect, head: string, isMysql: boolean): Step {
+  switch (effect) {
+    case 'ddl':
+    case 'opaque':
+      return isMysql ? 'committing' : 'work';
+    case 'lock':
+      return isMysql ? 'committing' : 'lock';
+    case 'begin':
+      // The tickets must precede the snapshot.
+      return isMysql && head.includes('snapshot') ? 'committing' : 'begin';
+    case 'mode':
+      // Pools reset their connections with these statements, so they run even after a loss.
+      return 'setting';
+    default:
+      return effect;
   }
 }
 
@@ -148,6 +222,8 @@ function endOf(mark: string, text: string, from: number, isMysql: boolean): numb
     } else if (mark === '/*' && !isMysql && text.startsWith(mark, at)) {
       depth += 1;
       at += 1;
+    } else if (mark === '--' && !isMysql && text[at] === '\r') {
+      return at + 1;
     } else if (text.startsWith(closer, at)) {
       if (--depth === 0) {
         return at + closer.length;

@@ -1,0 +1,80 @@
+/** The errors of a wrapped pool, each with its remedy. */
+
+import { NO_GATEWAY } from '../drivers/driver.js';
+import { Script } from '../drivers/script.js';
+import { DefiniteError, InvalidArgument, LockdError, NoGateway } from '../errors.js';
+import { type Grant, lossBehind } from '../grant.js';
+import { isRefusal } from '../refusals.js';
+import { outcomeOf, refusal } from './joined.js';
+
+/** PostgreSQL's SQLSTATE for a statement that cannot run in a transaction block. */
+export const IN_TRANSACTION_BLOCK = '25001';
+
+/** PostgreSQL's SQLSTATE for a procedure that commits inside a transaction block. */
+const ENDS_TRANSACTION = '2D000';
+
+/** A call of the application that has failed. */
+interface Failed {
+  script: Script;
+  bound: Grant[];
+  isSent?: boolean;
+  /** Whether the statement ran in the wrapper's own transaction. */
+  isShort: boolean;
+}
+
+/** Refuses a transaction that a pool's own `query` would spread over several checkouts. */
+export function refusalOfBegin(text: string, isMysql: boolean): Error | undefined {
+  const script = new Script(text, isMysql);
+  return script.has('begin') && !script.has('commit', 'rollback')
+    ? new InvalidArgument('under a lock, take a connection from the pool to begin a transaction')
+    : undefined;
+}
+
+export function requireAccepted(isAccepted: boolean): void {
+  if (!isAccepted) {
+    throw new NoGateway(
+      `${NO_GATEWAY}. If this is a replica, which may miss the previous holder's writes, read ` +
+        'from the primary, or leave the locks with `withoutLocks`',
+    );
+  }
+}
+
+export function requireWholeTransactions(scope: unknown): void {
+  if (scope !== 'transaction' && scope !== 'observe') {
+    throw new NoGateway(
+      'this gateway or its fence is too old to fence whole transactions, which a wrapped pool ' +
+        'needs: upgrade the gateway, and run `gateway install`',
+    );
+  }
+}
+
+export function unfenceable(what: string, options?: ErrorOptions): InvalidArgument {
+  return new InvalidArgument(
+    `${what} cannot be fenced by a wrapped pool: run it on a connection that logs in with ` +
+      "`lock.login(url)`, or without the lock's protection in `withoutLocks`",
+    options,
+  );
+}
+
+/** Returns this package's error if the fence or the wrapper has caused the failure. */
+export async function explain(call: Failed, cause: unknown, grants: Grant[]): Promise<unknown> {
+  const loss = cause instanceof LockdError ? undefined : await lossBehind(cause, grants);
+  if (loss !== undefined) {
+    return refusal(loss.grant, loss.reason, grants, { cause });
+  }
+  let error = cause;
+  const ofGateway = call.script.has('committing') ? ['FN005'] : [];
+  const codes = call.isShort ? [IN_TRANSACTION_BLOCK, ENDS_TRANSACTION] : ofGateway;
+  if (call.isSent && codes.some((code) => isRefusal(cause, code))) {
+    error = unfenceable(`this statement (${(cause as Error).message})`, { cause });
+  } else if (!call.isSent && isRefusal(cause, 'FN005')) {
+    const { message } = cause as Error;
+    const reason = message.includes('snapshot')
+      ? ", whose snapshot may lack the last holder's writes: take the lock before the " +
+        "transaction's first read, or use READ COMMITTED"
+      : `: ${message}`;
+    const text = `lock ${call.bound.at(-1)?.name} cannot join this transaction${reason}`;
+    error = new DefiniteError(text, { cause });
+  }
+  return error instanceof LockdError ? Object.assign(error, { outcome: outcomeOf(grants) }) : error;
+}

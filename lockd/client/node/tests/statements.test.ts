@@ -1,0 +1,36 @@
+/** The SQL classifier, against the table that all clients share. */
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import { readLines } from './contract/tables.js';
+
+const { Script } = await import(new URL('drivers/script.js', import.meta.resolve('lockd')).href);
+
+const rows = readLines('statements.txt').map((line) => {
+  const [, servers, effects = '', text = ''] = /^(\S+) +(\S+) +\S+ +(.*)$/.exec(line) ?? [];
+  const sql = text.replaceAll('<LF>', '\n').replaceAll('<CR>', '\r');
+  return { servers, effects: effects.split(','), sql };
+});
+
+for (const isMysql of [false, true]) {
+  test(`the classifier agrees with the table for ${isMysql ? 'MySQL' : 'PostgreSQL'}`, () => {
+    const own = rows.filter(
+      (it) => it.servers === 'all' || (it.servers !== 'postgres') === isMysql,
+    );
+    assert(own.length > 0);
+    for (const { effects, sql } of own) {
+      const script = new Script(sql, isMysql);
+      if (isMysql && effects.length === 1 && script.effects.length > 1) {
+        // The text is a compound statement, whose parts the classifier cannot join.
+        assert.deepEqual([script.effects[0], script.steps], [effects[0], ['committing']], sql);
+        continue;
+      }
+      assert.deepEqual(script.effects, effects, sql);
+      assert.equal(script.isDdl, effects.join() === 'ddl', sql);
+      for (const kind of ['begin', 'commit', 'rollback']) {
+        assert.equal(script.kind === kind, effects.join() === kind, sql);
+      }
+      assert.equal(script.kind === 'definition', isMysql && effects[0] === 'ddl', sql);
+    }
+  });
+}
