@@ -63,11 +63,12 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Runs a gateway for experiments, in front of an embedded store, your PostgreSQL, or your HTTP
-    /// server.
+    /// Runs a gateway for experiments, in front of an embedded store, your PostgreSQL, MariaDB or
+    /// MySQL, or your HTTP server.
     Dev(dev::DevArgs),
     /// Pauses your job until it has lost its lock, and reports whether its late write is refused.
-    /// Run it in the directory of `gateway dev --postgres URL --background`.
+    /// Then runs it again, and lists each write that has no ticket. Run it in the directory of
+    /// `gateway dev --background`.
     #[cfg(target_os = "linux")]
     Drill(drill::DrillArgs),
     /// Installs the fence in the server, and guards the resources that the guard rules name.
@@ -159,7 +160,7 @@ enum Command {
     },
 }
 
-/// An exit code and an error message.
+/// An exit code and an error message, which is empty if the command has printed its own.
 struct Failure {
     code: u8,
     message: String,
@@ -182,7 +183,9 @@ pub fn run(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> ExitC
     let code = match cli.command.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { code, message }) => {
-            logging::say_as("gateway", message);
+            if !message.is_empty() {
+                logging::say_as("gateway", message);
+            }
             ExitCode::from(code)
         }
     };

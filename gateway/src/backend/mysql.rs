@@ -47,7 +47,7 @@ mod fence;
 pub(crate) mod fuzz;
 mod relay;
 mod setup;
-mod wire;
+pub(crate) mod wire;
 
 /// A gateway in front of one server.
 pub type Gateway = gateway::Gateway<Mysql>;

@@ -311,6 +311,9 @@ impl Gateway {
             }
             Err(error) => return Err(NoSession::Quiet(error.to_string())),
         };
+        if !is_in_other_database {
+            crate::net::logins::record();
+        }
         let who = Who::new(peer, startup.user(), startup.application());
         let mut writer = Writer::new(Login {
             reached,

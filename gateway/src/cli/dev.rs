@@ -2,7 +2,9 @@
 //! in this process and the embedded store; nothing has to be installed.
 
 mod background;
+pub(super) mod control;
 pub(super) mod directory;
+mod mysql;
 mod postgres;
 
 use std::net::{SocketAddr, TcpListener};
@@ -13,6 +15,7 @@ use lockd_server::dev::DevCell;
 use lockd_server::provision::init::{InitOptions, Predecessor};
 use tempfile::TempDir;
 
+use self::control::Database;
 use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE, uninstall};
 use crate::config::{Config, ConfigError, Upstream};
 use crate::process;
@@ -22,11 +25,15 @@ use crate::process;
 pub(super) struct DevArgs {
     /// Your PostgreSQL server in place of the embedded store; the fence is installed there, so
     /// this has to be an administrator: postgres://user:password@host:port/database.
-    #[arg(long, value_name = "URL", conflicts_with = "http")]
+    #[arg(long, value_name = "URL", group = "database", conflicts_with = "http")]
     postgres: Option<String>,
+    /// Your MariaDB or MySQL server, likewise as an administrator:
+    /// mysql://user:password@host:port.
+    #[arg(long, value_name = "URL", group = "database", conflicts_with = "http")]
+    mysql: Option<String>,
     /// Return when the gateway is ready, and leave it running. Clients and `gateway drill` find it
     /// through the files client.toml and .lockd-dev in the working directory.
-    #[arg(long, requires = "postgres", conflicts_with = "cell")]
+    #[arg(long, requires = "database", conflicts_with = "cell")]
     background: bool,
     /// Marks the process that --background has started.
     #[arg(long, hide = true, requires = "background")]
@@ -34,14 +41,14 @@ pub(super) struct DevArgs {
     /// Stop the gateway that --background has started in this directory, and remove its files.
     #[arg(long, exclusive = true)]
     stop: bool,
-    /// Remove the fence from the database of --postgres, and exit.
-    #[arg(long, requires = "postgres")]
+    /// Remove the fence from the database of --postgres or --mysql, and exit.
+    #[arg(long, requires = "database")]
     uninstall: bool,
     /// Your HTTP server in place of the embedded store, as in http://127.0.0.1:9000.
     #[arg(long, value_name = "URL", requires = "guard")]
     http: Option<String>,
-    /// With --postgres, optionally a table that nobody may write without its locks, as in
-    /// public.orders=orders/%; with --http, a path, as in /orders/{id}=orders/{id}.
+    /// With --postgres or --mysql, optionally a table that nobody may write without its locks, as
+    /// in public.orders=orders/%; with --http, a path, as in /orders/{id}=orders/{id}.
     #[arg(long, value_name = "WHAT=LOCK")]
     guard: Vec<String>,
     /// The client.toml of a running lock service, to use instead of starting one in this process.
@@ -87,9 +94,18 @@ impl DevArgs {
         // The database is prepared before the cell exists, and needs none of its settings.
         let parsed = Config::parse(&file, &self.config_text(&data, &data)?);
         let upstream = parsed.map_err(name_flag)?.upstream;
-        let highest = match &upstream {
-            _ if self.uninstall => return uninstall::from(upstream, &file, false, None),
-            Upstream::Postgres(config) => postgres::install(config)?,
+        let own = match &upstream {
+            Upstream::Mysql(administrator) => Upstream::Mysql(mysql::for_gateway(administrator)),
+            other => other.clone(),
+        };
+        let highest = match (&upstream, &own) {
+            _ if self.uninstall => {
+                return uninstall::from(own, &file, false, self.mysql.as_deref());
+            }
+            (Upstream::Postgres(config), _) => postgres::install(config)?,
+            (Upstream::Mysql(administrator), Upstream::Mysql(own)) => {
+                mysql::install(administrator, own, self.mysql.as_deref())?
+            }
             _ => None,
         };
         let (client_config, cell) = match &self.cell {
@@ -105,15 +121,21 @@ impl DevArgs {
         };
         let text = self.config_text(&client_config, &data)?;
         let mut config = Config::parse(&file, &text)?;
+        config.upstream = own;
         if let Upstream::Postgres(server) = &mut config.upstream {
             // A developer often has only one role. Local clients gain nothing by that, unless the
             // server trusts this process's user on a Unix socket.
             let is_tcp = !server.host.starts_with('/') && server.other_hosts.is_empty();
             server.shares_role = is_tcp && self.listen.ip().is_loopback();
         }
-        match (forwarder, &config.upstream, &cell) {
-            (Some(listener), Upstream::Postgres(server), Some(cell)) => {
-                background::serve(listener, &config, server, &cell.client_config())
+        let database = match upstream {
+            Upstream::Postgres(server) => Some(Database::Postgres(Box::new(server))),
+            Upstream::Mysql(server) => Some(Database::Mysql(Box::new(server))),
+            _ => None,
+        };
+        match (forwarder, database, &cell) {
+            (Some(listener), Some(database), Some(cell)) => {
+                background::serve(listener, &config, &database, &cell.client_config())
             }
             _ => Ok(process::serve(&config)?),
         }
@@ -127,7 +149,9 @@ impl DevArgs {
     ) -> Result<String, Failure> {
         let quoted = |text: &str| toml::Value::String(text.to_owned()).to_string();
         let mut text = format!("listen = \"{}\"\n", self.listen);
-        match (&self.postgres, &self.http) {
+        let postgres = self.postgres.as_ref().map(|url| ("postgres", url));
+        let database = postgres.or(self.mysql.as_ref().map(|url| ("mysql", url)));
+        match (database, &self.http) {
             (None, Some(url)) => {
                 let control = data.join("gateway.sock");
                 text += &format!(
@@ -140,13 +164,15 @@ impl DevArgs {
                 let data = data.join("store");
                 text += &format!("[store]\ndata = {}\n", quoted(&data.to_string_lossy()));
             }
-            (Some(url), _) => {
+            (Some((section, url)), _) => {
                 let url = quoted(url);
-                text += &format!("[postgres]\nurl = {url}\nallow_superusers = true\n");
-                text += &format!("fence_connections = {}\n", self.guard.is_empty());
+                text += &format!("[{section}]\nurl = {url}\nallow_superusers = true\n");
+                // The drill relies on a connection's ticket to fence all its writes.
+                let fences_connections = self.guard.is_empty() || self.background;
+                text += &format!("fence_connections = {fences_connections}\n");
             }
         }
-        let what = match (&self.postgres, &self.http) {
+        let what = match (database, &self.http) {
             (None, None) => "key",
             (None, Some(_)) => "path",
             (Some(_), _) => "table",
@@ -174,10 +200,10 @@ fn name_flag(error: ConfigError) -> Failure {
         return error.into();
     };
     let message = match field.split_once('.') {
-        Some((flag @ ("postgres" | "http"), "url")) => format!("--{flag}: {reason}"),
-        Some(("postgres", part)) => format!(
-            "--postgres: the URL's {part} is missing or invalid; write \
-             postgres://user:password@host:port/database"
+        Some((flag @ ("postgres" | "mysql" | "http"), "url")) => format!("--{flag}: {reason}"),
+        Some((flag @ ("postgres" | "mysql"), part)) => format!(
+            "--{flag}: the URL's {part} is missing or invalid; write \
+             {flag}://user:password@host:port/database"
         ),
         _ if field.starts_with("guard") => format!("--guard: {reason}"),
         _ => return error.into(),

@@ -1,40 +1,50 @@
-//! `gateway drill`: makes the user's job a stale holder, and reports the database's answer.
+//! `gateway drill`: makes the user's job a stale holder, and accounts for all its writes.
 //!
 //! A pause alone would prove little: a short job ends before the signal arrives, and a client that
-//! wakes up notices its loss and sends nothing. So the drill holds back a write that the job has
-//! already sent. The verdict depends on the answer to that write, never on the job's exit code.
+//! wakes up notices its loss and sends nothing. So the drill's *accident* holds back a write that
+//! the job has already sent. That refusal ends most jobs, so a second run, without a pause, shows
+//! the remaining writes.
+//!
+//! A `run` gives each connection of the `job` a `tap`, for `postgres` or `mysql`. The tap enters
+//! the connection's writes in a `ledger`, the `census` adds them up, and the `verdict` follows.
 
+mod census;
 mod job;
+mod ledger;
+mod mysql;
+mod postgres;
+mod run;
+mod statement;
 mod tap;
+mod verdict;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fmt::Display;
-use std::process::ExitStatus;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use lockd_client::{Client, LockGuard, Update, Wait};
+use clap::builder::NonEmptyStringValueParser;
+use lockd_client::{Cells, Client, Update, Wait};
 use lockd_protocol::types::Token;
-use lockd_runtime::logging::say_as;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use lockd_runtime::logging::{self, say_as};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::timeout_at;
 
-use self::job::Job;
-use self::tap::{Answer, Write};
-use super::dev::directory::{ADMIT_SOCKET, ADMITTED, CLIENT_CONFIG, DRILL_SOCKET, State};
-use super::dev::failed;
+use self::census::Allowed;
+use self::ledger::Lock;
+use self::run::{End, Event, Run, Seen, Stage};
+use self::statement::Guess;
+use self::tap::{Answer, Candidate, Held};
+use self::verdict::{Evidence, Verdict, WholeRun};
+use super::dev::directory::{CLIENT_CONFIG, DRILL_SOCKET, State};
+use super::dev::{control, failed};
 use super::{CHECK_FAILED, CONFIG, Failure, runtime};
 use crate::process::Ends;
-
-/// The SQLSTATE of a stale ticket.
-const STALE: &str = "FN001";
-/// The SQLSTATE of a session that was terminated, as an admission does to older holders.
-const TERMINATED: &str = "57P01";
 
 /// The most lock names that a message lists.
 const NAMES_MAX: usize = 5;
@@ -45,14 +55,24 @@ pub(super) struct DrillArgs {
     /// The exclusive lock that the job takes.
     #[arg(value_name = "LOCK")]
     lock: String,
-    /// Let this many writes under the lock pass, and test the next one.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    skip: u64,
-    /// The longest wait for each step: the job's write, the end of its lease, and its exit.
+    /// Excuse the listed statements that contain this text, such as a library's heartbeats.
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    allow: Vec<String>,
+    /// Excuse logins that bypass the gateway, because other programs use the database too.
+    #[arg(long)]
+    shared_database: bool,
+    /// Run the job only once, and test only its first write under the lock.
+    #[arg(long)]
+    once: bool,
+    /// Like --once, but let this many writes under the lock pass, and test the next one.
+    #[arg(long, value_name = "N")]
+    skip: Option<u64>,
+    /// The longest wait for each step: the job's write, the end of its lease, its exit, and its
+    /// second run.
     #[arg(long, value_name = "TIME", default_value = "1m")]
     #[arg(value_parser = humantime::parse_duration)]
     timeout: Duration,
-    /// The job and its arguments. It really runs, and an unfenced write takes effect.
+    /// The job and its arguments. It really runs, twice, and the second run commits.
     #[arg(value_name = "COMMAND", last = true, required = true)]
     command: Vec<OsString>,
 }
@@ -62,10 +82,10 @@ impl DrillArgs {
         let gateway = State::read().ok_or_else(|| {
             cannot_start(
                 "no gateway runs in this directory; run the drill in the directory in which you \
-                 started `gateway dev --postgres URL --background`",
+                 started `gateway dev --background`",
             )
         })?;
-        runtime()?.block_on(async {
+        let verdict = runtime()?.block_on(async {
             let cell = Client::builder()
                 .config_file(CLIENT_CONFIG)
                 .map_err(failed)?;
@@ -78,278 +98,283 @@ impl DrillArgs {
             let mut ends = Ends::new().map_err(failed)?;
             let mut hangup = signal(SignalKind::hangup()).map_err(failed)?;
             let mut quit = signal(SignalKind::quit()).map_err(failed)?;
-            let drill = async { Drill::start(self, gateway, &cell).await?.run().await };
             let verdict = tokio::select! {
-                verdict = Box::pin(drill) => Some(verdict),
+                verdict = Box::pin(self.drill(gateway, cell.clone())) => Some(verdict),
                 () = ends.next() => None,
                 _ = hangup.recv() => None,
                 _ = quit.recv() => None,
             };
             cell.close().await;
-            let interrupted = || inconclusive("the drill was interrupted, and has ended the job");
-            println!("{}", verdict.ok_or_else(interrupted)??);
-            Ok(())
+            let interrupted = "the drill was interrupted, and has ended the job";
+            verdict.unwrap_or_else(|| Ok(Verdict::Inconclusive(interrupted.to_owned())))
+        })?;
+        // The verdict must follow the queued lines.
+        logging::finish();
+        let message = match verdict {
+            Verdict::Refused(proof) => {
+                println!("REFUSED: {proof}");
+                return Ok(());
+            }
+            Verdict::NotFenced(finding) => format!("NOT FENCED: {finding}"),
+            Verdict::Inconclusive(reason) => format!("INCONCLUSIVE: {reason}"),
+        };
+        eprintln!("{message}");
+        Err(Failure {
+            code: CHECK_FAILED,
+            message: String::new(),
         })
     }
-}
 
-struct Drill<'a> {
-    args: DrillArgs,
-    gateway: State,
-    cell: &'a Client,
-    grants: lockd_client::Watch,
-    job: Job,
-    listener: UnixListener,
-    taps: JoinSet<std::io::Result<()>>,
-    writes: mpsc::UnboundedReceiver<Write>,
-    writes_sender: mpsc::UnboundedSender<Write>,
-}
+    fn runs_once(&self) -> bool {
+        self.once || self.skip.is_some()
+    }
 
-enum Event {
-    Write(Write),
-    Ended(ExitStatus),
-    TimedOut,
-}
-
-impl<'a> Drill<'a> {
-    async fn start(args: DrillArgs, gateway: State, cell: &'a Client) -> Result<Self, Failure> {
+    async fn drill(&self, gateway: State, cell: Client) -> Result<Verdict, Failure> {
         if UnixStream::connect(DRILL_SOCKET).await.is_ok() {
             return Err(cannot_start(
                 "another drill runs in this directory; wait for its end",
             ));
         }
-        if holder(cell, &args.lock).await?.is_some() {
+        if holder(&cell, &self.lock).await?.is_some() {
             return Err(cannot_start(format!(
                 "{} is already held; stop its holder, or wait until its lease has ended",
-                args.lock
+                self.lock
             )));
         }
-        // An earlier drill may have left its socket.
-        let _ = std::fs::remove_file(DRILL_SOCKET);
-        let listener = UnixListener::bind(DRILL_SOCKET).map_err(failed)?;
+        let config = Cells::load_own(Path::new(CLIENT_CONFIG)).map_err(failed)?;
+        let lock = Lock {
+            name: self.lock.clone(),
+            verifier: config.verifier().map_err(failed)?,
+        };
+        let logins_before = self.direct_logins().await?;
         let mut grants = cell.watch_prefix("");
         grants.next().await.map_err(failed)?;
-        let job = Job::start(&args.command).map_err(cannot_start)?;
-        let (writes_sender, writes) = mpsc::unbounded_channel();
-        let taps = JoinSet::new();
-        Ok(Drill {
-            args,
+        // An earlier drill may have left its socket.
+        let _ = std::fs::remove_file(DRILL_SOCKET);
+        let stage = Stage {
             gateway,
             cell,
+            lock: Arc::new(lock),
+            listener: UnixListener::bind(DRILL_SOCKET).map_err(failed)?,
+            timeout: self.timeout,
+        };
+        let drill = Drill {
+            args: self,
+            stage: &stage,
             grants,
-            job,
-            listener,
-            taps,
-            writes,
-            writes_sender,
+            seen: Seen::default(),
+            skipped: 0,
+            last_write: None,
+        };
+        let mut evidence = drill.run().await?;
+        drop(stage);
+        evidence.direct_logins = self.direct_logins().await? - logins_before;
+        let (lines, verdict) = evidence.judge(self, gateway);
+        lines.iter().for_each(report);
+        Ok(verdict)
+    }
+
+    async fn direct_logins(&self) -> Result<i64, Failure> {
+        if self.shared_database {
+            return Ok(0);
+        }
+        control::direct_logins().await.map_err(|error| {
+            failed(format!(
+                "cannot count the database's logins: {error}. Restart `gateway dev`, or add \
+                 --shared-database"
+            ))
+        })
+    }
+}
+
+struct Drill<'a> {
+    args: &'a DrillArgs,
+    stage: &'a Stage,
+    grants: lockd_client::Watch,
+    /// The observations of the finished runs.
+    seen: Seen,
+    /// The number of writes that `--skip` has let pass.
+    skipped: u64,
+    /// The latest write that the drill has let pass, with its answer.
+    last_write: Option<(String, oneshot::Receiver<Answer>)>,
+}
+
+/// The result of a run in which the drill was ready to cause its accident.
+enum Attempt {
+    Accident(Verdict),
+    NoWrite(WholeRun),
+}
+
+impl<'a> Drill<'a> {
+    async fn run(mut self) -> Result<Evidence, Failure> {
+        if !self.args.runs_once() {
+            report("the job will run twice, and the second run commits its writes");
+        }
+        let (accident, whole_run) = match self.attempt().await? {
+            Attempt::Accident(verdict @ Verdict::Refused(_)) if !self.args.runs_once() => {
+                report("running the job again, without a pause");
+                let mut run = self.start()?;
+                let end = run.undisturbed().await.map_err(failed)?;
+                (verdict, Some(self.finish(run, end).await))
+            }
+            Attempt::Accident(verdict) => (verdict, None),
+            Attempt::NoWrite(run) if run.fenced > 0 && !self.args.runs_once() => {
+                report("only the server recognised the job's writes; running it again to hold one");
+                match self.attempt().await? {
+                    Attempt::Accident(verdict) => (verdict, Some(run)),
+                    Attempt::NoWrite(second) => (self.why_no_write(second.end), None),
+                }
+            }
+            Attempt::NoWrite(run) => (self.why_no_write(run.end), None),
+        };
+        Ok(Evidence {
+            accident,
+            seen: self.seen,
+            whole_run,
+            direct_logins: 0,
         })
     }
 
-    /// Returns the verdict if the write was refused. All other results are failures.
-    async fn run(mut self) -> Result<String, Failure> {
-        let (
-            Write {
-                statement,
-                hold,
-                mut answer,
-            },
-            token,
-        ) = self.write_under_lock().await?;
-        self.job.pause().map_err(inconclusive)?;
-        let port = self.gateway.database_port;
-        let is_also_direct = self.job.connections().iter().any(|it| it.remote == port);
-        let lock = self.args.lock.clone();
+    /// Runs the job, and causes the accident at the first suitable write.
+    async fn attempt(&mut self) -> Result<Attempt, Failure> {
+        let mut run = self.start()?;
+        let deadline = run.deadline();
+        let (held, token) = loop {
+            let held = match run.next(deadline).await.map_err(failed)? {
+                Event::Statement(held) => held,
+                Event::End(end) => return Ok(Attempt::NoWrite(self.finish(run, end).await)),
+            };
+            if self.is_suitable(&held.candidate, &run)
+                && let Some(token) = holder(&self.stage.cell, &self.args.lock).await?
+            {
+                if self.skipped == self.args.skip.unwrap_or(0) {
+                    break (held, token);
+                }
+                self.skipped += 1;
+            }
+            held.hold.release();
+            if held.candidate.summary.guess != Guess::None {
+                self.last_write = Some((held.candidate.summary.name, held.answer));
+            }
+        };
+        let verdict = self.accident(&mut run, held, token).await;
+        run.stop().await;
+        self.seen.merge(run.seen);
+        let verdict = verdict.unwrap_or_else(Verdict::Inconclusive);
+        Ok(Attempt::Accident(verdict))
+    }
+
+    fn is_suitable(&self, candidate: &Candidate, run: &Run<'_>) -> bool {
+        let (name, guess) = (&candidate.summary.name, candidate.summary.guess);
+        if self.args.runs_once() {
+            let is_excused = !candidate.has_ticket && Allowed(&self.args.allow).covers(name);
+            return guess == Guess::Rows && !is_excused;
+        }
+        let has_written = |seen: &Seen| seen.census.has_written(name);
+        candidate.has_ticket
+            && (guess != Guess::None || has_written(&self.seen) || has_written(&run.seen))
+    }
+
+    /// Pauses the job, takes its lock, delivers its write, and lets it run to its end. An error is
+    /// the reason why that proves nothing.
+    async fn accident(
+        &self,
+        run: &mut Run<'_>,
+        mut held: Held,
+        token: Token,
+    ) -> Result<Verdict, String> {
+        run.job.pause().map_err(|error| error.to_string())?;
+        run.look_at_connections();
+        let (lock, statement) = (&self.args.lock, &held.candidate.summary.name);
         report(format!(
             "the job holds {lock} with token {token}, and sends: {statement}"
         ));
         report("held that write back and paused the job; waiting for its lease to end");
-        let successor = self.take_over().await?;
-        if answer.try_recv() != Err(TryRecvError::Empty) {
-            return Err(inconclusive(
+        let request = self.stage.cell.lock(lock.as_str());
+        let acquire = request.wait(Wait::For(self.args.timeout)).acquire();
+        let successor = run.meanwhile(acquire).await.map_err(|error| {
+            format!(
+                "cannot take the lock from the paused job: {error}. --timeout must exceed the \
+                 job's TTL, and no process outside the job may renew the lock"
+            )
+        })?;
+        if held.answer.try_recv() != Err(TryRecvError::Empty) {
+            return Err(
                 "the write failed before the next holder came. Check the statement, and that the \
-                 server's timeouts for idle sessions exceed the job's TTL",
-            ));
+                 server's timeouts for idle sessions exceed the job's TTL"
+                    .to_owned(),
+            );
         }
-        admit(&successor).await?;
+        let tickets = successor.tickets();
+        let admitted = run.meanwhile(control::admit(&tickets)).await;
+        admitted.map_err(|error| format!("the next holder was not admitted: {error}"))?;
         report(format!(
             "took {lock} with token {}, and presented its ticket",
             successor.token()
         ));
         report("delivering the write, and resuming the job");
-        hold.release();
-        self.job.resume();
-        let later = self.later_writes().await?;
-        let answer = timeout_at(self.deadline(), answer).await;
-        let verdict = judge(&statement, answer.ok().and_then(Result::ok))?;
-        if !later.is_empty() {
-            return Err(inconclusive(format!(
-                "the write was refused, but these later ones were not: {}. That is right only if \
-                 they are meant to run without the lock, as the record of a failure is",
-                Vec::from_iter(later).join(", ")
-            )));
-        }
-        if is_also_direct {
-            return Err(inconclusive(format!(
-                "the write was refused, but the job is also connected to the database's port \
-                 {port}, where nothing is fenced. Let all its connections lead to {}",
-                self.gateway.listen
-            )));
-        }
-        Ok(verdict)
+        run.lose_lock();
+        held.hold.release();
+        run.job.resume();
+        let end = run.undisturbed().await;
+        report(end.map_err(|error| error.to_string())?);
+        let answer = run.meanwhile(timeout_at(run.deadline(), held.answer)).await;
+        // A job that still runs must not get the lock again before it is stopped.
+        run.stop().await;
+        let released = successor.release().await;
+        released.map_err(|error| format!("cannot release the lock: {error}"))?;
+        Ok(Verdict::of_answer(
+            statement,
+            answer.ok().and_then(Result::ok),
+        ))
     }
 
-    /// Lets the job run until it sends the write to test. Also returns the job's token.
-    async fn write_under_lock(&mut self) -> Result<(Write, Token), Failure> {
-        let deadline = self.deadline();
-        let mut skipped = 0;
-        let end = loop {
-            match self.next(deadline).await? {
-                Event::Write(write) => match holder(self.cell, &self.args.lock).await? {
-                    Some(token) if skipped == self.args.skip => return Ok((write, token)),
-                    token => {
-                        skipped += u64::from(token.is_some());
-                        write.hold.release();
-                    }
-                },
-                Event::Ended(status) => break format!("the job ended ({status})"),
-                Event::TimedOut => break "--timeout passed".to_owned(),
-            }
-        };
-        let cause = self.why_no_write(skipped);
-        Err(inconclusive(format!("{end} before the pause. {cause}")))
-    }
-
-    fn why_no_write(&mut self, skipped: u64) -> String {
-        let (lock, listen) = (&self.args.lock, self.gateway.listen);
+    fn why_no_write(&mut self, end: End) -> Verdict {
+        let (lock, listen, skipped) = (&self.args.lock, self.stage.gateway.listen, self.skipped);
         let mut taken = BTreeSet::new();
         while let Ok(Some(update)) = self.grants.try_next() {
             if let Update::Event(event) = update {
                 taken.insert(event.holder.lock.to_string());
             }
         }
-        if skipped > 0 {
+        let last_write = self.last_write.take();
+        let last_write = last_write.map(|(name, mut answer)| (name, answer.try_recv()));
+        let cause = if skipped > 0 {
             format!(
                 "Its number of writes under {lock:?} was {skipped}: give a lower --skip, or let \
                  the job do more work and wait for its threads under the lock"
             )
-        } else if self.taps.is_empty() {
+        } else if self.seen.connections == 0 {
             format!("None of its processes connected to the gateway: let it use {listen}")
-        } else if taken.contains(lock) {
-            format!(
-                "It sent no write through the gateway while it held {lock:?}: check that it can \
-                 log in to the database, and that it has work to do. The drill cannot see a write \
-                 in a function that a SELECT calls"
-            )
-        } else {
+        } else if !taken.contains(lock) {
             let taken: Vec<_> = taken.iter().take(NAMES_MAX).collect();
             format!("It did not take {lock:?}: check that name. The locks taken were {taken:?}")
-        }
-    }
-
-    /// Waits for the paused job's lock. The gateway's other clients can connect meanwhile.
-    async fn take_over(&mut self) -> Result<LockGuard, Failure> {
-        let lock = self.cell.lock(self.args.lock.as_str());
-        let mut acquire = Box::pin(lock.wait(Wait::For(self.args.timeout)).acquire());
-        let acquired = loop {
-            tokio::select! {
-                acquired = &mut acquire => break acquired,
-                Ok((client, _)) = self.listener.accept() => self.claim(client).await,
-            }
+        } else if let Some((name, Ok(Answer::Error { message, .. }))) = last_write {
+            format!("Its write {name} failed for another reason: {message}")
+        } else if self.seen.census.fenced() > 0 {
+            "The drill could not hold back any of its writes, because they were hidden in queries. \
+             Give the job work for two runs, and use neither --once nor --skip"
+                .to_owned()
+        } else {
+            format!(
+                "It sent no write with a ticket through the gateway while it held {lock:?}: check \
+                 that it can log in to the database, and that it has work to do"
+            )
         };
-        acquired.map_err(|error| {
-            inconclusive(format!(
-                "cannot take the lock from the paused job: {error}. --timeout must exceed the \
-                 job's TTL, and no process outside the job may renew the lock"
-            ))
-        })
+        Verdict::Inconclusive(format!("{end} before the pause. {cause}"))
     }
 
-    /// Lets the resumed job run to its end, and returns its writes that were not refused.
-    async fn later_writes(&mut self) -> Result<BTreeSet<String>, Failure> {
-        let deadline = self.deadline();
-        let mut writes = Vec::new();
-        let end = loop {
-            match self.next(deadline).await? {
-                Event::Write(write) => {
-                    write.hold.release();
-                    writes.push((write.statement, write.answer));
-                }
-                Event::Ended(status) => break format!("the job ended ({status})"),
-                Event::TimedOut => {
-                    break "the job still runs after --timeout; ending it".to_owned();
-                }
-            }
-        };
-        report(end);
-        let deadline = self.deadline();
-        let mut not_refused = BTreeSet::new();
-        for (statement, answer) in writes {
-            if !matches!(
-                timeout_at(deadline, answer).await,
-                Ok(Ok(Answer::Error { .. }))
-            ) {
-                not_refused.insert(statement);
-            }
-        }
-        Ok(not_refused)
+    fn start(&self) -> Result<Run<'a>, Failure> {
+        Run::start(self.stage, &self.args.command).map_err(cannot_start)
     }
 
-    /// Waits for the job's next write or its end, and meanwhile accepts its connections.
-    async fn next(&mut self, deadline: Instant) -> Result<Event, Failure> {
-        loop {
-            let (client, _) = tokio::select! {
-                biased;
-                () = sleep_until(deadline) => return Ok(Event::TimedOut),
-                Some(write) = self.writes.recv() => return Ok(Event::Write(write)),
-                status = self.job.wait() => return Ok(Event::Ended(status.map_err(failed)?)),
-                client = self.listener.accept() => client.map_err(failed)?,
-            };
-            self.claim(client).await;
-        }
-    }
-
-    /// Relays a new connection if the job has opened it, and otherwise leaves it to the gateway.
-    async fn claim(&mut self, mut client: UnixStream) {
-        if let Ok(port) = client.read_u16().await
-            && self.job.connections().iter().any(|it| it.local == port)
-            && client.write_u8(1).await.is_ok()
-        {
-            let writes = self.writes_sender.clone();
-            self.taps
-                .spawn(tap::relay(client, self.gateway.inner, writes));
-        }
-    }
-
-    fn deadline(&self) -> Instant {
-        // Unlike an addition, `sleep` accepts any duration.
-        tokio::time::sleep(self.args.timeout).deadline()
-    }
-}
-
-/// Turns the answer to the late write into a verdict. Only the fence's own errors are a refusal.
-fn judge(statement: &str, answer: Option<Answer>) -> Result<String, Failure> {
-    match answer {
-        Some(Answer::Error { code, message }) => match code.as_str() {
-            STALE => Ok(format!("REFUSED: {statement} had no effect: {message}")),
-            TERMINATED => Ok(format!(
-                "REFUSED: {statement} had no effect: the database ended the stale holder's session"
-            )),
-            _ => Err(inconclusive(format!(
-                "the write failed for another reason: {message}"
-            ))),
-        },
-        Some(Answer::Accepted) => Err(Failure {
-            code: CHECK_FAILED,
-            message: format!(
-                "NOT FENCED: the database accepted {statement} after the job had lost its lock. \
-                 Wrap the pool that sends it, and lend the lock to other threads; or give `lockd \
-                 lock` the flag --pgoptions. If that write is meant to run without the lock, test \
-                 a later one with --skip"
-            ),
-        }),
-        None => Err(inconclusive(
-            "the write got no answer; check the data, and try again",
-        )),
+    /// Ends a run that had no accident.
+    async fn finish(&mut self, mut run: Run<'_>, end: End) -> WholeRun {
+        run.stop().await;
+        let seen = run.seen;
+        let (total, fenced) = (seen.census.total(), seen.census.fenced());
+        self.seen.merge(seen);
+        WholeRun { end, total, fenced }
     }
 }
 
@@ -358,35 +383,8 @@ async fn holder(cell: &Client, lock: &str) -> Result<Option<Token>, Failure> {
     Ok(detail.and_then(|it| Some(it.holders.first()?.token)))
 }
 
-/// Has the background gateway present the successor's ticket to the database.
-async fn admit(successor: &LockGuard) -> Result<(), Failure> {
-    let mut answer = String::new();
-    let ask = async {
-        let mut gateway = UnixStream::connect(ADMIT_SOCKET).await?;
-        gateway.write_all(successor.tickets().as_bytes()).await?;
-        gateway.shutdown().await?;
-        gateway.read_to_string(&mut answer).await
-    };
-    match ask.await {
-        Ok(_) if answer == ADMITTED => Ok(()),
-        Ok(_) => Err(inconclusive(format!(
-            "the next holder was not admitted: {answer}"
-        ))),
-        Err(error) => Err(failed(format!(
-            "cannot reach the gateway at {ADMIT_SOCKET}: {error}"
-        ))),
-    }
-}
-
 fn report(step: impl Display) {
     say_as("drill", step);
-}
-
-fn inconclusive(reason: impl Display) -> Failure {
-    Failure {
-        code: CHECK_FAILED,
-        message: format!("INCONCLUSIVE: {reason}"),
-    }
 }
 
 fn cannot_start(reason: impl Display) -> Failure {

@@ -15,6 +15,7 @@ pub mod released;
 pub mod stall;
 pub mod suite;
 pub mod tamper;
+pub(crate) mod trial;
 pub mod zookeeper;
 
 use std::collections::HashSet;

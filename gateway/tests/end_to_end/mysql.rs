@@ -5,6 +5,7 @@ mod batches;
 mod check;
 mod conditions;
 mod conversations;
+mod drill;
 mod fence;
 mod flood;
 mod handlers;

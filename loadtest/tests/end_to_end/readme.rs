@@ -55,7 +55,7 @@ fn the_commands_of_the_readme_lead_to_a_refused_write() {
     run("gateway dev --stop", directory.path());
     let shown = printed(&output);
     assert!(output.status.success() && files_left == 0, "{shown}");
-    assert!(shown.contains("(1 row)"), "{shown}");
+    assert!(shown.contains("(2 rows)"), "{shown}");
     // The gateway takes tokens too, so their numbers may differ.
     let without_digits = |text: &str| text.replace(char::is_numeric, "");
     let promised = blocks("text").flat_map(str::lines);

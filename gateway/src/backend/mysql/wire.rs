@@ -1,12 +1,12 @@
 //! The MariaDB protocol: its messages, logins and connections.
 
-pub(super) mod attributes;
-pub(super) mod command;
+pub(crate) mod attributes;
+pub(crate) mod command;
 pub mod connection;
-pub(super) mod handshake;
+pub(crate) mod handshake;
 pub(super) mod login;
 pub(super) mod messages;
-pub(super) mod packet;
+pub(crate) mod packet;
 pub(super) mod probe;
-pub(super) mod response;
-pub(super) mod statement;
+pub(crate) mod response;
+pub(crate) mod statement;

@@ -4,6 +4,6 @@ pub(super) mod binding;
 pub(super) mod bounded_stream;
 pub(super) mod login;
 pub(crate) mod messages;
-pub(super) mod startup;
+pub(crate) mod startup;
 pub(crate) mod statement;
 pub(super) mod upstream;

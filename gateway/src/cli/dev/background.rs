@@ -9,12 +9,12 @@ use std::process::{Command, Stdio};
 use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
-use tokio_postgres::NoTls;
 
-use super::directory::{self, ADMIT_SOCKET, ADMITTED, DRILL_SOCKET, LOG, State};
+use super::control::{self, Database};
+use super::directory::{self, DRILL_SOCKET, LOG, Server, State};
 use super::failed;
 use crate::cli::{CONFIG, Failure, UNREACHABLE, runtime};
-use crate::config::{Config, PostgresConfig};
+use crate::config::Config;
 use crate::process::{self, Ends};
 
 /// Runs this command again in a process of its own, and returns when that process serves clients.
@@ -65,17 +65,22 @@ pub(super) fn start(listen: SocketAddr) -> Result<(), Failure> {
 
 /// Ends the background gateway of this directory, and removes its files.
 pub(super) fn stop() -> Result<(), Failure> {
-    let message = match State::read().and_then(|state| Pid::from_raw(state.pid)) {
-        Some(pid) => {
+    let running = State::read().and_then(|state| Some((Pid::from_raw(state.pid)?, state.server)));
+    let message = match running {
+        Some((pid, server)) => {
             kill_process(pid, Signal::TERM).map_err(failed)?;
-            "stopped; `gateway dev --postgres URL --uninstall` cleans up the database"
+            let flag = match server {
+                Server::Postgres => "--postgres",
+                Server::Mysql => "--mysql",
+            };
+            format!("stopped; `gateway dev {flag} URL --uninstall` cleans up the database")
         }
         None if directory::is_in_use() => {
             return Err(failed(format!(
                 "the gateway is still starting; read {LOG}, and try again"
             )));
         }
-        None => "no gateway runs in this directory",
+        None => "no gateway runs in this directory".to_owned(),
     };
     directory::remove().map_err(failed)?;
     println!("{message}");
@@ -95,7 +100,7 @@ pub(super) fn listen(address: SocketAddr) -> Result<std::net::TcpListener, Failu
 pub(super) fn serve(
     listener: std::net::TcpListener,
     config: &Config,
-    server: &PostgresConfig,
+    database: &Database,
     client_config: &Path,
 ) -> Result<(), Failure> {
     lockd_runtime::open_files::raise_limit();
@@ -103,13 +108,18 @@ pub(super) fn serve(
     runtime()?.block_on(async {
         let mut ends = Ends::new().map_err(failed)?;
         let listener = TcpListener::from_std(listener).map_err(failed)?;
-        let successors = UnixListener::bind(ADMIT_SOCKET).map_err(failed)?;
+        let requests = UnixListener::bind(control::SOCKET).map_err(failed)?;
         let (inner, mut serving) = Box::pin(process::bind(config)).await?;
+        let (server, database_port) = match database {
+            Database::Postgres(server) => (Server::Postgres, server.port),
+            Database::Mysql(server) => (Server::Mysql, server.port),
+        };
         let state = State {
             pid: getpid().as_raw_pid(),
             listen: listener.local_addr().map_err(failed)?,
             inner: inner.to_string().parse().map_err(failed)?,
-            database_port: server.port,
+            database_port,
+            server,
         };
         state.publish(client_config).map_err(failed)?;
         // Leave the terminal only now, so that Ctrl-C can still abort the start.
@@ -120,8 +130,8 @@ pub(super) fn serve(
                 Ok((client, _)) = listener.accept() => {
                     tokio::spawn(forward(client, state.inner));
                 }
-                Ok((drill, _)) = successors.accept() => {
-                    tokio::spawn(admit(drill, state.inner, server.clone()));
+                Ok((drill, _)) = requests.accept() => {
+                    tokio::spawn(control::serve(drill, state.inner, database.clone()));
                 }
                 () = &mut serving => return Ok(()),
                 () = ends.next() => return Ok(()),
@@ -142,35 +152,6 @@ async fn forward(mut client: TcpStream, gateway: SocketAddr) -> io::Result<(u64,
     let mut gateway = TcpStream::connect(gateway).await?;
     gateway.set_nodelay(true)?;
     copy_bidirectional(&mut client, &mut gateway).await
-}
-
-/// Presents the drill's ticket as any holder would, in a transaction that writes nothing.
-async fn admit(
-    mut drill: UnixStream,
-    gateway: SocketAddr,
-    server: PostgresConfig,
-) -> io::Result<()> {
-    let mut ticket = String::new();
-    drill.read_to_string(&mut ticket).await?;
-    let mut login = tokio_postgres::Config::new();
-    login.hostaddr(gateway.ip()).port(gateway.port());
-    login.user(&server.user).dbname(&server.database);
-    login.password(server.password.unwrap_or_default());
-    let present = async {
-        let (mut client, connection) = login.connect(NoTls).await?;
-        tokio::spawn(connection);
-        let transaction = client.transaction().await?;
-        let statement = "select set_config('fence.ticket', $1, true)";
-        transaction.execute(statement, &[&ticket]).await?;
-        transaction.commit().await
-    };
-    let answer = match present.await {
-        Ok(()) => ADMITTED.to_owned(),
-        Err(error) => error
-            .as_db_error()
-            .map_or_else(|| error.to_string(), ToString::to_string),
-    };
-    drill.write_all(answer.as_bytes()).await
 }
 
 fn cannot_start(reason: impl std::fmt::Display) -> Failure {

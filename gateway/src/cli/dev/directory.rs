@@ -22,11 +22,6 @@ const CLIENT_LINK: &str = "client.toml";
 /// port. The drill answers with one byte to get the client's traffic, or closes the connection.
 pub(in crate::cli) const DRILL_SOCKET: &str = ".lockd-dev/drill.sock";
 
-/// The socket on which the gateway reads a ticket, presents it, and answers [`ADMITTED`] or an
-/// error. So the drill needs no password.
-pub(in crate::cli) const ADMIT_SOCKET: &str = ".lockd-dev/admit.sock";
-pub(in crate::cli) const ADMITTED: &str = "admitted";
-
 /// The description of a background gateway that is ready.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(in crate::cli) struct State {
@@ -36,6 +31,17 @@ pub(in crate::cli) struct State {
     /// The gateway's own address, to which connections are forwarded.
     pub(in crate::cli) inner: SocketAddr,
     pub(in crate::cli) database_port: u16,
+    /// Earlier releases, whose gateway `--stop` must still find, did not write this field.
+    #[serde(default)]
+    pub(in crate::cli) server: Server,
+}
+
+/// The protocol of the database behind a background gateway.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(in crate::cli) enum Server {
+    #[default]
+    Postgres,
+    Mysql,
 }
 
 impl State {

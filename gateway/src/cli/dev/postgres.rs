@@ -1,6 +1,9 @@
-//! The part of `gateway dev` that changes the user's PostgreSQL database, and says so.
+//! The part of `gateway dev` that works on the user's PostgreSQL database.
+
+use std::net::SocketAddr;
 
 use lockd_protocol::types::Token;
+use tokio_postgres::NoTls;
 
 use super::failed;
 use crate::backend::postgres::install::administrator;
@@ -53,4 +56,40 @@ pub(super) fn install(config: &PostgresConfig) -> Result<Option<Token>, Failure>
     let highest: i64 = ask("select fence.highest()")?.try_get(0).map_err(failed)?;
     // Higher tokens would shut out the cell of the other gateways for ever.
     Ok(Some(Token(highest.cast_unsigned())).filter(|it| it.is_valid() && !has_other_gateways))
+}
+
+/// Presents a ticket as any holder would, in a transaction that writes nothing.
+pub(super) async fn present(
+    server: &PostgresConfig,
+    gateway: SocketAddr,
+    ticket: &str,
+) -> Result<(), String> {
+    let mut login = tokio_postgres::Config::new();
+    login.hostaddr(gateway.ip()).port(gateway.port());
+    login.user(&server.user).dbname(&server.database);
+    login.password(server.password.clone().unwrap_or_default());
+    let present = async {
+        let (mut client, connection) = login.connect(NoTls).await?;
+        tokio::spawn(connection);
+        let transaction = client.transaction().await?;
+        let statement = "select set_config('fence.ticket', $1, true)";
+        transaction.execute(statement, &[&ticket]).await?;
+        transaction.commit().await
+    };
+    present.await.map_err(|error| describe(&error))
+}
+
+/// Returns the number of sessions that the database has had.
+pub(super) async fn logins(server: &PostgresConfig) -> Result<i64, String> {
+    let client = administrator(server, None).await;
+    let client = client.map_err(|error| error.to_string())?;
+    let query = "select sessions from pg_stat_database where datname = current_database()";
+    let row = client.query_one(query, &[]).await;
+    let sessions = row.and_then(|row| row.try_get(0));
+    sessions.map_err(|error| describe(&error))
+}
+
+fn describe(error: &tokio_postgres::Error) -> String {
+    let by_server = error.as_db_error();
+    by_server.map_or_else(|| error.to_string(), ToString::to_string)
 }

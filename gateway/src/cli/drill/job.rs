@@ -14,8 +14,8 @@ use tokio::process::{Child, Command};
 use crate::cli::dev::directory::CLIENT_CONFIG;
 
 /// The time between SIGTERM and SIGKILL.
-const GRACE: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(super) const GRACE: Duration = Duration::from_secs(2);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A command and its descendants. Dropping it resumes and ends them.
 pub(super) struct Job {
@@ -74,6 +74,19 @@ impl Job {
         self.signal(Signal::CONT);
     }
 
+    pub(super) fn is_running(&self) -> bool {
+        !self.processes().is_empty()
+    }
+
+    pub(super) fn terminate(&self) {
+        self.signal(Signal::TERM);
+        self.resume();
+    }
+
+    pub(super) fn kill(&self) {
+        self.signal(Signal::KILL);
+    }
+
     /// Returns the job's TCP connections, from the tables that proc_net(5) describes.
     pub(super) fn connections(&self) -> Vec<Ports> {
         let descriptors = |it: &Process| fs::read_dir(format!("/proc/{}/fd", it.pid.as_raw_pid()));
@@ -109,12 +122,11 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        self.signal(Signal::TERM);
-        self.resume();
+        self.terminate();
         let asked = Instant::now();
-        while !self.processes().is_empty() && asked.elapsed() < GRACE {
+        while self.is_running() && asked.elapsed() < GRACE {
             std::thread::sleep(POLL_INTERVAL);
         }
-        self.signal(Signal::KILL);
+        self.kill();
     }
 }

@@ -1,104 +1,150 @@
 //! `gateway dev --background` and `gateway drill`, with `psql` under `lockd lock` as the job.
 
-use std::path::Path;
-use std::process::Command;
+use lockd_servers::postgres;
 
-use lockd_servers::{Server, postgres};
-use tempfile::TempDir;
+use crate::common::trial::{LOCK, Row, Trial, rows};
 
 const START: &str = r#"gateway dev --postgres "$DIRECT" --listen 127.0.0.1:0 --background"#;
-const LOCK: &str = "lockd lock job --ttl 2s --on-lost ignore";
 const INSERT: &str = "-c 'insert into notes values (1)'";
 
-/// A database with a table, and a directory with a background gateway for it.
-struct Trial {
-    server: Server,
-    directory: TempDir,
-    url: String,
+/// The table and the routines of one row of `drill.txt`.
+const OBJECTS: &str = "
+    create table %t (n int); insert into %t values (1); create sequence %q;
+    create function %f() returns int language sql as 'insert into %t values (1) returning n';
+    create view %v as select %f();
+    create procedure %p(fails bool = false) language plpgsql
+      as 'begin perform %f(); if fails then commit; raise ''failed''; end if; end';";
+
+fn start() -> Trial {
+    let server = postgres::start(&Default::default()).unwrap();
+    let direct = server.url("postgres", "postgres");
+    let trial = Trial::start(server, direct, START);
+    let schema = "create table notes (n int); create table beats (n int); \
+                  create function note() returns void language sql \
+                  as 'insert into notes values (1)'";
+    trial.expect(&format!(r#"psql $FENCED -c "{schema}""#), 0, "CREATE");
+    trial
 }
 
-impl Trial {
-    fn start() -> Trial {
-        let mut trial = Trial {
-            server: postgres::start(&Default::default()).unwrap(),
-            directory: TempDir::new().unwrap(),
-            url: String::new(),
+#[track_caller]
+fn expect_rows(trial: &Trial, count: u32) {
+    let query = "psql $DIRECT -c 'delete from notes'";
+    trial.expect(query, 0, &format!("DELETE {count}\n"));
+}
+
+/// Builds the shell command that runs a row. It may fail.
+fn command(row: &Row) -> String {
+    let login = match row.login.as_str() {
+        "options" => "$FENCED?options=-c%20fence.ticket%3D$LOCKD_TICKET",
+        "login" => "$LOGIN",
+        "other" => "$OTHER_LOGIN",
+        _ => "$FENCED",
+    };
+    let (client, parameter) = match row.is_prepared {
+        true => ("pgbench -n -t 1 -M prepared -f - -D", ":ticket"),
+        false => ("psql -Xq -v", ":'ticket'"),
+    };
+    let present = format!("select set_config('fence.ticket', {parameter}, true)");
+    let mut script = String::new();
+    for message in &row.messages {
+        let message = message.replace("TICKET", "$LOCKD_TICKET");
+        script += &message
+            .replace("OTHER", "$OTHER")
+            .replace("PRESENT", &present);
+        script += if message.starts_with('\\') {
+            "\n"
+        } else {
+            ";\n"
         };
-        let said = trial.expect(START, 0, "added to the database");
-        let address = said.lines().find_map(|it| it.strip_prefix("listening on "));
-        trial.url = format!("postgres://postgres@{}/postgres", address.unwrap());
-        trial.expect("psql $FENCED -c 'create table notes (n int)'", 0, "CREATE");
-        trial
     }
-
-    fn run(&self, script: &str) -> (Option<i32>, String) {
-        let ours = Path::new(env!("CARGO_BIN_EXE_gateway")).with_file_name("");
-        let (psql, path) = (
-            postgres::programs().unwrap(),
-            std::env::var("PATH").unwrap(),
-        );
-        let output = Command::new("bash")
-            .args(["-c", &format!("exec 2>&1; {script}")])
-            .current_dir(&self.directory)
-            .env(
-                "PATH",
-                format!("{}:{}:{path}", ours.display(), psql.display()),
-            )
-            .env("DIRECT", self.server.url("postgres", "postgres"))
-            .env("FENCED", &self.url)
-            .output()
-            .unwrap();
-        (
-            output.status.code(),
-            String::from_utf8(output.stdout).unwrap(),
-        )
-    }
-
-    #[track_caller]
-    fn expect(&self, script: &str, code: i32, text: &str) -> String {
-        let (actual, said) = self.run(script);
-        assert!(
-            actual == Some(code) && said.contains(text),
-            "{script}: {actual:?}\n{said}"
-        );
-        said
-    }
-
-    #[track_caller]
-    fn expect_rows(&self, count: u32) {
-        let query = "psql $DIRECT -c 'delete from notes'";
-        self.expect(query, 0, &format!("DELETE {count}\n"));
-    }
+    format!("{client} ticket=$LOCKD_TICKET \"{login}\" >/dev/null <<END\n{script}END\n")
 }
 
-impl Drop for Trial {
-    fn drop(&mut self) {
-        self.run("gateway dev --stop");
+#[test]
+fn the_drill_accounts_for_every_write() {
+    let (trial, all) = (start(), rows(include_str!("drill.txt")));
+    let write = |name, text: String| std::fs::write(trial.directory.path().join(name), text);
+    let objects = all.iter().map(|row| OBJECTS.replace('%', &row.prefix));
+    write("schema.sql", objects.collect()).unwrap();
+    trial.expect("psql $DIRECT -q1 -v ON_ERROR_STOP=1 -f schema.sql", 0, "");
+    let mut right = all.clone();
+    right.retain(|row| row.unfenced == 0);
+    for rows in [all, right] {
+        let commands: String = rows.iter().map(command).collect();
+        let job = format!("psql $LOGIN {INSERT} || exit\n{commands}true");
+        write("job.sh", job).unwrap();
+        trial.expect_findings("sh job.sh", &rows);
     }
 }
 
 #[test]
 fn the_verdict_agrees_with_the_data() {
-    let trial = Trial::start();
-    let fenced = format!("{LOCK} --pgoptions -- psql $FENCED {INSERT}");
-    trial.expect(
-        &format!("gateway drill job --skip 1 -- {fenced} {INSERT}"),
-        0,
-        "REFUSED",
+    let trial = start();
+    let fenced = format!("{LOCK} --pgoptions -- psql $FENCED");
+    let plain = format!("{LOCK} -- psql $FENCED {INSERT}");
+    let beat = "psql $FENCED -c 'insert into beats values (1)'";
+    let with_beats = format!(
+        r#"{LOCK} --pgoptions -- sh -c "(unset PGOPTIONS; {beat}); psql $FENCED {INSERT}""#
     );
-    trial.expect_rows(1);
-    let without_ticket = format!("gateway drill job -- {LOCK} -- psql $FENCED {INSERT}");
-    trial.expect(&without_ticket, 1, "NOT FENCED");
-    trial.expect_rows(1);
-    let partly = format!(r#"gateway drill job -- sh -c "{fenced}; psql $FENCED {INSERT}""#);
-    trial.expect(&partly, 1, "later ones were not: insert into notes");
-    trial.expect_rows(1);
+    for (arguments, code, verdict, rows) in [
+        (
+            format!("--skip 1 -- {fenced} {INSERT} {INSERT}"),
+            0,
+            "Only this one write was tested",
+            1,
+        ),
+        (format!("--once -- {plain}"), 1, "the database accepted", 1),
+        (format!("-- {plain}"), 1, "NOT FENCED: 1 of 1 write ", 1),
+        (
+            format!("--allow ticket -- {with_beats}"),
+            1,
+            "without the ticket: 2 x insert into beats\ndrill:   remedy: use a login",
+            1,
+        ),
+        (
+            format!("--allow beats -- {with_beats}"),
+            0,
+            "REFUSED: insert into notes had no effect",
+            1,
+        ),
+        // The job writes before and after it holds the lock.
+        (
+            format!(r#"-- sh -c "{beat}; {fenced} {INSERT}; {beat}""#),
+            0,
+            "the 1 write of a run without a pause had the ticket",
+            1,
+        ),
+        // The job repeats its refused write without the ticket.
+        (
+            format!(r#"-- sh -c "{fenced} {INSERT} || psql $FENCED {INSERT}""#),
+            1,
+            "later ones were not: insert into notes",
+            2,
+        ),
+        (
+            format!("-- {fenced} -c 'select note()'"),
+            0,
+            "REFUSED: select note had no effect",
+            1,
+        ),
+        (
+            format!("-- {fenced} -c begin -c 'select note()' -c commit"),
+            0,
+            "REFUSED: select note had no effect",
+            1,
+        ),
+    ] {
+        trial.expect(&format!("gateway drill job {arguments}"), code, verdict);
+        expect_rows(&trial, rows);
+    }
 }
 
 #[test]
 fn a_job_that_proves_nothing_does_not_pass() {
-    let trial = Trial::start();
+    let trial = start();
     let psql = format!("{LOCK} --pgoptions -- psql");
+    let script = |text: &str| format!(r#"job -- {LOCK} --pgoptions -- sh -c "{text}""#);
+    let bypassing = script(&format!("psql $DIRECT {INSERT}; psql $FENCED {INSERT}"));
     for (arguments, cause) in [
         (
             format!("job -- {psql} $DIRECT {INSERT}"),
@@ -120,16 +166,40 @@ fn a_job_that_proves_nothing_does_not_pass() {
             format!(r#"job -- {psql} $DIRECT -c "\! psql $FENCED {INSERT}""#),
             "also connected",
         ),
+        (bypassing.clone(), "2 logins bypassed the gateway"),
+        (
+            script(&format!("psql $FENCED {INSERT}; false")),
+            "the job ended (exit status: 1). The drill may have missed writes",
+        ),
+        (
+            script(&format!("mkdir done && psql $FENCED {INSERT}; true")),
+            "wrote nothing",
+        ),
     ] {
-        trial.expect(&format!("gateway drill {arguments}"), 1, cause);
+        let said = trial.expect(&format!("gateway drill {arguments}"), 1, cause);
+        assert!(said.contains("INCONCLUSIVE"), "{said}");
     }
+    let excused = format!("gateway drill --shared-database {bypassing}");
+    trial.expect(&excused, 0, "REFUSED");
+}
+
+#[test]
+fn a_job_that_never_ends_is_judged_up_to_the_timeout() {
+    let trial = start();
+    let drill = format!("gateway drill job --timeout 15s -- {LOCK} --pgoptions -- sh -c");
+    let write = format!("psql $FENCED {INSERT} || exit");
+    let open = r"-c begin -c 'delete from beats' -c '\! sleep 1h'";
+    let idle = format!(r#"{drill} "{write}; sleep 1h""#);
+    trial.expect(&idle, 0, "a run up to --timeout had the ticket");
+    let undecided = format!(r#"{drill} "{write}; PGOPTIONS= psql $FENCED {open}""#);
+    trial.expect(&undecided, 1, "had no ticket so far: delete from beats");
 }
 
 #[test]
 fn an_interrupted_drill_and_a_stopped_gateway_leave_nothing() {
-    let trial = Trial::start();
+    let trial = start();
     let interrupt = format!(
-        r#"gateway drill job -- lockd lock job --ttl 1h -- \
+        r#"gateway drill job -- lockd lock job --ttl 1h --pgoptions -- \
              sh -c "echo \$\$ >pid; exec psql $FENCED {INSERT}" 2>log &
            until grep -qs paused log; do kill -0 $! || exit; sleep 0.05; done
            timeout 60 psql $FENCED -c 'table notes' || echo 'a bystander was blocked'
@@ -141,7 +211,7 @@ fn an_interrupted_drill_and_a_stopped_gateway_leave_nothing() {
         !said.contains("State:") && !said.contains("blocked"),
         "{said}"
     );
-    trial.expect_rows(0);
+    expect_rows(&trial, 0);
 
     trial.expect(START, 2, "already runs");
     let uninstall = r#"gateway dev --postgres "$DIRECT" --uninstall"#;

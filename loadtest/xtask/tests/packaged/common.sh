@@ -8,12 +8,10 @@ PATH=$PWD/usr/local/bin:$PATH
 lockd-gateway dev --postgres "$SERVER_URL" --listen "127.0.0.1:$GATEWAY_PORT" --background
 trap 'lockd-gateway dev --stop' EXIT
 
-# Runs a job that sends the one queued mail, and counts the sent mails with a query. The job must
-# record nothing when it is paused past its lease, and the mail when it is left alone.
+# Runs a job that sends the one queued mail, and counts the sent mails with a query. The drill's
+# second run finds work only if the paused first one has recorded nothing.
 # Usage: check_job QUERY COMMAND..
 check_job() {
   lockd-gateway drill send-mail --timeout 5m -- "${@:2}"
-  test "$(psql -XAt "$SERVER_URL" --command "$1")" = 0
-  "${@:2}"
   test "$(psql -XAt "$SERVER_URL" --command "$1")" = 1
 }

@@ -12,7 +12,7 @@ use crate::admission::login::UserName;
 use crate::limits::{MYSQL_PREPARED_MAX, STATEMENT_LOOK_BYTES};
 
 // The codes of the commands, named as in the protocol's `COM_` constants.
-const QUIT: u8 = 0x01;
+pub(crate) const QUIT: u8 = 0x01;
 pub(crate) const INIT_DB: u8 = 0x02;
 pub(crate) const QUERY: u8 = 0x03;
 const FIELD_LIST: u8 = 0x04;

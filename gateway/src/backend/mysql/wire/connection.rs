@@ -82,6 +82,7 @@ pub(crate) fn login(config: &MysqlConfig) -> OptsBuilder {
 pub(crate) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
     let opts = opts.into();
     let address = format!("{}:{}", opts.ip_or_hostname(), opts.tcp_port());
+    crate::net::logins::record();
     let connecting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, Conn::new(opts));
     match connecting.await {
         Ok(Ok(conn)) => Ok(conn),

@@ -273,6 +273,7 @@ pub(crate) fn target(config: &MysqlConfig, tls: UpstreamTls) -> Result<Target, T
 /// Connects without TLS, because the server greets first. Also returns our local port, as
 /// [`Target::connect`] does.
 pub(crate) async fn dial(target: &Target) -> Result<(Wire, Option<u16>), DialError> {
+    crate::net::logins::record();
     let connected = tokio::time::timeout(UPSTREAM_CONNECT_TIMEOUT, target.connect()).await;
     let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     connected.map_err(|source| target.failed(source))

@@ -5,7 +5,7 @@ pub(crate) use self::effects::{Effect, Isolation, effects};
 use self::scanner::{QUOTES, Scanner, has_code_in_comment, is_one_of};
 
 mod effects;
-mod scanner;
+pub(crate) mod scanner;
 #[cfg(test)]
 mod tests;
 

@@ -515,6 +515,7 @@ pub(crate) async fn log_in(
         }
     }
     let (client, connection) = login.map_err(|error| server_error(&error))?;
+    crate::net::logins::record();
     tokio::spawn(async move {
         if let Err(error) = connection.await {
             let error = server_error(&error);

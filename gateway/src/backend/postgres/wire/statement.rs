@@ -8,9 +8,7 @@ use self::scanner::{Scanner, spans};
 pub(crate) mod control;
 pub(crate) mod hidden;
 pub(crate) mod local;
-mod scanner;
-#[cfg(target_os = "linux")]
-pub(crate) mod writing;
+pub(crate) mod scanner;
 
 /// The classification of a message's SQL text: whether it presents tickets, is refused, or is
 /// forwarded.

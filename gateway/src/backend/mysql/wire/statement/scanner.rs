@@ -7,8 +7,8 @@
 
 /// A scanner for SQL words. Finds no word where the text is truncated or not understood.
 #[derive(Clone, Copy)]
-pub(super) struct Scanner<'a> {
-    pub(super) rest: &'a [u8],
+pub(crate) struct Scanner<'a> {
+    pub(crate) rest: &'a [u8],
     /// Whether the scanner takes a backslash in a string for an escape.
     has_escapes: bool,
     /// Whether some mode or encoding makes the server read the scanned text differently.
@@ -20,7 +20,7 @@ impl<'a> Scanner<'a> {
         Scanner::with_escapes(text, true)
     }
 
-    pub(super) fn with_escapes(text: &'a [u8], has_escapes: bool) -> Scanner<'a> {
+    pub(crate) fn with_escapes(text: &'a [u8], has_escapes: bool) -> Scanner<'a> {
         Scanner {
             rest: text,
             has_escapes,
@@ -59,7 +59,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Returns the first byte of the next token.
-    pub(super) fn peek(&mut self) -> Option<u8> {
+    pub(crate) fn peek(&mut self) -> Option<u8> {
         self.skip_blanks();
         self.rest.first().copied()
     }
@@ -142,7 +142,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Skips comments and one token. Returns the token if it is a single punctuation character.
-    pub(super) fn skip_one(&mut self) -> Option<u8> {
+    pub(crate) fn skip_one(&mut self) -> Option<u8> {
         let first = self.peek()?;
         if QUOTES.contains(&first) {
             self.skip(1);
@@ -203,7 +203,7 @@ pub(super) fn is_one_of(word: &[u8], words: &[&str]) -> bool {
         .any(|one| word.eq_ignore_ascii_case(one.as_bytes()))
 }
 
-pub(super) fn contains(text: &[u8], part: &str) -> bool {
+pub(crate) fn contains(text: &[u8], part: &str) -> bool {
     let mut windows = text.windows(part.len());
     windows.any(|window| window.eq_ignore_ascii_case(part.as_bytes()))
 }

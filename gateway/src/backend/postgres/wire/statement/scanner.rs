@@ -105,7 +105,7 @@ pub(super) fn without_ends(text: &[u8]) -> &[u8] {
 
 /// A scanner for SQL words. Finds no word where the text is truncated or not understood.
 #[derive(Clone, Copy)]
-pub(super) struct Scanner<'a>(pub(super) &'a [u8]);
+pub(crate) struct Scanner<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Scanner<'a> {
     pub(super) fn skip(&mut self, count: usize) {
@@ -243,7 +243,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads the next word, quoted text or other character.
-    pub(super) fn token(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn token(&mut self) -> Option<&'a [u8]> {
         self.skip_blanks();
         let start = self.0;
         match start {

@@ -1,0 +1,123 @@
+//! The part of `gateway dev` that works on the user's MariaDB or MySQL server.
+//!
+//! The gateway relays no login as its own account, and a job may well log in as the administrator.
+//! So the gateway gets an account of its own, with a new password at each start.
+
+use std::net::SocketAddr;
+
+use lockd_protocol::types::Token;
+use mysql_async::prelude::{FromRow, Queryable as _};
+use mysql_async::{Conn, OptsBuilder, Row};
+
+use super::failed;
+use crate::backend::mysql::{connection, install};
+use crate::cli::{CONFIG, Failure, runtime};
+use crate::config::MysqlConfig;
+
+/// The gateway's own account.
+pub(super) const ACCOUNT: &str = "fence_dev";
+
+/// Finds out whether a fence serves the account of another gateway, and whether it guards a table.
+const EXISTING_FENCE: &str = "
+    select exists (select 1 from mysql.procs_priv
+                    where db = 'fence' and routine_name = 'admit' and user <> 'fence_dev'
+                      and proc_priv not like '%Alter%'),
+           exists (select 1 from information_schema.triggers
+                    where definer = 'fence_owner@localhost' and trigger_schema <> 'fence')";
+
+/// Returns the administrator's configuration with the gateway's own account.
+pub(super) fn for_gateway(administrator: &MysqlConfig) -> MysqlConfig {
+    MysqlConfig {
+        user: ACCOUNT.to_owned(),
+        // The fixed part satisfies the servers' plugins that check passwords.
+        password: Some(format!("Dev-1{:032x}", rand::random::<u128>())),
+        ..administrator.clone()
+    }
+}
+
+/// Installs the fence. Returns the highest token of earlier runs, which a new cell must exceed.
+pub(super) fn install(
+    administrator: &MysqlConfig,
+    own: &MysqlConfig,
+    url: Option<&str>,
+) -> Result<Option<Token>, Failure> {
+    let refuse = |message: &str| Failure {
+        code: CONFIG,
+        message: message.to_owned(),
+    };
+    if administrator.host.starts_with('/') {
+        return Err(refuse(
+            "--mysql: on a Unix socket, the server may take the gateway's clients for your own \
+             user; write mysql://user:password@host:port",
+        ));
+    }
+    let runtime = runtime()?;
+    let existing = runtime.block_on(Box::pin(ask(administrator, EXISTING_FENCE)));
+    let (has_other_gateways, has_guards): (bool, bool) = existing.map_err(failed)?;
+    if own.guards.is_empty() && (has_other_gateways || has_guards) {
+        return Err(refuse(
+            "the server already has a fence with guard rules or for another gateway, which this \
+             command would replace. Nothing was changed. Use `gateway serve` with that fence's \
+             configuration, or remove the fence with --uninstall",
+        ));
+    }
+    runtime.block_on(Box::pin(install::install(own, url)))?;
+    let tables = match own.guards.is_empty() {
+        true => "none of your tables was changed",
+        false => "the tables of --guard have triggers",
+    };
+    eprintln!(
+        "added to the server: the schema fence, and the accounts fence_owner and {ACCOUNT}; \
+         {tables}\nto remove them, run this command again with --uninstall"
+    );
+    let highest = runtime.block_on(Box::pin(ask(own, "call fence.highest()")));
+    let highest = Token(highest.map_err(failed)?);
+    // Higher tokens would shut out the cell of the other gateways for ever.
+    Ok(Some(highest).filter(|it| it.is_valid() && !has_other_gateways))
+}
+
+/// Presents a ticket as any holder would, in a transaction that writes nothing.
+pub(super) async fn present(
+    administrator: &MysqlConfig,
+    gateway: SocketAddr,
+    ticket: &str,
+) -> Result<(), String> {
+    let login = OptsBuilder::default()
+        .ip_or_hostname(gateway.ip().to_string())
+        .tcp_port(gateway.port())
+        .prefer_socket(false)
+        .user(Some(&administrator.user))
+        .pass(administrator.password.as_ref());
+    // An encrypted connection to the server may need one to the gateway.
+    let tls = mysql_async::Opts::from(connection::login(administrator));
+    let tls = tls.ssl_opts().map(|_| {
+        let any = mysql_async::SslOpts::default().with_danger_accept_invalid_certs(true);
+        any.with_danger_skip_domain_validation(true)
+    });
+    let set = format!("set @fence_transaction_ticket = '{ticket}'");
+    let present = async {
+        let mut conn = Conn::new(login.ssl_opts(tls)).await?;
+        for statement in ["begin", &set, "commit"] {
+            conn.query_drop(statement).await?;
+        }
+        conn.disconnect().await
+    };
+    present.await.map_err(|error| error.to_string())
+}
+
+/// Returns the number of connections that the server has accepted.
+pub(super) async fn logins(administrator: &MysqlConfig) -> Result<i64, String> {
+    let row = ask(administrator, "show global status like 'Connections'").await;
+    row.map(|(_, count): (String, i64)| count)
+}
+
+/// Returns the first row of a query, from a connection of its own.
+async fn ask<T: FromRow>(login: &MysqlConfig, query: &str) -> Result<T, String> {
+    let conn = connection::connect(connection::login(login)).await;
+    let mut conn = conn.map_err(|error| error.to_string())?;
+    let row = conn.query_first::<Row, _>(query).await;
+    connection::disconnect(conn).await;
+    let row = row.map_err(|error| format!("{error}; --mysql must name an administrator"))?;
+    let row = row.and_then(|row| T::from_row_opt(row).ok());
+    row.ok_or_else(|| format!("cannot read the server's answer to this query: {query}"))
+}

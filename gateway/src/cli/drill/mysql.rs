@@ -1,0 +1,252 @@
+//! The tap for MariaDB and MySQL: carries one command at a time, and asks the questions of its
+//! [`Dialog`] in between.
+
+mod dialog;
+mod request;
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
+};
+use tokio::net::UnixStream;
+use tokio::sync::oneshot;
+use tokio_rustls::TlsAcceptor;
+
+use self::dialog::{Dialog, Outcome, PROBE};
+use self::request::{Request, Statement};
+use super::ledger::Ledger;
+use super::tap::{Answer, Observer};
+use crate::backend::mysql::wire::command::{self, PING};
+use crate::backend::mysql::wire::handshake::{self, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
+use crate::backend::mysql::wire::packet::{self, Fields, HEADER_BYTES, Header};
+use crate::backend::mysql::wire::response::{Dialect, Response, Taken};
+use crate::config::UpstreamTls;
+use crate::net::tls::OwnCertificate;
+use crate::net::upstream::Target;
+use crate::net::wire::Location;
+
+/// The longest message, which is the highest `max_allowed_packet`, and its headers.
+const MESSAGE_BYTES_MAX: usize = (1 << 30) + 1024;
+
+/// A connection with or without TLS.
+trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+
+struct Tap {
+    client: BufReader<Box<dyn Duplex>>,
+    gateway: BufReader<Box<dyn Duplex>>,
+    dialect: Dialect,
+    observer: Arc<Observer>,
+}
+
+/// Relays a connection until one side closes it.
+pub(super) async fn relay(client: UnixStream, observer: Arc<Observer>) -> io::Result<()> {
+    let (mut tap, mut dialog) = Box::pin(Tap::log_in(client, observer)).await?;
+    let end = Box::pin(tap.serve(&mut dialog)).await;
+    // The job may have gone, but its last statement still has to be judged.
+    if dialog.has_suspect() {
+        dialog.probed(&tap.probe().await.unwrap_or_default());
+    }
+    tap.observer.close(&mut dialog.ledger);
+    end
+}
+
+impl Tap {
+    /// Relays the login. If the client asks for TLS, both connections get it, so that the packets
+    /// keep their numbers and the password methods see the same protection on both sides.
+    async fn log_in(mut client: UnixStream, observer: Arc<Observer>) -> io::Result<(Tap, Dialog)> {
+        let host = observer.gateway.ip().to_string();
+        let place = Location::Tcp(host.clone(), observer.gateway.port());
+        let target = Target::new("the gateway", place, &host, UpstreamTls::Require, None);
+        let target = target.map_err(io::Error::other)?;
+        let (mut gateway, _) = target.connect().await?;
+        let hello = Message::read(&mut gateway).await?;
+        hello.send(&mut client).await?;
+        let greeting = Greeting::parse(hello.payload()).map_err(io::Error::other)?;
+        let mut login = Message::read(&mut client).await?;
+        login.send(&mut gateway).await?;
+        let (client, gateway): (Box<dyn Duplex>, Box<dyn Duplex>) =
+            if is_ssl_request(login.payload()) {
+                let certificate = OwnCertificate::new().map_err(io::Error::other)?;
+                let mut client = TlsAcceptor::from(certificate.config).accept(client).await?;
+                let mut gateway = target.encrypt(gateway).await?;
+                login = Message::read(&mut client).await?;
+                login.send(&mut gateway).await?;
+                (Box::new(client), Box::new(gateway))
+            } else {
+                (Box::new(client), Box::new(gateway))
+            };
+        // The gateway reports a malformed login to the client.
+        let answer = handshake::Answer::parse(login.payload(), &greeting).ok();
+        let dialect = answer.as_ref().map(|it| it.dialect).unwrap_or_default();
+        let tickets = answer.and_then(|it| it.tickets).unwrap_or_default();
+        let user = Fields(login.payload().get(SSL_REQUEST_BYTES..).unwrap_or_default()).text();
+        let (lock, mut ledger) = (Arc::clone(&observer.lock), Ledger::default());
+        let is_fenced = lock.is_in_user(user.unwrap_or_default());
+        ledger.log_in(is_fenced, lock.is_in_tickets(tickets.as_bytes()));
+        let mut tap = Tap {
+            client: BufReader::new(client),
+            gateway: BufReader::new(gateway),
+            dialect,
+            observer,
+        };
+        let status = tap.answer(Response::Login, true).await?.status();
+        Ok((tap, Dialog::new(lock, ledger, dialect, status)))
+    }
+
+    async fn serve(&mut self, dialog: &mut Dialog) -> io::Result<()> {
+        loop {
+            let command = tokio::select! {
+                command = Message::read(&mut self.client) => command?,
+                _ = self.gateway.fill_buf() => return self.pass_on_farewell().await,
+            };
+            let mut request = dialog.read(command.header, &command.bytes);
+            if request.statements.iter().any(Statement::may_write) {
+                let has_ticket = dialog.ledger.connection_has_ticket();
+                request.period = self.observer.period(has_ticket).await;
+            }
+            if dialog.needs_probe_before(&request) && !self.probe_between(dialog).await? {
+                continue;
+            }
+            self.observer.collect(&mut dialog.ledger);
+            let (sender, answer) = oneshot::channel();
+            if let Some(candidate) = dialog.candidate(&request) {
+                tokio::select! {
+                    is_released = self.observer.offer(candidate, answer) => if !is_released {
+                        return Ok(());
+                    },
+                    _ = self.gateway.fill_buf() => {
+                        let _ = sender.send(Answer::Ended);
+                        return self.pass_on_farewell().await;
+                    }
+                }
+            }
+            let outcome = self.deliver(&command, &request).await;
+            let answer = outcome.as_ref().map_or(Answer::Ended, Outcome::answer);
+            // The drill ignores most answers.
+            let _ = sender.send(answer);
+            dialog.answered(request, outcome?);
+            self.observer.collect(&mut dialog.ledger);
+        }
+    }
+
+    async fn deliver(&mut self, command: &Message, request: &Request) -> io::Result<Outcome> {
+        command.send(&mut self.gateway).await?;
+        let Some(response) = request.response else {
+            return Ok(Outcome::default());
+        };
+        let mut outcome = self.answer(response, true).await?;
+        // An error has no status flags.
+        if outcome.error.is_some()
+            && !request.statements.is_empty()
+            && let Ok(ping) = self.ask(&[PING]).await
+        {
+            outcome.status_after_error = ping.status();
+        }
+        Ok(outcome)
+    }
+
+    /// Probes in front of a command, and repeats the tickets that the probe has used up. If one of
+    /// them is refused, the client gets that error in place of its answer, and this returns false.
+    async fn probe_between(&mut self, dialog: &mut Dialog) -> io::Result<bool> {
+        dialog.probed(&self.probe().await?);
+        for presentation in dialog.unused_tickets() {
+            let outcome = self.ask(&presentation).await?;
+            if outcome.error.is_some() {
+                dialog.lose_tickets();
+                self.client.write_all(&outcome.first_packet).await?;
+                self.client.flush().await?;
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn probe(&mut self) -> io::Result<Outcome> {
+        self.ask(&command::query(PROBE, self.dialect)).await
+    }
+
+    /// Sends a command whose answer the client does not see.
+    async fn ask(&mut self, payload: &[u8]) -> io::Result<Outcome> {
+        self.gateway.write_all(&packet::packet(0, payload)).await?;
+        self.gateway.flush().await?;
+        self.answer(Response::Result, false).await
+    }
+
+    async fn answer(&mut self, mut response: Response, is_relayed: bool) -> io::Result<Outcome> {
+        let mut outcome = Outcome::default();
+        loop {
+            let message = Message::read(&mut self.gateway).await?;
+            let (was_row, payload) = (response == Response::Rows, message.payload());
+            let taken = response.take(message.header, payload, self.dialect);
+            let taken = taken.map_err(io::Error::other)?;
+            if is_relayed {
+                // The outcome matters even if the job has gone.
+                let _ = message.send(&mut self.client).await;
+            }
+            if outcome.first_packet.is_empty() {
+                outcome.first_packet.clone_from(&message.bytes);
+            }
+            match taken {
+                Taken::More if was_row && !is_relayed => outcome.add_counter(payload),
+                Taken::More => {}
+                Taken::Next(status) => outcome.statuses.push(status),
+                Taken::Ask => drop(self.pass_on_message().await?),
+                Taken::File => while !self.pass_on_message().await?.payload().is_empty() {},
+                Taken::Done(status) => return Ok(outcome.done(status, payload)),
+                Taken::Failed => return Ok(outcome.failed(payload)),
+            }
+        }
+    }
+
+    async fn pass_on_message(&mut self) -> io::Result<Message> {
+        let message = Message::read(&mut self.client).await?;
+        message.send(&mut self.gateway).await?;
+        Ok(message)
+    }
+
+    /// Forwards the error with which an idle session is ended, if there is one.
+    async fn pass_on_farewell(&mut self) -> io::Result<()> {
+        self.client.write_all(self.gateway.buffer()).await?;
+        self.client.shutdown().await
+    }
+}
+
+/// A packet and its continuations, with their headers.
+struct Message {
+    header: Header,
+    bytes: Vec<u8>,
+}
+
+impl Message {
+    async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Message> {
+        let (mut bytes, mut first) = (Vec::new(), None);
+        while bytes.len() < MESSAGE_BYTES_MAX {
+            let mut head = [0; HEADER_BYTES];
+            from.read_exact(&mut head).await?;
+            let next = packet::header(&head).ok_or(io::ErrorKind::InvalidData)?;
+            let (header, mut payload) = (*first.get_or_insert(next), vec![0; next.payload]);
+            from.read_exact(&mut payload).await?;
+            bytes.extend(head);
+            bytes.append(&mut payload);
+            if !next.is_continued() {
+                return Ok(Message { header, bytes });
+            }
+        }
+        Err(io::ErrorKind::InvalidData.into())
+    }
+
+    /// Returns the payload of the first packet.
+    fn payload(&self) -> &[u8] {
+        let range = HEADER_BYTES..self.header.total();
+        self.bytes.get(range).unwrap_or_default()
+    }
+
+    async fn send(&self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+        to.write_all(&self.bytes).await?;
+        to.flush().await
+    }
+}

@@ -1,0 +1,378 @@
+//! Follows one MariaDB or MySQL connection, and enters its writes in a [`Ledger`]. No I/O.
+//!
+//! The server has no command tags, but it counts the writing statements of a session, including
+//! those inside functions and procedures. So a statement that may hide a write gets a probe of
+//! these counters before and after it. A probe replaces the warnings and row counts, and so the
+//! second one waits until the client sends a command that does not ask for them.
+
+use std::collections::HashMap;
+use std::mem::take;
+use std::sync::Arc;
+
+use super::request::{Request, Statement};
+use crate::backend::mysql::wire::attributes::text_behind;
+use crate::backend::mysql::wire::command::{
+    BULK_EXECUTE, CLOSE, Command, EXECUTE, LAST_PREPARED, Look, PREPARE, QUERY, QUIT, Special,
+};
+use crate::backend::mysql::wire::packet::{Fields, HEADER_BYTES, Header, OK};
+use crate::backend::mysql::wire::response::{
+    AUTOCOMMIT, Dialect, IN_TRANSACTION, NO_BACKSLASH_ESCAPES, Response, error_code,
+};
+use crate::backend::mysql::wire::statement::Effect;
+use crate::cli::drill::ledger::{Ledger, Lock, Period};
+use crate::cli::drill::tap::{Answer, Candidate};
+
+pub(super) const PROBE: &str = "show session status where variable_name regexp \
+    '^Com_(insert|update|delete|replace|load|truncate|create|alter|drop|rename|grant|revoke)'";
+
+/// The most commands that may postpone a probe.
+const POSTPONED_MAX: usize = 64;
+/// The errors with which the server may roll back a whole transaction: a changed record, a lock
+/// wait timeout, and a deadlock.
+const ROLLS_BACK: [u16; 3] = [1020, 1205, 1213];
+/// The errors of a connection that was killed.
+const KILLED: [u16; 2] = [1927, 4031];
+
+pub(super) struct Dialog {
+    pub(super) ledger: Ledger,
+    lock: Arc<Lock>,
+    dialect: Dialect,
+    prepared: HashMap<[u8; 4], Vec<Statement>>,
+    status: u16,
+    /// Whether a statement has begun the transaction. The gateway reports one from its ticket on.
+    has_begun: bool,
+    /// Whether `LOCK TABLES` has extended the transaction's tickets.
+    locks_tables: bool,
+    /// The commands that have presented the transaction's tickets.
+    presentations: Vec<Vec<u8>>,
+    /// The sum of the counters at the latest probe.
+    writes: Option<u64>,
+    /// A command that waits for its probe, and the commands since.
+    postponed: Vec<(Request, Outcome)>,
+}
+
+/// The server's answer to a command.
+#[derive(Default)]
+pub(super) struct Outcome {
+    pub(super) first_packet: Vec<u8>,
+    /// The status flags after each result.
+    pub(super) statuses: Vec<u16>,
+    pub(super) error: Option<Error>,
+    pub(super) status_after_error: Option<u16>,
+    has_warnings: bool,
+    /// The sum of the counters in the answer to a probe.
+    sum: Option<u64>,
+}
+
+pub(super) struct Error {
+    number: u16,
+    state: String,
+    message: String,
+}
+
+impl Dialog {
+    pub(super) fn new(
+        lock: Arc<Lock>,
+        ledger: Ledger,
+        dialect: Dialect,
+        status: Option<u16>,
+    ) -> Dialog {
+        Dialog {
+            ledger,
+            lock,
+            dialect,
+            prepared: HashMap::new(),
+            status: status.unwrap_or(AUTOCOMMIT),
+            has_begun: false,
+            locks_tables: false,
+            presentations: Vec::new(),
+            writes: None,
+            postponed: Vec::new(),
+        }
+    }
+
+    /// Reads a client's command, given its first header and all its bytes.
+    pub(super) fn read(&self, header: Header, bytes: &[u8]) -> Request {
+        let command = Command::read(header, bytes, self.dialect);
+        let payload = bytes.get(HEADER_BYTES..header.total()).unwrap_or_default();
+        let (response, special) = match command.map(|it| it.look(self.has_escapes())) {
+            Some(Look::Silent) => (None, None),
+            Some(Look::Answered(response, special)) => (Some(response), special),
+            _ if payload.first() == Some(&PREPARE) => (Some(Response::Prepared), None),
+            _ => (Some(Response::Result), None),
+        };
+        let statements = match payload {
+            [QUERY, body @ ..] if special.is_none() => {
+                let text = match self.dialect.query_attributes {
+                    true => text_behind(body).unwrap_or_default(),
+                    false => body,
+                };
+                Statement::all(text, self.has_escapes())
+            }
+            [EXECUTE | BULK_EXECUTE, rest @ ..] => {
+                let prepared = rest.first_chunk().and_then(|id| self.prepared.get(id));
+                (prepared.cloned()).unwrap_or_else(|| Statement::all(b"EXECUTE", true))
+            }
+            _ => Vec::new(),
+        };
+        Request {
+            response,
+            special,
+            payload: Vec::from(if statements.is_empty() { payload } else { &[] }),
+            statements,
+            period: Period::Outside,
+        }
+    }
+
+    pub(super) fn has_suspect(&self) -> bool {
+        !self.postponed.is_empty()
+    }
+
+    pub(super) fn needs_probe_before(&self, request: &Request) -> bool {
+        let ends_wait = request.special.is_some()
+            || request.payload == [QUIT]
+            || request.statements.iter().any(|it| !it.reads_diagnostics)
+            || !request.statements.is_empty() && self.postponed.len() >= POSTPONED_MAX;
+        self.has_suspect() && ends_wait || request.statements.iter().any(|it| it.needs_probe)
+    }
+
+    /// Records the answer to a probe, and judges the commands that have waited for it.
+    pub(super) fn probed(&mut self, probe: &Outcome) {
+        let postponed = take(&mut self.postponed);
+        let statements = postponed.iter().flat_map(|(it, _)| &it.statements);
+        let known = statements.filter(|it| it.is_certain_write()).count() as u64;
+        let has_written = match (self.writes, probe.sum) {
+            (Some(before), Some(after)) => after.saturating_sub(before) > known,
+            // After a refusal, the transaction can only roll back.
+            _ => !probe.is_refusal(),
+        };
+        self.writes = probe.sum;
+        for (request, outcome) in postponed {
+            self.enter(&request, &outcome, has_written);
+        }
+    }
+
+    /// Returns the presentations of tickets that are for the next statement only.
+    pub(super) fn unused_tickets(&self) -> Vec<Vec<u8>> {
+        match self.status & IN_TRANSACTION != 0 || self.locks_tables {
+            true => Vec::new(),
+            false => self.presentations.clone(),
+        }
+    }
+
+    pub(super) fn lose_tickets(&mut self) {
+        self.end_transaction(false);
+    }
+
+    pub(super) fn candidate(&self, request: &Request) -> Option<Candidate> {
+        let statements = request.statements.iter();
+        let offered = statements.filter(|it| it.may_write());
+        let offered = offered.map(|it| Candidate {
+            summary: it.summary.clone(),
+            has_ticket: self.ledger.has_ticket(),
+        });
+        Candidate::choose(offered.collect(), &self.ledger)
+            .filter(|_| !request.statements.is_empty())
+    }
+
+    pub(super) fn answered(&mut self, request: Request, outcome: Outcome) {
+        if let Some(special) = &request.special {
+            return self.enter_special(special, &request.payload, &outcome);
+        }
+        let answer = outcome.first_packet.get(HEADER_BYTES..);
+        match (request.payload.as_slice(), answer) {
+            ([PREPARE, text @ ..], Some([OK, rest @ ..])) => {
+                let statements = Statement::all(text, self.has_escapes());
+                for id in rest.first_chunk().into_iter().chain([&LAST_PREPARED]) {
+                    self.prepared.insert(*id, statements.clone());
+                }
+            }
+            ([CLOSE, a, b, c, d], _) => drop(self.prepared.remove(&[*a, *b, *c, *d])),
+            _ if request.statements.is_empty() => {}
+            _ if self.has_suspect() => self.postponed.push((request, outcome)),
+            _ if request.statements.iter().any(|it| it.needs_probe) && !outcome.is_refusal() => {
+                self.postponed.push((request, outcome));
+            }
+            _ => self.enter(&request, &outcome, false),
+        }
+    }
+
+    fn has_escapes(&self) -> bool {
+        self.status & NO_BACKSLASH_ESCAPES == 0
+    }
+
+    fn enter_special(&mut self, special: &Special, payload: &[u8], outcome: &Outcome) {
+        let Some(status) = outcome.status() else {
+            // Do not rely on tickets that a refused presentation may have replaced.
+            if !matches!(special, Special::ShowForTransaction(_)) {
+                self.ledger.set_session(false);
+            }
+            return;
+        };
+        self.status = status;
+        match special {
+            Special::Show(tickets) | Special::ShowForTransaction(tickets) if tickets.is_empty() => {
+                self.ledger.withdraw();
+                self.presentations.clear();
+                if matches!(special, Special::Show(_)) {
+                    self.ledger.set_session(false);
+                }
+            }
+            Special::Show(tickets) => {
+                let has_lock = self.lock.is_in_tickets(tickets.as_bytes());
+                self.ledger.set_session(has_lock);
+            }
+            Special::ShowForTransaction(tickets) => {
+                if self.lock.is_in_tickets(tickets.as_bytes()) {
+                    self.ledger.present();
+                }
+                if !self.presentations.iter().any(|it| it == payload) {
+                    self.presentations.push(payload.to_vec());
+                }
+            }
+            Special::Reset | Special::ChangeUser(_) => {
+                self.end_transaction(false);
+                self.prepared.clear();
+                self.locks_tables = false;
+                self.ledger.reset_session();
+                if matches!(special, Special::ChangeUser(_)) {
+                    let user = Fields(payload.get(1..).unwrap_or_default()).text();
+                    let is_fenced = self.lock.is_in_user(user.unwrap_or_default());
+                    self.ledger.log_in(is_fenced, false);
+                }
+            }
+        }
+    }
+
+    /// Enters a command's statements. `has_written` is the probe's result for the doubtful ones.
+    fn enter(&mut self, request: &Request, outcome: &Outcome, has_written: bool) {
+        let was_open = self.status & IN_TRANSACTION != 0;
+        let statements = &request.statements;
+        let succeeded = outcome.error.as_ref().map(|_| outcome.statuses.len());
+        let succeeded = succeeded.unwrap_or(statements.len());
+        // A procedure may return several results.
+        let is_aligned = outcome.statuses.len() == statements.len();
+        for (at, statement) in statements.iter().enumerate().take(succeeded + 1) {
+            let has_succeeded = at < succeeded;
+            if statement.needs_probe && has_written || statement.is_certain_write() && has_succeeded
+            {
+                self.ledger.write(&statement.summary.name, request.period);
+            }
+            if has_succeeded {
+                // A rollback warns of tables without transactions, whose changes remain.
+                let undoes = (is_aligned || at == 0) && !outcome.has_warnings;
+                self.control(statement, undoes);
+            }
+            let status = outcome.statuses.get(at).filter(|_| is_aligned);
+            let may_commit = statement.is_procedure || statement.effect == Effect::Commits;
+            if may_commit && !outcome.is_refusal()
+                || status.is_some_and(|it| it & IN_TRANSACTION == 0)
+            {
+                self.ledger.settle();
+            }
+        }
+        self.status = outcome.status().unwrap_or(self.status);
+        let has_worked = statements.iter().any(|it| !it.effect.is_inert());
+        let is_open = self.status & IN_TRANSACTION != 0;
+        let rolls_back = (outcome.error.as_ref()).is_some_and(|it| ROLLS_BACK.contains(&it.number));
+        if outcome.is_refusal() || rolls_back && !is_open {
+            self.end_transaction(false);
+        } else if !is_open && self.locks_tables {
+            self.ledger.settle();
+        } else if !is_open && (was_open || has_worked)
+            // The status does not show whether a procedure has ended the tickets' transaction.
+            || self.status & AUTOCOMMIT == 0 && statements.iter().any(|it| it.is_procedure)
+        {
+            self.end_transaction(true);
+        }
+        self.has_begun = is_open && (self.has_begun || has_worked);
+    }
+
+    /// Applies a successful statement's effect on its transaction.
+    fn control(&mut self, statement: &Statement, undoes: bool) {
+        match statement.effect {
+            Effect::Begin { .. } => {
+                match self.has_begun || self.locks_tables {
+                    true => self.end_transaction(true),
+                    false => self.ledger.settle(),
+                }
+                self.has_begun = true;
+            }
+            Effect::Commit => self.end_transaction(true),
+            Effect::Rollback => self.end_transaction(!undoes),
+            Effect::Savepoint => self.ledger.set_savepoint(&statement.savepoint),
+            Effect::ReleaseSavepoint => self.ledger.release(&statement.savepoint),
+            Effect::RollbackTo if undoes => self.ledger.roll_back_to(&statement.savepoint),
+            Effect::LockTables => {
+                self.ledger.settle();
+                self.locks_tables = !self.presentations.is_empty();
+            }
+            Effect::UnlockTables if self.locks_tables => self.end_transaction(true),
+            _ => {}
+        }
+    }
+
+    fn end_transaction(&mut self, is_committed: bool) {
+        match is_committed {
+            true => self.ledger.commit(),
+            false => self.ledger.roll_back(),
+        }
+        self.presentations.clear();
+        (self.has_begun, self.locks_tables) = (false, false);
+    }
+}
+
+impl Outcome {
+    /// Adds a row of the answer to a probe, which has the name and value of a counter.
+    pub(super) fn add_counter(&mut self, row: &[u8]) {
+        let mut fields = Fields(row);
+        let value = fields.counted().and_then(|_| fields.counted());
+        let value = value.and_then(|it| str::from_utf8(it).ok()?.parse::<u64>().ok());
+        if let Some(value) = value {
+            self.sum = Some(self.sum.unwrap_or(0).saturating_add(value));
+        }
+    }
+
+    pub(super) fn done(mut self, status: Option<u16>, payload: &[u8]) -> Outcome {
+        let mut fields = Fields(payload.strip_prefix(&[OK]).unwrap_or_default());
+        // Skip the affected rows, the last insert ID and the status.
+        let _ = (fields.number(), fields.number(), fields.u16());
+        self.has_warnings = fields.u16().is_some_and(|count| count > 0);
+        self.statuses.extend(status);
+        self
+    }
+
+    pub(super) fn failed(mut self, payload: &[u8]) -> Outcome {
+        let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into();
+        self.error = Some(Error {
+            number: error_code(payload).unwrap_or(0),
+            state: text(payload.get(4..9)),
+            message: text(payload.get(9..)),
+        });
+        self
+    }
+
+    /// Returns the session's status flags after the command.
+    pub(super) fn status(&self) -> Option<u16> {
+        match self.error {
+            Some(_) => self.status_after_error,
+            None => self.statuses.last().copied(),
+        }
+    }
+
+    pub(super) fn answer(&self) -> Answer {
+        match &self.error {
+            None => Answer::Accepted,
+            Some(error) if KILLED.contains(&error.number) => Answer::Ended,
+            Some(error) => Answer::Error {
+                code: error.state.clone(),
+                message: error.message.clone(),
+            },
+        }
+    }
+
+    /// Whether the fence has refused the transaction's tickets.
+    fn is_refusal(&self) -> bool {
+        (self.error.as_ref()).is_some_and(|it| it.state == "FN001")
+    }
+}

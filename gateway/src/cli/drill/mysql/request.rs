@@ -1,0 +1,99 @@
+//! Reads one MariaDB or MySQL command for the drill. No I/O.
+
+use crate::backend::mysql::wire::command::Special;
+use crate::backend::mysql::wire::response::Response;
+use crate::backend::mysql::wire::statement::scanner::{Scanner, contains};
+use crate::backend::mysql::wire::statement::{Effect, effects};
+use crate::cli::drill::ledger::Period;
+use crate::cli::drill::statement::{Guess, Summary, TOKENS_MAX, is_one_of, savepoint};
+
+/// Parts of the statements that read the diagnostics of their predecessor, which a probe replaces.
+const DIAGNOSTICS: [&str; 7] = [
+    "row_count(",
+    "found_rows(",
+    "@@warning_count",
+    "@@error_count",
+    "show warnings",
+    "show errors",
+    "get diagnostics",
+];
+
+pub(super) struct Request {
+    /// The form of the answer, or `None` if the server sends none.
+    pub(super) response: Option<Response>,
+    pub(super) special: Option<Special>,
+    pub(super) statements: Vec<Statement>,
+    /// The payload of a command that is no statement, prepares one, or presents tickets.
+    pub(super) payload: Vec<u8>,
+    /// The tap fills this in for a command that may write.
+    pub(super) period: Period,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Statement {
+    pub(super) summary: Summary,
+    pub(super) effect: Effect,
+    pub(super) savepoint: Vec<u8>,
+    /// Whether the statement runs others, which may commit.
+    pub(super) is_procedure: bool,
+    pub(super) reads_diagnostics: bool,
+    /// Whether only the server can tell if the statement writes.
+    pub(super) needs_probe: bool,
+}
+
+impl Statement {
+    /// Reads the statements of a text.
+    pub(super) fn all(text: &[u8], has_escapes: bool) -> Vec<Statement> {
+        let reads_diagnostics =
+            text.len() < TOKENS_MAX && { DIAGNOSTICS.iter().any(|part| contains(text, part)) };
+        let keeps_diagnostics = text.len() < TOKENS_MAX && contains(text, "sql_calc_found_rows");
+        // The two lists differ only from a compound statement or an ambiguous spot on, where the
+        // effects end with one for the rest of the text.
+        let parts = split(text, has_escapes);
+        let read = |(at, effect): (usize, Effect)| {
+            let tokens = parts.get(at).or(parts.last());
+            let tokens = tokens.map(Vec::as_slice).unwrap_or_default();
+            let mut summary = Summary::of(tokens, b'`');
+            if matches!(effect, Effect::Unread { .. }) {
+                summary.guess = Guess::None;
+            }
+            let is_procedure =
+                (tokens.first()).is_some_and(|it| is_one_of(it, &["call", "execute"]));
+            let is_unknown = is_procedure || summary.guess == Guess::None && effect.may_write();
+            Statement {
+                summary,
+                effect,
+                savepoint: savepoint(tokens),
+                is_procedure,
+                reads_diagnostics,
+                needs_probe: is_unknown && !reads_diagnostics && !keeps_diagnostics,
+            }
+        };
+        effects(text, true).enumerate().map(read).collect()
+    }
+
+    pub(super) fn may_write(&self) -> bool {
+        self.summary.guess != Guess::None || self.needs_probe
+    }
+
+    pub(super) fn is_certain_write(&self) -> bool {
+        self.summary.guess != Guess::None && !self.needs_probe
+    }
+}
+
+/// Returns the first tokens of each statement that is not empty.
+fn split(text: &[u8], has_escapes: bool) -> Vec<Vec<&[u8]>> {
+    let (mut rest, mut parts) = (Scanner::with_escapes(text, has_escapes), Vec::new());
+    let mut tokens = Vec::new();
+    while rest.peek().is_some() {
+        let start = rest.rest;
+        if rest.skip_one() == Some(b';') {
+            parts.push(std::mem::take(&mut tokens));
+        } else if tokens.len() < TOKENS_MAX {
+            tokens.extend(start.get(..start.len() - rest.rest.len()));
+        }
+    }
+    parts.push(tokens);
+    parts.retain(|tokens| !tokens.is_empty());
+    parts
+}

@@ -1,0 +1,130 @@
+//! The tap for PostgreSQL: moves the messages of one connection through its [`Dialog`].
+
+mod dialog;
+mod sql;
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::{Mutex, Notify, oneshot};
+
+use self::dialog::Dialog;
+#[cfg(test)]
+pub(super) use self::sql::tokens;
+use super::ledger::{Ledger, Lock, Period};
+use super::tap::Observer;
+use crate::backend::postgres::wire::messages::{HEADER_BYTES, c_string, message};
+use crate::backend::postgres::wire::startup::Startup;
+
+/// The length of a request for encryption, which is answered by a single byte. `gateway dev` has no
+/// certificate, and so declines.
+const ENCRYPTION_REQUEST_BYTES: usize = 4;
+const LENGTH_BYTES: u32 = 4;
+
+/// Relays a connection until the gateway closes it.
+pub(super) async fn relay(mut client: UnixStream, observer: Arc<Observer>) -> io::Result<()> {
+    let mut gateway = TcpStream::connect(observer.gateway).await?;
+    gateway.set_nodelay(true)?;
+    let startup = loop {
+        let body = read_body(&mut client).await?;
+        let packet = message(0, &body);
+        gateway
+            .write_all(packet.get(1..).unwrap_or_default())
+            .await?;
+        if body.len() != ENCRYPTION_REQUEST_BYTES {
+            break body;
+        }
+        client.write_u8(gateway.read_u8().await?).await?;
+    };
+    let ledger = log_in(&startup, &observer.lock).unwrap_or_default();
+    let dialog = Mutex::new(Dialog::new(Arc::clone(&observer.lock), ledger));
+    let (from_client, mut to_client) = client.split();
+    let (from_gateway, mut to_gateway) = gateway.split();
+    let answered = Notify::new();
+    let requests = async {
+        let (mut from_client, mut period) = (BufReader::new(from_client), Period::Held);
+        loop {
+            // This also waits for the answer to the last unit of a job that has gone.
+            while !dialog.lock().await.is_ready() {
+                answered.notified().await;
+            }
+            let buffered = from_client.buffer().len();
+            let Ok((kind, body)) = read_message(&mut from_client).await else {
+                break;
+            };
+            if buffered < HEADER_BYTES + body.len() {
+                let has_ticket = dialog.lock().await.ledger.connection_has_ticket();
+                period = observer.period(has_ticket).await;
+            }
+            let (bytes, candidate) = dialog.lock().await.request(kind, &body, period);
+            if let Some(candidate) = candidate {
+                let (sender, answer) = oneshot::channel();
+                dialog.lock().await.unanswered.push(sender);
+                if !observer.offer(candidate, answer).await {
+                    return;
+                }
+            }
+            if to_gateway.write_all(&bytes).await.is_err() {
+                break;
+            }
+        }
+        let _ = to_gateway.shutdown().await;
+        std::future::pending().await
+    };
+    let answers = async {
+        let mut from_gateway = BufReader::new(from_gateway);
+        while let Ok((kind, body)) = read_message(&mut from_gateway).await {
+            let mut dialog = dialog.lock().await;
+            let is_for_client = dialog.response(kind, &body);
+            observer.collect(&mut dialog.ledger);
+            drop(dialog);
+            answered.notify_one();
+            if is_for_client {
+                let _ = to_client.write_all(&message(kind, &body)).await;
+            }
+        }
+    };
+    tokio::select! {
+        () = requests => {}
+        () = answers => {}
+    }
+    observer.close(&mut dialog.into_inner().ledger);
+    Ok(())
+}
+
+/// Reads the locks and tickets of a start-up packet.
+fn log_in(startup: &[u8], lock: &Lock) -> Option<Ledger> {
+    let (version, mut parameters) = startup.split_first_chunk()?;
+    let tickets = Startup::parse(*version, parameters).ok()?.tickets;
+    let mut user = &[][..];
+    while let Some((name, rest)) = c_string(parameters)
+        && let Some((value, rest)) = c_string(rest)
+    {
+        parameters = rest;
+        if name == b"user" {
+            user = value;
+        }
+    }
+    let mut ledger = Ledger::default();
+    let has_ticket = lock.is_in_tickets(tickets.unwrap_or_default().as_bytes());
+    ledger.log_in(lock.is_in_user(user), has_ticket);
+    Some(ledger)
+}
+
+async fn read_message(from: &mut (impl AsyncRead + Unpin)) -> io::Result<(u8, Vec<u8>)> {
+    Ok((from.read_u8().await?, read_body(from).await?))
+}
+
+/// Reads a length, which counts itself, and returns the bytes that follow.
+async fn read_body(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let length = from.read_u32().await?.checked_sub(LENGTH_BYTES);
+    let mut rest = from.take(length.ok_or(io::ErrorKind::InvalidData)?.into());
+    let mut body = Vec::new();
+    rest.read_to_end(&mut body).await?;
+    match rest.limit() {
+        0 => Ok(body),
+        _ => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}

@@ -1,0 +1,221 @@
+//! One run of the drill's job: accepts its connections, starts their taps, and collects the writes.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::io;
+use std::process::ExitStatus;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use lockd_client::Client;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::census::Census;
+use super::job::{GRACE, Job, POLL_INTERVAL};
+use super::ledger::Lock;
+use super::tap::{Held, Observer, Report};
+use super::{mysql, postgres};
+use crate::cli::dev::directory::{Server, State};
+
+/// The things that both runs use.
+pub(super) struct Stage {
+    pub(super) gateway: State,
+    pub(super) cell: Client,
+    pub(super) lock: Arc<Lock>,
+    pub(super) listener: UnixListener,
+    pub(super) timeout: Duration,
+}
+
+pub(super) struct Run<'a> {
+    pub(super) job: Job,
+    pub(super) seen: Seen,
+    stage: &'a Stage,
+    observer: Arc<Observer>,
+    reports: mpsc::UnboundedReceiver<Report>,
+    taps: JoinSet<io::Result<()>>,
+    /// Whether the drill has cut the job short, so that its open transactions prove nothing.
+    is_stopped: bool,
+}
+
+/// The observations of a run.
+#[derive(Default)]
+pub(super) struct Seen {
+    pub(super) census: Census,
+    /// The number of the job's connections to the gateway.
+    pub(super) connections: u64,
+    /// The number of new connections to the gateway from other processes.
+    pub(super) foreign_connections: u64,
+    /// Whether the job had a connection to the database's own port.
+    pub(super) is_also_direct: bool,
+    /// Whether a statement of the job was still running at the end.
+    pub(super) is_incomplete: bool,
+}
+
+pub(super) enum Event {
+    Statement(Held),
+    End(End),
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum End {
+    Exited(ExitStatus),
+    TimedOut,
+}
+
+impl<'a> Run<'a> {
+    pub(super) fn start(stage: &'a Stage, command: &[OsString]) -> io::Result<Run<'a>> {
+        let (sender, reports) = mpsc::unbounded_channel();
+        let observer = Observer {
+            lock: Arc::clone(&stage.lock),
+            gateway: stage.gateway.inner,
+            cell: stage.cell.clone(),
+            is_lost: AtomicBool::new(false),
+            reports: sender,
+        };
+        Ok(Run {
+            job: Job::start(command)?,
+            seen: Seen::default(),
+            stage,
+            observer: Arc::new(observer),
+            reports,
+            taps: JoinSet::new(),
+            is_stopped: false,
+        })
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        // Unlike an addition, `sleep` accepts any duration.
+        sleep(self.stage.timeout).deadline()
+    }
+
+    /// Waits for the job's next statement or its end, and meanwhile accepts its connections.
+    pub(super) async fn next(&mut self, deadline: Instant) -> io::Result<Event> {
+        loop {
+            tokio::select! {
+                biased;
+                () = sleep_until(deadline) => return Ok(Event::End(End::TimedOut)),
+                client = self.stage.listener.accept() => self.claim(client?.0).await,
+                Some(report) = self.reports.recv() => if let Some(held) = self.record(report) {
+                    return Ok(Event::Statement(held));
+                },
+                Some(_) = self.taps.join_next() => {}
+                status = self.job.wait() => return Ok(Event::End(End::Exited(status?))),
+            }
+        }
+    }
+
+    /// Lets the job run to its end or to the timeout.
+    pub(super) async fn undisturbed(&mut self) -> io::Result<End> {
+        let deadline = self.deadline();
+        loop {
+            match self.next(deadline).await? {
+                Event::Statement(held) => held.hold.release(),
+                Event::End(end) => return Ok(end),
+            }
+        }
+    }
+
+    /// Awaits `work` while the job's statements wait. The gateway's other clients can connect.
+    pub(super) async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = Box::pin(work);
+        loop {
+            tokio::select! {
+                result = &mut work => return result,
+                Ok((client, _)) = self.stage.listener.accept() => self.claim(client).await,
+            }
+        }
+    }
+
+    /// Marks the job's further statements as those of a stale holder.
+    pub(super) fn lose_lock(&self) {
+        self.observer.is_lost.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the local ports of the job's connections, and notes a direct one.
+    pub(super) fn look_at_connections(&mut self) -> Vec<u16> {
+        let (connections, port) = (self.job.connections(), self.stage.gateway.database_port);
+        self.seen.is_also_direct |= connections.iter().any(|it| it.remote == port);
+        connections.iter().map(|it| it.local).collect()
+    }
+
+    /// Ends the job's remaining processes, and waits for the answers to their last statements.
+    pub(super) async fn stop(&mut self) {
+        self.is_stopped |= self.job.is_running();
+        self.job.terminate();
+        let (kill_at, deadline) = (Instant::now() + GRACE, self.deadline());
+        while self.job.is_running() || !self.taps.is_empty() || !self.reports.is_empty() {
+            if Instant::now() > kill_at {
+                self.job.kill();
+                if Instant::now() > deadline.max(kill_at + GRACE) {
+                    self.seen.is_incomplete = true;
+                    break;
+                }
+            }
+            tokio::select! {
+                Ok((client, _)) = self.stage.listener.accept() => self.claim(client).await,
+                Some(report) = self.reports.recv() => if let Some(held) = self.record(report) {
+                    held.hold.release();
+                },
+                Some(_) = self.taps.join_next() => {}
+                () = sleep(POLL_INTERVAL) => {}
+            }
+        }
+    }
+
+    fn record(&mut self, report: Report) -> Option<Held> {
+        match report {
+            Report::Statement(held) => return Some(held),
+            Report::Committed(writes) => self.seen.census.add_committed(writes),
+            Report::Abandoned(writes) if self.is_stopped => self.seen.census.add_undecided(writes),
+            Report::Abandoned(_) => {}
+        }
+        None
+    }
+
+    /// Taps a new connection if the job has opened it, and otherwise leaves it to the gateway.
+    async fn claim(&mut self, mut client: UnixStream) {
+        let Ok(port) = client.read_u16().await else {
+            return;
+        };
+        if !self.look_at_connections().contains(&port) {
+            self.seen.foreign_connections += 1;
+        } else if client.write_u8(1).await.is_ok() {
+            self.seen.connections += 1;
+            let observer = Arc::clone(&self.observer);
+            match self.stage.gateway.server {
+                Server::Postgres => self.taps.spawn(postgres::relay(client, observer)),
+                Server::Mysql => self.taps.spawn(mysql::relay(client, observer)),
+            };
+        }
+    }
+}
+
+impl Seen {
+    pub(super) fn merge(&mut self, other: Seen) {
+        self.census.merge(other.census);
+        self.connections += other.connections;
+        self.foreign_connections += other.foreign_connections;
+        self.is_also_direct |= other.is_also_direct;
+        self.is_incomplete |= other.is_incomplete;
+    }
+}
+
+impl End {
+    pub(super) fn is_failure(self) -> bool {
+        matches!(self, End::Exited(status) if !status.success())
+    }
+}
+
+impl fmt::Display for End {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            End::Exited(status) => write!(f, "the job ended ({status})"),
+            End::TimedOut => f.write_str("--timeout passed, and the drill stopped the job"),
+        }
+    }
+}

@@ -1,0 +1,16 @@
+//! Counts this process's logins at its SQL server, its clients' and its own. `gateway dev` compares
+//! the number with the server's, to find logins that bypass the gateway.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+static LOGINS: AtomicU64 = AtomicU64::new(0);
+
+/// Records a login as the server counts it: in PostgreSQL a session in the fenced database, and in
+/// MariaDB any connection.
+pub(crate) fn record() {
+    LOGINS.fetch_add(1, Ordering::Relaxed);
+}
+
+pub(crate) fn count() -> u64 {
+    LOGINS.load(Ordering::Relaxed)
+}

@@ -1,0 +1,150 @@
+//! `gateway dev --mysql` and `gateway drill`. The job is this test program, which then runs the
+//! rows of `drill.txt` that its environment selects.
+
+use lockd_servers::mariadb;
+use mysql_async::prelude::Queryable as _;
+use mysql_async::{ChangeUserOpts, Conn, Opts, OptsBuilder, SslOpts, WhiteListFsHandler};
+
+use crate::common::trial::{LOCK, Row, Trial, rows};
+
+const START: &str = r#"gateway dev --mysql "$DIRECT" --listen 127.0.0.1:0 --background"#;
+const TABLE: &str = include_str!("drill.txt");
+
+/// The variable that makes this program the job.
+const JOB: &str = "DRILL_JOB";
+
+#[tokio::test]
+async fn the_drill_accounts_for_every_write() {
+    if let Ok(selection) = std::env::var(JOB) {
+        return job(&selection).await;
+    }
+    let server = mariadb::start(&[], &[]).unwrap();
+    let root = format!("mysql://root@127.0.0.1:{}", server.port());
+    let mut admin = Conn::from_url(&root).await.unwrap();
+    admin.query_drop(schema()).await.unwrap();
+    let before: Vec<String> = admin.query(INVENTORY).await.unwrap();
+    let trial = Trial::start(server, format!("{root}/shop"), START);
+    std::fs::write(trial.directory.path().join("one"), "1\n").unwrap();
+    let program = std::env::current_exe().unwrap().display().to_string();
+    let test = "mysql::drill::the_drill_accounts_for_every_write";
+    let job = |selection| format!("env {JOB}={selection} {program} --exact {test} --nocapture");
+
+    trial.expect_findings(&job("all"), &selected("all"));
+    trial.expect_findings(&job("right"), &selected("right"));
+
+    // The second gateway has a new cell and password, and finds the marks of the first.
+    trial.expect("gateway dev --stop", 0, "--mysql URL --uninstall");
+    let again = START.replace("127.0.0.1:0", "$(echo $FENCED | sed 's/.*@//; s,/.*,,')");
+    trial.expect(&again, 0, "listening on");
+    for (selection, code, verdict) in [
+        ("transaction", 0, "REFUSED: insert into first had no effect"),
+        ("bypass", 1, "1 login bypassed the gateway"),
+    ] {
+        let job = job(selection);
+        let drill = format!("LOGIN=$FENCED gateway drill job -- {LOCK} --login LOGIN -- {job}");
+        trial.expect(&drill, code, verdict);
+    }
+    let count = admin.query_first("select count(*) from shop.first").await;
+    assert_eq!(count.unwrap(), Some(4), "one row for each second run");
+
+    let uninstall = r#"gateway dev --stop; gateway dev --mysql "$DIRECT" --uninstall"#;
+    trial.expect(uninstall, 0, "uninstalled");
+    assert_eq!(admin.query::<String, _>(INVENTORY).await.unwrap(), before);
+}
+
+const INVENTORY: &str = "select cast(user as char) from mysql.user \
+                         union select cast(schema_name as char) from information_schema.schemata";
+
+fn schema() -> String {
+    let mut sql = "set global log_bin_trust_function_creators = 1; create database shop; use shop;
+                   create table first (n int); create procedure only_reads() select 1;"
+        .to_owned();
+    for row in rows(TABLE) {
+        let objects = "create table %t (n int);
+            create function %f() returns int begin insert into %t values (1); return 1; end;
+            create procedure %p() begin select 1; insert into %t values (1); end;
+            create view %v as select %f();";
+        sql += &objects.replace('%', &row.prefix);
+    }
+    sql
+}
+
+fn selected(selection: &str) -> Vec<Row> {
+    let mut rows = rows(TABLE);
+    rows.retain(|row| selection == "all" || selection == "right" && row.unfenced == 0);
+    rows
+}
+
+async fn job(selection: &str) {
+    let first = "insert into first values (1)";
+    if selection == "transaction" {
+        let mut conn = connect("plain").await;
+        for message in ["begin", "PRESENT", first, "commit"] {
+            send(&mut conn, message, false).await;
+        }
+    } else {
+        send(&mut connect("login").await, first, true).await;
+    }
+    if selection == "bypass" {
+        connect("direct").await.disconnect().await.unwrap();
+    }
+    for row in selected(selection) {
+        println!("{row:?}");
+        let mut conn = connect(&row.login).await;
+        for message in &row.messages {
+            send(&mut conn, message, row.is_prepared).await;
+        }
+        conn.disconnect().await.unwrap();
+    }
+}
+
+async fn connect(login: &str) -> Conn {
+    let url = variable(match login {
+        "login" => "LOGIN",
+        "other" => "OTHER_LOGIN",
+        "direct" => "DIRECT",
+        _ => "FENCED",
+    });
+    let any = SslOpts::default().with_danger_accept_invalid_certs(true);
+    let options = OptsBuilder::from_opts(Opts::from_url(&url).unwrap())
+        .prefer_socket(false)
+        .local_infile_handler(Some(WhiteListFsHandler::new(["one"])))
+        .ssl_opts((login == "tls").then(|| any.with_danger_skip_domain_validation(true)));
+    Conn::new(options).await.unwrap()
+}
+
+async fn send(conn: &mut Conn, message: &str, is_prepared: bool) {
+    let text = match message {
+        "RESET" => return assert!(conn.reset().await.unwrap()),
+        "CHANGE USER" => {
+            let user = ChangeUserOpts::default().with_user(Some("root".to_owned()));
+            return conn.change_user(user).await.unwrap();
+        }
+        "PRESENT" => "set @fence_transaction_ticket = 'TICKET'",
+        "PRESENT OTHER" => "set @fence_transaction_ticket = 'OTHER'",
+        _ => message.trim_start_matches("! "),
+    };
+    let text = match text.split('\'').nth(1) {
+        Some("TICKET") => text.replace("TICKET", &variable("LOCKD_TICKET")),
+        Some("OTHER") => text.replace("OTHER", &variable("OTHER")),
+        _ => text.to_owned(),
+    };
+    if let Some((query, value)) = text.split_once(" => ") {
+        let answer: Option<String> = conn.query_first(query).await.unwrap();
+        return assert_eq!(answer.unwrap(), value, "{query}");
+    }
+    let can_be_prepared = ["insert", "replace", "delete", "select", "call"];
+    let result = match is_prepared && can_be_prepared.iter().any(|it| text.starts_with(it)) {
+        true => conn.exec_drop(text, ()).await,
+        false => conn.query_drop(text).await,
+    };
+    assert_eq!(
+        result.is_err(),
+        message.starts_with('!'),
+        "{message}: {result:?}"
+    );
+}
+
+fn variable(name: &str) -> String {
+    std::env::var(name).unwrap()
+}
