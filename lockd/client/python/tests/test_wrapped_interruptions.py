@@ -64,8 +64,9 @@ def test_the_next_write_commits_without_a_ticket(
 
 @pytest.mark.parametrize("kind", [wrapped.Django, wrapped.DjangoMariaDb])
 def test_an_interruption_inside_the_driver_never_loses_a_write_silently(
-    client: lockd.Client, server: Server, administrator: Administrator, kind: Any
+    client: lockd.Client, server: Server, administrator: Administrator, monkeypatch: Any, kind: Any
 ) -> None:
+    monkeypatch.setattr("lockd._wrapper.psycopg.ANSWER_SECONDS_MAX", PATIENCE)
     library, order = kind(server.port), next(ORDERS)
     run, packages = DirectRun(library, administrator), ("psycopg", "pymysql")
 
@@ -83,7 +84,8 @@ def test_an_interruption_inside_the_driver_never_loses_a_write_silently(
                         handle, f"insert into {run.table} values ({run.base + row})"
                     )
                 except Exception as error:
-                    if not is_database_error(error):
+                    # Only PyMySQL cannot skip the answer to an interrupted statement.
+                    if server.kind == "postgres" or not is_database_error(error):
                         raise
                     handle.close()
                 else:

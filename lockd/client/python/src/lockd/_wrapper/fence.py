@@ -127,6 +127,7 @@ class Fence:
 
     async def recover(self, call: Call, error: BaseException | None) -> None:  # noqa: ARG002
         """Distrust the recorded state, because an interruption has ended a step half-way."""
+        self.wire.skip_answer()
         carried = self.carried
         carried.is_in_doubt = True
         if carried.is_committing:
@@ -222,6 +223,8 @@ class Fence:
 
     async def _end_short(self, error: BaseException | None) -> None:
         """End the transaction that an autocommit statement was given."""
+        if error is not None and is_interruption(error):
+            self.wire.skip_answer()
         if error is not None and not self._has_taken_effect(error):
             await self.roll_back(is_short=True)
             return

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import logging
 import re
+import selectors
 import sys
+import time
 import weakref
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from psycopg import AsyncConnection, BaseConnection, Connection, Rollback
-from psycopg.pq import PipelineStatus
+from psycopg import AsyncConnection, BaseConnection, Connection, OperationalError, Rollback
+from psycopg.pq import ExecStatus, PipelineStatus
 
 from lockd._carried import Carried
 from lockd._drivers.link import is_active, run
@@ -29,6 +31,10 @@ from lockd._wrapper.wire import Wire
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
+
+# How long an interruption waits for the answer in flight, before the connection is given up.
+ANSWER_SECONDS_MAX = 1.0
+_COPYING = (ExecStatus.COPY_IN, ExecStatus.COPY_OUT, ExecStatus.COPY_BOTH)
 
 # The documented methods of a connection that send none of the program's statements.
 _HARMLESS = re.compile(
@@ -56,6 +62,22 @@ class _Wire(PsycopgLink, Wire):
 
     def is_busy(self) -> bool:
         return is_active(self.connection)
+
+    def skip_answer(self) -> None:
+        # psycopg finishes a cancelled task's statement itself. A cancel request is no help here,
+        # because it could hit a later statement.
+        if self.is_async or not self.is_busy() or self.is_pipelining():
+            return
+        pgconn, deadline = self.connection.pgconn, time.monotonic() + ANSWER_SECONDS_MAX
+        with suppress(OperationalError), selectors.DefaultSelector() as readable:
+            readable.register(pgconn.socket, selectors.EVENT_READ)
+            while (left := deadline - time.monotonic()) > 0:
+                pgconn.flush()
+                pgconn.consume_input()
+                if pgconn.is_busy():
+                    readable.select(left)
+                elif (result := pgconn.get_result()) is None or result.status in _COPYING:
+                    return
 
     def close(self) -> None:
         _DISCARDED.add(self.connection)

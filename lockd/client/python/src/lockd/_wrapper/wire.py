@@ -32,6 +32,9 @@ class Wire(Link):
         """Return whether an interruption has left a statement's answer unread."""
         return False
 
+    def skip_answer(self) -> None:
+        """Discard such an answer if it arrives soon, so that the connection stays usable."""
+
     def text(self, statement: Any) -> str | None:
         """Return the text of a statement in any of the drivers' forms."""
         if hasattr(statement, "as_string"):
