@@ -6,7 +6,6 @@ A line is `seed | steps`; README.md explains the steps.
 from __future__ import annotations
 
 import argparse
-import os
 import random
 
 DEPTH_MAX = 2
@@ -33,12 +32,10 @@ WEIGHTS = {
 
 POOL_STATEMENTS = {"put": 24, "try": 12, "batch": 6, "reuse": 6, "read": 8, "nest": 8}
 POOL_BYSTANDERS = {"other": 4, "bare": 6, "free": 4}
-POOL_AUTOCOMMIT = {**POOL_STATEMENTS, **POOL_BYSTANDERS, "tx": 30, "abort": 8, "raise": 1}
-POOL_TRANSACTION = {**POOL_STATEMENTS, **POOL_BYSTANDERS, "free": 0, "keep": 8, "undo": 10}
+POOL_ANYWHERE = {**POOL_STATEMENTS, **POOL_BYSTANDERS}
+POOL_AUTOCOMMIT = {**POOL_ANYWHERE, "tx": 30, "abort": 8, "raise": 1, "after": 8, "interrupt": 12}
+POOL_TRANSACTION = {**POOL_ANYWHERE, "free": 0, "keep": 8, "undo": 10, "after": 4}
 POOL_DEPTH_MAX = 3
-if os.environ.get("CONTRACT_NEW_STEPS"):
-    POOL_AUTOCOMMIT |= {"after": 8, "interrupt": 12}
-    POOL_TRANSACTION |= {"after": 4}
 
 
 class Generator:
