@@ -3,6 +3,7 @@
 //! Rust has no wrapped pool: the job calls `guard.begin(pool)` in place of `pool.begin()`.
 
 use std::error::Error;
+use std::process::ExitCode;
 use std::time::Duration;
 
 use lockd_client::{Client, LockGuard};
@@ -18,7 +19,15 @@ const MARK_NEXT: &str = "UPDATE mails SET sent_under = $1 \
                          RETURNING recipient";
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> ExitCode {
+    let Err(error) = run().await else {
+        return ExitCode::SUCCESS;
+    };
+    eprintln!("mail-queue: {error}");
+    ExitCode::FAILURE
+}
+
+async fn run() -> Result<(), Box<dyn Error>> {
     let url = std::env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to the gateway's URL")?;
     let pool = PgPool::connect(&url).await?;
     let arguments: Vec<String> = std::env::args().skip(1).collect();
