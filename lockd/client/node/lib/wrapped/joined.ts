@@ -118,5 +118,9 @@ function releaseOf(binding: Binding | undefined): string | null {
     return 'the fence has admitted a newer holder';
   }
   const hasFailed = state !== 'lent' && (state === 'failed' || grant.hasFailed);
-  return hasFailed ? 'its block failed before this work started' : 'it was released';
+  // The caller may be another request in a shared queue, whose work the outcome does not describe.
+  return hasFailed
+    ? 'its block failed before this work started, so this statement was not run (the outcome ' +
+        'describes that block; in a shared queue, wrap each job in `AsyncResource.bind`)'
+    : 'it was released';
 }
