@@ -188,8 +188,10 @@ impl session::Writer for Writer {
 
 impl FencedLogin for Writer {
     fn is_fenced_user(gateway: &Gateway, user: &[u8]) -> bool {
+        // The server removes single quotes around a name.
+        let unquoted = user.strip_prefix(b"'").and_then(|it| it.strip_suffix(b"'"));
         let mut listed = gateway.server.fenced_users.iter();
-        listed.any(|it| it.as_bytes() == user)
+        listed.any(|it| it.as_bytes() == unquoted.unwrap_or(user))
     }
 
     async fn bind_connection(&mut self, _: &Gateway) -> Result<(), Refusal> {

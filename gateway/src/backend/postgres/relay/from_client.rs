@@ -212,8 +212,12 @@ impl Relay {
         let (message, objection) = self.look_at(header, self.up.rest(), STATEMENT_LOOK_BYTES)?;
         let is_long = header.total > HEADER_BYTES + STATEMENT_LOOK_BYTES;
         let matters = || {
-            let places_pins = header.kind == QUERY && self.may_need_pin(self.expected.forecast());
-            places_pins || message.may_present() || objection == Some(Objection::Misplaced)
+            // A fenced backend needs no pin, but its Query may end with PREPARE TRANSACTION.
+            let is_watched =
+                self.may_need_pin(self.expected.forecast()) || self.has_fenced_backend();
+            (header.kind == QUERY && is_watched)
+                || message.may_present()
+                || objection == Some(Objection::Misplaced)
         };
         if is_long && header.total <= HOLDER_MESSAGE_BYTES_MAX && matters() {
             self.up.reserve(header.total);

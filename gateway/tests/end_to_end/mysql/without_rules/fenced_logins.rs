@@ -146,6 +146,7 @@ async fn a_login_that_cannot_be_fenced_fails_with_its_cause() {
         (name(&bed, "job", 2000, "native:x"), "28000", "denied"),
         (name(&bed, "job", 6, "app"), "FN003", "fenced_users"),
         (USER.to_owned(), "FN002", "only under a lock"),
+        ("'native':pencil".to_owned(), "FN002", "only under a lock"),
         ("lk~6~jo".to_owned(), "FN003", "truncate"),
     ] {
         let (code, text) = refused(try_connect(&bed.url(&user, gateway.address)).await);

@@ -123,8 +123,11 @@ async fn a_login_runs_what_no_transaction_can() {
     }
     let user = job.query_one("select session_user::text", &[]).await;
     assert_eq!(user.unwrap().get::<_, &str>(0), "app");
-    run(&job, "begin").await;
-    assert_eq!(code(&job, "prepare transaction 'a'").await, "0A000");
+    for length in [1, 200_000] {
+        let text = "x".repeat(length);
+        let prepare = format!("begin; select '{text}'; prepare transaction 'a'");
+        assert_eq!(code(&job, &prepare).await, "0A000");
+    }
 }
 
 #[tokio::test]
