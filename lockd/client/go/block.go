@@ -32,6 +32,7 @@ var lapseWarning sync.Once
 // The lock covers the call of work. If a goroutine uses the context after work has returned nil, a
 // wrapped pool runs its statements without the lock, so they are not fenced. They are refused if
 // work has failed, if the lock was lost, or if the goroutine got the lock from [Lock.Lend].
+// A loss does not cancel that context; it cancels [Lock.Context].
 func (c *Client) WithLock(
 	ctx context.Context, name string, work func(context.Context, *Lock) error, options ...Option,
 ) (err error) {

@@ -111,7 +111,7 @@ func errorCode(err error) string {
 
 var advice = map[Outcome]string{
 	RolledBack: "that concerns earlier work only: this call was rolled back, and can be repeated",
-	Committed:  "fenced work has committed, so do not repeat it",
+	Committed:  "fenced work has committed, so do not repeat it, although the job may be unfinished",
 	Unknown:    "the outcome of fenced work is unknown, so read the data before you repeat it",
 }
 

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
     from lockd._hold import Hold
 
 _RELEASED = "it was released before this work ended"
-_FAILED = "its block failed before this work started"
+_FAILED = (
+    "its block failed before this work started, so this statement was not run, and the outcome "
+    "describes that block. Under uvicorn, pass `--reset-contextvars`"
+)
 
 
 class Joined:
