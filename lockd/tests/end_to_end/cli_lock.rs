@@ -380,6 +380,7 @@ fn an_unusable_login_is_a_usage_error_before_the_cell_is_asked() {
     for (flags, value, problem) in [
         (["a", "--login=UNSET"], "app", "UNSET is not set"),
         (["a", "--login=mysql://a:s3cret@db"], "app", "not its value"),
+        (["a", "--login=PGPASSWORD"], "app", "is a password"),
         (["a", "--try"], "postgres://:s3cret@db", "no user"),
         (["a", "--try"], "app:s3cret", "cannot find the user"),
         (["a", "--shared"], "app", "shared"),
@@ -407,6 +408,13 @@ fn a_login_that_the_shell_has_expanded_is_refused() {
         ("app", &["-user=app"], 2),
         ("app", &["--username", "app"], 2),
         ("app", &["-c", "mariadb --user='app'; exit"], 2),
+        ("app", &["postgres://app@db/shop"], 2),
+        ("app", &["--url=mysql://app:s3cret@db/shop"], 2),
+        ("app", &["app:s3cret@tcp(db)/shop"], 2),
+        ("app", &["host=db user='app' password=s3cret"], 2),
+        ("app", &["jdbc:mysql://db/?user=app&password=s3cret"], 2),
+        ("app", &["-Dspring.datasource.username=app"], 2),
+        ("app", &["http://app:8080/", "app@host:file"], 0),
         (url, &["-c", "psql \"$URL\""], 0),
         ("app", &["app", "--database", "app", "-U", "apple"], 0),
     ] {

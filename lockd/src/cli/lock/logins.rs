@@ -71,6 +71,12 @@ fn value_of(variable: &str) -> Result<String, Failure> {
              DATABASE_URL`, without `$`",
         ));
     }
+    let is_password = |word| matches!(word, "PASSWORD" | "PGPASSWORD" | "PASS" | "PWD");
+    if variable.rsplit('_').next().is_some_and(is_password) {
+        return Err(Failure::usage(format!(
+            "--login: {variable} is a password: name the variable that has the user or the URL"
+        )));
+    }
     env::var(variable).map_err(|error| {
         let problem = match error {
             VarError::NotPresent => "is not set",
@@ -82,18 +88,32 @@ fn value_of(variable: &str) -> Result<String, Failure> {
     })
 }
 
-/// Returns whether a command line has a connection string, or a bare user name behind a user's
-/// flag. Words are split inside arguments too, for the script of `sh -c`.
+/// Returns whether a command line has a connection string, or a bare user name in a user's place.
+/// Words are split inside arguments too, for the script of `sh -c`.
 fn passes_on(line: &str, value: &str) -> bool {
     if value.contains(['/', '=']) {
         return line.contains(value);
     }
-    let words = line.split(|c: char| c.is_whitespace() || "=;'\"".contains(c));
+    let unquoted = line.replace(['\'', '"'], "");
+    let words = unquoted.split(|c: char| c.is_whitespace() || ";?&".contains(c));
     let words = Vec::from_iter(words.filter(|word| !word.is_empty()));
-    USER_FLAGS.iter().any(|&flag| {
-        let is_attached = |word: &&str| word.strip_prefix(flag) == Some(value);
-        words.iter().any(is_attached) || words.windows(2).any(|pair| pair == [flag, value])
-    })
+    let is_behind_flag = |pair: &[&str]| USER_FLAGS.contains(&pair[0]) && pair[1] == value;
+    words.windows(2).any(is_behind_flag) || words.iter().any(|word| names_user(word, value))
+}
+
+/// Recognises `-uUSER`, `--user=USER`, `user=USER`, and the credentials of a URL or DSN.
+fn names_user(word: &str, user: &str) -> bool {
+    let is_setting = word.strip_suffix(user).is_some_and(|front| {
+        let key = front.strip_suffix('=').unwrap_or_default();
+        let is_flag = USER_FLAGS.contains(&front) || USER_FLAGS.contains(&key);
+        is_flag || key.ends_with("user") || key.ends_with("username")
+    });
+    let credentials = match word.split_once("://") {
+        Some((_, rest)) => Some(rest),
+        None => word.contains("@tcp(").then_some(word),
+    };
+    let after = credentials.and_then(|text| text.strip_prefix(user));
+    is_setting || after.is_some_and(|text| text.starts_with(['@', ':']) && text.contains('@'))
 }
 
 fn refused(variable: &str, error: &LoginError) -> Failure {
