@@ -33,7 +33,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::time::timeout_at;
+use tokio::time::{sleep, timeout_at};
 
 use self::census::Allowed;
 use self::ledger::Lock;
@@ -48,6 +48,8 @@ use crate::process::Ends;
 
 /// The most lock names that a message lists.
 const NAMES_MAX: usize = 5;
+
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Flags of `gateway drill`.
 #[derive(clap::Args)]
@@ -371,6 +373,15 @@ impl<'a> Drill<'a> {
     /// Ends a run that had no accident.
     async fn finish(&mut self, mut run: Run<'_>, end: End) -> WholeRun {
         run.stop().await;
+        // A stopped job may not release its lock, which the next run or drill needs.
+        if matches!(end, End::TimedOut) {
+            let expiry = async {
+                while let Ok(Some(_)) = holder(&self.stage.cell, &self.args.lock).await {
+                    sleep(EXPIRY_POLL_INTERVAL).await;
+                }
+            };
+            let _ = run.meanwhile(timeout_at(run.deadline(), expiry)).await;
+        }
         let seen = run.seen;
         let (total, fenced) = (seen.census.total(), seen.census.fenced());
         self.seen.merge(seen);

@@ -30,6 +30,13 @@ use crate::net::wire::Location;
 /// The longest message, which is the highest `max_allowed_packet`, and its headers.
 const MESSAGE_BYTES_MAX: usize = (1 << 30) + 1024;
 
+/// The errors of a connection that its peer has closed.
+const CLOSED: [io::ErrorKind; 3] = [
+    io::ErrorKind::UnexpectedEof,
+    io::ErrorKind::ConnectionReset,
+    io::ErrorKind::BrokenPipe,
+];
+
 /// A connection with or without TLS.
 trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
@@ -104,12 +111,13 @@ impl Tap {
                 _ = self.gateway.fill_buf() => return self.pass_on_farewell().await,
             };
             let mut request = dialog.read(command.header, &command.bytes);
-            if request.statements.iter().any(Statement::may_write) {
-                let has_ticket = dialog.ledger.connection_has_ticket();
-                request.period = self.observer.period(has_ticket).await;
-            }
             if dialog.needs_probe_before(&request) && !self.probe_between(dialog).await? {
                 continue;
+            }
+            // Only the probe settles whether the previous command has used up the ticket.
+            if request.statements.iter().any(Statement::may_write) {
+                let has_ticket = dialog.ledger.has_ticket() && !dialog.has_suspect();
+                request.period = self.observer.period(has_ticket).await;
             }
             self.observer.collect(&mut dialog.ledger);
             let (sender, answer) = oneshot::channel();
@@ -125,9 +133,13 @@ impl Tap {
                 }
             }
             let outcome = self.deliver(&command, &request).await;
-            let answer = outcome.as_ref().map_or(Answer::Ended, Outcome::answer);
+            let answer = match &outcome {
+                Ok(outcome) => Some(outcome.answer()),
+                // An answer that cannot be read is no refusal.
+                Err(error) => CLOSED.contains(&error.kind()).then_some(Answer::Ended),
+            };
             // The drill ignores most answers.
-            let _ = sender.send(answer);
+            let _ = answer.map(|answer| sender.send(answer));
             dialog.answered(request, outcome?);
             self.observer.collect(&mut dialog.ledger);
         }

@@ -55,7 +55,7 @@ pub(super) async fn relay(mut client: UnixStream, observer: Arc<Observer>) -> io
                 break;
             };
             if buffered < HEADER_BYTES + body.len() {
-                let has_ticket = dialog.lock().await.ledger.connection_has_ticket();
+                let has_ticket = dialog.lock().await.ledger.has_ticket();
                 period = observer.period(has_ticket).await;
             }
             let (bytes, candidate) = dialog.lock().await.request(kind, &body, period);

@@ -91,7 +91,7 @@ pub(super) enum Answer {
 
 impl Observer {
     /// Asks the cell, because an event of a watch could arrive after the job's first write. A
-    /// connection that has the ticket is spared that delay.
+    /// transaction that has the ticket is spared that delay.
     pub(super) async fn period(&self, has_ticket: bool) -> Period {
         if self.is_lost.load(Ordering::Relaxed) {
             return Period::Lost;

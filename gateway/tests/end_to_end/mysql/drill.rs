@@ -52,6 +52,21 @@ async fn the_drill_accounts_for_every_write() {
     assert_eq!(admin.query::<String, _>(INVENTORY).await.unwrap(), before);
 }
 
+#[test]
+fn dev_without_rules_leaves_an_installed_fence_alone() {
+    let server = mariadb::start(&[], &[]).unwrap();
+    let (port, root) = (server.port(), server.url("root", ""));
+    let trial = Trial::start(server, root, START);
+    let config = format!(
+        "listen = '127.0.0.1:0'\n[cell]\nclient_config = 'client.toml'\n\
+         [mysql]\nurl = 'mysql://other:secret@127.0.0.1:{port}'\n"
+    );
+    std::fs::write(trial.directory.path().join("gateway.toml"), config).unwrap();
+    let install = "gateway dev --stop; gateway install --config gateway.toml --admin $DIRECT";
+    trial.expect(install, 0, "installed");
+    trial.expect(START, 2, "already has a fence");
+}
+
 const INVENTORY: &str = "select cast(user as char) from mysql.user \
                          union select cast(schema_name as char) from information_schema.schemata";
 

@@ -189,7 +189,8 @@ fn a_job_that_never_ends_is_judged_up_to_the_timeout() {
     let drill = format!("gateway drill job --timeout 15s -- {LOCK} --pgoptions -- sh -c");
     let write = format!("psql $FENCED {INSERT} || exit");
     let open = r"-c begin -c 'delete from beats' -c '\! sleep 1h'";
-    let idle = format!(r#"{drill} "{write}; sleep 1h""#);
+    // This job ignores SIGTERM, and so leaves its lock to expire before the next drill.
+    let idle = format!(r#"{drill} "trap '' TERM; {write}; sleep 1h""#);
     trial.expect(&idle, 0, "a run up to --timeout had the ticket");
     let undecided = format!(r#"{drill} "{write}; PGOPTIONS= psql $FENCED {open}""#);
     trial.expect(&undecided, 1, "had no ticket so far: delete from beats");
