@@ -346,8 +346,12 @@ impl<'a> Drill<'a> {
                 "Its number of writes under {lock:?} was {skipped}: give a lower --skip, or let \
                  the job do more work and wait for its threads under the lock"
             )
+        } else if self.seen.connections == 0 && end.is_failure() {
+            format!("None of its processes connected to the gateway at {listen}: read its error")
         } else if self.seen.connections == 0 {
             format!("None of its processes connected to the gateway: let it use {listen}")
+        } else if taken.is_empty() {
+            format!("It took no lock: run it under `lockd lock {lock} --login VARIABLE`")
         } else if !taken.contains(lock) {
             let taken: Vec<_> = taken.iter().take(NAMES_MAX).collect();
             format!("It did not take {lock:?}: check that name. The locks taken were {taken:?}")

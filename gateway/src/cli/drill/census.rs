@@ -116,7 +116,10 @@ impl Finding<'_> {
     pub(super) fn remedy(&self) -> &'static str {
         match self.is_on_wrapped_pool {
             true => "its pool is wrapped: lend the lock to this thread or call, or use a login",
-            false => "use a login (lockd lock --login), or wrap its pool and lend it the lock",
+            false => {
+                "use a login (--login must name the variable that the job reads), or wrap its pool \
+                 and lend it the lock"
+            }
         }
     }
 }

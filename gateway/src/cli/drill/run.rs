@@ -183,7 +183,9 @@ impl<'a> Run<'a> {
             return;
         };
         if !self.look_at_connections().contains(&port) {
-            self.seen.foreign_connections += 1;
+            // A process of the job that is being ended may have gone since it connected.
+            let is_ending = self.is_stopped || self.observer.is_lost.load(Ordering::Relaxed);
+            self.seen.foreign_connections += u64::from(!is_ending);
         } else if client.write_u8(1).await.is_ok() {
             self.seen.connections += 1;
             let observer = Arc::clone(&self.observer);

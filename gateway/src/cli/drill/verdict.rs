@@ -86,6 +86,11 @@ impl Evidence {
                 counted(self.seen.foreign_connections, "connection")
             ));
         }
+        if (self.whole_run.as_ref()).is_some_and(|it| matches!(it.end, End::TimedOut)) {
+            lines.push(
+                "not checked: the job's writes after --timeout, when the drill stopped it".into(),
+            );
+        }
         let doubt = self.doubt(args, gateway);
         let verdict = match (self.accident, doubt) {
             (verdict @ Verdict::NotFenced(_), _) if args.runs_once() => verdict,

@@ -25,6 +25,9 @@ use crate::cli::drill::tap::{Answer, Candidate};
 pub(super) const PROBE: &str = "show session status where variable_name regexp \
     '^Com_(insert|update|delete|replace|load|truncate|create|alter|drop|rename|grant|revoke)'";
 
+/// The counter in the last row of the probe's answer.
+const LAST_COUNTER: &[u8] = b"Com_update_multi";
+
 /// The most commands that may postpone a probe.
 const POSTPONED_MAX: usize = 64;
 /// The errors with which the server may roll back a whole transaction: a changed record, a lock
@@ -62,6 +65,8 @@ pub(super) struct Outcome {
     has_warnings: bool,
     /// The sum of the counters in the answer to a probe.
     sum: Option<u64>,
+    /// The sum of the rows so far. `sql_select_limit` may cut the answer short.
+    partial_sum: u64,
 }
 
 pub(super) struct Error {
@@ -326,11 +331,10 @@ impl Outcome {
     /// Adds a row of the answer to a probe, which has the name and value of a counter.
     pub(super) fn add_counter(&mut self, row: &[u8]) {
         let mut fields = Fields(row);
-        let value = fields.counted().and_then(|_| fields.counted());
+        let (name, value) = (fields.counted(), fields.counted());
         let value = value.and_then(|it| str::from_utf8(it).ok()?.parse::<u64>().ok());
-        if let Some(value) = value {
-            self.sum = Some(self.sum.unwrap_or(0).saturating_add(value));
-        }
+        self.partial_sum = self.partial_sum.saturating_add(value.unwrap_or(0));
+        self.sum = (name == Some(LAST_COUNTER)).then_some(self.partial_sum);
     }
 
     pub(super) fn done(mut self, status: Option<u16>, payload: &[u8]) -> Outcome {

@@ -44,9 +44,16 @@ pub(super) struct Statement {
 impl Statement {
     /// Reads the statements of a text.
     pub(super) fn all(text: &[u8], has_escapes: bool) -> Vec<Statement> {
-        let reads_diagnostics =
-            text.len() < TOKENS_MAX && { DIAGNOSTICS.iter().any(|part| contains(text, part)) };
-        let keeps_diagnostics = text.len() < TOKENS_MAX && contains(text, "sql_calc_found_rows");
+        // Only a short statement that stands alone and runs no others may go without a probe.
+        let is_simple = text.len() < TOKENS_MAX
+            && match Vec::from_iter(effects(text, true)).as_slice() {
+                [Effect::Other { .. }] => Scanner::new(text).word().eq_ignore_ascii_case(b"get"),
+                [_] => true,
+                _ => false,
+            };
+        let reads_diagnostics = is_simple && DIAGNOSTICS.iter().any(|part| contains(text, part));
+        let keeps_diagnostics =
+            is_simple && contains(text, "sql_calc_found_rows") && !text.contains(&b'(');
         // The two lists differ only from a compound statement or an ambiguous spot on, where the
         // effects end with one for the rest of the text.
         let parts = split(text, has_escapes);

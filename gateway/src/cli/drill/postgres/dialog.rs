@@ -186,7 +186,9 @@ impl Dialog {
         if has_more || self.quoting.readable(text).len() < text.len() {
             // A probe could land inside a string.
             let name = Statement::read(text, &[], &self.lock, period).summary.name;
-            // The text may also commit, so its work counts at once.
+            // The text may also commit, so its work counts at once, and only a ticket of the
+            // connection certainly covers it.
+            self.ledger.commit();
             self.ledger.write(&name, period);
             self.ledger.commit();
             return (message(frontend::QUERY, &[text, b"\0"].concat()), None);

@@ -28,6 +28,8 @@ pub(super) const PROBE: &str = "\
             where l.pid = pg_catalog.pg_backend_pid() and l.locktype = 'relation' \
               and l.mode not in ('AccessShareLock', 'SIReadLock')) locks) end";
 
+const NOTIFY: [&str; 2] = ["pg_notify", "pg_catalog.pg_notify"];
+
 /// The name of the probe's statement and portal.
 const PROBE_NAME: &[u8] = b"lockd drill";
 
@@ -71,6 +73,8 @@ impl Statement {
         match kind {
             _ if summary.guess != Guess::None || verdict != Verdict::Pass => {}
             Kind::CopyIn | Kind::Routine => summary.guess = Guess::Other,
+            // A notification gives its transaction an ID only at the commit.
+            _ if tokens.iter().any(|it| is_one_of(it, &NOTIFY)) => summary.guess = Guess::Other,
             Kind::Query => needs_probe = true,
             _ => {}
         }
@@ -78,7 +82,7 @@ impl Statement {
             Verdict::Ticket(tickets) => Some(Tickets::ForSession {
                 has_lock: lock.is_in_tickets(tickets.as_bytes()),
             }),
-            Verdict::Local => local_tickets(text, values, lock, kind),
+            Verdict::Local => local_tickets(text, values, lock),
             _ => (kind == Kind::Unset).then_some(Tickets::Withdrawn),
         };
         Statement {
@@ -137,7 +141,7 @@ pub(in crate::cli::drill) fn tokens(text: &[u8]) -> Vec<&[u8]> {
     tokens.take(TOKENS_MAX).collect()
 }
 
-fn local_tickets(text: &[u8], values: &[&[u8]], lock: &Lock, kind: Kind) -> Option<Tickets> {
+fn local_tickets(text: &[u8], values: &[&[u8]], lock: &Lock) -> Option<Tickets> {
     let value = |argument: &Argument| match argument {
         Argument::Literal(value, _) => value.clone(),
         Argument::Parameter(at, _) => values.get(*at).copied().unwrap_or_default().to_vec(),
@@ -147,7 +151,7 @@ fn local_tickets(text: &[u8], values: &[&[u8]], lock: &Lock, kind: Kind) -> Opti
         let tickets = value(&it.value);
         match local::is_setting(&value(&it.name)) && local::is_true(&value(&it.is_local)) {
             true if lock.is_in_tickets(&tickets) => Some(Tickets::ForTransaction),
-            true if tickets.is_empty() && kind == Kind::Unset => Some(Tickets::Withdrawn),
+            true if tickets.is_empty() => Some(Tickets::Withdrawn),
             _ => None,
         }
     })

@@ -16,7 +16,7 @@ pub(crate) struct Scanner<'a> {
 }
 
 impl<'a> Scanner<'a> {
-    pub(super) fn new(text: &'a [u8]) -> Scanner<'a> {
+    pub(crate) fn new(text: &'a [u8]) -> Scanner<'a> {
         Scanner::with_escapes(text, true)
     }
 
@@ -65,7 +65,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads the next word. Returns an empty slice if no word follows.
-    pub(super) fn word(&mut self) -> &'a [u8] {
+    pub(crate) fn word(&mut self) -> &'a [u8] {
         self.skip_blanks();
         let is_part = |b: &u8| b.is_ascii_alphanumeric() || matches!(*b, b'_' | b'$' | 0x80..);
         let end = self.rest.iter().position(|b| !is_part(b));
