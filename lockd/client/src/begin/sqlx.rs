@@ -3,6 +3,24 @@
 
 #![allow(unused_macros, reason = "the macros serve optional features")]
 
+/// Runs `future` to its end in a task, even if the caller is cancelled.
+///
+/// sqlx's `begin` is not cancel-safe: dropped after it has sent `BEGIN`, it returns the connection
+/// to the pool with an open transaction, and the next user's writes are never committed.
+#[allow(dead_code, reason = "it serves optional features")]
+async fn uncancelled<T: Send + 'static>(
+    future: impl Future<Output = T> + Send + 'static,
+) -> Result<T, tokio::task::JoinError> {
+    match tokio::runtime::Handle::try_current() {
+        Ok(runtime) => {
+            runtime
+                .spawn(tracing::Instrument::in_current_span(future))
+                .await
+        }
+        Err(_) => Ok(future.await),
+    }
+}
+
 /// Implements `Begin` for one kind of server, with the module's `library` and `present`.
 macro_rules! implement_begin {
     ($server:ident, $connection:ident) => {
@@ -10,12 +28,30 @@ macro_rules! implement_begin {
         use self::library::{Executor as _, Row as _, Transaction, $connection, $server};
 
         use crate::begin::answers::{self, failed};
+        use crate::begin::sqlx::uncancelled;
         use crate::begin::{Begin, BeginError, Beginning, Tickets};
         use crate::fence::FenceRefusal;
 
-        implement_begin!(&'c Pool<$server> => Transaction<'static, $server>);
         implement_begin!(&'c mut $connection => Transaction<'c, $server>);
         implement_begin!(&'c mut PoolConnection<$server> => Transaction<'c, $server>);
+
+        impl Begin for &Pool<$server> {
+            type Transaction = Transaction<'static, $server>;
+
+            fn begin_fenced<'a>(
+                self,
+                tickets: Option<Tickets<'a>>,
+            ) -> Beginning<'a, Self::Transaction>
+            where
+                Self: 'a,
+            {
+                let beginning = library::Acquire::begin(self);
+                Box::pin(async move {
+                    let begun = uncancelled(beginning).await.map_err(failed)?;
+                    begun.map_err(failed)?.begin_fenced(tickets).await
+                })
+            }
+        }
 
         impl Begin for Transaction<'_, $server> {
             type Transaction = Self;

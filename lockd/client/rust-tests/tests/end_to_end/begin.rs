@@ -1,6 +1,8 @@
 //! `LockGuard::begin` behaves alike with every library, version and server.
 
 use std::error::Error;
+use std::future::poll_fn;
+use std::task::Poll;
 
 use lockd_client::{BeginError, ErrorKind, FenceRefusal, LockGuard, LostReason, Mode};
 use lockd_testkit::TestCell;
@@ -144,6 +146,55 @@ async fn every_library_is_fenced_in_mariadb() {
     let bed = Bed::mariadb().await;
     check::<sqlx::MySqlPool>(&bed, 100).await;
     check::<sqlx09::MySqlPool>(&bed, 200).await;
+}
+
+/// Drops a future when it is pending after this many wake-ups. Returns whether it has finished.
+async fn cancel_after(mut wakeups: i32, mut future: impl Future + Unpin) -> bool {
+    poll_fn(|cx| match std::pin::Pin::new(&mut future).poll(cx) {
+        Poll::Ready(_) => Poll::Ready(true),
+        Poll::Pending if wakeups == 0 => Poll::Ready(false),
+        Poll::Pending => {
+            wakeups -= 1;
+            Poll::Pending
+        }
+    })
+    .await
+}
+
+/// Cancels `begin` at each of its waits. The pool's next user must not be left in a transaction.
+macro_rules! check_cancellations {
+    ($bed:expr, $sqlx:ident::$server:ident, $insert:ident, $id:literal) => {
+        let options = $sqlx::pool::PoolOptions::<$sqlx::$server>::new().max_connections(1);
+        let pool = options.connect(&$bed.fenced).await.expect("a login");
+        let direct = <$sqlx::Pool<$sqlx::$server> as Library>::connect(&$bed.direct).await;
+        let client = $bed.client().await;
+        let guard = client.lock("job").await.expect("free");
+        for wakeups in 0.. {
+            let has_finished = cancel_after(wakeups, guard.begin(&pool)).await;
+            let insert = $sqlx::query($insert).bind($id + wakeups);
+            insert.execute(&pool).await.expect("inserted");
+            let is_stored = direct.orders().await.contains(&($id + wakeups));
+            assert!(is_stored, "after {wakeups} wake-ups");
+            if has_finished {
+                break;
+            }
+        }
+        guard.release().await.expect("released");
+    };
+}
+
+#[tokio::test]
+async fn a_cancelled_begin_leaves_no_transaction_in_a_postgres_pool() {
+    let bed = Bed::postgres().await;
+    check_cancellations!(bed, sqlx::Postgres, POSTGRES_INSERT, 100);
+    check_cancellations!(bed, sqlx09::Postgres, POSTGRES_INSERT, 200);
+}
+
+#[tokio::test]
+async fn a_cancelled_begin_leaves_no_transaction_in_a_mariadb_pool() {
+    let bed = Bed::mariadb().await;
+    check_cancellations!(bed, sqlx::MySql, MYSQL_INSERT, 100);
+    check_cancellations!(bed, sqlx09::MySql, MYSQL_INSERT, 200);
 }
 
 /// Runs all checks with one library. Each inserts orders from an id of its own.
