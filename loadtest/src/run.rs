@@ -232,6 +232,7 @@ impl RunArgs {
             // The usual names begin with `orders/`, which may be in use in the user's cell.
             prefix = format!("loadtest/{}", table.name);
             gateway.upstream = vec![table.upstream()];
+            gateway.baselines.get_or_insert(search::BASELINES);
         }
         let route = gateway.routes(workload).pop().map(|route| Route {
             table: table.cloned(),

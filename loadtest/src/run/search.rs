@@ -21,8 +21,9 @@ use step::Step;
 /// The first rate without `--rate`, in requests per second.
 const FIRST_RATE: u32 = 100;
 
-/// The default of `--baselines` in a search, which would otherwise triple the length of each step.
-const BASELINES: Duration = Duration::from_millis(200);
+/// The default of `--baselines` in a search, which would otherwise triple the length of each step,
+/// and with `--through`, since the baselines ignore `--rate`.
+pub(super) const BASELINES: Duration = Duration::from_millis(200);
 
 /// The flags of a search.
 #[derive(Clone, Copy, Debug, clap::Args)]

@@ -44,8 +44,8 @@ pub struct GatewayArgs {
     /// `no-rules:PROGRAM` configure no guard rule, in PostgreSQL and MariaDB.
     #[arg(long, default_value = BUILT_IN, value_name = "PROGRAM")]
     pub gateway: Vec<GatewayProgram>,
-    /// How long `fenced-writes` first measures writes under a kept lock, and plain writes
-    /// [default: --duration].
+    /// How long `fenced-writes` first measures writes under a kept lock, and plain writes, as
+    /// fast as it can [default: --duration; 200ms with --through or --find-rate].
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub baselines: Option<Duration>,
 }
