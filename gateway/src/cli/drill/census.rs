@@ -118,7 +118,7 @@ impl Finding<'_> {
             true => "its pool is wrapped: lend the lock to this thread or call, or use a login",
             false => {
                 "use a login (--login must name the variable that the job reads), or wrap its pool \
-                 and lend it the lock"
+                 and lend it the lock (in Rust: guard.begin); if it needs no lock, use --allow"
             }
         }
     }
