@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import re
 import subprocess
@@ -110,8 +111,11 @@ def test_one_scheduler_of_celery_runs_and_the_next_one_stands_by(here: Path) -> 
 
 
 def test_a_task_of_celery_is_tried_again_while_another_one_has_the_lock(
-    client: lockd.Client, port: int
+    client: lockd.Client, port: int, caplog: pytest.LogCaptureFixture
 ) -> None:
+    # The worker changes the root logger's level, which this call restores after the test.
+    caplog.set_level(logging.WARNING)
+
     def work() -> None:
         with lockd.psycopg.ConnectionPool(conninfo(port), min_size=1, open=False) as pool:
             with pool.connection() as connection:
