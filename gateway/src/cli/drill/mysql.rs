@@ -135,7 +135,8 @@ impl Tap {
             let outcome = self.deliver(&command, &request).await;
             let answer = match &outcome {
                 Ok(outcome) => Some(outcome.answer()),
-                // An answer that cannot be read is no refusal.
+                // Only a closed connection shows that the server has ended the session. Any other
+                // read error leaves the write's outcome unknown.
                 Err(error) => CLOSED.contains(&error.kind()).then_some(Answer::Ended),
             };
             // The drill ignores most answers.

@@ -52,7 +52,7 @@ class Shop:
         self.log.put_nowait(LOGGED + row)
         self.writer = self.writer or asyncio.ensure_future(self.write_log())
         self.tasks.append(asyncio.ensure_future(self.store([UNAWAITED + row])))
-        # The block ends at a different stage of each unawaited write.
+        # Vary how far the background write gets before the request leaves its `with` block.
         for _ in range(row // 2):
             await asyncio.sleep(0)
 

@@ -212,7 +212,8 @@ impl Relay {
         let (message, objection) = self.look_at(header, self.up.rest(), STATEMENT_LOOK_BYTES)?;
         let is_long = header.total > HEADER_BYTES + STATEMENT_LOOK_BYTES;
         let matters = || {
-            // A fenced backend needs no pin, but its Query may end with PREPARE TRANSACTION.
+            // On a connection that is fenced as a whole, the relay adds nothing to a transaction.
+            // It still reads each Query, because it must refuse PREPARE TRANSACTION.
             let is_watched =
                 self.may_need_pin(self.expected.forecast()) || self.has_fenced_backend();
             (header.kind == QUERY && is_watched)

@@ -46,7 +46,7 @@ class Joined:
 
     def leave(self) -> list[Hold]:
         """Return the locks that are due for release."""
-        # Forget the locks last, so that a second call completes an interrupted one.
+        # Clear `holds` last: if a signal interrupts the loop, the next call still finds the locks.
         due = [hold for hold in self.holds if hold.unpin(self)]
         self.holds, self._actor = [], None
         return due
