@@ -127,5 +127,5 @@ fn workspace_root() -> PathBuf {
     let built_in = env!("CARGO_MANIFEST_DIR");
     let xtask = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| built_in.into());
     let xtask = Path::new(&xtask);
-    xtask.ancestors().nth(2).unwrap_or(xtask).to_path_buf()
+    xtask.parent().unwrap_or(xtask).to_path_buf()
 }
