@@ -3,6 +3,10 @@
 //! or cleaned up, and for a fenced login. A gateway that has to be the only active one also holds a
 //! lock in that service.
 //!
+//! etcd and ZooKeeper assign a token when a client begins to wait, not at the grant. So a fresh
+//! token is the service's next revision or transaction number, never that of a holder's key or
+//! node.
+//!
 //! How a ticket proves that its token was granted is another matter: see
 //! [`crate::lock_service::tickets`].
 

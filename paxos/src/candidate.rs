@@ -5,6 +5,28 @@
 //! that has promised keeps the log that it described, so it can be fetched piece by piece. It first
 //! learns the decided entries, as any replica does; if they have been cut off every log, another
 //! node should lead.
+//!
+//! # Example
+//!
+//! Node 1 campaigns under ballot c, and node 2 promises. `a2` is the entry that the leader of
+//! ballot a proposed for slot 2. Brackets enclose the decided entries.
+//!
+//! ```text
+//! node 1   [a1] a2 a3 a4 a5    accepted under ballot a
+//! node 2   [a1 a2] b3 b4       accepted under ballot b, which is higher
+//!
+//! node 1 sends     node 2 answers    node 1's log           staged
+//! Learn 2          a2                [a1 a2] a3 a4 a5
+//! Fetch 3 to 4     b3                [a1 a2] a3 a4 a5       b3
+//! Fetch 4          b4                [a1 a2] a3 a4 a5       b3 b4
+//! (one write)                        [a1 a2] b3 b4
+//! ```
+//!
+//! Node 1 adopts the shorter log, because that has the higher ballot. It stages the fetched entries
+//! beside its own log, and replaces all undecided entries in one write. Writing `b3` on arrival
+//! could leave `b3 a4 a5`, a log that no leader ever had. For the same reason node 2 stops
+//! answering once its log has changed other than by growing: two parts could otherwise come from
+//! different logs.
 
 #[cfg(test)]
 mod tests;

@@ -5,8 +5,11 @@
 //! answer proves both directions of a link, so a node that can only send, or only receive, cannot
 //! disrupt the cell. Nor can a node that is the only one to have lost the leader.
 //!
-//! The timeout for a leader adapts. While its messages come without long gaps, the timeout slowly
-//! shrinks to half. One long gap restores all of it.
+//! The timeout for a leader adapts. By default it is 0.5 s, and shrinks to 0.25 s over a minute in
+//! which no gap between the leader's messages exceeds 0.125 s. One longer gap restores all of it.
+//!
+//! A replica skips the timeout in two cases: its driver reports that the leader's process has
+//! ended, or a leader that is shutting down asks the replica to campaign.
 
 #[cfg(test)]
 mod tests;

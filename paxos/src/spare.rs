@@ -1,8 +1,10 @@
-//! Which followers a leader may keep waiting, because faster ones make a quorum without them.
+//! Chooses the followers that a leader may keep waiting, because faster ones make a quorum without
+//! them.
 //!
-//! Such a *spare* follower gets its entries in fewer messages, and so syncs and answers less often.
-//! To the protocol that is a slow network. If a faster follower stalls, the spare one overtakes it
-//! with its next message, and the two change places.
+//! Such a *spare* follower gets its entries together, once in `Timing::batch_micros`, and so syncs
+//! and answers less often. To the protocol that is a slow network. If a faster follower stalls, the
+//! spare one overtakes it with its next message, and the two change places. A decision is then late
+//! by at most that interval.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

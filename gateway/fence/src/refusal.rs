@@ -56,7 +56,8 @@ pub enum BadTicket {
     NotGenuine(#[from] TicketError),
     #[error(transparent)]
     NotALogin(#[from] InvalidLogin),
-    /// A ticket would grant rights, and this user has claimed a lock without a signature.
+    /// A user outside `fenced_users` has named a lock in its user name. Such a claim is unsigned,
+    /// and in this database it would allow writes that need a ticket.
     #[error(
         "this database has guard rules, so only the gateway's `fenced_users` may name a lock in \
          their user name; list {0:?} there, or present the signed ticket"

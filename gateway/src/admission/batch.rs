@@ -1,7 +1,9 @@
 //! Combines concurrent admissions into one call to the server. Knows nothing of any fence.
 //!
-//! By default one call is in flight, and the requests that arrive meanwhile share the next one.
-//! There is no timer, so a lone request does not wait.
+//! A database spends most of an admission on starting queries or syncing its log, and a batch
+//! shares that cost. By default one call is in flight, and the requests that arrive meanwhile share
+//! the next one. There is no timer, so a lone request does not wait. A batch handles only the usual
+//! case, and never waits for a writer; the backend admits the remaining requests one by one.
 //!
 //! A spawned task makes the calls. Dropping a [`submit`] future therefore never interrupts a call
 //! that other requests depend on. The dropped request is discarded if it is still queued; otherwise

@@ -4,7 +4,8 @@
 //! it. Neither happens if a switchover is rolled back: the old primary was only read-only, and may
 //! have received nothing from its successor. Its marks then lack the holders that the successor
 //! admitted. The server cannot know that, so the gateway applies a horizon of its own: after it has
-//! seen both changes, and in each [term](crate::fence::continuity).
+//! seen both changes, and in each [term](crate::fence::continuity). That horizon also applies to
+//! sessions that are already open.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};

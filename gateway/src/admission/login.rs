@@ -1,11 +1,17 @@
 //! Fenced logins: binds a session for its whole life to the locks that its user name claims.
 //!
-//! A claim is not signed, so the cell confirms it. That replaces only the check of a signature: the
-//! session's usual admission follows. [`Session`] adds the login's locks to every set of tickets
-//! that the client presents later, so no statement can remove them.
+//! For example, the user name `lk~42~billing~app` *claims* token 42 of the lock `billing`. The
+//! gateway forwards the login as `app`. Once the database has accepted the password, the gateway
+//! asks the cell whether that token is still granted. The answer replaces the signature of a
+//! ticket, which would not fit into MySQL's 96 bytes for a user name.
+//!
+//! The usual admission follows, and fences all work of the connection. [`Session`] adds the login's
+//! locks to every set of tickets that the client presents later, so no statement can remove them.
+//! If such an admission fails and the login's locks cannot be admitted again, the session ends.
 //!
 //! Anybody can guess a claim. Without guard rules that gains nothing, because the same user may
-//! write without a ticket. Where a ticket grants rights, only `fenced_users` may claim a lock.
+//! write without a ticket. With guard rules or `unguarded = "read-only"` a ticket allows further
+//! writes, so only `fenced_users` may claim a lock.
 
 use lockd_protocol::login;
 use tokio::time::timeout;
@@ -18,9 +24,9 @@ use crate::fence::set::{TicketSet, VerifiedTicket};
 /// The user name that a client has sent, split into its parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UserName {
-    /// The database's own user.
+    /// The user name without the locks, as the database knows it.
     pub(crate) user: Vec<u8>,
-    /// The grants that the name claims. They are unconfirmed.
+    /// The locks and tokens in the user name, which the cell has not confirmed yet.
     claims: Vec<login::Claim>,
 }
 
@@ -56,8 +62,11 @@ pub(crate) trait FencedLogin: Writer {
 }
 
 impl<W: FencedLogin> Session<W> {
-    /// Checks a user whose password the server has accepted, and adds its claims to the session's
-    /// login. The caller must then call [`Session::show`] before it forwards any input.
+    /// Checks that the user may log in with the locks in its name, or without any. Has the cell
+    /// confirm those locks, and adds them to the session.
+    ///
+    /// The database must already have accepted the password. The caller must admit the locks with
+    /// [`Session::show`] before it forwards any input.
     pub(crate) async fn log_in(&mut self, name: &UserName) -> Result<(), Refusal> {
         let is_listed = W::is_fenced_user(&self.gateway, &name.user);
         let user = || String::from_utf8_lossy(&name.user).into_owned();
@@ -95,8 +104,8 @@ impl<S: Backend> Gateway<S> {
     }
 }
 
-/// Returns the message and the hint for a refused login with a lock. The usual hints speak of
-/// statements, which such a client does not send.
+/// Returns the message and the hint for a refused fenced login. The usual hints advise presenting a
+/// ticket in SQL, which an unchanged program cannot do.
 pub(crate) fn explain(refusal: &Refusal) -> (String, &'static str) {
     let hint = match refusal {
         Refusal::Stale { .. } => {

@@ -86,8 +86,8 @@ impl<W: Writer> Session<W> {
         !self.login.is_empty()
     }
 
-    /// Whether the fence may have no registration of the session's login. None of the client's work
-    /// may be forwarded then.
+    /// Whether the locks in the user name may no longer be registered in the fence. The client's
+    /// work would then be unfenced, so none of it may be forwarded.
     pub(crate) fn has_lost_login(&self) -> bool {
         self.has_login() && self.set.is_empty()
     }
@@ -121,7 +121,8 @@ impl<W: Writer> Session<W> {
         Err(refusal)
     }
 
-    /// Verifies tickets. Returns their locks, and their set together with the login's.
+    /// Verifies the tickets in `text`. Returns the names of their locks, and the set to admit,
+    /// which also contains the locks of a fenced login.
     pub(crate) async fn read(&mut self, text: &str) -> Result<(Vec<LockName>, TicketSet), Refusal> {
         let most = W::Server::TICKETS_MAX;
         let set = self.gateway.tickets.read_at_most(text, most).await?;
@@ -129,7 +130,8 @@ impl<W: Writer> Session<W> {
         Ok((locks, set.with(&self.login)?))
     }
 
-    /// Records admitted tickets, as [`Session::read`] has returned them. Returns the earlier ones.
+    /// Records the result of [`Session::read`] as the session's tickets, after their admission.
+    /// Returns the session's previous set of tickets.
     pub(crate) fn now_carries(
         &mut self,
         text: &str,

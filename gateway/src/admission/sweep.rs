@@ -5,7 +5,9 @@
 //! decides nothing: for every ticket up to that token, the gateway asks the lock service, which
 //! confirms only the current holder. So a sweep raises the horizon, and removes only such marks. It
 //! begins a new era with the horizon, because a paused gateway may still hold a confirmation from
-//! before the removed token was granted; confirmations count only in their own era.
+//! before the removed token was granted; confirmations count only in their own era. Raising the
+//! floor instead would be simpler, but would refuse a holder that has kept its lock for a long
+//! time.
 //!
 //! Any horizon is safe, so several gateways may sweep at once, and tokens of different cells need
 //! not be comparable. The choices made here serve other goals:

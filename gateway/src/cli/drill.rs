@@ -5,8 +5,14 @@
 //! the job has already sent. That refusal ends most jobs, so a second run, without a pause, shows
 //! the remaining writes.
 //!
-//! A `run` gives each connection of the `job` a `tap`, for `postgres` or `mysql`. The tap enters
-//! the connection's writes in a `ledger`, the `census` adds them up, and the `verdict` follows.
+//! `gateway dev --background` hands the job's connections to the drill, so the relay needs no hook
+//! for it. A `run` puts a *tap*, a small proxy for `postgres` or `mysql`, on each connection of the
+//! `job`. The tap records that connection's writes in a `ledger`. The `census` adds up all ledgers,
+//! and `verdict` judges the result.
+//!
+//! To detect logins that bypass the gateway, the drill compares the server's count of logins with
+//! the gateway's own. So each of the gateway's logins at its server must be recorded in
+//! `net::logins`.
 
 mod census;
 mod job;
@@ -201,7 +207,7 @@ struct Drill<'a> {
     last_write: Option<(String, oneshot::Receiver<Answer>)>,
 }
 
-/// The result of a run in which the drill was ready to cause its accident.
+/// The result of a run in which the drill has tried to hold back a write.
 enum Attempt {
     Accident(Verdict),
     NoWrite(WholeRun),
@@ -237,7 +243,7 @@ impl<'a> Drill<'a> {
         })
     }
 
-    /// Runs the job, and causes the accident at the first suitable write.
+    /// Runs the job, and makes it a stale holder at its first suitable write.
     async fn attempt(&mut self) -> Result<Attempt, Failure> {
         let mut run = self.start()?;
         let deadline = run.deadline();
@@ -277,8 +283,8 @@ impl<'a> Drill<'a> {
             && (guess != Guess::None || has_written(&self.seen) || has_written(&run.seen))
     }
 
-    /// Pauses the job, takes its lock, delivers its write, and lets it run to its end. An error is
-    /// the reason why that proves nothing.
+    /// Pauses the job, takes its lock, delivers the write that was held back, and lets the job run
+    /// to its end. Returns an error with the reason if the outcome is inconclusive.
     async fn accident(
         &self,
         run: &mut Run<'_>,
@@ -374,7 +380,7 @@ impl<'a> Drill<'a> {
         Run::start(self.stage, &self.args.command).map_err(cannot_start)
     }
 
-    /// Ends a run that had no accident.
+    /// Ends a run in which the job was not paused.
     async fn finish(&mut self, mut run: Run<'_>, end: End) -> WholeRun {
         run.stop().await;
         // A stopped job may not release its lock, which the next run or drill needs.

@@ -1,5 +1,6 @@
-//! Counts this process's logins at its SQL server, its clients' and its own. `gateway dev` compares
-//! the number with the server's, to find logins that bypass the gateway.
+//! Counts this process's logins at its SQL server, both those that it relays for clients and its
+//! own. `gateway dev` compares the number with the server's, to find logins that bypass the
+//! gateway.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -48,7 +48,8 @@ impl LockGuard {
             let is_simulated = self.session.shared.clock.is_manual();
             let tickets = Some(Tickets(&tickets)).filter(|_| !is_simulated);
             let begun = database.begin_fenced(tickets).await;
-            // The wait for a connection may have been long, and a loss explains a broken one.
+            // Check the lock again: it may have been lost during the wait for a connection, and a
+            // loss is the better explanation of a broken connection.
             self.check()?;
             begun
         })

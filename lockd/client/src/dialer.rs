@@ -1,5 +1,8 @@
 //! Connects to the nodes of a cell, trying several addresses at once.
 //!
+//! After a failover, the clients of one process take turns and share the new leader's address, so
+//! that their handshakes do not overload the nodes.
+//!
 //! * `network`: connects to one address, over QUIC or TCP. `quic` has the QUIC settings.
 //! * `redial`: overlaps attempts to an address that may be a load balancer's.
 //! * `greeting`: exchanges the initial Hello and Welcome messages.

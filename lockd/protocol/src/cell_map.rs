@@ -3,6 +3,9 @@
 //!
 //! Clients and gateways must use the same map. Two cells that granted the same lock would do so
 //! under tokens that cannot be compared.
+//!
+//! Cells share no state. A client has one session with each cell, and refuses a request that spans
+//! cells. A gateway accepts a lock's ticket only from the cell that owns the lock.
 
 use crate::limits::CELL_PREFIXES_MAX;
 use crate::types::{CellId, InvalidName, LockName};

@@ -270,7 +270,7 @@ fn everything_decided_survives_a_restart_of_all() {
 /// Regression: each duplicate answer to a request for entries caused another request, so requests
 /// multiplied.
 #[test]
-fn a_repeated_answer_with_entries_asks_for_no_more() {
+fn duplicate_answer_to_a_fetch_causes_no_further_fetch() {
     let (mut candidate, ballot) = lone_candidate();
     let origin = Ballot {
         epoch: Epoch::FIRST,

@@ -54,7 +54,8 @@ pub(crate) fn dialog(input: &[u8]) {
     }
 }
 
-/// Answers for a fence that admits all tickets, or none. The words of a ticket text are its locks.
+/// Returns the answer of a fake fence that admits all tickets, or none. Each word of a ticket text
+/// stands for one lock.
 pub(super) fn grant(request: &Request, admits: bool) -> (Outcome, Registration) {
     let result = match admits {
         true => Ok(()),

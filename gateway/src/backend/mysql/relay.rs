@@ -138,17 +138,17 @@ pub(super) enum Request {
     Restore(String),
 }
 
-/// The fate of the tickets that a session had before an admission for its transaction.
+/// Says how an admission for a transaction treats the tickets that the session already has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Earlier {
     Drop,
     /// The earlier tickets keep binding the connection.
     Retain,
-    /// These tickets of the connection are registered again, and then retained.
+    /// The connection's own tickets are registered again first, and keep binding the connection.
     Restore(String),
 }
 
-/// The fence's answer to a [`Request`]. Both list their variants in the same order.
+/// The fence's answer to a [`Request`]. The variants are in the same order as those of the request.
 pub(super) enum Answer {
     Registered(Result<(), Refusal>),
     Admitted(Result<(), Refusal>),
@@ -178,10 +178,11 @@ pub(super) struct Registration {
     pub(super) is_unsettled: bool,
 }
 
-/// An occurrence for the shell, the log and the metrics.
+/// An event that the shell acts on, logs or counts.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A transaction has got its first ticket, or has ended on a connection with tickets.
+    /// One more fenced transaction for the metrics. It is counted at its first ticket, or at its
+    /// end if only the connection has tickets.
     Fenced,
     Refused(Refusal),
     RefusedByServer(ServerRefusal),
@@ -295,7 +296,8 @@ impl Relay {
         }
     }
 
-    /// Whether the session has a lock in its user name, and no successor would wait for it.
+    /// Whether the session has a fenced login but no binding registration, so that its work would
+    /// be unfenced.
     fn lacks_login(&self) -> bool {
         self.registration.has_login && !self.registration.is_bound
     }

@@ -122,8 +122,8 @@ pub(super) enum Request {
 pub(super) enum Answer {
     Recalled(Option<Passes>),
     Admitted(Vec<Passes>, Option<Refusal>),
-    /// The session's passes are empty unless the gateway is in transaction mode. After a refusal
-    /// they are those of its login.
+    /// The outcome of registering session tickets, and the session's passes, which exist only in
+    /// transaction mode. After a refusal, only the passes of a fenced login remain.
     Registered(Result<(), Refusal>, Passes),
     Checked(Result<(), Refusal>),
 }

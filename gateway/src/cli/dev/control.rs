@@ -82,7 +82,8 @@ pub(super) async fn serve(
     drill.write_all(answer.as_bytes()).await
 }
 
-/// Counts until two results agree: the server and the gateway count a login at different moments.
+/// Counts the logins that bypassed the gateway. Repeats the count until two results agree, because
+/// the server and the gateway count a login at different moments.
 async fn count_direct_logins(database: &Database) -> Result<String, String> {
     let mut direct = None;
     for _ in 0..COUNTS_MAX {

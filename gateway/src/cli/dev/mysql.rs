@@ -72,7 +72,8 @@ pub(super) fn install(
     );
     let highest = runtime.block_on(Box::pin(ask(own, "call fence.highest()")));
     let highest = Token(highest.map_err(failed)?);
-    // Higher tokens would shut out the cell of the other gateways for ever.
+    // If other gateways use this fence, do not start above their tokens: that would make all
+    // tickets of their cell stale for ever.
     Ok(Some(highest).filter(|it| it.is_valid() && !has_other_gateways))
 }
 
@@ -88,7 +89,7 @@ pub(super) async fn present(
         .prefer_socket(false)
         .user(Some(&administrator.user))
         .pass(administrator.password.as_ref());
-    // An encrypted connection to the server may need one to the gateway.
+    // If the login at the server uses TLS, the login through the gateway may need TLS too.
     let tls = mysql_async::Opts::from(connection::login(administrator));
     let tls = tls.ssl_opts().map(|_| {
         let any = mysql_async::SslOpts::default().with_danger_accept_invalid_certs(true);

@@ -1,4 +1,4 @@
-//! The writes that the taps have seen, and the findings among them. No I/O.
+//! Adds up the writes of all the job's connections, and finds those that lacked the ticket. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ pub(super) struct Census {
 #[derive(Clone, Copy)]
 pub(super) struct Allowed<'a>(pub(super) &'a [String]);
 
-/// The writes under the lock that share a name and had no ticket.
+/// A statement that has written under the lock without its ticket, and how often.
 pub(super) struct Finding<'a> {
     pub(super) statement: &'a str,
     pub(super) count: u64,
@@ -102,8 +102,9 @@ impl Census {
 }
 
 impl Allowed<'_> {
-    /// Whether a text is part of the statement's name, or is a copy of its line. The fixed words of
-    /// a line do not count, or `--allow ticket` would excuse everything.
+    /// Whether one of the `--allow` texts excuses a statement. The text must be part of the
+    /// statement's name, or a whole line copied from the drill's report. It is not matched against
+    /// the report's own words, or `--allow ticket` would excuse everything.
     pub(super) fn covers(self, statement: &str) -> bool {
         let is_line = |text: &str| text.ends_with(&format!(" x {statement}"));
         self.0

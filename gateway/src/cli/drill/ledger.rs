@@ -9,8 +9,8 @@ use std::mem::take;
 use lockd_protocol::login;
 use lockd_protocol::ticket::Verifier;
 
-/// The lock under test. The ticket of any of its grants counts, because a successor shuts out all
-/// of them.
+/// The lock under test. A ticket from any grant of this lock fences a write, because the next
+/// holder's admission shuts out all earlier tokens.
 pub(super) struct Lock {
     pub(super) name: String,
     pub(super) verifier: Verifier,
@@ -29,7 +29,7 @@ impl Lock {
     }
 }
 
-/// The job's relation to the lock when it sent a statement.
+/// The state of the lock at the moment when the job sent a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Period {
     Outside,
@@ -63,7 +63,8 @@ pub(super) fn add(tally: &mut Tally, writes: impl IntoIterator<Item = (Write, u6
     }
 }
 
-/// All flags refer to the lock under test. Tickets of other locks are not recorded.
+/// The writes of one connection, and whether it has the ticket of the lock under test. Tickets of
+/// other locks are not recorded.
 #[derive(Default)]
 pub(super) struct Ledger {
     has_fenced_login: bool,
@@ -162,7 +163,7 @@ impl Ledger {
         }
     }
 
-    /// Counts the open writes as committed, but lets the transaction's ticket continue.
+    /// Counts the open transaction's writes as committed, but keeps its ticket for later writes.
     pub(super) fn settle(&mut self) {
         let writes = self.take_open();
         add(&mut self.committed, writes);
@@ -182,7 +183,8 @@ impl Ledger {
         take(&mut self.committed)
     }
 
-    /// Removes the open transaction's writes, and returns them as a commit would judge them.
+    /// Removes and returns the open transaction's writes. They all count as fenced if the
+    /// transaction has the ticket now.
     pub(super) fn take_open(&mut self) -> Tally {
         self.release_from(0);
         let mut judged = Tally::new();

@@ -1,5 +1,5 @@
-//! The tap for MariaDB and MySQL: carries one command at a time, and asks the questions of its
-//! [`Dialog`] in between.
+//! The drill's proxy for one MariaDB or MySQL connection. It forwards one command at a time, and
+//! between commands sends the probes with which its [`Dialog`] detects hidden writes.
 
 mod dialog;
 mod request;
@@ -114,7 +114,8 @@ impl Tap {
             if dialog.needs_probe_before(&request) && !self.probe_between(dialog).await? {
                 continue;
             }
-            // Only the probe settles whether the previous command has used up the ticket.
+            // While the previous command waits for its probe, the ledger may still show a ticket
+            // that this command has used up.
             if request.statements.iter().any(Statement::may_write) {
                 let has_ticket = dialog.ledger.has_ticket() && !dialog.has_suspect();
                 request.period = self.observer.period(has_ticket).await;
@@ -162,8 +163,9 @@ impl Tap {
         Ok(outcome)
     }
 
-    /// Probes in front of a command, and repeats the tickets that the probe has used up. If one of
-    /// them is refused, the client gets that error in place of its answer, and this returns false.
+    /// Sends a probe before the client's next command. With autocommit the probe uses up tickets
+    /// that were meant for that command, so they are presented again. Returns false if one is
+    /// refused; the client then gets that error as the answer to its command.
     async fn probe_between(&mut self, dialog: &mut Dialog) -> io::Result<bool> {
         dialog.probed(&self.probe().await?);
         for presentation in dialog.unused_tickets() {

@@ -1,4 +1,4 @@
-//! The tap for PostgreSQL: moves the messages of one connection through its [`Dialog`].
+//! The drill's proxy for one PostgreSQL connection. It passes all messages through a [`Dialog`].
 
 mod dialog;
 mod sql;

@@ -22,7 +22,7 @@ use super::tap::{Held, Observer, Report};
 use super::{mysql, postgres};
 use crate::cli::dev::directory::{Server, State};
 
-/// The things that both runs use.
+/// The settings and resources that both runs share.
 pub(super) struct Stage {
     pub(super) gateway: State,
     pub(super) cell: Client,
@@ -89,7 +89,7 @@ impl<'a> Run<'a> {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        // Unlike an addition, `sleep` accepts any duration.
+        // Adding a huge duration to an `Instant` panics, while `sleep` accepts any duration.
         sleep(self.stage.timeout).deadline()
     }
 
@@ -136,7 +136,8 @@ impl<'a> Run<'a> {
         self.observer.is_lost.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the local ports of the job's connections, and notes a direct one.
+    /// Returns the local ports of the job's connections, and records whether one of them leads
+    /// directly to the database.
     pub(super) fn look_at_connections(&mut self) -> Vec<u16> {
         let (connections, port) = (self.job.connections(), self.stage.gateway.database_port);
         self.seen.is_also_direct |= connections.iter().any(|it| it.remote == port);

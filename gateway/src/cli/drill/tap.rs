@@ -35,7 +35,7 @@ pub(super) struct Held {
     pub(super) answer: oneshot::Receiver<Answer>,
 }
 
-/// A statement that the drill may choose for its accident.
+/// A statement that the drill may hold back until the job has lost its lock.
 #[derive(Debug)]
 pub(super) struct Candidate {
     pub(super) summary: Summary,
@@ -44,8 +44,9 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// Chooses among the statements of a message. If none looks like a write, but their transaction
-    /// has written, the message stands for that write: it cannot commit before the message arrives.
+    /// Chooses the statement of a message that is best to hold back. If none looks like a write but
+    /// the transaction has already written, returns that earlier write: holding back the message
+    /// also delays that write's commit.
     pub(super) fn choose(mut statements: Vec<Candidate>, ledger: &Ledger) -> Option<Candidate> {
         let rank = |it: &Candidate| {
             let guess = it.summary.guess;
@@ -90,8 +91,8 @@ pub(super) enum Answer {
 }
 
 impl Observer {
-    /// Asks the cell, because an event of a watch could arrive after the job's first write. A
-    /// transaction that has the ticket is spared that delay.
+    /// Returns the current state of the lock. Queries the cell, because the event of a watch could
+    /// arrive after the job's first write. Skips the query if the transaction has the ticket.
     pub(super) async fn period(&self, has_ticket: bool) -> Period {
         if self.is_lost.load(Ordering::Relaxed) {
             return Period::Lost;
@@ -128,7 +129,7 @@ impl Observer {
         }
     }
 
-    /// Reports the rest of a connection that has ended.
+    /// Reports the remaining writes of a connection that has ended, committed or not.
     pub(super) fn close(&self, ledger: &mut Ledger) {
         self.collect(ledger);
         let _ = self.reports.send(Report::Abandoned(ledger.take_open()));

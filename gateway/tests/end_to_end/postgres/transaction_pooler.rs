@@ -8,7 +8,7 @@ use crate::common::{Bed, refused, show};
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
 #[tokio::test]
-async fn the_way_to_the_pooler_may_be_encrypted() {
+async fn gateway_connects_to_the_pooler_over_tls() {
     let bed = Bed::new().await;
     let mut pooler = PrivatePooler::start(bed.server.port(), 3);
     pooler.tls = UpstreamTls::Require;

@@ -34,7 +34,7 @@ def test_a_module_level_client_uses_each_new_cell() -> None:
         client.lock("job").acquire()
 
 
-def test_lose_takes_the_lock_at_once(lockd_cell: Cell) -> None:
+def test_lose_notifies_the_holder_and_frees_the_lock_at_once(lockd_cell: Cell) -> None:
     with pytest.raises(lockd.LockLost), client.lock("job") as lock:
         lockd_cell.lose("job")
         assert lock.lost.is_set()

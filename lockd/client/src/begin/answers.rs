@@ -13,7 +13,8 @@ pub(super) const MYSQL_SCOPE: &str = "SELECT @fence_scope";
 
 /// Builds the statement for MariaDB and MySQL, which the gateway accepts only as plain text.
 pub(super) fn mysql_present(Tickets(tickets): Tickets<'_>) -> Result<String, BeginError> {
-    // The text came over the network. No genuine ticket has these characters.
+    // The tickets came over the network and become part of the SQL text, so refuse quotes and
+    // backslashes. No genuine ticket contains them.
     if tickets.contains(['\'', '\\']) {
         return Err(BeginError::NoTicket);
     }
@@ -39,7 +40,8 @@ pub(super) fn failed(error: impl Error + Send + Sync + 'static) -> BeginError {
     }
 }
 
-/// An old gateway accepts tickets too, but sets no scope, because it fences only guarded tables.
+/// Fails unless a gateway has accepted the tickets and fences the whole transaction. An old gateway
+/// accepts tickets too, but sets no scope, because it fences only guarded tables.
 fn check(is_accepted: bool, scope: Option<&[u8]>) -> Result<(), BeginError> {
     match (is_accepted, scope) {
         (true, Some(b"transaction" | b"observe")) => Ok(()),

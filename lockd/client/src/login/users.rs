@@ -1,8 +1,9 @@
 //! Finds the user names in a connection string. `contract/logins.txt` states the rules, which the
 //! Go and Java clients repeat.
 //!
-//! A missed user could log in without a lock, so every doubt makes the string unreadable. A prefix
-//! in a wrong place is less harmful: it makes the login fail.
+//! A user name that this module misses could log in without a lock. So any string that drivers
+//! might read differently is rejected. A prefix in a wrong place is less harmful: it makes the
+//! login fail.
 
 /// A user name in a connection string.
 pub(super) struct User {

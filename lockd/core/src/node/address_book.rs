@@ -1,6 +1,8 @@
 //! Node addresses. The log remembers the addresses with which the members joined, but addresses
 //! change. So a node tries the address in its own configuration first, then the one in the log,
 //! then the one that the other node announced, and tells clients where it has reached the others.
+//!
+//! An address is only a hint. The peer's certificate shows whether the right node has answered.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,7 +6,8 @@
 //! small multiple of the state.
 //!
 //! A snapshot is copied from memory only to replace damaged data. A copy would be cheaper than the
-//! replay, but would turn a corruption of memory into the base of all later checks.
+//! replay, but would turn a corruption of memory into the base of all later checks. A small state
+//! is also compared with memory at every snapshot, which detects such a corruption.
 
 use paxos::{Ballot, Entry, EntryKind, Epoch, Membership, Slot, SnapshotMeta, Time};
 

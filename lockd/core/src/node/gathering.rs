@@ -2,7 +2,11 @@
 //!
 //! An entry costs each node a sync and two messages, however few commands it has. So commands wait
 //! for more while the entry before is undecided. Acquisitions that can only join a queue wait even
-//! if it is decided: an entry of their own would delay the holder's release.
+//! if it is decided: an entry of their own would delay the holder's release. Sharing the entry of
+//! that release hands the lock over with one sync.
+//!
+//! A server limits each wait to 4 ms. In an otherwise idle cell, a request for a free lock does not
+//! wait at all.
 
 use lockd_protocol::client::Operation;
 use paxos::Time;

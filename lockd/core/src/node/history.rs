@@ -1,5 +1,6 @@
 //! The history of recent lock events, such as grants and releases. Every node keeps it, so that a
-//! watch can resume after a change of leader.
+//! watch can resume after a change of leader. The history is a ring buffer, and a watch is a
+//! position in it.
 
 use std::collections::VecDeque;
 

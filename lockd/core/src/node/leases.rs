@@ -5,12 +5,17 @@
 //! quorum has acknowledged a leadership check that was sent after it came in. That quorum
 //! intersects the promise quorum of any later leader, which restarts every session after its phase
 //! 1; and the client counts from the time at which it *sent* the renewal. So a client's deadline
-//! never ends after the earliest possible expiry, given only a bound on the rates of clocks.
+//! never ends after the earliest possible expiry, given only a bound on the rates of clocks, for
+//! which the client shortens its lease.
+//!
+//! A new leader confirms no renewal before its own first entry is decided. A leader that has
+//! stalled could not read renewals, so it extends every session by the length of the stall.
 //!
 //! Renewals do not touch the log, with one exception. The leader records silent sessions there, so
 //! that the next leadership does not restart their TTL ([`crate::state`], `silence`). A renewal of
-//! such a session is answered only after a `Heard` entry is applied. A session that renews in time
-//! is never recorded.
+//! such a session is answered only after a `Heard` entry is applied. The record is updated after
+//! each eighth of the TTL. A session that renews twice per TTL is recorded only by a new leader
+//! that has not heard from it yet: after at most two seconds, and then at doubling intervals.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};

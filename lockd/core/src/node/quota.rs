@@ -2,6 +2,9 @@
 //!
 //! Quotas are the configuration of a node. The leader looks at them before it proposes anything, so
 //! decided commands do not depend on them; commands on their way into the log are not counted.
+//!
+//! A request's refusal goes through the log too. An earlier copy of the request may already be
+//! there, and the client must then get the answer to that copy.
 
 use lockd_protocol::SessionId;
 use lockd_protocol::client::{Operation, Quota, Wait};

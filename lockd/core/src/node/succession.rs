@@ -1,4 +1,9 @@
 //! Chooses the successor of a leader that is shutting down or has died.
+//!
+//! Neither case has to wait for the election timeout. A leader that is told to stop asks the
+//! follower with the longest log to campaign at once. And after 0.1 s without a message from its
+//! leader, a follower asks the leader's machine whether the port is still open, which detects a
+//! process that has died.
 
 use lockd_protocol::NodeId;
 use paxos::{Input, PeerStatus, Time};

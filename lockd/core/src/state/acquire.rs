@@ -1,4 +1,10 @@
 //! Executes an acquisition: grants its locks, or puts it into their queues.
+//!
+//! An acquisition names one lock, all of several locks, or any one of several. It is granted by one
+//! log entry, and ends as a whole. A waiting acquisition has the same place, its position in log
+//! order, in the queue of every lock that it wants. It is granted when no earlier waiter conflicts
+//! with it. So no waiter starves, and two acquisitions never deadlock by each taking half of their
+//! locks.
 
 use std::collections::BTreeSet;
 

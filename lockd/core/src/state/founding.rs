@@ -4,12 +4,17 @@
 //! session of the backup; the session keeps its locks until its TTL has passed. Locks that were
 //! granted later are in no backup. So a restored cell first *pauses*: it grants nothing until the
 //! longest TTL has passed. A session of that length, which no client can renew, stands for the
-//! pause. It ends by the same rules as all others, however often the leader changes.
+//! pause. It ends by the same rules as all others, however often the leader changes. An operator
+//! can end the pause early, which is an ordinary expiry in the log.
 //!
 //! No number is given out twice: not one that the lost cell gave out after the backup, and not one
 //! of a cell that was restored before. Within its era, a counter stays behind the clock, which
 //! advances by 2^17 numbers a second. So a restore sets each counter to the clock. A cell whose
-//! tokens have to be above those of another one begins in the next era, at the clock as well.
+//! tokens have to be above those of another one begins in the next era, at the clock as well. The
+//! era is the upper 15 bits of a token.
+//!
+//! The identities of the backup's sessions get the prefix `lost: `. The lost cell may have granted
+//! their locks again, so a gateway does not accept such a holder as proof that a token is current.
 
 use lockd_protocol::client::{About, EndReason, LOST_PREFIX};
 use lockd_protocol::limits::TOKEN_COUNTER_BITS;

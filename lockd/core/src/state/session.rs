@@ -1,4 +1,8 @@
 //! A session: its acquisitions, and the window of answers that makes its requests exactly-once.
+//!
+//! A client opens its session under a nonce, and numbers its requests. The session keeps each
+//! answer until the client has acknowledged it. So a retry gets the first answer, even from another
+//! leader, and a late copy of a finished acquisition acquires nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

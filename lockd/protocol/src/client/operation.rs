@@ -69,7 +69,8 @@ pub struct Acquire {
     pub wants: Wants,
     /// How long the acquisition may wait in the queue if a lock is taken.
     pub wait: Wait,
-    /// Whether the grant is to come with its signed tickets.
+    /// Whether the grant is to come with its signed tickets. They are optional because a signature
+    /// costs more than the rest of a grant.
     pub ticket: bool,
     /// The owner within the session, for reentrancy and deadlock detection.
     pub owner: Option<Owner>,

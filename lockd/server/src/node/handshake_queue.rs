@@ -1,5 +1,9 @@
-//! Connections that wait for their handshake, in order of arrival. A client notices that its leader
-//! is gone when it renews, so the first to arrive has the least lease time left.
+//! Limits and orders the TLS handshakes of clients.
+//!
+//! After a failover all clients connect to one node, and a handshake costs as much as many
+//! requests. So the leader runs a limited number at once, in order of arrival. A client notices
+//! that its leader is gone when it renews, so the first to arrive has the least lease time left. A
+//! follower refuses most clients, because it could only redirect them.
 
 use std::collections::VecDeque;
 use std::time::Duration;

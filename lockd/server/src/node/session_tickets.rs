@@ -5,7 +5,8 @@
 //! Every node derives the keys for session tickets from the key for lock tickets, which all nodes
 //! have, so a client resumes with any of them. TLS does not check the certificate of a resumed
 //! session again. So the authorities and the revoked certificates are part of the derivation: when
-//! either change, the node opens no earlier ticket, and asks each client for its certificate.
+//! either changes, the node opens no earlier ticket, and asks each client for its certificate. The
+//! node itself refuses a resumed client whose certificate has expired since.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

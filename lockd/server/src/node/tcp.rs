@@ -1,5 +1,8 @@
 //! Accepts clients over TLS on TCP, at the port number of the node's UDP socket. Peers use QUIC.
 //!
+//! Frames, certificates and limits are the same as over QUIC. TCP connections have a budget of file
+//! descriptors, so that they cannot keep the node from opening its log.
+//!
 //! * `relay`: passes a client's encrypted stream on to the leader.
 //! * `serve`: exchanges frames with a client after its handshake.
 

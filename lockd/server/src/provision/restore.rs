@@ -105,7 +105,8 @@ pub struct Restored {
     pub was_retiring: bool,
 }
 
-/// Makes a cell in `dir`, which must not exist or be empty, of the backup in `from`.
+/// Creates a new cell from the backup in `from`. Writes the cell's files to `dir`, which must be
+/// empty or not exist yet.
 ///
 /// # Errors
 /// See [`BackupError`] for the possible causes.

@@ -88,8 +88,8 @@ fn value_of(variable: &str) -> Result<String, Failure> {
     })
 }
 
-/// Returns whether a command line has a connection string, or a bare user name in a user's place.
-/// Words are split inside arguments too, for the script of `sh -c`.
+/// Returns whether a command line contains `value`: a connection string anywhere, or a bare user
+/// name where a user is expected. Words are split inside arguments too, for the script of `sh -c`.
 fn passes_on(line: &str, value: &str) -> bool {
     if value.contains(['/', '=']) {
         return line.contains(value);

@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_break_leaves_the_command_the_rest_of_the_lease() {
+    fn command_may_run_until_the_lease_ends_after_a_break() {
         let reason = || LostReason::Broken {
             reason: "maintenance".to_owned(),
         };

@@ -271,8 +271,9 @@ impl Session {
         tokio::time::timeout(MYSQL_RELEASE_GRACE, released).await == Ok(Ok(()))
     }
 
-    /// Returns the reason for as long as the session must give its registration up. A session that
-    /// `is_working` first gets some time to commit.
+    /// Becomes ready when the session must give up its registration, and returns the reason. Stays
+    /// ready until the registration is released. If the session `is_working`, it first gets a grace
+    /// period in which it can commit.
     pub(crate) fn poll_revocation(
         &mut self,
         cx: &mut Context<'_>,
@@ -351,9 +352,9 @@ impl Session {
         }));
     }
 
-    /// Decides whether a session that has just logged in or changed its user is served, and admits
-    /// the locks in its user name and these tickets. Without either and without guard rules, the
-    /// fence is not asked until the session presents a ticket.
+    /// Accepts or refuses a session after a login or a change of user. Admits the locks in its user
+    /// name, and `tickets`. A session without locks, tickets and guard rules needs no call to the
+    /// fence until it presents a ticket.
     pub(crate) async fn welcome(
         &mut self,
         server: &mut Stream,

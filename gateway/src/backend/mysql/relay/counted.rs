@@ -30,8 +30,9 @@ impl Counted {
         self.revocation = Some(reason);
     }
 
-    /// Adds the locks of admitted tickets. After a revocation they must renew all earlier ones, or
-    /// the transaction would continue without a lock that it relies on.
+    /// Adds the locks of newly admitted tickets. If the earlier tickets were revoked, the new ones
+    /// must cover all earlier locks, or the transaction would continue without a lock that it
+    /// relies on.
     pub(super) fn add(&mut self, locks: &[LockName]) -> Result<(), Refusal> {
         if let Some(reason) = &self.revocation
             && !self.is_covered_by(locks)

@@ -132,7 +132,8 @@ impl Forecast {
                 reads_tables,
             } => {
                 match isolation {
-                    // The open transaction keeps its level, which the server no longer reports.
+                    // The open transaction keeps its earlier level, but a query would now return
+                    // the new one. So assume the worst.
                     Some(_) if state.is_open => state.isolation = Isolation::MayKeepSnapshot,
                     Some(isolation) => (state.isolation, self.level) = (isolation, Level::Set),
                     None => {}
@@ -141,7 +142,8 @@ impl Forecast {
                 state.autocommits = autocommit.unwrap_or(state.autocommits);
                 match state.autocommits && !before.autocommits {
                     true => End::Implied,
-                    // A level is set for the work that follows, so that work keeps the tickets.
+                    // A `SET` of the isolation level prepares the next statement, and so must not
+                    // use up the tickets.
                     false if reads_tables && isolation.is_none() => autocommit_ends(state),
                     false => End::None,
                 }

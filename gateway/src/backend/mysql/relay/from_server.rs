@@ -128,9 +128,9 @@ impl Relay {
         Ok((rest.len() >= end).then_some(end))
     }
 
-    /// Handles a packet that continues no answer. A server sends an error unasked before it closes
-    /// the connection, and the client should see that. Anything else means that the relay has lost
-    /// track, and that the server may still be working.
+    /// Handles a packet that belongs to no expected answer. A server sends an error on its own
+    /// before it closes the connection, and the client should see that error. Any other packet
+    /// means that the relay has lost track, and that the server may still be working.
     fn unexpected(&mut self, header: Header, error: Option<u16>) -> Result<bool, Violation> {
         let is_uploading = self
             .expected
@@ -223,7 +223,8 @@ impl Relay {
 
     fn command_failed(&mut self, forecast: Forecast, results: Results, code: u16) {
         if self.transaction.stage() == Stage::Deferred {
-            // The client would take its next statements for a transaction.
+            // The gateway has already confirmed the `BEGIN`, so the client would wrongly assume
+            // that its next statements run in a transaction.
             self.phase = Phase::Broken("the server refused START TRANSACTION".into());
             return;
         }

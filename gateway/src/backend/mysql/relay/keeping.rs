@@ -1,13 +1,16 @@
-//! Remembers what is needed to keep the registration of a session's last transaction.
+//! Lets a session keep the registration of its last transaction for the next one.
 //!
 //! An admission and a release are a synced commit each, so the registration stays for the next
 //! transaction. The fence would accept any write under it. So until tickets are presented again,
 //! only commands that certainly use no table are forwarded; all others wait for a release.
 //!
-//! Presenting the same tickets again shares one round trip with `BEGIN`: the gateway answers that,
-//! and later sends it in place of the `SET`, whose variable has that value already. The server
-//! never has two commands in flight. Without such a `BEGIN`, the server gets nothing: a wrapped
-//! pool repeats its tickets between statements, and the `SET` would reset `ROW_COUNT()`.
+//! A client that sends `BEGIN` and then the same tickets again needs only one round trip to the
+//! server. The gateway answers the `BEGIN` itself, and sends it to the server in place of the
+//! client's `SET`. That `SET` is redundant, because its variable already has the value. The server
+//! never has two commands in flight.
+//!
+//! If no `BEGIN` precedes the repeated `SET`, the gateway answers the `SET` and sends nothing. A
+//! wrapped pool repeats its tickets between statements, and the `SET` would reset `ROW_COUNT()`.
 
 use super::Request;
 use super::transaction::Transaction;
@@ -17,11 +20,12 @@ use crate::backend::mysql::wire::command::{Command, Special};
 pub(super) struct Keeping {
     /// The tickets of the session's last transaction that had any.
     last_tickets: String,
-    /// Whether the session has used tables since the end of that transaction; `None` if there has
-    /// been no such transaction.
+    /// Whether the session has used tables without a ticket since its last transaction with
+    /// tickets; `None` if there has been no such transaction.
     did_other_work: Option<bool>,
-    /// The command that last set a ticket variable, if it did nothing but present tickets for a
-    /// transaction.
+    /// The bytes of the client's last `SET @fence_transaction_ticket`, for recognising a
+    /// repetition. `None` if that command also did other work, or another command has changed the
+    /// tickets since.
     presentation: Option<Vec<u8>>,
 }
 

@@ -17,7 +17,8 @@ pub(super) struct Loss {
     news: News,
 }
 
-/// The part of a loss that the client must learn of, by an error, before it may continue.
+/// The consequence of a loss that the gateway must report as an error before the client may
+/// continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum News {
     None,

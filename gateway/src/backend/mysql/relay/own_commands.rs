@@ -27,9 +27,11 @@ pub(super) enum Own {
     CheckMarker,
     /// Removes the error of a failed [`Own::CheckMarker`] from `SHOW WARNINGS`.
     ClearWarnings,
-    /// Rolls back for a successor. The client's transaction stays open, so that it must end it.
+    /// Rolls back for a successor, and opens an empty transaction. The client still believes in its
+    /// transaction, and has to end it itself.
     Undo,
-    /// Lets a successor have the named locks, which migration tools take beside their ticket.
+    /// Releases the session's `GET_LOCK` locks. Migration tools take one beside their ticket, and
+    /// it would block the successor.
     ReleaseNamedLocks,
     /// Rolls back a transaction that has lost its tickets.
     Abandon,
@@ -39,8 +41,9 @@ pub(super) enum Own {
 }
 
 impl Own {
-    /// Returns the statement, or `None` for a ping, which leaves the last statement's warnings.
-    /// A limit overrides `sql_select_limit`, and a cast overrides `character_set_results`.
+    /// Returns the command's SQL, or `None` for a ping, which does not clear the last statement's
+    /// warnings. The queries have a `LIMIT` and a cast, so that the session's `sql_select_limit`
+    /// and `character_set_results` cannot change their answers.
     fn sql(&self) -> Option<&'static str> {
         Some(match self {
             Own::Recover(_) | Own::Refresh => return None,

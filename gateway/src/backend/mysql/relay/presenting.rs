@@ -58,7 +58,8 @@ impl Relay {
     /// Notes a forwarded command whose answer must be held back.
     pub(super) fn hold(&mut self, special: Special) {
         self.held = Some(Held::new(special));
-        // A plain presentation cannot change the transaction, so its admission need not wait.
+        // A command that only presents tickets cannot change the transaction, so start the
+        // admission without waiting for the server's answer.
         if self.keeping.has_plain_presentation()
             && self.transaction.tickets() == Tickets::Kept
             && !self.transaction.is_working()
@@ -126,14 +127,15 @@ impl Relay {
         } else if tickets.is_empty() || is_promotion || !self.is_counting() {
             self.register(tickets);
         } else if has_purpose {
-            // The tickets for the next transaction still count.
+            // Tickets for the next transaction were presented earlier and must stay in force, so
+            // add to them instead of replacing them.
             self.admit();
         } else {
             self.conclude(Err(Refusal::UNFENCED_CONNECTION));
         }
     }
 
-    /// Replaces all of the session's tickets by these, as its own.
+    /// Makes `tickets` the connection's own tickets, and drops all others.
     fn register(&mut self, tickets: String) {
         self.transaction.set_tickets(Tickets::None);
         self.loss = None;

@@ -11,8 +11,9 @@ use crate::backend::mysql::wire::messages::Refused;
 use crate::fence::refusal::Refusal;
 
 impl Relay {
-    /// Whether [`Relay::yield_to_successor`] may be called now. A kept registration serves no work,
-    /// so its release need not wait for an answer, such as that of a preparation behind DDL.
+    /// Whether [`Relay::yield_to_successor`] may be called now. No work runs under a kept
+    /// registration, so it can be released while a command is unanswered, such as a
+    /// `COM_STMT_PREPARE` that waits for another session's DDL.
     pub(crate) fn may_yield(&self) -> bool {
         let is_unused = self.transaction.tickets() == Tickets::Kept
             && self.held.is_none()

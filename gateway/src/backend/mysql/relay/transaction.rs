@@ -164,7 +164,8 @@ impl Transaction {
         (self.stage == Stage::Used).then_some(self.isolation)
     }
 
-    /// Whether only the server can tell the session's status.
+    /// Whether the status flags may be outdated, so that the gateway has to ask the server for
+    /// them.
     pub(super) fn is_outdated(&self) -> bool {
         self.is_outdated
     }
@@ -259,7 +260,8 @@ impl Transaction {
         } else if forecast.end != End::None || may_roll_back {
             self.isolation = self.isolation.or_of_session();
         }
-        // Failed DDL removes the marker too, and its client has not seen anything commit.
+        // DDL that fails also removes the marker savepoint. The client has seen no commit, so
+        // forget the marker instead of taking its absence for the end of the tickets.
         if self.tickets == Tickets::Valid(Marker::Set) {
             self.tickets = Tickets::Valid(Marker::None);
         }
@@ -272,9 +274,9 @@ impl Transaction {
 
     /// Records the status that the gateway has requested after a failure.
     ///
-    /// With autocommit off, the client's next statement silently begins a transaction, which the
-    /// client takes for the one with the tickets. So they end only if the client's own `COMMIT` has
-    /// failed, or if the gateway will refuse that statement.
+    /// With autocommit off, the client's next statement silently begins a new transaction, and the
+    /// client believes that its tickets still apply. So the tickets end only if the client's own
+    /// `COMMIT` or `ROLLBACK` has failed, or if the gateway will refuse the next statement.
     pub(super) fn recovered(&mut self, failure: &Failure, status: u16) -> Recovery {
         let Failure {
             forecast,

@@ -1,5 +1,7 @@
 //! Remembers the passes of admitted tickets, so that a kept lock needs no further admission. The
 //! pin checks a remembered pass, but cannot know that another server was the primary meanwhile.
+//!
+//! Only `set_config` uses a remembered pass, because its statement also contains the pin.
 
 use std::sync::Arc;
 

@@ -243,8 +243,8 @@ impl Session {
         Ok(admitted)
     }
 
-    /// Whether a transaction's tickets have to include the login's, which they would otherwise hide
-    /// from the guards' triggers.
+    /// Whether the login's locks must be added to the tickets for one transaction. While a
+    /// transaction has tickets of its own, the triggers of guard rules see only those.
     fn adds_login(&self) -> bool {
         self.has_login() && self.gateway.has_rules()
     }
@@ -299,7 +299,8 @@ impl Session {
     }
 
     /// Admits the session's tickets again after the fence has lost their admission. Returns `false`
-    /// if there are none. A refusal changes nothing for the client, except that it ends a login.
+    /// if there are none. After a refusal the session keeps its tickets, unless it has a fenced
+    /// login: such a session has to end.
     pub(crate) async fn renew(&mut self) -> Result<bool, Refusal> {
         if self.set.is_empty() {
             return Ok(false);

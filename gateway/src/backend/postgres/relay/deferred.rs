@@ -42,18 +42,19 @@ impl Deferred {
         self.presentations.is_empty()
     }
 
-    /// Whether the pin must not be deferred any longer.
+    /// Whether the list of presentations has reached its limit, so that the pin has to run now.
     pub(super) fn is_full(&self) -> bool {
         self.presentations.len() >= DEFERRED_PINS_MAX
     }
 
-    /// Whether a `RESET ALL` would erase the only record that a ticket counts.
+    /// Whether only a flag shows that one of the tickets still needs its pin. `RESET ALL` erases
+    /// flags, so the pin has to run before it.
     pub(super) fn depends_on_flags(&self) -> bool {
         let mut presentations = self.presentations.iter();
         presentations.any(|it| it.counts == Counts::IfFlagIsOn)
     }
 
-    /// Returns the statements that have to run directly before a step.
+    /// Returns the statements that update the flags, and have to run directly before `step`.
     pub(super) fn flags_before(&self, step: Step, state: Transaction) -> Vec<String> {
         let count = self.presentations.len();
         let set = |index, value| format!("set local {FLAG}{index} = '{value}'");
@@ -65,8 +66,8 @@ impl Deferred {
         }
     }
 
-    /// Returns an SQL expression for each presentation that `fence.ticket` may no longer show.
-    /// `argument` turns passes into a literal or a parameter.
+    /// Returns one call of the pin for each presentation that a later one may have replaced in
+    /// `fence.ticket`. `argument` turns passes into a literal or a parameter.
     pub(super) fn pins(&self, mut argument: impl FnMut(&str) -> String) -> Vec<String> {
         let count = self.presentations.len() - usize::from(self.is_last_in_setting);
         let replaced = self.presentations.iter().take(count).enumerate();

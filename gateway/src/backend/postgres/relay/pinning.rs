@@ -15,7 +15,27 @@
 //! In transaction mode, the pin of a session's tickets is due at the start of each transaction,
 //! whatever tickets that transaction presents or withdraws.
 //!
-//! # Example
+//! # Example: one ticket
+//!
+//! A holder with token 7 pauses inside its transaction, and its successor gets token 8:
+//!
+//! ```text
+//! the holder sends              in the database
+//! BEGIN
+//! SET LOCAL fence.ticket = t7   token 7 is admitted, and its pass replaces the ticket
+//! UPDATE ..                     the pin runs first: it locks the pass, and finds it
+//! (pauses)                      token 8's admission waits for that lock, and then ends the backend
+//! COMMIT                        fails: the transaction was rolled back
+//! ```
+//!
+//! If the holder pauses before its `UPDATE` instead, the admission of token 8 deletes the pass
+//! without waiting. The pin then finds no pass and raises `FN001`, so the `UPDATE` never runs.
+//!
+//! # Example: two tickets and a savepoint
+//!
+//! `pin(setting)` pins the passes that are in `fence.ticket` at that moment. Ticket b replaces a
+//! there before any pin has run, so the gateway remembers a. `fence.counts_1` is the flag by which
+//! a later pin could tell whether b has been rolled back: see `deferred`.
 //!
 //! ```text
 //! the client sends             the gateway adds in front     afterwards the pin is
@@ -140,7 +160,8 @@ impl Relay {
         self.is_fenced(state) && state.status == Status::Outside
     }
 
-    /// Distinguishes the savepoints and further tickets that lie between a ticket and its pin.
+    /// Replaces a savepoint or a further ticket by its `BeforePin` step if a pin is still due, so
+    /// that the transaction's state records their order.
     pub(super) fn qualify(&self, step: Step, state: Transaction) -> Step {
         let has_others = self.pins_session() || !self.expected.deferred().is_empty();
         match step {
@@ -155,8 +176,9 @@ impl Relay {
     pub(super) fn statements_before(&self, step: Step) -> Vec<String> {
         let state = self.expected.forecast();
         let mut statements = self.expected.deferred().flags_before(step, state);
-        // A read-only pin cannot notice that its snapshot is old. So the pin after the release has
-        // to find the same passes in the setting.
+        // With an old snapshot, only a row lock reveals a deleted pass, and a read-only savepoint
+        // cannot take one. The pin is repeated after the savepoint's release, and must then find
+        // the same passes in `fence.ticket`. So refuse to change them.
         let may_lose_check = state.has_read_only_savepoint && state.has_tickets;
         if may_lose_check && step.changes_setting() && state.progress == Progress::Snapshot {
             let is_read_only = "pg_catalog.current_setting('transaction_read_only')::boolean";
@@ -264,8 +286,8 @@ impl Relay {
         }
     }
 
-    /// Builds the statement that pins all tickets that count. `argument` turns passes into a
-    /// literal or a parameter.
+    /// Builds the statement that pins all tickets of the transaction and of its session. `argument`
+    /// turns passes into a literal or a parameter.
     fn pin_statement(&self, mut argument: impl FnMut(&str) -> String) -> String {
         let own = "pg_catalog.current_setting('fence.ticket', true)";
         let latest = format!("case when pg_catalog.starts_with({own}, '{{') then {PIN}({own})");

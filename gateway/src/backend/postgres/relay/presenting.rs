@@ -55,7 +55,8 @@ impl Relay {
         // The admission might wait for this session's own earlier work, or end it.
         self.await_mark(Mark::Slow)?;
         if self.up.is_holding() {
-            // No bytes move during the admission, so the Flush has to leave before it.
+            // The Flush below must be sent before the admission, during which no bytes move. So
+            // wait until the buffer no longer holds a unit back.
             return Err(Wait::Server);
         }
         if status != Status::Outside {

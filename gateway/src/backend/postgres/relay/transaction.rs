@@ -13,7 +13,8 @@ pub(super) struct Transaction {
     /// Whether the client has presented tickets that need a pin. A rollback to a savepoint may have
     /// removed them since, which only the server knows.
     pub(super) has_tickets: bool,
-    /// Whether a savepoint may be read-only, although its release allows writes again.
+    /// Whether the client may have made a savepoint read-only. Releasing such a savepoint makes the
+    /// transaction writable again.
     pub(super) has_read_only_savepoint: bool,
 }
 
@@ -86,7 +87,7 @@ pub(super) enum Step {
     Withdrawal(Kind),
     /// A presentation that needs no pin, in a statement of this kind.
     UnpinnedTicket(Kind),
-    /// The gateway's own statement that pins all tickets that count.
+    /// The gateway's own statement that pins all tickets of the transaction and of its session.
     Pin,
     BindPortals,
 }

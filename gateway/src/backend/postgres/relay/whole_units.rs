@@ -12,7 +12,8 @@ use super::expected::{Mark, Mode, Unit};
 use crate::backend::postgres::wire::messages::{Header, frontend};
 
 impl Relay {
-    /// Holds back the bytes from the client's next message on, if it begins such a unit.
+    /// Starts to hold back the client's bytes if its next message begins a unit while an earlier
+    /// unit is unanswered.
     pub(super) fn hold_unit(&mut self, header: Header) {
         if !self.options.shares_backend || !self.expected.has(Mark::Ready) {
             return;

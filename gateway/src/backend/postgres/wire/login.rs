@@ -39,7 +39,8 @@ pub(crate) enum LoginError {
     Client(io::Error),
     #[error("{0}")]
     Violation(String),
-    /// An md5 password is salted with the user name, which client and server do not share.
+    /// An md5 password is salted with the user name. The client would use the name with the locks,
+    /// and the server the name without them.
     #[error("cannot log in under a lock: the server asks for an md5 password (FN005)")]
     Md5,
 }

@@ -133,7 +133,7 @@ pub(crate) fn is_stale(user: &Value) -> bool {
     has_marker(user, STALE_MARKER)
 }
 
-/// Whether an application may run this command, and loses it while its ticket is stale.
+/// Whether this command is allowed for an application, but denied while its ticket is stale.
 pub(crate) fn is_lost_when_stale(user: &RedisUser, command: &str) -> bool {
     match command {
         "exec" => allows(&user.commands, command, &["transaction", "slow"]),

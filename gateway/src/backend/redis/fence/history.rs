@@ -4,10 +4,10 @@
 //! registrations and their connections while newer holders are admitted elsewhere. After its next
 //! promotion the old holders could write again. Three measures prevent that:
 //!
-//! - Before a gateway begins an era on a promoted primary, it revokes the registrations on that
-//!   primary's replicas, and on each configured node that is a replica but has not connected yet.
-//!   If the former primary is among them, the server itself refuses even a write that is already in
-//!   flight.
+//! - After a promotion, a gateway revokes the registrations on all replicas before it admits a
+//!   ticket in the new era. That includes configured replicas that have not connected to the new
+//!   primary yet. If the former primary is one of these replicas, it then refuses even a write that
+//!   is already in flight.
 //! - Each gateway calls [`confirm`] on its own server every [`WATCH_PAUSE`].
 //! - A relay forwards a holder's bytes only shortly after a successful [`confirm`]. This covers a
 //!   gateway that was paused or cut off during both changes of role.

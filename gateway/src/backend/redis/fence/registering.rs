@@ -2,8 +2,9 @@
 //!
 //! Shutting out lower tokens and ending their writes in flight are one step here, because the
 //! server runs one command at a time. After the transaction, each holder's user with a lower token
-//! has lost its write access, and its blocked commands have been ended. Only [`module_writes`] need
-//! a second step.
+//! has lost its write access, and its blocked commands have been ended. Those must be ended because
+//! the server checked their rights before they blocked. Only [`module_writes`] need a second step,
+//! and the mark lists the older users until that is done.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

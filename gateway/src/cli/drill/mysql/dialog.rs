@@ -1,9 +1,10 @@
 //! Follows one MariaDB or MySQL connection, and enters its writes in a [`Ledger`]. No I/O.
 //!
 //! The server has no command tags, but it counts the writing statements of a session, including
-//! those inside functions and procedures. So a statement that may hide a write gets a probe of
-//! these counters before and after it. A probe replaces the warnings and row counts, and so the
-//! second one waits until the client sends a command that does not ask for them.
+//! those inside functions and procedures. So the drill reads these counters, with a query called
+//! the *probe*, before and after each statement that may hide a write. A probe overwrites the
+//! session's warnings and row counts. The second probe is therefore postponed until the client
+//! sends a command that does not read those.
 
 use std::collections::HashMap;
 use std::mem::take;
@@ -42,7 +43,8 @@ pub(super) struct Dialog {
     dialect: Dialect,
     prepared: HashMap<[u8; 4], Vec<Statement>>,
     status: u16,
-    /// Whether a statement has begun the transaction. The gateway reports one from its ticket on.
+    /// Whether a statement has begun the transaction. The status flags cannot tell, because the
+    /// gateway reports an open transaction as soon as a ticket is presented.
     has_begun: bool,
     /// Whether `LOCK TABLES` has extended the transaction's tickets.
     locks_tables: bool,
@@ -50,7 +52,7 @@ pub(super) struct Dialog {
     presentations: Vec<Vec<u8>>,
     /// The sum of the counters at the latest probe.
     writes: Option<u64>,
-    /// A command that waits for its probe, and the commands since.
+    /// A command whose probe is postponed, followed by all commands that were answered since.
     postponed: Vec<(Request, Outcome)>,
 }
 
@@ -157,7 +159,8 @@ impl Dialog {
         }
     }
 
-    /// Returns the presentations of tickets that are for the next statement only.
+    /// Returns the commands that have presented tickets for the next statement only. A probe would
+    /// use those tickets up.
     pub(super) fn unused_tickets(&self) -> Vec<Vec<u8>> {
         match self.status & IN_TRANSACTION != 0 || self.locks_tables {
             true => Vec::new(),
@@ -249,7 +252,8 @@ impl Dialog {
         }
     }
 
-    /// Enters a command's statements. `has_written` is the probe's result for the doubtful ones.
+    /// Records a command's statements in the ledger. `has_written` says whether the probe has found
+    /// a hidden write among them.
     fn enter(&mut self, request: &Request, outcome: &Outcome, has_written: bool) {
         let was_open = self.status & IN_TRANSACTION != 0;
         let statements = &request.statements;
@@ -264,7 +268,7 @@ impl Dialog {
                 self.ledger.write(&statement.summary.name, request.period);
             }
             if has_succeeded {
-                // A rollback warns of tables without transactions, whose changes remain.
+                // A warning after a rollback means that changes to non-transactional tables remain.
                 let undoes = (is_aligned || at == 0) && !outcome.has_warnings;
                 self.control(statement, undoes);
             }

@@ -23,9 +23,9 @@ pub(super) struct Request {
     pub(super) response: Option<Response>,
     pub(super) special: Option<Special>,
     pub(super) statements: Vec<Statement>,
-    /// The payload of a command that is no statement, prepares one, or presents tickets.
+    /// The command's payload, or nothing if the command runs `statements`.
     pub(super) payload: Vec<u8>,
-    /// The tap fills this in for a command that may write.
+    /// The state of the lock when the command was sent. Set only for a command that may write.
     pub(super) period: Period,
 }
 
@@ -54,8 +54,8 @@ impl Statement {
         let reads_diagnostics = is_simple && DIAGNOSTICS.iter().any(|part| contains(text, part));
         let keeps_diagnostics =
             is_simple && contains(text, "sql_calc_found_rows") && !text.contains(&b'(');
-        // The two lists differ only from a compound statement or an ambiguous spot on, where the
-        // effects end with one for the rest of the text.
+        // `parts` and the effects match by index up to a compound statement or ambiguous text. From
+        // there on, one last effect stands for the rest of the text.
         let parts = split(text, has_escapes);
         let read = |(at, effect): (usize, Effect)| {
             let tokens = parts.get(at).or(parts.last());

@@ -1,8 +1,9 @@
 //! Follows one PostgreSQL connection, and enters its writes in a [`Ledger`]. No I/O.
 //!
-//! A command tag shows most writes. Behind a query, whose functions may write, the dialog inserts a
-//! probe into the same unit, and removes the probe's answers. A unit is one Query, or the messages
-//! up to a Sync. Each unit waits for the answer to the previous one, so that its tickets are known.
+//! A command tag shows most writes. But a `SELECT` may write through a function. So the dialog adds
+//! a *probe* after it, in the same unit: a query that shows whether the transaction has written.
+//! The client does not see the probe's answers. A unit is one Query, or the messages up to a Sync.
+//! Each unit waits for the answer to the previous one, so that its tickets are known.
 
 use std::collections::{HashMap, VecDeque};
 use std::mem::{replace, take};
@@ -47,7 +48,8 @@ pub(super) struct Dialog {
     is_in_block: bool,
     /// Whether the next statement will have the ticket, if the earlier ones of its unit succeed.
     expects_ticket: bool,
-    /// Whether the transaction may already have an ID, so that a query needs a probe in front too.
+    /// Whether the transaction may already have written. A query then needs a probe before it too,
+    /// so that the two results can be compared.
     needs_baseline: bool,
     /// The result of the transaction's latest probe.
     progress: Option<Vec<u8>>,
@@ -186,8 +188,8 @@ impl Dialog {
         if has_more || self.quoting.readable(text).len() < text.len() {
             // A probe could land inside a string.
             let name = Statement::read(text, &[], &self.lock, period).summary.name;
-            // The text may also commit, so its work counts at once, and only a ticket of the
-            // connection certainly covers it.
+            // Count the unreadable text as a committed write. It may contain a `COMMIT`, so only a
+            // ticket for the whole connection certainly fences it.
             self.ledger.commit();
             self.ledger.write(&name, period);
             self.ledger.commit();
@@ -197,7 +199,7 @@ impl Dialog {
         for part in parts {
             let own = text.get(part.span.clone()).unwrap_or_default();
             let mut statement = Statement::read(own, &[], &self.lock, period);
-            // The gateway does not see a ticket that comes this late.
+            // The gateway inspects only the start of a Query, and ignores a ticket beyond that.
             (statement.tickets).take_if(|_| part.span.start >= STATEMENT_LOOK_BYTES);
             probed.extend(text.get(copied..part.span.start).unwrap_or_default());
             copied = part.span.end;
@@ -305,7 +307,8 @@ impl Dialog {
             (Some(Tickets::ForSession { has_lock }), _) => ledger.set_session(has_lock),
             (_, Kind::ResetAll | Kind::DiscardAll) => ledger.reset_session(),
             (_, Kind::Begin) => self.is_in_block = true,
-            // An exclusive lock gives the transaction an ID.
+            // An exclusive table lock gives the transaction an ID, as a write does. So the next
+            // query needs a probe before it too.
             (_, Kind::Lock) => self.progress = Some(Vec::new()),
             (_, Kind::Savepoint) => ledger.set_savepoint(&statement.savepoint),
             (_, Kind::Release) => ledger.release(&statement.savepoint),

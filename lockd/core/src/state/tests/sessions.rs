@@ -150,7 +150,7 @@ fn lock_detail_has_identity_labels_owner_and_age() {
 }
 
 #[test]
-fn first_of_refusal_and_request_decides_the_answer() {
+fn request_keeps_its_first_answer_whether_grant_or_refusal() {
     let mut bench = Bench::new(2);
     let refusal = Refusal::Quota {
         quota: Quota::AcquisitionsPerSession { limit: 1 },

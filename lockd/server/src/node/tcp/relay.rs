@@ -1,5 +1,8 @@
 //! Passes a client's TCP stream from a follower to the leader, so that one address of any node is
 //! enough for a client. The stream stays encrypted, and the leader checks the client's certificate.
+//!
+//! A follower relays only if the client's `ClientHello` allows it. It puts a marker byte in front
+//! of the stream, which prevents a second hop.
 
 use std::io;
 use std::pin::pin;

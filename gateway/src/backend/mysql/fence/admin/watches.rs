@@ -1,8 +1,12 @@
 //! Watches this gateway's binding registrations, and tells a session when a successor waits for
 //! its release. Safety does not depend on this: the successor ends a connection that stays bound.
 //!
-//! One poll serves all sessions. So a kept registration is reused without a call: while its
-//! connection lives, no successor has been admitted.
+//! One periodic query looks for the successors of all sessions. A session that is told releases its
+//! registration, after a rollback if necessary. Idle sessions must do so too, because the fence
+//! cannot know whether a statement is in transit.
+//!
+//! A session reuses a kept registration without calling the fence: no successor can have been
+//! admitted while the registration exists and its connection lives.
 
 use std::collections::HashMap;
 use std::pin::Pin;

@@ -93,8 +93,9 @@ impl Effect {
 }
 
 impl Isolation {
-    /// Returns the level to assume if the server may or may not have gone back to the session's
-    /// level. A statement that uses no table, such as `SELECT 1`, does not make it go back.
+    /// Returns the level to assume when a level that was set for one transaction may have expired.
+    /// The gateway cannot be sure: a statement that uses no table, such as `SELECT 1`, does not
+    /// make the server return to the session's level.
     pub(crate) fn or_of_session(self) -> Isolation {
         match self {
             Isolation::ReadCommitted => Isolation::OfSession,

@@ -27,9 +27,10 @@ const SET_CONFIG_OID: u32 = 2078;
 pub(crate) enum Suspicion {
     #[default]
     None,
-    /// A parameter names the setting of a `set_config`.
+    /// The statement calls `set_config`, and takes the setting's name from a parameter.
     IfNamed,
-    /// The statement computes that name, or passes the literal name to another function.
+    /// The statement computes the name for `set_config`, or passes the literal `fence.ticket` to
+    /// another function.
     IfNamedOrGivenTicket,
     Certain,
 }
@@ -69,7 +70,8 @@ impl Suspicion {
     /// Whether the parameters in the body of a Bind make the statement set `fence.ticket`.
     pub(crate) fn is_confirmed_by(self, bind: &[u8]) -> bool {
         match self {
-            // SQL's `PREPARE` or a function may hide the call, so the two values suffice.
+            // SQL's `PREPARE` or a function may hide the call of `set_config`. So the setting's
+            // name and a ticket among the parameters are enough evidence.
             Suspicion::None => {
                 bound_values(bind).any(is_setting) && bound_values(bind).any(starts_like_ticket)
             }
@@ -119,7 +121,8 @@ pub(crate) fn contains_signed_ticket(text: &[u8]) -> bool {
     })
 }
 
-/// Whether any rule could apply. This is a hot path: it is the only work for nearly all statements.
+/// Whether a statement needs a closer look. This is a hot path: for nearly all statements it is the
+/// only check.
 fn is_notable(statement: &[u8]) -> bool {
     memchr::memchr2_iter(b'.', b'_', statement).any(|at| match statement.get(at) {
         Some(b'.') => surrounds(statement, at, SETTING) || surrounds(statement, at, ticket::PREFIX),
