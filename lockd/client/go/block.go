@@ -49,7 +49,8 @@ func (c *Client) WithLock(
 	return lock.runBlock(ctx, work)
 }
 
-// runBlock records the ending of work. That must precede the release, or a statement in between
+// runBlock calls work, and records whether it has succeeded. The caller unlocks only afterwards.
+// Otherwise a goroutine's statement could find the lock released and the block still running, and
 // would be refused.
 func (l *Lock) runBlock(ctx context.Context, work func(context.Context, *Lock) error) (err error) {
 	b, ending := new(block), int32(blockFailed)
@@ -64,7 +65,8 @@ func (e lentLock) isFromBlockThat(state int32) bool {
 	return e.block != nil && e.block.state.Load() == state
 }
 
-// hasLapsed reports whether new work runs without the lock, because its block ended normally.
+// hasLapsed reports whether the lock's block has ended normally, without a loss. Work that has
+// inherited such a lock runs without it.
 func (e lentLock) hasLapsed() (hasLapsed bool) {
 	if l := e.lock; e.isFromBlockThat(blockEnded) {
 		l.client.step(func(session.Time) {
@@ -87,7 +89,8 @@ func (e lentLock) keepIn(s *scope) (isKept bool, err error) {
 	return false, nil
 }
 
-// refusal names the reason for which work that inherited an unlocked lock is refused.
+// refusal adds to ErrUnlocked the reason why inherited work is refused instead of running without
+// the lock: the lock was lost, or its block failed.
 func (e lentLock) refusal(err error) error {
 	if e.block == nil || !errors.Is(err, ErrUnlocked) {
 		return err

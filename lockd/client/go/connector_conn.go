@@ -211,7 +211,8 @@ func (c *wrappedConn) closeInner() error {
 	if c.condition = closed; was == closed {
 		return nil
 	}
-	// Under stdlib.GetPoolConnector, Close only returns the session to a pgxpool.
+	// Under stdlib.GetPoolConnector, Close only returns the session to a pgxpool. A retired session
+	// must really end, so close pgx's own connection first.
 	if was == retired {
 		if pgx := pgConnOf(belowTracers(c.inner)); pgx != nil {
 			ctx, cancel := forCleanup(context.Background())

@@ -102,7 +102,7 @@ func (c *wrappedConn) join(ctx context.Context) (added []*Lock, err error) {
 	return added, c.scope.lost()
 }
 
-// drop undoes join.
+// drop removes the locks that join has added for a statement, and ends the scope if none is left.
 func (c *wrappedConn) drop(added []*Lock) {
 	if c.scope != nil {
 		c.scope.drop(added...)

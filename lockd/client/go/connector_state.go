@@ -16,7 +16,8 @@ type transactionState struct {
 	hasWritten bool
 }
 
-// An owner is the holder of a connection's *sql.Tx, which keeps the scope until it ends.
+// An owner says who has begun the connection's *sql.Tx. The locks stay in the scope until that
+// *sql.Tx ends.
 type owner int
 
 const (
@@ -70,7 +71,7 @@ func (p phase) doubted() phase {
 	return p
 }
 
-// after returns the phase after a statement that a lock has used.
+// after returns the phase after a statement that has run under a lock.
 func (p phase) after(raisesDoubt, mayRollBack bool) phase {
 	if raisesDoubt {
 		p = p.doubted()

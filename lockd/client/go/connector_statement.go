@@ -25,9 +25,9 @@ type statement struct {
 	stage stage
 	added []*Lock // the locks that have joined the transaction with this statement
 
-	// isAlone reports that the server's endAlone is due.
+	// isAlone reports that this is an autocommit statement whose tickets endAlone still has to end.
 	isAlone bool
-	// resumes is the connection's phase before it became alone.
+	// resumes is the phase to which the connection returns after this autocommit statement.
 	resumes phase
 }
 
@@ -182,7 +182,7 @@ func (s *statement) record(err error) error {
 	case !isAtomic || !notCommitted.MatchString(errorCode(err)):
 		c.earlier = Unknown
 	}
-	// The gateway's only FN005 for several statements of MySQL precedes the first of them.
+	// If the gateway answers a MySQL text of several statements with FN005, none of them has run.
 	if _, isMySQL := c.server.(*mysqlServer); isMySQL && sqltext.MayHaveSeveral(s.text) {
 		return c.explainWith(s.ctx, err, didNotRun)
 	}

@@ -323,7 +323,8 @@ func (l *Lock) loss() error {
 	return nil
 }
 
-// outcomeSoFar claims no rollback if work may have committed where the client cannot see it.
+// outcomeSoFar returns the outcome of the work under the lock. It never returns RolledBack if work
+// may have committed where the client cannot see it.
 func (l *Lock) outcomeSoFar() Outcome {
 	isUnseen := l.isExposed.Load() || (!l.hasWork.Load() && l.loss() != nil)
 	if l.outcome == RolledBack && (l.commits.Load() > 0 || isUnseen) {

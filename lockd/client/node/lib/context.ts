@@ -15,7 +15,7 @@ export interface Binding {
   state: 'lent' | 'running' | 'completed' | 'failed';
 }
 
-/** Limits the released locks in a context, which a job that schedules itself would collect. */
+/** The most released locks in a context. A job that reschedules itself adds one in each run. */
 const RELEASED_MAX = 64;
 
 /** The store is a function, because a logged promise or socket would otherwise show the tickets. */
@@ -32,8 +32,8 @@ export function withoutLocks<T>(work: () => T | PromiseLike<T>): Promise<T> {
 }
 
 /**
- * Runs `work` as a block under one more lock. Inside another block or a loan of the same lock, that
- * one decides what becomes of work that outlives the lock.
+ * Runs `work` as a block under one more lock. If an outer block or a `lend` has already bound the
+ * same lock, that outer binding decides whether work that outlives the lock is refused.
  *
  * @internal
  */
@@ -83,8 +83,8 @@ export function locksInForce(all = bindings()): Binding[] {
 }
 
 /**
- * Is `locksInForce` for a statement, and warns once if the statement has outlived a lock. `joined`
- * has the locks that still fence the statement's transaction.
+ * Returns `locksInForce` for a statement, and warns once if the statement has outlived a lock.
+ * `joined` has the locks that still fence the statement's transaction.
  *
  * @internal
  */
@@ -129,7 +129,7 @@ export function withCallersLocks(callback: unknown): unknown {
 function bind<T>(added: Binding, work: () => Promise<T>): Promise<T> {
   const others = bindings().filter((it) => it.grant !== added.grant && !replaces(added.grant, it));
   const released = others.filter((it) => it.grant.isReleased);
-  // A lapsed lock serves only the warning, so it is the first to be dropped.
+  // A lock whose block has ended normally is needed only for the warning, so drop it first.
   const kept = [...locksInForce(released), ...released.filter(hasLapsed)].slice(0, RELEASED_MAX);
   const all = others.filter((it) => !it.grant.isReleased || kept.includes(it));
   if (!added.grant.isShared) {

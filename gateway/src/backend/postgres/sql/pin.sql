@@ -74,8 +74,9 @@ begin
       when read_only_sql_transaction then is_late := null;
     end;
   end if;
-  -- A sweep removes a mark only after its grant has ended. If an era has lost the mark instead,
-  -- it has left a placeholder.
+  -- Find a stale ticket: one below its mark or the floor, or one whose pass and mark a sweep has
+  -- removed, which happens only after the grant has ended. If the mark was lost instead, as in a
+  -- restore, the new era has left a placeholder mark, and the ticket may still be valid.
   select w.lock, w.token, nullif(greatest(h.token, f.floor, w.token), w.token) as needed into stale
     from fence.floor f, fence.tickets_in(told) w left join fence.hw h on h.lock = w.lock
    where greatest(h.token, f.floor) > w.token

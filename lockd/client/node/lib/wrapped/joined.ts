@@ -118,7 +118,8 @@ function releaseOf(binding: Binding | undefined): string | null {
     return 'the fence has admitted a newer holder';
   }
   const hasFailed = state !== 'lent' && (state === 'failed' || grant.hasFailed);
-  // The caller may be another request in a shared queue, whose work the outcome does not describe.
+  // In a shared queue, the caller may be an unrelated request. The error's outcome describes the
+  // failed block, so the message must say that this statement was not run.
   return hasFailed
     ? 'its block failed before this work started, so this statement was not run (the outcome ' +
         'describes that block; in a shared queue, wrap each job in `AsyncResource.bind`)'

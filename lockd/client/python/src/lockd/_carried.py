@@ -110,7 +110,8 @@ class Carried(Joined):
             hold.has_seen_work = True
         self._check_not_lost(holds)
         for binding in bindings:
-            # Read the ending last: a block that ends in another thread sets it before the release.
+            # Read `ending` after `is_released`. Another thread sets them in the opposite order, so
+            # a block that has ended normally is never mistaken for a plain release.
             is_released, ending = binding.is_released, binding.ending
             if ending is Ending.NORMAL:
                 return self.wanted()

@@ -95,12 +95,12 @@ class Binding:
 
 
 def bound() -> list[Binding]:
-    """Return the running code's locks, except shared ones and those that it has outlived."""
+    """Return the running code's locks, except shared ones and those whose block ended normally."""
     return [it for it in _writing() if it.ending is not Ending.NORMAL]
 
 
 def outlived() -> list[Hold]:
-    """Return the locks whose blocks have ended normally, until the warning has been logged."""
+    """Return the inherited locks whose blocks ended normally, or none once lockd has warned."""
     if Binding.has_warned:
         return []
     return [it.hold for it in _writing() if it.ending is Ending.NORMAL]
@@ -132,7 +132,8 @@ def _kept_beside(hold: Hold) -> list[Binding]:
         return bindings
     held = set(hold.tokens).union(*(it.hold.tokens for it in bindings if it not in ended))
     replaced = [it for it in ended if held.issuperset(it.hold.tokens)]
-    # One outlived lock is enough for the warning, and a chain of tasks must not collect them all.
+    # Keep only the latest lock whose block has ended normally. One is enough for the warning, and a
+    # chain of tasks would otherwise collect them without bound.
     replaced += [it for it in ended if it.ending is Ending.NORMAL][:-1]
     return [it for it in bindings if it not in replaced]
 

@@ -96,7 +96,7 @@ class Hold:
 
     @property
     def outcome_of_loss(self) -> Outcome:
-        """The outcome for this lock's own errors, which claims nothing for unseen work."""
+        """The outcome that this lock's errors report: unknown if lockd saw no work under it."""
         return self.outcome if self.has_seen_work else Outcome.UNKNOWN
 
     @cached_property
@@ -113,7 +113,7 @@ class Hold:
         return self.is_released and bool(self.test_cases) and not self._pins
 
     def is_kept_by_transaction(self, turn: int) -> bool:
-        """Return whether an open transaction still defers the release of this turn."""
+        """Return whether an open transaction still defers the release made in this `turn`."""
         is_deferred = self.is_released and turn == self.turn and bool(self._pins)
         return is_deferred and not self.lost.is_set()
 

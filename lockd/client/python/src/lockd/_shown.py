@@ -33,9 +33,11 @@ _SHOWN: weakref.WeakKeyDictionary[object, list[Shown]] = weakref.WeakKeyDictiona
 
 
 def claim(connection: object, hold: Hold, loan: object = None) -> str:
-    """Return the tickets to present: those of `hold`, and of the caller's other locks there.
+    """Record `hold` on a connection, and return the tickets to present there.
 
-    `loan` identifies one checkout from a pool that takes tickets back by itself.
+    A new presentation replaces the connection's tickets, so the result also has those of the other
+    locks that the caller has presented on it and still holds. Some pools clear the tickets when a
+    connection is returned; `loan` then identifies the current checkout.
     """
     shown = _SHOWN.setdefault(connection, [])
     own = Shown(hold, loan)

@@ -29,7 +29,8 @@ _STATEMENT_MARKER = "SAVEPOINT lockd_statement"
 # How much of a statement is searched for its first keywords.
 STATEMENT_HEAD_CHARACTERS_MAX = 4096
 
-# The statements that may end a transaction. The marker then tells whether one has done so.
+# The kinds of statements that may end a transaction. After such a statement, the transaction has
+# ended if the marker savepoint is gone.
 _ENDINGS: dict[Kind | None, str] = {
     **dict.fromkeys([*COMMITS, Kind.LOCK_TABLES, Kind.MODE], "control"),
     Kind.ROLLBACK: "rollback",

@@ -54,7 +54,7 @@ class Fence:
         self.join_test: Callable[[list[Hold]], None] | None = None
         # Whether the connection was closed without its pool's knowledge.
         self.is_broken = False
-        # A call that was interrupted again before it had cleaned up.
+        # A call whose cleanup was interrupted too, so that the cleanup is still due.
         self.unsettled: Call | None = None
 
     def call(self, statement: object, *, is_batch: bool = False) -> Call:
@@ -126,7 +126,7 @@ class Fence:
             carried.is_committing = False
 
     async def recover(self, call: Call, error: BaseException | None) -> None:  # noqa: ARG002
-        """Distrust the recorded state, because an interruption has ended a step half-way."""
+        """Mark the recorded state as doubtful, because an interruption has cut a step short."""
         self.wire.skip_answer()
         carried = self.carried
         carried.is_in_doubt = True
@@ -170,7 +170,7 @@ class Fence:
             await self._finish(Outcome.ROLLED_BACK)
 
     def _reserve(self, call: Call) -> list[Hold]:
-        """Return the locks for a statement, whose blocks can no longer release them before it."""
+        """Return the locks for a statement, and defer their release until it has run."""
         holds = self.carried.wanted()
         if holds == self.carried.holds:
             return holds

@@ -79,7 +79,10 @@ class PostgresFence(Fence):
         await super()._begin_short(call)
 
     def _may_repeat(self, call: Call) -> bool:
-        """Accept only DDL and maintenance, because a text that writes can get 25001 too."""
+        """Return whether a statement that got SQLSTATE 25001 may run again without its tickets.
+
+        Only DDL and maintenance may. A text that writes rows can get that error too.
+        """
         text = self.wire.text(call.statement)
         if text is None or call.is_batch or call.is_repeated:
             return False

@@ -33,7 +33,7 @@ class Wire(Link):
         return False
 
     def skip_answer(self) -> None:
-        """Discard such an answer if it arrives soon, so that the connection stays usable."""
+        """Briefly wait for an unread answer and discard it, so that the connection stays usable."""
 
     def text(self, statement: Any) -> str | None:
         """Return the text of a statement in any of the drivers' forms."""

@@ -43,8 +43,9 @@ final class AutoCommit {
     Dialect dialect = transactions.dialect();
     boolean streams = dialect == Dialect.MYSQL && sql.kind == SqlText.Kind.QUERY && fetchSize != 0;
     if (streams && !(coverage.isStrict() && sql.mayWrite())) {
-      // No COMMIT can follow a result that is still streaming. Presenting the tickets before the
-      // query shuts out earlier holders, and only a function that writes needs more.
+      // A streamed result blocks the connection, so no COMMIT could follow it. Present the tickets
+      // before the query instead, which shuts out earlier holders. That is enough unless the query
+      // writes through a function.
       presentOnly();
       try {
         return action.run();
@@ -118,7 +119,7 @@ final class AutoCommit {
     try {
       isRestored = restore(statement, fetchSize);
     } catch (RuntimeException | Error e) {
-      // The cause may be over, as with a heap that was full for a moment.
+      // Try once more, because the error may be transient, such as a heap that was briefly full.
       isRestored = restore(statement, fetchSize);
       throw e;
     } finally {

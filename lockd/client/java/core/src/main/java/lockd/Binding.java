@@ -4,8 +4,8 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import lockd.Session.Loss;
 
 /**
- * Ties a thread's statements to a guard. The origin decides about a statement that starts after the
- * guard was closed.
+ * Ties a thread's statements to a guard. The origin decides whether a statement that starts after
+ * the guard was closed is refused, or runs without the lock.
  *
  * @param hasFailed whether the {@link Guard#call} that this binding comes from has thrown
  */
@@ -28,7 +28,10 @@ record Binding(Guard guard, Origin origin, AtomicBoolean hasFailed) {
     return guard.hold;
   }
 
-  /** A lent task depends only on the guard, unless its lender has itself inherited the lock. */
+  /**
+   * Returns the binding for a task that borrows the lock. The failure of the lender's block refuses
+   * that task only if the lender has itself inherited the lock.
+   */
   Binding lent() {
     return new Binding(
         guard, Origin.LENT, origin == Origin.BLOCK ? new AtomicBoolean() : hasFailed);

@@ -104,8 +104,8 @@ final class Hold {
   }
 
   /**
-   * Is {@link #loss}, except that the holder's own release does not count. Waits for the answer to
-   * a release in flight, because that may be the first news of a loss.
+   * Like {@link #loss}, except that the holder's own release does not count. Waits for the answer
+   * to a release in flight, because that may be the first news of a loss.
    */
   Loss lossUpToRelease() {
     CompletableFuture<Frame.Outcome> sent =

@@ -114,7 +114,7 @@ public final class Lockd implements AutoCloseable {
     return withBindings(threadLocks().toLend(), task);
   }
 
-  /** Is {@link #lend(Callable)} for a task without a result. */
+  /** Like {@link #lend(Callable)}, for a task without a result. */
   public Runnable lend(Runnable task) {
     return withBindings(threadLocks().toLend(), task);
   }
@@ -129,7 +129,7 @@ public final class Lockd implements AutoCloseable {
     return withBindings(threadLocks().toInherit(), task);
   }
 
-  /** Is {@link #inherit(Callable)} for a task without a result, and fits Spring's TaskDecorator. */
+  /** Like {@link #inherit(Callable)}, for a task without a result. Fits Spring's TaskDecorator. */
   public Runnable inherit(Runnable task) {
     return withBindings(threadLocks().toInherit(), task);
   }

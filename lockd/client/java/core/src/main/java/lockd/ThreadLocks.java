@@ -75,7 +75,8 @@ final class ThreadLocks {
       return active;
     }
     borrowed.stream().filter(it -> !it.hasLapsed()).forEach(active::add);
-    // Remove only one occurrence: a task that runs inside the new block keeps its own ended grant.
+    // Hide the ended grants that this thread's open guards have replaced. Remove only one
+    // occurrence of each, so that a task which runs inside the new block keeps its own.
     active.stream()
         .filter(it -> it.origin() == Binding.Origin.BLOCK && it.guard().home == this)
         .map(Binding::guard)
@@ -90,7 +91,10 @@ final class ThreadLocks {
     return active().stream().map(Binding::lent).distinct().toList();
   }
 
-  /** Passes on one lapsed binding for the warning. More would pile up in a chain of tasks. */
+  /**
+   * Returns the bindings that a new task inherits. They include at most one whose block has ended,
+   * which is enough for the warning; more would pile up in a chain of tasks.
+   */
   List<Binding> toInherit() {
     Stream<Binding> active = active().stream().map(Binding::inherited);
     return Stream.concat(active, lapsed().limit(1)).distinct().toList();

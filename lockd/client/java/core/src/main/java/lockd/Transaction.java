@@ -106,7 +106,7 @@ final class Transaction {
     }
   }
 
-  /** Is {@link #keep(Hold, ThreadLocks)}, unless the binding has lapsed since it was looked up. */
+  /** Keeps the lock, unless its block has ended normally meanwhile. Returns whether it is kept. */
   boolean keep(Binding binding, ThreadLocks caller) {
     Hold hold = binding.hold();
     keep(hold, caller);

@@ -80,7 +80,7 @@ final class Transactions {
     return autoCommit.isOpen() && dialect() == Dialect.MYSQL;
   }
 
-  /** Notes an error that the application gets, and keeps it from hiding earlier commits. */
+  /** Records an error for the application, and makes its outcome include earlier commits. */
   SQLException reported(SQLException error, Transaction failed) {
     if (SqlErrors.followsLoss(error)) {
       hasSeenLoss = true;
