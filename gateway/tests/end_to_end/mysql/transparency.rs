@@ -1,7 +1,7 @@
 //! MariaDB responds through the gateway as it does directly. Checked with its own test suite, with
 //! the suites of drivers, and with drivers that present a ticket.
 //!
-//! Suites and drivers are not run by default (see `common::suite`); `docs/clients/drivers.md` lists
+//! Suites and drivers are not run by default (see `common::suite`); the manual lists
 //! every difference. `relay` compares responses byte for byte. With Debian's `mariadb-test` and
 //! `mariadb-test-data`; without `MTR_TESTS` all of the suite is run:
 //!

@@ -1,7 +1,7 @@
 //! PostgreSQL responds through the gateway as it does directly. Checked byte for byte for each kind
 //! of exchange, with third-party test suites, and with drivers.
 //!
-//! Suites and drivers are not run by default (see `common::suite`); `docs/clients/drivers.md` lists
+//! Suites and drivers are not run by default (see `common::suite`); the manual lists
 //! every difference. PostgreSQL's own suites need the sources of the installed version, built where
 //! the server's user may read them (on Debian `apt-get source postgresql-15`):
 //!

@@ -1,7 +1,7 @@
 //! Redis responds through the gateway as it does directly. Checked with Redis' own test suite, with
 //! a driver's suite, and with drivers.
 //!
-//! Suites and drivers are not run by default (see `common::suite`); `docs/clients/drivers.md` lists
+//! Suites and drivers are not run by default (see `common::suite`); the manual lists
 //! every difference. With Tcl and the sources of the installed version, unbuilt (`apt-get source
 //! redis`):
 //!

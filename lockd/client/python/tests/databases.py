@@ -91,6 +91,49 @@ def empty_postgres() -> Iterator[tuple[Path, int]]:
 @contextmanager
 def mariadb(cell: Path) -> Iterator[Server]:
     """Run a gateway in front of MariaDB."""
+    with empty_mariadb() as port, _directory() as directory:
+        sql = """
+            create database shop;
+            create table shop.orders (id bigint primary key, shipped boolean);
+            insert into shop.orders values (42, false);
+            create user app@'%';
+            create table shop.writes (n serial, id int, token bigint);
+            create table shop.entries (id bigint primary key);
+            create table shop.unguarded_entries (id bigint primary key);
+            create table shop.counters (id int primary key, n int);
+            insert into shop.counters select seq, 0 from shop.seq_1_to_300;
+            grant select, insert, update on shop.* to app@'%';
+            create user importer@'%';
+            grant insert on shop.* to importer@'%';
+            create database scratch;
+            grant create, drop, select, create temporary tables on scratch.* to app@'%';
+            create procedure scratch.finish() commit;
+            grant execute on procedure scratch.finish to app@'%';
+        """
+        mysql = ["mariadb", "--no-defaults", "-h", "127.0.0.1", "-P", str(port), "-u", "root"]
+        subprocess.run([*mysql, "-e", sql], check=True, capture_output=True)
+        upstream = f"""
+            [mysql]
+            url = "mysql://gateway:secret@127.0.0.1:{port}/shop"
+            fenced_users = ["importer"]
+            [[guard]]
+            table = "orders"
+            lock = "orders/%"
+            [[guard]]
+            table = "writes"
+            lock = "orders/%"
+            [[guard]]
+            table = "entries"
+            lock = "orders/%"
+        """
+        admin = f"mysql://root@127.0.0.1:{port}"
+        with _gateway(cell, directory, upstream, admin) as address:
+            yield Server("mariadb", address, port)
+
+
+@contextmanager
+def empty_mariadb() -> Iterator[int]:
+    """Run MariaDB, and yield its port."""
     with _directory() as directory:
         port, socket_file = free_port(), directory / "socket"
         files = ["--no-defaults", f"--datadir={directory}/data", f"--tmpdir={directory}"]
@@ -101,43 +144,7 @@ def mariadb(cell: Path) -> Iterator[Server]:
         listen = [f"--socket={socket_file}", "--bind-address=127.0.0.1", f"--port={port}"]
         serve = [found, *files, *listen, "--innodb-flush-log-at-trx-commit=0"]
         with _running(serve, "ready for connections", directory, user=USER):
-            sql = """
-                create database shop;
-                create table shop.orders (id bigint primary key, shipped boolean);
-                insert into shop.orders values (42, false);
-                create user app@'%';
-                create table shop.writes (n serial, id int, token bigint);
-                create table shop.entries (id bigint primary key);
-                create table shop.unguarded_entries (id bigint primary key);
-                create table shop.counters (id int primary key, n int);
-                insert into shop.counters select seq, 0 from shop.seq_1_to_300;
-                grant select, insert, update on shop.* to app@'%';
-                create user importer@'%';
-                grant insert on shop.* to importer@'%';
-                create database scratch;
-                grant create, drop, select, create temporary tables on scratch.* to app@'%';
-                create procedure scratch.finish() commit;
-                grant execute on procedure scratch.finish to app@'%';
-            """
-            mysql = ["mariadb", "--no-defaults", f"--socket={socket_file}", "-u", "root"]
-            subprocess.run([*mysql, "-e", sql], check=True, capture_output=True)
-            upstream = f"""
-                [mysql]
-                url = "mysql://gateway:secret@127.0.0.1:{port}/shop"
-                fenced_users = ["importer"]
-                [[guard]]
-                table = "orders"
-                lock = "orders/%"
-                [[guard]]
-                table = "writes"
-                lock = "orders/%"
-                [[guard]]
-                table = "entries"
-                lock = "orders/%"
-            """
-            admin = f"mysql://root@127.0.0.1:{port}"
-            with _gateway(cell, directory, upstream, admin) as address:
-                yield Server("mariadb", address, port)
+            yield port
 
 
 @contextmanager

@@ -1,7 +1,8 @@
-"""Follows the tutorial and "Make a table strict" on a private server, and compares their output.
+"""Follows the tutorial and "Make a table strict" on private servers, and checks their output.
 
 A Python or TOML block is appended to the file in its first line, and a shell block is run. A text
 block lists lines that the shell block before it must print, in that order; `..` matches any text.
+A block that begins with the name of a server runs only on that server.
 """
 
 from __future__ import annotations
@@ -57,12 +58,31 @@ REFUSED: UPDATE "orders" ..
 """
 
 
-def pages() -> str:
-    """Return both pages as one text, in which the example's database is dropped last."""
-    steps, cleaning = (DOCS / "guide.md").read_text().split("## 6. Clean up")
-    stopping, dropping = cleaning.split("If you created the example's database")
-    strict = (DOCS / "gateway/strict.md").read_text()
-    return DJANGO_PROJECT + steps + DJANGO_DRILL + stopping + strict + dropping
+# The tutorial only describes these steps.
+WITHOUT_LOGIN = """
+```sh
+gateway drill nightly -- lockd lock nightly --ttl 3s -- sh job.sh || echo "exit code $?"
+```
+```text
+NOT FENCED: ..
+exit code 1
+```
+"""
+DROP_THE_EXAMPLE = """
+```sh
+psql -q postgresql://postgres@127.0.0.1:5432/postgres -c "drop database shop" -c "drop role app"
+```
+"""
+
+
+def tutorial(other_server: str) -> tuple[str, str, str]:
+    """Return the tutorial's first steps, its part on Django and its end, without one server."""
+    text = (DOCS / "guide.md").read_text()
+    text, dropped = re.subn(rf"```sh\n# {other_server}\n.*?```", "", text, flags=re.DOTALL)
+    assert dropped
+    steps, rest = text.split("### With Django")
+    django, cleaning = rest.split("## 6. Clean up")
+    return steps + WITHOUT_LOGIN, django, cleaning
 
 
 def script_and_outputs(guide: str) -> tuple[str, list[list[str]]]:
@@ -83,10 +103,10 @@ def script_and_outputs(guide: str) -> tuple[str, list[list[str]]]:
     return script, outputs
 
 
-def run(script: str, directory: Path, postgres_programs: Path) -> str:
+def run(script: str, directory: Path, *programs: Path) -> str:
     """Run a script that must succeed, end the servers that it leaves, and return its output."""
     ours = [Path(program(name)).resolve().parent for name in ("lockd", "gateway")]
-    path = [*ours, Path(sys.executable).parent, postgres_programs, os.environ["PATH"]]
+    path = [*ours, Path(sys.executable).parent, *programs, os.environ["PATH"]]
     environment = os.environ | {"PATH": os.pathsep.join(map(str, path)), "PYTHONUNBUFFERED": "1"}
     environment.pop("LOCKD_CONFIG", None)
     # Without cached bytecode, each of the guide's programs would compile SQLAlchemy again.
@@ -122,27 +142,47 @@ def assert_printed(expected: list[str], output: str) -> None:
         assert is_printed, f"{line!r} is missing in:\n{output}"
 
 
+def follow(guide: str, directory: Path, *programs: Path) -> None:
+    """Run a guide with free ports for its gateway, and assert that it prints what it promises."""
+    gateway = free_port()
+    script, expected = script_and_outputs(
+        # Each drill waits for a whole lease.
+        guide.replace("lockd.Client()", "lockd.Client(ttl=3)")
+        .replace("lock nightly --login", "lock nightly --ttl 3s --login")
+        .replace("--background", "--background --listen 127.0.0.1:6543")
+        .replace('HOST="127.0.0.1", PORT=6543', f'HOST="{GATEWAY_HOST}", PORT={gateway}')
+        .replace("127.0.0.1 -p 6543", f"{GATEWAY_HOST} -p {gateway}")
+        .replace("127.0.0.1 -P 6543", f"{GATEWAY_HOST} -P {gateway}")
+        .replace("127.0.0.1:6543", f"{GATEWAY_HOST}:{gateway}")
+        .replace("127.0.0.1:9543", f"{GATEWAY_HOST}:{free_port()}")
+    )
+    outputs = run(script, directory, *programs).split(SEPARATOR)[1:]
+    assert len(outputs) == len(expected)
+    assert any(expected)
+    for lines, output in zip(expected, outputs):
+        assert_printed(lines, output)
+
+
 @pytest.mark.timeout(GUIDE_SECONDS_MAX + 120)
 def test_the_pages_lead_to_a_refused_write_a_strict_table_and_back(tmp_path: Path) -> None:
-    with empty_postgres() as (postgres_programs, port):
-        gateway = free_port()
-        guide = (
-            pages()
-            # Each drill waits for a whole lease.
-            .replace("lockd.Client()", "lockd.Client(ttl=3)")
-            .replace("--background", "--background --listen 127.0.0.1:6543")
-            .replace('"DB_PORT", 6543', f'"DB_PORT", {gateway}')
-            .replace('HOST="127.0.0.1"', f'HOST="{GATEWAY_HOST}"')
-            .replace("127.0.0.1:5432", f"127.0.0.1:{port}")
-            .replace("127.0.0.1:6543", f"{GATEWAY_HOST}:{gateway}")
-            .replace("127.0.0.1:9543", f"{GATEWAY_HOST}:{free_port()}")
-        )
-        script, expected = script_and_outputs(guide)
-        outputs = run(script, tmp_path, postgres_programs).split(SEPARATOR)[1:]
-        assert len(outputs) == len(expected)
-        assert any(expected)
-        for lines, output in zip(expected, outputs):
-            assert_printed(lines, output)
+    steps, django, cleaning = tutorial(other_server="MariaDB")
+    strict = (DOCS / "gateway/strict.md").read_text()
+    guide = steps + DJANGO_PROJECT + django + DJANGO_DRILL + cleaning + strict + DROP_THE_EXAMPLE
+    with empty_postgres() as (programs, port):
+        follow(guide.replace("127.0.0.1:5432", f"127.0.0.1:{port}"), tmp_path, programs)
         with psycopg.connect(host="127.0.0.1", port=port, user="postgres") as server:
             roles = server.execute("select rolname from pg_roles where rolname !~ '^pg_'")
             assert roles.fetchall() == [("postgres",)]
+
+
+def test_each_message_of_the_troubleshooting_page_is_in_the_source() -> None:
+    page = (DOCS / "troubleshooting.md").read_text()
+    symptoms = " ".join(re.findall(r"^\|(.*?)\|", page, re.MULTILINE))
+    quoted = re.findall(r"`(.*?)`", symptoms)
+    assert quoted
+    directories = ["gateway/src", "gateway/fence/src", "lockd/src", "lockd/client/src"]
+    files = [file for it in directories for file in (DOCS.parent / it).rglob("*.rs")]
+    files += (DOCS.parent / "lockd/client/python/src").rglob("*.py")
+    # Join the lines of string literals, in Rust's form and in Python's.
+    source = re.sub(r'\\\n\s*|"\n\s*f?"', "", "".join(it.read_text() for it in files))
+    assert [it for it in quoted if it not in source] == []

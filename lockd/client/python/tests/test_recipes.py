@@ -61,8 +61,8 @@ def test_a_cron_job_runs_on_one_machine(here: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv(*recipe("Cron").splitlines()[0].split("=", 1))
     # The job keeps its lock until the other machines have tried, however late they start.
     keep = "until [ -e tried ]; do sleep 0.1; done"
-    line = recipe("Cron").partition("lockd")[2].replace("sleep 60", keep)
-    machines = [subprocess.Popen(["sh", "-c", f"lockd{line}"]) for _ in range(3)]
+    line = recipe("Cron").partition("* * *")[2].replace("sleep 60", keep)
+    machines = [subprocess.Popen(["sh", "-c", line]) for _ in range(3)]
     deadline = time.monotonic() + PATIENCE
     while sum(machine.poll() is None for machine in machines) > 1 and time.monotonic() < deadline:
         time.sleep(0.1)
@@ -207,16 +207,10 @@ def test_the_example_of_the_readme_works(here: Path, port: int) -> None:
 
 def test_the_examples_of_the_python_page_work(port: int) -> None:
     page = GUIDE.with_name("python.md").read_text()
-    # `test_tickets.py` runs the fourth example.
-    first, decorator, test, _, nested = [
-        it.partition("```")[0] for it in page.split("```python\n")[1:]
-    ]
+    # `test_tickets.py` runs the third example.
+    first, test, _ = [it.partition("```")[0] for it in page.split("```python\n")[1:]]
     names: dict[str, Any] = {"DATABASE_URL": conninfo(port).replace("://", "+psycopg://")}
     exec(first, names)
-    assert is_shipped(port)
-    exec(decorator, names)
-    assert not is_shipped(port)
-    exec(nested, names)
     assert is_shipped(port)
     exec(test, names)
     names["engine"].dispose()
