@@ -57,7 +57,7 @@ impl Shell {
         let port = format!("port={}", self.gateway.address.port());
         let block = block
             .replace(
-                "postgres://postgres:secret@127.0.0.1/",
+                "postgres://postgres@127.0.0.1/",
                 &server.url("postgres", ""),
             )
             .replace("port=6543", &port)
