@@ -79,9 +79,10 @@ enum Command {
         /// Print the commands instead of running them (they contain passwords).
         #[arg(long)]
         print: bool,
-        /// Install as this administrator: postgres://user:password@host/database,
-        /// mysql://user:password@host or redis://user:password@host. Host, port and database may be
-        /// left out, and must not differ from those of the configuration.
+        /// Install as this administrator: postgres://user@host/database, mysql://user@host or
+        /// redis://user@host. Host, port and database may be left out, and must not differ from
+        /// those of the configuration. The password comes from the URL (user:password@), or from
+        /// PGPASSWORD, PGPASSFILE, ~/.pgpass, ~/.my.cnf, MYSQL_PWD or REDISCLI_AUTH.
         #[arg(long, value_name = "URL", conflicts_with = "print")]
         admin: Option<String>,
     },

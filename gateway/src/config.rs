@@ -10,6 +10,7 @@ mod http_url;
 mod locks;
 mod mysql;
 mod mysql_url;
+mod option_files;
 mod postgres;
 mod postgres_url;
 mod redis;
@@ -33,10 +34,10 @@ pub use self::locks::{LockLogin, LockServers, LockService, ZookeeperConfig};
 pub use self::mysql::MysqlConfig;
 pub(crate) use self::mysql_url::MysqlUrl;
 pub use self::postgres::{FenceMode, PoolerConfig, PostgresConfig, Unguarded};
-pub(crate) use self::postgres_url::PostgresUrl;
+pub(crate) use self::postgres_url::{Parameters, PostgresUrl};
 pub use self::redis::{RedisConfig, RedisFence, RedisUser, SentinelConfig};
 pub use self::server::UpstreamTls;
-pub(crate) use self::server::current_password;
+pub(crate) use self::server::{current_password, variable};
 pub use self::store::StoreConfig;
 use crate::limits::{
     ADMISSION_TIMEOUT_DEFAULT, CONNECTIONS_DEFAULT, DRAIN_TIMEOUT_DEFAULT, GUARD_RULES_MAX,

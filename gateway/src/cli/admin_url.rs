@@ -10,7 +10,7 @@ use std::path::Path;
 
 use percent_encoding::percent_decode_str;
 
-use crate::config::Upstream;
+use crate::config::{Parameters, Upstream};
 use crate::net::upstream::InstallError;
 
 /// The hosts and ports that the `--admin` URL names. An empty list matches any configuration.
@@ -76,17 +76,15 @@ impl Named {
     /// they fill in a default port.
     fn parse(url: &str) -> Option<Named> {
         let mut named = Named::default();
-        let Some((_, rest)) = url.split_once("://") else {
-            let login: tokio_postgres::Config = url.parse().ok()?;
-            named.ports = login.get_ports().to_vec();
-            let addresses = login.get_hostaddrs().iter().map(ToString::to_string);
-            let hosts = login.get_hosts().iter().map(|host| match host {
-                tokio_postgres::config::Host::Tcp(name) => name.clone(),
-                tokio_postgres::config::Host::Unix(path) => path.to_string_lossy().into_owned(),
-            });
-            named.hosts = hosts.chain(addresses).collect();
+        if let Ok(parameters) = Parameters::parse(url) {
+            let hosts = parameters.list("host").chain(parameters.list("hostaddr"));
+            named.hosts = hosts.filter(|it| !it.is_empty()).map(Into::into).collect();
+            for port in parameters.list("port") {
+                named.add_port(port)?;
+            }
             return Some(named);
-        };
+        }
+        let (_, rest) = url.split_once("://")?;
         let address = rest.split_once('@').map_or(rest, |(_, address)| address);
         if address.contains('@') {
             return None;
@@ -102,16 +100,11 @@ impl Named {
             named.add_port(port)?;
         }
         for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
-            match name {
-                "host" | "hostaddr" => named.add_host(value),
-                "port" => named.add_port(value)?,
-                // A MySQL URL must name a host even if it has a `socket` parameter, so ignore the
-                // host then.
-                "socket" => {
-                    named.hosts.clear();
-                    named.add_host(value);
-                }
-                _ => {}
+            // A MySQL URL must name a host even if it has a `socket` parameter, so ignore the host
+            // then.
+            if name == "socket" {
+                named.hosts.clear();
+                named.add_host(value);
             }
         }
         Some(named)
@@ -210,6 +203,8 @@ mod tests {
             "host=127.0.0.2 user=boss",
             "hostaddr=127.0.0.2 user=boss",
             "port=5432 user=boss",
+            "host=127.0.0.2 sslmode=verify-full",
+            "postgres://boss@127.0.0.1:5432 ",
         ] {
             assert!(!accepts(url, "127.0.0.1"), "{url}");
         }

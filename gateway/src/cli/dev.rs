@@ -17,18 +17,19 @@ use tempfile::TempDir;
 
 use self::control::Database;
 use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE, uninstall};
-use crate::config::{Config, ConfigError, Upstream};
+use crate::config::{Config, ConfigError, MysqlUrl, PostgresUrl, Upstream};
 use crate::process;
 
 /// Flags of `gateway dev`.
 #[derive(clap::Args)]
 pub(super) struct DevArgs {
     /// Your PostgreSQL server in place of the embedded store; the fence is installed there, so
-    /// this has to be an administrator: postgres://user:password@host:port/database.
+    /// this has to be an administrator: postgres://user@host:port/database. The password and
+    /// TLS settings may come from PGPASSWORD, ~/.pgpass and PGSSLMODE, as for psql.
     #[arg(long, value_name = "URL", group = "database", conflicts_with = "http")]
     postgres: Option<String>,
-    /// Your MariaDB or MySQL server, likewise as an administrator:
-    /// mysql://user:password@host:port.
+    /// Your MariaDB or MySQL server, likewise as an administrator: mysql://user@host:port. The
+    /// password may come from ~/.my.cnf or MYSQL_PWD.
     #[arg(long, value_name = "URL", group = "database", conflicts_with = "http")]
     mysql: Option<String>,
     /// Return when the gateway is ready, and leave it running. Clients and `gateway drill` find it
@@ -85,7 +86,12 @@ impl DevArgs {
     }
 
     /// Runs the command in this process. A background gateway gets its clients from `forwarder`.
-    fn run_here(self, forwarder: Option<TcpListener>) -> Result<(), Failure> {
+    fn run_here(mut self, forwarder: Option<TcpListener>) -> Result<(), Failure> {
+        let completed = self.postgres.as_deref().map(PostgresUrl::completed);
+        self.postgres = completed.transpose().map_err(|reason| Failure {
+            code: CONFIG,
+            message: format!("--postgres: {reason}"),
+        })?;
         let temporary = TempDir::with_prefix("lockd-gateway-").map_err(failed)?;
         // Paths in the configuration would otherwise be relative to this directory a second time.
         let data = self.data.as_deref().unwrap_or(temporary.path());
@@ -93,7 +99,12 @@ impl DevArgs {
         let file = data.join("gateway.toml");
         // The database is prepared before the cell exists, and needs none of its settings.
         let parsed = Config::parse(&file, &self.config_text(&data, &data)?);
-        let upstream = parsed.map_err(name_flag)?.upstream;
+        let mut upstream = parsed.map_err(name_flag)?.upstream;
+        if let (Upstream::Mysql(server), Some(Ok(url))) =
+            (&mut upstream, self.mysql.as_deref().map(MysqlUrl::parse))
+        {
+            server.password = url.administrators_password();
+        }
         let own = match &upstream {
             Upstream::Mysql(administrator) => Upstream::Mysql(mysql::for_gateway(administrator)),
             other => other.clone(),

@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
-use mysql_async::Opts;
+use mysql_async::{Opts, UrlError};
 
+use super::option_files;
 use super::server::{self, UpstreamTls};
 
 /// The hint in errors about a malformed URL.
@@ -20,23 +21,44 @@ pub(crate) struct MysqlUrl {
     pub(crate) tls: UpstreamTls,
     /// The system's certificate authorities, if the server is verified.
     pub(crate) ca: Option<PathBuf>,
+    /// Whether the URL has a password, which may be empty: `root:@host`.
+    has_password: bool,
 }
 
 impl MysqlUrl {
     pub(crate) fn parse(url: &str) -> Result<MysqlUrl, String> {
         server::refuse_unencoded(url, &['@', '/', '?', '#'])?;
         let (url, hosts) = with_first_host(url);
-        let login = Opts::from_url(&url.replacen("mariadb://", "mysql://", 1))
-            .map_err(|error| format!("{error}; {FORM}"))?;
+        let login = Opts::from_url(&url.replacen("mariadb://", "mysql://", 1)).map_err(
+            |error| match error {
+                UrlError::UnknownParameter { param } => format!(
+                    "the gateway does not support {param}: remove it; for TLS, write \
+                     require_ssl=true"
+                ),
+                error => format!("{error}; {FORM}"),
+            },
+        )?;
         let tls = tls_mode(&url, &login);
         let uses_system = tls >= UpstreamTls::VerifyCa && !has(&url, "built_in_roots=false");
         let ca = uses_system.then(server::system_authorities).transpose()?;
+        let has_password = url
+            .split_once('@')
+            .is_some_and(|(head, _)| head.matches(':').count() > 1);
         Ok(MysqlUrl {
             login,
             hosts,
             tls,
             ca,
+            has_password,
         })
+    }
+
+    /// Returns the URL's password, or else the one that the server's own client would use.
+    pub(crate) fn administrators_password(&self) -> Option<String> {
+        match self.has_password {
+            true => self.login.pass().map(str::to_owned),
+            false => option_files::password(),
+        }
     }
 }
 

@@ -4,14 +4,12 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use tokio_postgres::config::{ChannelBinding, Host, SslNegotiation, TargetSessionAttrs};
+use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
-use super::postgres_url::PostgresUrl;
+use super::postgres_url::{PORT_DEFAULT, PostgresUrl};
 use super::server::{Section, UpstreamTls};
 use super::{Endpoint, Policy, RawGuard, TlsFiles, Wrong, wrong};
 use crate::rules::TableRule;
-
-const PORT_DEFAULT: u16 = 5432;
 
 /// How the database identifies a writer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -174,20 +172,19 @@ impl Raw {
         guards: &[RawGuard],
         policy: Policy,
     ) -> Result<PostgresConfig, Wrong> {
-        let from_url = self
-            .url
-            .as_deref()
-            .map(UrlParts::parse)
-            .transpose()?
-            .unwrap_or_default();
         let section = Section("postgres");
+        let from_url = self.url.as_deref().map(PostgresUrl::parse).transpose();
+        let from_url = from_url.or_else(|reason| section.wrong("url", reason))?;
+        let from_url = from_url.unwrap_or_default();
+        let login = &from_url.login;
         let password = section.password(dir, self.password, self.password_file.as_deref())?;
         let needed = |field: &str, value: Option<String>| match value {
             Some(value) if !value.is_empty() && !value.contains('\0') => Ok(value),
             _ => section.wrong(field, "is missing: write it here or in postgres.url"),
         };
-        let tls = self.tls.unwrap_or(from_url.tls);
-        if from_url.direct_tls && tls < UpstreamTls::Require {
+        let tls = self.tls.or(from_url.tls).unwrap_or_default();
+        let direct_tls = login.get_ssl_negotiation() == SslNegotiation::Direct;
+        if direct_tls && tls < UpstreamTls::Require {
             return section.wrong("url", PostgresUrl::DIRECT_NEEDS_TLS);
         }
         if self.pooler.is_some() && self.mode == FenceMode::Row {
@@ -202,34 +199,37 @@ impl Raw {
         }
         let (certificate, key) = from_url.identity.map(|it| (it.certificate, it.key)).unzip();
         let (certificate, key) = (self.certificate.or(certificate), self.key.or(key));
-        // As in libpq, if only one port is given, it applies to all hosts.
-        let port_of = |at: usize| {
-            let in_url = from_url.ports.get(at).or(from_url.ports.first());
-            self.port.or(in_url.copied()).unwrap_or(PORT_DEFAULT)
-        };
         let (first, other_hosts) = match &self.host {
-            Some(hosts) => section.hosts(hosts, port_of(0))?,
+            Some(hosts) => {
+                section.hosts(hosts, self.port.or(from_url.port).unwrap_or(PORT_DEFAULT))?
+            }
             None => {
-                let hosts = from_url.hosts.iter().enumerate();
-                let hosts = hosts.map(|(at, host)| Endpoint::new(host, port_of(at)));
+                let hosts = from_url.servers.into_iter().map(|it| Endpoint {
+                    port: self.port.unwrap_or(it.port),
+                    ..it
+                });
                 section.first_and_others(hosts.collect())?
             }
         };
+        let in_url = login.get_password().map(String::from_utf8_lossy);
         Ok(PostgresConfig {
             host: needed("host", Some(first.host))?,
             port: first.port,
-            address: None,
+            address: first.address,
             other_hosts,
-            database: needed("database", self.database.or(from_url.database))?,
-            user: needed("user", self.user.or(from_url.user))?,
-            password: password.or(from_url.password),
+            database: needed(
+                "database",
+                self.database.or(login.get_dbname().map(Into::into)),
+            )?,
+            user: needed("user", self.user.or(login.get_user().map(Into::into)))?,
+            password: password.or(in_url.map(Into::into)),
             password_file: self.password_file.map(|file| dir.join(file)),
             tls,
             ca: section.authorities(dir, tls, self.ca.or(from_url.ca))?,
             identity: section.identity(dir, tls, certificate, key)?,
             clients_need_tls: false,
-            channel_binding: from_url.channel_binding.unwrap_or(ChannelBinding::Prefer),
-            direct_tls: from_url.direct_tls,
+            channel_binding: login.get_channel_binding(),
+            direct_tls,
             allow_superusers: self.allow_superusers,
             shares_role: false,
             admin_connections: section.admin_connections(self.admin_connections)?,
@@ -244,63 +244,6 @@ impl Raw {
                 let rule = TableRule::parse(table, guard.table_lock()?);
                 rule.or_else(|reason| wrong("guard.table", reason))
             })?,
-        })
-    }
-}
-
-/// The settings taken from `postgres.url`.
-#[derive(Default)]
-struct UrlParts {
-    hosts: Vec<String>,
-    ports: Vec<u16>,
-    database: Option<String>,
-    user: Option<String>,
-    password: Option<String>,
-    tls: UpstreamTls,
-    ca: Option<PathBuf>,
-    identity: Option<TlsFiles>,
-    channel_binding: Option<ChannelBinding>,
-    direct_tls: bool,
-}
-
-impl UrlParts {
-    fn parse(url: &str) -> Result<UrlParts, Wrong> {
-        let field = "postgres.url";
-        let PostgresUrl {
-            login,
-            tls,
-            ca,
-            identity,
-        } = match PostgresUrl::parse(url) {
-            Ok(url) => url,
-            Err(reason) => return wrong(field, reason),
-        };
-        if login.get_target_session_attrs() == TargetSessionAttrs::ReadOnly {
-            return wrong(
-                field,
-                "target_session_attrs: the gateway serves only the primary; remove this parameter",
-            );
-        }
-        let hosts = login.get_hosts().iter().map(|host| match host {
-            Host::Tcp(host) => host.clone(),
-            Host::Unix(directory) => directory.to_string_lossy().into_owned(),
-        });
-        let password = match login.get_password().map(|p| String::from_utf8(p.to_vec())) {
-            Some(Err(_)) => return wrong(field, "the password is not UTF-8"),
-            Some(Ok(password)) => Some(password),
-            None => None,
-        };
-        Ok(UrlParts {
-            hosts: hosts.collect(),
-            ports: login.get_ports().to_vec(),
-            database: login.get_dbname().map(str::to_owned),
-            user: login.get_user().map(str::to_owned),
-            password,
-            tls: tls.unwrap_or_default(),
-            ca,
-            identity,
-            channel_binding: Some(login.get_channel_binding()),
-            direct_tls: login.get_ssl_negotiation() == SslNegotiation::Direct,
         })
     }
 }

@@ -2,15 +2,19 @@
 //! the gateway supports it. An unsupported parameter is refused by name. Errors never quote a
 //! value, because it may be a part of a password.
 
-use std::error::Error as _;
+mod environment;
+mod parameters;
+
 use std::path::PathBuf;
 
-use percent_encoding::percent_decode_str;
 use tokio_postgres::Config;
-use tokio_postgres::config::SslMode;
+use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
-use super::TlsFiles;
+pub(crate) use self::parameters::Parameters;
 use super::server::{self, UpstreamTls};
+use super::{Endpoint, TlsFiles};
+
+pub(super) const PORT_DEFAULT: u16 = 5432;
 
 /// The hint in errors about a malformed URL.
 const FORM: &str = "write postgres://user:password@host:port/database";
@@ -18,7 +22,10 @@ const FORM: &str = "write postgres://user:password@host:port/database";
 /// A parsed server URL.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PostgresUrl {
-    /// All connection options except TLS.
+    pub(crate) servers: Vec<Endpoint>,
+    /// The URL's first port, for hosts that are named elsewhere.
+    pub(crate) port: Option<u16>,
+    /// The options of the login itself.
     pub(crate) login: Config,
     /// The URL's `sslmode`, if it has one.
     pub(crate) tls: Option<UpstreamTls>,
@@ -33,66 +40,24 @@ impl PostgresUrl {
     pub(crate) const DIRECT_NEEDS_TLS: &str =
         "sslnegotiation=direct needs sslmode=require, verify-ca or verify-full";
 
+    pub(crate) const NEEDS_AUTHORITIES: &str =
+        "this sslmode needs the server's authorities: add sslrootcert=FILE or sslrootcert=system";
+
+    /// Parses the URL of a configuration file.
     pub(crate) fn parse(url: &str) -> Result<PostgresUrl, String> {
-        server::refuse_unencoded(url, &['@'])?;
-        let Some((address, query)) = url.split_once("://").and_then(|_| split_query(url)) else {
-            return PostgresUrl::from_login(url);
-        };
-        let (mut mode, mut root, mut others) = (None, None, Vec::new());
-        let (mut certificate, mut key) = (None, None);
-        for parameter in query.split('&').filter(|text| !text.is_empty()) {
-            match parameter.split_once('=') {
-                Some(("sslmode", value)) => mode = Some(decoded(value)?),
-                Some(("sslrootcert", value)) => root = Some(decoded(value)?),
-                Some(("sslcert", value)) => certificate = Some(decoded(value)?),
-                Some(("sslkey", value)) => key = Some(decoded(value)?),
-                // Drop `target_session_attrs=primary`: libpq accepts this value, but the driver
-                // does not.
-                Some(("target_session_attrs", "primary")) => {}
-                _ => others.push(parameter),
-            }
+        let parameters = Parameters::parse(url)?;
+        if parameters.get("passfile").is_some() {
+            return Err("passfile is not supported here: remove it, and set password_file".into());
         }
-        let mut parsed = PostgresUrl::from_login(&format!("{address}?{}", others.join("&")))?;
-        parsed.tls = match mode.as_deref() {
-            None => None,
-            Some("disable") => Some(UpstreamTls::Disable),
-            Some("allow") => Some(UpstreamTls::Allow),
-            Some("prefer") => Some(UpstreamTls::Prefer),
-            // As in libpq, a file of authorities makes `require` verify the server.
-            Some("require") if root.is_some() => Some(UpstreamTls::VerifyCa),
-            Some("require") => Some(UpstreamTls::Require),
-            Some("verify-ca") => Some(UpstreamTls::VerifyCa),
-            Some("verify-full") => Some(UpstreamTls::VerifyFull),
-            Some(_) => {
-                return Err(
-                    "sslmode: write disable, allow, prefer, require, verify-ca or verify-full"
-                        .into(),
-                );
-            }
-        };
-        parsed.ca = match (root.as_deref(), parsed.tls) {
-            (None, _) => None,
-            (Some("system"), Some(UpstreamTls::VerifyFull)) => Some(server::system_authorities()?),
-            // Anybody can get a certificate from a public authority, so the server's host name must
-            // be verified too.
-            (Some("system"), _) => {
-                return Err(
-                    "sslrootcert=system needs certificate verification: add sslmode=verify-full"
-                        .into(),
-                );
-            }
-            (Some(file), Some(UpstreamTls::VerifyCa | UpstreamTls::VerifyFull)) => {
-                Some(file.into())
-            }
-            (Some(_), _) => {
-                return Err(
-                    "sslrootcert needs certificate verification: add sslmode=verify-ca or \
-                     sslmode=verify-full"
-                        .into(),
-                );
-            }
-        };
-        parsed.identity = match (certificate, key) {
+        PostgresUrl::of(&parameters)
+    }
+
+    fn of(parameters: &Parameters) -> Result<PostgresUrl, String> {
+        for (name, value) in parameters.all() {
+            require_supported(name, value, parameters.is_url)?;
+        }
+        let (tls, ca) = verification(parameters)?;
+        let identity = match (parameters.get("sslcert"), parameters.get("sslkey")) {
             (None, None) => None,
             (Some(certificate), Some(key)) => Some(TlsFiles {
                 certificate: certificate.into(),
@@ -100,50 +65,147 @@ impl PostgresUrl {
             }),
             _ => return Err("give both sslcert and sslkey".into()),
         };
-        Ok(parsed)
-    }
-
-    /// Parses a URL whose TLS parameters were removed, or libpq's `host=.. user=..`.
-    fn from_login(text: &str) -> Result<PostgresUrl, String> {
-        let login: Config = text.parse().map_err(|error| reason(text, &error))?;
+        let ports = parameters.list("port").map(|port| match port {
+            "" => Ok(PORT_DEFAULT),
+            port => port.parse().or(Err(format!("invalid port; {FORM}"))),
+        });
+        let ports = ports.collect::<Result<Vec<_>, _>>()?;
         Ok(PostgresUrl {
-            tls: match login.get_ssl_mode() {
-                SslMode::Disable => Some(UpstreamTls::Disable),
-                // The driver reports `Prefer` for a missing `sslmode` too.
-                SslMode::Prefer => text.contains("sslmode").then_some(UpstreamTls::Prefer),
-                _ => Some(UpstreamTls::Require),
-            },
-            ca: None,
-            identity: None,
-            login,
+            servers: servers(parameters, &ports)?,
+            port: ports.first().copied(),
+            login: login(parameters)?,
+            tls,
+            ca,
+            identity,
         })
     }
 }
 
-/// Builds an error that names the invalid parameter, where that is safe: outside a URL, the driver
-/// may mistake part of a password for a parameter's name.
-fn reason(text: &str, error: &tokio_postgres::Error) -> String {
-    let cause = error.source().map(ToString::to_string).unwrap_or_default();
-    let is_name = |name: &&str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    let name = cause.split('`').nth(1).filter(is_name);
-    match name.filter(|name| text.starts_with("postgres") || name.starts_with("ssl")) {
-        Some(name) => format!("{name} cannot be used as it is given; {FORM}"),
-        None => FORM.to_owned(),
+/// Fails unless the gateway follows a parameter, or loses no protection by ignoring it.
+fn require_supported(name: &str, value: &str, is_url: bool) -> Result<(), String> {
+    let supported: &[&str] = match name {
+        "host" | "hostaddr" | "port" | "dbname" | "user" | "password" | "passfile" => return Ok(()),
+        "options" | "application_name" | "channel_binding" | "sslnegotiation" => return Ok(()),
+        "sslmode" | "sslrootcert" | "sslcert" | "sslkey" => return Ok(()),
+        // The gateway has its own timeouts, encoding and choice of the server.
+        "connect_timeout" | "tcp_user_timeout" | "keepalives" | "keepalives_idle" => return Ok(()),
+        "keepalives_interval" | "keepalives_count" | "keepalives_retries" => return Ok(()),
+        "client_encoding" | "fallback_application_name" | "load_balance_hosts" => return Ok(()),
+        // These only tune features that libpq may do without.
+        "sslcompression" | "max_protocol_version" => return Ok(()),
+        "krbsrvname" | "gsslib" | "gssdelegation" => return Ok(()),
+        "ssl" => &["true"],
+        "requiressl" => &["0", "1"],
+        "sslsni" => &["1"],
+        "sslcertmode" => &["allow"],
+        "ssl_min_protocol_version" => &["TLSv1", "TLSv1.1", "TLSv1.2"],
+        "ssl_max_protocol_version" => &["TLSv1.3"],
+        "gssencmode" => &["disable", "prefer"],
+        "min_protocol_version" => &["3.0"],
+        "replication" => &["0", "false", "off", "no"],
+        "target_session_attrs" => &["any", "read-write", "primary"],
+        "require_auth" | "requirepeer" | "service" | "sslcrl" | "sslcrldir" | "sslpassword" => &[],
+        _ if is_url && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') => &[],
+        _ => {
+            return Err(format!(
+                "a parameter is not supported: remove it, or quote a value with spaces, or {FORM}"
+            ));
+        }
+    };
+    match supported {
+        _ if supported.contains(&value) => Ok(()),
+        [] => Err(format!("the gateway does not support {name}: remove it")),
+        _ => Err(format!(
+            "the gateway supports {name} only as {}: remove it",
+            supported.join(" or ")
+        )),
     }
 }
 
-/// Splits a URL into its address and its query. A password may contain question marks.
-fn split_query(url: &str) -> Option<(&str, &str)> {
-    let host = url.rfind('@').unwrap_or(0);
-    let at = host + url.get(host..)?.find('?')?;
-    Some((url.get(..at)?, url.get(at + 1..)?))
+fn servers(parameters: &Parameters, ports: &[u16]) -> Result<Vec<Endpoint>, String> {
+    let addresses: Vec<_> = parameters.list("hostaddr").collect();
+    let mut hosts: Vec<_> = parameters.list("host").collect();
+    if hosts.is_empty() {
+        hosts.clone_from(&addresses);
+    }
+    let server = |(at, host): (usize, &str)| {
+        let address = addresses.get(at).filter(|it| !it.is_empty());
+        let address = address.map(|it| it.parse()).transpose();
+        Ok(Endpoint {
+            host: host.to_owned(),
+            // As in libpq, if only one port is given, it applies to all hosts.
+            port: *ports.get(at).or(ports.first()).unwrap_or(&PORT_DEFAULT),
+            address: address.or(Err("hostaddr: write an IP address, or remove it"))?,
+        })
+    };
+    hosts.into_iter().enumerate().map(server).collect()
 }
 
-fn decoded(value: &str) -> Result<String, String> {
-    match percent_decode_str(value).decode_utf8() {
-        Ok(text) => Ok(text.into_owned()),
-        Err(_) => Err("a parameter of the URL is not UTF-8 after percent-decoding".into()),
+fn login(parameters: &Parameters) -> Result<Config, String> {
+    let mut login = Config::new();
+    for (name, value) in parameters.all() {
+        match (name, value) {
+            ("user", _) => login.user(value),
+            ("password", _) => login.password(value),
+            ("dbname", _) => login.dbname(value),
+            ("options", _) => login.options(value),
+            ("application_name", _) => login.application_name(value),
+            ("channel_binding", "disable") => login.channel_binding(ChannelBinding::Disable),
+            ("channel_binding", "prefer") => login.channel_binding(ChannelBinding::Prefer),
+            ("channel_binding", "require") => login.channel_binding(ChannelBinding::Require),
+            ("channel_binding", _) => {
+                return Err("channel_binding: write disable, prefer or require".into());
+            }
+            ("sslnegotiation", "postgres") => login.ssl_negotiation(SslNegotiation::Postgres),
+            ("sslnegotiation", "direct") => login.ssl_negotiation(SslNegotiation::Direct),
+            ("sslnegotiation", _) => return Err("sslnegotiation: write postgres or direct".into()),
+            _ => continue,
+        };
     }
+    Ok(login)
+}
+
+/// Returns the TLS mode, and the file of the authorities that it verifies the server against.
+fn verification(parameters: &Parameters) -> Result<(Option<UpstreamTls>, Option<PathBuf>), String> {
+    use UpstreamTls::{Disable, Require, VerifyCa, VerifyFull};
+    match (parameters.get("sslrootcert"), tls_mode(parameters)?) {
+        (Some("system"), None | Some(VerifyFull)) => {
+            Ok((Some(VerifyFull), Some(server::system_authorities()?)))
+        }
+        // Anybody can get a certificate from a public authority, so the server's host name must be
+        // verified too.
+        (Some("system"), _) => Err("sslrootcert=system needs sslmode=verify-full".into()),
+        (None, tls) | (_, tls @ Some(Disable)) => Ok((tls, None)),
+        // As in libpq, a file of authorities makes `require` verify the server.
+        (Some(file), Some(tls @ (Require | VerifyCa | VerifyFull))) => {
+            Ok((Some(tls.max(VerifyCa)), Some(file.into())))
+        }
+        (Some(_), _) => Err(
+            "sslrootcert needs certificate verification: add sslmode=verify-ca or \
+             sslmode=verify-full, or remove it"
+                .into(),
+        ),
+    }
+}
+
+/// Returns the strongest mode that `sslmode` and its older spellings ask for.
+fn tls_mode(parameters: &Parameters) -> Result<Option<UpstreamTls>, String> {
+    let mode = match parameters.get("sslmode") {
+        None => None,
+        Some("disable") => Some(UpstreamTls::Disable),
+        Some("allow") => Some(UpstreamTls::Allow),
+        Some("prefer") => Some(UpstreamTls::Prefer),
+        Some("require") => Some(UpstreamTls::Require),
+        Some("verify-ca") => Some(UpstreamTls::VerifyCa),
+        Some("verify-full") => Some(UpstreamTls::VerifyFull),
+        Some(_) => {
+            return Err(
+                "sslmode: write disable, allow, prefer, require, verify-ca or verify-full".into(),
+            );
+        }
+    };
+    let requires = parameters.get("ssl").is_some() || parameters.get("requiressl") == Some("1");
+    Ok(mode.max(requires.then_some(UpstreamTls::Require)))
 }
 
 #[cfg(test)]
@@ -156,6 +218,22 @@ mod tests {
             ("", None, None),
             ("?sslmode=disable", Some(UpstreamTls::Disable), None),
             ("?sslmode=allow", Some(UpstreamTls::Allow), None),
+            ("?ssl=true", Some(UpstreamTls::Require), None),
+            (
+                "?sslmode=disable&requiressl=1",
+                Some(UpstreamTls::Require),
+                None,
+            ),
+            (
+                "?sslmode=verify-ca&ssl=true",
+                Some(UpstreamTls::VerifyCa),
+                None,
+            ),
+            (
+                "?gssencmode=disable&sslsni=1&keepalives_count=3&sslcrl= ",
+                None,
+                None,
+            ),
             (
                 "?sslmode=require&sslrootcert=f",
                 Some(UpstreamTls::VerifyCa),
@@ -191,6 +269,67 @@ mod tests {
         assert_eq!(words.tls, Some(UpstreamTls::Require));
         let words = PostgresUrl::parse("host=h sslmode=prefer").unwrap();
         assert_eq!(words.tls, Some(UpstreamTls::Prefer));
+        let words = PostgresUrl::parse("host=h sslmode = verify-full sslrootcert='a b'").unwrap();
+        assert_eq!(words.tls, Some(UpstreamTls::VerifyFull));
+        assert_eq!(words.ca, Some("a b".into()));
+        if let Ok(system) = server::system_authorities() {
+            let url = PostgresUrl::parse("postgres://h?sslrootcert=system").unwrap();
+            assert_eq!(
+                (url.tls, url.ca),
+                (Some(UpstreamTls::VerifyFull), Some(system))
+            );
+        }
+    }
+
+    #[test]
+    fn servers_match_libpq() {
+        for (url, expected) in [
+            ("postgres://one:1,[::1],two:2/d", "one:1 [::1]:5432 two:2"),
+            ("postgres://one,two/d?port=7", "one:7 two:7"),
+            ("postgres://one:1/d?host=%2Frun", "/run:1"),
+            (
+                "postgres:///d?host=one&host=two&port=1&port=2",
+                "one:1 two:2",
+            ),
+            ("hostaddr=127.0.0.2 port=1", "127.0.0.2:1"),
+        ] {
+            let servers = PostgresUrl::parse(url).unwrap().servers.into_iter();
+            let servers = servers.map(|it| Endpoint::new(it.host, it.port).to_string());
+            assert_eq!(servers.collect::<Vec<_>>().join(" "), expected);
+        }
+        let url = PostgresUrl::parse("host=db hostaddr=127.0.0.2").unwrap();
+        assert_eq!(url.servers[0].address, Some([127, 0, 0, 2].into()));
+    }
+
+    #[test]
+    fn a_url_survives_its_conversion_to_keywords() {
+        let parameters = Parameters::parse("postgres://u:a%20'%5C=://@h/d").unwrap();
+        let url = PostgresUrl::parse(&parameters.to_keywords()).unwrap();
+        assert_eq!(url.login.get_password(), Some(&b"a '\\=://"[..]));
+    }
+
+    #[test]
+    fn a_protection_that_the_gateway_lacks_is_never_ignored() {
+        for parameter in [
+            "gssencmode=require",
+            "require_auth=scram-sha-256",
+            "requirepeer=postgres",
+            "sslcrl=f",
+            "sslcrldir=d",
+            "sslcertmode=require",
+            "sslsni=0",
+            "ssl_min_protocol_version=TLSv1.3",
+            "service=production",
+        ] {
+            let (name, _) = parameter.split_once('=').unwrap();
+            for url in [format!("postgres://h?{parameter}"), parameter.to_owned()] {
+                let reason = PostgresUrl::parse(&url).unwrap_err();
+                assert!(
+                    reason.contains(name) && reason.contains("remove it"),
+                    "{reason}"
+                );
+            }
+        }
     }
 
     #[test]
@@ -206,7 +345,9 @@ mod tests {
                 "sslrootcert",
             ),
             ("postgres://u@h/d?sslcert=f", "sslcert"),
-            ("host=h user=u sslmode=verify-full", "sslmode"),
+            ("postgres://u@h/d?pgbouncer=true", "pgbouncer: remove it"),
+            ("postgresql+psycopg://u@h/d", "remove the `+`"),
+            ("jdbc:postgresql://h/d", "remove `jdbc:`"),
             ("host=h user=u sslrootcert=f", "sslrootcert"),
             ("http://h/d", "postgres://"),
         ] {

@@ -42,8 +42,17 @@ const SYSTEM_AUTHORITIES: [&str; 3] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// Returns the path of the system's trusted certificate authorities.
+/// Returns an environment variable, unless it is empty.
+pub(crate) fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Returns the path of the system's trusted certificate authorities. As in OpenSSL, `SSL_CERT_FILE`
+/// overrides it.
 pub(super) fn system_authorities() -> Result<PathBuf, String> {
+    if let Some(file) = variable("SSL_CERT_FILE") {
+        return std::path::absolute(file).map_err(|error| format!("SSL_CERT_FILE: {error}"));
+    }
     let mut known = SYSTEM_AUTHORITIES.iter().map(PathBuf::from);
     let reason = "cannot find this system's certificate authorities: name a PEM file with them";
     known.find(|file| file.is_file()).ok_or(reason.to_owned())

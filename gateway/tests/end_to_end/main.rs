@@ -3,6 +3,7 @@
 // Allow `unwrap` in helpers outside test functions too: a panic there fails the calling test.
 #![allow(clippy::unwrap_used)]
 
+mod admin_logins;
 mod capacity;
 mod common;
 mod durability;

@@ -236,7 +236,7 @@ fn with_login(config: &MysqlConfig, url: Option<&MysqlUrl>) -> Result<MysqlConfi
     require_configured_database(url, config)?;
     Ok(MysqlConfig {
         user: url.login.user().unwrap_or_default().to_owned(),
-        password: url.login.pass().map(str::to_owned),
+        password: url.administrators_password(),
         password_file: None,
         // Use at least the TLS mode that the URL asks for, because a password may be sent.
         tls: config.tls.max(url.tls),

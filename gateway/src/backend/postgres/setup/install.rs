@@ -10,7 +10,7 @@ use super::check;
 use super::sql;
 use crate::backend::postgres::fence::admin::{self, server_error};
 use crate::backend::postgres::fence::primary;
-use crate::config::{PostgresConfig, PostgresUrl, UpstreamTls};
+use crate::config::{Parameters, PostgresConfig, PostgresUrl, UpstreamTls};
 use crate::net::upstream::InstallError;
 use crate::telemetry::findings::Finding;
 
@@ -61,8 +61,8 @@ pub(crate) async fn administrator(
         Some(url) => log_in_by_url(config, url).await?,
         None => primary::log_in(config, &admin::login(config)).await?,
     };
-    let named = url.and_then(|url| PostgresUrl::parse(url).ok());
-    let named = named.as_ref().and_then(|url| url.login.get_dbname());
+    let named = url.and_then(|url| Parameters::parse(url).ok());
+    let named = named.as_ref().and_then(|url| url.get("dbname"));
     if named.is_some_and(|database| database != config.database) {
         return Err(InstallError::Url(format!(
             "the URL names another database than the configuration, which has {:?}. Nothing was \
@@ -86,15 +86,15 @@ async fn log_in_by_url(config: &PostgresConfig, url: &str) -> Result<Client, Ins
         tls,
         ca,
         identity,
-    } = PostgresUrl::parse(url).map_err(InstallError::Url)?;
+        ..
+    } = PostgresUrl::of_administrator(url, config).map_err(InstallError::Url)?;
     let mut encrypted = config.clone();
     // Use at least the TLS mode that the URL asks for, because a password may be sent.
     encrypted.tls = config.tls.max(tls.unwrap_or(UpstreamTls::Prefer));
     encrypted.ca = ca.or(encrypted.ca);
     encrypted.identity = identity.or(encrypted.identity);
     if encrypted.tls >= UpstreamTls::VerifyCa && encrypted.ca.is_none() {
-        let reason = "this sslmode needs the server's authorities: add sslrootcert=FILE";
-        return Err(InstallError::Url(reason.into()));
+        return Err(InstallError::Url(PostgresUrl::NEEDS_AUTHORITIES.into()));
     }
     encrypted.direct_tls |= login.get_ssl_negotiation() == SslNegotiation::Direct;
     if encrypted.direct_tls && encrypted.tls < UpstreamTls::Require {

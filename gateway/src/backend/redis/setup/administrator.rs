@@ -1,7 +1,7 @@
 //! Logs in to a Redis server as the administrator that `--admin` names.
 
 use crate::backend::redis::wire::link::{self, Link};
-use crate::config::{RedisConfig, UpstreamTls};
+use crate::config::{RedisConfig, UpstreamTls, variable};
 use crate::net::upstream::{CallError, InstallError};
 
 /// Connects as an administrator, whose password may be percent-encoded, as in any URL.
@@ -23,7 +23,13 @@ pub(crate) async fn log_in(
         InstallError::Url(form.into())
     })?;
     let Some(password) = password else {
-        return Ok(Link::connect(target, &user, None).await?);
+        let password = variable("REDISCLI_AUTH").or_else(|| variable("VALKEYCLI_AUTH"));
+        // `redis-cli` takes a lone word before the `@` for the password, so do not guess.
+        if password.is_none() && user != "default" {
+            let reason = "set REDISCLI_AUTH to the password, or write redis://user:password@host";
+            return Err(InstallError::Url(reason.into()));
+        }
+        return Ok(Link::connect(target, &user, password.as_deref()).await?);
     };
     let decoded = decoded(&password);
     match Link::connect(target, &user, Some(&decoded)).await {
@@ -53,9 +59,12 @@ fn login(url: &str) -> Option<(String, Option<String>)> {
     let Some((login, _)) = rest.rsplit_once('@') else {
         return Some(("default".to_owned(), None));
     };
-    let (user, password) = login.split_once(':')?;
+    let (user, password) = match login.split_once(':') {
+        Some((user, password)) => (user, Some(password.to_owned())),
+        None => (login, None),
+    };
     let user = if user.is_empty() { "default" } else { user };
-    Some((decoded(user), Some(password.to_owned())))
+    Some((decoded(user), password))
 }
 
 /// Percent-decodes a text. Returns it unchanged if the result is not UTF-8.
@@ -78,7 +87,7 @@ mod tests {
         assert_eq!(login("rediss://:secret@h"), some("default", "secret"));
         assert_eq!(login("redis://127.0.0.1"), Some(("default".into(), None)));
         assert_eq!(login("http://x"), None);
-        assert_eq!(login("redis://root@h"), None);
+        assert_eq!(login("redis://root@h"), Some(("root".into(), None)));
         assert_eq!(login("redis://a%40b:x%y@h"), some("a@b", "x%y"));
         assert_eq!(decoded("a%20b%25c"), "a b%c");
         for plain in ["50%off", "a%", "%ff"] {

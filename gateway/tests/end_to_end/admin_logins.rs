@@ -1,0 +1,144 @@
+//! `--admin` and `gateway dev` find passwords and TLS settings where the servers' own clients do.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use crate::common::mysql::{MysqlBed, run_all};
+use crate::common::redis::RedisBed;
+use crate::common::{Bed, certificate, start_server_with};
+
+const GATEWAY: &str = env!("CARGO_BIN_EXE_gateway");
+
+/// Runs a program in its home directory with only these variables. `Err` has its messages.
+fn run(home: &Path, variables: &[(&str, &str)], words: &[&str]) -> Result<(), String> {
+    let mut command = Command::new(words[0]);
+    command.args(&words[1..]).current_dir(home).env_clear();
+    command.env("PATH", std::env::var_os("PATH").unwrap());
+    command.env("HOME", home).envs(variables.iter().copied());
+    let output = command.output().unwrap();
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+    }
+}
+
+fn write(file: &Path, text: &str, mode: u32) {
+    fs::write(file, text).unwrap();
+    fs::set_permissions(file, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+fn uninstall(url: &str) -> [&str; 5] {
+    [
+        GATEWAY,
+        "uninstall",
+        "--config=gateway.toml",
+        "--admin",
+        url,
+    ]
+}
+
+#[tokio::test]
+async fn a_postgres_url_logs_in_exactly_when_psql_does() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = certificate(dir.path());
+    let server = start_server_with(|options| {
+        let tls = "ssl = on\nssl_cert_file = 'cert.pem'\nssl_key_file = 'key.pem'";
+        options.settings.push(tls.into());
+        for (name, file) in [("cert.pem", &files.certificate), ("key.pem", &files.key)] {
+            options.files.push((name, fs::read(file).unwrap()));
+        }
+        options.access = vec![
+            "hostssl all boss 127.0.0.1/32 scram-sha-256".into(),
+            "host all boss 127.0.0.1/32 reject".into(),
+        ];
+    });
+    let bed = Bed::on(Arc::new(server)).await;
+    let boss = "create role boss login superuser password 'p:w'";
+    bed.admin().await.batch_execute(boss).await.unwrap();
+    let (home, port) = (dir.path(), bed.server.port());
+    write(&home.join("gateway.toml"), &bed.config_text(), 0o600);
+    let entries = format!(
+        "*:1:*:*:wrong\n127.0.0.1:{port}:{}:boss:p\\:w",
+        bed.database
+    );
+    write(&home.join(".pgpass"), &entries, 0o600);
+    write(&home.join("open"), &entries, 0o644);
+    write(&home.join("wrong"), "*:*:*:*:wrong", 0o600);
+    let psql = lockd_servers::postgres::programs().unwrap().join("psql");
+    let (wrong_file, verify) = (("PGPASSFILE", "wrong"), ("PGSSLMODE", "verify-full"));
+    for (query, variables, works) in [
+        ("", &[][..], true),
+        ("", &[wrong_file], false),
+        ("", &[("PGPASSFILE", "open")], false),
+        ("", &[wrong_file, ("PGPASSWORD", "p:w")], true),
+        ("?password=p:w", &[("PGPASSWORD", "wrong")], true),
+        ("?passfile=.pgpass", &[wrong_file], true),
+        ("", &[("PGSSLMODE", "disable")], false),
+        ("", &[verify], false),
+        ("", &[verify, ("PGSSLROOTCERT", "cert.pem")], true),
+        ("", &[("PGGSSENCMODE", "require")], false),
+        ("?ssl=true&gssencmode=disable&sslsni=1", &[], true),
+    ] {
+        let url = bed.server.url("boss", &bed.database) + query;
+        for words in [
+            &[psql.to_str().unwrap(), "-Xwc", "select 1", &url][..],
+            &uninstall(&url),
+            &[GATEWAY, "dev", "--uninstall", "--postgres", &url],
+        ] {
+            let outcome = run(home, variables, words);
+            assert_eq!(
+                outcome.is_ok(),
+                works,
+                "{words:?} {variables:?} {outcome:?}"
+            );
+        }
+    }
+    // libpq has `system` only from version 16.
+    let url = bed.server.url("boss", &bed.database) + "?sslrootcert=system";
+    run(home, &[("SSL_CERT_FILE", "cert.pem")], &uninstall(&url)).unwrap();
+    run(home, &[], &uninstall(&url)).unwrap_err();
+}
+
+#[tokio::test]
+async fn a_mysql_password_comes_from_an_option_file_or_else_the_environment() {
+    let bed = MysqlBed::alone().await;
+    let create = "create user boss@'%' identified by 'p#w'";
+    let grant = "grant all on *.* to boss@'%' with grant option";
+    run_all(&mut bed.admin().await, &[create, grant]).await;
+    let home = bed.dir.path();
+    write(&home.join("gateway.toml"), &bed.config_text(), 0o600);
+    let right = "[client]\npassword = \"p#w\" # comment";
+    for (user, file, mode, variable, works) in [
+        ("boss", "", 0o600, "p#w", true),
+        ("boss", right, 0o600, "wrong", true),
+        ("boss", right, 0o666, "wrong", false),
+        ("boss", "[client]\npassword=wrong", 0o600, "p#w", false),
+        ("root:", right, 0o600, "wrong", true),
+    ] {
+        write(&home.join(".my.cnf"), file, mode);
+        let url = bed.server.url(user, &bed.database);
+        let dev = [GATEWAY, "dev", "--uninstall", "--mysql", &url];
+        for words in [uninstall(&url), dev] {
+            let outcome = run(home, &[("MYSQL_PWD", variable)], &words);
+            assert_eq!(outcome.is_ok(), works, "{words:?} {file:?} {outcome:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_redis_password_comes_from_the_environment() {
+    let bed = RedisBed::new().await;
+    let home = bed.dir.path();
+    write(&home.join("gateway.toml"), &bed.config_text(), 0o600);
+    let words = uninstall("redis://root@127.0.0.1");
+    assert!(
+        run(home, &[], &words)
+            .unwrap_err()
+            .contains("REDISCLI_AUTH")
+    );
+    run(home, &[("REDISCLI_AUTH", "wrong")], &words).unwrap_err();
+    run(home, &[("REDISCLI_AUTH", "root")], &words).unwrap();
+}
