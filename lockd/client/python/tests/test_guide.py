@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from databases import empty_postgres, free_port
+from databases import empty_mariadb, empty_postgres, free_port
 from programs import program
 
 DOCS = Path(__file__).parents[4] / "docs"
@@ -173,6 +173,18 @@ def test_the_pages_lead_to_a_refused_write_a_strict_table_and_back(tmp_path: Pat
         with psycopg.connect(host="127.0.0.1", port=port, user="postgres") as server:
             roles = server.execute("select rolname from pg_roles where rolname !~ '^pg_'")
             assert roles.fetchall() == [("postgres",)]
+
+
+@pytest.mark.timeout(GUIDE_SECONDS_MAX + 120)
+def test_the_tutorial_leads_to_a_refused_write_and_back_on_mariadb(tmp_path: Path) -> None:
+    steps, _, cleaning = tutorial(other_server="PostgreSQL")
+    guide = (steps + cleaning).replace("postgresql+psycopg", "mysql+pymysql")
+    with empty_mariadb() as port:
+        root = ["mariadb", "--no-defaults", "-h", "127.0.0.1", "-P", str(port), "-u", "root"]
+        subprocess.run([*root, "-e", "set password = password('secret')"], check=True)
+        follow(re.sub(r"(?<=[ :])3306\b", str(port), guide), tmp_path)
+        left = "show databases like 'fence'; select user from mysql.user where user like 'fence%'"
+        assert subprocess.check_output([*root, "-psecret", "-e", left]) == b""
 
 
 def test_each_message_of_the_troubleshooting_page_is_in_the_source() -> None:

@@ -162,13 +162,25 @@ def test_a_view_of_django_writes_through_the_gateway(
     }
     configure = f"from django.conf import settings\nsettings.configure(**{settings})"
     request = """
+import lockd
+from django.db import connection
+from django.http import HttpResponse
+
+client = lockd.Client()
+
+def ship(request, order):
+    with client.lock(f"orders/{order}", wait=5):
+        with connection.cursor() as cursor:
+            cursor.execute("UPDATE orders SET shipped = true WHERE id = %s", [order])
+    return HttpResponse("shipped")
+
 import django.test, django.urls
 django.setup()
 urlpatterns = [django.urls.path("ship/<int:order>", ship)]
 assert django.test.Client().post("/ship/42").content == b"shipped"
 assert client.who("orders/42") is None
 """
-    (here / "shop.py").write_text(f"{configure}\n{recipe('Django')}{request}")
+    (here / "shop.py").write_text(f"{configure}\n{request}")
     subprocess.run([sys.executable, "shop.py"], check=True)
     assert is_shipped(port)
 
