@@ -7,7 +7,10 @@ delimiter //
 set session sql_mode = 'STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBSTITUTION'
 //
 -- Allow the MEMORY engine, which two tables of earlier versions use until their migration ends.
-/*M! set session enforce_storage_engine = null */ /*!80000 do 0 */
+-- Setting this variable needs SUPER, so it is left alone on a server that enforces no engine.
+/*M! if @@session.enforce_storage_engine is not null then
+  set session enforce_storage_engine = null;
+end if */ /*!80000 do 0 */
 //
 create database if not exists fence character set utf8mb4 collate utf8mb4_bin
 //
@@ -179,10 +182,16 @@ begin
   declare found int;
   declare serial bigint unsigned default uuid_short();
   declare hidden varchar(20) default /*M! ' invisible' */ /*!80000 '' */ /*!80023 ' invisible' */;
-  -- Let fence_owner kill connections of MySQL's system users, if the administrator may grant that.
+  -- Let fence_owner kill connections of MySQL's system users, if the administrator is one. Any
+  -- account with GRANT OPTION can grant that, but could then neither define nor drop the fence.
   /*!80000 begin
     declare exit handler for sqlexception begin end;
-    grant system_user on *.* to fence_owner@localhost;
+    if exists (select 1 from mysql.global_grants g where g.priv = 'SYSTEM_USER'
+      and cast(concat(g.user, '@', g.host) as binary) in (select cast(current_user() as binary)
+        union select cast(concat(r.role_name, '@', r.role_host) as binary)
+          from information_schema.enabled_roles r)) then
+      grant system_user on *.* to fence_owner@localhost;
+    end if;
   end; */
   -- Let fence_owner see tables that have no triggers yet, if the administrator may grant that.
   begin
