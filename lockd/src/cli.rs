@@ -217,7 +217,6 @@ mod tests {
             include_str!("../../docs/operate/credentials.md"),
             include_str!("../../docs/operate/kubernetes.md"),
             include_str!("../../docs/operate/cell.md"),
-            include_str!("../../docs/operate/deploy.md"),
         ];
         let lines = pages.iter().flat_map(|page| page.lines());
         let commands: Vec<&str> = lines

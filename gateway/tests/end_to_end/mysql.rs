@@ -12,6 +12,7 @@ mod handlers;
 mod holders;
 mod kept;
 mod lifetimes;
+mod production;
 mod relay;
 mod schema;
 mod snapshots;

@@ -15,6 +15,7 @@ mod kept_locks;
 mod live_install;
 mod logins;
 mod overlapping_writers;
+mod production;
 mod relay;
 mod row_fence;
 mod row_rules;

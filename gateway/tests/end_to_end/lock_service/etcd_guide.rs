@@ -5,6 +5,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use crate::common::etcd::Etcd;
+use crate::common::manual::blocks;
 use crate::common::suite::outputs;
 use crate::common::{Bed, GatewayProcess, connect, refused, start_gateway, start_server};
 
@@ -13,17 +14,6 @@ const GUIDE: &str = include_str!("../../../../docs/gateway/etcd.md");
 /// Returns the guide's code blocks in this language under a heading.
 fn documented(heading: &str, language: &str) -> Vec<&'static str> {
     blocks(GUIDE, heading, language)
-}
-
-/// Returns a guide's code blocks in this language under a heading.
-pub(crate) fn blocks<'a>(guide: &'a str, heading: &str, language: &str) -> Vec<&'a str> {
-    let (_, section) = guide.split_once(&format!("{heading}\n")).expect(heading);
-    let section = section.split("\n#").next().unwrap();
-    let opening = format!("```{language}\n");
-    let blocks = section.split(&opening).skip(1);
-    blocks
-        .map(|block| block.split("```").next().unwrap())
-        .collect()
 }
 
 /// The guide's database, with a gateway whose locks are in etcd.

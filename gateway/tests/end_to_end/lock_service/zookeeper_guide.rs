@@ -4,10 +4,10 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
+use crate::common::manual::blocks;
 use crate::common::zookeeper::Zookeeper;
 use crate::common::{Bed, connect};
 use crate::lock_service::etcd::{Postgres, Writer as _, assert_refused};
-use crate::lock_service::etcd_guide::blocks;
 use crate::lock_service::zookeeper::serve;
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/zookeeper.md");
