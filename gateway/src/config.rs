@@ -15,6 +15,7 @@ mod postgres;
 mod postgres_url;
 mod redis;
 mod server;
+mod sql;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -305,8 +306,8 @@ struct Raw {
     sweep_interval: Option<String>,
     failover: Option<bool>,
     tls: Option<RawTls>,
-    postgres: Option<postgres::Raw>,
-    mysql: Option<mysql::Raw>,
+    postgres: Option<sql::Raw>,
+    mysql: Option<sql::Raw>,
     redis: Option<redis::Raw>,
     store: Option<store::Raw>,
     http: Option<http::Raw>,
@@ -395,10 +396,12 @@ impl Raw {
             );
         }
         let upstreams = [
-            self.postgres
-                .map(|raw| raw.check(dir, guards, self.policy).map(Upstream::Postgres)),
+            self.postgres.map(|raw| {
+                raw.for_postgres(dir, guards, self.policy)
+                    .map(Upstream::Postgres)
+            }),
             self.mysql
-                .map(|raw| raw.check(dir, guards).map(Upstream::Mysql)),
+                .map(|raw| raw.for_mysql(dir, guards).map(Upstream::Mysql)),
             self.redis
                 .map(|raw| raw.check(dir, guards).map(Upstream::Redis)),
             self.store

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use lockd_protocol::pattern::shortened;
 use mysql_async::Opts;
-use serde::Deserialize;
 
 use super::mysql_url::MysqlUrl;
 use super::server::{Section, UpstreamTls};
+use super::sql::Raw;
 use super::{Endpoint, RawGuard, TlsFiles, Wrong, wrong};
 use crate::rules::TableRule;
 
@@ -66,38 +66,21 @@ impl MysqlConfig {
     }
 }
 
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Raw {
-    url: Option<String>,
-    host: Option<String>,
-    port: Option<u16>,
-    database: Option<String>,
-    user: Option<String>,
-    password: Option<String>,
-    password_file: Option<PathBuf>,
-    tls: Option<UpstreamTls>,
-    ca: Option<PathBuf>,
-    certificate: Option<PathBuf>,
-    key: Option<PathBuf>,
-    #[serde(default)]
-    allow_superusers: bool,
-    #[serde(default)]
-    eager: bool,
-    #[serde(default)]
-    fence_connections: bool,
-    #[serde(default)]
-    fenced_users: Vec<String>,
-    admin_connections: Option<usize>,
-}
-
 impl Raw {
-    pub(super) fn check(self, dir: &Path, guards: &[RawGuard]) -> Result<MysqlConfig, Wrong> {
+    pub(super) fn for_mysql(self, dir: &Path, guards: &[RawGuard]) -> Result<MysqlConfig, Wrong> {
+        let section = Section("mysql");
+        let foreign = [
+            self.mode.map(|_| "mode"),
+            self.unguarded.map(|_| "unguarded"),
+            self.pooler.map(|_| "pooler"),
+        ];
+        if let Some(key) = foreign.into_iter().flatten().next() {
+            return section.wrong(key, "applies only to [postgres]; remove it");
+        }
         let url = self.url.as_deref().map(MysqlUrl::parse).transpose();
         let url = url.or_else(|reason| wrong("mysql.url", reason))?;
         let login = url.as_ref().map(|url| &url.login);
         let from_url = |part: fn(&Opts) -> Option<&str>| login.and_then(part);
-        let section = Section("mysql");
         let password = section.password(dir, self.password, self.password_file.as_deref())?;
         let needed = |field: &str, here: Option<String>, there: Option<&str>| match here
             .or(there.map(str::to_owned))
@@ -276,6 +259,7 @@ mod tests {
             ("table = \"orders\"", &long, "guard.table"),
             ("3307/shop", "3307", "guard.table"),
             ("table = ", "key = ", "guard"),
+            ("[mysql]", "[mysql]\nmode = \"row\"", "mysql.mode"),
             ("[mysql]", "[mysql]\ntls = \"verify-full\"", "mysql.ca"),
             (
                 "[mysql]",

@@ -8,6 +8,7 @@ use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
 use super::postgres_url::{PORT_DEFAULT, PostgresUrl};
 use super::server::{Section, UpstreamTls};
+use super::sql::Raw;
 use super::{Endpoint, Policy, RawGuard, TlsFiles, Wrong, wrong};
 use crate::rules::TableRule;
 
@@ -113,39 +114,9 @@ impl PostgresConfig {
     }
 }
 
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Raw {
-    url: Option<String>,
-    host: Option<String>,
-    port: Option<u16>,
-    database: Option<String>,
-    user: Option<String>,
-    password: Option<String>,
-    password_file: Option<PathBuf>,
-    tls: Option<UpstreamTls>,
-    ca: Option<PathBuf>,
-    certificate: Option<PathBuf>,
-    key: Option<PathBuf>,
-    #[serde(default)]
-    allow_superusers: bool,
-    admin_connections: Option<usize>,
-    #[serde(default)]
-    mode: FenceMode,
-    #[serde(default)]
-    eager: bool,
-    #[serde(default)]
-    fence_connections: bool,
-    #[serde(default)]
-    fenced_users: Vec<String>,
-    #[serde(default)]
-    unguarded: Unguarded,
-    pooler: Option<RawPooler>,
-}
-
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RawPooler {
+pub(super) struct RawPooler {
     host: String,
     port: u16,
     #[serde(default)]
@@ -166,7 +137,7 @@ impl RawPooler {
 }
 
 impl Raw {
-    pub(super) fn check(
+    pub(super) fn for_postgres(
         self,
         dir: &Path,
         guards: &[RawGuard],
@@ -187,12 +158,16 @@ impl Raw {
         if direct_tls && tls < UpstreamTls::Require {
             return section.wrong("url", PostgresUrl::DIRECT_NEEDS_TLS);
         }
-        if self.pooler.is_some() && self.mode == FenceMode::Row {
+        let (mode, unguarded) = (
+            self.mode.unwrap_or_default(),
+            self.unguarded.unwrap_or_default(),
+        );
+        if self.pooler.is_some() && mode == FenceMode::Row {
             let reason = "behind a pooler no session has a backend of its own; \
                           set postgres.mode = \"transaction\"";
             return section.wrong("pooler", reason);
         }
-        if self.unguarded == Unguarded::ReadOnly && self.mode == FenceMode::Transaction {
+        if unguarded == Unguarded::ReadOnly && mode == FenceMode::Transaction {
             let reason = "\"read-only\" is a setting of a session's own backend, which there need \
                           not be in transaction mode";
             return section.wrong("unguarded", reason);
@@ -234,11 +209,11 @@ impl Raw {
             shares_role: false,
             admin_connections: section.admin_connections(self.admin_connections)?,
             policy,
-            mode: self.mode,
+            mode,
             eager: self.eager,
             fence_connections: self.fence_connections,
             fenced_users: section.fenced_users(self.fenced_users)?,
-            unguarded: self.unguarded,
+            unguarded,
             pooler: self.pooler.map(|pooler| pooler.check(dir)).transpose()?,
             guards: section.table_rules(guards, |table, guard| {
                 let rule = TableRule::parse(table, guard.table_lock()?);

@@ -275,14 +275,6 @@ impl Writer {
         within(write).await
     }
 
-    /// Presents a ticket for the session, and writes under it.
-    ///
-    /// # Errors
-    /// As for [`Writer::show`] and [`Writer::write`].
-    pub async fn write_under(&mut self, ticket: &str, value: &str) -> Result<(), TargetError> {
-        self.write_as(Manner::default(), Some(ticket), value).await
-    }
-
     /// Writes in the given manner. Without a ticket, all other statements stay the same, so that
     /// fenced and unfenced writes can be compared.
     ///

@@ -179,20 +179,6 @@ impl Listener {
             Listener::Unix(socket) => socket.accept().await.map(Accepted::Unix),
         }
     }
-
-    /// Accepts the next connection as a byte stream, with `TCP_NODELAY` set for TCP.
-    ///
-    /// # Errors
-    /// If a system call fails.
-    pub async fn accept_stream(&self) -> io::Result<Box<dyn Stream>> {
-        match self.accept().await? {
-            Accepted::Tcp(stream, _) => {
-                stream.set_nodelay(true)?;
-                Ok(Box::new(stream))
-            }
-            Accepted::Unix(stream) => Ok(Box::new(stream)),
-        }
-    }
 }
 
 /// A listening Unix socket. Its file is removed on drop, unless systemd created it.
