@@ -138,8 +138,13 @@ pub const FIRST_BUFFER_BYTES: usize = 1024;
 /// How much of a statement's text is inspected, bytes. A longer statement cannot present a ticket.
 pub const STATEMENT_LOOK_BYTES: usize = 42 * 1024;
 
-/// Longest start-up packet of a PostgreSQL client, bytes (the server's own limit).
+/// Longest start-up packet of a PostgreSQL client without its tickets, bytes (the server's own
+/// limit).
 pub const STARTUP_PACKET_BYTES_MAX: usize = 10_000;
+
+/// Room for tickets in a start-up packet, bytes. Each may have a `-c fence.ticket=` of its own.
+pub const STARTUP_TICKETS_BYTES_MAX: usize =
+    TICKETS_PER_SESSION_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 32);
 
 /// Longest message relayed whole during a login, bytes.
 pub const LOGIN_MESSAGE_BYTES_MAX: usize = 64 * 1024;
@@ -438,6 +443,10 @@ pub const RECHECK_PAUSE: Duration = Duration::from_secs(15);
 /// Pause between two checks while the fence fails to block stale writes and clients are waiting for
 /// its repair.
 pub const RECHECK_OPEN_PAUSE: Duration = Duration::from_secs(1);
+
+/// Pause between two checks while the gateway cannot complete TLS with its server. MySQL blocks a
+/// host after 100 failed handshakes in a row, so this is longer than [`RECHECK_OPEN_PAUSE`].
+pub const RECHECK_TLS_PAUSE: Duration = Duration::from_secs(5);
 
 /// Timeout of one periodic check of the fence.
 pub const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -25,6 +25,7 @@ pub use self::error::ServeError;
 use self::following::{Following, pinned};
 use self::served::{Served, make};
 pub(crate) use self::signals::Ends;
+use crate::backend::postgres::encryption;
 use crate::config::{Config, Policy, Upstream};
 use crate::limits::{PROBE_PAUSE, RECHECK_PAUSE, RECHECK_TIMEOUT};
 use crate::net::draining::Draining;
@@ -147,6 +148,9 @@ impl Server {
         let gateway = make(&at_primary, &locks)?;
         if !waits && !config.upstream.fences_only_tickets() {
             gateway.ping().await?;
+        }
+        if let Some(note) = Box::pin(encryption::channel_binding(&at_primary)).await {
+            tracing::warn!(remedy = note.remedy, "{}", note.what);
         }
         let inherited = Listener::inherited()?;
         let is_inherited = inherited.is_some();
@@ -325,6 +329,10 @@ impl Server {
         let upstream = pinned(&self.config, self.following.as_ref()).upstream;
         let found = tokio::time::timeout(RECHECK_TIMEOUT, recheck(&upstream)).await;
         let found = found.unwrap_or_else(|_| Err(CallError::Timeout.into()));
+        match &found {
+            Err(ServeError::Upstream(error)) => health.note_connection(Some(error)),
+            _ => health.note_connection(encryption::reach_pooler(&upstream).await.err().as_ref()),
+        }
         let failure = found.as_ref().err().map(ToString::to_string);
         health.note_check(failure, self.gateway.telemetry());
         // Keep the last findings: a refused login or a full server says nothing about the fence.

@@ -30,6 +30,7 @@
 //! `session` presents tickets through `admitting` and `admin`. `sql/fence.sql` is the fence itself;
 //! `sql/batches.sql` has the usual case of an admission, and `sql/sweep.sql` removes old marks.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use tokio::io::AsyncWriteExt;
@@ -44,6 +45,7 @@ use self::fence::session::{Session, Writer};
 use self::relay::cancels;
 use self::relay::places::Places;
 use self::relay::shell::Shell;
+pub(crate) use self::setup::encryption;
 pub use self::setup::{check, install, sql, uninstall};
 use self::wire::messages::{Severity, significant};
 use self::wire::startup::{Opening, Startup};
@@ -198,9 +200,10 @@ impl Gateway {
         match startup::open(stream, self.tls.as_ref()).await {
             Ok(Opening::Login(client, startup)) => Ok(Some((client, startup))),
             Ok(Opening::Cancel(client, bytes)) => {
-                let done = self.cancel(&bytes).await;
-                drop(client);
-                done.map(|()| None).map_err(NoSession::Quiet)
+                self.cancel(&bytes).await.map_err(NoSession::Quiet)?;
+                // libpq reports success only if the TLS session is closed properly.
+                self.dismiss(client, &[]).await;
+                Ok(None)
             }
             Err(error) => Err(NoSession::Quiet(error.to_string())),
         }
@@ -303,6 +306,11 @@ impl Gateway {
                     "Check that [postgres] in the gateway's configuration names a PostgreSQL \
                      server.",
                 ));
+            }
+            Err(error @ login::LoginError::Binding) => {
+                let hint = "Programs with libpq also take PGCHANNELBINDING=disable. Or put the \
+                            server's certificate and key in the gateway's [tls].";
+                return Err(refused(client, "28000", &error.to_string(), hint));
             }
             Err(error @ login::LoginError::Md5) => {
                 let hint = "Set the role's password again with password_encryption = \
@@ -423,7 +431,11 @@ impl Gateway {
             // that.
             tokio::io::copy(&mut server, &mut tokio::io::sink()).await
         };
-        sent.await.map(drop).map_err(|error| error.to_string())
+        match sent.await {
+            // A pooler or proxy may close the connection without ending its TLS session.
+            Err(error) if error.kind() != ErrorKind::UnexpectedEof => Err(error.to_string()),
+            _ => Ok(()),
+        }
     }
 }
 

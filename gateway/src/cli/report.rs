@@ -15,7 +15,8 @@ use crate::telemetry::{advice, certificates};
 /// Checks the server, and prints each finding with its remedy.
 pub(super) fn check(file: &Path) -> Result<(), Failure> {
     let config = Config::load(file)?;
-    let of_config = [certificates::findings(&config), advice::findings(&config)].concat();
+    let mut of_config = [certificates::findings(&config), advice::findings(&config)].concat();
+    of_config.extend(runtime()?.block_on(postgres::encryption::channel_binding(&config)));
     let Config {
         upstream, policy, ..
     } = config;

@@ -3,17 +3,16 @@
 use std::fmt;
 
 use rustls::pki_types::ServerName;
-use tokio_rustls::TlsConnector;
 
 use crate::config::{HttpUrl, LockServers};
 use crate::net::resolver::Resolver;
 use crate::net::stream::Stream;
-use crate::net::tls::{self, TlsError};
+use crate::net::tls::{self, Connector, TlsError};
 use crate::net::wire;
 
 pub(super) struct Member {
     pub(super) url: HttpUrl,
-    tls: Option<(TlsConnector, ServerName<'static>)>,
+    tls: Option<(Connector, ServerName<'static>)>,
 }
 
 /// Builds the configured servers without connecting.
@@ -44,10 +43,7 @@ impl Member {
         wire::prepare(&stream)?;
         match &self.tls {
             None => Ok(Stream::Plain(stream.into())),
-            Some((connector, name)) => {
-                let stream = connector.connect(name.clone(), stream.into()).await?;
-                Ok(Stream::Server(Box::new(stream)))
-            }
+            Some((connector, name)) => connector.connect(name, stream.into()).await,
         }
     }
 }

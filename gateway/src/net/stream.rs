@@ -29,6 +29,23 @@ impl Stream {
         }
     }
 
+    /// Returns the server's certificate, if this is an encrypted connection to a server.
+    pub(crate) fn server_certificate(&self) -> Option<&[u8]> {
+        let Stream::Server(stream) = self else {
+            return None;
+        };
+        let (_, session) = stream.get_ref();
+        session.peer_certificates()?.first().map(AsRef::as_ref)
+    }
+
+    /// Returns the TLS error that has ended a connection to a server, if any.
+    pub(crate) fn tls_error(&mut self) -> Option<rustls::Error> {
+        match self {
+            Stream::Server(stream) => stream.get_mut().1.process_new_packets().err(),
+            Stream::Plain(_) | Stream::Client(_) => None,
+        }
+    }
+
     /// Takes the subscription to the gateway's life cycle state, if this is a client's connection.
     pub(crate) fn take_phases(&mut self) -> Option<Phases> {
         match self {

@@ -1,28 +1,32 @@
 //! TLS towards clients and servers: loads certificates and keys from PEM files into rustls. The
 //! crypto provider is passed explicitly, so that no process-wide default matters.
 
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+pub(crate) mod credentials;
 
-use lockd_runtime::reload::Reloads;
+use std::error::Error;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{ResolvesClientCert, verify_server_cert_signed_by_trust_anchor};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{
     CertificateDer, PrivatePkcs8KeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
 };
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig,
     SignatureScheme,
 };
-use tokio::runtime::Handle;
-use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use self::credentials::Reloaded;
 use crate::config::{TlsFiles, UpstreamTls};
+use crate::net::stream::Stream;
+use crate::net::wire::Wire;
 
 /// Certificates or keys that cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -49,12 +53,16 @@ fn provider() -> Arc<CryptoProvider> {
 /// # Errors
 /// [`TlsError`] names the file that cannot be read or does not fit.
 pub fn acceptor(files: &TlsFiles, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>, TlsError> {
-    let identity = Identity::new(files)?;
+    let (own, paths) = (
+        files.clone(),
+        vec![files.certificate.clone(), files.key.clone()],
+    );
+    let identity = Reloaded::new(paths, move || Ok(credentials::identity(&own)?.0))?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| unusable(&files.certificate, e))?
         .with_no_client_auth()
-        .with_cert_resolver(identity);
+        .with_cert_resolver(Arc::new(identity));
     config.alpn_protocols = protocols.iter().map(|p| p.to_vec()).collect();
     Ok(Arc::new(config))
 }
@@ -87,79 +95,77 @@ impl OwnCertificate {
     }
 }
 
-fn certified_key(files: &TlsFiles) -> Result<Arc<CertifiedKey>, TlsError> {
-    let chain = certificates(&files.certificate)?;
-    let key = lockd_runtime::files::read_bytes(&files.key).map_err(|e| unusable(&files.key, e))?;
-    let key = lockd_runtime::files::private_key(&key);
-    let key = key.map_err(|problem| unusable(&files.key, format!("it {problem}")))?;
-    let certified = CertifiedKey::from_der(chain, key, &provider());
-    Ok(Arc::new(
-        certified.map_err(|e| unusable(&files.certificate, e))?,
-    ))
-}
-
-/// The certificate that the gateway presents to clients, or to a server that asks for one.
-/// Reloadable, because certificates are renewed every few weeks and sessions last longer.
-#[derive(Debug)]
-struct Identity {
-    key: Arc<RwLock<Arc<CertifiedKey>>>,
-    /// The task that reloads the certificate's files. It is aborted when this value is dropped.
-    _reloading: JoinSet<()>,
-}
-
-impl Identity {
-    /// Reads the certificate and key files. Within an async runtime they are read again when they
-    /// change, and at SIGHUP.
-    fn new(files: &TlsFiles) -> Result<Arc<Identity>, TlsError> {
-        let paths = vec![files.certificate.clone(), files.key.clone()];
-        let reloads = Handle::try_current().ok().map(|_| Reloads::of_files(paths));
-        let key = Arc::new(RwLock::new(certified_key(files)?));
-        let mut reloading = JoinSet::new();
-        if let Some(reloads) = reloads {
-            reloading.spawn(reload(files.clone(), reloads, Arc::clone(&key)));
-        }
-        Ok(Arc::new(Identity {
-            key,
-            _reloading: reloading,
-        }))
-    }
-
-    fn current(&self) -> Arc<CertifiedKey> {
-        // Ignore lock poisoning: nothing can panic while the TLS key is being replaced.
-        let key = self.key.read().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(&key)
-    }
-}
-
-impl ResolvesServerCert for Identity {
+impl ResolvesServerCert for Reloaded<CertifiedKey> {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.current())
     }
 }
 
-impl ResolvesClientCert for Identity {
-    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.current())
-    }
+/// The TLS settings of connections to a server.
+#[derive(Clone, Default)]
+pub(crate) struct Outgoing {
+    /// The server's authorities. Without them, any server is accepted.
+    pub(crate) ca: Option<PathBuf>,
+    pub(crate) checks_name: bool,
+    /// The client certificate, for a server that asks for one.
+    pub(crate) identity: Option<TlsFiles>,
+    pub(crate) alpn: Option<&'static [u8]>,
+}
 
-    fn has_certs(&self) -> bool {
-        true
+impl Outgoing {
+    fn config(&self) -> Result<ClientConfig, TlsError> {
+        let mut config = client_config(self.ca.as_deref(), self.checks_name)?;
+        if let Some(files) = &self.identity {
+            let (own, _) = credentials::identity(files)?;
+            config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(own));
+        }
+        config.alpn_protocols.extend(self.alpn.map(<[u8]>::to_vec));
+        Ok(config)
     }
 }
 
-async fn reload(files: TlsFiles, mut reloads: Reloads, key: Arc<RwLock<Arc<CertifiedKey>>>) {
-    loop {
-        reloads.next().await;
-        match certified_key(&files) {
-            Ok(read) => {
-                *key.write().unwrap_or_else(PoisonError::into_inner) = read;
-                tracing::info!("reloaded the gateway's certificate");
-            }
-            Err(error) => tracing::error!(
-                %error,
-                "cannot reload the gateway's certificate; the previous one stays in use"
-            ),
-        }
+/// Encrypts connections to a server, with the current contents of the settings' files.
+///
+/// A reload replaces the whole configuration with its cache of TLS sessions, because a resumed
+/// session would skip the new authorities and the new client certificate.
+#[derive(Clone)]
+pub(crate) struct Connector {
+    settings: Outgoing,
+    config: Arc<Reloaded<ClientConfig>>,
+}
+
+impl Connector {
+    pub(crate) fn new(settings: Outgoing) -> Result<Connector, TlsError> {
+        let identity = settings.identity.iter();
+        let identity = identity.flat_map(|files| [&files.certificate, &files.key]);
+        let paths = settings.ca.iter().chain(identity).cloned().collect();
+        let own = settings.clone();
+        let config = Arc::new(Reloaded::new(paths, move || own.config())?);
+        Ok(Connector { settings, config })
+    }
+
+    pub(crate) fn settings(&self) -> &Outgoing {
+        &self.settings
+    }
+
+    pub(crate) async fn connect(
+        &self,
+        name: &ServerName<'static>,
+        wire: Wire,
+    ) -> io::Result<Stream> {
+        let connector = TlsConnector::from(self.config.current());
+        let stream = connector.connect(name.clone(), wire).await?;
+        Ok(Stream::Server(Box::new(stream)))
+    }
+}
+
+/// Whether TLS itself caused an error, and not the network below it or the protocol above it.
+pub(crate) fn is_cause_of(error: &(dyn Error + 'static)) -> bool {
+    // The `source` of an I/O error skips the error that it wraps.
+    let wrapped = error.downcast_ref().and_then(io::Error::get_ref);
+    match wrapped {
+        Some(wrapped) => is_cause_of(wrapped),
+        None => error.is::<rustls::Error>() || error.source().is_some_and(is_cause_of),
     }
 }
 
@@ -176,7 +182,11 @@ fn client_config(ca: Option<&Path>, checks_name: bool) -> Result<ClientConfig, T
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| unusable(ca.unwrap_or(Path::new("TLS")), e))?;
-    let builder = match ca.map(authorities).transpose()? {
+    let builder = match ca
+        .map(credentials::authorities)
+        .transpose()?
+        .map(|(roots, _)| roots)
+    {
         Some(roots) if checks_name => builder.with_root_certificates(roots),
         roots => {
             let provider = provider();
@@ -189,41 +199,24 @@ fn client_config(ca: Option<&Path>, checks_name: bool) -> Result<ClientConfig, T
     Ok(builder.with_no_client_auth())
 }
 
-fn authorities(file: &Path) -> Result<RootCertStore, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates(file)? {
-        roots.add(certificate).map_err(|e| unusable(file, e))?;
-    }
-    Ok(roots)
-}
-
-/// Returns a connector that also presents this client certificate.
-pub(crate) fn with_identity(
-    connector: &TlsConnector,
-    files: &TlsFiles,
-) -> Result<TlsConnector, TlsError> {
-    let mut config = ClientConfig::clone(connector.config());
-    config.client_auth_cert_resolver = Identity::new(files)?;
-    Ok(TlsConnector::from(Arc::new(config)))
-}
-
 /// Builds a connector that verifies the server against `ca`, and presents the client certificate
 /// `own` if given. Fails without `ca`.
 pub(crate) fn connector_as(
     ca: Option<&Path>,
     own: Option<&TlsFiles>,
-) -> Result<TlsConnector, TlsError> {
+) -> Result<Connector, TlsError> {
     let ca = ca.ok_or_else(|| {
         unusable(
             Path::new("TLS"),
             "no certificate authorities are configured: set `ca`",
         )
     })?;
-    let connector = TlsConnector::from(connector(Some(ca))?);
-    match own {
-        Some(files) => with_identity(&connector, files),
-        None => Ok(connector),
-    }
+    Connector::new(Outgoing {
+        ca: Some(ca.to_owned()),
+        checks_name: true,
+        identity: own.cloned(),
+        alpn: None,
+    })
 }
 
 /// Returns the connector and server name for one server, or `None` if TLS is disabled.
@@ -234,15 +227,19 @@ pub(crate) fn outgoing(
     mode: UpstreamTls,
     host: &str,
     ca: Option<&Path>,
-) -> Result<Option<(TlsConnector, ServerName<'static>)>, TlsError> {
+) -> Result<Option<(Connector, ServerName<'static>)>, TlsError> {
     let authorities = match mode {
         UpstreamTls::Disable => return Ok(None),
         UpstreamTls::Allow | UpstreamTls::Prefer | UpstreamTls::Require => None,
         UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => ca,
     };
     let name = server_name(host)?;
-    let config = client_config(authorities, mode == UpstreamTls::VerifyFull)?;
-    Ok(Some((TlsConnector::from(Arc::new(config)), name)))
+    let connector = Connector::new(Outgoing {
+        ca: authorities.map(Path::to_owned),
+        checks_name: mode == UpstreamTls::VerifyFull,
+        ..Outgoing::default()
+    })?;
+    Ok(Some((connector, name)))
 }
 
 /// Returns the name that a server's certificate must match.
@@ -251,12 +248,6 @@ pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
         let reason = "not a valid host name for TLS";
         unusable(Path::new(host), reason)
     })
-}
-
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let pem = lockd_runtime::files::read_bytes(file).map_err(|e| unusable(file, e))?;
-    lockd_runtime::files::certificates(&pem)
-        .map_err(|problem| unusable(file, format!("it {problem}")))
 }
 
 /// Accepts a certificate for any name, and checks that the server has its key. Without authorities

@@ -4,18 +4,15 @@
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::Arc;
 
 use lockd_runtime::dates::in_tls_error;
-use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio_rustls::TlsConnector;
 
 use crate::config::{TlsFiles, UpstreamTls};
 use crate::fence::refusal::Refusal;
 use crate::limits::{ADMIN_CALL_TIMEOUT, UPSTREAM_CONNECT_TIMEOUT};
 use crate::net::stream::Stream;
-use crate::net::tls::{self, TlsError};
+use crate::net::tls::{self, Connector, Outgoing, TlsError};
 use crate::net::wire::{Location, Wire};
 
 /// A server's address and TLS settings.
@@ -25,7 +22,7 @@ pub(crate) struct Target {
     server: &'static str,
     place: Location,
     mode: UpstreamTls,
-    tls: Option<(TlsConnector, ServerName<'static>)>,
+    tls: Option<(Connector, ServerName<'static>)>,
 }
 
 /// A server that cannot be reached, or not in the way that was configured.
@@ -71,6 +68,9 @@ pub enum CallError {
     /// The server refused the login or the call.
     #[error("a call to the server failed: {0}")]
     Server(String),
+    /// TLS failed during the login. In TLS 1.3, a server refuses a client certificate that late.
+    #[error("cannot complete TLS with the server at {address}: {}", in_tls_error(.reason))]
+    Handshake { address: String, reason: String },
     /// The connection broke. The call may succeed on a new one.
     #[error("the connection to the server broke: {}", in_tls_error(.0))]
     Broken(String),
@@ -132,6 +132,15 @@ impl CallError {
         )
     }
 
+    /// Returns whether the server was reached, and TLS with it could not be completed.
+    pub(crate) fn is_tls_failure(&self) -> bool {
+        match self {
+            CallError::Dial(DialError::Connect { source, .. }) => tls::is_cause_of(source),
+            CallError::Dial(DialError::NoTls(_)) | CallError::Handshake { .. } => true,
+            _ => false,
+        }
+    }
+
     /// Returns whether the server has left the call or the connection attempt unanswered.
     pub(crate) fn is_timeout(&self) -> bool {
         matches!(
@@ -184,24 +193,26 @@ impl Target {
     /// client's session it would authenticate the client as the gateway.
     pub(crate) fn with_identity(mut self, files: Option<&TlsFiles>) -> Result<Target, TlsError> {
         if let (Some((connector, _)), Some(files)) = (&mut self.tls, files) {
-            *connector = tls::with_identity(connector, files)?;
+            *connector = Connector::new(Outgoing {
+                identity: Some(files.clone()),
+                ..connector.settings().clone()
+            })?;
         }
         Ok(self)
     }
 
     /// Names this application protocol in the TLS handshake (ALPN).
-    pub(crate) fn with_alpn(mut self, protocol: Option<&[u8]>) -> Target {
-        if let (Some((connector, _)), Some(protocol)) = (&mut self.tls, protocol) {
-            let mut config = ClientConfig::clone(connector.config());
-            config.alpn_protocols = vec![protocol.to_vec()];
-            *connector = TlsConnector::from(Arc::new(config));
+    pub(crate) fn with_alpn(mut self, alpn: Option<&'static [u8]>) -> Result<Target, TlsError> {
+        if let (Some((connector, _)), Some(_)) = (&mut self.tls, alpn) {
+            let settings = connector.settings().clone();
+            *connector = Connector::new(Outgoing { alpn, ..settings })?;
         }
-        self
+        Ok(self)
     }
 
     pub(crate) fn has_alpn(&self) -> bool {
         let tls = self.tls.as_ref();
-        tls.is_some_and(|(connector, _)| !connector.config().alpn_protocols.is_empty())
+        tls.is_some_and(|(connector, _)| connector.settings().alpn.is_some())
     }
 
     /// Returns the server's address, for messages.
@@ -237,10 +248,7 @@ impl Target {
     pub(crate) async fn encrypt(&self, wire: Wire) -> io::Result<Stream> {
         match &self.tls {
             None => Ok(Stream::Plain(wire)),
-            Some((connector, name)) => {
-                let stream = connector.connect(name.clone(), wire).await?;
-                Ok(Stream::Server(Box::new(stream)))
-            }
+            Some((connector, name)) => connector.connect(name, wire).await,
         }
     }
 

@@ -98,8 +98,11 @@ impl Certificate {
 fn certificates(config: &Config) -> Vec<Certificate> {
     let chain = |files: &Option<TlsFiles>| files.as_ref().map(|it| it.certificate.clone());
     let mut all = vec![("listener", chain(&config.tls))];
-    if let Upstream::Postgres(postgres) = &config.upstream {
-        all.push(("server", chain(&postgres.identity)));
+    match &config.upstream {
+        Upstream::Postgres(it) => all.push(("server", chain(&it.identity))),
+        Upstream::Mysql(it) => all.push(("server", chain(&it.identity))),
+        Upstream::Redis(it) => all.push(("server", chain(&it.identity))),
+        Upstream::Http(_) | Upstream::Store(_) => {}
     }
     match &config.locks {
         LockService::Lockd(client_config) => {

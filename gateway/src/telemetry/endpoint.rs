@@ -130,7 +130,8 @@ async fn watch(watched: &dyn Watched, cell: &dyn Cell, seen: &Seen) {
         // down.
         let server = async {
             let error = server.await.unwrap_or_else(late).err();
-            metrics.server_up.set(i64::from(error.is_none()));
+            let is_up = error.is_none() && tls_failure(watched).is_none();
+            metrics.server_up.set(i64::from(is_up));
             state(seen).server = error;
         };
         let cell = async {
@@ -149,6 +150,10 @@ async fn watch(watched: &dyn Watched, cell: &dyn Cell, seen: &Seen) {
 
 fn absence(watched: &dyn Watched) -> Option<String> {
     watched.primary().filter(|it| !it.is_assumed())?.absence()
+}
+
+fn tls_failure(watched: &dyn Watched) -> Option<String> {
+    watched.health()?.tls_failure()
 }
 
 /// Returns the reason why holders wait although there is a primary. In observe mode they never do.
@@ -207,7 +212,8 @@ fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
         "/readyz" => {
             let objection = watched.health().and_then(|health| health.objection());
             let mut state = state(seen).clone();
-            if let Some(reason) = absence(watched).or_else(|| why_not_ready(watched)) {
+            let reason = absence(watched).or_else(|| tls_failure(watched));
+            if let Some(reason) = reason.or_else(|| why_not_ready(watched)) {
                 state.server = Some(reason);
             }
             ready(&state, objection)

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::limits::{RECHECK_OPEN_PAUSE, RECHECK_PAUSE};
+use crate::limits::{RECHECK_OPEN_PAUSE, RECHECK_PAUSE, RECHECK_TLS_PAUSE};
+use crate::net::upstream::CallError;
 use crate::telemetry::Telemetry;
 use crate::telemetry::findings::{Finding, Severity};
 
@@ -21,6 +22,9 @@ pub(crate) struct FenceHealth {
     findings: watch::Sender<Vec<Finding>>,
     /// Whether the last periodic check could not run.
     is_unchecked: AtomicBool,
+    /// The reason why new connections to the server fail in TLS. The gateway's open connections
+    /// do not show that, but each check opens a new one.
+    tls_failure: watch::Sender<Option<String>>,
 }
 
 impl Default for FenceHealth {
@@ -29,6 +33,7 @@ impl Default for FenceHealth {
         FenceHealth {
             findings,
             is_unchecked: AtomicBool::new(false),
+            tls_failure: watch::Sender::new(None),
         }
     }
 }
@@ -48,7 +53,33 @@ impl FenceHealth {
     pub(crate) fn recheck_pause(&self) -> Duration {
         match self.findings.borrow().iter().any(|finding| finding.opens) {
             true => RECHECK_OPEN_PAUSE,
+            false if self.tls_failure.borrow().is_some() => RECHECK_TLS_PAUSE,
             false => RECHECK_PAUSE,
+        }
+    }
+
+    /// Returns the reason why the gateway cannot complete TLS with its server, if it cannot.
+    pub(crate) fn tls_failure(&self) -> Option<String> {
+        self.tls_failure.borrow().clone()
+    }
+
+    /// Records the outcome of a check's new connection. `error` is `None` if it worked.
+    pub(crate) fn note_connection(&self, error: Option<&CallError>) {
+        let failure = match error {
+            Some(error) if error.is_tls_failure() => Some(error.to_string()),
+            // A connection that breaks or times out shows nothing about TLS.
+            Some(error) if !error.is_refusal() => return,
+            _ => None,
+        };
+        match (self.tls_failure.send_replace(failure.clone()), failure) {
+            (None, Some(error)) => tracing::error!(
+                error,
+                remedy = "renew the files of `ca`, `certificate` and `key` for the server; the \
+                          gateway reloads them",
+                "the gateway cannot complete TLS with its server, and is not ready"
+            ),
+            (Some(_), None) => tracing::info!("TLS with the server no longer fails"),
+            _ => {}
         }
     }
 

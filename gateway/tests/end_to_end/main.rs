@@ -21,5 +21,6 @@ mod processes;
 mod redis;
 mod refused_connections;
 mod reload;
+mod server_tls;
 mod slow_server;
 mod store;

@@ -2,6 +2,7 @@
 
 pub(super) mod bypasses;
 pub mod check;
+pub(crate) mod encryption;
 pub mod install;
 pub mod sql;
 pub mod uninstall;

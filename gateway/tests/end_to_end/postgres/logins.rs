@@ -12,7 +12,13 @@ use gateway::config::{TlsFiles, UpstreamTls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::common::{Bed, certificate, connect, refused, show, start_gateway, try_connect};
+use crate::common::raw::Raw;
+use crate::common::{
+    Bed, certificate, connect, refused, run_gateway, show, start_gateway, start_with, try_connect,
+};
+
+/// The advice for a login that fails in channel binding.
+const REMEDY: &str = "channel_binding=disable";
 
 #[tokio::test]
 async fn passwords_are_between_the_client_and_the_server() {
@@ -184,8 +190,78 @@ async fn channel_binding_needs_the_servers_certificate() {
                 works,
                 "{tls:?} {upstream:?} {binding}: {outcome:?}"
             );
+            if let (Err(text), false) = (outcome, prefer) {
+                assert!(text.contains(REMEDY), "{text}");
+            }
         }
+        let wrong = format!("user=scram_user password=wrong sslmode={mode}");
+        let (_, text) = psql(&bed, gateway.address, &wrong, &["select 1"]);
+        assert_eq!(text.contains(REMEDY), !prefer, "{text}");
     }
+    let file = bed.dir.path().join("gateway.toml");
+    for (files, warns) in [(&own, true), (&same, false)] {
+        let tls = format!(
+            "[tls]\ncertificate = {:?}\nkey = {:?}\n[postgres]\ntls = 'require'",
+            files.certificate, files.key
+        );
+        fs::write(&file, bed.config_text().replacen("[postgres]", &tls, 1)).unwrap();
+        let (code, text) = run_gateway(&["check"], &file);
+        assert_eq!((code, text.contains(REMEDY)), (Some(0), warns), "{text}");
+        let mut serve = Command::new(env!("CARGO_BIN_EXE_gateway"));
+        serve.args(["serve", "--config"]).arg(&file);
+        let log = bed.dir.path().join("log");
+        serve.stderr(fs::File::create(&log).unwrap());
+        let mut gateway = start_with(serve);
+        gateway.signal(rustix::process::Signal::TERM);
+        gateway.wait();
+        let text = fs::read_to_string(log).unwrap();
+        assert_eq!(text.contains(REMEDY), warns, "{text}");
+    }
+}
+
+/// libpq reports a failure if the connection ends without TLS's closing alert, as rustls does.
+#[tokio::test]
+async fn an_encrypted_cancel_request_ends_with_a_proper_close() {
+    let bed = Bed::new().await;
+    let files = certificate(bed.dir.path());
+    let connector = gateway::net::tls::connector(Some(&files.certificate)).unwrap();
+    let gateway = bed.gateway_with(|config| config.tls = Some(files)).await;
+    let session = bed.raw(gateway.address).await;
+    let mut stream = TcpStream::connect(gateway.address).await.unwrap();
+    stream
+        .write_all(&[0, 0, 0, 8, 4, 210, 22, 47])
+        .await
+        .unwrap();
+    assert_eq!(stream.read_u8().await.unwrap(), b'S');
+    let connector = tokio_rustls::TlsConnector::from(connector);
+    let tls = connector.connect("localhost".try_into().unwrap(), stream);
+    let mut tls = tls.await.unwrap();
+    let request = [&[0, 0, 0, 16, 4, 210, 22, 46], &session.key[..]].concat();
+    tls.write_all(&request).await.unwrap();
+    assert_eq!(tls.read_to_end(&mut Vec::new()).await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn the_options_have_room_for_64_tickets_of_the_longest_names() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let log_in = async |options: &str| {
+        let login = [
+            ("user", "app"),
+            ("database", &bed.database),
+            ("options", options),
+        ];
+        Raw::try_connect(gateway.address, &login).await
+    };
+    let digits = lockd_protocol::limits::LOCK_NAME_BYTES_MAX - "orders/".len();
+    let tickets = (0..64).map(|n| crate::common::ticket(&format!("orders/{n:0digits$}"), 5));
+    let options: Vec<_> = tickets.map(|it| format!("-c fence.ticket={it}")).collect();
+    log_in(&options.join(" ")).await.unwrap();
+    let marks = "select count(*) from fence.hw";
+    let marks = bed.admin().await.query_one(marks, &[]).await.unwrap();
+    assert_eq!(marks.get::<_, i64>(0), 64);
+    let refusal = log_in(&"-c work_mem=1MB ".repeat(700)).await.err().unwrap();
+    assert!(refusal.contains("too long for PostgreSQL"), "{refusal}");
 }
 
 #[tokio::test]

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use mysql_async::prelude::{FromValue, Queryable};
 use mysql_async::{
-    ClientIdentity, Conn, Error, IoError, Opts, OptsBuilder, Params, Row, SslOpts, Value,
+    ClientIdentity, Conn, DriverError, Error, IoError, Opts, OptsBuilder, Params, Row, SslOpts,
+    Value,
 };
 
 use crate::config::{MysqlConfig, UpstreamTls, current_password};
@@ -14,6 +15,7 @@ use crate::limits::{
     ADMIN_CALL_TIMEOUT, ADMIN_REPLY_BYTES_MAX, KEEPALIVE_IDLE, MARIADB_VERSION_MIN,
     MYSQL_VERSION_MIN,
 };
+use crate::net::tls::{self, credentials};
 use crate::net::upstream::CallError;
 
 /// Session settings of the gateway's own connections, which override the server's defaults.
@@ -31,7 +33,8 @@ const SETTINGS: [&str; 2] = [
 /// expected name.
 const ANY_NAME: &str = "NotValidForName";
 
-/// Builds the login settings of the gateway's own account.
+/// Builds the login settings of the gateway's own account, with its current certificates. The
+/// driver gets the path of a file that never was usable, and reports the error.
 pub(crate) fn login(config: &MysqlConfig) -> OptsBuilder {
     let tls = match config.tls {
         UpstreamTls::Disable => None,
@@ -42,10 +45,16 @@ pub(crate) fn login(config: &MysqlConfig) -> OptsBuilder {
         ),
         UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => {
             let any_name = config.tls == UpstreamTls::VerifyCa;
-            let authorities = config.ca.clone().map(Into::into).into_iter().collect();
+            let authorities = config
+                .ca
+                .iter()
+                .map(|ca| match credentials::authorities(ca) {
+                    Ok((_, [pem])) => pem.into(),
+                    Err(_) => ca.clone().into(),
+                });
             Some(
                 SslOpts::default()
-                    .with_root_certs(authorities)
+                    .with_root_certs(authorities.collect())
                     .with_danger_skip_domain_validation(any_name)
                     .with_danger_tls_hostname_override(any_name.then_some(ANY_NAME))
                     .with_disable_built_in_roots(true),
@@ -53,8 +62,10 @@ pub(crate) fn login(config: &MysqlConfig) -> OptsBuilder {
         }
     };
     let identity = config.identity.clone();
-    let identity =
-        identity.map(|files| ClientIdentity::new(files.certificate.into(), files.key.into()));
+    let identity = identity.map(|files| match credentials::identity(&files) {
+        Ok((_, [chain, key])) => ClientIdentity::new(chain.into(), key.into()),
+        Err(_) => ClientIdentity::new(files.certificate.into(), files.key.into()),
+    });
     let tls = tls.map(|tls| tls.with_client_identity(identity));
     let place = match config.host.starts_with('/') {
         true => OptsBuilder::default().socket(Some(config.host.clone())),
@@ -87,6 +98,13 @@ pub(crate) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
     match connecting.await {
         Ok(Ok(conn)) => Ok(conn),
         Ok(Err(error @ Error::Server(_))) => Err(server_error(&error)),
+        Ok(Err(error))
+            if tls::is_cause_of(&error)
+                || matches!(error, Error::Driver(DriverError::NoClientSslFlagFromServer)) =>
+        {
+            let reason = error.to_string();
+            Err(CallError::Handshake { address, reason })
+        }
         Ok(Err(error)) => Err(CallError::Unreachable {
             address,
             reason: error.to_string(),

@@ -514,7 +514,13 @@ pub(crate) async fn log_in(
             second => login = second,
         }
     }
-    let (client, connection) = login.map_err(|error| server_error(&error))?;
+    let (client, connection) = login.map_err(|error| match server_error(&error) {
+        CallError::Broken(reason) if crate::net::tls::is_cause_of(&error) => {
+            let address = target.address();
+            CallError::Handshake { address, reason }
+        }
+        other => other,
+    })?;
     crate::net::logins::record();
     tokio::spawn(async move {
         if let Err(error) = connection.await {

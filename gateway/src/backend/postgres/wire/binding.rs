@@ -1,9 +1,11 @@
 //! Binds the gateway's own logins to the server's certificate, so that a man in the middle cannot
-//! relay them: `channel_binding=require`, by the hash `tls-server-end-point` of RFC 5929.
+//! relay them: `channel_binding=require`, by the hash `tls-server-end-point` of RFC 5929. Also
+//! recognises a client's login that is bound to the gateway's certificate.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use x509_parser::oid_registry::{
@@ -34,6 +36,16 @@ impl TlsStream for Bounded {
             None => ChannelBinding::none(),
         }
     }
+}
+
+/// Whether this is SCRAM's final client message, bound to another certificate than the given one.
+pub(super) fn is_bound_to_another(body: &[u8], certificate: &[u8]) -> bool {
+    let bound_to = || {
+        let encoded = body.strip_prefix(b"c=")?.split(|it| *it == b',').next()?;
+        let binding = BASE64_STANDARD.decode(encoded).ok()?;
+        Some(binding.strip_prefix(b"p=tls-server-end-point,,")?.to_vec())
+    };
+    bound_to().is_some_and(|hash| Some(hash) != end_point(certificate))
 }
 
 /// Hashes a certificate with the hash function of its signature, but at least with SHA-256.

@@ -29,11 +29,7 @@ impl Bounded {
 
     /// The server's certificate, if the connection is encrypted.
     pub(crate) fn certificate(&self) -> Option<&[u8]> {
-        let Stream::Server(stream) = &self.stream else {
-            return None;
-        };
-        let (_, session) = stream.get_ref();
-        session.peer_certificates()?.first().map(AsRef::as_ref)
+        self.stream.server_certificate()
     }
 }
 

@@ -1,10 +1,12 @@
 //! Relays a login, from the start-up packet to the server's first ReadyForQuery. Authentication is
-//! between the client and the server: the gateway relays its messages without interpreting them.
+//! between the client and the server: the gateway relays its messages, and reads them only to
+//! explain a failure that it has caused.
 
 use std::io;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::binding::is_bound_to_another;
 use super::messages::{self, backend};
 use super::statement::Quoting;
 use crate::limits::LOGIN_MESSAGE_BYTES_MAX;
@@ -43,6 +45,12 @@ pub(crate) enum LoginError {
     /// and the server the name without them.
     #[error("cannot log in under a lock: the server asks for an md5 password (FN005)")]
     Md5,
+    /// The server's own error does not tell the client what to do, so this one replaces it.
+    #[error(
+        "SCRAM channel binding check failed, because the gateway has another certificate than the \
+         server; connect with channel_binding=disable"
+    )]
+    Binding,
 }
 
 /// Relays the login messages until the server sends ReadyForQuery. `from_server` contains the
@@ -84,7 +92,7 @@ pub(crate) async fn relay(
             },
             read = client.read_buf(&mut from_client), if may_read_client => match read {
                 Ok(0) => return Err(LoginError::Client(io::ErrorKind::UnexpectedEof.into())),
-                Ok(_) => take_from_client(&mut from_client, server).await?,
+                Ok(_) => login.take_from_client(&mut from_client, server).await?,
                 Err(error) => return Err(LoginError::Client(error)),
             },
         }
@@ -98,6 +106,8 @@ struct Login {
     superuser: bool,
     said_error: bool,
     is_renamed: bool,
+    /// Whether the server has yet to answer a proof that is bound to the gateway's certificate.
+    is_misbound: bool,
 }
 
 impl Login {
@@ -130,6 +140,8 @@ impl Login {
                 b'R' if self.is_renamed && body.starts_with(ASKS_FOR_MD5) => {
                     return Err(LoginError::Md5);
                 }
+                b'R' => self.is_misbound = false,
+                backend::ERROR if self.is_misbound => return Err(LoginError::Binding),
                 backend::BACKEND_KEY => self.cancel_key = body.to_vec(),
                 backend::PARAMETER_STATUS => {
                     self.superuser |= body == b"is_superuser\0on\0";
@@ -150,6 +162,36 @@ impl Login {
         bytes.drain(..whole + ready.unwrap_or(0));
         Ok(ready.is_some())
     }
+
+    /// Forwards complete authentication responses. Other messages wait until the session starts.
+    async fn take_from_client(
+        &mut self,
+        bytes: &mut Vec<u8>,
+        server: &mut Stream,
+    ) -> Result<(), LoginError> {
+        let mut whole = 0;
+        while let Some(rest) = bytes.get(whole..) {
+            if rest.first() != Some(&b'p') {
+                break;
+            }
+            let Some(message) = header(rest)?.and_then(|header| rest.get(..header.total)) else {
+                break;
+            };
+            let body = message.get(messages::HEADER_BYTES..).unwrap_or_default();
+            let certificate = server.server_certificate();
+            self.is_misbound = certificate.is_some_and(|it| is_bound_to_another(body, it));
+            whole += message.len();
+        }
+        if let Some(messages) = bytes.get(..whole).filter(|messages| !messages.is_empty()) {
+            server
+                .write_all(messages)
+                .await
+                .map_err(LoginError::Server)?;
+            server.flush().await.map_err(LoginError::Server)?;
+        }
+        bytes.drain(..whole);
+        Ok(())
+    }
 }
 
 /// Removes `SCRAM-SHA-256-PLUS` from the server's list of SASL mechanisms, if present. A client
@@ -165,29 +207,6 @@ fn without_channel_binding(message: &[u8]) -> Option<Vec<u8>> {
     let (before, after) = names.split_at(at);
     let others = [LIST, before, after.get(BINDING.len()..)?].concat();
     Some(messages::message(b'R', &others))
-}
-
-/// Forwards complete authentication responses. Other messages wait until the session starts.
-async fn take_from_client(bytes: &mut Vec<u8>, server: &mut Stream) -> Result<(), LoginError> {
-    let mut whole = 0;
-    while let Some(rest) = bytes.get(whole..) {
-        if rest.first() != Some(&b'p') {
-            break;
-        }
-        match header(rest)? {
-            Some(header) if header.total <= rest.len() => whole += header.total,
-            _ => break,
-        }
-    }
-    if let Some(messages) = bytes.get(..whole).filter(|messages| !messages.is_empty()) {
-        server
-            .write_all(messages)
-            .await
-            .map_err(LoginError::Server)?;
-        server.flush().await.map_err(LoginError::Server)?;
-    }
-    bytes.drain(..whole);
-    Ok(())
 }
 
 fn header(bytes: &[u8]) -> Result<Option<messages::Header>, LoginError> {

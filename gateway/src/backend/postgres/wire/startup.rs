@@ -13,7 +13,9 @@ use super::statement::SETTING;
 use super::statement::hidden::{contains_signed_ticket, mentions_setting};
 use super::upstream::{ALPN, SSL_REQUEST};
 use crate::admission::login::UserName;
-use crate::limits::{CANCEL_REQUEST_BYTES_MAX, STARTUP_PACKET_BYTES_MAX};
+use crate::limits::{
+    CANCEL_REQUEST_BYTES_MAX, STARTUP_PACKET_BYTES_MAX, STARTUP_TICKETS_BYTES_MAX,
+};
 use crate::net::stream::Stream;
 use crate::net::wire::Wire;
 
@@ -88,7 +90,7 @@ async fn negotiate(
     // and its start-up packet.
     for _ in 0..4 {
         let length = usize::try_from(stream.read_u32().await?).unwrap_or(usize::MAX);
-        if !(8..=STARTUP_PACKET_BYTES_MAX).contains(&length) {
+        if !(8..=STARTUP_PACKET_BYTES_MAX + STARTUP_TICKETS_BYTES_MAX).contains(&length) {
             return refuse(
                 stream,
                 "08P01",
@@ -184,6 +186,12 @@ impl Startup {
             startup.take(name, value)?;
         }
         startup.take_locks()?;
+        if startup.encode().len() > STARTUP_PACKET_BYTES_MAX {
+            return Err((
+                "08P01",
+                "the start-up packet is too long for PostgreSQL; shorten the connection's options",
+            ));
+        }
         Ok(startup)
     }
 

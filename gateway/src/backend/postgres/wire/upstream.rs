@@ -25,7 +25,7 @@ pub(crate) fn server(config: &PostgresConfig) -> Result<Target, TlsError> {
 fn anonymous(config: &PostgresConfig) -> Result<Target, TlsError> {
     let (host, ca) = (&config.host, config.ca.as_deref());
     let target = target(host, config.port, config.tls, ca)?.at(config.address);
-    Ok(target.with_alpn(config.direct_tls.then_some(ALPN)))
+    target.with_alpn(config.direct_tls.then_some(ALPN))
 }
 
 /// Returns the address and TLS settings for client sessions: the pooler's if there is one, or else
@@ -124,6 +124,10 @@ async fn connect(target: &Target, asks_for_tls: bool) -> Result<Stream, DialErro
         match stream.read_u8().await.map_err(failed)? {
             b'S' => target.encrypt(stream).await.map_err(failed),
             b'N' if is_optional(target.tls_mode()) => Ok(Stream::Plain(stream)),
+            // A server that cannot start another process sends an error before any handshake.
+            b'E' => Err(failed(io::Error::other(
+                "it takes no connection now; see its log",
+            ))),
             _ => Err(DialError::NoTls(target.address())),
         }
     };

@@ -139,7 +139,14 @@ impl Link {
         }
         batch.add(&["INFO", "server"]);
         batch.add(&["CLIENT", "SETNAME", CONNECTION_NAME]);
-        let mut replies = link.send(&batch).await?;
+        let replies = link.send(&batch).await;
+        let mut replies = replies.map_err(|error| match link.stream.tls_error() {
+            Some(reason) => CallError::Handshake {
+                address: target.address(),
+                reason: reason.to_string(),
+            },
+            None => error,
+        })?;
         // Ignore the reply to naming the connection: the name is optional, and some providers
         // forbid CLIENT.
         replies.pop();

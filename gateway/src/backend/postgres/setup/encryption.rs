@@ -1,0 +1,52 @@
+//! Tries the TLS handshake of a client's session, which differs from the gateway's own: it may go
+//! to a pooler, and the client may bind its login to the certificate that it sees.
+
+use tokio::io::AsyncWriteExt as _;
+
+use crate::backend::postgres::wire::upstream;
+use crate::config::{Config, Upstream, UpstreamTls};
+use crate::net::tls::credentials;
+use crate::net::topology;
+use crate::net::upstream::CallError;
+use crate::telemetry::findings::Finding;
+
+/// Returns a note if clients with TLS see another certificate than the server's. Returns none for
+/// an unreachable server, which the check of the fence reports.
+pub(crate) async fn channel_binding(config: &Config) -> Option<Finding> {
+    let (Upstream::Postgres(postgres), Some(own)) = (&config.upstream, &config.tls) else {
+        return None;
+    };
+    if postgres.pooler.as_ref().map_or(postgres.tls, |it| it.tls) < UpstreamTls::Require {
+        return None;
+    }
+    let Ok(Upstream::Postgres(primary)) = topology::locate(&config.upstream).await else {
+        return None;
+    };
+    let (own, _) = credentials::identity(own).ok()?;
+    let target = upstream::for_clients(&primary).ok()?;
+    let mut server = upstream::dial(&target).await.ok()?;
+    let differs = server.server_certificate()? != own.cert.first()?.as_ref();
+    drop(target.in_time(server.shutdown()).await);
+    differs.then(|| {
+        Finding::note(
+            "clients with TLS see another certificate than the server's, so logins with SCRAM's \
+             channel binding fail, which libpq uses by default",
+            Some(
+                "set channel_binding=disable in the clients (or PGCHANNELBINDING=disable), or put \
+                 the server's certificate and key in [tls]"
+                    .to_owned(),
+            ),
+        )
+    })
+}
+
+/// Fails if the configuration has a pooler with TLS, and no connection to it can be opened.
+pub(crate) async fn reach_pooler(server: &Upstream) -> Result<(), CallError> {
+    if let Upstream::Postgres(postgres) = server
+        && let Some(pooler) = &postgres.pooler
+        && pooler.tls >= UpstreamTls::Require
+    {
+        upstream::dial(&upstream::for_clients(postgres)?).await?;
+    }
+    Ok(())
+}
