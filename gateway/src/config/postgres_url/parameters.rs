@@ -12,7 +12,8 @@ use crate::config::server;
 #[derive(Default)]
 pub(crate) struct Parameters {
     values: BTreeMap<String, String>,
-    /// Whether the text was a URL. Otherwise a name may be the second word of a password.
+    /// Whether the text was a URL. In a keyword string, an unquoted password with a space can be
+    /// mistaken for a further parameter, whose name is then secret too.
     pub(super) is_url: bool,
 }
 

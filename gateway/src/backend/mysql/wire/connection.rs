@@ -33,8 +33,8 @@ const SETTINGS: [&str; 2] = [
 /// expected name.
 const ANY_NAME: &str = "NotValidForName";
 
-/// Builds the login settings of the gateway's own account, with its current certificates. The
-/// driver gets the path of a file that never was usable, and reports the error.
+/// Builds the login settings of the gateway's own account, with its current certificates. If a file
+/// has never been usable, the driver gets its path instead of its contents, and reports the error.
 pub(crate) fn login(config: &MysqlConfig) -> OptsBuilder {
     let tls = match config.tls {
         UpstreamTls::Disable => None,

@@ -136,16 +136,17 @@ begin
     is_locked := fence.lock_pass(one);
   end loop;
   if is_locked is null then return true; end if;
-  -- The lookups run in a subtransaction, whose rollback releases their locks. The code that ends it
-  -- must not end in 000, or the handler would catch its whole class, and so every refusal.
+  -- The lookups run in a subtransaction, which is rolled back so that their table locks are
+  -- released. The error FN999 causes that rollback. It must not be FN000, because a handler for a
+  -- code that ends in 000 catches its whole class, and so every refusal.
   begin
     foreach one in array pinned loop
       perform from fence.pinnable p where p.pass operator(pg_catalog.=) one;
       if not found then perform fence.refuse_pin(passes, one); end if;
       -- A snapshot from before the advisory lock still shows a deleted pass, and only a row lock
-      -- notices that; after a rewrite, FOR KEY SHARE does not: see fence.check_rewritten. A row
-      -- without xmax was never deleted, and locking it would make the rollback write to the WAL,
-      -- which the commit of a mere reader would then have to flush.
+      -- notices that. FOR KEY SHARE would not after VACUUM FULL: see fence.check_rewritten. Skip a
+      -- row without xmax, which was never deleted. Locking it would make the rollback write to the
+      -- WAL, and the commit of a transaction that only reads would have to flush that.
       if fence.keeps_snapshot() and not fence.is_read_only() then
         perform from fence.epoch e where e.pass operator(pg_catalog.=) one
           and e.xmax operator(pg_catalog.<>) '0'::pg_catalog.xid for share of e;

@@ -348,8 +348,9 @@ impl Checked<'_> {
                  was disabled, and could then write without a ticket"
             )
         };
-        // The server also names `default` for connections that have not logged in, so anyone who
-        // can reach it could raise these findings. They stop no installation that is complete.
+        // The server also reports the user `default` for connections that have not logged in, so
+        // anyone who can reach it could cause these findings. They therefore do not stop a gateway
+        // whose fence is completely installed.
         match (name, replay::is_closed(user)) {
             _ if open.is_empty() => {}
             ("default", true) if at_work == 0 => {}

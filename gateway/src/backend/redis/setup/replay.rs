@@ -174,8 +174,8 @@ impl Replay {
             && has("databases").is_none_or(|databases| databases == "alldbs")
     }
 
-    /// Gives these rights to `default`, which must have been disabled since the facts were read, or
-    /// earlier. Its connections are closed first, because they would get the rights too.
+    /// Gives these rights to `default`, which must be disabled by now. Closes its connections
+    /// first, because they would get the rights too.
     pub(crate) async fn grant(
         &self,
         link: &mut Link,
