@@ -196,13 +196,15 @@ groups:
           summary: The gateway at {{ $labels.instance }} keeps refusing valid tickets with FN004
           description: Its log has the reason for each refusal.
       - alert: LockdStaleWritesRefused
-        expr: sum by (instance, locks) (increase(lockd_gateway_refusals_total{code="FN001"}[5m])) > 0
+        expr: >-
+          sum by (instance, locks) (increase(lockd_gateway_refusals_total{code="FN001"}[5m])) > 0
+          or sum by (instance, locks) (increase(lockd_gateway_ended_holders_total[5m])) > 0
         labels:
           severity: warning
         annotations:
           runbook_url: docs/operate/monitoring.md#alerts
-          summary: The gateway at {{ $labels.instance }} refused a stale holder (locks {{ $labels.locks }})
-          description: The data is safe. `gateway refusals` names the client.
+          summary: The gateway at {{ $labels.instance }} fenced out a stale holder (locks {{ $labels.locks }})
+          description: The data is safe. `gateway refusals` names the lock, both tokens and the client.
   - name: lockd-agent
     rules:
       - alert: LockdAgentNotReady

@@ -424,6 +424,21 @@ pub const REFUSALS_LOGGED_PER_WINDOW: u32 = 5;
 /// Length of the window that rate-limits logged refusals.
 pub const REFUSALS_LOG_WINDOW: Duration = Duration::from_secs(10);
 
+/// Most records of holders that were fenced out that are remembered.
+pub const FENCED_OUT_KEPT_MAX: usize = 1000;
+
+/// Most holders that were fenced out that are logged in one rate-limit window.
+pub const FENCED_OUT_LOGGED_PER_WINDOW: u32 = 200;
+
+/// How long the log line of an ended session waits for the session's relay to name the client.
+pub const FENCED_OUT_LOG_DELAY: Duration = Duration::from_secs(1);
+
+/// Most locks whose presented token a gateway with eager fencing remembers.
+pub const PRESENTED_KEPT_MAX: usize = 100_000;
+
+/// Most locks that one request to `/marks` may name.
+pub const MARKS_NAMED_MAX: usize = 200;
+
 /// The length, in bytes, to which a name that a client reports for itself is truncated.
 pub const CLIENT_NAME_BYTES_MAX: usize = 64;
 

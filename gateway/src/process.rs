@@ -210,6 +210,7 @@ impl Server {
 
         self.beside = JoinSet::new();
         let follows = self.config.upstream.is_eager();
+        self.gateway.telemetry().presented.set_eager(follows);
         if let Some(cell) = self.locks.followed.clone().filter(|_| follows) {
             self.beside.spawn(Arc::clone(&self.gateway).follow(cell));
         }

@@ -4,8 +4,9 @@
 //!
 //! `metrics` has the counters and histograms, `refusals` remembers refused clients, `carriers`
 //! lists clients with tickets, `client` describes one client, and `spans` traces its work.
-//! `endpoint` serves the monitoring pages. `findings`, `health` and `certificates` report problems
-//! with the fence and with expiring certificates.
+//! `old_holders` records the holders that were fenced out, and `fenced_out` remembers them.
+//! `endpoint` and `marks` serve the monitoring pages. `findings`, `health` and `certificates`
+//! report problems with the fence and with expiring certificates.
 
 pub(crate) mod advice;
 mod carriers;
@@ -13,9 +14,13 @@ pub(crate) mod certificates;
 mod client;
 pub(crate) mod endpoint;
 mod fence;
+mod fenced_out;
 pub mod findings;
 pub(crate) mod health;
+mod marks;
 mod metrics;
+mod old_holders;
+mod presented;
 mod refusals;
 mod spans;
 
@@ -27,14 +32,18 @@ use serde::{Deserialize, Serialize};
 
 pub use self::carriers::{Carried, Carrier};
 pub(crate) use self::client::{Client, Who};
-pub use self::fence::LockFence;
-pub use self::fence::Mark;
+pub(crate) use self::fence::sort_newest_first;
+pub use self::fence::{LockFence, Mark, Selection};
+pub use self::fenced_out::{Consequence, FencedOut, Side};
 pub(crate) use self::metrics::Outcome;
+pub(crate) use self::old_holders::Overtaken;
 pub use self::refusals::{Cause, Listed};
 pub(crate) use self::spans::Work;
 
 use self::carriers::Carriers;
+use self::fenced_out::History;
 use self::metrics::Metrics;
+use self::presented::Presented;
 use self::refusals::Refusals;
 use crate::config::Policy;
 use crate::limits::{
@@ -45,7 +54,9 @@ use crate::limits::{
 pub struct Telemetry {
     pub(crate) metrics: Metrics,
     refusals: Mutex<Refusals>,
+    history: Mutex<History>,
     carriers: Carriers,
+    pub(crate) presented: Presented,
     rules: RwLock<Vec<Rule>>,
     policy: Policy,
     begun: Instant,
@@ -71,6 +82,9 @@ pub struct Report {
     pub refusals: Vec<Listed>,
     /// The number of refusals whose details have been evicted from memory.
     pub forgotten: u64,
+    /// The latest holders that were fenced out, newest first. Earlier releases report none.
+    #[serde(default)]
+    pub fenced_out: Vec<FencedOut>,
 }
 
 /// Counts one client connection until it is dropped.
@@ -106,7 +120,9 @@ impl Telemetry {
         let telemetry = Telemetry {
             metrics: Metrics::new(kind, policy),
             refusals: Mutex::default(),
+            history: Mutex::default(),
             carriers: Carriers::default(),
+            presented: Presented::default(),
             rules: RwLock::default(),
             policy,
             begun: Instant::now(),
@@ -168,10 +184,21 @@ impl Telemetry {
         self.metrics.ended_connections.inc_by(count);
     }
 
-    /// Counts a refusal, and logs it unless many of its kind were logged just now.
+    /// Counts and logs a refusal, and records the holder if its ticket is stale.
     pub(crate) fn refused(&self, who: &Who, refused: Refused<'_>) {
+        let is_logged = self.count_refusal(who, refused);
+        let ticket = Overtaken::read(refused);
+        let record = ticket.and_then(|it| self.note_client(who, it, Consequence::Refused));
+        if let Some(record) = record.filter(|it| !is_logged || it.outcome != Consequence::Refused) {
+            old_holders::log(&record);
+        }
+    }
+
+    /// Counts a refusal, and logs it unless many of its kind were logged just now. Returns whether
+    /// it was logged.
+    fn count_refusal(&self, who: &Who, refused: Refused<'_>) -> bool {
         let rules = self.rules();
-        let pattern = pattern(&rules, refused);
+        let pattern = pattern(&rules, refused.resource, refused.lock);
         self.metrics.refused(refused.code, pattern);
         let cause = Cause {
             code: refused.code.to_owned(),
@@ -186,10 +213,11 @@ impl Telemetry {
         };
         let (now, wall) = (self.begun.elapsed(), SystemTime::now());
         let Some(left_out) = self.refusals().note(cause, pattern, now, wall) else {
-            return;
+            return false;
         };
         tracing::warn!(
             code = refused.code,
+            lock = Some(refused.lock).filter(|lock| !lock.is_empty()),
             client = %who.peer,
             user = who.user,
             application = who.application,
@@ -199,6 +227,7 @@ impl Telemetry {
             in_words(self.policy),
             refused.text
         );
+        true
     }
 
     /// Returns the clients that carry tickets now, and the refusals since this gateway started.
@@ -209,6 +238,7 @@ impl Telemetry {
             carriers,
             refusals,
             forgotten,
+            fenced_out: self.history().list(),
         }
     }
 
@@ -227,6 +257,14 @@ impl Telemetry {
                      `gateway refusals` lists their clients"
                 );
             }
+            let count = self.history().take_left_out();
+            if count > 0 {
+                tracing::warn!(
+                    count,
+                    "fenced out more old holders than are logged one by one; `gateway refusals` \
+                     lists the latest"
+                );
+            }
         }
     }
 
@@ -241,9 +279,9 @@ impl Telemetry {
 
 /// Returns a refusal's `locks` label: a configured lock pattern, or `OTHER`. This bounds the
 /// label's cardinality.
-fn pattern<'a>(rules: &'a [Rule], refused: Refused<'_>) -> &'a str {
-    let by_resource = |rule: &&Rule| rule.resource == refused.resource;
-    let by_lock = |rule: &&Rule| !refused.lock.is_empty() && covers(&rule.locks, refused.lock);
+fn pattern<'a>(rules: &'a [Rule], resource: &str, lock: &str) -> &'a str {
+    let by_resource = |rule: &&Rule| rule.resource == resource;
+    let by_lock = |rule: &&Rule| !lock.is_empty() && covers(&rule.locks, lock);
     let rule = rules.iter().find(by_resource);
     let rule = rule.or_else(|| rules.iter().find(by_lock));
     rule.map_or(OTHER, |rule| &rule.locks)
@@ -270,13 +308,7 @@ mod tests {
     use super::*;
 
     fn pattern_of(telemetry: &Telemetry, resource: &str, lock: &str) -> String {
-        let refused = Refused {
-            code: "FN001",
-            resource,
-            lock,
-            text: "",
-        };
-        pattern(&telemetry.rules(), refused).to_owned()
+        pattern(&telemetry.rules(), resource, lock).to_owned()
     }
 
     #[test]

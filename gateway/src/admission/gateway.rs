@@ -32,7 +32,7 @@ use crate::net::wire::Wire;
 use crate::rules::{Guard, LockPattern};
 use crate::telemetry::endpoint::{Listing, Looking, Watched};
 use crate::telemetry::health::FenceHealth;
-use crate::telemetry::{LockFence, Outcome, Telemetry};
+use crate::telemetry::{LockFence, Outcome, Report, Selection, Telemetry, sort_newest_first};
 
 /// A kind of server that has a fence, with the gateway's state for that kind.
 pub trait Backend: Sized + Send + Sync + 'static {
@@ -75,6 +75,12 @@ pub trait Backend: Sized + Send + Sync + 'static {
     fn fences(
         admin: &Self::Admin,
     ) -> impl Future<Output = Result<Vec<LockFence>, CallError>> + Send;
+
+    /// Has the server select marks, in any order. Returns `None` if it cannot do that.
+    fn select(
+        admin: &Self::Admin,
+        selection: &Selection,
+    ) -> impl Future<Output = Result<Option<Vec<LockFence>>, CallError>> + Send;
 
     fn is_behind(
         admin: &Self::Admin,
@@ -205,6 +211,12 @@ impl<S: Backend> Gateway<S> {
     #[must_use]
     pub fn admin(&self) -> &S::Admin {
         &self.admin
+    }
+
+    /// Returns the gateway's clients, its refusals, and the holders that were fenced out.
+    #[must_use]
+    pub fn report(&self) -> Report {
+        self.telemetry.report()
     }
 
     /// Whether the configuration has any guard rule.
@@ -368,6 +380,24 @@ pub(crate) fn telemetry<S: Backend>(policy: Policy, section: &S::Section) -> Arc
     Telemetry::new(S::KIND, policy, in_words::<S>(section))
 }
 
+/// Returns the selected marks, newest first. The fences of earlier releases can only list marks by
+/// name.
+pub(crate) async fn select<S: Backend>(
+    admin: &S::Admin,
+    selection: &Selection,
+) -> Result<Vec<LockFence>, CallError> {
+    match S::select(admin, selection).await {
+        Ok(Some(mut fences)) => {
+            sort_newest_first(&mut fences);
+            return Ok(fences);
+        }
+        Ok(None) | Err(CallError::NotInstalled { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    let listed = S::fences(admin).await?;
+    selection.among(listed).map_err(CallError::Unsupported)
+}
+
 /// Returns each guarded resource and its locks, as text.
 fn in_words<S: Backend>(section: &S::Section) -> impl Iterator<Item = (String, String)> {
     let guards = S::guards(section).into_iter();
@@ -401,6 +431,13 @@ impl<S: Backend> Watched for Gateway<S> {
             S::fences(&self.admin)
                 .await
                 .map_err(|error| error.to_string())
+        })
+    }
+
+    fn select<'a>(&'a self, selection: &'a Selection) -> Listing<'a> {
+        Box::pin(async {
+            let selected = select::<S>(&self.admin, selection).await;
+            selected.map_err(|error| error.to_string())
         })
     }
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use lockd_protocol::types::LockName;
 
-use crate::admission::gateway::{Backend, Gateway};
+use crate::admission::gateway::{self, Backend, Gateway};
 use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
-use crate::limits::TRANSACTION_TICKETS_MAX;
+use crate::limits::{PROBE_TIMEOUT, TRANSACTION_TICKETS_MAX};
 use crate::net::upstream::CallError;
-use crate::telemetry::Client;
+use crate::telemetry::{Client, Consequence, Overtaken, Selection};
 
 /// A session's connection to the database, as the fence of one kind of server identifies and admits
 /// it.
@@ -155,6 +155,7 @@ impl<W: Writer> Session<W> {
     /// Records tickets under which the session may write until it is next idle outside a
     /// transaction. The list stops growing just above its limit.
     pub(crate) fn note_local(&mut self, set: &TicketSet) {
+        self.gateway.telemetry.presented.note(set);
         for presented in set.tickets() {
             if self.local.len() <= TRANSACTION_TICKETS_MAX && !self.local.contains(presented) {
                 self.local.push(presented.clone());
@@ -203,6 +204,40 @@ impl<W: Writer> Session<W> {
         let checked = Box::pin(self.gateway.check_for_failback(&tickets)).await;
         (self.term, _) = checked.inspect_err(|refusal| self.client.refused(refusal, ""))?;
         Ok(())
+    }
+
+    /// Records the client as fenced out if one of its locks has a higher mark. The server does not
+    /// say why it has ended a session, and a successor raises the mark before it does so.
+    pub(crate) fn report_if_overtaken(&self, outcome: Consequence) {
+        let mut tickets = self.tickets();
+        if tickets.is_empty() {
+            return;
+        }
+        tickets.sort_unstable();
+        let (gateway, who) = (Arc::clone(&self.gateway), self.client.who().clone());
+        tokio::spawn(async move {
+            let locks = Selection::Named(tickets.iter().map(|it| it.lock.clone()).collect());
+            let marks = gateway::select::<W::Server>(&gateway.admin, &locks);
+            let Ok(Ok(marks)) = tokio::time::timeout(PROBE_TIMEOUT, marks).await else {
+                tracing::debug!(
+                    ?tickets,
+                    "cannot ask whether an ended session was fenced out"
+                );
+                return;
+            };
+            let overtaken = tickets.iter().find_map(|ticket| {
+                let lock = ticket.lock.as_str();
+                let mark = marks.iter().find(|it| it.lock == lock)?.mark();
+                (mark > ticket.token).then_some(Overtaken {
+                    lock,
+                    token: ticket.token,
+                    newer_token: Some(mark),
+                })
+            });
+            if let Some(ticket) = overtaken {
+                gateway.telemetry.fenced_out(&who, ticket, outcome);
+            }
+        });
     }
 
     /// Forgets the session's tickets in the gateway, without removing them from the fence.

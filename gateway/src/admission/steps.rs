@@ -171,9 +171,10 @@ async fn perform<A: Answer, F: Fence<A> + Sync>(
             still_there.store(left, Ordering::Relaxed);
             if F::ENDS_WRITERS {
                 fence.telemetry().metrics.evictions.inc();
-                tracing::info!(
+                tracing::debug!(
                     left,
-                    "terminated the sessions of old holders that blocked a newer ticket"
+                    ?set,
+                    "waited for the old holders that blocked a newer ticket, or ended their sessions"
                 );
             }
             Event::Evicted

@@ -64,7 +64,7 @@ use crate::net::tls::TlsError;
 use crate::net::upstream::{CallError, Target};
 use crate::net::wire::Wire;
 use crate::rules::Guard;
-use crate::telemetry::{Client, LockFence, Refused, Telemetry, Who};
+use crate::telemetry::{Client, LockFence, Refused, Selection, Telemetry, Who};
 
 mod fence;
 #[cfg(any(test, feature = "fuzz"))]
@@ -144,6 +144,14 @@ impl Backend for Postgres {
     async fn fences(admin: &Admin) -> Result<Vec<LockFence>, CallError> {
         let marks = admin.marks(FENCES_LISTED_MAX as i32).await?;
         Ok(marks.into_iter().map(LockFence::from).collect())
+    }
+
+    async fn select(
+        admin: &Admin,
+        selection: &Selection,
+    ) -> Result<Option<Vec<LockFence>>, CallError> {
+        let marks = admin.select(selection).await?;
+        Ok(Some(marks.into_iter().map(LockFence::from).collect()))
     }
 
     async fn is_behind(admin: &Admin, presented: &VerifiedTicket) -> Result<bool, CallError> {

@@ -52,7 +52,7 @@ use crate::net::tls::TlsError;
 use crate::net::upstream::{CallError, Target};
 use crate::net::wire::Wire;
 use crate::rules::Guard;
-use crate::telemetry::{Client, LockFence, Telemetry, Who};
+use crate::telemetry::{Client, LockFence, Selection, Telemetry, Who};
 
 mod fence;
 #[cfg(any(test, feature = "fuzz"))]
@@ -119,6 +119,17 @@ impl Backend for Redis {
             fences.iter_mut().for_each(|fence| fence.sessions = None);
         }
         Ok(fences)
+    }
+
+    async fn select(
+        admin: &Arc<Admin>,
+        selection: &Selection,
+    ) -> Result<Option<Vec<LockFence>>, CallError> {
+        let Selection::Named(locks) = selection else {
+            return Ok(None);
+        };
+        let marks = admin.marks_of(locks).await?;
+        Ok(Some(marks.into_iter().map(LockFence::from).collect()))
     }
 
     async fn is_behind(admin: &Arc<Admin>, presented: &VerifiedTicket) -> Result<bool, CallError> {

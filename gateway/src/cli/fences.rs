@@ -18,15 +18,16 @@ use crate::backend::postgres::Postgres;
 use crate::backend::redis::Redis;
 use crate::backend::store::engine::Store;
 use crate::config::{Config, HttpConfig, StoreConfig, Upstream};
+use crate::limits::FENCES_LISTED_MAX;
 use crate::net::topology;
 use crate::net::upstream::CallError;
 use crate::process::ServeError;
-use crate::telemetry::{Carried, LockFence, Report};
+use crate::telemetry::{Carried, LockFence, Report, Selection, sort_newest_first};
 
 /// Prints the highest token admitted for each lock.
 pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
     let config = at_primary(Config::load(file)?)?;
-    let fences = match &config.upstream {
+    let mut fences = match &config.upstream {
         Upstream::Postgres(server) => of_server::<Postgres>(&config, server)?,
         Upstream::Mysql(server) => of_server::<Mysql>(&config, server)?,
         Upstream::Redis(server) => of_server::<Redis>(&config, server)?,
@@ -36,8 +37,10 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
     let clients = clients(&config)?;
     let mut out = std::io::stdout().lock();
     let written = if as_json {
+        fences.sort_by(|one, other| one.lock.cmp(&other.lock));
         print_json(&mut out, &fences, clients.as_ref())
     } else {
+        sort_newest_first(&mut fences);
         print_text(&mut out, &fences, clients.as_ref())
     };
     written.map_err(unreachable)
@@ -92,7 +95,11 @@ pub(super) fn ask<T>(answer: impl Future<Output = Result<T, CallError>>) -> Resu
 }
 
 fn of_server<S: Backend>(config: &Config, section: &S::Section) -> Result<Vec<LockFence>, Failure> {
-    ask(S::fences(&own_connections::<S>(config, section)?))
+    let (admin, newest) = (
+        own_connections::<S>(config, section)?,
+        Selection::Newest(FENCES_LISTED_MAX),
+    );
+    ask(gateway::select::<S>(&admin, &newest))
 }
 
 fn of_store(config: &Config, store: &StoreConfig) -> Result<Vec<LockFence>, Failure> {

@@ -1,5 +1,5 @@
 //! `gateway refusals`: lists refusals by client and resource, including those that the fence only
-//! noted under `policy = "observe"`.
+//! noted under `policy = "observe"`, and the latest holders that were fenced out.
 
 use std::io::Write;
 use std::path::Path;
@@ -13,7 +13,7 @@ use super::{Failure, UNREACHABLE};
 use crate::backend::postgres::Postgres;
 use crate::config::{Config, Policy, Upstream};
 use crate::limits::FENCES_LISTED_MAX;
-use crate::telemetry::{Listed, Report};
+use crate::telemetry::{FencedOut, Listed, Report};
 
 /// Prints refusals, the most frequent first.
 pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
@@ -40,9 +40,10 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
     refusals.sort_by_key(|(listed, _)| std::cmp::Reverse(listed.count));
     let mut out = std::io::stdout().lock();
     let written = if as_json {
-        print_json(&mut out, config.policy, &refusals)
+        print_json(&mut out, config.policy, &refusals, &report.fenced_out)
     } else {
         print_text(&mut out, config.policy, &refusals)
+            .and_then(|()| print_fenced_out(&mut out, &report.fenced_out))
     };
     written.map_err(unreachable)
 }
@@ -70,6 +71,7 @@ fn print_json(
     out: &mut impl Write,
     policy: Policy,
     refusals: &[(Listed, String)],
+    fenced_out: &[FencedOut],
 ) -> std::io::Result<()> {
     let in_json = |(listed, client): &(Listed, String)| {
         let mut object = json!(listed);
@@ -80,7 +82,12 @@ fn print_json(
     };
     let refusals: Vec<_> = refusals.iter().map(in_json).collect();
     let enforced = policy == Policy::Require;
-    let all = json!({ "schema": 1, "enforced": enforced, "refusals": refusals });
+    let all = json!({
+        "schema": 1,
+        "enforced": enforced,
+        "refusals": refusals,
+        "fenced_out": fenced_out,
+    });
     writeln!(out, "{all}")
 }
 
@@ -95,8 +102,7 @@ fn print_text(
     }
     writeln!(out, "{:>9}  {:<20}  CODE   WHO, WHAT", "COUNT", "LAST")?;
     for (Listed { cause, count, last }, client) in refusals {
-        let last = SystemTime::UNIX_EPOCH + Duration::from_secs(*last);
-        let last = humantime::format_rfc3339_seconds(last);
+        let last = timestamp(*last);
         let from = match client.as_str() {
             "" => String::new(),
             client => format!(" from {client}"),
@@ -114,4 +120,32 @@ fn print_text(
         )?;
     }
     Ok(())
+}
+
+fn print_fenced_out(out: &mut impl Write, holders: &[FencedOut]) -> std::io::Result<()> {
+    if !holders.is_empty() {
+        writeln!(out, "\nFenced out, newest first:")?;
+    }
+    for holder in holders {
+        let token = holder.token.as_deref().unwrap_or("unknown");
+        let newer = match &holder.newer_token {
+            Some(newer) => format!("overtaken by {newer}"),
+            None => "no longer granted".to_owned(),
+        };
+        let (time, lock) = (timestamp(holder.time), &holder.lock);
+        writeln!(out, "{time}  lock {lock}, token {token}, {newer}")?;
+        let place = match (&holder.client, holder.connection) {
+            (Some(client), _) => format!(" at {client}"),
+            (None, Some(id)) => format!(" in database session {id} (its gateway has the address)"),
+            (None, None) => String::new(),
+        };
+        let who = super::fences::who(&holder.user, &holder.application);
+        writeln!(out, "{:22}{who}{place}: {}", "", holder.outcome.in_words())?;
+    }
+    Ok(())
+}
+
+fn timestamp(seconds_since_1970: u64) -> humantime::Rfc3339Timestamp {
+    let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds_since_1970);
+    humantime::format_rfc3339_seconds(time)
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Refused, Telemetry, Work, spans};
+use super::{Consequence, Overtaken, Refused, Telemetry, Work, spans};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
 use crate::limits::CLIENT_NAME_BYTES_MAX;
@@ -26,7 +26,7 @@ impl Who {
     }
 }
 
-fn shortened(name: &[u8]) -> String {
+pub(super) fn shortened(name: &[u8]) -> String {
     let part = name.get(..CLIENT_NAME_BYTES_MAX).unwrap_or(name);
     String::from_utf8_lossy(part).into_owned()
 }
@@ -53,6 +53,10 @@ impl Client {
         }
     }
 
+    pub(crate) fn who(&self) -> &Who {
+        &self.who
+    }
+
     /// Records the user name and the application name that the client gives.
     pub(crate) fn is_known_as(&mut self, user: &[u8], application: &[u8]) {
         self.who = Who::new(self.who.peer, user, application);
@@ -63,6 +67,7 @@ impl Client {
         self.carries_nothing();
         self.listed = Some(self.telemetry.carriers.enter(&self.who, set));
         self.telemetry.metrics.sessions.inc();
+        self.telemetry.presented.note(set);
         self.carried = set.clone();
     }
 
@@ -90,7 +95,26 @@ impl Client {
             .refused_by_fence(&self.who, refusal, resource);
     }
 
+    /// Records that the gateway has ended the client's work, if the reason is a stale ticket.
+    pub(crate) fn fenced_out(&self, reason: &Refusal, outcome: Consequence) {
+        if let Refusal::Stale {
+            lock,
+            presented,
+            needed,
+        } = reason
+        {
+            let ticket = Overtaken {
+                lock: lock.as_str(),
+                token: *presented,
+                newer_token: *needed,
+            };
+            self.telemetry.fenced_out(&self.who, ticket, outcome);
+        }
+    }
+
     pub(crate) fn refused_by_server(&self, refused: Refused<'_>) {
+        let lock = self.full_name(refused).unwrap_or(refused.lock);
+        let refused = Refused { lock, ..refused };
         let is_at_fault = |lock: &str| refused.lock.is_empty() || refused.lock == lock;
         for presented in self.carried.tickets() {
             let lock = presented.lock.as_str();
@@ -99,6 +123,14 @@ impl Client {
             }
         }
         self.telemetry.refused(&self.who, refused);
+    }
+
+    /// Returns the name of a stale ticket's lock, of which a MariaDB trigger reports only the start.
+    fn full_name(&self, refused: Refused<'_>) -> Option<&str> {
+        let token = Overtaken::read(refused)?.token;
+        let tickets = self.carried.tickets().iter().filter(|it| it.token == token);
+        let mut names = tickets.map(|ticket| ticket.lock.as_str());
+        names.find(|name| name.starts_with(refused.lock))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Monitoring endpoints: `/metrics` for Prometheus, `/healthz` and `/readyz` for supervisors,
-//! `/clients` and `/fences` for people, and `/drain` for `gateway drain`. Periodically checks that
-//! the server and the lock service are reachable.
+//! `/clients`, `/fences` and `/marks` for people, and `/drain` for `gateway drain`. Periodically
+//! checks that the server and the lock service are reachable.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,10 +16,10 @@ use crate::net::draining::{Draining, Progress};
 use crate::net::listen::Listener;
 use crate::net::topology::Primary;
 use crate::telemetry::health::FenceHealth;
-use crate::telemetry::{LockFence, Telemetry};
+use crate::telemetry::{LockFence, Selection, Telemetry, marks};
 
 const PATHS: &[&str] = &[
-    "/metrics", "/healthz", "/readyz", "/clients", "/fences", "/drain", DRAIN,
+    "/metrics", "/healthz", "/readyz", "/clients", "/fences", "/marks", "/drain", DRAIN,
 ];
 
 /// The request that starts a drain. A `GET` of the same path reports its progress.
@@ -35,6 +35,11 @@ pub(crate) trait Watched: Send + Sync {
 
     /// Returns the highest token admitted for each lock, sorted by lock.
     fn fences(&self) -> Listing<'_>;
+
+    /// Returns the selected marks, newest first.
+    fn select<'a>(&'a self, selection: &'a Selection) -> Listing<'a> {
+        Box::pin(async move { selection.among(self.fences().await?) })
+    }
 
     /// Returns the reason why holders cannot write although the server answers, if that has lasted.
     fn why_not_ready(&self) -> Option<String> {
@@ -97,12 +102,18 @@ pub(crate) async fn serve(
 ) {
     let seen = Arc::new(Seen::new(State::inherited(watched.telemetry())));
     let (presented, known) = (Arc::clone(&watched), Arc::clone(&seen));
-    let page = move |path: &'static str| {
+    let page = move |path: &'static str, query: String| {
         let (presented, known) = (Arc::clone(&presented), Arc::clone(&known));
         let draining = Arc::clone(&draining);
         async move {
+            let failed = |error| Page::state(false, error);
             match path {
-                "/fences" => fences(presented.as_ref()).await,
+                "/fences" => marks::newest(presented.as_ref(), &query)
+                    .await
+                    .unwrap_or_else(failed),
+                "/marks" => marks::named(presented.as_ref(), &query)
+                    .await
+                    .unwrap_or_else(failed),
                 DRAIN => {
                     draining.begin();
                     progress(presented.as_ref(), &draining)
@@ -113,7 +124,7 @@ pub(crate) async fn serve(
             }
         }
     };
-    let answering = monitoring::serve(&listener, PATHS, page, None);
+    let answering = monitoring::serve_with_query(&listener, PATHS, page);
     tokio::join!(watch(watched.as_ref(), cell.as_ref(), &seen), answering);
 }
 
@@ -177,17 +188,6 @@ fn progress(watched: &dyn Watched, draining: &Draining) -> Page {
         connections: watched.telemetry().metrics.connections.get(),
     };
     Page::json(json!(progress).to_string())
-}
-
-async fn fences(watched: &dyn Watched) -> Page {
-    match tokio::time::timeout(PROBE_TIMEOUT, watched.fences()).await {
-        Ok(Ok(fences)) => {
-            let fences: Vec<_> = fences.iter().map(LockFence::to_json).collect();
-            Page::json(json!({ "fences": fences }).to_string())
-        }
-        Ok(Err(error)) => Page::state(false, error),
-        Err(_) => Page::state(false, "the server does not answer".into()),
-    }
 }
 
 fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {

@@ -1,6 +1,11 @@
 //! The highest token that a server has admitted for a lock, as it is listed for people.
 
+use std::cmp::Reverse;
+
+use lockd_protocol::types::{LockName, Token};
 use serde_json::{Value, json};
+
+use crate::limits::FENCES_LISTED_MAX;
 
 /// The fence's state for one lock, as listed for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +20,11 @@ pub struct LockFence {
 }
 
 impl LockFence {
+    /// Returns the highest token admitted, as a number.
+    pub(crate) fn mark(&self) -> Token {
+        Token(self.token.parse().unwrap_or(0))
+    }
+
     #[must_use]
     pub fn to_json(&self) -> Value {
         let mut object = json!({ "lock": self.lock, "token": self.token });
@@ -25,6 +35,42 @@ impl LockFence {
         }
         object
     }
+}
+
+/// The marks that a listing asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Selection {
+    /// At most this many marks, with the highest tokens.
+    Newest(usize),
+    /// The marks of these locks. Their sessions need not be counted.
+    Named(Vec<LockName>),
+}
+
+impl Selection {
+    /// Selects from a listing that ends after [`FENCES_LISTED_MAX`] marks. Fails if a named lock may
+    /// lie beyond that end, because its absence would mean that no token was admitted.
+    pub(crate) fn among(&self, mut listed: Vec<LockFence>) -> Result<Vec<LockFence>, String> {
+        let is_cut_off = listed.len() >= FENCES_LISTED_MAX;
+        sort_newest_first(&mut listed);
+        match self {
+            Selection::Newest(most) => listed.truncate(*most),
+            Selection::Named(locks) => {
+                listed.retain(|fence| locks.iter().any(|lock| lock.as_str() == fence.lock));
+                if is_cut_off && listed.len() < locks.len() {
+                    return Err(
+                        "this fence has too many marks to search by name; in an SQL \
+                                database, run `gateway install`"
+                            .into(),
+                    );
+                }
+            }
+        }
+        Ok(listed)
+    }
+}
+
+pub(crate) fn sort_newest_first(fences: &mut [LockFence]) {
+    fences.sort_by_cached_key(|fence| (Reverse(fence.mark()), fence.lock.clone()));
 }
 
 /// The highest admitted token of one lock and its sessions, as listed for operators.

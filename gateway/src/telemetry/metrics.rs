@@ -14,6 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
+use super::Side;
 use crate::config::Policy;
 use crate::net::wire::Traffic;
 
@@ -25,6 +26,12 @@ struct OutcomeLabel {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RefusalLabels {
     code: String,
+    locks: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct HolderLabels {
+    side: &'static str,
     locks: String,
 }
 
@@ -70,6 +77,7 @@ pub(crate) struct Metrics {
     pub(crate) evictions: Counter,
     pub(super) fenced_transactions: Counter,
     pub(super) ended_connections: Counter,
+    ended_holders: Family<HolderLabels, Counter>,
     refusals: Family<RefusalLabels, Counter>,
     eager: Histogram,
     /// The number of marks that remained in the fence after the last complete cleanup of old marks.
@@ -113,11 +121,7 @@ fn sweep_times() -> Histogram {
 
 impl Metrics {
     pub(super) fn new(kind: &'static str, policy: Policy) -> Metrics {
-        let policy = match policy {
-            Policy::Require => "require",
-            Policy::Observe => "observe",
-        };
-        let labels = [("upstream", kind), ("policy", policy)];
+        let labels = [("upstream", kind), ("policy", policy_label(policy))];
         let labels = labels.map(|(name, value)| (Cow::Borrowed(name), Cow::Borrowed(value)));
         let registry = Registry::with_prefix_and_labels("lockd_gateway", labels.into_iter());
         let mut metrics = Metrics {
@@ -132,6 +136,7 @@ impl Metrics {
             evictions: Counter::default(),
             fenced_transactions: Counter::default(),
             ended_connections: Counter::default(),
+            ended_holders: Family::default(),
             refusals: Family::default(),
             eager: times(),
             marks: Gauge::default(),
@@ -234,6 +239,9 @@ impl Metrics {
         );
         let help = "SQL connections of old holders that were ended to admit a newer holder";
         all.register("ended_connections", help, self.ended_connections.clone());
+        let help = "Old holders that lost a transaction or a connection to a newer holder; the \
+                    gateways of both may count one, each under its side";
+        all.register("ended_holders", help, self.ended_holders.clone());
     }
 
     fn register_limit(&mut self) {
@@ -303,16 +311,41 @@ impl Metrics {
         self.refusals.get_or_create(&labels(code, locks)).inc();
     }
 
-    /// Creates the counters of the refusals that have an alert, at zero. Prometheus would miss the
-    /// first increase of a series that starts at one.
+    pub(super) fn ended_holder(&self, side: Side, locks: &str) {
+        let labels = holder_labels(side, locks);
+        self.ended_holders.get_or_create(&labels).inc();
+    }
+
+    /// Creates the counters that have an alert, at zero. Prometheus would miss the first increase
+    /// of a series that starts at one.
     pub(super) fn expect_refusals(&self, locks: &str) {
         for code in ["FN001", "FN004"] {
             drop(self.refusals.get_or_create(&labels(code, locks)));
+        }
+        for side in [Side::Holder, Side::Successor] {
+            drop(
+                self.ended_holders
+                    .get_or_create(&holder_labels(side, locks)),
+            );
         }
     }
 
     pub(crate) fn registry(&self) -> &Registry {
         &self.registry
+    }
+}
+
+pub(super) fn policy_label(policy: Policy) -> &'static str {
+    match policy {
+        Policy::Require => "require",
+        Policy::Observe => "observe",
+    }
+}
+
+fn holder_labels(side: Side, locks: &str) -> HolderLabels {
+    HolderLabels {
+        side: side.label(),
+        locks: locks.to_owned(),
     }
 }
 
@@ -337,7 +370,7 @@ mod tests {
         let metrics = Metrics::new("http", Policy::Require);
         metrics.admission(Outcome::Admitted, Duration::ZERO);
         metrics.sweep(true, Duration::ZERO);
-        metrics.refused("FN001", "other");
+        metrics.expect_refusals("other");
         metrics.set_expiries(&BTreeMap::from([("cell", 1)]));
         let mut text = String::new();
         prometheus_text::encode(&mut text, metrics.registry()).unwrap();

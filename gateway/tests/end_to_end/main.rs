@@ -10,6 +10,7 @@ mod durability;
 mod eager;
 mod edge_cases;
 mod failback;
+mod fenced_out;
 mod hostile_server;
 mod http;
 mod lock_service;

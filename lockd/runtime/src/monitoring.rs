@@ -121,7 +121,21 @@ where
     F: Fn(&'static str) -> Making + Clone + Send + Sync + 'static,
     Making: Future<Output = Page> + Send + 'static,
 {
+    let page = move |path, _| page(path);
     serve_within(MONITORING_CONNECTION_TIME_MAX, listener, paths, page, site).await
+}
+
+/// Serves `paths` like [`serve`], and also gives `page` the request's query, still encoded.
+pub async fn serve_with_query<F, Making>(
+    listener: &Listener,
+    paths: &'static [&'static str],
+    page: F,
+) -> Infallible
+where
+    F: Fn(&'static str, String) -> Making + Clone + Send + Sync + 'static,
+    Making: Future<Output = Page> + Send + 'static,
+{
+    serve_within(MONITORING_CONNECTION_TIME_MAX, listener, paths, page, None).await
 }
 
 /// Serves the monitoring endpoint like [`serve`], with `time` as the timeout of each connection.
@@ -133,7 +147,7 @@ async fn serve_within<F, Making>(
     site: Option<Arc<dyn Site>>,
 ) -> Infallible
 where
-    F: Fn(&'static str) -> Making + Clone + Send + Sync + 'static,
+    F: Fn(&'static str, String) -> Making + Clone + Send + Sync + 'static,
     Making: Future<Output = Page> + Send + 'static,
 {
     let places = Arc::new(Semaphore::new(MONITORING_CONNECTIONS_MAX));
@@ -229,15 +243,16 @@ async fn converse<F, Making>(
     page: F,
     site: Option<&dyn Site>,
 ) where
-    F: Fn(&'static str) -> Making,
+    F: Fn(&'static str, String) -> Making,
     Making: Future<Output = Page>,
 {
     let allowed = std::env::var(hosts::VARIABLE).unwrap_or_default();
     let service = service_fn(|request: Request<Incoming>| {
         let is_accepted = hosts::accepts(&request, exposure, &allowed);
         let site = site.filter(|_| is_accepted);
+        let query = request.uri().query().unwrap_or_default().to_owned();
         let found = match is_accepted {
-            true => find(&request, is_local, paths).map(&page),
+            true => find(&request, is_local, paths).map(|path| page(path, query)),
             false => {
                 let variable = hosts::VARIABLE;
                 let text = format!(
@@ -314,7 +329,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let address = Address::Unix(dir.path().join("s"));
         let listener = Listener::bind(&address, 0o600).await.unwrap();
-        let page = |path: &'static str| async move { Page::state(path == "/healthz", path.into()) };
+        let page =
+            |path: &'static str, _| async move { Page::state(path == "/healthz", path.into()) };
         let served =
             tokio::spawn(async move { serve_within(time, &listener, PATHS, page, None).await });
         (dir, served)
@@ -385,7 +401,7 @@ mod tests {
         for (is_local, status) in [(true, "HTTP/1.1 200"), (false, "HTTP/1.1 403")] {
             let (mut browser, stream) = UnixStream::pair().unwrap();
             browser.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-            let page = |_| async { Page::state(false, String::new()) };
+            let page = |_, _| async { Page::state(false, String::new()) };
             converse(
                 Box::new(stream),
                 is_local,

@@ -41,6 +41,7 @@ use crate::admission::login::UserName;
 use crate::fence::refusal::Refusal;
 use crate::limits::RELAY_BUFFER_BYTES;
 use crate::net::buffer::Buffer;
+use crate::telemetry::Consequence;
 
 mod counted;
 mod expected;
@@ -87,6 +88,8 @@ pub(super) struct Relay {
     scope: Scope,
     prepared: Prepared,
     tenants: Tenants,
+    /// Whether the client has sent `COM_QUIT`, so that the server's end is expected.
+    has_quit: bool,
     events: VecDeque<Event>,
 }
 
@@ -193,7 +196,9 @@ pub(super) enum Event {
     /// The gateway has rolled a transaction back for a successor.
     RolledBack(Refusal),
     /// The gateway has ended the session for a successor.
-    Ended,
+    Ended(Refusal),
+    /// The server has interrupted a statement, because its connection was killed.
+    Killed,
 }
 
 /// The position in the client's stream of packets.
@@ -240,6 +245,7 @@ impl Relay {
             scope: Scope::default(),
             prepared: Prepared::default(),
             tenants: Tenants::default(),
+            has_quit: false,
             events: VecDeque::new(),
         }
     }
@@ -338,6 +344,19 @@ impl Relay {
     /// Whether one side must read the gateway's own packets before the relay adds more.
     fn is_backlogged(&self) -> bool {
         self.up.is_backlogged() || self.down.is_backlogged()
+    }
+
+    /// Returns the consequence for a holder if the server ends the session now. Returns `None` if
+    /// the session has finished its work under tickets, or the fence would not have ended it.
+    fn consequence_of_end(&self) -> Option<Consequence> {
+        let is_working =
+            !self.is_idle() || self.transaction.is_open() || self.transaction.locks_tables();
+        let has_tickets = self.transaction.has_valid_tickets() || self.has_own_tickets();
+        match (has_tickets && !self.has_quit, is_working) {
+            (true, true) => Some(Consequence::Ended),
+            (true, false) if self.registration.is_bound => Some(Consequence::Disconnected),
+            _ => None,
+        }
     }
 
     /// Whether the session is idle outside a transaction, so that its end interrupts nothing.

@@ -153,7 +153,13 @@ pub(super) enum Event {
     RefusedTwoPhase,
     RefusedByServer(Refused),
     /// The server has reported a serialization failure, which may mean that a pass is gone.
-    Conflict,
+    Conflict {
+        is_of_pin: bool,
+    },
+    /// The server has ended the session, and has not necessarily said why.
+    Ended {
+        was_at_rest: bool,
+    },
 }
 
 /// The results that the relay has collected for the client's next message.

@@ -106,7 +106,8 @@ async fn a_session_is_not_ended_for_the_ticket_of_an_earlier_transaction() {
     let writing = tokio::spawn(async move { run(&mut new, write).await });
     bed.until_waiting(waiter).await;
     let clear = format!("call fence.clear_way({waiter}, true)");
-    assert_eq!(number(&mut bed.admin().await, &clear).await, 0);
+    let ended = bed.admin().await.query_first(&clear).await.unwrap();
+    assert_eq!(ended, Some((0, None::<String>)));
     run(&mut pooled, "commit").await.unwrap();
     writing.await.unwrap().unwrap();
 }
@@ -135,7 +136,8 @@ async fn idle_sessions_and_other_holders_are_not_ended() {
     // The gateway calls `fence.clear_way` to terminate older holders while a holder's statement
     // waits for a database lock, and after the statement has given up.
     let clear = format!("call fence.clear_way({waiter}, true)");
-    assert_eq!(number(&mut bed.admin().await, &clear).await, 0);
+    let ended = bed.admin().await.query_first(&clear).await.unwrap();
+    assert_eq!(ended, Some((0, None::<String>)));
     run(&mut other, "commit").await.unwrap();
     writing.await.unwrap().unwrap();
     assert!(is_connected(&mut idle).await);

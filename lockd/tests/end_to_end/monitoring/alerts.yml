@@ -95,6 +95,28 @@ tests:
         eval_time: 25m
         exp_samples: [{ labels: '{instance="lasting"}', value: 1 }]
 
+  - name: holders are ended at two gateways, and one of them retries
+    interval: 1m
+    input_series:
+      - series: 'lockd_gateway_ended_holders_total{instance="ended", locks="other", side="successor"}'
+        values: "0+0x19 1+0x20"
+      - series: 'lockd_gateway_ended_holders_total{instance="retried", locks="other", side="holder"}'
+        values: "0+0x19 1+0x20"
+      - series: 'lockd_gateway_ended_holders_total{instance="retried", locks="other", side="successor"}'
+        values: "0+0x19 1+0x20"
+      - series: 'lockd_gateway_refusals_total{instance="retried", locks="other", code="FN001"}'
+        values: "0+0x19 1+0x20"
+      # A finished holder's connection is no accident.
+      - { series: 'lockd_gateway_ended_connections_total{instance="finished"}', values: "0+0x19 1+0x20" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="LockdStaleWritesRefused"}', eval_time: 19m, exp_samples: [] }
+      - expr: 'count by (instance) (ALERTS{alertname="LockdStaleWritesRefused", alertstate="firing"})'
+        eval_time: 21m
+        exp_samples:
+          - { labels: '{instance="ended"}', value: 1 }
+          - { labels: '{instance="retried"}', value: 1 }
+      - { expr: 'ALERTS{alertname="LockdStaleWritesRefused"}', eval_time: 30m, exp_samples: [] }
+
   - name: all nodes are down
     interval: 1m
     input_series:

@@ -9,6 +9,7 @@
 
 mod batches;
 mod links;
+mod listing;
 mod releases;
 mod sweeping;
 mod watches;
@@ -235,24 +236,6 @@ impl Admin {
         Ok(thread)
     }
 
-    /// Returns the marks, ordered by lock.
-    ///
-    /// # Errors
-    /// [`CallError`] if the server cannot be asked.
-    pub async fn marks(&self, most: i32) -> Result<Vec<Mark>, CallError> {
-        let rows = self.call(0, "call fence.marks(?)", (most,)).await?;
-        let mark = |row: &Row| {
-            Ok(Mark {
-                lock: field(row, 0)?,
-                token: field(row, 1)?,
-                drained: field(row, 2)?,
-                sessions: field(row, 3)?,
-                stale_sessions: field(row, 4)?,
-            })
-        };
-        rows.iter().map(mark).collect()
-    }
-
     /// Returns the highest token that was ever admitted.
     ///
     /// # Errors
@@ -394,7 +377,9 @@ impl Admin {
         let call = tokio::spawn(async move {
             let ended = links.call(&mut evictor.link, sql, parameters).await;
             evictor.looked = Some(Instant::now());
-            let ended: i32 = first(&ended?)?;
+            let rows = ended?;
+            listing::report_ended(&telemetry, &rows, 1);
+            let ended: i32 = first(&rows)?;
             telemetry.count_ended_connections(ended.unsigned_abs().into());
             Ok(ended)
         });

@@ -10,7 +10,9 @@ use super::scope::Scope;
 use super::transaction::{Marker, Stage, Tickets};
 use super::{Event, Input, Relay};
 use crate::admission::login::UserName;
-use crate::backend::mysql::wire::command::{CHANGE_USER, Command, Look, QUERY, Special, query};
+use crate::backend::mysql::wire::command::{
+    CHANGE_USER, Command, Look, QUERY, QUIT, Special, query,
+};
 use crate::backend::mysql::wire::messages::{self, Refused};
 use crate::backend::mysql::wire::packet::{self, HEADER_BYTES, Header};
 use crate::backend::mysql::wire::response::Response;
@@ -95,6 +97,7 @@ impl Relay {
             return false;
         };
         self.scope.look_at(command);
+        self.has_quit |= command.code() == Some(QUIT);
         let step = match self.objection.take() {
             Some(why) => Step::Refuse(why),
             None => self.step_for(command),

@@ -22,6 +22,9 @@ const LOCK_TIMEOUTS: [u16; 2] = [1205, 3572];
 /// commit, a lock wait timeout, a full lock table, a deadlock.
 const ROLLBACKS: [u16; 5] = [1020, 1180, 1205, 1206, 1213];
 
+/// The error with which MariaDB answers a statement whose connection is killed.
+const CONNECTION_KILLED: u16 = 1927;
+
 const UNEXPECTED: Violation = Violation("a packet belongs to no command");
 
 const _: () = assert!(HEADER_BYTES + MYSQL_SHORT_ANSWER_BYTES_MAX < RELAY_BUFFER_BYTES);
@@ -230,6 +233,9 @@ impl Relay {
         }
         if LOCK_TIMEOUTS.contains(&code) {
             self.events.push_back(Event::LockTimeout);
+        }
+        if code == CONNECTION_KILLED {
+            self.events.push_back(Event::Killed);
         }
         let may_roll_back = ROLLBACKS.contains(&code);
         let failure = self.transaction.failed(forecast, results, may_roll_back);

@@ -25,7 +25,7 @@ impl Relay {
     /// this until the session is unbound.
     pub(crate) fn yield_to_successor(&mut self, reason: Refusal) {
         if self.transaction.locks_tables() {
-            self.events.push_back(Event::Ended);
+            self.events.push_back(Event::Ended(reason.clone()));
             self.phase = Phase::Dismissed(reason.to_string());
             return;
         }

@@ -22,6 +22,7 @@ use crate::limits::{
     ADMIN_CALL_TIMEOUT, CLEAR_PAUSE_MAX, DRAIN_LOCK_TIMEOUT, MYSQL_CONTENTION_TIME, MYSQL_KEEP_TIME,
 };
 use crate::net::legs::{Allowed, End, Legs, Silent};
+use crate::telemetry::Consequence;
 use crate::telemetry::health::Changes;
 
 /// A session's two connections, and the relay between them.
@@ -87,6 +88,12 @@ impl Shell {
                 break end;
             }
         };
+        if matches!(end, End::Server | End::ServerBroke(_))
+            && !self.legs.client_ended()
+            && let Some(outcome) = self.relay.consequence_of_end()
+        {
+            self.session.report_if_overtaken(outcome);
+        }
         // The server may not have noticed the end yet. A successor needs the registration to end a
         // connection that can still commit, or holds locks.
         let is_done = self.relay.is_at_rest() && !self.relay.transaction.locks_tables();
@@ -185,9 +192,16 @@ impl Shell {
             Event::Contended => self.contended_until = Some(Instant::now() + MYSQL_CONTENTION_TIME),
             Event::RolledBack(reason) => {
                 telemetry.metrics.evictions.inc();
-                tracing::info!(%reason, "rolled back the transaction of an old holder");
+                match reason {
+                    Refusal::Stale { .. } => client.fenced_out(&reason, Consequence::RolledBack),
+                    _ => tracing::info!(%reason, "rolled back the transaction of a holder"),
+                }
             }
-            Event::Ended => telemetry.count_ended_connections(1),
+            Event::Ended(reason) => {
+                telemetry.count_ended_connections(1);
+                client.fenced_out(&reason, Consequence::Ended);
+            }
+            Event::Killed => self.session.report_if_overtaken(Consequence::Ended),
         }
     }
 

@@ -30,11 +30,12 @@ pub(crate) const LEAVE_MEMORY: &str = include_str!("../sql/leave_memory.sql");
 /// yet.
 pub(crate) const SEE_ALL_TABLES: &str = "grant references on *.* to fence_owner@localhost";
 
-const FENCE: [&str; 12] = [
+const FENCE: [&str; 13] = [
     include_str!("../sql/schema.sql"),
     include_str!("../sql/kept.sql"),
     include_str!("../sql/identity.sql"),
     include_str!("../sql/lookups.sql"),
+    include_str!("../sql/records.sql"),
     include_str!("../sql/binding.sql"),
     include_str!("../sql/admission.sql"),
     include_str!("../sql/guard_routines.sql"),

@@ -275,6 +275,7 @@ begin
          or exists (select 1 from fence.session s where s.connection = pr.id));
   declare continue handler for not found set no_more = true;
   declare continue handler for 1094 begin end;
+  set @fence_ended = null;
   set transaction isolation level read committed;
   start transaction;
   -- In MySQL, LOCK TABLES .. WRITE on a guarded table locks fence.session as well, for readers too.
@@ -289,7 +290,11 @@ begin
         and h.lck = fence.nth(locks, i, '\n') and h.token < fence.nth_token(tokens, i);
       set i = i + 1, spared = found = 0;
     end while;
-    if not spared then kill connection v; set ended = ended + 1; end if;
+    if not spared then
+      call fence.note_ended(v, true);
+      kill connection v;
+      set ended = ended + 1;
+    end if;
   end loop;
   close lockers;
   set no_more = false; */
@@ -308,11 +313,15 @@ begin
         and h.lck = fence.nth(locks, i, '\n') and h.token < fence.nth_token(tokens, i);
       set i = i + 1, spared = found = 0;
     end while;
-    if not spared then kill connection v; set ended = ended + 1; end if;
+    if not spared then
+      call fence.note_ended(v, true);
+      kill connection v;
+      set ended = ended + 1;
+    end if;
   end loop;
   close blockers;
   commit;
-  select ended;
+  select ended, @fence_ended as holders;
 end
 //
 
@@ -343,6 +352,7 @@ begin
            where t.trx_mysql_thread_id = o.connection and (for_table or t.trx_lock_structs > 0)));
   declare continue handler for not found set no_more = true;
   declare continue handler for 1094 begin end;
+  set @fence_ended = null;
   set transaction isolation level read committed;
   start transaction;
   -- Usually there is no older holder, so check that first and avoid reading InnoDB's list of
@@ -364,13 +374,14 @@ begin
       select count(*) into found from fence.session s
        where s.connection = v and s.number = v_number;
       if found = 0 then iterate each_one; end if;
+      call fence.note_ended(v, true);
       kill connection v;
       set ended = ended + 1;
     end loop;
     close older;
   end if;
   commit;
-  select ended;
+  select ended, @fence_ended as holders;
 end
 //
 

@@ -74,6 +74,7 @@ begin
            where d.connection = v and d.lck = v_lock and d.token < below and d.binding
              for update /*!80000 nowait */;
           if found > 0 then
+            call fence.note_ended(v, false);
             call fence.end_connection(v, is_gone);
             if is_gone then
               update fence.held force index (primary) set binding = false where connection = v;
@@ -97,8 +98,9 @@ create or replace definer = fence_owner@localhost procedure fence.end_older(
   modifies sql data sql security definer
 begin
   declare remaining, killed int;
+  set @fence_ended = null;
   call fence.unbind_older(locks, tokens, n, p, ends, remaining, killed);
-  select remaining, killed;
+  select remaining, killed, @fence_ended as holders;
 end
 //
 

@@ -72,6 +72,10 @@ grant execute on procedure fence.end_older to {user}@'%'
 //
 grant execute on procedure fence.overtaken to {user}@'%'
 //
+grant execute on procedure fence.marks_of to {user}@'%'
+//
+grant execute on procedure fence.newest_marks to {user}@'%'
+//
 -- MySQL revokes the grants of the procedures that an upgrade replaces. This one comes last, so that
 -- no session is identified meanwhile, and takes the fence for one without binding registrations.
 grant execute on procedure fence.identify to {user}@'%'

@@ -26,8 +26,8 @@ use tokio_postgres::{Client, Row};
 
 use self::batches::Batches;
 use self::links::{Lenders, Link, forsake};
-use self::values::ends_connection;
 pub(crate) use self::values::{columns, get, server_error, signed};
+use self::values::{ends_connection, mark};
 use super::incarnation::Incarnation;
 use super::remembered::RememberedPasses;
 use crate::backend::postgres::wire::binding::AsItIs;
@@ -39,7 +39,7 @@ use crate::fence::set::VerifiedTicket;
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::upstream::{CallError, Target};
 pub use crate::telemetry::Mark;
-use crate::telemetry::{Cause, Listed, Telemetry};
+use crate::telemetry::{Cause, Listed, Selection, Telemetry};
 
 /// Session settings of the gateway's own connections. The fence's functions lock first and read
 /// afterwards, which is correct only under READ COMMITTED. Marks need no synchronous commit: a
@@ -94,15 +94,18 @@ pub(crate) enum Call {
     RaiseHorizon,
     RemoveMarks,
     HasGuards,
+    NamedMarks,
+    NewestMarks,
 }
 
 /// The SQL of each [`Call`], in the order of the variants.
-const CALLS: [&str; 21] = [
+const CALLS: [&str; 23] = [
     "select started, superuser, port, here from fence.identify($1)",
     "select status, at_lock, at_shown, at_needed, era, told
        from fence.admit($1, $2, $3, $4, $5, $6, $7)",
     // The subquery names `remaining`, so that it runs after `fence.evict`.
     "select remaining, current_setting('fence.ended', true),
+            current_setting('fence.ended_holders', true),
             (select count(pg_terminate_backend(pid, $4::int)) + remaining
                from unnest(nullif(current_setting('fence.superusers', true), '')::int[]) pid)
        from fence.evict($1, $2, $3, $4) remaining",
@@ -118,7 +121,8 @@ const CALLS: [&str; 21] = [
     "select fence.is_behind($1, $2)",
     "select fence.is_current($1, $2)",
     "select case when exists (select from pg_locks where not granted)
-            then fence.evict($1, $2, $3, 100) end, current_setting('fence.ended', true)",
+            then fence.evict($1, $2, $3, 100) end, current_setting('fence.ended', true),
+            current_setting('fence.ended_holders', true)",
     FIND_PIN,
     "select code, resource, lock, role, application, client, writes,
             extract(epoch from last)::bigint from fence.refusals($1)",
@@ -128,6 +132,8 @@ const CALLS: [&str; 21] = [
     "select fence.remove_marks($1, $2)",
     // A rule may match no table yet, and a table may have outlived its rule.
     "select fence.rules() <> '[]' or exists (select from pg_trigger where tgname = 'fence_guard')",
+    "select lock, token, drained, sessions, stale_sessions from fence.marks_of($1, 0)",
+    "select lock, token, drained, sessions, stale_sessions from fence.marks_of('{}', $1)",
 ];
 
 /// A backend that serves a client, as the server knows it.
@@ -278,13 +284,29 @@ impl Admin {
         let row = self
             .row_on(server, 0, Call::Unblock, &[&locks, &tokens, &pid])
             .await?;
-        self.count_ended(&row)
+        self.report_ended(&row, tickets)
     }
 
-    /// Counts the connections that a call of `fence.evict` has ended. Older fences do not tell.
-    pub(super) fn count_ended(&self, evicted: &Row) -> Result<(), CallError> {
+    /// Records the holders that a call of `fence.evict` has ended for these tickets. Older fences
+    /// only count them, or do not tell at all.
+    pub(super) fn report_ended(
+        &self,
+        evicted: &Row,
+        tickets: &[VerifiedTicket],
+    ) -> Result<(), CallError> {
         let ended = get::<Option<&str>>(evicted, 1)?.and_then(|it| it.parse().ok());
-        self.telemetry.count_ended_connections(ended.unwrap_or(0));
+        let (ended, holders) = (ended.unwrap_or(0), get::<Option<&str>>(evicted, 2)?);
+        self.telemetry.count_ended_connections(ended);
+        self.telemetry
+            .ended_for_successor(holders.unwrap_or_default());
+        if ended > 0 && holders.is_none() {
+            tracing::info!(
+                ended,
+                ?tickets,
+                "terminated the sessions of old holders that blocked a newer ticket; after \
+                 `gateway install`, the fence also names them"
+            );
+        }
         Ok(())
     }
 
@@ -328,17 +350,22 @@ impl Admin {
     /// [`CallError`] if the server cannot be asked.
     pub async fn marks(&self, most: i32) -> Result<Vec<Mark>, CallError> {
         let rows = self.rows(None, 0, Call::Marks, &[&most]).await?;
-        rows.iter()
-            .map(|row| {
-                Ok(Mark {
-                    lock: get(row, 0)?,
-                    token: get(row, 1)?,
-                    drained: get(row, 2)?,
-                    sessions: get(row, 3)?,
-                    stale_sessions: get(row, 4)?,
-                })
-            })
-            .collect()
+        rows.iter().map(mark).collect()
+    }
+
+    /// Returns the selected marks, in any order.
+    pub(crate) async fn select(&self, selection: &Selection) -> Result<Vec<Mark>, CallError> {
+        let rows = match selection {
+            Selection::Named(locks) => {
+                let locks: Vec<_> = locks.iter().map(|lock| lock.as_str()).collect();
+                self.rows(None, 0, Call::NamedMarks, &[&locks]).await?
+            }
+            Selection::Newest(most) => {
+                let most = i32::try_from(*most).unwrap_or(i32::MAX);
+                self.rows(None, 0, Call::NewestMarks, &[&most]).await?
+            }
+        };
+        rows.iter().map(mark).collect()
     }
 
     /// Returns the highest token that was ever admitted.
@@ -459,7 +486,9 @@ impl Admin {
             // calls.
             Call::Evict | Call::Unblock => each + own,
             Call::AdmitMany => 2 * each,
-            Call::MarksAfter | Call::RaiseHorizon | Call::RemoveMarks => 2 * each + 1,
+            Call::MarksAfter | Call::RaiseHorizon | Call::RemoveMarks | Call::NewestMarks => {
+                2 * each + 1
+            }
             _ => own,
         };
         let link = self.links.get(place);

@@ -213,7 +213,7 @@ impl Fence<Attempt> for Admitting<'_> {
             .admin
             .row_on(self.server, self.link, Call::Evict, &parameters);
         let evicted = evicted.await?;
-        self.admin.count_ended(&evicted)?;
+        self.admin.report_ended(&evicted, set.tickets())?;
         get(&evicted, 0)
     }
 

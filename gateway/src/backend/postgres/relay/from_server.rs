@@ -54,11 +54,20 @@ impl Relay {
 
     /// Tells the client that the server's connection has ended, unless the server has said why.
     pub(super) fn server_closed(&mut self) {
+        self.report_end();
         if self.server_error == ServerError::None && !matches!(self.phase, Phase::Dismissed(_)) {
             let text = "the PostgreSQL server closed the connection";
             let hint = "Whether the last transaction was committed is not known. Connect again.";
             let error = messages::error(Severity::Fatal, "08006", text, None, Some(hint));
             self.dismiss(&error, text.to_owned());
+        }
+    }
+
+    fn report_end(&mut self) {
+        if self.server_error != ServerError::Fatal {
+            let is_outside = self.expected.transaction().status == Status::Outside;
+            let was_at_rest = is_outside && self.is_idle();
+            self.events.push_back(Event::Ended { was_at_rest });
         }
     }
 
@@ -100,6 +109,7 @@ impl Relay {
 
     fn error(&mut self, header: Header, fields: &[u8]) {
         if messages::is_fatal(fields) {
+            self.report_end();
             self.server_error = ServerError::Fatal;
             return self.down.pass(header.total as u64);
         }
@@ -107,7 +117,12 @@ impl Relay {
         if let Some(refused) = Refused::read(fields) {
             self.events.push_back(Event::RefusedByServer(refused));
         } else if code == b"40001" {
-            self.events.push_back(Event::Conflict);
+            let step = self.expected.oldest().map(|entry| entry.step);
+            let is_of_pin = matches!(
+                step,
+                Some(Step::Pin | Step::PinnedTicket | Step::PinnedTicketBeforePin)
+            );
+            self.events.push_back(Event::Conflict { is_of_pin });
         }
         if self.is_next_answer(&Fate::Aside) {
             return self.fail_aside(fields);

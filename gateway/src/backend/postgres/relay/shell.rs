@@ -19,6 +19,7 @@ use crate::fence::refusal::Refusal;
 use crate::limits::{TRANSACTION_TICKETS_MAX, UNBLOCK_PAUSE_MAX, UNBLOCK_PAUSE_MIN};
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
+use crate::telemetry::Consequence;
 
 /// Timeout for reading the server's last messages after its connection has broken.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,6 +86,9 @@ impl Shell {
         if let Err(error) = self.finish(&end).await {
             tracing::debug!(%error, "cannot forward the last messages to the client");
         }
+        while let Some(event) = self.relay.poll_event() {
+            self.report(event);
+        }
         self.legs.close().await;
         self.session.end();
         end
@@ -145,7 +149,7 @@ impl Shell {
     }
 
     fn report(&mut self, event: Event) {
-        if matches!(event, Event::RefusedByServer(_) | Event::Conflict) {
+        if matches!(event, Event::RefusedByServer(_) | Event::Conflict { .. }) {
             for tickets in self.recalled.drain(..) {
                 self.session.forget_passes(&tickets);
             }
@@ -156,7 +160,17 @@ impl Shell {
             Event::Refused(refusal) => client.refused(&refusal, ""),
             Event::RefusedTwoPhase => client.refused_by_server(TWO_PHASE),
             Event::RefusedByServer(refused) => client.refused_by_server(refused.as_refusal()),
-            Event::Conflict => {}
+            Event::Conflict { is_of_pin: true } => {
+                self.session.report_if_overtaken(Consequence::Refused)
+            }
+            Event::Ended { was_at_rest: false } => {
+                self.session.report_if_overtaken(Consequence::Ended)
+            }
+            // The fence ends an idle session only if its tickets bind the connection.
+            Event::Ended { .. } if self.relay.has_fenced_backend() => {
+                self.session.report_if_overtaken(Consequence::Disconnected);
+            }
+            Event::Conflict { .. } | Event::Ended { .. } => {}
         }
     }
 

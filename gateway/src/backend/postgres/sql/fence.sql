@@ -337,6 +337,7 @@ end $$;
 -- Terminates the backends that keep these tickets from being admitted, and waits until they are
 -- gone. Returns the number that remain, and sets fence.ended to the number of the others.
 -- Only a superuser can end a superuser's backend, so fence.superusers lists those for the caller.
+-- Sets fence.ended_holders to a line of JSON for each backend, which only serves the log.
 create or replace function fence.evict(
   locks text[], tokens bigint[], session_pid int, wait_ms int) returns int
 language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
@@ -346,6 +347,7 @@ declare
   superusers int[];
   pids int[];
   starts timestamptz[];
+  stale_tickets jsonb;
   n int;
   asked_at timestamptz := clock_timestamp();
 begin
@@ -359,6 +361,18 @@ begin
     exit when told is null or clock_timestamp() > asked_at + interval '100 ms';
     perform pg_sleep(0.002);
   end loop;
+  -- Read the tickets now, so that nothing delays the termination after the last look. Of a
+  -- backend's several tickets, the object keeps the last.
+  select jsonb_object_agg(o.pid, to_jsonb(o) order by o.lock collate "C" desc) into stale_tickets
+    from (
+      select s.pid, w.lock, s.token, w.token as newer_token
+        from unnest(locks, tokens) w (lock, token)
+        join fence.session s on s.lock = w.lock and s.token < w.token
+      union all
+      select unnest(fence.older_transactions(array[w.lock], array[w.token])), w.lock,
+             (select max(e.token) from fence.epoch e where e.lock = w.lock and e.token < w.token),
+             w.token
+        from unnest(locks, tokens) w (lock, token) where told is not null) o;
   victims := fence.in_the_way(locks, tokens, session_pid)
     || array_remove(fence.announced_in_the_way(locks, tokens), session_pid);
   -- Look again at the last moment, because a pooled backend soon serves another client.
@@ -379,8 +393,18 @@ begin
     end if;
     perform set_config('fence.superusers', superusers::text, true);
   end if;
-  if pids is null then return 0; end if;
+  if pids is null and superusers is null then return 0; end if;
   perform pg_terminate_backend(v.pid) from unnest(pids) v (pid);
+  -- The list of backends is still cached. An announcement does not reveal its token.
+  perform set_config('fence.ended_holders', string_agg((
+      coalesce(stale_tickets -> a.pid::text, jsonb_build_object(
+        'lock', array_to_string(locks, ' or '), 'newer_token', tokens[1]))
+      || jsonb_build_object('connection', a.pid, 'user', pg_get_userbyid(a.usesysid),
+        'application', coalesce(a.application_name, ''),
+        'outcome', case a.state when 'idle' then 'disconnected' else 'ended' end))::text, chr(10)),
+      true)
+     from pg_stat_get_activity(null) a where a.pid = any (victims);
+  if pids is null then return 0; end if;
   loop
     perform pg_stat_clear_snapshot();
     select count(*) into n from unnest(pids, starts) v (pid, started)
@@ -500,4 +524,20 @@ language sql stable security definer set search_path = pg_catalog, fence, pg_tem
     left join pg_stat_get_activity(null) a on a.pid = s.pid and a.backend_start = s.started
    where h.token > 0
    group by h.lock, h.token, h.drained order by h.lock limit most
+$$;
+
+-- Lists marks like fence.marks: those of these locks, and the `most` with the highest tokens.
+create or replace function fence.marks_of(
+  locks text[], most int, out lock text, out token bigint, out drained bigint, out sessions bigint,
+  out stale_sessions bigint) returns setof record
+language sql stable security definer set search_path = pg_catalog, fence, pg_temp
+set jit = off as $$
+  select h.lock, h.token, h.drained,
+         count(a.pid) filter (where not s.stale), count(a.pid) filter (where s.stale)
+    from (select * from fence.hw m where m.lock = any (locks)
+          union (select * from fence.hw m order by m.token desc limit most)) h
+    left join fence.session s on s.lock = h.lock
+    left join pg_stat_get_activity(null) a on a.pid = s.pid and a.backend_start = s.started
+   where h.token > 0
+   group by h.lock, h.token, h.drained
 $$;

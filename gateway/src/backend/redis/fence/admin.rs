@@ -340,6 +340,22 @@ impl Admin {
         Ok(marks)
     }
 
+    /// Returns the marks of these locks, as far as they have any.
+    pub(crate) async fn marks_of(&self, locks: &[LockName]) -> Result<Vec<LockMark>, CallError> {
+        let names: Vec<_> = locks.iter().collect();
+        let Answer::State(state) = self.call(Request::Look(&names)).await? else {
+            return Err(mismatched());
+        };
+        let listed = |(lock, mark): (&LockName, Option<Mark>)| {
+            mark.map(|mark| LockMark {
+                lock: lock.to_string(),
+                token: mark.token,
+                sessions: mark.registered.len(),
+            })
+        };
+        Ok(locks.iter().zip(state.marks).filter_map(listed).collect())
+    }
+
     /// Returns the highest token that was ever admitted.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Admin, Request, Thread, Watch, lists};
+use super::{Admin, Request, Thread, Watch, listing, lists};
 use crate::backend::mysql::wire::connection::{field, first, no_row};
 use crate::fence::set::TicketSet;
 use crate::limits::{MYSQL_POLL_PAUSE, MYSQL_RELEASE_GRACE, MYSQL_RETRY_PAUSE};
@@ -72,6 +72,7 @@ impl Admin {
             let sql = "call fence.end_older(?, ?, ?, ?, ?)";
             let parameters = (&locks, &tokens, count, thread.connection, ends);
             let rows = self.call(thread.connection, sql, parameters).await?;
+            listing::report_ended(&self.telemetry, &rows, 2);
             // A connection is killed in every round until it is gone.
             let ended: u64 = field(rows.first().ok_or_else(no_row)?, 1)?;
             if ended > counted {
@@ -79,6 +80,7 @@ impl Admin {
                 self.telemetry.count_ended_connections(ended - counted);
                 tracing::info!(
                     ended,
+                    ?set,
                     "terminated the sessions of old holders that blocked a newer ticket"
                 );
                 counted = ended;

@@ -14,7 +14,7 @@ use crate::limits::{MYSQL_REMOVALS_MAX, SWEEP_PAGE_MARKS};
 use crate::net::upstream::CallError;
 
 impl Admin {
-    async fn sweep_step(
+    pub(super) async fn sweep_step(
         &self,
         sql: &str,
         parameters: impl Into<Params>,

@@ -6,6 +6,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::fence::set::VerifiedTicket;
 use crate::net::upstream::CallError;
+use crate::telemetry::Mark;
 
 /// Whether the server ended the connection along with the statement, or sent a message that cannot
 /// be parsed, after which its output is unpredictable.
@@ -64,6 +65,17 @@ pub(crate) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(
 ) -> Result<T, CallError> {
     row.try_get(column)
         .map_err(|error| CallError::Server(with_sources(&error)))
+}
+
+/// Reads a row of `fence.marks`.
+pub(super) fn mark(row: &Row) -> Result<Mark, CallError> {
+    Ok(Mark {
+        lock: get(row, 0)?,
+        token: get(row, 1)?,
+        drained: get(row, 2)?,
+        sessions: get(row, 3)?,
+        stale_sessions: get(row, 4)?,
+    })
 }
 
 /// Splits tickets into an array of locks and an array of tokens.

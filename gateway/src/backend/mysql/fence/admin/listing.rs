@@ -1,0 +1,59 @@
+//! Reads the fence's descriptions of marks and of ended holders, for operators.
+
+use std::sync::Arc;
+
+use mysql_async::Row;
+
+use super::Admin;
+use crate::backend::mysql::wire::connection::field;
+use crate::net::upstream::CallError;
+use crate::telemetry::{Mark, Selection, Telemetry};
+
+impl Admin {
+    /// Returns the marks, ordered by lock.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn marks(&self, most: i32) -> Result<Vec<Mark>, CallError> {
+        let rows = self.call(0, "call fence.marks(?)", (most,)).await?;
+        rows.iter().map(mark).collect()
+    }
+
+    /// Returns the selected marks, in any order.
+    pub(crate) async fn select(&self, selection: &Selection) -> Result<Vec<Mark>, CallError> {
+        let rows = match selection {
+            Selection::Named(locks) => {
+                let names = locks.iter().map(|lock| lock.as_str().as_bytes());
+                let names = names.map(|name| data_encoding::HEXLOWER.encode(name));
+                let list = serde_json::Value::from_iter(names).to_string();
+                self.call(0, "call fence.marks_of(?)", (list,)).await?
+            }
+            // This call reads all marks, so no session may wait behind it.
+            Selection::Newest(most) => {
+                self.sweep_step("call fence.newest_marks(?)", (*most,))
+                    .await?
+            }
+        };
+        rows.iter().map(mark).collect()
+    }
+}
+
+/// Records the holders that a procedure has killed. Earlier versions of the fence lack the column.
+pub(super) fn report_ended(telemetry: &Arc<Telemetry>, rows: &[Row], column: usize) {
+    let report = rows
+        .first()
+        .map(|row| field::<Option<Vec<u8>>>(row, column));
+    if let Some(Ok(Some(report))) = report {
+        telemetry.ended_for_successor(&String::from_utf8_lossy(&report));
+    }
+}
+
+fn mark(row: &Row) -> Result<Mark, CallError> {
+    Ok(Mark {
+        lock: field(row, 0)?,
+        token: field(row, 1)?,
+        drained: field(row, 2)?,
+        sessions: field(row, 3)?,
+        stale_sessions: field(row, 4)?,
+    })
+}

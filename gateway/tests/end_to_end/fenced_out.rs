@@ -1,0 +1,331 @@
+//! The record of holders that were fenced out, and the pages of marks, on both SQL servers.
+
+mod site;
+
+use gateway::telemetry::{Consequence, FencedOut, Side};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use self::site::{Connection, Site, Witness};
+use crate::common::mysql::MysqlBed;
+use crate::common::{Bed, login, until};
+
+const WRITE: &str = "update orders set n = n + 1 where id = 1";
+const BINDING: &str = "fence_connections = true";
+
+macro_rules! on_both_servers {
+    ($($test:ident),* $(,)?) => {$(
+        mod $test {
+            use super::{Bed, MysqlBed, Site};
+
+            #[tokio::test]
+            async fn in_postgres() {
+                Box::pin(super::$test(Site::Postgres(Bed::new().await))).await;
+            }
+
+            #[tokio::test]
+            async fn in_mysql() {
+                Box::pin(super::$test(Site::Mysql(MysqlBed::new().await))).await;
+            }
+        }
+    )*};
+}
+
+on_both_servers!(
+    a_holder_that_loses_its_transaction_is_recorded_once,
+    a_holder_that_is_ended_during_a_statement_is_recorded,
+    the_successors_gateway_records_a_holder_whose_gateway_is_paused,
+    an_idle_holder_is_recorded_when_it_loses_its_connection_or_a_write,
+    a_fenced_login_is_recorded_under_its_database_user,
+    a_holder_that_has_finished_leaves_no_record,
+    marks_are_found_by_name_through_any_gateway,
+);
+
+/// Commits a write under the token 7.
+async fn succeed(site: &Site, gateway: &Witness, lock: &str) {
+    let ticket = site.for_transaction(lock, 7);
+    let mut new = site.app(gateway).await;
+    new.run(&["begin", &ticket, WRITE, "commit"]).await;
+}
+
+/// Opens a transaction that writes under the token 5.
+async fn begin(site: &Site, gateway: &Witness, lock: &str) -> Connection {
+    let ticket = site.for_transaction(lock, 5);
+    let mut old = site.app(gateway).await;
+    old.run(&["begin", &ticket, WRITE]).await;
+    old
+}
+
+fn names_client(record: &FencedOut) -> bool {
+    record.side == Side::Holder
+}
+
+fn has_lost_work(record: &FencedOut) -> bool {
+    names_client(record) && record.outcome >= Consequence::RolledBack
+}
+
+#[track_caller]
+fn assert_describes_holder(record: &FencedOut) {
+    let tokens = (record.token.as_deref(), record.newer_token.as_deref());
+    assert_eq!((tokens, &*record.user), ((Some("5"), Some("7")), "app"));
+    let is_at_home = record
+        .client
+        .as_ref()
+        .map(|it| it.starts_with("127.0.0.1:"));
+    assert_eq!(is_at_home, names_client(record).then_some(true));
+}
+
+async fn a_holder_that_loses_its_transaction_is_recorded_once(site: Site) {
+    let (near, far) = (site.witness(""), site.witness(""));
+    for (name, successors) in [("near", &near), ("far", &far)] {
+        for is_for_session in [false, true] {
+            let lock = site.lock(&format!("{name} \"{is_for_session}\" é"));
+            let ticket = match is_for_session {
+                true => site.for_session(&lock, 5),
+                false => site.for_transaction(&lock, 5),
+            };
+            let mut old = site.app(&near).await;
+            match is_for_session {
+                true => old.run(&[&ticket, "begin", WRITE]).await,
+                false => old.run(&["begin", &ticket, WRITE]).await,
+            }
+            succeed(&site, successors, &lock).await;
+            let record = near.record(&lock, has_lost_work).await;
+            assert_describes_holder(&record);
+
+            // A retry with the same ticket is the same accident.
+            assert!(old.try_run("commit").await.is_err());
+            assert!(site.app(&near).await.try_run(&ticket).await.is_err());
+            let after_retry = near.record(&lock, has_lost_work).await;
+            assert_eq!(after_retry.client, record.client);
+        }
+    }
+    assert_eq!(near.ended_holders("holder").await, 4);
+    assert_eq!(far.ended_holders("holder").await, 0);
+    for record in far.records().await {
+        assert_eq!(record.side, Side::Successor);
+        assert_describes_holder(&record);
+    }
+
+    let records = near.records().await;
+    let [newest, _, _, _] = &records[..] else {
+        panic!("{records:?}");
+    };
+    assert_eq!(newest.lock, site.lock("far \"true\" é"));
+    if let Site::Postgres(_) = site {
+        assert_eq!(newest.application, "worker");
+    }
+    let client = newest.client.as_deref().unwrap();
+    let logged = ["fenced out an old holder", "orders/far", client, "app"];
+    near.until_logged(&logged).await;
+    let text = near.command(&["refusals"]);
+    let grant = format!("lock {}, token 5, overtaken by 7", newest.lock);
+    assert!(text.contains(&grant) && text.contains(client), "{text}");
+    let listed: Value = serde_json::from_str(&near.command(&["refusals", "--json"])).unwrap();
+    assert_eq!(listed["fenced_out"][0]["client"], client);
+}
+
+async fn a_holder_that_is_ended_during_a_statement_is_recorded(site: Site) {
+    let (gateway, lock) = (site.witness(""), site.lock("slow"));
+    let mut old = begin(&site, &gateway, &lock).await;
+    let mut blocker = site.admin().await;
+    let blocked = "update free set n = 1";
+    let insert = "insert into free (id) values (9)";
+    blocker.run(&[insert, "begin", blocked]).await;
+    let (result, ()) = tokio::join!(old.try_run(blocked), succeed(&site, &gateway, &lock));
+    assert!(result.is_err());
+    assert_describes_holder(&gateway.record(&lock, has_lost_work).await);
+}
+
+async fn the_successors_gateway_records_a_holder_whose_gateway_is_paused(site: Site) {
+    let (paused, other, lock) = (site.witness(""), site.witness(""), site.lock("paused"));
+    let _old = begin(&site, &paused, &lock).await;
+    let (finished_lock, mut finished) = (site.lock("finished"), site.app(&paused).await);
+    let ticket = site.for_transaction(&finished_lock, 5);
+    finished.run(&["begin", &ticket, "commit"]).await;
+    paused.process.signal(Signal::STOP);
+    succeed(&site, &other, &lock).await;
+    succeed(&site, &other, &finished_lock).await;
+
+    let record = other.record(&lock, |_| true).await;
+    assert_describes_holder(&record);
+    assert_eq!(
+        (record.side, record.outcome),
+        (Side::Successor, Consequence::Ended)
+    );
+    let connection = format!("connection={}", record.connection.unwrap());
+    other
+        .until_logged(&["fenced out", &lock, &connection])
+        .await;
+    assert_eq!(other.records().await.len(), 1);
+    assert_eq!(other.ended_holders("successor").await, 1);
+
+    paused.process.signal(Signal::CONT);
+    assert_describes_holder(&paused.record(&lock, has_lost_work).await);
+    assert_eq!(paused.records().await.len(), 1);
+}
+
+async fn an_idle_holder_is_recorded_when_it_loses_its_connection_or_a_write(site: Site) {
+    for (name, settings) in [("guarded", ""), ("bound", BINDING)] {
+        // A MariaDB trigger's message has room for only the start of this name.
+        let lock = site.lock(&format!("{name} {}", "x".repeat(100)));
+        let gateway = site.witness(settings);
+        let mut old = site.app(&gateway).await;
+        old.run(&[&site.for_session(&lock, 5), WRITE]).await;
+        succeed(&site, &gateway, &lock).await;
+        let outcome = match site {
+            Site::Postgres(_) if settings == BINDING => Consequence::Disconnected,
+            _ => {
+                assert!(old.try_run(WRITE).await.is_err());
+                Consequence::Refused
+            }
+        };
+        let record = gateway.record(&lock, names_client).await;
+        assert_describes_holder(&record);
+        assert!(
+            record.outcome == outcome || record.connection.is_some(),
+            "{record:?}"
+        );
+    }
+}
+
+async fn a_fenced_login_is_recorded_under_its_database_user(site: Site) {
+    let lock = site.lock("login");
+    let (gateway, report) = site.for_logins(&lock).await;
+    let user = |token| login(&[(&lock, token)], "app");
+    let mut old = site.connect(&user(5), gateway.address).await;
+    old.run(&["begin", WRITE]).await;
+    let mut new = site.connect(&user(7), gateway.address).await;
+    new.run(&[WRITE]).await;
+    until(async || report().fenced_out.iter().any(has_lost_work)).await;
+    let [record] = report().fenced_out.try_into().unwrap();
+    assert_eq!(record.lock, lock);
+    assert_describes_holder(&record);
+}
+
+async fn a_holder_that_has_finished_leaves_no_record(site: Site) {
+    let gateway = site.witness(BINDING);
+    let [committed, left, last] = ["committed", "left", "last"].map(|name| site.lock(name));
+    let mut idle = begin(&site, &gateway, &committed).await;
+    idle.run(&["commit"]).await;
+    succeed(&site, &gateway, &committed).await;
+    idle.run(&["select 1"]).await;
+
+    let mut leaving = site.app(&gateway).await;
+    leaving.run(&[&site.for_session(&left, 5), WRITE]).await;
+    if let Connection::Mysql(conn) = leaving {
+        conn.disconnect().await.unwrap();
+    } else {
+        drop(leaving);
+    }
+    let has_left = async || !gateway.page("/clients").await.contains(&left);
+    until(has_left).await;
+    succeed(&site, &gateway, &left).await;
+
+    // The record of a later accident shows that the earlier handovers have been dealt with.
+    let _old = begin(&site, &gateway, &last).await;
+    succeed(&site, &gateway, &last).await;
+    gateway.record(&last, has_lost_work).await;
+    assert_eq!(gateway.records().await.len(), 1);
+}
+
+async fn marks_are_found_by_name_through_any_gateway(site: Site) {
+    let (one, other) = (site.witness(""), site.witness(""));
+    let [older, newer, unused] = ["a&b=é +", "z", "unused"].map(|name| site.lock(name));
+    drop(begin(&site, &one, &older).await);
+    succeed(&site, &one, &newer).await;
+    let found = other.json(&query(&[&older, &newer, &unused])).await;
+    let mark = |lock, token| json!({ "lock": lock, "token": token, "drained": true });
+    let marks = [mark(&newer, "7"), mark(&older, "5")];
+    assert_eq!(
+        found,
+        json!({ "marks": marks, "eager": false, "policy": "require" })
+    );
+
+    // Other tests may share the fence, and have higher tokens.
+    let listed = other.json("/fences?limit=1").await;
+    assert_eq!(
+        (listed["fences"].as_array().unwrap().len(), &listed["more"]),
+        (1, &json!(true))
+    );
+    let text = other.command(&["fences"]);
+    assert!(
+        text.find(&newer).unwrap() < text.find(&older).unwrap(),
+        "{text}"
+    );
+}
+
+#[tokio::test]
+async fn a_mark_behind_the_end_of_the_listing_is_found_or_reported_as_unknown() {
+    let site = Site::Postgres(Bed::new().await);
+    let (gateway, lock) = (site.witness(""), site.lock("last"));
+    let mut admin = site.admin().await;
+    let many = "insert into fence.hw select 'a/' || n, 1, 1, 1 from generate_series(1, 10001) n";
+    admin.run(&[many]).await;
+    succeed(&site, &gateway, &lock).await;
+    assert_eq!(
+        gateway.json(&query(&[&lock])).await["marks"][0]["token"],
+        "7"
+    );
+    assert_eq!(
+        gateway.json("/fences?limit=1").await["fences"][0]["lock"],
+        *lock
+    );
+
+    // The fences of earlier releases lack this function.
+    admin.run(&["drop function fence.marks_of"]).await;
+    let answer = gateway.page(&query(&[&lock])).await;
+    assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
+    admin.run(&["delete from fence.hw where token = 1"]).await;
+    assert_eq!(
+        gateway.json(&query(&[&lock])).await["marks"][0]["token"],
+        "7"
+    );
+}
+
+#[tokio::test]
+async fn a_ticket_that_the_pin_refuses_is_recorded() {
+    let site = Site::Postgres(Bed::new().await);
+    let (near, far) = (site.witness(""), site.witness(""));
+    for level in ["read committed", "repeatable read"] {
+        // The holder's gateway remembers the pass, so that only the pin notices the successor.
+        let lock = site.lock(level);
+        let mut old = begin(&site, &near, &lock).await;
+        let again = format!("begin isolation level {level}");
+        old.run(&["commit", &again, "select 1"]).await;
+        succeed(&site, &far, &lock).await;
+        assert!(old.try_run(&site.for_transaction(&lock, 5)).await.is_err());
+        let record = near.record(&lock, names_client).await;
+        assert_eq!(record.outcome, Consequence::Refused);
+        assert_describes_holder(&record);
+    }
+}
+
+#[tokio::test]
+async fn an_eager_gateway_tells_a_presented_token_from_a_raised_mark() {
+    let site = Site::Postgres(Bed::new().await);
+    let (eager, other) = (site.witness("eager = true"), site.witness(""));
+    let [here, elsewhere] = ["here", "elsewhere"].map(|name| site.lock(name));
+    for (lock, gateway, presented) in [
+        (here, &eager, json!(true)),
+        (elsewhere, &other, json!(null)),
+    ] {
+        succeed(&site, gateway, &lock).await;
+        let found = eager.json(&query(&[&lock])).await;
+        assert_eq!(
+            (&found["eager"], &found["marks"][0]["presented"]),
+            (&json!(true), &presented)
+        );
+    }
+}
+
+fn query(locks: &[&str]) -> String {
+    let encode = |lock: &&str| {
+        let bytes = lock.bytes().map(|byte| format!("%{byte:02x}"));
+        format!("lock={}", String::from_iter(bytes))
+    };
+    format!(
+        "/marks?{}",
+        Vec::from_iter(locks.iter().map(encode)).join("&")
+    )
+}
