@@ -174,7 +174,7 @@ async fn perform<A: Answer, F: Fence<A> + Sync>(
                 tracing::debug!(
                     left,
                     ?set,
-                    "waited for the old holders that blocked a newer ticket, or ended their sessions"
+                    "waited for the old holders that blocked a newer ticket, or ended them"
                 );
             }
             Event::Evicted

@@ -125,7 +125,7 @@ impl Client {
         self.telemetry.refused(&self.who, refused);
     }
 
-    /// Returns the name of a stale ticket's lock, of which a MariaDB trigger reports only the start.
+    /// Returns the name of a stale ticket's lock, which a MariaDB trigger's message cuts short.
     fn full_name(&self, refused: Refused<'_>) -> Option<&str> {
         let token = Overtaken::read(refused)?.token;
         let tickets = self.carried.tickets().iter().filter(|it| it.token == token);

@@ -47,8 +47,8 @@ pub enum Selection {
 }
 
 impl Selection {
-    /// Selects from a listing that ends after [`FENCES_LISTED_MAX`] marks. Fails if a named lock may
-    /// lie beyond that end, because its absence would mean that no token was admitted.
+    /// Selects from a listing that ends after [`FENCES_LISTED_MAX`] marks. Fails if a named lock
+    /// may lie beyond that end, because its absence would mean that no token was admitted.
     pub(crate) fn among(&self, mut listed: Vec<LockFence>) -> Result<Vec<LockFence>, String> {
         let is_cut_off = listed.len() >= FENCES_LISTED_MAX;
         sort_newest_first(&mut listed);

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use self::site::{Connection, Site, Witness};
-use crate::common::mysql::MysqlBed;
+use crate::common::mysql::{MysqlBed, number, run_all};
 use crate::common::{Bed, login, until};
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
@@ -138,7 +138,7 @@ async fn a_holder_that_is_ended_during_a_statement_is_recorded(site: Site) {
 }
 
 async fn the_successors_gateway_records_a_holder_whose_gateway_is_paused(site: Site) {
-    let (paused, other, lock) = (site.witness(""), site.witness(""), site.lock("paused"));
+    let (paused, other, lock) = (site.witness(""), site.witness(""), site.lock("paused é"));
     let _old = begin(&site, &paused, &lock).await;
     let (finished_lock, mut finished) = (site.lock("finished"), site.app(&paused).await);
     let ticket = site.for_transaction(&finished_lock, 5);
@@ -182,10 +182,9 @@ async fn an_idle_holder_is_recorded_when_it_loses_its_connection_or_a_write(site
         };
         let record = gateway.record(&lock, names_client).await;
         assert_describes_holder(&record);
-        assert!(
-            record.outcome == outcome || record.connection.is_some(),
-            "{record:?}"
-        );
+        // In MariaDB, the successor ends a bound connection whose gateway is slow to release it.
+        let is_late = settings == BINDING && record.outcome == Consequence::Disconnected;
+        assert!(record.outcome == outcome || is_late, "{record:?}");
     }
 }
 
@@ -292,7 +291,7 @@ async fn a_ticket_that_the_pin_refuses_is_recorded() {
         let lock = site.lock(level);
         let mut old = begin(&site, &near, &lock).await;
         let again = format!("begin isolation level {level}");
-        old.run(&["commit", &again, "select 1"]).await;
+        old.run(&["commit", &again]).await;
         succeed(&site, &far, &lock).await;
         assert!(old.try_run(&site.for_transaction(&lock, 5)).await.is_err());
         let record = near.record(&lock, names_client).await;
@@ -317,6 +316,22 @@ async fn an_eager_gateway_tells_a_presented_token_from_a_raised_mark() {
             (&json!(true), &presented)
         );
     }
+}
+
+#[tokio::test]
+async fn an_upgrade_in_mysql_keeps_the_rights_of_another_gateways_account() {
+    let bed = MysqlBed::alone().await;
+    let mut other = bed.mysql();
+    other.user = "other_gateway".into();
+    bed.try_install(&other).await.unwrap();
+    let mut admin = bed.admin().await;
+    let rights = "select count(*) from mysql.procs_priv where user = 'other_gateway'";
+    let before = number(&mut admin, rights).await;
+    // MySQL replaces a procedure in this way.
+    run_all(&mut admin, &["drop procedure fence.end_older"]).await;
+    assert_eq!(number(&mut admin, rights).await, before - 1);
+    bed.install().await;
+    assert_eq!(number(&mut admin, rights).await, before);
 }
 
 fn query(locks: &[&str]) -> String {

@@ -76,6 +76,38 @@ grant execute on procedure fence.marks_of to {user}@'%'
 //
 grant execute on procedure fence.newest_marks to {user}@'%'
 //
+-- The accounts of other gateways need these procedures too, and in MySQL have lost their grants if
+-- the upgrade has replaced one. Without the right to list those accounts, each of the gateways
+-- needs its own `install`.
+drop procedure if exists fence.upgrade
+//
+create procedure fence.upgrade() modifies sql data sql security invoker
+begin
+  declare v_grant text;
+  declare missing cursor for
+    select concat('grant execute on procedure fence.', p.name, ' to ', quote(r.user), '@',
+      quote(r.host))
+      from mysql.procs_priv r
+      join (select 'evict' as name union select 'clear_way' union select 'end_older'
+            union select 'marks_of' union select 'newest_marks') p
+     where r.db = 'fence' and r.routine_name = 'overtaken' and find_in_set('Execute', r.proc_priv)
+       and not exists (select 1 from mysql.procs_priv o where o.db = 'fence' and o.user = r.user
+         and o.host = r.host and o.routine_name = p.name);
+  declare exit handler for not found, 1142 begin end;
+  open missing;
+  loop
+    fetch missing into v_grant;
+    set @fence_grant = v_grant;
+    prepare fence_grant from @fence_grant;
+    execute fence_grant;
+    deallocate prepare fence_grant;
+  end loop;
+end
+//
+call fence.upgrade()
+//
+drop procedure fence.upgrade
+//
 -- MySQL revokes the grants of the procedures that an upgrade replaces. This one comes last, so that
 -- no session is identified meanwhile, and takes the fence for one without binding registrations.
 grant execute on procedure fence.identify to {user}@'%'

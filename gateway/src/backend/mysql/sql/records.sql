@@ -23,9 +23,11 @@ begin
      where t.trx_mysql_thread_id = p;
   end if;
   if is_working and coalesce(length(@fence_ended), 0) < 60000 then
-    set @fence_ended = concat_ws('\n', @fence_ended, cast(json_object(
-      'lock', cast(v_lock as char character set utf8mb4), 'token', v_token, 'newer_token', v_newer,
-      'outcome', 'ended', 'user', v_user, 'connection', p) as binary));
+    -- MariaDB's JSON_OBJECT would quote the numbers.
+    set @fence_ended = concat_ws('\n', @fence_ended, concat(
+      '{"lock":', cast(json_quote(cast(v_lock as char character set utf8mb4)) as binary),
+      ',"user":', cast(json_quote(v_user) as binary), ',"token":', v_token,
+      ',"newer_token":', v_newer, ',"connection":', p, ',"outcome":"ended"}'));
   end if;
 end
 //
