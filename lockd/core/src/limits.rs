@@ -134,6 +134,16 @@ pub const STALL: Duration = Duration::from_millis(250);
 /// mass expiry does not starve renewals.
 pub const EXPIRIES_PER_TURN_MAX: usize = 1024;
 
+/// The maximum number of expired holders that a node logs in one [`EXPIRIES_LOG_WINDOW`]. Further
+/// ones are only counted.
+pub const EXPIRIES_LOGGED_MAX: u32 = 20;
+
+/// The window of the rate limit on log lines about expired holders.
+pub const EXPIRIES_LOG_WINDOW: Duration = Duration::from_secs(10);
+
+/// The maximum number of locks that the log line about an expired holder names.
+pub const EXPIRED_LOCKS_NAMED_MAX: usize = 8;
+
 /// While a session does not renew, the leader records that in the log at intervals of the session's
 /// TTL divided by this number. Any leadership that lasts one interval brings the session's expiry
 /// nearer.

@@ -13,7 +13,7 @@
 //! * `answers`: renewals and queries that wait for a confirmation.
 //! * `pause`: the pause of a restored cell. `audit`: the log of operators' requests.
 //! * `succession`: the successor of a leader that stops.
-//! * `leases`: session timers and renewals.
+//! * `leases`: session timers and renewals. `expiries`: the log of expired holders.
 //! * `timers`: ends of waits and breaks.
 //! * `proposals`: commands on their way into the log. `gathering`: how long they wait.
 //! * `watching`: sends changes to watches. [`history`]: recent changes kept for them.
@@ -31,6 +31,7 @@ mod audit;
 pub mod clients;
 pub mod compaction;
 mod connections;
+mod expiries;
 mod frames;
 mod gathering;
 pub mod history;
@@ -70,6 +71,7 @@ use address_book::AddressBook;
 use answers::OwnQuestion;
 use clients::{Clients, ConnectionId, Outgoing};
 use compaction::{CompactFailure, Compaction, CompactionBounds};
+use expiries::ExpiryRate;
 use history::HistoryBounds;
 use leading::Leading;
 use members::Members;
@@ -162,6 +164,7 @@ pub struct Core {
     ready: Option<(SnapshotMeta, Box<State>)>,
     damage: Damage,
     counts: Counts,
+    expiry_rate: ExpiryRate,
     /// The first slot that the log keeps; `None` until this node's first write to its store.
     log_first: Option<Slot>,
     clients: Clients,
@@ -212,6 +215,7 @@ impl Core {
             ready: None,
             damage: Damage::default(),
             counts: Counts::default(),
+            expiry_rate: ExpiryRate::default(),
             log_first: None,
             clients: Clients::default(),
             proposals: Proposals::default(),
@@ -228,6 +232,10 @@ impl Core {
 
     /// Reports that a client's connection has closed.
     pub fn client_left(&mut self, connection: ConnectionId) {
+        if let Some(leading) = &mut self.leading {
+            let remembered = &mut leading.remembered;
+            remembered.leaving(connection, &self.clients, &self.state);
+        }
         self.clients.leave(connection);
         self.watching.leave(connection);
     }
@@ -377,6 +385,7 @@ impl Core {
             self.replica.handle(now, Input::Tick);
         }
         self.judge_by_the_clock(now);
+        self.expiry_rate.tick(now);
         let mut work = Work {
             peers_changed: self.expects_another(),
             ..Work::default()
@@ -556,6 +565,7 @@ impl Core {
             let waits = self.state.last_place() - place;
             self.counts.applied(waits, &effects);
             self.tell_spans(now, entry.slot, &effects);
+            self.log_expiries(now, &effects);
         }
         for effect in effects.drain(..) {
             match effect {

@@ -362,6 +362,13 @@ impl Clients {
         self.routes.get(&session).copied()
     }
 
+    /// Returns the sessions whose frames go to this connection, in no particular order.
+    pub(super) fn routed_to(&self, id: ConnectionId) -> impl Iterator<Item = SessionId> {
+        let connection = self.connections.get(&id).into_iter();
+        let sessions = connection.flat_map(|connection| connection.sessions.iter().copied());
+        sessions.filter(move |session| self.route(*session) == Some(id))
+    }
+
     pub(super) fn unbind(&mut self, session: SessionId) {
         let Some(id) = self.routes.remove(&session) else {
             return;

@@ -11,6 +11,7 @@ use paxos::{Ballot, ConfirmNumber, Role, Time};
 use super::Core;
 use super::ages::Ages;
 use super::clients::ConnectionId;
+use super::expiries::Remembered;
 use super::leases::{Judgement, Leases};
 use super::spans::Commits;
 use super::timers::{Alarm, Timers};
@@ -32,6 +33,7 @@ pub(super) struct Leading {
     pub(super) confirmed: ConfirmNumber,
     pub(super) ages: Ages,
     pub(super) commits: Commits,
+    pub(super) remembered: Remembered,
 }
 
 /// A request that is handled once a quorum has acknowledged the leadership check with its number.
@@ -119,6 +121,9 @@ impl Core {
             }
         }
         for command in commands {
+            if let Command::Expire { session, .. } = command {
+                leading.remembered.expiring(session, &self.state);
+            }
             self.proposals.push_unbounded(&command);
         }
     }
@@ -166,6 +171,7 @@ impl Core {
                 confirmed: ConfirmNumber(0),
                 ages: Ages::new(now, token, place),
                 commits: Commits::default(),
+                remembered: Remembered::default(),
             });
         }
         if established {

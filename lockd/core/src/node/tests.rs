@@ -4,6 +4,7 @@
 mod cell;
 mod changes;
 mod contract;
+mod expiries;
 mod fairness;
 mod gathering;
 mod identity;

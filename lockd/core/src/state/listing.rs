@@ -93,6 +93,12 @@ impl State {
         self.sessions.get(&session).map(|session| session.ttl())
     }
 
+    /// Returns the description of a session, which names the client's program by default.
+    #[must_use]
+    pub fn description_of(&self, session: SessionId) -> Option<&str> {
+        Some(&self.sessions.get(&session)?.about().description)
+    }
+
     /// Returns every session with its TTL, so that a new leader can start their timers.
     pub fn session_ttls(&self) -> impl Iterator<Item = (SessionId, Millis)> {
         self.sessions
