@@ -35,8 +35,23 @@ pub const CONSOLE_HOLDERS_MAX: u32 = 20;
 /// Maximum size of a request from the console's page, bytes.
 pub const CONSOLE_REQUEST_BYTES_MAX: usize = 64 * 1024;
 
-/// How long the console waits for the cell, or for all gateways.
+/// How long the console works on a request from its page.
 pub const CONSOLE_ANSWER_TIME_MAX: Duration = Duration::from_secs(8);
+
+/// How long the console waits for a gateway. The rest of a request's time is left for the cell.
+pub const CONSOLE_GATEWAY_TIME_MAX: Duration = Duration::from_secs(4);
+
+/// The age from which the console highlights a grant whose token no database has admitted.
+pub const CONSOLE_UNADMITTED_HINT_AFTER: Duration = Duration::from_secs(10);
+
+/// Maximum number of locks in one request for a gateway's marks.
+pub const CONSOLE_LOOKUP_NAMES_MAX: usize = 200;
+
+/// Length of its URL at which a request for a gateway's marks takes no further lock, bytes.
+pub const CONSOLE_LOOKUP_BYTES_MAX: usize = 8 * 1024;
+
+/// The number of marks at which gateways up to 0.4.0 cut off their list, without saying so.
+pub const OLD_GATEWAY_MARKS_MAX: usize = 10_000;
 
 /// Maximum concurrent console requests. The other connections stay free for health checks.
 pub const CONSOLE_QUESTIONS_MAX: usize = MONITORING_CONNECTIONS_MAX * 3 / 4;
@@ -56,3 +71,4 @@ pub const AGENT_PROBE_RETRY: Duration = Duration::from_millis(200);
 
 const _: () =
     assert!(CONSOLE_ANSWER_TIME_MAX.as_millis() < MONITORING_CONNECTION_TIME_MAX.as_millis());
+const _: () = assert!(CONSOLE_GATEWAY_TIME_MAX.as_millis() < CONSOLE_ANSWER_TIME_MAX.as_millis());

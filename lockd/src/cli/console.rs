@@ -4,6 +4,11 @@
 //! locks needs an operator's identity. Each request needs the key in the page's URL, which other
 //! users of the machine and pages of other sites do not have.
 
+mod fencing;
+mod gateways;
+mod locks;
+
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -13,6 +18,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use hyper::{Method, Request, Response, StatusCode};
+use lockd_client::Client;
 use lockd_client::protocol::client::Labels;
 use lockd_protocol::Token;
 use lockd_runtime::files;
@@ -25,6 +31,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::agent::local;
@@ -32,10 +39,10 @@ use super::break_lock::Break;
 use super::config::ConfigArgs;
 use super::exit::{self, Failure};
 use super::reading::Reader;
-use super::{ls, output, run_async, sessions, status, who};
+use super::{output, run_async, sessions, status};
 use crate::limits::{
-    CONSOLE_ANSWER_TIME_MAX, CONSOLE_HOLDERS_MAX, CONSOLE_ITEMS_MAX, CONSOLE_KEY_CHARS_MIN,
-    CONSOLE_QUESTIONS_MAX, CONSOLE_REQUEST_BYTES_MAX,
+    CONSOLE_ANSWER_TIME_MAX, CONSOLE_ITEMS_MAX, CONSOLE_KEY_CHARS_MIN, CONSOLE_QUESTIONS_MAX,
+    CONSOLE_REQUEST_BYTES_MAX,
 };
 
 const PAGE: &str = include_str!("console/page.html");
@@ -44,14 +51,14 @@ const PAGE: &str = include_str!("console/page.html");
 const POLICY: &str = "default-src 'none'; connect-src 'self'; frame-ancestors 'none'; \
                       script-src 'unsafe-inline'; style-src 'unsafe-inline'";
 
-/// Shows nodes, locks, waiters, sessions and refused writes in a browser
+/// Shows in a browser who holds each lock, whether it is fenced, and who was fenced out
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Where the console listens: a local address of this machine
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0", value_parser = local)]
     listen: Address,
     /// The `metrics` address of a gateway, from its gateway.toml. The console then shows which
-    /// tokens its database has admitted, and which writes were refused; may be repeated
+    /// tokens its database has admitted, and which holders were fenced out; may be repeated
     #[arg(long = "gateway", value_name = "ADDRESS", value_parser = anywhere)]
     gateways: Vec<Address>,
     #[command(flatten)]
@@ -215,33 +222,28 @@ impl Console {
 
     /// Connects to the cell for one console request. So an unused console costs nothing, and a
     /// renewed certificate is used at once.
-    async fn reader(&self) -> Result<Reader, Failure> {
-        Ok(Reader::Cell(self.config.observer().await?))
+    async fn observer(&self) -> Result<Client, Failure> {
+        self.config.observer().await
     }
 
     async fn find_out(&self, question: Question) -> Result<Value, Failure> {
         let most = Some(CONSOLE_ITEMS_MAX);
         match question {
             Question::Nodes => Ok(Value::Array(status::all(&self.config.load()?).await)),
-            Question::Locks { prefix } => self.locks(&prefix).await,
-            Question::Lock { name } => self.lock(&name).await,
+            Question::Locks { prefix } => {
+                locks::list(self.observer().await?, &self.gateways, &prefix).await
+            }
+            Question::Lock { name } => {
+                locks::describe(self.observer().await?, &self.gateways, &name).await
+            }
             Question::Sessions => {
-                let page = self
-                    .reader()
-                    .await?
+                let page = Reader::Cell(self.observer().await?)
                     .sessions(&Labels::new(), None, most)
                     .await?;
                 let sessions: Vec<Value> = page.items.iter().map(sessions::to_json).collect();
                 Ok(json!({ "sessions": sessions, "more": page.more }))
             }
-            Question::Gateways => {
-                let asking = self.gateways.iter().cloned().map(of_gateway);
-                let mut told = Vec::new();
-                for asked in Vec::from_iter(asking.map(tokio::spawn)) {
-                    told.push(asked.await.map_err(Failure::other)?);
-                }
-                Ok(Value::Array(told))
-            }
+            Question::Gateways => Ok(Value::Array(gateways::records(&self.gateways).await?)),
             Question::Break {
                 name,
                 token,
@@ -273,57 +275,22 @@ impl Console {
             }
         }
     }
-
-    /// Lists locks. A lock with several holders also gets the first of them as `held_by`.
-    async fn locks(&self, prefix: &str) -> Result<Value, Failure> {
-        let reader = self.reader().await?;
-        let page = reader.locks(prefix, None, Some(CONSOLE_ITEMS_MAX)).await?;
-        let mut locks = Vec::new();
-        for summary in &page.items {
-            let mut lock = ls::to_json(summary);
-            if summary.holders > 1 {
-                let first = Some((0, CONSOLE_HOLDERS_MAX));
-                if let Some(detail) = reader.who(summary.lock.as_str(), first).await? {
-                    lock["held_by"] = who::to_json(&detail)["holders"].clone();
-                }
-            }
-            locks.push(lock);
-        }
-        Ok(json!({ "locks": locks, "more": page.more }))
-    }
-
-    /// Describes a lock with all its holders and the head of its queue.
-    async fn lock(&self, name: &str) -> Result<Value, Failure> {
-        let reader = self.reader().await?;
-        let Some(mut detail) = reader.who(name, Some((0, CONSOLE_ITEMS_MAX))).await? else {
-            return Ok(Value::Null);
-        };
-        while detail.more_holders {
-            let seen = u32::try_from(detail.holders.len()).unwrap_or(u32::MAX);
-            let next = reader.who(name, Some((seen, CONSOLE_ITEMS_MAX))).await?;
-            detail.more_holders = next.as_ref().is_some_and(|next| next.more_holders);
-            detail
-                .holders
-                .extend(next.into_iter().flat_map(|next| next.holders));
-        }
-        Ok(who::to_json(&detail))
-    }
 }
 
-/// Fetches the marks and refusals of a gateway. A failure or timeout is reported in `error`.
-async fn of_gateway(gateway: Address) -> Value {
-    let get = |path| timeout(CONSOLE_ANSWER_TIME_MAX / 2, monitoring::get(&gateway, path));
-    let (clients, fences) = tokio::join!(get("/clients"), get("/fences"));
-    let mut told =
-        json!({ "gateway": gateway.to_string(), "refusals": [], "fences": [], "error": null });
-    for (said, key) in [(fences, "fences"), (clients, "refusals")] {
-        let late = |_| Err(format!("the gateway does not answer at {gateway}"));
-        match said.unwrap_or_else(late) {
-            Ok::<Value, _>(said) => told[key] = said[key].clone(),
-            Err(error) => told["error"] = error.into(),
-        }
+/// Runs the futures concurrently, and returns their results in order. Dropping it cancels them.
+async fn together<T: Send + 'static>(
+    futures: Vec<impl Future<Output = T> + Send + 'static>,
+) -> Result<Vec<T>, Failure> {
+    let mut tasks = JoinSet::new();
+    for (at, future) in futures.into_iter().enumerate() {
+        tasks.spawn(async move { (at, future.await) });
     }
-    told
+    let mut results = BTreeMap::new();
+    while let Some(result) = tasks.join_next().await {
+        let (at, result) = result.map_err(Failure::other)?;
+        results.insert(at, result);
+    }
+    Ok(results.into_values().collect())
 }
 
 fn refuse(status: StatusCode, error: &str) -> Answer {

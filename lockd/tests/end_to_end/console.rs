@@ -1,8 +1,11 @@
 //! The console as a browser sees it: the page, and the responses to the page's requests.
 
+mod fencing;
+
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::path::Path;
 
 use serde_json::{Value, json};
 
@@ -18,7 +21,12 @@ struct Console {
 
 impl Console {
     fn start(cell: &Cell) -> Console {
-        let mut process = Process::start(with_config(&cell.operator(), &["console"]));
+        Console::start_with(&cell.operator(), &[])
+    }
+
+    fn start_with(config: &Path, flags: &[&str]) -> Console {
+        let arguments = [&["console"], flags].concat();
+        let mut process = Process::start(with_config(config, &arguments));
         let line = process.line();
         let url = line.strip_prefix("open http://").expect(&line);
         let (address, key) = url.split_once("/#").expect(&line);

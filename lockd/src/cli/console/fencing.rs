@@ -1,0 +1,144 @@
+//! Decides whether a database has admitted a holder's current token, from the marks that gateways
+//! report. No I/O. Missing information yields [`Fencing::Unknown`], never an assurance.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use lockd_client::protocol::client::HolderSummary;
+use lockd_protocol::{LockName, Mode, Token};
+use serde::Serialize;
+
+use crate::limits::CONSOLE_UNADMITTED_HINT_AFTER;
+
+/// The marks that one gateway has reported, by the lock name in tickets.
+#[derive(Debug, Default)]
+pub(super) struct Marks {
+    pub(super) by_lock: BTreeMap<String, Mark>,
+    /// Whether a lock that is not listed may have a mark all the same.
+    pub(super) is_cut_off: bool,
+    /// Whether the fence only records the writes that it would refuse.
+    pub(super) observes: bool,
+    /// Whether the gateway raises marks at the grant. `None` if its release does not report that.
+    pub(super) eager: Option<bool>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Mark {
+    pub(super) token: Token,
+    /// Whether no write under a lower token is still in flight.
+    pub(super) drained: bool,
+    /// Whether the gateway knows that a client has presented this token.
+    pub(super) presented: bool,
+}
+
+/// A gateway's address, with its marks or the reason why it did not report them.
+#[derive(Debug)]
+pub(super) struct Asked {
+    pub(super) gateway: String,
+    pub(super) marks: Result<Marks, String>,
+}
+
+/// The state of a holder's token. If gateways differ, the greatest state describes the holder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Fencing {
+    /// The lock is shared, and gateways admit no ticket of a shared lock.
+    Shared,
+    NotAdmitted,
+    Unknown,
+    /// The token is the mark, but writes under lower tokens may be in flight.
+    Admitting,
+    /// The token is the mark, according to a gateway that does not report whether it only observes
+    /// or fences eagerly.
+    AdmittedByOldGateway,
+    Admitted,
+    /// The token is the mark of a fence that refuses nothing.
+    Observed,
+    /// A database has a higher mark, and refuses the token.
+    Stale,
+}
+
+/// The console's answer for one holder.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Verdict {
+    state: Fencing,
+    /// Explains an unknown state, and names the gateways that report the state if others differ.
+    note: Option<String>,
+    /// Whether the lock has been held for a while, and no database has admitted its token.
+    hint: bool,
+}
+
+/// Returns the lock name in a holder's ticket, or `None` if no gateway admits that ticket.
+pub(super) fn name_in_ticket(
+    lock: &LockName,
+    mode: Option<Mode>,
+    holder: &HolderSummary,
+) -> Option<LockName> {
+    match mode? {
+        Mode::Shared => None,
+        Mode::Permit { .. } => lock.of_permit(holder.slot).ok(),
+        _ => Some(lock.clone()),
+    }
+}
+
+/// Combines the reports of all gateways about a holder, whose ticket has the lock name `name`.
+pub(super) fn judge(name: Option<&LockName>, holder: &HolderSummary, asked: &[Asked]) -> Verdict {
+    let (state, note) = match name {
+        Some(name) => combine(name.as_str(), holder.token, asked),
+        None => (Fencing::Shared, None),
+    };
+    let held = holder.age.map(|age| Duration::from(age.span));
+    let hint = state == Fencing::NotAdmitted && held >= Some(CONSOLE_UNADMITTED_HINT_AFTER);
+    Verdict { state, note, hint }
+}
+
+fn combine(lock: &str, token: Token, asked: &[Asked]) -> (Fencing, Option<String>) {
+    // Gateways may share a database, so an eager one may have raised a mark that another reports.
+    let answers = || asked.iter().filter_map(|one| one.marks.as_ref().ok());
+    let own = |marks: &Marks| {
+        marks
+            .by_lock
+            .get(lock)
+            .copied()
+            .filter(|it| it.token == token)
+    };
+    let is_unproven = answers().any(|marks| marks.eager == Some(true) && own(marks).is_some())
+        && !answers().filter_map(own).any(|mark| mark.presented);
+    let at_gateway = |one: &Asked| match &one.marks {
+        Ok(marks) => state_in(marks, lock, token, is_unproven),
+        Err(_) => (Fencing::Unknown, Some("a gateway does not answer")),
+    };
+    let states: Vec<_> = asked.iter().map(at_gateway).collect();
+    let Some((state, reason)) = states.iter().copied().max() else {
+        return (Fencing::Unknown, Some("no gateway is configured".into()));
+    };
+    let agreeing = asked.iter().zip(&states).filter(|(_, it)| it.0 == state);
+    let agreeing: Vec<&str> = agreeing.map(|(one, _)| one.gateway.as_str()).collect();
+    let place = (agreeing.len() < asked.len()).then(|| format!("at {}", agreeing.join(", ")));
+    (state, reason.map(str::to_owned).or(place))
+}
+
+/// Returns the state of a token at one gateway, with the reason if it is unknown.
+fn state_in(
+    marks: &Marks,
+    lock: &str,
+    token: Token,
+    is_unproven: bool,
+) -> (Fencing, Option<&'static str>) {
+    let state = match marks.by_lock.get(lock) {
+        None if marks.is_cut_off => {
+            return (Fencing::Unknown, Some("a gateway's list is cut off"));
+        }
+        None => Fencing::NotAdmitted,
+        Some(mark) if mark.token < token => Fencing::NotAdmitted,
+        Some(_) if marks.observes => Fencing::Observed,
+        Some(mark) if mark.token > token => Fencing::Stale,
+        Some(_) if is_unproven => {
+            return (Fencing::Unknown, Some("eager fencing has raised the mark"));
+        }
+        Some(mark) if !mark.drained => Fencing::Admitting,
+        Some(_) if marks.eager.is_none() => Fencing::AdmittedByOldGateway,
+        Some(_) => Fencing::Admitted,
+    };
+    (state, None)
+}
