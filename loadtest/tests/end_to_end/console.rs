@@ -186,8 +186,9 @@ async fn acquire(config: PathBuf, lock: &str) -> LockGuard {
     client.lock(lock).acquire().await.unwrap()
 }
 
-/// Starts a gateway with an embedded store, and makes it refuse a stale write.
-async fn gateway_that_refused(cell: &DevCell, dir: &Path) -> JoinHandle<()> {
+/// Starts a gateway with an embedded store, and makes it refuse a stale write. Also returns the
+/// holder whose ticket it has admitted.
+async fn gateway_that_refused(cell: &DevCell, dir: &Path) -> (JoinHandle<()>, LockGuard) {
     let file = dir.join("gateway.toml");
     let text = format!(
         "listen = \"127.0.0.1:0\"\nmetrics = \"unix:metrics\"\n\
@@ -206,14 +207,35 @@ async fn gateway_that_refused(cell: &DevCell, dir: &Path) -> JoinHandle<()> {
     assert!(written.starts_with("HTTP/1.1 204"), "{written}");
     let refused = put(&address, &stale);
     assert!(refused.contains("FN001"), "{refused}");
-    serving
+    (serving, holder)
+}
+
+/// Checks that an accident which two gateways report is listed once, with the client's address.
+fn check_merging_of_accidents(browser: &Browser) {
+    let record = |side: &str, token: Option<&str>, newer: &str, time: u64| {
+        let client = (side == "holder").then_some("10.0.0.7:1");
+        json!({ "lock": "a", "outcome": "ended", "side": side, "client": client,
+                "token": token, "newer_token": newer, "time": time })
+    };
+    let gateways = json!([
+        { "fenced_out": [record("holder", Some("5"), "7", 30)] },
+        { "fenced_out": [record("successor", None, "9", 20), record("successor", None, "7", 10)] },
+        { "fenced_out": [record("successor", Some("5"), "7", 10)] },
+        { "fenced_out": null },
+    ]);
+    let merged = [
+        record("successor", None, "9", 20),
+        record("holder", Some("5"), "7", 10),
+    ];
+    let listed = browser.run(&format!("return accidents({gateways})"));
+    assert_eq!(listed, json!(merged));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operator_breaks_a_lock_by_keyboard_in_a_browser() {
     let cell = DevCell::start(None).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let gateway = gateway_that_refused(&cell, dir.path()).await;
+    let (gateway, fenced) = gateway_that_refused(&cell, dir.path()).await;
     let holder = acquire(cell.client_config(), NAME).await;
     let config = cell.client_config();
     let waiter = tokio::spawn(async move { acquire(config, NAME).await });
@@ -227,6 +249,23 @@ async fn operator_breaks_a_lock_by_keyboard_in_a_browser() {
     browser.wait_for("locks", NAME);
     browser.wait_for("fences", ORDER);
     browser.wait_for("refusals", "FN001");
+    let cells = |table: &str, row: usize| {
+        format!("[...find({table:?}).tBodies[0].rows[{row}].cells].map(cell => cell.textContent)")
+    };
+    let admitted = browser.run(&format!("return {}", cells("locks", 0)));
+    assert_eq!([&admitted[0], &admitted[1]], [ORDER, "admitted"]);
+    assert!(admitted[3].to_string().contains("127.0.0.1:"), "{admitted}");
+    let accident = browser.run(&format!("return {}", cells("accidents", 0)));
+    let tokens = [fenced.token().0 - 1, fenced.token().0].map(|token| token.to_string());
+    let found = [&accident[1], &accident[2], &accident[3]];
+    assert_eq!(found, [ORDER, &tokens[0], &tokens[1]]);
+    check_merging_of_accidents(&browser);
+    browser.wait_until(&format!(
+        "{}[1] === 'not admitted: no ticket?'",
+        cells("locks", 1)
+    ));
+    let hints = browser.run("return document.querySelectorAll('#locks .hint').length");
+    assert_eq!(hints, 1);
 
     let focused = browser.tab_to(NAME);
     browser.press(ENTER);
