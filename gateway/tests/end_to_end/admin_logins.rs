@@ -96,6 +96,9 @@ async fn a_postgres_url_logs_in_exactly_when_psql_does() {
             );
         }
     }
+    let url = bed.server.url("boss", &bed.database);
+    let said = run(home, &[("PGPASSFILE", "none")], &uninstall(&url)).unwrap_err();
+    assert!(said.contains("set PGPASSWORD"), "{said}");
     // libpq has `system` only from version 16.
     let url = bed.server.url("boss", &bed.database) + "?sslrootcert=system";
     run(home, &[("SSL_CERT_FILE", "cert.pem")], &uninstall(&url)).unwrap();

@@ -548,6 +548,16 @@ pub(crate) async fn log_in(
             let address = target.address();
             CallError::Handshake { address, reason }
         }
+        // The driver has no error kind for this, and its text does not say what to do.
+        CallError::Broken(reason) if reason.ends_with("password missing") => {
+            CallError::Unreachable {
+                address: target.address(),
+                reason: "password missing; set PGPASSWORD for an administrator, or `password` in \
+                         [postgres] for the gateway's own role"
+                    .into(),
+                is_closed: false,
+            }
+        }
         other => other,
     })?;
     crate::net::logins::record();
