@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use lockd_harness::keeper::Timeouts;
 
-use crate::bench::peer::{Chosen, Peer, Service};
-use crate::bench::{Bench, Running};
 use crate::machine;
+use crate::peer::{Chosen, Peer, Service};
 use crate::report::files::{self, Files, WriteError};
 use crate::run::CLIENTS_MAX;
 use crate::run::arrivals::RateArgs;
+use crate::run::bench::{Bench, Running};
 use crate::run::chance::ChanceArgs;
 use crate::run::interrupt::Interrupt;
 use crate::run::round::Setup;

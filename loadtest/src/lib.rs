@@ -1,7 +1,6 @@
 //! Drives lockd and its gateway, and proves safety while it does.
 //!
 //! - [`cli`]: the command.
-//! - [`mod@bench`]: the harness that measures every lock service alike.
 //! - [`run`]: workloads on a cell, judged by an [`oracle`] while they run.
 //! - [`compare`]: runs those workloads on other lock services too.
 //! - [`chaos`]: real processes under faults, checked by their clients' histories.
@@ -9,13 +8,13 @@
 //! - [`scale`]: the resource use of a cell with very many sessions and locks.
 //! - [`overhead`]: the cost of the gateway in front of a database.
 //! - [`trips`]: the round trips and syncs of a fenced transaction.
+//! - [`peer`]: the lock services to measure, with their servers and clients.
 //! - [`driver`]: the interface between a workload and a lock service.
 //! - [`machine`]: CPU, memory and disk of the machine.
 //!
 //! The crates `demo` and `lockd-servers` start nodes, clients and servers as child processes.
 //! Nothing here is part of the product; the product knows nothing of this crate.
 
-pub mod bench;
 pub mod chaos;
 pub mod cli;
 mod clock;
@@ -25,6 +24,7 @@ pub mod driver;
 pub mod machine;
 pub mod oracle;
 pub mod overhead;
+pub mod peer;
 pub mod report;
 pub mod run;
 pub mod scale;

@@ -19,8 +19,8 @@ use lockd_harness::names::Named as _;
 use lockd_harness::upstream::Starter;
 use lockd_servers::cell::OwnCell;
 
-use crate::bench::servers::reason;
 use crate::machine::{self, Machine};
+use crate::peer::servers::reason;
 use crate::run::report::several;
 use report::{Overhead, Row};
 use ticket::{LOCK, Ticket};

@@ -5,6 +5,7 @@
 
 pub mod activity;
 pub mod arrivals;
+pub mod bench;
 pub mod cell;
 pub mod chance;
 pub mod choice;
@@ -29,12 +30,12 @@ use std::time::Duration;
 use clap::builder::ArgPredicate::IsPresent;
 use lockd_harness::keeper::KeepOptions;
 
-use crate::bench::peer::{Peer, Service};
-use crate::bench::servers::Servers;
-use crate::bench::{Bench, Running};
 use crate::machine::{self, SyncLatency};
+use crate::peer::servers::Servers;
+use crate::peer::{Peer, Service};
 use crate::report::files::{self, Files, WriteError};
 use arrivals::RateArgs;
+use bench::{Bench, Running};
 use chance::ChanceArgs;
 use choice::Needs;
 use interrupt::Interrupt;

@@ -17,7 +17,7 @@ use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
 use lockd_harness::names::Named as _;
 
 use super::{CompareArgs, CompareError};
-use crate::bench::servers::reason;
+use crate::peer::servers::reason;
 use crate::report::files::{self, WriteError};
 use report::{Accidents, Row};
 use scene::Scene;

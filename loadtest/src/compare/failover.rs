@@ -11,10 +11,10 @@ use lockd_harness::keeper::{Fate, KeepOptions};
 use lockd_harness::names::Named as _;
 
 use super::{CompareArgs, CompareError};
-use crate::bench::clients::Clients;
-use crate::bench::peer::Peer;
-use crate::bench::servers::Servers;
 use crate::driver::Start;
+use crate::peer::Peer;
+use crate::peer::clients::Clients;
+use crate::peer::servers::Servers;
 use crate::report::files;
 use crate::run::clients::run_clients;
 use crate::run::measure::Measure;

@@ -7,8 +7,8 @@ use std::fmt;
 use lockd_harness::names::Named as _;
 use serde::Serialize;
 
-use crate::bench::peer::Peer;
 use crate::machine::{Machine, SyncLatency};
+use crate::peer::Peer;
 use crate::run::choice::Needs;
 use crate::run::latency::milliseconds;
 use crate::run::report::{OpenLoop, Report, several};

@@ -20,9 +20,9 @@ use super::scene::special::{NamedValue, Special};
 use super::search::result::Search;
 use super::spending::{Cpu, ServerCpu};
 use super::surge::Surge;
-use crate::bench::peer::Peer;
 use crate::machine::{Machine, SyncLatency};
 use crate::oracle::Violation;
+use crate::peer::Peer;
 
 pub(crate) use text::several;
 

@@ -29,9 +29,9 @@ use super::scene::{READY_WITHIN, Scene};
 use super::spending::{Cpu, Meter, Spent};
 use super::surge::{self, Span};
 use super::workload::{Phases, Plan, Shared, Workload};
-use crate::bench::peer::Peer;
 use crate::driver::{AnyDriver, Driver as _, DriverError};
 use crate::machine::{Machine, SyncLatency};
+use crate::peer::Peer;
 
 /// The parameters of one round of measurement, which are also copied into its report.
 #[derive(Clone, Debug)]

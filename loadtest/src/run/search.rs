@@ -11,9 +11,9 @@ pub mod step;
 use std::time::Duration;
 
 use super::arrivals::{Rate, Spacing};
+use super::bench::Bench;
 use super::report::Report;
 use super::round::Setup;
-use crate::bench::Bench;
 use ladder::{Ladder, Trial};
 use result::Search;
 use step::Step;

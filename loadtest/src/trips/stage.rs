@@ -14,7 +14,7 @@ use lockd_servers::cell::{OwnCell, edit_config};
 use lockd_servers::forwarder::{Forwarder, Line};
 
 use super::{Database, TripsArgs, text};
-use crate::bench::servers::reason;
+use crate::peer::servers::reason;
 use crate::run::scene::route::GatewayProgram;
 
 /// The path from a client to the database.

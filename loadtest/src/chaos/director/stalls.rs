@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::{Director, Fired};
-use crate::bench::peer::Peer;
 use crate::chaos::freezer::is_frozen;
 use crate::chaos::stage::{Stage, find_leader};
+use crate::peer::Peer;
 use crate::run::scene::holders::HoldersArgs;
 
 /// The length of a leader's stall at the lowest severity. A node notices a stall of 250 ms, and its

@@ -6,9 +6,9 @@ use lockd_harness::actor::{self, Application};
 use lockd_harness::target::{Target, TargetError, Writer};
 
 use super::system::Way;
-use crate::bench::clients::Clients;
-use crate::bench::peer::Peer;
 use crate::driver::{AnyDriver, AnyGuard, Driver as _, Guard as _, Start};
+use crate::peer::Peer;
+use crate::peer::clients::Clients;
 
 /// The hidden subcommand that runs a holder.
 pub const HOLDER_COMMAND: &str = "__holder";

@@ -188,7 +188,7 @@ impl Accidents {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::peer::Peer;
+    use crate::peer::Peer;
 
     fn lost(count: i64) -> Trial {
         Trial {

@@ -11,11 +11,11 @@ use lockd_servers::forwarder::{ANY_PORT, Forwarder, Line};
 use lockd_servers::process::Process;
 
 use super::system::{Accident, System};
-use crate::bench::peer::{Peer, Service as Kind};
-use crate::bench::servers::Servers;
 use crate::chaos::network::links::{Effect, Host, Hosts, LinkFault};
 use crate::chaos::network::{Network, Way};
 use crate::clock::WallClock;
+use crate::peer::servers::Servers;
+use crate::peer::{Peer, Service as Kind};
 
 /// How long a killed node stays down before it is restarted.
 const AWAY: Duration = Duration::from_secs(1);

@@ -2,7 +2,7 @@
 
 use lockd_harness::names::Named as _;
 
-use crate::bench::peer::Peer;
+use crate::peer::Peer;
 
 /// A way of guarding a database row: a lock implementation and a route to the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,10 +8,10 @@ use lockd_harness::keeper::{Fate, Timeouts};
 use lockd_harness::names::Named as _;
 use serde::Serialize;
 
-use crate::bench::peer::Peer;
 use crate::compare::CompareArgs;
 use crate::machine::Machine;
 use crate::oracle::Violation;
+use crate::peer::Peer;
 
 /// The version of the JSON report's schema. Under the same version, fields may be added but never
 /// changed.

@@ -9,9 +9,9 @@ use lockd_harness::terminal::print_line;
 use lockd_servers::process::{Process, ProcessError};
 use tokio::task::{JoinSet, LocalSet};
 
-use crate::bench::clients::Clients;
-use crate::bench::peer::Peer;
 use crate::driver::{AnyDriver, Driver as _, DriverError, Start};
+use crate::peer::Peer;
+use crate::peer::clients::Clients;
 
 /// The name of the hidden subcommand that runs the lock-holding child process.
 pub const HOLDERS_COMMAND: &str = "__holders";

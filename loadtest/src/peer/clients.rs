@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lockd_client::Transport;
 
-use super::peer::Peer;
+use super::Peer;
 use crate::driver::etcd::EtcdDriver;
 use crate::driver::lockd::{LockdDriver, LockdOptions};
 use crate::driver::mariadb::{self, MariadbDriver};

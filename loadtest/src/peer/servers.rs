@@ -10,7 +10,7 @@ use lockd_protocol::NodeId;
 use lockd_servers::cell::OwnCell;
 use lockd_servers::process::ProcessError;
 
-use super::peer::Service;
+use super::Service;
 use crate::driver::{etcd, zookeeper};
 
 /// Timeout for all nodes of a cluster to become healthy.

@@ -1,28 +1,24 @@
 //! The harness that measures every lock service alike: it starts servers or uses given ones,
 //! connects clients, and runs a round of measurement.
 
-pub mod clients;
-pub mod peer;
-pub mod servers;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use lockd_harness::keeper::{KeepOptions, Kept};
 use lockd_harness::upstream::Upstream;
 
+use super::cell::Cell;
+use super::report::Report;
+use super::round::{self, Setup, Stage};
+use super::scene::holders::HoldersArgs;
+use super::scene::route::Route;
+use super::scene::writes::Paper;
+use super::workload::Workload;
 use crate::driver::{Start, etcd, mariadb, postgres, zookeeper};
 use crate::machine::environment;
-use crate::run::cell::Cell;
-use crate::run::report::Report;
-use crate::run::round::{self, Setup, Stage};
-use crate::run::scene::holders::HoldersArgs;
-use crate::run::scene::route::Route;
-use crate::run::scene::writes::Paper;
-use crate::run::workload::Workload;
-use clients::Clients;
-use peer::Service;
-use servers::{Servers, leader_of, reason};
+use crate::peer::Service;
+use crate::peer::clients::Clients;
+use crate::peer::servers::{Servers, leader_of, reason};
 
 pub struct Bench {
     program: PathBuf,

@@ -1,6 +1,9 @@
 //! The lock implementations to compare, called peers: lockd, and the common ways to take locks
 //! without it.
 
+pub mod clients;
+pub mod servers;
+
 use std::sync::LazyLock;
 
 use clap::ValueEnum;
