@@ -13,8 +13,8 @@ use std::time::Duration;
 use lockd_harness::keeper::Timeouts;
 
 use crate::machine;
+use crate::output::{self, Files, WriteError};
 use crate::peer::{Chosen, Peer, Service};
-use crate::report::files::{self, Files, WriteError};
 use crate::run::CLIENTS_MAX;
 use crate::run::arrivals::RateArgs;
 use crate::run::bench::{Bench, Running};
@@ -268,7 +268,7 @@ impl CompareArgs {
 /// [`CompareError`], if nothing could be compared at all. The result contains violations, and the
 /// reason for each implementation that could not be measured.
 pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Comparison, CompareError> {
-    let directory = files::temporary_directory(None)?;
+    let directory = output::temporary_directory(None)?;
     let disk = machine::sync_latency(directory.path()).map_err(|source| WriteError {
         path: directory.path().to_owned(),
         source,

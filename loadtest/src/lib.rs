@@ -10,6 +10,7 @@
 //! - [`trips`]: the round trips and syncs of a fenced transaction.
 //! - [`peer`]: the lock services to measure, with their servers and clients.
 //! - [`driver`]: the interface between a workload and a lock service.
+//! - [`output`]: prints a result as text or JSON.
 //! - [`machine`]: CPU, memory and disk of the machine.
 //!
 //! The crates `demo` and `lockd-servers` start nodes, clients and servers as child processes.
@@ -23,6 +24,7 @@ mod connection;
 pub mod driver;
 pub mod machine;
 pub mod oracle;
+pub mod output;
 pub mod overhead;
 pub mod peer;
 pub mod report;

@@ -4,7 +4,7 @@
 pub mod chart;
 pub mod csv;
 pub mod difference;
-pub mod files;
+mod files;
 pub mod page;
 pub mod plots;
 pub mod results;
@@ -15,9 +15,9 @@ use std::path::PathBuf;
 
 use lockd_harness::terminal::print_line;
 
+use crate::output::{Files, WriteError};
 use crate::run::report::Report;
 use difference::{CannotCompare, Difference, Overview, Passed};
-use files::{Files, WriteError};
 use results::{ReadError, Results};
 use threshold::Threshold;
 

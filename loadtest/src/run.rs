@@ -31,9 +31,9 @@ use clap::builder::ArgPredicate::IsPresent;
 use lockd_harness::keeper::KeepOptions;
 
 use crate::machine::{self, SyncLatency};
+use crate::output::{self, Files, WriteError};
 use crate::peer::servers::Servers;
 use crate::peer::{Peer, Service};
-use crate::report::files::{self, Files, WriteError};
 use arrivals::RateArgs;
 use bench::{Bench, Running};
 use chance::ChanceArgs;
@@ -286,7 +286,7 @@ pub async fn run(
     interrupt: &Interrupt,
 ) -> Result<Finished, RunError> {
     arguments.check()?;
-    let directory = files::temporary_directory(arguments.dir.as_deref())?;
+    let directory = output::temporary_directory(arguments.dir.as_deref())?;
     let data = arguments.dir.as_deref().unwrap_or(directory.path());
     let disk = machine::sync_latency(data).map_err(|source| WriteError {
         path: data.to_owned(),

@@ -14,7 +14,7 @@ use lockd_servers::cell::{CellError, OwnCell};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::machine::{self, Machine};
-use crate::report::files::{self, WriteError};
+use crate::output::{self, WriteError};
 use crate::run::spending::Meter;
 use population::{Population, PopulationError};
 use report::{Failover, Memory, Renewals, Report, Snapshot};
@@ -137,7 +137,7 @@ pub async fn run(arguments: &ScaleArgs, program: &Path) -> Result<Report, ScaleE
         });
     }
     allow_open_files();
-    let directory = files::temporary_directory(arguments.dir.as_deref())?;
+    let directory = output::temporary_directory(arguments.dir.as_deref())?;
     let cell = OwnCell::start(program, directory.path()).await?;
     let config = ClientConfig::load(cell.client_config())?;
     let mut bench = Bench {

@@ -18,7 +18,7 @@ use crate::chaos::failover::database::Database;
 use crate::chaos::worker::{self, WorkerArgs};
 use crate::compare::accident::holder::{self, HolderArgs};
 use crate::compare::{accident, failover};
-use crate::report::files::{self, WriteError};
+use crate::output::{self, WriteError};
 use crate::report::results::Results;
 use crate::run::interrupt::Interrupt;
 use crate::run::scene::holders::{self, HoldersArgs};
@@ -107,7 +107,7 @@ async fn conclude<R: Display + Serialize, E: Display>(
         result = work => result.map_err(|error| error.to_string())?,
         () = interrupted()? => return Ok(ExitCode::from(INTERRUPTED)),
     };
-    files::write_report(&result, json).map_err(|error| error.to_string())?;
+    output::write_report(&result, json).map_err(|error| error.to_string())?;
     conclusion(result)
 }
 
@@ -137,7 +137,7 @@ async fn put_load(arguments: &RunArgs) -> Result<ExitCode, String> {
     if let Some(error) = &late_error {
         eprintln!("loadtest: {error}");
     }
-    files::write_report(&report, arguments.json.as_deref()).map_err(failed)?;
+    output::write_report(&report, arguments.json.as_deref()).map_err(failed)?;
     run::write_interval_log(&report, arguments.hdr.as_deref()).map_err(failed)?;
     let passed = report.passed();
     let stopped_by = report.search.as_ref().and_then(|it| it.stopped_by.clone());

@@ -17,8 +17,8 @@ use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
 use lockd_harness::names::Named as _;
 
 use super::{CompareArgs, CompareError};
+use crate::output::{self, WriteError};
 use crate::peer::servers::reason;
-use crate::report::files::{self, WriteError};
 use report::{Accidents, Row};
 use scene::Scene;
 use system::{Accident, System};
@@ -29,7 +29,7 @@ use system::{Accident, System};
 /// [`CompareError`], if there is no database for the rows. The result contains lost writes, and the
 /// reason for each fault that could not be injected.
 pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Accidents, CompareError> {
-    let directory = files::temporary_directory(None)?;
+    let directory = output::temporary_directory(None)?;
     let options = KeepOptions::default();
     let data = Keeper::start(program, directory.path(), Kept::Postgres, &options).await;
     let data = data.map_err(|error| CompareError::NoDatabase(reason(error)))?;

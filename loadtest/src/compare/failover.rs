@@ -12,10 +12,10 @@ use lockd_harness::names::Named as _;
 
 use super::{CompareArgs, CompareError};
 use crate::driver::Start;
+use crate::output;
 use crate::peer::Peer;
 use crate::peer::clients::Clients;
 use crate::peer::servers::Servers;
-use crate::report::files;
 use crate::run::clients::run_clients;
 use crate::run::measure::Measure;
 use crate::run::scene::Scene;
@@ -43,7 +43,7 @@ const LOSSES: [Fate; 3] = [Fate::Kill, Fate::Stop, Fate::Pause];
 /// [`CompareError`], if nothing could be tried at all. The result contains violations, and the
 /// reason for each cluster that could not be tried.
 pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Failovers, CompareError> {
-    let directory = files::temporary_directory(None)?;
+    let directory = output::temporary_directory(None)?;
     let clients = arguments.clients_max();
     let mut rows = Vec::new();
     for peer in arguments.peers() {
