@@ -30,4 +30,5 @@ pub mod peer;
 pub mod report;
 pub mod run;
 pub mod scale;
+mod table;
 pub mod trips;

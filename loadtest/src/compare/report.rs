@@ -15,6 +15,7 @@ use crate::run::report::{OpenLoop, Report, several};
 use crate::run::scene::route::{Route, RouteSummary};
 use crate::run::scene::special::NamedValue;
 use crate::run::workload::Workload;
+use crate::table::Table;
 
 /// The version of the JSON report's schema. Under the same version, fields may be added but never
 /// changed.
@@ -241,131 +242,90 @@ fn write_table(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
     if let Some(route) = &first.route {
         let scope = route.ticket_scope.name();
         writeln!(f, "writes to {}, {scope} scope, {clients}", route.upstream)?;
-        return writes::write_table(f, rows);
+        return writeln!(f, "{}", writes::table(rows));
     }
     writeln!(f, "{}, {clients}", first.workload.name())?;
     let metrics = rows.iter().map(|row| row.median().map(Report::metrics));
     let metrics: Vec<Vec<NamedValue>> = metrics.map(Option::unwrap_or_default).collect();
     if metrics.iter().any(|metrics| !metrics.is_empty()) {
-        write_metrics(f, rows, &metrics)?;
-        return writeln!(f);
+        return writeln!(f, "{}", metrics_table(rows, &metrics));
     }
-    let contended = first.workload.is_contended();
-    let waits = |top, bottom| {
-        if contended {
-            format!(" {top} {bottom}")
-        } else {
-            String::new()
-        }
-    };
-    writeln!(
-        f,
-        "  {:<20} {:>9} {:>15}    {:<19} {:>18} {:>9}{}",
-        "",
-        "cycles/s",
-        "all rounds",
-        "acquire",
-        "CPU us per cycle",
-        "viola-",
-        waits("cycles of a client", "  longest")
-    )?;
-    writeln!(
-        f,
-        "  {:<20} {:>9} {:>15} {:>10} {:>10} {:>9} {:>8} {:>9}{}  a grant is in",
-        "",
-        "median",
-        "min - max",
-        "p50",
-        "p99",
-        "servers",
-        "client",
-        "tions",
-        waits(" min - max   Jain", "     wait")
-    )?;
-    for row in rows {
-        if let Some(round) = row.median() {
-            write_cycles(f, row, round)?;
-        }
-        write_trouble(f, row)?;
-    }
-    writeln!(f)
+    writeln!(f, "{}", cycles_table(rows, first.workload.is_contended()))
 }
 
-/// Writes the rows of a workload that has its own metrics.
-fn write_metrics(
-    f: &mut fmt::Formatter<'_>,
-    rows: &[Row],
-    metrics: &[Vec<NamedValue>],
-) -> fmt::Result {
-    let names: Vec<&str> = metrics
-        .iter()
-        .max_by_key(|metrics| metrics.len())
-        .map_or_else(Vec::new, |metrics| {
-            metrics.iter().map(|it| it.name).collect()
-        });
-    let width = |column: usize| {
-        let values = metrics
-            .iter()
-            .filter_map(|row| Some(row.get(column)?.value.len()));
-        values.chain([names[column].len()]).max().unwrap_or(0)
-    };
-    write!(f, "  {:<20}", "")?;
-    for (column, name) in names.iter().enumerate() {
-        write!(f, "  {name:<width$}", width = width(column))?;
-    }
-    writeln!(f)?;
+/// Builds the table of a workload that has its own metrics.
+fn metrics_table(rows: &[Row], metrics: &[Vec<NamedValue>]) -> Table {
+    let longest = metrics.iter().max_by_key(|metrics| metrics.len());
+    let names = Vec::from_iter(longest.into_iter().flatten().map(|metric| metric.name));
+    let mut table = Table::default().left(&[""]).left(&names);
     for (row, metrics) in rows.iter().zip(metrics) {
         if !metrics.is_empty() {
-            write!(f, "  {:<20}", row.peer.name())?;
-            for (column, metric) in metrics.iter().enumerate() {
-                write!(f, "  {:<width$}", metric.value, width = width(column))?;
-            }
-            writeln!(f)?;
+            let values = metrics.iter().map(|metric| metric.value.clone());
+            table.row([row.peer.name()].into_iter().chain(values));
         }
-        write_trouble(f, row)?;
+        add_trouble(&mut table, row);
     }
-    Ok(())
+    table
 }
 
-fn write_cycles(f: &mut fmt::Formatter<'_>, row: &Row, round: &Report) -> fmt::Result {
+fn cycles_table(rows: &[Row], contended: bool) -> Table {
+    let mut table = Table::default().left(&[""]).right(&[
+        "cycles/s\nmedian",
+        "all rounds\nmin - max",
+        "acquire\np50",
+        "acquire\np99",
+        "CPU us/cycle\nservers",
+        "CPU us/cycle\nclient",
+        "violations",
+    ]);
+    if contended {
+        table = table.right(&["client's cycles\nmin - max", "Jain", "longest\nwait"]);
+    }
+    let mut table = table.left(&["a grant is in"]);
+    for row in rows {
+        if let Some(round) = row.median() {
+            table.row(cycles_cells(row, round));
+        }
+        add_trouble(&mut table, row);
+    }
+    table
+}
+
+fn cycles_cells(row: &Row, round: &Report) -> Vec<String> {
     let servers = round.cpu_us_per_cycle.servers;
-    write!(
-        f,
-        "  {:<20} {:>9.0} {:>15} {:>10} {:>10} {:>9} {:>8.1} {:>9}",
+    let mut cells = vec![
         row.peer.name(),
-        round.cycles_per_s,
+        format!("{:.0}", round.cycles_per_s),
         row.range(),
         milliseconds(round.acquire_us.p50),
         milliseconds(round.acquire_us.p99),
         servers.map_or_else(|| "unknown".to_owned(), |cpu| format!("{cpu:.1}")),
-        round.cpu_us_per_cycle.client,
-        row.violations()
-    )?;
+        format!("{:.1}", round.cpu_us_per_cycle.client),
+        row.violations().to_string(),
+    ];
     if row.workload.is_contended() {
         let cycles = round.cycles_per_client;
-        write!(
-            f,
-            " {:>12} {:.3} {:>9}",
+        cells.extend([
             format!("{} - {}", cycles.min, cycles.max),
-            round.fairness_jain,
-            milliseconds(round.worst_client_gap_ms * 1e3)
-        )?;
+            format!("{:.3}", round.fairness_jain),
+            milliseconds(round.worst_client_gap_ms * 1e3),
+        ]);
     }
-    writeln!(f, "  {}", row.grant_is_in)
+    cells.push(row.grant_is_in.to_owned());
+    cells
 }
 
 /// Warns if the load generator was saturated, or requests were late or skipped.
-fn write_load(f: &mut fmt::Formatter<'_>, row: &Row) -> fmt::Result {
+fn add_load_warnings(table: &mut Table, row: &Row) {
     let rounds = row.rounds.len();
     let saturated = row.rounds.iter().filter(|round| round.generator.saturated);
     let saturated = saturated.count();
     if saturated > 0 {
-        writeln!(
-            f,
-            "  {:<20} the load generator was saturated in {saturated} of {rounds} rounds: the \
-             service may do more",
-            ""
-        )?;
+        let warning = format!(
+            "the load generator was saturated in {saturated} of {rounds} rounds: the service may \
+             do more"
+        );
+        table.note("", warning);
     }
     let schedules = || {
         row.rounds
@@ -375,40 +335,31 @@ fn write_load(f: &mut fmt::Formatter<'_>, row: &Row) -> fmt::Result {
     let sum = |count: fn(&OpenLoop) -> u64| schedules().map(count).sum::<u64>();
     let (due, late, skipped) = (sum(|it| it.due), sum(|it| it.late), sum(|it| it.skipped));
     if late + skipped > 0 {
-        writeln!(
-            f,
-            "  {:<20} {due} requests were due, {late} began late, {skipped} never began",
-            ""
-        )?;
+        let warning = format!("{due} requests were due, {late} began late, {skipped} never began");
+        table.note("", warning);
     }
-    Ok(())
 }
 
-/// Writes a row's errors and warnings.
-fn write_trouble(f: &mut fmt::Formatter<'_>, row: &Row) -> fmt::Result {
+/// Adds a row's errors and warnings to the table.
+fn add_trouble(table: &mut Table, row: &Row) {
     if let Some(reason) = &row.not_measured {
-        writeln!(f, "  {:<20} not measured: {reason}", row.peer.name())?;
+        table.note(&row.peer.name(), format!("not measured: {reason}"));
     }
-    write_load(f, row)?;
-    for (index, round) in row.rounds.iter().enumerate() {
+    add_load_warnings(table, row);
+    for (number, round) in (1..).zip(&row.rounds) {
+        let mut note = |text: String| table.note("", format!("round {number}: {text}"));
         for (what, count) in &round.errors {
-            writeln!(f, "  {:<20} round {}: {count} x {what}", "", index + 1)?;
+            note(format!("{count} x {what}"));
         }
         if let Some(failure) = round.failure() {
             let verdict = if round.passed() { "" } else { "FAILED: " };
-            writeln!(f, "  {:<20} round {}: {verdict}{failure}", "", index + 1)?;
+            note(format!("{verdict}{failure}"));
         }
-        if round.unfinished_clients > 0 {
-            let unfinished = round.unfinished_clients;
-            writeln!(
-                f,
-                "  {:<20} round {}: {unfinished} clients were still waiting at the end",
-                "",
-                index + 1
-            )?;
+        let waiting = round.unfinished_clients;
+        if waiting > 0 {
+            note(format!("{waiting} clients were still waiting at the end"));
         }
     }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -417,6 +368,7 @@ mod tests {
     use crate::oracle::Violation;
     use crate::run::report::Generator;
     use crate::run::report::tests::{late_schedule, report};
+    use crate::table::tests::without_padding;
 
     fn disk() -> SyncLatency {
         SyncLatency {
@@ -454,8 +406,8 @@ mod tests {
             let comparison = of(vec![row(Peer::Redis, throughputs)]);
             assert_eq!(comparison.rows[0].median_round, median, "{throughputs:?}");
         }
-        let text = of(vec![row(Peer::Redis, &[30.0, 10.0, 20.0])]).to_string();
-        assert!(text.contains("20         10 - 30"), "{text}");
+        let text = without_padding(&of(vec![row(Peer::Redis, &[30.0, 10.0, 20.0])]));
+        assert!(text.contains("redis 20 10 - 30 "), "{text}");
     }
 
     #[test]
@@ -466,7 +418,7 @@ mod tests {
         };
         let comparison = of(vec![row(Peer::Lockd, &[1.0]), missing()]);
         let text = comparison.to_string();
-        let line = "redis                not measured: no Redis server is installed";
+        let line = "redis  not measured: no Redis server is installed";
         assert!(text.contains(line), "{text}");
         assert!(comparison.passed() && comparison.is_complete());
         let rows = vec![row(Peer::Lockd, &[1.0]), missing()];

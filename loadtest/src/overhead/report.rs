@@ -12,6 +12,7 @@ use super::tool::{Load, Sample};
 use crate::machine::Machine;
 use crate::run::latency::Latency;
 use crate::run::report::several;
+use crate::table::Table;
 
 /// Version of the JSON: raised when a field changes its name or its meaning.
 const SCHEMA: u32 = 1;
@@ -114,34 +115,30 @@ fn write_load(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
     let (database, load) = (first.database.name(), first.load);
     let clients = several(first.clients, "client");
     writeln!(f, "{database}, {load}, {clients}")?;
-    writeln!(
-        f,
-        "  {:<24} {:>10} {:>8} {:>10} {:>10} {:>22}",
-        "", "per second", "of", "p50", "p99", "CPU us per operation"
-    )?;
-    writeln!(
-        f,
-        "  {:<24} {:>10} {:>8} {:>10} {:>10} {:>11} {:>10}",
-        "", "median", DIRECT, "us", "us", "server", "relay"
-    )?;
+    let mut table = Table::default().left(&[""]).right(&[
+        "per second\nmedian",
+        &format!("of\n{DIRECT}"),
+        "p50 us",
+        "p99 us",
+        "CPU us/operation\nserver",
+        "CPU us/operation\nrelay",
+    ]);
     for row in rows {
         let Some(round) = row.median() else {
             continue;
         };
         let share = row.share_of(first).unwrap_or(f64::NAN);
-        writeln!(
-            f,
-            "  {:<24} {:>10.0} {:>8.2} {:>10.0} {:>10.0} {:>11.1} {:>10.1}",
-            row.way,
-            round.per_s,
-            share,
-            round.p50_us,
-            round.p99_us,
-            round.server_cpu_us,
-            round.relay_cpu_us
-        )?;
+        table.row([
+            row.way.to_owned(),
+            format!("{:.0}", round.per_s),
+            format!("{share:.2}"),
+            format!("{:.0}", round.p50_us),
+            format!("{:.0}", round.p99_us),
+            format!("{:.1}", round.server_cpu_us),
+            format!("{:.1}", round.relay_cpu_us),
+        ]);
     }
-    writeln!(f)
+    writeln!(f, "{table}")
 }
 
 fn write_advances(
@@ -154,11 +151,9 @@ fn write_advances(
         "{}, from a newer ticket to its answer (the time to admit a new holder)",
         database.name()
     )?;
-    writeln!(
-        f,
-        "  {:<34} {:>10} {:>10} {:>10}",
-        "", "p50 us", "p99 us", "max us"
-    )?;
+    let mut table = Table::default()
+        .left(&[""])
+        .right(&["p50 us", "p99 us", "max us"]);
     let busy = format!("{} busy sessions before it", advances.busy_sessions);
     let rows = [
         ("nobody else writes", advances.idle_us),
@@ -167,14 +162,16 @@ fn write_advances(
     ];
     for (name, took) in rows {
         let Latency { p50, p99, max, .. } = took;
-        writeln!(f, "  {name:<34} {p50:>10.0} {p99:>10.0} {max:>10.0}")?;
+        let [p50, p99, max] = [p50, p99, max].map(|us| format!("{us:.0}"));
+        table.row([name.to_owned(), p50, p99, max]);
     }
-    writeln!(f)
+    writeln!(f, "{table}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::table::tests::without_padding;
 
     fn row(way: &'static str, throughputs: &[f64]) -> Row {
         let load = Load {
@@ -212,12 +209,9 @@ mod tests {
         overhead.rows = vec![row(DIRECT, &[1000.0]), row("gateway", &[900.0])];
         let reason = "cannot run sysbench".to_owned();
         overhead.missing = vec![(Database::Mariadb, reason)];
-        let text = overhead.to_string();
+        let text = without_padding(&overhead);
         assert!(text.contains("redis, get, 16 clients\n"), "{text}");
-        assert!(
-            text.contains("gateway                         900     0.90"),
-            "{text}"
-        );
+        assert!(text.contains("gateway 900 0.90"), "{text}");
         assert!(
             text.contains("mariadb: not measured: cannot run sysbench"),
             "{text}"

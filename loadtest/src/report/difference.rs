@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::results::{Key, Measured, Results, Spread};
 use super::threshold::{Metric, Threshold, change};
+use crate::table::Table;
 
 /// An exceeded threshold: a metric that regressed by too much.
 #[derive(Clone, Debug, PartialEq)]
@@ -134,18 +135,15 @@ impl fmt::Display for Difference<'_> {
         for (before, after) in &self.pairs {
             writeln!(f, "{}", before.key)?;
             let (first, second) = (rounds(before), rounds(after));
-            writeln!(
-                f,
-                "  {:<18} {:>28} {:>28} {:>9}",
-                "",
-                format!("first ({first})"),
-                format!("second ({second})"),
-                "change"
-            )?;
+            let mut table = Table::default().left(&[""]).right(&[
+                &format!("first ({first})"),
+                &format!("second ({second})"),
+                "change",
+            ]);
             for metric in Metric::ALL {
-                write_line(f, metric, metric.of(before), metric.of(after))?;
+                table.row(cells(metric, metric.of(before), metric.of(after)));
             }
-            writeln!(f)?;
+            writeln!(f, "{table}")?;
         }
         for (only, key) in &self.single {
             writeln!(f, "only in the {only}: {key}")?;
@@ -158,13 +156,7 @@ impl fmt::Display for Difference<'_> {
     }
 }
 
-fn write_line(
-    f: &mut fmt::Formatter<'_>,
-    metric: Metric,
-    from: Option<Spread>,
-    to: Option<Spread>,
-) -> fmt::Result {
-    let text = |spread: Option<Spread>| spread.map_or("unknown".to_owned(), |it| it.to_string());
+fn cells(metric: Metric, from: Option<Spread>, to: Option<Spread>) -> [String; 4] {
     let moved = match (from, to) {
         (Some(from), Some(to)) => {
             let overlap = from.min <= to.max && to.min <= from.max;
@@ -173,13 +165,11 @@ fn write_line(
         }
         _ => String::new(),
     };
-    writeln!(
-        f,
-        "  {:<18} {:>28} {:>28} {moved:>9}",
-        metric.describe(),
-        text(from),
-        text(to)
-    )
+    [metric.describe().to_owned(), text(from), text(to), moved]
+}
+
+fn text(spread: Option<Spread>) -> String {
+    spread.map_or_else(|| "unknown".to_owned(), |it| it.to_string())
 }
 
 impl fmt::Display for Spread {
@@ -219,11 +209,11 @@ impl fmt::Display for Overview<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for measured in &self.0.measured {
             writeln!(f, "{} ({})", measured.key, rounds(measured))?;
+            let mut table = Table::default().left(&[""]).right(&[""]);
             for metric in Metric::ALL {
-                let spread = metric.of(measured);
-                let text = spread.map_or("unknown".to_owned(), |it| it.to_string());
-                writeln!(f, "  {:<18} {text:>28}", metric.describe())?;
+                table.row([metric.describe().to_owned(), text(metric.of(measured))]);
             }
+            write!(f, "{table}")?;
             for round in &measured.rounds {
                 for incident in round.incidents() {
                     writeln!(f, "WARNING: {incident}")?;

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::{Database, Lock, TripsArgs};
 use crate::machine::{Machine, SyncLatency};
+use crate::table::Table;
 
 /// The version of the JSON document.
 const SCHEMA: u32 = 1;
@@ -151,37 +152,7 @@ impl Figures {
 impl fmt::Display for Trips {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for rows in self.rows.chunk_by(|a, b| a.database == b.database) {
-            let above = [
-                "trips to",
-                "trips to",
-                "",
-                "",
-                "transactions",
-                "against",
-                "CPU us per",
-                "database+",
-            ];
-            write_cells(f, "", &above)?;
-            writeln!(f)?;
-            let header = [
-                "gateway",
-                "database",
-                "syncs",
-                "statements",
-                "per second",
-                "direct",
-                "transaction",
-                "gateway+client",
-            ];
-            write_cells(f, &rows[0].database.name(), &header)?;
-            writeln!(f)?;
-            for row in rows {
-                write_cells(f, &format!("  {}", row.title()), &row.cells())?;
-                match &row.gateway {
-                    Some(gateway) => writeln!(f, "  through {gateway}")?,
-                    None => writeln!(f)?,
-                }
-            }
+            write!(f, "{}", table(rows))?;
             write_login_costs(f, rows)?;
             writeln!(f)?;
         }
@@ -199,6 +170,26 @@ impl fmt::Display for Trips {
     }
 }
 
+/// Builds the table of one database's rows, of which there is at least one.
+fn table(rows: &[Row]) -> Table {
+    let table = Table::default().left(&[&rows[0].database.name()]).right(&[
+        "trips to\ngateway",
+        "trips to\ndatabase",
+        "syncs",
+        "statements",
+        "transactions\nper second",
+        "against\ndirect",
+        "CPU us per\ntransaction",
+        "database+\ngateway+client",
+    ]);
+    let mut table = table.left(&[""]);
+    for row in rows {
+        let through = row.gateway.as_ref().map(|it| format!("through {it}"));
+        table.row([row.title()].into_iter().chain(row.cells()).chain(through));
+    }
+    table
+}
+
 /// Compares the CPU time of each login's row with that of its baseline, which follows it.
 fn write_login_costs(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
     for (login, baseline) in rows.iter().zip(rows.iter().skip(1)) {
@@ -210,18 +201,6 @@ fn write_login_costs(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
                 "  {title}: {ratio:.2} times the CPU time without a ticket"
             )?;
         }
-    }
-    Ok(())
-}
-
-fn write_cells(
-    f: &mut fmt::Formatter<'_>,
-    title: &str,
-    cells: &[impl fmt::Display; 8],
-) -> fmt::Result {
-    write!(f, "{title:<38}")?;
-    for (cell, width) in cells.iter().zip([8, 9, 6, 11, 14, 8, 12, 16]) {
-        write!(f, " {cell:>width$}")?;
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use super::plan::{Plan, Topology};
 use crate::chaos::failover::database::Database;
 use crate::chaos::handovers::Tally;
 use crate::chaos::report::STARVED_FROM;
+use crate::table::Table;
 
 /// The version of the JSON report's schema. It changes when a field is removed or changes its
 /// meaning.
@@ -143,28 +144,31 @@ impl fmt::Display for Run {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "\ndatabase     runs  faults  writes  failed directly too  exceptions  violations"
-        )?;
+        let mut table = Table::default().left(&["database"]).right(&[
+            "runs",
+            "faults",
+            "writes",
+            "failed directly too",
+            "exceptions",
+            "violations",
+        ]);
         for database in Database::value_variants() {
             let runs = Vec::from_iter(self.runs.iter().filter(|run| run.database == *database));
             if runs.is_empty() {
                 continue;
             }
             let sum = |count: fn(&Run) -> u64| runs.iter().copied().map(count).sum::<u64>();
-            write!(
-                f,
-                "\n{:<11}{:>6}{:>8}{:>8}{:>21}{:>12}{:>12}",
-                database.name(),
-                runs.len(),
+            let counts = [
+                runs.len() as u64,
                 sum(|run| run.faults.len() as u64),
                 sum(Run::served),
                 sum(|run| run.judgement.shared_failures),
                 sum(|run| run.judgement.excepted.values().sum()),
                 sum(|run| run.judgement.violations),
-            )?;
+            ];
+            let counts = counts.map(|count| count.to_string());
+            table.row([database.name()].into_iter().chain(counts));
         }
-        Ok(())
+        write!(f, "\n{}", table.to_string().trim_end())
     }
 }

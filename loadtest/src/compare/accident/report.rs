@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::scene::Trial;
 use super::system::{Accident, System, Way};
 use crate::machine::Machine;
+use crate::table::Table;
 
 /// The version of the JSON report's schema. Under the same version, fields may be added but never
 /// changed.
@@ -155,33 +156,30 @@ impl Accidents {
             "{}: {what}; {trials} holders, TTL {seconds:.0} s",
             first.accident
         )?;
-        writeln!(
-            f,
-            "  {:<38} {:>10} {:>10} {:>10} {:>10}  refused",
-            "", "passed on", "lost", "told", "stuck"
-        )?;
+        let counts = ["passed on", "lost", "told", "stuck"];
+        let mut table = Table::default()
+            .left(&[""])
+            .right(&counts)
+            .left(&["refused"]);
         for row in rows {
             if let Some(reason) = &row.not_tried {
-                writeln!(f, "  {:<38} not tried: {reason}", row.system)?;
+                table.note(&row.system, format!("not tried: {reason}"));
                 continue;
             }
             let refused = row
                 .refused
                 .iter()
                 .map(|(code, count)| format!("{count} x {code}"));
-            let refused: Vec<String> = refused.collect();
-            let line = format!(
-                "  {:<38} {:>10} {:>10} {:>10} {:>10}  {}",
-                row.system,
-                row.granted_meanwhile,
-                row.lost,
-                row.told,
-                row.stuck,
-                refused.join(", ")
-            );
-            writeln!(f, "{}", line.trim_end())?;
+            table.row([
+                row.system.clone(),
+                row.granted_meanwhile.to_string(),
+                row.lost.to_string(),
+                row.told.to_string(),
+                row.stuck.to_string(),
+                Vec::from_iter(refused).join(", "),
+            ]);
         }
-        writeln!(f)
+        writeln!(f, "{table}")
     }
 }
 
@@ -189,6 +187,7 @@ impl Accidents {
 mod tests {
     use super::*;
     use crate::peer::Peer;
+    use crate::table::tests::without_padding;
 
     fn lost(count: i64) -> Trial {
         Trial {
@@ -214,15 +213,9 @@ mod tests {
         let unsafe_row = || row(Peer::Redis, Way::Apart, Ok(vec![lost(1), lost(1)]));
         let good = of(vec![safe(), unsafe_row()], false);
         assert!(good.passed() && good.is_complete());
-        let text = good.to_string();
-        assert!(
-            text.contains("2          0          0          0  2 x FN001"),
-            "{text}"
-        );
-        assert!(
-            text.contains("2          2          2          0\n"),
-            "{text}"
-        );
+        let text = without_padding(&good);
+        assert!(text.contains("gateway 2 0 0 0 2 x FN001"), "{text}");
+        assert!(text.contains("redis 2 2 2 0\n"), "{text}");
         let broken = row(Peer::Lockd, Way::Gateway, Ok(vec![lost(0), lost(1)]));
         let bad = of(vec![broken], false);
         assert!(!bad.passed());

@@ -12,6 +12,7 @@ use crate::compare::CompareArgs;
 use crate::machine::Machine;
 use crate::oracle::Violation;
 use crate::peer::Peer;
+use crate::table::Table;
 
 /// The version of the JSON report's schema. Under the same version, fields may be added but never
 /// changed.
@@ -171,13 +172,10 @@ impl fmt::Display for Failovers {
             f,
             "longest time without any grant, {clients} clients, {trials} trials, TTL {seconds} s"
         )?;
-        writeln!(
-            f,
-            "  {:<20} {:<6} {:>9} {:>9} {:>9} {:>10}",
-            "", "leader", "median", "min", "max", "violations"
-        )?;
-        self.rows.iter().try_for_each(|row| row.write(f))?;
-        writeln!(f)?;
+        let table = Table::default().left(&["", "leader"]);
+        let mut table = table.right(&["median", "min", "max", "violations"]);
+        self.rows.iter().for_each(|row| row.add_to(&mut table));
+        writeln!(f, "{table}")?;
         let mut told: Vec<&Peer> = Vec::new();
         for row in &self.rows {
             if !told.contains(&&row.peer) {
@@ -190,36 +188,29 @@ impl fmt::Display for Failovers {
 }
 
 impl Row {
-    fn write(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn add_to(&self, table: &mut Table) {
         let (peer, loss) = (self.peer.name(), self.loss.name());
         if let Some(gaps) = median_min_max(&self.gaps) {
             let [median, min, max] = gaps.map(in_words);
-            let violations = self.violations;
-            writeln!(
-                f,
-                "  {peer:<20} {loss:<6} {median:>9} {min:>9} {max:>9} {violations:>10}"
-            )?;
+            let violations = self.violations.to_string();
+            table.row([peer.clone(), loss.to_owned(), median, min, max, violations]);
         }
         if let Some(gaps) = median_min_max(&self.client_gaps) {
             let [median, min, max] = gaps.map(in_words);
-            let what = "its slowest client";
-            writeln!(f, "  {what:>27} {median:>9} {min:>9} {max:>9}")?;
+            let label = "  its slowest client".to_owned();
+            table.row([label, String::new(), median, min, max]);
         }
         if let Some(reason) = &self.not_measured {
-            writeln!(f, "  {peer:<20} {loss:<6} not measured: {reason}")?;
+            table.note(&peer, format!("{loss}: not measured: {reason}"));
         }
         for (what, count) in &self.errors {
-            writeln!(f, "  {:<27} {count} x {what}", "")?;
+            table.note("", format!("{count} x {what}"));
         }
-        if self.unfinished_clients > 0 {
-            let unfinished = self.unfinished_clients;
-            writeln!(
-                f,
-                "  {:<27} {unfinished} clients were still waiting at the end",
-                ""
-            )?;
+        let waiting = self.unfinished_clients;
+        if waiting > 0 {
+            let warning = format!("{waiting} clients were still waiting at the end");
+            table.note("", warning);
         }
-        Ok(())
     }
 }
 
@@ -246,6 +237,7 @@ impl Failovers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::table::tests::without_padding;
     use clap::Parser;
 
     #[derive(Parser)]
@@ -268,12 +260,12 @@ mod tests {
 
     #[test]
     fn a_row_has_the_median_the_shortest_and_the_longest_gap() {
-        let text = of(vec![row(&[1300, 990, 4560])], false).to_string();
+        let text = without_padding(&of(vec![row(&[1300, 990, 4560])], false));
         assert!(
-            text.contains("   1.30 s    0.99 s    4.56 s          0"),
+            text.contains("etcd kill 1.30 s 0.99 s 4.56 s 0\n"),
             "{text}"
         );
-        assert!(text.contains("slowest client    2.60 s"), "{text}");
+        assert!(text.contains("slowest client 2.60 s"), "{text}");
         assert!(text.contains("etcd: heartbeat 0.1 s"), "{text}");
         assert_eq!(median_min_max(&[]), None);
         let even = median_min_max(&row(&[1, 2, 3, 4]).gaps).map(|gaps| gaps[0]);

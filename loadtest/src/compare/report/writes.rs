@@ -1,72 +1,64 @@
 //! The table that compares fenced with unfenced writes to one data store.
 
-use std::fmt;
-
 use lockd_harness::names::Named as _;
 
-use super::{Row, write_trouble};
+use super::{Row, add_trouble};
 use crate::run::scene::special::Special;
 use crate::run::workload::Workload;
+use crate::table::Table;
 
-/// Writes each measurement's throughput and CPU time, then compares the fenced measurements with
-/// the unfenced ones.
-pub(super) fn write_table(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
-    writeln!(
-        f,
-        "  {:<20} {:>9} {:>15}    CPU us per cycle",
-        "", "cycles/s", "all rounds"
-    )?;
-    writeln!(
-        f,
-        "  {:<20} {:>9} {:>15} {:>8} {:>8} {:>8} {:>8}",
-        "", "median", "min - max", "nodes", "gateway", "database", "client"
-    )?;
+/// Lists each measurement's throughput and CPU time, and compares the fenced measurements with the
+/// unfenced ones.
+pub(super) fn table(rows: &[Row]) -> Table {
+    let table = Table::default().left(&[""]).right(&[
+        "cycles/s\nmedian",
+        "all rounds\nmin - max",
+        "CPU us/cycle\nnodes",
+        "CPU us/cycle\ngateway",
+        "CPU us/cycle\ndatabase",
+        "CPU us/cycle\nclient",
+    ]);
+    let mut table = table.left(&[""]);
     for row in rows {
-        write_row(f, row)?;
+        add_row(&mut table, row);
         if is_fenced(row) {
-            write_ratios(f, row, rows)?;
+            add_ratios(&mut table, row, rows);
         }
-        write_trouble(f, row)?;
+        add_trouble(&mut table, row);
     }
-    writeln!(f)
+    table
 }
 
 fn is_fenced(row: &Row) -> bool {
     row.workload == Workload::FencedWrites
 }
 
-fn write_row(f: &mut fmt::Formatter<'_>, row: &Row) -> fmt::Result {
+fn add_row(table: &mut Table, row: &Row) {
     let (Some(round), Some(route)) = (row.median(), &row.route) else {
-        return Ok(());
+        return;
     };
     let us = |cpu: Option<f64>| cpu.map_or_else(|| "-".to_owned(), |cpu| format!("{cpu:.0}"));
     let parts = round.server_cpu_us_per_cycle;
     let kind = if is_fenced(row) { "fenced" } else { "unfenced" };
-    write!(
-        f,
-        "  {:<20} {:>9.0} {:>15} {:>8} {:>8} {:>8} {:>8.0}",
+    let pipelined = route.pipelined.then(|| "pipelined".to_owned());
+    let through = route.gateway.as_ref().map(|it| format!("through {it}"));
+    table.row([
         format!("{}, {kind}", row.peer.name()),
-        round.cycles_per_s,
+        format!("{:.0}", round.cycles_per_s),
         row.range(),
         us(parts.and_then(|parts| parts.nodes)),
         us(parts.map(|parts| parts.gateway)),
         us(parts.and_then(|parts| parts.database)),
-        round.cpu_us_per_cycle.client
-    )?;
-    if route.pipelined {
-        write!(f, "  pipelined")?;
-    }
-    if let Some(program) = &route.gateway {
-        write!(f, "  through {program}")?;
-    }
-    writeln!(f)
+        us(Some(round.cpu_us_per_cycle.client)),
+        Vec::from_iter(pipelined.into_iter().chain(through)).join(", "),
+    ]);
 }
 
-/// Writes a fenced measurement's throughput as a multiple of each unfenced one's, and the baselines
+/// Adds a fenced measurement's throughput as a multiple of each unfenced one's, and the baselines
 /// for that comparison.
-fn write_ratios(f: &mut fmt::Formatter<'_>, fenced: &Row, rows: &[Row]) -> fmt::Result {
+fn add_ratios(table: &mut Table, fenced: &Row, rows: &[Row]) {
     let Some(round) = fenced.median() else {
-        return Ok(());
+        return;
     };
     let ratio = |row: &Row| {
         let unfenced = row.median().filter(|it| it.cycles_per_s > 0.0)?;
@@ -76,10 +68,9 @@ fn write_ratios(f: &mut fmt::Formatter<'_>, fenced: &Row, rows: &[Row]) -> fmt::
     let unfenced = rows.iter().filter(|row| !is_fenced(row));
     let ratios: Vec<String> = unfenced.filter_map(ratio).collect();
     if !ratios.is_empty() {
-        writeln!(f, "    {:<18} {}", "against unfenced", ratios.join(", "))?;
+        table.note("  against unfenced", ratios.join(", "));
     }
     for metric in round.special.iter().flat_map(Special::metrics) {
-        writeln!(f, "    {:<18} {}", metric.name, metric.value)?;
+        table.note(&format!("  {}", metric.name), metric.value);
     }
-    Ok(())
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::step::{Bottleneck, Step};
 use crate::run::latency::milliseconds;
+use crate::table::Table;
 
 /// The outcome of `--find-rate`. The report around it describes the last step.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -123,24 +124,27 @@ impl Search {
 
 impl fmt::Display for Search {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "  requests/s  seconds  cycles/s        p50        p99  generator's cores"
-        )?;
+        let figures = [
+            "requests/s",
+            "seconds",
+            "cycles/s",
+            "p50",
+            "p99",
+            "generator's cores",
+        ];
+        let mut table = Table::default().right(&figures).left(&[""]);
         for step in &self.steps {
-            writeln!(
-                f,
-                "  {:>10} {:>8.1} {:>9.0} {:>10} {:>10} {:>18.2}  {}",
-                step.rate_per_s,
-                step.duration_s,
-                step.cycles_per_s,
+            table.row([
+                step.rate_per_s.to_string(),
+                format!("{:.1}", step.duration_s),
+                format!("{:.0}", step.cycles_per_s),
                 milliseconds(step.latency_us.p50),
                 milliseconds(step.latency_us.p99),
-                step.generator.cores,
-                step.verdict()
-            )?;
+                format!("{:.2}", step.generator.cores),
+                step.verdict(),
+            ]);
         }
-        write!(f, "\n{}", self.answer())?;
+        write!(f, "{table}\n{}", self.answer())?;
         match self.explanation() {
             Some(explanation) => write!(f, "\n{explanation}"),
             None => Ok(()),
