@@ -49,7 +49,7 @@ pub enum Miss {
     Errors,
     Outage,
     Latency,
-    /// Requests became due faster than cycles completed.
+    /// Requests became due faster than cycles completed, or no cycle completed at all.
     Backlog,
 }
 
@@ -115,6 +115,9 @@ impl Step {
             Some(Miss::Errors) => format!("fails: {} errors", self.errors),
             Some(Miss::Outage) => "fails: an outage".to_owned(),
             Some(Miss::Latency) => format!("fails: p99 {}", milliseconds(self.latency_us.p99)),
+            Some(Miss::Backlog) if self.cycles_per_s == 0.0 => {
+                "fails: no cycle completed within the step".to_owned()
+            }
             Some(Miss::Backlog) => "fails: requests pile up".to_owned(),
         }
     }
@@ -188,6 +191,19 @@ mod tests {
         let behind = miss(|it| it.open_loop.as_mut().unwrap().skipped = 100);
         assert_eq!(behind, Some(Miss::Backlog));
         assert_eq!(miss(|it| it.cycles = 0), Some(Miss::Backlog));
+    }
+
+    #[test]
+    fn requests_are_said_to_pile_up_only_if_some_were_due() {
+        let verdict = |due, cycles: u64| {
+            let mut report = report();
+            let open = report.open_loop.insert(late_schedule());
+            (open.due, open.skipped) = (due, due - cycles);
+            (report.cycles, report.cycles_per_s) = (cycles, cycles as f64);
+            Step::judge(&report, 1, false, f64::MAX).verdict()
+        };
+        assert_eq!(verdict(0, 0), "fails: no cycle completed within the step");
+        assert_eq!(verdict(100, 10), "fails: requests pile up");
     }
 
     #[test]
