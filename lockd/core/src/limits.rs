@@ -5,7 +5,7 @@ use std::time::Duration;
 use lockd_protocol::limits::{
     FRAME_BYTES_MAX, LOCK_NAME_BYTES_MAX, METADATA_BYTES_MAX, TEXT_BYTES_MAX, WANTS_MAX,
 };
-use paxos::limits::PAYLOAD_BYTES_MAX;
+use paxos::limits::{INFLIGHT_MESSAGES_MAX, MESSAGE_ENTRIES_BYTES_MAX, PAYLOAD_BYTES_MAX};
 
 /// The maximum number of sessions in a cell. A further session is refused as busy.
 pub const SESSIONS_MAX: usize = 1 << 20;
@@ -24,6 +24,11 @@ pub const SESSIONS_SCANNED_MAX: usize = 16 * 1024;
 /// The maximum bytes of encoded commands that wait to be proposed to the log. One connection may
 /// use half of the free space. Further commands are refused as busy.
 pub const PENDING_COMMANDS_BYTES_MAX: usize = 16 << 20;
+
+/// A leader proposes no further entry while this many bytes of its commands are undecided. That is
+/// as much as can be in flight to a follower, so more would only wait in the log, where no other
+/// client's command can overtake it.
+pub const UNDECIDED_BYTES_MAX: usize = INFLIGHT_MESSAGES_MAX * MESSAGE_ENTRIES_BYTES_MAX;
 
 /// The bytes of commands that one connection may put into the next log entry directly. Its further
 /// commands are queued and served round-robin.

@@ -456,6 +456,7 @@ impl Core {
     }
 
     fn propose(&mut self, now: Time) {
+        self.proposals.decided(self.applied);
         if self.gathers(now) {
             return;
         }
@@ -464,7 +465,10 @@ impl Core {
                 return;
             };
             match self.replica.propose(now, payload.clone()) {
-                Ok(slot) => self.note_proposed(now, slot),
+                Ok(slot) => {
+                    self.proposals.proposed(slot, payload.len());
+                    self.note_proposed(now, slot);
+                }
                 // The replica cannot take a proposal now, so keep the commands. During a membership
                 // change they wait for the change of role that ends it.
                 Err(paxos::ProposeError::Busy | paxos::ProposeError::Stopping) => {

@@ -3,17 +3,21 @@
 //!
 //! **Fair turns.** A connection's commands go straight into the next entry, up to a fixed share.
 //! The rest waits in a per-connection queue, and the queues are served round-robin. So a light
-//! client waits for one entry, however much others send. All queues share one memory bound, and a
-//! single queue may use half of the free space (a dynamic threshold: Choudhury and Hahne, 1998): a
-//! flooding client reaches its limit while the others still find room.
+//! client's command is proposed after one entry, however much another sends. All queues share one
+//! memory bound, and a single queue may use half of the free space (a dynamic threshold: Choudhury
+//! and Hahne, 1998): a flooding client reaches its limit while the others still find room.
+//!
+//! **A short log.** The log's order is final, so a backlog has to wait in these queues to be fair.
+//! No payload is handed out while [`UNDECIDED_BYTES_MAX`] are proposed and not yet decided.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use paxos::Slot;
 use paxos::limits::PAYLOAD_BYTES_MAX;
 
 use super::clients::ConnectionId;
-use crate::limits::{ENTRY_SHARE_BYTES, PENDING_COMMANDS_BYTES_MAX};
+use crate::limits::{ENTRY_SHARE_BYTES, PENDING_COMMANDS_BYTES_MAX, UNDECIDED_BYTES_MAX};
 use crate::state::command::{Batch, Command};
 
 /// Commands that wait to be proposed in a log entry.
@@ -29,6 +33,9 @@ pub(super) struct Proposals {
     last: ConnectionId,
     /// Total bytes of pending commands.
     bytes: usize,
+    /// The slot and size of each payload that is proposed and not yet decided, oldest first.
+    undecided: VecDeque<(Slot, usize)>,
+    undecided_bytes: usize,
 }
 
 /// One connection's queue of encoded commands that wait for a log entry.
@@ -115,8 +122,11 @@ impl Proposals {
         }
     }
 
-    /// Removes and returns the payload for the next log entry.
+    /// Removes and returns the payload for the next log entry, unless too many bytes are undecided.
     pub(super) fn take(&mut self) -> Option<Bytes> {
+        if self.undecided_bytes >= UNDECIDED_BYTES_MAX {
+            return None;
+        }
         self.fill();
         let payload = match self.full.pop_front() {
             Some(payload) => payload,
@@ -128,6 +138,22 @@ impl Proposals {
         };
         self.bytes -= payload.len();
         Some(payload)
+    }
+
+    /// Records that a payload of this size was proposed for `slot`.
+    pub(super) fn proposed(&mut self, slot: Slot, bytes: usize) {
+        self.undecided.push_back((slot, bytes));
+        self.undecided_bytes += bytes;
+    }
+
+    /// Records that the log is decided up to and including `decided`.
+    pub(super) fn decided(&mut self, decided: Slot) {
+        while let Some(&(slot, bytes)) = self.undecided.front()
+            && slot <= decided
+        {
+            self.undecided.pop_front();
+            self.undecided_bytes -= bytes;
+        }
     }
 
     /// Returns the next log entry's payload, if no further commands wait behind it.

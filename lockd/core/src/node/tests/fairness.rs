@@ -3,8 +3,9 @@
 use super::*;
 use lockd_protocol::client::{Quota, Refusal};
 use lockd_protocol::limits::FRAME_BYTES_MAX;
+use paxos::limits::PAYLOAD_BYTES_MAX;
 
-use crate::limits::{CLIENT_OUTBOX_BYTES_MAX, PENDING_COMMANDS_BYTES_MAX};
+use crate::limits::{CLIENT_OUTBOX_BYTES_MAX, PENDING_COMMANDS_BYTES_MAX, UNDECIDED_BYTES_MAX};
 
 fn role(name: &str) -> Role {
     Role::Client(name.to_owned())
@@ -73,6 +74,30 @@ fn flood_does_not_delay_another_client() {
     );
     let said = cell.received(&mut abuser);
     assert!(refusals(&said).contains(&&Refusal::Busy));
+}
+
+#[test]
+fn command_overtakes_a_backlog_that_the_followers_have_not_caught_up_with() {
+    const BACKLOG: u128 = 5000;
+    const TEXT_BYTES: usize = 200;
+    let (mut cell, leader) = Cell::led();
+    let abuser = cell.connect_as(leader, &role("abuser"));
+    let mut victim = cell.connect_as(leader, &role("victim"));
+    for nonce in 1..=BACKLOG {
+        let (nonce, about) = (Nonce(nonce), About::described("x".repeat(TEXT_BYTES)));
+        let ttl = TTL;
+        cell.send(&abuser, ClientFrame::Open { nonce, ttl, about });
+    }
+    // Only the leader runs, so that it can write entries, but none is decided.
+    while cell.turn(leader) {}
+    let session = cell.open_on(&mut victim, BACKLOG + 1);
+
+    // Sessions are numbered in the order of the log.
+    let state = cell.cores[&leader].state();
+    let ahead = state.session_ttls().filter(|(id, _)| *id < session).count();
+    let allowed = (UNDECIDED_BYTES_MAX + 2 * PAYLOAD_BYTES_MAX) / TEXT_BYTES;
+    assert!(ahead <= allowed, "{ahead} commands came first");
+    assert_eq!(state.session_count() as u128, BACKLOG + 1);
 }
 
 #[test]
