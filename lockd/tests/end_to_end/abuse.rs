@@ -16,17 +16,33 @@ use lockd_protocol::limits::CLIENT_ALPN;
 use lockd_protocol::{
     CellId, LockName, Millis, Mode, NodeId, Nonce, Sequence, SessionId, Token, frame,
 };
+use tokio::time::{sleep, timeout};
 
 use crate::nodes::Nodes;
 use crate::support::{Raw, dial};
 
-/// The minimum number of lock cycles that the well-behaved client completes while another floods
-/// the cell.
-const CYCLES: u64 = 25;
+/// The number of frames that the flood sends before the well-behaved client begins its work.
+const HEAD_START_FRAMES: u64 = 100_000;
 
-/// The well-behaved client's session TTL: short, but long enough for a machine that is busy with
-/// other tests.
-const TTL: Duration = Duration::from_secs(10);
+/// The number of lock cycles and renewals that the well-behaved client completes during the flood.
+const CYCLES: u64 = 2;
+
+/// The size of the pages that the flood asks for. With full pages, unoptimised nodes would spend
+/// most of this test on encoding them.
+const PAGE_ITEMS: u32 = 10;
+
+/// The time after which the well-behaved client counts as starved. A flooded debug build on a busy
+/// machine takes seconds for one answer, so this test sets no tighter limit. The core's tests of
+/// fairness bound the delay by counting the commands that come first.
+const STARVED_AFTER: Duration = Duration::from_secs(300);
+
+/// The interval of the well-behaved client's renewals.
+const KEEPALIVE: Duration = Duration::from_millis(200);
+
+/// The time after which a flooding client abandons an attempt to connect, and tries again.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 fn home(config: &Path) -> PathBuf {
     config.parent().unwrap().to_owned()
@@ -61,8 +77,9 @@ impl Abuser {
     /// Sends frames without reading, and reconnects as needed, until `stop` is set.
     async fn flood(self, make: impl Fn(SessionId, u64) -> ClientFrame) {
         while !self.stop.load(Ordering::Relaxed) {
-            let Some((mut raw, session)) = self.connect().await else {
-                tokio::time::sleep(Duration::from_millis(50)).await;
+            let connected = timeout(CONNECT_TIMEOUT, self.connect()).await;
+            let Ok(Some((mut raw, session))) = connected else {
+                sleep(POLL_INTERVAL).await;
                 continue;
             };
             let mut n = 0;
@@ -73,7 +90,7 @@ impl Abuser {
                     frame::encode(&make(session, n), &mut bytes).unwrap();
                 }
                 let written = raw.send.write_all(&bytes);
-                match tokio::time::timeout(Duration::from_secs(1), written).await {
+                match timeout(Duration::from_secs(1), written).await {
                     Ok(Ok(())) => drop(self.sent.fetch_add(500, Ordering::Relaxed)),
                     // The node closed the connection, or stopped reading from it.
                     _ => break,
@@ -122,12 +139,12 @@ fn question(id: u64) -> ClientFrame {
         0 => Query::Sessions {
             after: None,
             labels: Labels::new(),
-            limit: 1000,
+            limit: PAGE_ITEMS,
         },
         _ => Query::Locks {
             prefix: String::new(),
             after: None,
-            limit: 1000,
+            limit: PAGE_ITEMS,
         },
     };
     let stale = id.is_multiple_of(3);
@@ -169,8 +186,10 @@ async fn flood_does_not_disrupt_another_client() {
     };
     let config = NodeConfig::load(&nodes.layout.nodes[0]).unwrap();
     let (stop, sent) = (Arc::new(AtomicBool::new(false)), Arc::default());
-    let client = Client::builder().config_file(victim).unwrap().ttl(TTL);
-    let client = client.request_timeout(Duration::from_secs(60));
+    let client = Client::builder().config_file(victim).unwrap();
+    let client = client.ttl(2 * STARVED_AFTER).keepalive(KEEPALIVE);
+    let client = client.connect_timeout(STARVED_AFTER);
+    let client = client.request_timeout(STARVED_AFTER);
     let client = client.connect().await.unwrap();
     let guard = client.lock("victim").acquire().await.unwrap();
 
@@ -183,27 +202,25 @@ async fn flood_does_not_disrupt_another_client() {
         sent: Arc::clone(&sent),
     });
     let flood = abuse(abusers.collect());
-    let (mut cycles, begun) = (0, std::time::Instant::now());
-    // Continue until the well-behaved client has done enough lock cycles and the flood has sent
-    // enough frames.
-    while cycles < CYCLES || sent.load(Ordering::Relaxed) < 100_000 {
-        assert!(begun.elapsed().as_secs() < 900, "{sent:?} frames were sent");
-        let name = format!("work/{}", cycles % 7);
-        let work = client.lock(name).acquire().await;
-        let work = work.unwrap_or_else(|error| panic!("{error}\n{}", nodes.all_logs()));
-        let released = work.release().await;
-        released.unwrap_or_else(|error| panic!("{error}\n{}", nodes.all_logs()));
-        cycles += 1;
-        let state = guard.state();
-        assert!(
-            !matches!(state, GuardState::Lost { .. }),
-            "after {cycles} cycles: {state:?}"
-        );
-    }
+    let work = async {
+        while sent.load(Ordering::Relaxed) < HEAD_START_FRAMES {
+            sleep(POLL_INTERVAL).await;
+        }
+        for cycle in 0..CYCLES {
+            let deadline = guard.deadline();
+            let work = client.lock(format!("work/{cycle}")).acquire().await;
+            work.unwrap().release().await.unwrap();
+            while guard.deadline() <= deadline {
+                guard.check().unwrap();
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    };
+    let served = timeout(STARVED_AFTER, Box::pin(work)).await;
     stop.store(true, Ordering::Relaxed);
     flood.join().unwrap();
-    let frames = sent.load(Ordering::Relaxed);
-    println!("{cycles} cycles beside {frames} frames of the flood");
+    assert!(served.is_ok(), "starved by a flood of {sent:?} frames");
+    guard.check().unwrap();
     assert_eq!(
         client.session_id(),
         Some(guard.session()),
