@@ -6,6 +6,7 @@ mod drain;
 #[cfg(target_os = "linux")]
 mod drill;
 mod fences;
+mod foreign_marks;
 mod install;
 mod manual;
 mod refusals;
@@ -85,6 +86,10 @@ enum Command {
         /// PGPASSWORD, PGPASSFILE, ~/.pgpass, ~/.my.cnf, MYSQL_PWD or REDISCLI_AUTH.
         #[arg(long, value_name = "URL", conflicts_with = "print")]
         admin: Option<String>,
+        /// Install in PostgreSQL despite a publication FOR ALL TABLES. Its subscriptions stop until
+        /// their databases have the fence's tables.
+        #[arg(long)]
+        ignore_publications: bool,
     },
     /// Removes everything that `install` has put into the server. Writes then need no ticket.
     Uninstall {
@@ -209,7 +214,8 @@ impl Command {
                 config,
                 print,
                 admin,
-            } => install::run(&config, print, admin.as_deref()),
+                ignore_publications,
+            } => install::run(&config, print, admin.as_deref(), ignore_publications),
             Command::Uninstall {
                 config,
                 print,

@@ -8,7 +8,7 @@ mod capacity;
 mod checking;
 pub(crate) mod error;
 mod following;
-mod lock_service;
+pub(crate) mod lock_service;
 mod served;
 mod signals;
 

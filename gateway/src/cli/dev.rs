@@ -5,6 +5,7 @@ mod background;
 pub(super) mod control;
 pub(super) mod directory;
 mod mysql;
+mod origin;
 mod postgres;
 
 use std::net::{SocketAddr, TcpListener};
@@ -42,9 +43,14 @@ pub(super) struct DevArgs {
     /// Stop the gateway that --background has started in this directory, and remove its files.
     #[arg(long, exclusive = true)]
     stop: bool,
-    /// Remove the fence from the database of --postgres or --mysql, and exit.
+    /// Remove the fence that this command has put into the database of --postgres or --mysql, and
+    /// exit. A fence of `gateway install` stays.
     #[arg(long, requires = "database")]
     uninstall: bool,
+    /// Install the fence despite a publication FOR ALL TABLES. Its subscriptions stop until their
+    /// databases have the fence's tables.
+    #[arg(long, requires = "postgres")]
+    ignore_publications: bool,
     /// Your HTTP server in place of the embedded store, as in http://127.0.0.1:9000.
     #[arg(long, value_name = "URL", requires = "guard")]
     http: Option<String>,
@@ -111,9 +117,10 @@ impl DevArgs {
         };
         let highest = match (&upstream, &own) {
             _ if self.uninstall => {
+                origin::require_removable(&upstream, self.mysql.as_deref())?;
                 return uninstall::from(own, &file, false, self.mysql.as_deref());
             }
-            (Upstream::Postgres(config), _) => postgres::install(config)?,
+            (Upstream::Postgres(config), _) => postgres::install(config, self.ignore_publications)?,
             (Upstream::Mysql(administrator), Upstream::Mysql(own)) => {
                 mysql::install(administrator, own, self.mysql.as_deref())?
             }

@@ -48,30 +48,32 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
 
 /// Prints the highest token admitted for any lock, for `lockd init --tokens-above`.
 pub(super) fn highest(file: &Path) -> Result<(), Failure> {
-    let config = at_primary(Config::load(file)?)?;
-    let highest = match &config.upstream {
-        Upstream::Postgres(server) => {
-            ask(own_connections::<Postgres>(&config, server)?.highest())?.to_string()
-        }
-        Upstream::Mysql(server) => {
-            ask(own_connections::<Mysql>(&config, server)?.highest())?.to_string()
-        }
-        Upstream::Redis(server) => {
-            ask(own_connections::<Redis>(&config, server)?.highest())?.to_string()
-        }
-        Upstream::Store(store) => marks_of_store(&config, store)?.highest,
-        Upstream::Http(_) => {
-            return Err(Failure {
-                code: CONFIG,
-                message: format!(
-                    "{}: a gateway with [http] keeps tokens only in memory, so there is no highest \
-                     token to print; if you replace the cell, just restart the gateway",
-                    file.display()
-                ),
-            });
-        }
+    let Some(highest) = highest_token(&Config::load(file)?)? else {
+        return Err(Failure {
+            code: CONFIG,
+            message: format!(
+                "{}: a gateway with [http] keeps tokens only in memory, so there is no highest \
+                 token to print; if you replace the cell, just restart the gateway",
+                file.display()
+            ),
+        });
     };
     writeln!(std::io::stdout(), "{highest}").map_err(unreachable)
+}
+
+/// Returns the highest token admitted for any lock, unless the server keeps no marks.
+pub(super) fn highest_token(config: &Config) -> Result<Option<Token>, Failure> {
+    let config = at_primary(config.clone())?;
+    Ok(Some(match &config.upstream {
+        Upstream::Postgres(server) => ask(own_connections::<Postgres>(&config, server)?.highest())?,
+        Upstream::Mysql(server) => ask(own_connections::<Mysql>(&config, server)?.highest())?,
+        Upstream::Redis(server) => ask(own_connections::<Redis>(&config, server)?.highest())?,
+        Upstream::Store(store) => {
+            let highest = marks_of_store(&config, store)?.highest;
+            Token(highest.parse().map_err(unreachable)?)
+        }
+        Upstream::Http(_) => return Ok(None),
+    }))
 }
 
 /// Returns the configuration with its current primary as the only server.

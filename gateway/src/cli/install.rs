@@ -5,7 +5,7 @@ use std::path::Path;
 use super::report::{fenced_by, print_findings};
 use super::{Failure, admin_url, nothing_to_install, runtime};
 use crate::backend::mysql;
-use crate::backend::postgres;
+use crate::backend::postgres::{self, sql::Options};
 use crate::backend::redis;
 use crate::config::{Config, Policy, PostgresConfig, Upstream};
 use crate::rules::TableRule;
@@ -13,7 +13,16 @@ use crate::telemetry::advice;
 use crate::telemetry::findings::Finding;
 
 /// Installs the fence in the configured server, or prints the commands that would.
-pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), Failure> {
+pub(super) fn run(
+    file: &Path,
+    print: bool,
+    admin: Option<&str>,
+    ignores_publications: bool,
+) -> Result<(), Failure> {
+    let options = Options {
+        ignores_publications,
+        is_trial: false,
+    };
     let config = Config::load(file)?;
     if !print {
         print_findings(&advice::findings(&config));
@@ -21,9 +30,11 @@ pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), F
     let upstream = config.upstream;
     admin_url::require_configured(admin, &upstream)?;
     match upstream {
-        Upstream::Postgres(config) if print => print!("{}", postgres::sql::install(&config)),
+        Upstream::Postgres(config) if print => {
+            print!("{}", postgres::sql::install_with(&config, options))
+        }
         Upstream::Postgres(config) => {
-            print_findings(&into_postgres(&config, admin)?);
+            print_findings(&into_postgres(&config, admin, options)?);
             match config.policy {
                 Policy::Require => print_installed(&config.guards),
                 Policy::Observe => println!(
@@ -68,6 +79,7 @@ fn print_rules_hold(count: usize) {
 pub(super) fn into_postgres(
     config: &PostgresConfig,
     admin: Option<&str>,
+    options: Options,
 ) -> Result<Vec<Finding>, Failure> {
-    Ok(runtime()?.block_on(postgres::install::install(config, admin))?)
+    Ok(runtime()?.block_on(postgres::install::install_with(config, admin, options))?)
 }

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use super::{CHECK_FAILED, CONFIG, Failure, UNREACHABLE, nothing_to_install, runtime, version};
+use super::{
+    CHECK_FAILED, CONFIG, Failure, UNREACHABLE, foreign_marks, nothing_to_install, runtime, version,
+};
 use crate::backend::http;
 use crate::backend::http::control::{Question, Reply};
 use crate::backend::postgres;
@@ -17,18 +19,23 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
     let config = Config::load(file)?;
     let mut of_config = [certificates::findings(&config), advice::findings(&config)].concat();
     of_config.extend(runtime()?.block_on(postgres::encryption::channel_binding(&config)));
-    let Config {
-        upstream, policy, ..
-    } = config;
-    let rules = match &upstream {
+    let (upstream, policy) = (&config.upstream, config.policy);
+    let rules = match upstream {
         Upstream::Postgres(config) => config.guards.len(),
         Upstream::Mysql(config) => config.guards.len(),
         Upstream::Redis(config) => config.guards.len(),
         Upstream::Http(config) => config.rules.count(),
-        Upstream::Store(_) => return Err(nothing_to_install(file)),
+        Upstream::Store(store) => {
+            // Reading the marks would create a store that does not exist yet.
+            if store.data.exists() {
+                print_findings(foreign_marks::finding(&config).as_slice());
+            }
+            return Err(nothing_to_install(file));
+        }
     };
-    println!("{}", version::for_server(&upstream));
-    let mut findings = runtime()?.block_on(findings(&upstream))?;
+    println!("{}", version::for_server(upstream));
+    let mut findings = runtime()?.block_on(findings(upstream))?;
+    findings.extend(foreign_marks::finding(&config));
     findings.extend(of_config);
     print_findings(&findings);
     let problems = findings

@@ -1,6 +1,7 @@
 //! `gateway uninstall`: undoes `gateway install` on a server.
 
 use std::path::Path;
+use std::time::Duration;
 
 use super::report::print_findings;
 use super::{Failure, admin_url, nothing_to_install, runtime};
@@ -9,6 +10,11 @@ use crate::backend::postgres;
 use crate::backend::redis;
 use crate::config::{Config, Upstream};
 use crate::telemetry::findings::Finding;
+
+/// How often the server is asked for connected gateways, and the pause in between. It still lists
+/// a gateway for a moment after its end.
+const LOOKS_MAX: u32 = 5;
+const LOOK_PAUSE: Duration = Duration::from_millis(200);
 
 /// Removes the fence from the configured server, or prints the commands that would.
 pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), Failure> {
@@ -23,7 +29,11 @@ pub(super) fn from(
     admin: Option<&str>,
 ) -> Result<(), Failure> {
     admin_url::require_configured(admin, &upstream)?;
-    let left = match upstream {
+    let connected = match print {
+        true => None,
+        false => connected_gateways(&upstream, admin)?,
+    };
+    let mut left = match upstream {
         Upstream::Postgres(config) if print => {
             print!("{}", postgres::uninstall::sql(&config));
             return Ok(());
@@ -47,8 +57,43 @@ pub(super) fn from(
         }
         Upstream::Store(_) | Upstream::Http(_) => return Err(nothing_to_install(file)),
     };
+    left.extend(connected.map(|gateways| {
+        Finding::note(
+            format!("gateways were still connected ({gateways}); jobs that use them may now fail"),
+            Some("stop them, or run `gateway install` to put the fence back".to_owned()),
+        )
+    }));
     report(&left);
     Ok(())
+}
+
+/// Names the gateways that are connected to the server, if there are any. A failure to list them
+/// counts as none, so that a damaged fence stays removable.
+pub(super) fn connected_gateways(
+    upstream: &Upstream,
+    admin: Option<&str>,
+) -> Result<Option<String>, Failure> {
+    let runtime = runtime()?;
+    let mut gateways = Vec::new();
+    for look in 0..LOOKS_MAX {
+        if look > 0 {
+            std::thread::sleep(LOOK_PAUSE);
+        }
+        let listed = match upstream {
+            Upstream::Postgres(it) => runtime.block_on(postgres::uninstall::gateways(it, admin)),
+            Upstream::Mysql(it) => runtime.block_on(mysql::uninstall::gateways(it, admin)),
+            Upstream::Redis(it) => runtime.block_on(redis::uninstall::gateways(it, admin)),
+            Upstream::Store(_) | Upstream::Http(_) => return Ok(None),
+        };
+        gateways = listed.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot list the connected gateways");
+            Vec::new()
+        });
+        if gateways.is_empty() {
+            return Ok(None);
+        }
+    }
+    Ok(Some(gateways.join(", ")))
 }
 
 /// Prints the objects that could not be removed, with remedies, and the final status.

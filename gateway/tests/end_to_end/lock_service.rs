@@ -2,6 +2,7 @@
 
 pub(crate) mod etcd;
 pub(crate) mod etcd_guide;
+mod foreign_marks;
 mod lockd;
 mod restoring;
 mod several_cells;

@@ -10,6 +10,7 @@ use mysql_async::prelude::{FromRow, Queryable as _};
 use mysql_async::{Conn, OptsBuilder, Row};
 
 use super::failed;
+use super::origin::{Existing, Origin};
 use crate::backend::mysql::{connection, install};
 use crate::cli::{CONFIG, Failure, runtime};
 use crate::config::MysqlConfig;
@@ -17,11 +18,15 @@ use crate::config::MysqlConfig;
 /// The gateway's own account.
 pub(super) const ACCOUNT: &str = "fence_dev";
 
-/// Finds out whether a fence serves the account of another gateway, and whether it guards a table.
+/// Finds out whether the schema `fence` is no trial's, and whether it guards a table. A trial's
+/// fence serves no account but [`ACCOUNT`], and none at all if its installation failed. The server
+/// also lists the creator of a routine, with the right to alter it.
 const EXISTING_FENCE: &str = "
-    select exists (select 1 from mysql.procs_priv
-                    where db = 'fence' and routine_name = 'admit' and user <> 'fence_dev'
-                      and proc_priv not like '%Alter%'),
+    select (select coalesce(max(user <> 'fence_dev' and proc_priv not like '%Alter%')
+                     or not max(user = 'fence_dev'), false)
+              from mysql.procs_priv where db = 'fence' and routine_name = 'admit')
+           or (select coalesce(not max(table_name in ('hw', 'floor')), false)
+                 from information_schema.tables where table_schema = 'fence'),
            exists (select 1 from information_schema.triggers
                     where definer = 'fence_owner@localhost' and trigger_schema <> 'fence')";
 
@@ -35,32 +40,39 @@ pub(super) fn for_gateway(administrator: &MysqlConfig) -> MysqlConfig {
     }
 }
 
+pub(super) fn existing(administrator: &MysqlConfig) -> Result<Existing, Failure> {
+    let existing = runtime()?.block_on(Box::pin(ask(administrator, EXISTING_FENCE)));
+    let (is_other, has_guards): (bool, bool) = existing.map_err(failed)?;
+    Ok(Existing {
+        origin: Origin::new(!is_other),
+        has_other_gateways: is_other,
+        has_guards,
+    })
+}
+
 /// Installs the fence. Returns the highest token of earlier runs, which a new cell must exceed.
 pub(super) fn install(
     administrator: &MysqlConfig,
     own: &MysqlConfig,
     url: Option<&str>,
 ) -> Result<Option<Token>, Failure> {
-    let refuse = |message: &str| Failure {
-        code: CONFIG,
-        message: message.to_owned(),
-    };
     if administrator.host.starts_with('/') {
-        return Err(refuse(
-            "--mysql: on a Unix socket, the server may take the gateway's clients for your own \
-             user; write mysql://user:password@host:port",
-        ));
+        return Err(Failure {
+            code: CONFIG,
+            message: "--mysql: on a Unix socket, the server may take the gateway's clients for \
+                      your own user; write mysql://user:password@host:port"
+                .to_owned(),
+        });
+    }
+    let Existing {
+        origin,
+        has_other_gateways,
+        has_guards,
+    } = existing(administrator)?;
+    if own.guards.is_empty() && (has_other_gateways || has_guards) {
+        return Err(origin.refuse_to_replace("the server"));
     }
     let runtime = runtime()?;
-    let existing = runtime.block_on(Box::pin(ask(administrator, EXISTING_FENCE)));
-    let (has_other_gateways, has_guards): (bool, bool) = existing.map_err(failed)?;
-    if own.guards.is_empty() && (has_other_gateways || has_guards) {
-        return Err(refuse(
-            "the server already has a fence with guard rules or for another gateway, which this \
-             command would replace. Nothing was changed. Use `gateway serve` with that fence's \
-             configuration, or remove the fence with --uninstall",
-        ));
-    }
     runtime.block_on(Box::pin(install::install(own, url)))?;
     let tables = match own.guards.is_empty() {
         true => "none of your tables was changed",
@@ -68,7 +80,8 @@ pub(super) fn install(
     };
     eprintln!(
         "added to the server: the schema fence, and the accounts fence_owner and {ACCOUNT}; \
-         {tables}\nto remove them, run this command again with --uninstall"
+         {tables}\n{}",
+        origin.how_to_remove()
     );
     let highest = runtime.block_on(Box::pin(ask(own, "call fence.highest()")));
     let highest = Token(highest.map_err(failed)?);

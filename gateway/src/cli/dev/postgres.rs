@@ -6,54 +6,85 @@ use lockd_protocol::types::Token;
 use tokio_postgres::NoTls;
 
 use super::failed;
+use super::origin::{Existing, Origin};
 use crate::backend::postgres::install::administrator;
+use crate::backend::postgres::sql::{OF_TRIAL, Options};
 use crate::cli::install::into_postgres;
-use crate::cli::{CONFIG, Failure, runtime};
+use crate::cli::{Failure, runtime};
 use crate::config::PostgresConfig;
 
-/// Finds out whether a fence serves the role of another gateway, and whether it guards a table.
+/// Finds out whether the fence is a trial's or missing, whether it serves the role of another
+/// gateway, and whether it guards a table. Before revision 7 a trial left no label, and can only be
+/// recognised by its use of the administrator's role for the gateway.
 const EXISTING_FENCE: &str = "
-    select exists (select from pg_proc p, aclexplode(p.proacl) a
-                    where p.pronamespace = to_regnamespace('fence') and p.proname = 'admit'
-                      and a.grantee <> p.proowner and pg_get_userbyid(a.grantee) <> current_user),
-           exists (select from pg_trigger g join pg_proc p on p.oid = g.tgfoid
-                    where p.pronamespace = to_regnamespace('fence') and g.tgname = 'fence_guard')";
+    with fence as (
+      select p.* from pg_proc p where p.pronamespace = to_regnamespace('fence')
+    ), gateway as (
+      select pg_get_userbyid(a.grantee) = current_user as is_own
+        from fence p, aclexplode(p.proacl) a where p.proname = 'admit' and a.grantee <> p.proowner
+    ), label as (
+      select strpos(p.prosrc, $1) > 0 as is_trial from fence p where p.proname = 'is_guarded'
+         and substring(p.prosrc from '-- revision ([0-9]{1,6})')::int >= 7)
+    select coalesce((select bool_and(l.is_trial) from label l),
+             (select bool_and(g.is_own) from gateway g),
+             not exists (select from pg_class c where c.relnamespace = to_regnamespace('fence'))),
+           exists (select from gateway g where not g.is_own),
+           exists (select from pg_trigger g join fence p on p.oid = g.tgfoid
+                    where g.tgname = 'fence_guard')";
 
-/// Installs the fence. Returns the highest token of earlier runs, which a new cell must exceed.
-pub(super) fn install(config: &PostgresConfig) -> Result<Option<Token>, Failure> {
+/// Returns the highest token that the fence has admitted, and whether it has a second role.
+const INSTALLED: &str = "select fence.highest(), to_regrole('fence_admin_option') is not null";
+
+pub(super) fn existing(config: &PostgresConfig) -> Result<Existing, Failure> {
     let runtime = runtime()?;
     let client = runtime.block_on(administrator(config, None))?;
-    let ask = |query| {
-        runtime
-            .block_on(client.query_one(query, &[]))
-            .map_err(failed)
-    };
-    let existing = ask(EXISTING_FENCE)?;
-    let has_other_gateways: bool = existing.try_get(0).map_err(failed)?;
-    let has_guards: bool = existing.try_get(1).map_err(failed)?;
+    let row = runtime.block_on(client.query_one(EXISTING_FENCE, &[&OF_TRIAL]));
+    let row = row.map_err(failed)?;
+    let flag = |column: usize| row.try_get::<_, bool>(column).map_err(failed);
+    Ok(Existing {
+        origin: Origin::new(flag(0)?),
+        has_other_gateways: flag(1)? || !flag(0)?,
+        has_guards: flag(2)?,
+    })
+}
+
+/// Installs the fence. Returns the highest token of earlier runs, which a new cell must exceed.
+pub(super) fn install(
+    config: &PostgresConfig,
+    ignores_publications: bool,
+) -> Result<Option<Token>, Failure> {
+    let Existing {
+        origin,
+        has_other_gateways,
+        has_guards,
+    } = existing(config)?;
     if config.guards.is_empty() && (has_other_gateways || has_guards) {
-        return Err(Failure {
-            code: CONFIG,
-            message: format!(
-                "the database {} already has a fence with guard rules or for another gateway, \
-                 which this command would replace. Nothing was changed. Use `gateway serve` with \
-                 that fence's configuration, or remove the fence with --uninstall",
-                config.database
-            ),
-        });
+        return Err(origin.refuse_to_replace(&format!("the database {}", config.database)));
     }
-    into_postgres(config, None)?;
+    let options = Options {
+        ignores_publications,
+        is_trial: origin == Origin::Trial,
+    };
+    into_postgres(config, None, options)?;
+    let runtime = runtime()?;
+    let client = runtime.block_on(administrator(config, None))?;
+    let installed = runtime.block_on(client.query_one(INSTALLED, &[]));
+    let installed = installed.map_err(failed)?;
+    let roles = match installed.try_get(1).map_err(failed)? {
+        true => "roles fence_owner and fence_admin_option",
+        false => "role fence_owner",
+    };
     let tables = match config.guards.is_empty() {
         true => "none of your tables was changed",
         false => "the tables of --guard have triggers",
     };
     // Scripts read the cell and the address from the first two lines of standard output.
     eprintln!(
-        "added to the database {}: the schemas fence and fence_api, and the role fence_owner; \
-         {tables}\nto remove them, run this command again with --uninstall",
-        config.database
+        "added to the database {}: the schemas fence and fence_api, and the {roles}; {tables}\n{}",
+        config.database,
+        origin.how_to_remove()
     );
-    let highest: i64 = ask("select fence.highest()")?.try_get(0).map_err(failed)?;
+    let highest: i64 = installed.try_get(0).map_err(failed)?;
     // Higher tokens would shut out the cell of the other gateways for ever.
     Ok(Some(Token(highest.cast_unsigned())).filter(|it| it.is_valid() && !has_other_gateways))
 }

@@ -65,6 +65,16 @@ fn dev_without_rules_leaves_an_installed_fence_alone() {
     let install = "gateway dev --stop; gateway install --config gateway.toml --admin $DIRECT";
     trial.expect(install, 0, "installed");
     trial.expect(START, 2, "already has a fence");
+    let clean_up = r#"gateway dev --mysql "$DIRECT" --uninstall"#;
+    trial.expect(clean_up, 2, "not from a trial");
+    let uninstall = "gateway uninstall --config gateway.toml --admin $DIRECT";
+    let said = trial.expect(uninstall, 0, "uninstalled");
+    assert!(!said.contains("connected"), "{said}");
+
+    trial.expect(START, 0, "listening on");
+    let elsewhere = format!("mkdir other; cd other; {clean_up}");
+    trial.expect(&elsewhere, 2, "still connected (fence_dev at ");
+    trial.expect(uninstall, 0, "still connected (fence_dev at ");
 }
 
 const INVENTORY: &str = "select cast(user as char) from mysql.user \

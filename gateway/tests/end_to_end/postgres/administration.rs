@@ -56,7 +56,7 @@ impl Shell {
         );
         let server = self.bed.server.url("postgres", "");
         let block = block
-            .replace("postgres://postgres:secret@127.0.0.1/", &server)
+            .replace("postgres://postgres@127.0.0.1/", &server)
             .replace("shop", &self.bed.database);
         let output = Command::new("bash")
             .args(["-e", "-u", "-o", "pipefail", "-c", &block])

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use lockd_servers::process::Process;
 use lockd_servers::{Server, postgres};
 
-use crate::common::{Bed, PATIENCE, connect};
+use crate::common::{Bed, PATIENCE, connect, run_gateway};
 
 const GATEWAY: &str = env!("CARGO_BIN_EXE_gateway");
 
@@ -131,6 +131,61 @@ async fn dev_without_rules_leaves_an_installed_fence_alone() {
         .batch_execute("update orders set v = 'x'")
         .await;
     assert_eq!(crate::common::refused(written).0, "FN002");
+}
+
+/// Runs `gateway dev --uninstall`, and returns its exit code and error message.
+fn clean_up(url: &str) -> (Option<i32>, String) {
+    let output = dev(url).arg("--uninstall").output().unwrap();
+    let said = String::from_utf8(output.stderr).unwrap();
+    (output.status.code(), said)
+}
+
+#[tokio::test]
+async fn dev_removes_no_fence_that_is_in_use_or_that_install_has_adopted() {
+    let server = postgres::start(&Default::default()).unwrap();
+    let url = server.url("postgres", "postgres");
+    let trial = Dev::start(&server);
+    let (code, said) = clean_up(&url);
+    assert!(
+        code == Some(2) && said.contains("still connected"),
+        "{said}"
+    );
+
+    // Even with the trial's own role, the fence is no longer the trial's.
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("gateway.toml");
+    let text = format!(
+        "listen = '127.0.0.1:0'\n[postgres]\nurl = '{url}'\n[cell]\nclient_config = 'client.toml'"
+    );
+    std::fs::write(&file, text).unwrap();
+    assert_eq!(run_gateway(&["install"], &file).0, Some(0));
+    let (code, said) = clean_up(&url);
+    assert!(
+        code == Some(2) && said.contains("not from a trial"),
+        "{said}"
+    );
+
+    let (code, said) = run_gateway(&["uninstall"], &file);
+    let is_noted = said.contains("still connected (postgres at 127.0.0.1)");
+    assert!(code == Some(0) && is_noted, "{said}");
+    trial.stop();
+}
+
+#[tokio::test]
+async fn dev_recognises_a_released_trial_by_its_role() {
+    let bed = super::installing::bare_bed().await;
+    let (admin, url) = (bed.admin().await, bed.server.url("postgres", &bed.database));
+    let by_install = include_str!("../released/fence_3994a3c8.sql");
+    let by_trial = by_install.replace("'fence_gateway'", "'postgres'");
+    for (scripts, code) in [(&[&*by_trial][..], 0), (&[&by_trial, by_install], 2)] {
+        for script in scripts {
+            admin.batch_execute(script).await.unwrap();
+        }
+        let (actual, said) = clean_up(&url);
+        assert_eq!(actual, Some(code), "{said}");
+        let is_kept = admin.batch_execute("table fence.hw").await.is_ok();
+        assert_eq!(is_kept, code != 0);
+    }
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ use crate::common::{
 };
 use crate::processes::gateway;
 
-fn problems(findings: &[Finding]) -> Vec<&str> {
+pub(super) fn problems(findings: &[Finding]) -> Vec<&str> {
     let problems = findings
         .iter()
         .filter(|finding| finding.severity == Severity::Problem);
@@ -32,7 +32,7 @@ fn remedies(findings: &[Finding]) -> String {
 }
 
 /// Builds a test database on a private server, without the fence and its roles.
-async fn bare_bed() -> Bed {
+pub(super) async fn bare_bed() -> Bed {
     let bed = Bed::on(Arc::new(start_server())).await;
     let url = bed.server.url("postgres", &bed.database);
     let left = uninstall(&bed.postgres(), Some(&url)).await.unwrap();

@@ -27,6 +27,14 @@ const OTHER_RIGHTS: &str = "select count(*) from (
 const CAN_BIND: &str = "select 1 from information_schema.routines
     where routine_schema = 'fence' and routine_name = 'end_all_bound'";
 
+/// Lists the account and host of each connected gateway: all accounts that may admit tickets.
+const GATEWAYS: &str = "select distinct concat(p.user, ' at ', substring_index(p.host, ':', 1))
+    from information_schema.processlist p
+    where p.id <> connection_id() and cast(p.user as binary) in (
+      select cast(g.user as binary) from mysql.procs_priv g
+       where g.db = 'fence' and g.routine_name = 'admit' and g.proc_priv not like '%Alter%')
+    order by 1";
+
 /// Returns the statements that remove the fence, for the server's command-line client.
 #[must_use]
 pub fn sql(config: &MysqlConfig) -> String {
@@ -95,6 +103,18 @@ pub async fn uninstall(
     }
     admin.disconnect().await;
     Ok(left)
+}
+
+/// Describes the gateways that are connected to the server.
+pub(crate) async fn gateways(
+    config: &MysqlConfig,
+    admin_url: Option<&str>,
+) -> Result<Vec<String>, InstallError> {
+    let config = &Administrator::locate(config, admin_url).await?;
+    let mut admin = Administrator::connect(config, admin_url).await?;
+    let gateways = admin.rows(GATEWAYS, ()).await;
+    admin.disconnect().await;
+    gateways
 }
 
 /// Ends the connections that tickets bind, because a fence that is installed later would not know

@@ -3,6 +3,7 @@
 //! statement that fixes it.
 
 use super::check::{Checked, Outcome};
+use super::sql::TABLES_FOR_SUBSCRIBERS;
 use crate::backend::postgres::fence::admin::get;
 use crate::config::{PostgresConfig, Unguarded};
 
@@ -10,9 +11,10 @@ use crate::config::{PostgresConfig, Unguarded};
 /// the tables affected, and its remedy.
 const RIGHTS_OVER_GUARDS: &str = "
     with administrator as (
-      select r.oid, r.rolname from pg_roles r join pg_auth_members m on m.member = r.oid
-       where m.roleid = to_regrole('fence_owner') and m.admin_option and not r.rolsuper
-         and not pg_has_role(r.oid, m.roleid, 'usage')
+      select distinct r.oid, r.rolname from pg_roles r join pg_auth_members m on m.member = r.oid
+       where m.roleid in (to_regrole('fence_owner'), to_regrole('fence_admin_option'))
+         and m.admin_option and not r.rolsuper and r.rolname <> 'fence_admin_option'
+         and not pg_has_role(r.oid, to_regrole('fence_owner'), 'usage')
     ), guarded as (
       select c.oid::regclass::text as name, c.relowner as owner, c.relacl as rights
         from pg_trigger t join pg_class c on c.oid = t.tgrelid join pg_proc p on p.oid = t.tgfoid
@@ -64,15 +66,6 @@ const RIGHTS_OVER_GUARDS: &str = "
 const PUBLICATIONS: &str = "
     select string_agg(quote_ident(p.pubname), ', ' order by p.pubname)
       from pg_publication p where p.puballtables";
-
-/// SQL that creates the fence's tables on a subscriber, which needs them if the publication is for
-/// all tables. They stay empty unless the subscription is refreshed.
-const TABLES_FOR_SUBSCRIBERS: &str = "create schema fence
-  create table hw (lock text primary key, token bigint, drained bigint, seen_era bigint)
-  create table floor (one boolean primary key, floor bigint)
-  create table observed (code text, resource text, lock text, role text, application text,
-    client text, writes bigint, last timestamptz);
--- in the database of each subscription that is not under guard itself";
 
 /// Finds revocable privileges that allow writes which no trigger sees. Each row has the problem and
 /// the statement that fixes it.

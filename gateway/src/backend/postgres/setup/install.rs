@@ -29,11 +29,20 @@ pub async fn install(
     config: &PostgresConfig,
     admin_url: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
+    install_with(config, admin_url, sql::Options::default()).await
+}
+
+/// Like [`install`], with options.
+pub(crate) async fn install_with(
+    config: &PostgresConfig,
+    admin_url: Option<&str>,
+    options: sql::Options,
+) -> Result<Vec<Finding>, InstallError> {
     let client = administrator(config, admin_url).await?;
     let fails = password_fails(&client, config).await?;
     let statements = format!(
         "set local fence.password_fails = {fails};\n{}",
-        sql::body(config)
+        sql::body(config, options)
     );
     let mut findings = run(&client, config, &statements).await?;
     findings.extend(check::after_install(client, config).await?);

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use crate::config::{Policy, PostgresConfig};
 use crate::rules::{LockPattern, TableLock, TableRule};
 
+const ADMIN_OPTION: &str = include_str!("../sql/admin_option.sql");
 const APPLY_RULES: &str = include_str!("../sql/apply_rules.sql");
 const BATCHES: &str = include_str!("../sql/batches.sql");
 const BLOCKERS: &str = include_str!("../sql/blockers.sql");
@@ -18,6 +19,7 @@ const NEW_TABLES: &str = include_str!("../sql/new_tables.sql");
 const PIN: &str = include_str!("../sql/pin.sql");
 const RESTORES: &str = include_str!("../sql/restores.sql");
 const ROWS: &str = include_str!("../sql/rows.sql");
+const SCHEMA_USAGE: &str = include_str!("../sql/schema_usage.sql");
 const SWEEP: &str = include_str!("../sql/sweep.sql");
 const TAKE_TURN: &str = include_str!("../sql/take_turn.sql");
 const TRIGGERS: &str = include_str!("../sql/triggers.sql");
@@ -37,20 +39,48 @@ pub(crate) const REVISION: u32 = 7;
 /// result of a concurrent installation that it has waited for.
 pub(crate) const BEGIN: &str = "begin isolation level read committed";
 
+/// The text that follows the revision in a fence that `gateway dev` has made.
+pub(crate) const OF_TRIAL: &str = ", made by gateway dev";
+
+/// SQL that creates the fence's tables on a subscriber, which needs them if the publication is for
+/// all tables. They stay empty unless the subscription is refreshed.
+pub(super) const TABLES_FOR_SUBSCRIBERS: &str = "create schema fence
+  create table hw (lock text primary key, token bigint, drained bigint, seen_era bigint)
+  create table floor (one boolean primary key, floor bigint)
+  create table observed (code text, resource text, lock text, role text, application text,
+    client text, writes bigint, last timestamptz);
+-- in the database of each subscription that is not under guard itself";
+
+/// The choices of an installation that come from the command line.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Options {
+    /// Install a new fence although a publication for all tables would include it.
+    pub(crate) ignores_publications: bool,
+    /// Label the fence as one that `gateway dev --uninstall` may remove.
+    pub(crate) is_trial: bool,
+}
+
 /// Returns the script that installs or upgrades the fence, as one transaction. It may be run again.
 #[must_use]
 pub fn install(config: &PostgresConfig) -> String {
+    install_with(config, Options::default())
+}
+
+/// Like [`install`], with options.
+pub(crate) fn install_with(config: &PostgresConfig, options: Options) -> String {
     let gateway = literal(&config.user);
     let password = literal(config.password.as_deref().unwrap_or_default());
     format!(
         "{BEGIN};\nset local fence.gateway = {gateway};\nset local fence.password = {password};\n\
          {}commit;\n",
-        body(config)
+        body(config, options)
     )
 }
 
 /// Returns the statements of [`install`], without the password and the transaction.
-pub(crate) fn body(config: &PostgresConfig) -> String {
+pub(crate) fn body(config: &PostgresConfig, options: Options) -> String {
+    let trial = if options.is_trial { OF_TRIAL } else { "" };
+    let ignores_publications = options.ignores_publications.to_string();
     let observes = config.policy == Policy::Observe;
     let rules = literal(&rules(config).to_string());
     for_administrator(&[
@@ -60,6 +90,8 @@ pub(crate) fn body(config: &PostgresConfig) -> String {
         "set local check_function_bodies = off;",
         &FENCE
             .replace("{join_owner}", JOIN_OWNER)
+            .replace("{ignores_publications}", &ignores_publications)
+            .replace("{tables_for_subscribers}", &literal(TABLES_FOR_SUBSCRIBERS))
             .replace("{version}", &format!("{NAME}{VERSION}")),
         ERAS,
         BLOCKERS,
@@ -68,11 +100,16 @@ pub(crate) fn body(config: &PostgresConfig) -> String {
         &GUARDS.replace("{observes}", &observes.to_string()),
         PIN,
         ROWS,
-        &TRIGGERS.replace("{revision}", &REVISION.to_string()),
+        &TRIGGERS.replace("{revision}", &format!("{REVISION}{trial}")),
         RESTORES,
-        NEW_TABLES,
-        &APPLY_RULES.replace("{gateway_role}", GATEWAY_ROLE),
+        &NEW_TABLES
+            .replace("{join_owner}", JOIN_OWNER)
+            .replace("{leave_owner}", LEAVE_OWNER),
+        &APPLY_RULES
+            .replace("{gateway_role}", GATEWAY_ROLE)
+            .replace("{admin_option}", ADMIN_OPTION),
         VIEWS,
+        SCHEMA_USAGE,
     ])
 }
 

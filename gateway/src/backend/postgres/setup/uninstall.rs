@@ -9,16 +9,24 @@ use crate::telemetry::findings::Finding;
 
 const UNINSTALL: &str = include_str!("../sql/uninstall.sql");
 
-/// Lists the fence's remaining roles, and the databases that use them.
+/// Lists the fence's remaining roles, the databases that use them, and whether `install` made them.
 const LEFT: &str = "
     select r.rolname::text,
-           string_agg(distinct coalesce(d.datname, s.datname)::text, ', ')
+           string_agg(distinct coalesce(d.datname, s.datname)::text, ', '),
+           r.rolname = 'fence_owner'
+             or shobj_description(r.oid, 'pg_authid') is not distinct from 'made by gateway install'
       from pg_roles r
       left join pg_shdepend u on u.refclassid = 'pg_authid'::regclass and u.refobjid = r.oid
       left join pg_database d on d.oid = u.dbid
       left join pg_database s on u.classid = 'pg_database'::regclass and s.oid = u.objid
-     where r.rolname in ('fence_owner', $1) and not r.rolsuper
-     group by r.rolname order by r.rolname";
+     where r.rolname in ('fence_owner', $1) and not r.rolsuper and r.rolname <> current_user
+     group by r.oid, r.rolname order by r.rolname";
+
+/// Lists the role and address of each gateway that has a connection of its own to this database.
+const GATEWAYS: &str = "
+    select distinct concat(a.usename, ' at ' || host(a.client_addr)) from pg_stat_activity a
+     where a.datname = current_database() and a.application_name = 'lockd gateway'
+       and a.pid <> pg_backend_pid() order by 1";
 
 /// Returns the script that removes the fence, as one transaction.
 #[must_use]
@@ -55,13 +63,28 @@ pub async fn uninstall(
                 format!("the role {role} stays: it is used in {databases}; no action is needed"),
                 None,
             ),
-            None => Finding::note(
-                format!(
-                    "the role {role} was not dropped, because `gateway install` did not create it"
-                ),
-                Some(format!("drop role {};", identifier(role))),
-            ),
+            None => {
+                let reason = match get(row, 2)? {
+                    true => "this administrator may not drop it",
+                    false => "`gateway install` did not create it",
+                };
+                Finding::note(
+                    format!("the role {role} was not dropped, because {reason}"),
+                    Some(format!("drop role {};", identifier(role))),
+                )
+            }
         });
     }
     Ok(findings)
+}
+
+/// Describes the gateways that are connected to the database.
+pub(crate) async fn gateways(
+    config: &PostgresConfig,
+    admin_url: Option<&str>,
+) -> Result<Vec<String>, InstallError> {
+    let client = install::administrator(config, admin_url).await?;
+    let rows = client.query(GATEWAYS, &[]).await;
+    let rows = rows.map_err(|error| server_error(&error))?;
+    rows.iter().map(|row| Ok(get(row, 0)?)).collect()
 }

@@ -97,6 +97,7 @@ begin
 end $lockd$;
 
 {gateway_role}
+{admin_option}
 
 -- Takes all table locks that the changes need, in the order in which writers take them, and then
 -- makes the changes. This comes last, so that writers wait as briefly as possible.

@@ -1,6 +1,6 @@
 -- The fence of lockd's gateway in PostgreSQL: schema, roles, tables, functions. May be run again.
--- Run by an administrator. Applications get no right to this schema; the gateway's role may call
--- the functions granted at the end, over connections of its own.
+-- Run by an administrator. Applications get no right to the tables; the gateway's role may call the
+-- functions granted at the end, over connections of its own.
 --
 -- Writers use these tables while this runs. ALTER TABLE, CREATE INDEX and CREATE OR REPLACE VIEW
 -- lock their table even if they change nothing, so each of them needs a condition around it.
@@ -31,6 +31,29 @@ begin
   create role fence_owner nologin;
 end $lockd$;
 {join_owner}
+-- A first installation must not take over a schema of the user's, or stop a subscription.
+do $lockd$
+declare
+  own regnamespace := to_regnamespace('fence');
+  publications text := (select string_agg(quote_ident(p.pubname), ', ' order by p.pubname)
+    from pg_publication p where p.puballtables);
+begin
+  if obj_description(own, 'pg_namespace') like 'lockd fence%'
+     or exists (select from pg_class c where c.relnamespace = own and c.relname = 'hw')
+  then
+    return;
+  elsif exists (
+    select from pg_depend d where d.refclassid = 'pg_namespace'::regclass and d.refobjid = own)
+  then
+    raise exception 'the schema fence in the database % is not lockd''s', current_database()
+      using errcode = 'invalid_schema_name', hint = 'Rename it: the fence needs that name.';
+  elsif publications is not null and not {ignores_publications} then
+    raise exception 'the publication % is for all tables, so it would include the fence''s, and '
+        'each subscription to it would stop. Nothing was changed', publications
+      using errcode = 'object_in_use', hint = 'Create these tables at the subscribers, and then '
+        || E'repeat this command with --ignore-publications:\n' || {tables_for_subscribers};
+  end if;
+end $lockd$;
 -- Let fence_owner terminate the backends of stale writers, and see when each backend started. It
 -- needs nothing else, but some hosted servers let administrators grant the second right only as
 -- part of pg_monitor.
@@ -65,7 +88,7 @@ do $lockd$ begin
   end if;
 end $lockd$;
 comment on schema fence is '{version}';
-revoke all on schema fence from public;
+revoke create on schema fence from public;
 
 -- One mark per lock. token: the highest token admitted or being admitted. drained: no writer with a
 -- lower token than this remains. seen_era: the last era in which the mark was known to be correct.

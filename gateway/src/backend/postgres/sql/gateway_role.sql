@@ -16,22 +16,57 @@ do $lockd$ declare o record; begin
     continue when o.guards_rows; -- See fence.function_for_rows.
     execute format('revoke all on function %s from public', o.name);
   end loop;
+  -- ALTER DEFAULT PRIVILEGES may have granted the functions to applications: see schema_usage.sql.
+  for o in
+    select p.oid::regprocedure as name, r.rolname
+      from pg_proc p, aclexplode(p.proacl) a join pg_roles r on r.oid = a.grantee
+     where p.pronamespace = 'fence'::regnamespace and p.proname <> 'guard_new_tables'
+       and case when a.grantee <> p.proowner then not fence.has_own_usage(r.rolname) end
+       and pg_has_role(p.proowner, 'usage')
+  loop
+    execute format('revoke all on function %s from %I cascade', o.name, o.rolname);
+  end loop;
 end $lockd$;
 
--- An administrator that is not a superuser needs these grants to guard new tables later.
+-- An administrator that is not a superuser needs these grants to guard new tables and to remove
+-- rules later. That applies to the first administrator, and to each one that installs rules.
 do $lockd$ declare o record; begin
   for o in
     select r.rolname, (select string_agg(p.oid::regprocedure::text, ', ') from pg_proc p
              where p.pronamespace = i.pronamespace and p.proowner = 'fence_owner'::regrole
                and (not p.prosecdef or p.prorettype = 'trigger'::regtype
                     or p.proname = 'guard_new_tables')) as functions
-      from pg_proc i join pg_roles r on r.oid = i.proowner and not r.rolsuper
+      from pg_proc i join pg_roles r on not r.rolsuper and (r.oid = i.proowner
+        or r.rolname = current_user and current_setting('fence.rules') <> '[]')
      where i.oid = to_regprocedure('fence.rows_installer_guard(oid[])')
   loop
     execute format('grant usage on schema fence to %I with grant option', o.rolname);
     execute format('grant execute on function %s to %I', o.functions, o.rolname);
     execute format('grant execute on function fence.guard_new_tables to %I with grant option',
       o.rolname);
+  end loop;
+end $lockd$;
+
+-- An administrator that already has a grant option becomes the grantor, also of a grant to itself.
+-- No dump with such a grant can be restored, and pg_upgrade fails. Only its grantor can revoke it.
+do $lockd$
+declare
+  own text := current_setting('role');
+  o record;
+begin
+  for o in
+    select s.name, r.rolname from (
+        select 'schema fence', n.nspacl, n.nspowner from pg_namespace n where n.nspname = 'fence'
+        union all
+        select 'function fence.guard_new_tables', p.proacl, p.proowner from pg_proc p
+         where p.oid = 'fence.guard_new_tables'::regproc
+      ) s (name, rights, owner), aclexplode(s.rights) a join pg_roles r on r.oid = a.grantee
+     where a.grantor = a.grantee and a.grantee <> s.owner and pg_has_role(r.oid, 'usage')
+  loop
+    if o.rolname <> current_user then perform set_config('role', o.rolname, true); end if;
+    execute format('revoke %s on %s from current_user',
+      case o.name when 'schema fence' then 'usage' else 'execute' end, o.name);
+    perform set_config('role', own, true);
   end loop;
 end $lockd$;
 
@@ -96,12 +131,25 @@ begin
     exception when others then
       -- Raise a new error, because the server would log the original one together with the
       -- statement that contains the password.
-      raise exception 'the password of the role % cannot be set: %', gateway, sqlerrm
-        using errcode = sqlstate;
+      if sqlstate <> '42501' or current_setting('fence.password_fails', true) = 'true' then
+        raise exception 'the password of the role % cannot be set: %', gateway, sqlerrm
+          using errcode = sqlstate, hint = format('As the administrator who created that role, '
+            'or as a superuser: grant %I to %I with admin option;', gateway, current_user);
+      end if;
+      perform fence.tell(format('the password of the role %s is left as it is: %s may not change '
+        'it', gateway, current_user));
     end;
   end if;
   foreach login in array others || gateway loop
     if not has_database_privilege(login, current_database(), 'connect') then
+      if not has_database_privilege(current_database(), 'connect with grant option')
+         and login = gateway
+      then
+        raise exception '% may not let the gateway''s role connect', quote_ident(current_user)
+          using errcode = 'insufficient_privilege', hint = format('As the owner of the database: '
+            'grant connect on database %I to %I with grant option;', current_database(),
+            current_user);
+      end if;
       execute format('grant connect on database %I to %I', current_database(), login);
     end if;
     execute format('grant usage on schema fence to %I', login);

@@ -12,8 +12,10 @@ begin
   exception when insufficient_privilege then
     raise exception '% may not change what belongs to the role fence_owner', own
       using errcode = 'insufficient_privilege', hint = format('Run this as the administrator who '
-        'installed the fence first. Or, as a superuser: grant fence_owner to %s with admin option;',
-        own);
+        'installed the first fence on this server. A fence of lockd 0.4.0 or earlier loses its '
+        'administrator in an upgrade to PostgreSQL 16 or later. Or, as a superuser or through your '
+        'provider: grant fence_owner to %s with admin option%s;', own,
+        case when options <> '' then ', inherit false' end);
   end;
   perform set_config('fence.joined', 'yes', true);
   if not pg_has_role('fence_owner', 'usage') then

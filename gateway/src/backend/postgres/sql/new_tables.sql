@@ -38,7 +38,7 @@ returns setof record language sql stable as $$
 $$;
 
 -- Removes the fence's triggers from the tables that `schema.table` names, as in a guard rule, and
--- deletes that stored rule.
+-- deletes that stored rule. Only a member of fence_owner can do the latter.
 create or replace function fence.unguard(name text) returns void
 language plpgsql set search_path = pg_catalog, fence, pg_temp as $$
 declare
@@ -52,7 +52,9 @@ begin
     raise exception 'there is no table or rule %', name
       using errcode = 'undefined_table', hint = 'Write schema.table, without quotes.';
   end if;
+{join_owner}
   perform fence.remember(kept);
+{leave_owner}
   for t in
     select c.member, g.tgname from fence.covered_by(jsonb_build_array(named)) c
       join pg_trigger g on g.tgrelid = c.member and g.tgparentid = 0
@@ -144,10 +146,12 @@ declare
   t record;
 begin
   -- A superuser does not create these privileged functions if fence_owner has an ordinary member,
-  -- who could replace the functions that they call and become a superuser.
+  -- who could replace the functions that they call and become a superuser. Before PostgreSQL 16,
+  -- fence_admin_option does not count: CREATEROLE gives its members that power anyway.
   if own.rolsuper and exists (
     select from pg_auth_members m join pg_roles r on r.oid = m.member
-     where m.roleid = 'fence_owner'::regrole and not r.rolsuper)
+     where m.roleid = 'fence_owner'::regrole and not r.rolsuper and (
+       r.rolname <> 'fence_admin_option' or current_setting('server_version_num')::int >= 160000))
   then
     return;
   elsif owner = 'fence_owner'::regrole or own.rolsuper and owner <> own.oid then

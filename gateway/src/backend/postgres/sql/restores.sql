@@ -30,6 +30,17 @@ end $$;
 create or replace function fence.restore_label() returns text
 language sql immutable as $$ select 'accepts the rows of a dump until the table has an index' $$;
 
+-- Whether a role could use the schema fence even if everybody else could not, as administrators and
+-- gateways can.
+create or replace function fence.has_own_usage(role name) returns boolean
+language sql stable as $$
+  select exists (select from pg_namespace n, aclexplode(n.nspacl) a join pg_roles r
+                     on r.oid = a.grantee and a.privilege_type = 'USAGE'
+                  where n.nspname = 'fence' and pg_has_role(role, r.oid, 'usage'))
+      or pg_has_role(role, 'pg_read_all_data', 'usage')
+      or pg_has_role(role, 'pg_write_all_data', 'usage')
+$$;
+
 -- Whether a write loads a dump's rows into a labelled table. The writer has to own the table, and
 -- so could disable its triggers anyway, and must have no ticket, so that no stale holder passes. An
 -- application may go on using the connection of a dump, so it may only COPY, and TRUNCATE as a
@@ -46,7 +57,7 @@ begin
        and not exists (select from pg_index i where i.indrelid = c.oid)
        and pg_has_role(session_user, c.relowner, 'member'))
     and not exists (select from fence.shown())
-    and (has_schema_privilege(session_user, 'fence', 'usage')
+    and (fence.has_own_usage(session_user)
          or current_query() ~ '^(\s|--[^\n]*\n)*(COPY|TRUNCATE TABLE ONLY) ');
 end $$;
 

@@ -46,15 +46,27 @@ $$;
 -- write before its transaction ends, and the session's tickets stay locked until then. The
 -- trigger's argument, if it has one, is the migration lock, which covers all rows.
 --
--- The usual case comes first, with one query: the writer has one ticket, and no row needs another.
+-- Any role can attach the function to a table of its own, and must not get code run as fence_owner
+-- that way. So the function first checks that no temporary view can stand in for a transition
+-- table, and that the columns exist: the server reads r.name as name(r) otherwise, which may call a
+-- cast. has_column_privilege fails for a missing column, and needs no query.
+--
+-- The usual case comes next, with one query: the writer has one ticket, and no row needs another.
 create or replace function fence.rows_body(lock text) returns text
 language plpgsql immutable set search_path = pg_catalog, fence, pg_temp as $$
 begin
-  return replace(replace(replace(replace($body$
+  return replace(replace(replace(replace(replace($body$
 declare
   carried text[];
   needed text;
 begin
+  if tg_op <> 'TRUNCATE'
+     and (num_nulls({columns}) > 0
+          or num_nulls(to_regclass('fence_old'), to_regclass('fence_new')) < 2)
+  then
+    raise exception 'a temporary table or view must not be named fence_old or fence_new'
+      using errcode = 'reserved_name';
+  end if;
   if tg_level <> 'ROW' and fence.keeps_snapshot() then
     perform fence.check_rewritten();
     found := false;
@@ -112,6 +124,9 @@ end $body$, '{usual}', (select string_agg(format($usual$
       ('INSERT', 'select {lock} as lock from fence_new r'),
       ('UPDATE', 'select {lock} as lock from fence_old r union all select {lock} from fence_new r')
     ) t (op, source))),
+    '{columns}', (select string_agg(
+        format('has_column_privilege(tg_relid, %L, ''select'')', part[1]::name), ', ')
+      from regexp_matches(lock, '\{([^{}]+)\}', 'g') part)),
     '{lock}', fence.lock_expression(lock)),
     '{row_query}', quote_literal('select ' || fence.lock_expression(lock) || ' from (select ($1).*) r')),
     '{pattern}', quote_literal(lock));
@@ -175,7 +190,7 @@ $$;
 
 -- Returns the trigger function of a pattern, and creates it if there is none. The owner of a
 -- partitioned table needs the right to execute it, or CREATE TABLE cannot copy the row-level triggers
--- to a partition. It cannot be called, and without a right to the schema no role can name it.
+-- to a partition. It cannot be called, and fence.rows_body makes it harmless on other tables.
 create or replace function fence.function_for_rows(pattern text) returns regproc
 language plpgsql as $$
 declare

@@ -92,7 +92,7 @@ $$;
 
 -- Whether a table has the triggers for this guard rule; gateways of earlier releases call this
 -- function. Their `install` replaces it, so its source is also where a gateway reads the revision
--- of the fence.
+-- of the fence, and whether `gateway dev` has made it.
 create or replace function fence.is_guarded(guarded oid, kind text, pattern text) returns boolean
 language sql stable security definer set search_path = pg_catalog, fence, pg_temp as $$
   -- revision {revision}

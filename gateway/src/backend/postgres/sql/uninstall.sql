@@ -8,8 +8,9 @@ declare
   role name;
   guarded regclass;
 begin
-  if to_regclass('fence.hw') is null and obj_description(to_regnamespace('fence'), 'pg_namespace')
-     not like 'lockd fence%'
+  if to_regnamespace('fence') is not null and to_regclass('fence.hw') is null
+     and coalesce(obj_description(to_regnamespace('fence'), 'pg_namespace'), '')
+       not like 'lockd fence%'
   then
     raise exception 'the schema fence in the database % is not lockd''s', current_database()
       using errcode = 'invalid_schema_name', hint = 'It is left as it is.';
@@ -55,4 +56,13 @@ begin
       raise warning 'the role % stays: %', role, sqlerrm;
     end;
   end loop;
+  if to_regrole('fence_owner') is null
+     and shobj_description(to_regrole('fence_admin_option'), 'pg_authid') = made
+  then
+    begin
+      drop role fence_admin_option;
+    exception when dependent_objects_still_exist or insufficient_privilege then
+      raise warning 'the role fence_admin_option stays: %', sqlerrm;
+    end;
+  end if;
 end $lockd$;

@@ -1,12 +1,14 @@
 //! `gateway uninstall`: removes the fence, and restores the saved users.
 
+use std::collections::BTreeSet;
+
 use super::replay::{Replay, Rights};
 use super::saved_users::{Before, KEPT, Users};
 use crate::backend::redis::fence::acl::{REGISTRATION, restricted};
 use crate::backend::redis::fence::data;
 use crate::backend::redis::fence::nodes::Nodes;
 use crate::backend::redis::fence::seal_user::SEAL_USER;
-use crate::backend::redis::wire::link::{Batch, Link, refused};
+use crate::backend::redis::wire::link::{Batch, EARLIER_CONNECTION_NAME, Link, fact, refused};
 use crate::config::RedisConfig;
 use crate::net::upstream::InstallError;
 use crate::rules::redis::FENCE_KEY;
@@ -36,6 +38,30 @@ pub async fn uninstall(
         }
     }
     Ok(left)
+}
+
+/// Describes the gateways that are connected to any node.
+pub(crate) async fn gateways(
+    config: &RedisConfig,
+    admin: Option<&str>,
+) -> Result<Vec<String>, InstallError> {
+    let mut gateways = BTreeSet::new();
+    for mut node in Nodes::reach(config, admin).await?.all(config)? {
+        let own = node.link.ask(&["CLIENT", "INFO"]).await?;
+        let own = own.text().and_then(|client| fact(client, "id"));
+        let clients = node.link.ask(&["CLIENT", "LIST", "TYPE", "normal"]).await?;
+        for client in clients.text().unwrap_or_default().lines() {
+            // The connection names of all versions begin with that of the first.
+            let name = fact(client, "name").unwrap_or_default();
+            if name.starts_with(EARLIER_CONNECTION_NAME) && fact(client, "id") != own {
+                let user = fact(client, "user").unwrap_or_default();
+                let address = fact(client, "addr").unwrap_or_default();
+                let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+                gateways.insert(format!("{user} at {host}"));
+            }
+        }
+    }
+    Ok(gateways.into_iter().collect())
 }
 
 async fn remove(

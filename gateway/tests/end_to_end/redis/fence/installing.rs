@@ -8,6 +8,7 @@ use gateway::backend::redis::install::install;
 
 use super::command_of;
 use crate::common::redis::{Client, ROOT, RedisBed, assert_code, with_invoices};
+use crate::common::run_gateway;
 
 /// Asserts that `install` refuses with these words, and leaves the users as they were.
 async fn assert_refused(bed: &RedisBed, text: &str, words: &str) {
@@ -192,4 +193,18 @@ async fn a_users_database_limit_is_kept() {
     assert_limit(&mut app).await;
     assert_eq!(app.ask(&["FENCE", "TICKET"]).await, "+OK");
     assert_limit(&mut app).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn uninstall_names_a_connected_gateway() {
+    let bed = RedisBed::new().await;
+    let uninstall = ["uninstall", "--admin", ROOT.unwrap()];
+    let (code, said) = run_gateway(&uninstall, &bed.config_file());
+    assert!(code == Some(0) && !said.contains("connected"), "{said}");
+    install(&bed.redis(), ROOT).await.unwrap();
+    let gateway = bed.gateway().await;
+    let _holder = bed.holder(gateway.address, &[("orders/1", 7)]).await;
+    let (code, said) = run_gateway(&uninstall, &bed.config_file());
+    let is_noted = said.contains("still connected (lockd-gateway at 127.0.0.1)");
+    assert!(code == Some(0) && is_noted, "{said}");
 }

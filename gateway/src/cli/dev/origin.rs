@@ -1,0 +1,87 @@
+//! Tells the fence of a trial from one that `gateway install` has made, on which jobs may rely.
+
+use super::{mysql, postgres};
+use crate::cli::{CONFIG, Failure, uninstall};
+use crate::config::Upstream;
+
+/// The command that has made a server's fence.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// Only `gateway dev`, or there is no fence yet.
+    Trial,
+    /// `gateway install`, possibly after a trial, or something that cannot be recognised.
+    Other,
+}
+
+impl Origin {
+    pub(super) fn new(is_trial: bool) -> Origin {
+        if is_trial {
+            Origin::Trial
+        } else {
+            Origin::Other
+        }
+    }
+
+    /// Builds the refusal of a trial without rules on a server that already has a fence.
+    pub(super) fn refuse_to_replace(self, place: &str) -> Failure {
+        let remedy = match self {
+            Origin::Trial => "Repeat the earlier trial's command, or run this one with --uninstall",
+            Origin::Other => "Use `gateway serve` with that fence's configuration",
+        };
+        refusal(format!(
+            "{place} already has a fence with guard rules or for another gateway, which this \
+             command would replace. Nothing was changed. {remedy}"
+        ))
+    }
+
+    /// Tells the user how to undo an installation.
+    pub(super) fn how_to_remove(self) -> &'static str {
+        match self {
+            Origin::Trial => "to remove them, run this command again with --uninstall",
+            Origin::Other => "the fence was there before, so only `gateway uninstall` removes it",
+        }
+    }
+}
+
+/// Fails unless the fence belongs to a trial that has ended. `upstream` has the administrator's
+/// login.
+pub(super) fn require_removable(
+    upstream: &Upstream,
+    admin_url: Option<&str>,
+) -> Result<(), Failure> {
+    let origin = match upstream {
+        Upstream::Postgres(config) => postgres::existing(config)?.origin,
+        Upstream::Mysql(config) => mysql::existing(config)?.origin,
+        _ => Origin::Other,
+    };
+    if origin == Origin::Other {
+        return Err(refusal(
+            "the schema fence is not from a trial, or `gateway install` has taken it over, so jobs \
+             may rely on it. Nothing was changed. To remove a fence anyway, run `gateway \
+             uninstall` with its configuration"
+                .to_owned(),
+        ));
+    }
+    match uninstall::connected_gateways(upstream, admin_url)? {
+        None => Ok(()),
+        Some(gateways) => Err(refusal(format!(
+            "a gateway is still connected ({gateways}), and needs the fence. Nothing was changed. \
+             Stop that gateway first"
+        ))),
+    }
+}
+
+/// The state of a server before a trial.
+pub(super) struct Existing {
+    pub(super) origin: Origin,
+    /// Whether the fence may serve gateways of another cell.
+    pub(super) has_other_gateways: bool,
+    pub(super) has_guards: bool,
+}
+
+fn refusal(message: String) -> Failure {
+    Failure {
+        code: CONFIG,
+        message,
+    }
+}
