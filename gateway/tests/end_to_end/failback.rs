@@ -235,10 +235,8 @@ async fn an_unseen_postgresql_successor_still_fences_old_holders() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unseen_mariadb_successor_still_fences_old_holders() {
-    if mysql::is_mysql() {
-        return eprintln!("not with MySQL: the test sets replication up in MariaDB's way");
-    }
+async fn an_unseen_mariadb_successor_still_fences_old_holders_mariadb_only() {
+    mysql::require_mariadb("its statements for replication differ");
     let start = |id: &str| mysql::start_server(&[id, "--log-slave-updates", "--gtid-strict-mode"]);
     let (primary, replica) = (start("--server-id=1"), start("--server-id=2"));
     mariadb::replication::follow(&replica, &primary).unwrap();

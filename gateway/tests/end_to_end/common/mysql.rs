@@ -29,6 +29,15 @@ pub fn is_mysql() -> bool {
     std::env::var_os(mariadb::MYSQL_PROGRAM).is_some()
 }
 
+/// Fails a test that cannot run on MySQL, because the test harness could only report it as passed.
+/// Its name must contain `mariadb_only`, so that `cargo xtask` skips it and says so.
+pub fn require_mariadb(reason: &str) {
+    assert!(
+        !is_mysql(),
+        "this test cannot run on MySQL ({reason}): pass `--skip mariadb_only`"
+    );
+}
+
 pub fn start_server(flags: &[&str]) -> Server {
     start_server_with(flags, &[])
 }

@@ -168,7 +168,7 @@ impl Clients {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("Java is needed: run `cargo xtask test`");
+            .expect("Java is needed: run `cargo xtask peers`");
         Clients {
             orders: child.stdin.take().unwrap(),
             answers: BufReader::new(child.stdout.take().unwrap()),

@@ -9,7 +9,7 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 
 use crate::common::mysql::{
-    MysqlBed, connect, is_mysql, number, refused, run, run_all, start_server,
+    MysqlBed, connect, number, refused, require_mariadb, run, run_all, start_server,
 };
 use crate::common::{in_time, until};
 
@@ -283,11 +283,8 @@ async fn wait_for(replica: &mut Conn, table: &str) {
 }
 
 #[tokio::test]
-async fn replication_survives_a_new_era_after_restarts() {
-    if is_mysql() {
-        eprintln!("not with MySQL: its statements for replication are others, its events the same");
-        return;
-    }
+async fn replication_survives_a_new_era_after_restarts_mariadb_only() {
+    require_mariadb("its statements for replication differ");
     let flags = |id: u32| {
         [
             format!("--server-id={id}"),

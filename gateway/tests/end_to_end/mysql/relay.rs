@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::certificate;
 use crate::common::mysql::{
-    MysqlBed, connect, is_mysql, refused, run, start_server_with, try_connect,
+    MysqlBed, connect, refused, require_mariadb, run, start_server_with, try_connect,
 };
 use crate::common::mysql_raw::{DEPRECATE_EOF, RawMysql, command, packet, query, read_packet};
 
@@ -304,11 +304,8 @@ async fn accounts_with_rights_on_the_fence_are_refused() {
 }
 
 #[tokio::test]
-async fn a_ticket_that_is_sent_ahead_of_the_login_counts() {
-    if is_mysql() {
-        eprintln!("not with MySQL: it asks again how this client logs in");
-        return;
-    }
+async fn a_ticket_that_is_sent_ahead_of_the_login_counts_mariadb_only() {
+    require_mariadb("it switches this client's authentication method");
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let write = query("update orders set v = 'ahead' where id = 1");

@@ -15,7 +15,7 @@ use mysql_async::{ChangeUserOpts, Conn, Error, Opts, OptsBuilder, SslOpts};
 
 use crate::common::haproxy::Haproxy;
 use crate::common::mysql::{
-    MysqlBed, code, connect, is_mysql, number, refused, run, run_all, start_server,
+    MysqlBed, code, connect, number, refused, require_mariadb, run, run_all, start_server,
     start_server_with, try_connect,
 };
 use crate::common::{Running, certificate, run_gateway, until};
@@ -29,19 +29,15 @@ struct Pair {
 }
 
 impl Pair {
-    /// Returns `None` with MySQL, whose statements for replication differ.
-    async fn new() -> Option<Pair> {
-        if is_mysql() {
-            eprintln!("not with MySQL: the test sets replication up in MariaDB's way");
-            return None;
-        }
+    async fn new() -> Pair {
+        require_mariadb("its statements for replication differ");
         let start = |id: &str| start_server(&[id, "--log-slave-updates", "--gtid-strict-mode"]);
         let (primary, replica) = (start("--server-id=1"), start("--server-id=2"));
         replication::follow(&replica, &primary).unwrap();
         let bed = MysqlBed::on(Arc::new(primary)).await;
         let pair = Pair { bed, replica };
         pair.catch_up();
-        Some(pair)
+        pair
     }
 
     async fn at_replica(&self) -> Conn {
@@ -58,10 +54,8 @@ impl Pair {
 }
 
 #[tokio::test]
-async fn a_restarted_replica_logs_nothing_of_its_own() {
-    let Some(mut pair) = Pair::new().await else {
-        return;
-    };
+async fn a_restarted_replica_logs_nothing_of_its_own_mariadb_only() {
+    let mut pair = Pair::new().await;
     pair.replica.stop();
     pair.replica.run().unwrap();
     let mut replica = pair.at_replica().await;
@@ -83,10 +77,8 @@ async fn a_restarted_replica_logs_nothing_of_its_own() {
 }
 
 #[tokio::test]
-async fn check_and_install_refuse_a_replica() {
-    let Some(pair) = Pair::new().await else {
-        return;
-    };
+async fn check_and_install_refuse_a_replica_mariadb_only() {
+    let pair = Pair::new().await;
     let mut config = pair.bed.mysql();
     config.port = pair.replica.port();
     let mut replica = pair.at_replica().await;
@@ -108,10 +100,8 @@ async fn check_and_install_refuse_a_replica() {
 }
 
 #[tokio::test]
-async fn install_finds_the_primary_before_accounts_exist() {
-    let Some(pair) = Pair::new().await else {
-        return;
-    };
+async fn install_finds_the_primary_before_accounts_exist_mariadb_only() {
+    let pair = Pair::new().await;
     let primary = pair.bed.server.address();
     let hosts = format!("{},{primary}", pair.replica.address());
     let file = pair.bed.dir.path().join("gateway.toml");
@@ -126,11 +116,8 @@ async fn install_finds_the_primary_before_accounts_exist() {
 }
 
 #[tokio::test]
-async fn install_refuses_galera_and_changes_nothing() {
-    if is_mysql() {
-        eprintln!("not with MySQL: it has no Galera");
-        return;
-    }
+async fn install_refuses_galera_and_changes_nothing_mariadb_only() {
+    require_mariadb("it has no Galera");
     let ports = lockd_servers::free_ports(2).unwrap();
     let group = format!("127.0.0.1:{}", ports[0]);
     let node = start_server(&[
@@ -251,19 +238,15 @@ async fn change_primary(mut pair: Pair, hosts: &str, crashes: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_switchover_among_several_hosts_is_followed() {
-    let Some(pair) = Pair::new().await else {
-        return;
-    };
+async fn a_switchover_among_several_hosts_is_followed_mariadb_only() {
+    let pair = Pair::new().await;
     let hosts = format!("{},{}", pair.replica.address(), pair.bed.server.address());
     change_primary(pair, &hosts, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_behind_a_load_balancer_is_followed() {
-    let Some(pair) = Pair::new().await else {
-        return;
-    };
+async fn a_crash_behind_a_load_balancer_is_followed_mariadb_only() {
+    let pair = Pair::new().await;
     let (primary, replica) = (pair.bed.server.address(), pair.replica.address());
     let balancer = Haproxy::start(&format!(
         "server a {primary} check inter 100ms fall 1\nserver b {replica} backup\ntimeout check 60s"
@@ -272,10 +255,8 @@ async fn a_crash_behind_a_load_balancer_is_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolled_back_switchover_readmits_no_stale_holder() {
-    let Some(mut pair) = Pair::new().await else {
-        return;
-    };
+async fn a_rolled_back_switchover_readmits_no_stale_holder_mariadb_only() {
+    let mut pair = Pair::new().await;
     let hosts = format!("{},{}", pair.replica.address(), pair.bed.server.address());
     let (gateway, locks, _cell) = serve(&pair, &hosts).await;
     let lock = format!("{}/orders/1", pair.bed.database);
@@ -311,10 +292,8 @@ async fn a_rolled_back_switchover_readmits_no_stale_holder() {
 }
 
 #[tokio::test]
-async fn a_session_on_another_server_is_not_admitted() {
-    let Some(pair) = Pair::new().await else {
-        return;
-    };
+async fn a_session_on_another_server_is_not_admitted_mariadb_only() {
+    let pair = Pair::new().await;
     pair.promote();
     // The balancer alternates between the servers, so the client's connection reaches the promoted
     // replica and the gateway's own connection the old primary.

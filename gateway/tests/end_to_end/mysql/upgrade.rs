@@ -8,7 +8,9 @@ use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
 use super::transaction_tickets::present;
-use crate::common::mysql::{MysqlBed, is_mysql, number, refused, run, run_all, start_server};
+use crate::common::mysql::{
+    MysqlBed, number, refused, require_mariadb, run, run_all, start_server,
+};
 use crate::common::until;
 
 const VERSION_2: &str = include_str!("../released/mysql_fence_8254c1e.sql");
@@ -305,11 +307,8 @@ async fn uninstall_is_complete_and_reversible() {
 }
 
 #[tokio::test]
-async fn install_works_with_password_and_engine_policies() {
-    if is_mysql() {
-        eprintln!("not with MySQL: not every package of it can check passwords");
-        return;
-    }
+async fn install_works_with_password_and_engine_policies_mariadb_only() {
+    require_mariadb("not every package of it can check passwords");
     let server = start_server(&["--enforce-storage-engine=InnoDB"]);
     let bed = MysqlBed::on(Arc::new(server)).await;
     uninstall(&bed).await;

@@ -370,11 +370,8 @@ async fn a_paused_writer_blocks_no_new_era_in_mariadb() {
 }
 
 #[tokio::test]
-async fn a_hard_link_to_mariadbs_marks_changes_nothing() {
-    if mysql::is_mysql() {
-        eprintln!("not with MySQL: its tables have no such files");
-        return;
-    }
+async fn a_hard_link_to_mariadbs_marks_changes_nothing_mariadb_only() {
+    mysql::require_mariadb("its tables have no such files");
     let bed = MysqlBed::on(Arc::new(mysql::start_server(&[]))).await;
     let gateway = bed.gateway().await;
     let mut holder = bed.app(&gateway).await;
