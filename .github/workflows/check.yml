@@ -11,14 +11,21 @@ permissions:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 60
+    # Together, these jobs run the same commands as `.ci/run`.
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [test, lint, versions, peers, tools, python, node, java, go]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6
+        if: contains(fromJSON('["go", "peers"]'), matrix.part)
         with:
           go-version: "1.26"
           cache-dependency-path: lockd/client/go/tests/go.sum
       - uses: actions/setup-node@v5
+        if: contains(fromJSON('["node", "tools"]'), matrix.part)
         with:
           node-version: "20"
       - uses: actions/setup-python@v6
@@ -28,4 +35,4 @@ jobs:
       - run: rustup toolchain install 1.95 --component clippy,rustfmt && rustup default 1.95
       # The chaos tests run in user namespaces, which Ubuntu restricts.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run
+      - run: cargo xtask ${{ matrix.part }}

@@ -28,7 +28,7 @@ pub(crate) struct BenchArgs {
 }
 
 pub(crate) fn run(arguments: &BenchArgs) -> Result<(), Failure> {
-    packages::provide_tools(&["valgrind"])?;
+    packages::provide(&["valgrind"])?;
     let root = workspace_root();
     let build = ["build", "--release", "--package=instructions"];
     step::run(step::cargo().args(build).current_dir(&root))?;

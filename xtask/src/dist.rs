@@ -145,7 +145,7 @@ fn copy_documents(source: &Path, to: &Path) -> Result<(), Failure> {
 
 /// Builds `deploy/Containerfile` from the packages in `dist`, and puts its archive beside them.
 fn build_image(root: &Path, dist: &Path, base: Option<&str>, archive: &str) -> Result<(), Failure> {
-    packages::provide_tools(&["buildah"])?;
+    packages::provide(&["buildah"])?;
     let name = format!("lockd:{VERSION}");
     let mut build = Command::new("buildah");
     build.args(["build", "--tag", &name, "--file"]);

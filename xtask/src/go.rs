@@ -3,10 +3,10 @@
 //! The client has no dependencies. Its tests against servers need drivers, so they are a second
 //! module.
 
-use std::ffi::OsString;
 use std::process::Command;
 
 use crate::Failure;
+use crate::step::Variables;
 use crate::workshop::Workshop;
 
 /// The oldest Go release that staticcheck supports. The client itself builds with the release in
@@ -16,7 +16,7 @@ const VERSION_MIN: [u32; 2] = [1, 26];
 const STATICCHECK: &str = "honnef.co/go/tools/cmd/staticcheck@v0.8.2";
 
 /// Checks the Go client's module and its test module, with `variables` set for every child process.
-pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
+pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
     check_version()?;
     let workshop = Workshop::new("go", variables)?;
     // gofmt succeeds even if it lists files that need formatting.

@@ -1,10 +1,10 @@
 //! `cargo xtask java`: checks the format of the Java client, compiles it with all warnings as
 //! errors, and tests it.
 
-use std::ffi::OsString;
 use std::fs;
 
 use crate::Failure;
+use crate::step::Variables;
 use crate::workshop::Workshop;
 
 /// JVM options for a fast start: Maven exits before the optimising compiler would pay off.
@@ -14,16 +14,16 @@ const MAVEN_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC";
 pub(crate) const REPOSITORY: &str = "repository";
 
 /// Builds and checks the Java client, with `variables` set for every child process.
-pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
+pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
     verify("--activate-profiles=check", variables)
 }
 
 /// Tests the Java client with the lowest supported version of each library.
-pub(crate) fn check_oldest(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
+pub(crate) fn check_oldest(variables: &Variables) -> Result<(), Failure> {
     verify("--activate-profiles=check,oldest", variables)
 }
 
-fn verify(profiles: &str, variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
+fn verify(profiles: &str, variables: &Variables) -> Result<(), Failure> {
     let workshop = Workshop::new("java", variables)?;
     maven(workshop, &[profiles, "verify"])
 }

@@ -9,16 +9,21 @@ mod dist;
 mod go;
 mod ignored;
 mod java;
+mod long;
 mod macos;
 mod node;
 mod packages;
+mod parts;
 mod python;
 mod released;
 mod servers;
 mod step;
+mod suites;
 mod surroundings;
 mod test;
 mod tidy;
+mod times;
+mod versions;
 mod watchdog;
 mod workshop;
 
@@ -27,6 +32,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+
+use crate::parts::Part;
+use crate::surroundings::within;
 
 /// Development tasks of the workspace, such as testing and packaging.
 #[derive(Parser)]
@@ -38,16 +46,12 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Sets up what the tests need, then checks and tests the whole workspace.
+    /// Installs the databases, and runs the tests that need no toolchain but Rust.
     Test(test::TestArgs),
-    /// Checks and tests the Go client.
-    Go,
-    /// Builds the Python package of the client, and checks and tests it.
-    Python,
-    /// Builds the Node.js package of the client, and checks and tests it.
-    Node,
-    /// Builds the Java client, and checks and tests it.
-    Java,
+    /// Runs the rest of the check: the next eight commands, two at a time.
+    Rest,
+    #[command(flatten)]
+    Part(Part),
     /// Runs the client suites of earlier releases against today's clients. LOCKD and GATEWAY may
     /// name programs that are already built.
     Released(released::clients::ReleasedArgs),
@@ -79,17 +83,15 @@ enum Command {
 fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         Command::Test(arguments) => test::run(&arguments),
-        Command::Go => workshop::check_alone(go::check),
-        Command::Python => workshop::check_alone(python::check),
-        Command::Node => workshop::check_alone(node::check),
-        Command::Java => workshop::check_alone(java::check),
+        Command::Rest => within(|variables| parts::check(&Part::ALL, variables)),
+        Command::Part(part) => within(|variables| parts::check(&[part], variables)),
         Command::Released(arguments) => arguments.run(),
         Command::Servers { sets } => sets.into_iter().try_for_each(servers::provide),
         Command::Macos => macos::check(),
         Command::Tidy => tidy::run(&workspace_root()),
         Command::Bench(arguments) => bench::run(&arguments),
         Command::Dist(arguments) if arguments.test => {
-            test::test_packages(&workspace_root(), &arguments)
+            within(|variables| long::test_packages(&arguments, variables))
         }
         Command::Dist(arguments) => dist::run(&arguments),
         Command::Seeds { arguments } => run_seeds(&arguments),

@@ -3,10 +3,10 @@
 //!
 //! npm puts everything beside the package's sources, so these are copied to `target/node`.
 
-use std::ffi::OsString;
 use std::fs;
 use std::process::Command;
 
+use crate::step::Variables;
 use crate::workshop::Workshop;
 use crate::{Failure, workspace_root};
 
@@ -29,7 +29,7 @@ const SOURCES: &[&str] = &[
 const MADE: &[&str] = &["built-tests", "dist"];
 
 /// Builds and checks the Node.js package, with `variables` set for every child process.
-pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
+pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
     check_version()?;
     let mut workshop = Workshop::new("node", variables)?;
     workshop.lint()?;

@@ -3,6 +3,7 @@
 //! All missing packages are installed by one `apt-get` command, through `sudo` if necessary. Where
 //! that is impossible, the error has the complete command. No service is left enabled.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -71,6 +72,39 @@ const PACKAGES: &[(&str, &[&str])] = &[
     ("maven", &["mvn"]),
 ];
 
+/// The packages that `cargo xtask test` needs: servers and small tools, but no toolchain.
+pub(crate) const SERVERS: &[&str] = &[
+    "curl",
+    "etcd-client",
+    "etcd-server",
+    "faketime",
+    "haproxy",
+    "iproute2",
+    "mariadb-server",
+    "nginx",
+    "openssl",
+    "pgbouncer",
+    "postgresql",
+    "redis-server",
+    "strace",
+];
+
+/// ZooKeeper and its client libraries.
+pub(crate) const ZOOKEEPER: &[&str] = &[
+    "default-jdk-headless",
+    "libcurator-recipes-java",
+    "libzookeeper-java",
+    "python3-kazoo",
+];
+
+/// The packages that check the console, the alerts and the systemd units.
+pub(crate) const TOOLS: &[&str] = &["chromium", "chromium-driver", "prometheus", "systemd"];
+
+pub(crate) const GO: &[&str] = &["golang-go"];
+pub(crate) const JAVA: &[&str] = &["default-jdk-headless", "maven"];
+pub(crate) const NODE: &[&str] = &["nodejs", "npm"];
+pub(crate) const PYTHON: &[&str] = &["python3-venv"];
+
 /// Debian keeps PostgreSQL's programs out of `PATH`, one directory per major version.
 const DEBIAN_VERSIONS: &str = "/usr/lib/postgresql";
 
@@ -103,35 +137,16 @@ const QUIETLY: [&str; 3] = [
     "SYSTEMD_OFFLINE=1",
 ];
 
-/// Installs each package of [`PACKAGES`] and of `more` that is missing.
-pub(crate) fn provide(more: &[&'static str]) -> Result<(), Failure> {
-    let mut packages = missing_packages();
-    packages.extend(missing_of(more));
-    install(&packages)?;
-    match missing_packages().as_slice() {
+/// Installs the packages in `wanted` that are missing, and no others.
+pub(crate) fn provide(wanted: &[&'static str]) -> Result<(), Failure> {
+    install(&missing(wanted))?;
+    match missing(wanted).as_slice() {
         [] => Ok(()),
         still => Err(Failure(format!(
             "the programs of {} are neither on the PATH nor under {DEBIAN_VERSIONS}/*/bin",
             still.join(", ")
         ))),
     }
-}
-
-/// Installs those packages of [`PACKAGES`] that are in `wanted` and are missing.
-pub(crate) fn provide_only(wanted: &[&str]) -> Result<(), Failure> {
-    let mut packages = missing_packages();
-    packages.retain(|package| wanted.contains(package));
-    install(&packages)
-}
-
-/// Installs the Debian packages in `tools` that are missing, and no others.
-pub(crate) fn provide_tools(tools: &[&'static str]) -> Result<(), Failure> {
-    install(&missing_of(tools))
-}
-
-fn missing_of(packages: &[&'static str]) -> Vec<&'static str> {
-    let missing = packages.iter().filter(|it| !has(it) && !is_installed(it));
-    missing.copied().collect()
 }
 
 /// Installs packages of Debian or Ubuntu.
@@ -185,17 +200,20 @@ pub(crate) fn as_root(program: &str) -> Command {
     sudo
 }
 
-fn missing_packages() -> Vec<&'static str> {
-    let directories = search_path();
-    let missing = PACKAGES
-        .iter()
-        .filter(|(_, programs)| !missing_from(programs, &directories).is_empty());
-    let mut missing: Vec<_> = missing.map(|(package, _)| *package).collect();
-    // Debian ships `ensurepip`, a part of Python's standard library, in a separate package.
-    if !succeeds(Command::new("python3").args(["-c", "import ensurepip"])) {
-        missing.push("python3-venv");
+fn missing(packages: &[&'static str]) -> Vec<&'static str> {
+    let packages = BTreeSet::from_iter(packages.iter().copied());
+    Vec::from_iter(packages.into_iter().filter(|package| !is_there(package)))
+}
+
+fn is_there(package: &'static str) -> bool {
+    match PACKAGES.iter().find(|(name, _)| *name == package) {
+        Some((_, programs)) => missing_from(programs, &search_path()).is_empty(),
+        // Debian ships `ensurepip`, a part of Python's standard library, in a separate package.
+        None if package == "python3-venv" => {
+            succeeds(Command::new("python3").args(["-c", "import ensurepip"]))
+        }
+        None => has(package) || is_installed(package),
     }
-    missing
 }
 
 fn is_installed(package: &str) -> bool {

@@ -4,11 +4,11 @@
 //! All output goes under `target/`. The tests start `lockd` and `gateway`, so these are built
 //! first.
 
-use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use crate::step::Variables;
 use crate::workshop::Workshop;
 use crate::{Failure, step};
 
@@ -28,7 +28,7 @@ const EXAMPLE: &str = "../../../examples/python";
 const PROGRAMS: &str = "../contract/programs.py";
 
 /// Builds and checks the Python package, with `variables` set for every child process.
-pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
+pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
     let mut workshop = Workshop::new("python", variables)?;
     let caches = [
         ("MYPY_CACHE_DIR", "mypy"),

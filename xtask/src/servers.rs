@@ -4,7 +4,6 @@
 //! installed; each program is pointed to the loader and the libraries that lie beside it, so that
 //! it runs in place.
 
-use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -12,6 +11,7 @@ use std::process::{Command, Stdio};
 
 use clap::ValueEnum;
 
+use crate::step::Variable;
 use crate::{Failure, packages};
 
 /// The directory into which the database servers are unpacked. The unprivileged user that runs them
@@ -88,7 +88,7 @@ impl Set {
 
     /// Returns the environment variables that make tests prefer this set of servers to the
     /// installed ones.
-    pub(crate) fn variables(self) -> Vec<(&'static str, OsString)> {
+    pub(crate) fn variables(self) -> Vec<Variable> {
         let (release, root) = (self.release(), self.release().root());
         let valkey = (self == Set::Valkey).then(|| root.join(VALKEY));
         let programs = release.programs.iter().map(|(below, _)| root.join(below));
@@ -115,7 +115,7 @@ pub(crate) fn provide(set: Set) -> Result<(), Failure> {
         // Only root can unpack Debian's packages with their owners, and write into `DIRECTORY`.
         return provide_as_root(set);
     }
-    packages::provide_tools(packages::UNPACKING)?;
+    packages::provide(packages::UNPACKING)?;
     remove(&root)?;
     fs::create_dir_all(DIRECTORY).map_err(unwritable)?;
     run(Command::new("mmdebstrap")
@@ -148,6 +148,8 @@ pub(crate) fn provide(set: Set) -> Result<(), Failure> {
 /// Unpacks the servers of a set by starting this program again through `sudo`.
 fn provide_as_root(set: Set) -> Result<(), Failure> {
     let own = std::env::current_exe().map_err(unwritable)?;
+    // If cargo has replaced the running executable, Linux appends " (deleted)" to its name.
+    let own = own.with_file_name("xtask");
     let own = own.to_string_lossy();
     let value = set.to_possible_value();
     let name = value.as_ref().map_or("", |value| value.get_name());
@@ -155,8 +157,8 @@ fn provide_as_root(set: Set) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure(format!(
-        "the tests need current databases in {DIRECTORY}. Test with `--servers installed`, or run \
-         this command as root and start again:\n    {own} servers {name}"
+        "these tests need further databases in {DIRECTORY}. Run this command as root, and start \
+         again:\n    {own} servers {name}"
     )))
 }
 

@@ -2,15 +2,21 @@
 
 use std::cell::Cell;
 use std::ffi::OsString;
-use std::io::{self, BufRead as _, BufReader};
+use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::path::Path;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::Failure;
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+
 use crate::watchdog::{self, IGNORED_TEST_TIMEOUT, SlowTests, TEST_TIMEOUT};
+use crate::{Failure, times};
+
+/// An environment variable for child processes.
+pub(crate) type Variable = (&'static str, OsString);
+pub(crate) type Variables = [Variable];
 
 /// Prefixes of the variables that cargo sets for xtask itself. Some build scripts read them, so
 /// passing them on would rebuild those packages after each manual `cargo build` and each xtask
@@ -51,14 +57,19 @@ pub(crate) fn run_cargo(
     variables: &[(&str, OsString)],
 ) -> Result<(), Failure> {
     let mut command = cargo_with(root, step, variables);
-    let timeout = match step.contains(&"--ignored") {
+    match step.first() == Some(&"test") {
+        true => run_tests(&mut command),
+        false => run(&mut command),
+    }
+}
+
+/// Runs `cargo test` or a test program, and gives each test a timeout.
+pub(crate) fn run_tests(command: &mut Command) -> Result<(), Failure> {
+    let timeout = match command.get_args().any(|word| word == "--ignored") {
         true => IGNORED_TEST_TIMEOUT,
         false => TEST_TIMEOUT,
     };
-    match step.first() == Some(&"test") {
-        true => run_piped(&mut command, timeout),
-        false => run(&mut command),
-    }
+    run_piped(command, timeout)
 }
 
 /// Runs cargo with these variables, and returns its standard output.
@@ -67,13 +78,20 @@ pub(crate) fn cargo_output(
     step: &[&str],
     variables: &[(&str, OsString)],
 ) -> Result<String, Failure> {
-    let mut command = cargo_with(root, step, variables);
-    let shown = prepare(&mut command);
+    output(&mut cargo_with(root, step, variables))
+}
+
+/// Runs a program, and returns its standard output.
+pub(crate) fn output(command: &mut Command) -> Result<String, Failure> {
+    let shown = prepare(command);
+    println!("xtask: {shown}");
     let mut printed = Vec::new();
     finish(&shown, || {
-        let output = command.stderr(Stdio::inherit()).output()?;
-        printed = output.stdout;
-        Ok(output.status)
+        let mut child = command.stdout(Stdio::piped()).spawn()?;
+        if let Some(mut stdout) = child.stdout.take() {
+            stdout.read_to_end(&mut printed)?;
+        }
+        wait(&mut child)
     })?;
     Ok(String::from_utf8_lossy(&printed).into_owned())
 }
@@ -89,10 +107,25 @@ thread_local! {
     static IS_ASIDE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Buffers the output of this thread's programs until they exit, so that it is not mixed with the
-/// output of other threads.
-pub(crate) fn go_aside() {
-    IS_ASIDE.set(true);
+/// Runs two steps at once, and returns both results. The output of each program of `other` is
+/// buffered until that program exits, so that it is not mixed with the output of `one`.
+pub(crate) fn side_by_side<A, B: Send>(
+    one: impl FnOnce() -> A,
+    other: impl FnOnce() -> B + Send,
+) -> (A, B) {
+    thread::scope(|scope| {
+        let other = scope.spawn(|| {
+            IS_ASIDE.set(true);
+            other()
+        });
+        let one = one();
+        (
+            one,
+            other
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+        )
+    })
 }
 
 /// Runs a program to its end.
@@ -102,7 +135,7 @@ pub(crate) fn run(command: &mut Command) -> Result<(), Failure> {
     }
     let shown = prepare(command);
     println!("xtask: {shown}");
-    finish(&shown, || command.status())
+    finish(&shown, || wait(&mut command.spawn()?))
 }
 
 /// Runs a program and reads its output. The error repeats why tests failed, so that the end of a
@@ -110,6 +143,7 @@ pub(crate) fn run(command: &mut Command) -> Result<(), Failure> {
 fn run_piped(command: &mut Command, timeout: Duration) -> Result<(), Failure> {
     let shown = prepare(command);
     let aside = IS_ASIDE.get();
+    let is_cargo = Path::new(command.get_program()).ends_with("cargo");
     let when = if aside { "beside the next step: " } else { "" };
     println!("xtask: {when}{shown}");
     let (keep, kept) = mpsc::channel::<String>();
@@ -135,12 +169,12 @@ fn run_piped(command: &mut Command, timeout: Duration) -> Result<(), Failure> {
                 slow.read(&line, Instant::now());
                 said.push(line);
             }
-            if let Some(status) = child.try_wait()? {
-                return Ok(status);
+            if has_exited(&child, WaitIdOptions::NOHANG)? {
+                return wait(&mut child);
             }
             let names = slow.take_overdue(Instant::now(), timeout);
             if !names.is_empty() {
-                watchdog::kill_test_program(&mut child);
+                watchdog::kill_test_program(&mut child, is_cargo);
                 overdue.extend(names);
             }
             thread::sleep(POLL_PAUSE);
@@ -156,6 +190,20 @@ fn run_piped(command: &mut Command, timeout: Duration) -> Result<(), Failure> {
         }
         Failure(what + &panics(&said))
     })
+}
+
+/// Waits for a child, and counts its CPU time.
+fn wait(child: &mut Child) -> io::Result<ExitStatus> {
+    has_exited(child, WaitIdOptions::empty())?;
+    times::count(child);
+    child.wait()
+}
+
+/// Checks whether a child has exited, without reaping it, so that its times stay readable.
+fn has_exited(child: &Child, options: WaitIdOptions) -> io::Result<bool> {
+    let options = options | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+    let exited = || waitid(WaitId::Pid(Pid::from_child(child)), options);
+    Ok(rustix::io::retry_on_intr(exited)?.is_some())
 }
 
 /// Extracts the first lines of each panic from the output of tests.
@@ -221,10 +269,23 @@ mod tests {
     }
 
     #[test]
+    fn under_cargo_only_the_test_program_is_killed() {
+        let directory = tempfile::tempdir().unwrap();
+        let cargo = directory.path().join("cargo");
+        std::os::unix::fs::symlink("/bin/sh", &cargo).unwrap();
+        let slow = "echo test a::b has been running for over 60 seconds";
+        let mut command = Command::new(cargo);
+        command.args(["-c", &format!("sh -c '{slow}; exec sleep 600'; exit 101")]);
+        let Failure(error) = run_piped(&mut command, Duration::ZERO).unwrap_err();
+        let end = "(exit status: 101)\nthese tests timed out: a::b";
+        assert!(error.ends_with(end), "{error}");
+    }
+
+    #[test]
     fn a_test_that_hangs_is_killed_and_named() {
         let slow = "echo test a::b has been running for over 60 seconds";
         let mut command = Command::new("sh");
-        command.args(["-c", &format!("sh -c '{slow}; exec sleep 600'; exit 101")]);
+        command.args(["-c", &format!("{slow}; exec sleep 600")]);
         let Failure(error) = run_piped(&mut command, Duration::ZERO).unwrap_err();
         assert!(error.ends_with("these tests timed out: a::b"), "{error}");
     }

@@ -1,11 +1,22 @@
-//! Chooses where the tests keep their files, and how many tests run at once.
+//! Chooses the compiler's settings, where the tests keep their files, and how many run at once.
 //!
 //! Tests kill processes, not machines. A real disk only lets other processes' writes delay each
 //! commit, on a busy machine for longer than a lease. So the tests' files are in memory, if there
 //! is enough.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+
+use crate::step::{Variable, Variables};
+use crate::{Failure, times};
+
+/// Compiler settings for code that is built once. A package that is compiled in one unit takes less
+/// than half the CPU time of one in sixteen, and a tenth less without line numbers for backtraces.
+/// The user's environment overrides them.
+const BUILT_ONCE: [(&str, &str); 3] = [
+    ("CARGO_INCREMENTAL", "0"),
+    ("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1"),
+    ("CARGO_PROFILE_DEV_DEBUG", "0"),
+];
 
 /// The path of an in-memory file system that Linux mounts by default.
 const MEMORY: &str = "/dev/shm";
@@ -16,8 +27,20 @@ const FREE_BYTES_MIN: u64 = 3 << 30;
 /// Name prefix of the test directories; the creator's process id follows.
 const PREFIX: &str = "lockd-tests-";
 
+/// Runs a command's steps with the environment variables for tests, and prints their times.
+pub(crate) fn within(run: impl FnOnce(&Variables) -> Result<(), Failure>) -> Result<(), Failure> {
+    let surroundings = Surroundings::new();
+    let variables = Vec::from_iter(surroundings.variables());
+    for (name, value) in &variables {
+        println!("xtask: export {name}={}", value.display());
+    }
+    times::with_table(|| run(&variables))?;
+    println!("xtask: all passed");
+    Ok(())
+}
+
 /// The environment variables with which tests are started.
-pub(crate) struct Surroundings {
+struct Surroundings {
     /// The tests' temporary directory, which is passed as `TMPDIR` and removed on drop.
     directory: Option<PathBuf>,
     /// The number of tests that run at once, which is passed as `RUST_TEST_THREADS`.
@@ -26,7 +49,7 @@ pub(crate) struct Surroundings {
 
 impl Surroundings {
     /// Creates the tests' temporary directory, and removes the directories of killed runs.
-    pub(crate) fn new() -> Surroundings {
+    fn new() -> Surroundings {
         remove_left_behind(Path::new(MEMORY));
         let free = rustix::fs::statvfs(MEMORY).map_or(0, |at| at.f_bavail * at.f_frsize);
         let directory = Path::new(MEMORY).join(format!("{PREFIX}{}", std::process::id()));
@@ -40,11 +63,16 @@ impl Surroundings {
         }
     }
 
-    pub(crate) fn variables(&self) -> impl Iterator<Item = (&'static str, OsString)> {
+    fn variables(&self) -> impl Iterator<Item = Variable> {
         let directory = self.directory.iter();
         let directory = directory.map(|path| ("TMPDIR", path.into()));
         let threads = self.threads.iter();
-        directory.chain(threads.map(|n| ("RUST_TEST_THREADS", n.to_string().into())))
+        let threads = threads.map(|n| ("RUST_TEST_THREADS", n.to_string().into()));
+        let compiler = BUILT_ONCE.map(|(name, value)| {
+            let chosen = std::env::var_os(name);
+            (name, chosen.unwrap_or_else(|| value.into()))
+        });
+        directory.chain(threads).chain(compiler)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Gives every Rust test a timeout, which `cargo test` lacks.
 //!
 //! `cargo test` prints a warning about a test that has run for a minute. If that test's result does
-//! not follow within the timeout, the test program is killed, and cargo runs the next program.
+//! not follow within the timeout, the test program is killed, and the next program runs.
 
 use std::collections::BTreeMap;
 use std::process::Child;
@@ -52,16 +52,16 @@ impl SlowTests {
     }
 }
 
-/// Kills the test program that cargo is running, or cargo itself if the program cannot be found.
-pub(crate) fn kill_test_program(cargo: &mut Child) {
-    let id = cargo.id();
+/// Kills `child`. If it is cargo, kills only the test program that it is running, if there is one.
+pub(crate) fn kill_test_program(child: &mut Child, is_cargo: bool) {
+    let id = child.id();
     let children = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children"));
     let children = children.unwrap_or_default();
     let pids = children.split_whitespace();
     let pids = pids.filter_map(|pid| Pid::from_raw(pid.parse().ok()?));
     let killed = pids.filter(|pid| kill_process(*pid, Signal::KILL).is_ok());
-    if killed.count() == 0 {
-        let _ = cargo.kill();
+    if !is_cargo || killed.count() == 0 {
+        let _ = child.kill();
     }
 }
 

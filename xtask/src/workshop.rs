@@ -1,23 +1,17 @@
 //! The directories and tools with which a client package in another language is built and tested.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::surroundings::Surroundings;
-use crate::{Failure, packages, step, workspace_root};
+use crate::step::{Variable, Variables};
+use crate::{Failure, step, workspace_root};
 
-/// Checks one language's client package, without running the workspace's other tests.
-pub(crate) fn check_alone(
-    check: impl FnOnce(&[(&'static str, OsString)]) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    packages::provide(&[])?;
-    let surroundings = Surroundings::new();
-    let variables: Vec<_> = surroundings.variables().collect();
+/// Builds `lockd` and `gateway`, which the clients' tests start.
+pub(crate) fn build_programs(variables: &Variables) -> Result<(), Failure> {
     let programs = &["build", "--package=lockd", "--package=gateway"];
-    step::run_cargo(&workspace_root(), programs, &variables)?;
-    check(&variables)
+    step::run_cargo(&workspace_root(), programs, variables)
 }
 
 /// The directories and the environment for building and testing a client package.
@@ -25,14 +19,11 @@ pub(crate) struct Workshop {
     /// The directory for all build output.
     pub(crate) directory: PathBuf,
     pub(crate) package: PathBuf,
-    pub(crate) variables: Vec<(&'static str, OsString)>,
+    pub(crate) variables: Vec<Variable>,
 }
 
 impl Workshop {
-    pub(crate) fn new(
-        language: &str,
-        variables: &[(&'static str, OsString)],
-    ) -> Result<Workshop, Failure> {
+    pub(crate) fn new(language: &str, variables: &Variables) -> Result<Workshop, Failure> {
         let own = std::env::current_exe().map_err(|error| {
             Failure(format!(
                 "cannot find the path of the xtask executable: {error}"

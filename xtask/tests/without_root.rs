@@ -27,7 +27,7 @@ struct Run {
 }
 
 impl Run {
-    /// Runs `xtask go`, which first installs all packages that the tests need. The command always
+    /// Runs `xtask rest`, which first installs all packages that the tests need. The command always
     /// fails, at the latest after that step, because the fake `apt-get` provides no programs.
     fn with(name: &str, scripts: &[(&str, &str)]) -> Run {
         // `TMPDIR` may be closed to other users, or forbid the execution of programs.
@@ -44,7 +44,7 @@ impl Run {
         assert!(shell.status().expect("sh starts").success());
 
         let mut xtask = Command::new(directory.join("xtask"));
-        xtask.arg("go").env_clear().env("PATH", &directory);
+        xtask.arg("rest").env_clear().env("PATH", &directory);
         if rustix::process::geteuid().is_root() {
             xtask.uid(NOBODY).gid(NOBODY);
         }

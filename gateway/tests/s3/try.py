@@ -5,14 +5,14 @@ piece and in several, with conditions; stale and missing tickets; and a flood, i
 all tokens so far go on writing while the lock changes hands. The bucket keeps every version of an
 object, so what took effect, and in which order, is read from there.
 
-It is not part of the tests, and takes a minute. It prints the writes by status, and how many took
-effect behind a newer holder's: none may.
+`cargo xtask test --long` runs it, which takes a minute. It prints the writes by status, and fails
+if one took effect after a newer holder's. To run it alone:
 
     cargo build -p lockd -p gateway
-    python3 -m venv /tmp/s3 && /tmp/s3/bin/pip install boto3 'moto[server]'
+    python3 -m venv /tmp/s3 && /tmp/s3/bin/pip install -r gateway/tests/s3/requirements.txt
     /tmp/s3/bin/python gateway/tests/s3/try.py
 
-The programs are those of `target/debug`, or of $BIN.
+LOCKD and GATEWAY may name other programs than those in `target/debug`.
 """
 
 import json
@@ -28,7 +28,8 @@ import boto3
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-BIN = os.environ.get("BIN", "target/debug")
+LOCKD = os.environ.get("LOCKD", "target/debug/lockd")
+GATEWAY = os.environ.get("GATEWAY", "target/debug/gateway")
 HOLDERS = int(os.environ.get("HOLDERS", "40"))
 WRITERS = 4
 REGION = "us-east-1"
@@ -202,7 +203,7 @@ def run(directory, processes):
     processes.append(process)
     threading.Thread(target=process.stdout.read, daemon=True).start()
     quiet = {**os.environ, "RUST_LOG": "error"}
-    dev = [f"{BIN}/lockd", "dev", "--dir", f"{directory}/cell"]
+    dev = [LOCKD, "dev", "--dir", f"{directory}/cell"]
     process, said = started(dev, "ready", env=quiet)
     processes.append(process)
     cell = re.search(r"\S+\.toml", said)[0]
@@ -224,11 +225,11 @@ lock = "orders/{{id}}"
 [cell]
 client_config = "{cell}"
 """)
-    gateway = [f"{BIN}/gateway", "serve", "--config", f"{directory}/gateway.toml"]
+    gateway = [GATEWAY, "serve", "--config", f"{directory}/gateway.toml"]
     processes.append(started(gateway, "listening", env=quiet)[0])
 
     def ticket(lock):
-        command = [f"{BIN}/lockd", "lock", lock, "--", "printenv", "LOCKD_TICKET"]
+        command = [LOCKD, "lock", lock, "--", "printenv", "LOCKD_TICKET"]
         return subprocess.check_output(command, env=quiet, text=True).strip()
 
     direct, through = (f"http://127.0.0.1:{one}" for one in (port, own))

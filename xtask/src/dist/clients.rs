@@ -12,13 +12,7 @@ use crate::{Failure, java, node, packages, python, workspace_root};
 const JAVA_MODULES: [&str; 3] = ["core", "shedlock", "spring-integration"];
 
 pub(super) fn provide_tools() -> Result<(), Failure> {
-    packages::provide_only(&[
-        "python3-venv",
-        "nodejs",
-        "npm",
-        "default-jdk-headless",
-        "maven",
-    ])?;
+    packages::provide(&[packages::PYTHON, packages::NODE, packages::JAVA].concat())?;
     node::check_version()
 }
 

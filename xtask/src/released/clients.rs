@@ -3,7 +3,6 @@
 //! A release's tree is unpacked below the target directory, and its client is replaced. So the
 //! suite reads the manual and the contract of its own release.
 
-use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -11,9 +10,10 @@ use clap::ValueEnum as _;
 
 use super::COMMITS;
 use super::results::{Expected, Results};
-use crate::surroundings::Surroundings;
+use crate::parts::{self, Part};
+use crate::step::Variables;
 use crate::workshop::{self, Workshop};
-use crate::{Failure, node, python, step, workspace_root};
+use crate::{Failure, node, python, step, surroundings, times, workspace_root};
 
 /// The variables that name the programs which the suites start.
 const PROGRAMS: [&str; 2] = ["LOCKD", "GATEWAY"];
@@ -65,25 +65,24 @@ impl Language {
 impl ReleasedArgs {
     /// Builds the programs and packages that the caller has not provided, and runs the suites.
     pub(crate) fn run(&self) -> Result<(), Failure> {
-        let build_and_check = |variables: &[(&'static str, OsString)]| {
+        surroundings::within(|variables| {
+            if PROGRAMS.iter().any(|name| std::env::var_os(name).is_none()) {
+                parts::provide(&[Part::Python, Part::Node, Part::Go, Part::Java])?;
+                times::step("build the programs", || workshop::build_programs(variables))?;
+            }
             for language in self.languages().filter(|_| self.built.is_none()) {
                 match language {
-                    Language::Python => python::check(variables)?,
-                    Language::Node => node::check(variables)?,
+                    Language::Python => times::step("Python", || python::check(variables))?,
+                    Language::Node => times::step("Node.js", || node::check(variables))?,
                     Language::Go | Language::Java => {}
                 }
             }
-            self.check(variables)
-        };
-        if PROGRAMS.iter().any(|name| std::env::var_os(name).is_none()) {
-            return workshop::check_alone(build_and_check);
-        }
-        let surroundings = Surroundings::new();
-        build_and_check(&surroundings.variables().collect::<Vec<_>>())
+            times::step("released suites", || self.check(variables))
+        })
     }
 
     /// Runs the suites against programs and packages that are already built.
-    pub(crate) fn check(&self, variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
+    pub(crate) fn check(&self, variables: &Variables) -> Result<(), Failure> {
         let mut results = Vec::new();
         for language in self.languages() {
             let is_chosen = |commit: &&&str| self.release.as_ref().is_none_or(|it| it == **commit);
@@ -111,7 +110,7 @@ impl ReleasedArgs {
         &self,
         language: Language,
         commit: &str,
-        variables: &[(&'static str, OsString)],
+        variables: &Variables,
     ) -> Result<String, Failure> {
         let name = language.name();
         let list = workspace_root().join(format!("lockd/client/contract/released/{name}.txt"));

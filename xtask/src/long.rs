@@ -1,0 +1,123 @@
+//! The steps that only `cargo xtask test --long` runs, before a release.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::dist::{self, DistArgs};
+use crate::parts::OTHER_CRYPTOGRAPHY;
+use crate::released::clients::ReleasedArgs;
+use crate::step::{self, Variable, Variables, all, run_cargo};
+use crate::suites::{SHIPPED, SIMULATED, Suite};
+use crate::versions::{NEEDS_NEWEST, of_gateway};
+use crate::workshop::Workshop;
+use crate::{Failure, ignored, java, macos, packages, python, released, times, workspace_root};
+
+/// The modules whose ignored tests need the programs of a release.
+const UPGRADES: &str = "upgrading::";
+
+/// The prefix of the ignored tests that need the output of `cargo xtask dist`.
+const PACKAGED: &str = "packaged_";
+
+/// Adds the variable that makes each client's suite run more random programs.
+pub(crate) fn with_more_programs(variables: &Variables) -> Vec<Variable> {
+    [variables, &[("CONTRACT_PROGRAMS", "1000".into())]].concat()
+}
+
+pub(crate) fn check(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
+    let root = &workspace_root();
+    let provide = || packages::provide(packages::FOR_IGNORED_TESTS);
+    times::step("install packages", provide)?;
+    let floods = of_gateway(&["flood::", "row_rules::"]);
+    let longer = [variables, &[("FLOODS", "20".into())]].concat();
+    all([
+        times::step("longer floods", || shipped.run(&floods, &[], &longer)),
+        times::step("more conversations", || converse(root, variables)),
+        times::step("trial of S3", || try_s3(root, variables)),
+        times::step("licences", || check_dependencies(root)),
+        times::step("Java's oldest libraries", || java::check_oldest(variables)),
+        times::step("macOS", macos::check),
+        test_packages(&DistArgs::default(), variables),
+        all(released::COMMITS.map(|commit| test_upgrades(root, commit, variables))),
+        times::step("released suites", || {
+            ReleasedArgs::default().check(variables)
+        }),
+        times::step("ignored tests", || test_ignored(root, variables)),
+    ])
+}
+
+/// Builds the release packages, installs them outside the checkout, and runs the examples.
+pub(crate) fn test_packages(arguments: &DistArgs, variables: &Variables) -> Result<(), Failure> {
+    times::step("build the packages", || dist::run(arguments))?;
+    times::step("test the packages", || {
+        packages::provide(&["postgresql"])?;
+        let step = [
+            "test",
+            "--package=xtask",
+            "--test=packaged",
+            "--",
+            "--ignored",
+        ];
+        run_cargo(&workspace_root(), &step, variables)
+    })
+}
+
+fn converse(root: &Path, variables: &Variables) -> Result<(), Failure> {
+    let targets = [("--lib", "100000"), ("--test=end_to_end", "5000")];
+    all(targets.map(|(target, count)| {
+        let variables = [variables, &[("CONVERSATIONS", count.into())]].concat();
+        let step = [SHIPPED, &[target, "--", "conversations::"]].concat();
+        run_cargo(root, &step, &variables)
+    }))
+}
+
+/// Runs stale writers against an S3 server behind the gateway.
+fn try_s3(root: &Path, variables: &Variables) -> Result<(), Failure> {
+    let mut workshop = Workshop::new("s3", variables)?;
+    workshop.package = root.join("gateway/tests/s3");
+    let environment = workshop.directory.join("environment");
+    let run = |tool, arguments: &[&str]| {
+        let tool = environment.join("bin").join(tool);
+        workshop.run(tool, arguments, &workshop.package)
+    };
+    workshop.provide("requirements.txt", || {
+        python::make_environment(&environment)?;
+        run("pip", &["install", "--quiet", "-r", "requirements.txt"])
+    })?;
+    run("python", &["try.py"])
+}
+
+fn test_upgrades(root: &Path, commit: &str, variables: &Variables) -> Result<(), Failure> {
+    times::step("upgrades", || {
+        let released = ("LOCKD_RELEASED", released::provide(root, commit)?.into());
+        let step = [SHIPPED, &["--test=end_to_end", "--", "--ignored", UPGRADES]].concat();
+        run_cargo(root, &step, &[variables, &[released]].concat())
+    })
+}
+
+/// Runs the ignored tests that no other step runs, and names each one that lacks a prerequisite.
+fn test_ignored(root: &Path, variables: &Variables) -> Result<(), Failure> {
+    let others = [
+        NEEDS_NEWEST.filters,
+        OTHER_CRYPTOGRAPHY.filters,
+        &[UPGRADES, PACKAGED],
+    ]
+    .concat();
+    all([SHIPPED, SIMULATED].map(|packages| {
+        let selection = [packages, &["--tests"]].concat();
+        for line in ignored::run(root, &selection, &others, variables)? {
+            println!("xtask: not run: {line}");
+        }
+        Ok(())
+    }))
+}
+
+/// Checks licences, sources and duplicates of all dependencies, as `deny.toml` says.
+fn check_dependencies(root: &Path) -> Result<(), Failure> {
+    let tools = root.join("target/tools");
+    let mut install = step::cargo();
+    install.args(["install", "cargo-deny", "--locked", "--root"]);
+    step::run(install.arg(&tools))?;
+    let mut check = Command::new(tools.join("bin/cargo-deny"));
+    check.args(["check", "licenses", "bans", "sources"]);
+    step::run(check.current_dir(root))
+}

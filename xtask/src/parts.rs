@@ -1,0 +1,228 @@
+//! The parts of the check that `cargo xtask test` leaves out, each with a command of its own.
+//!
+//! `cargo xtask rest` runs them all. A part's end-to-end tests are skipped by `cargo xtask test`
+//! through the same filters that select them here, so each test runs exactly once.
+
+use std::sync::{Mutex, PoisonError};
+
+use crate::step::{self, Variables, run_cargo};
+use crate::suites::{SHIPPED, SIMULATED, Suite, Tests};
+use crate::versions::{self, Servers};
+use crate::{Failure, go, java, node, packages, python, times, workshop, workspace_root};
+
+/// A part of the check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::Subcommand)]
+pub(crate) enum Part {
+    /// Runs rustfmt and clippy, and builds and tests the API documentation.
+    Lint,
+    /// Tests the fences on current PostgreSQL, MariaDB, Redis and PgBouncer, on MySQL and on
+    /// Valkey.
+    Versions,
+    /// Tests the benchmarks, the comparison with other lock services, and the gateway with the
+    /// client libraries of etcd and ZooKeeper.
+    Peers,
+    /// Runs the tests that need a browser, Prometheus, systemd, an interpreter or aws-lc.
+    Tools,
+    /// Builds the Python package of the client, and checks and tests it, also with ORMs.
+    Python,
+    /// Builds the Node.js package of the client, and checks and tests it, also with ORMs.
+    Node,
+    /// Builds the Java client, and checks and tests it, also with ORMs.
+    Java,
+    /// Checks and tests the Go client, also with ORMs.
+    Go,
+}
+
+const PEERS: &[Tests] = &[
+    Tests {
+        package: "gateway",
+        filters: &["lock_service::etcd_guide::", "lock_service::zookeeper"],
+    },
+    Tests {
+        package: "loadtest",
+        filters: &[
+            "accident::",
+            "clusters::",
+            "compare::",
+            "installation::",
+            "overhead::",
+            "report::",
+            "run::",
+        ],
+    },
+];
+
+const TOOLS: &[Tests] = &[
+    Tests {
+        package: "loadtest",
+        filters: &["console::"],
+    },
+    Tests {
+        package: "lockd",
+        filters: &[
+            "_from_python_node_and_curl",
+            "monitoring::files::",
+            "units::",
+        ],
+    },
+];
+
+/// An ignored test that builds the Rust client with its other cryptography library.
+pub(crate) const OTHER_CRYPTOGRAPHY: Tests = Tests {
+    package: "lockd/client/rust-tests",
+    filters: &["aws_lc::"],
+};
+
+const CLIPPY: &[&str] = &[
+    "clippy",
+    "--workspace",
+    "--all-targets",
+    "--all-features",
+    "--",
+    "--deny=warnings",
+];
+
+/// Selects the same packages and features as [`CLIPPY`], so that cargo reuses the dependencies that
+/// clippy has checked.
+const DOC: &[&str] = &[
+    "doc",
+    "--workspace",
+    "--all-features",
+    "--lib",
+    "--no-deps",
+    "--keep-going",
+    "--config=build.rustdocflags=['--deny=warnings']",
+];
+
+/// Returns the end-to-end tests that belong to a part.
+pub(crate) fn tests() -> Vec<&'static Tests> {
+    PEERS.iter().chain(TOOLS).collect()
+}
+
+/// Installs and builds the prerequisites of `parts`, and runs these two at a time.
+pub(crate) fn check(parts: &[Part], variables: &Variables) -> Result<(), Failure> {
+    times::step("install packages", || provide(parts))?;
+    // A client's suite needs only the two programs, which build much faster than all tests.
+    let shipped = match parts.iter().any(|part| part.runs_rust_tests()) {
+        true => build_shipped(variables)?,
+        false => {
+            times::step("build the programs", || workshop::build_programs(variables))?;
+            Suite::default()
+        }
+    };
+    let queue = Mutex::new(parts.iter());
+    let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let work = || step::all(std::iter::from_fn(next).map(|part| part.run(&shipped, variables)));
+    match parts.len() {
+        1 => work(),
+        _ => step::all(<[_; 2]>::from(step::side_by_side(work, work))),
+    }
+}
+
+/// Builds the programs as they ship, and their tests.
+pub(crate) fn build_shipped(variables: &Variables) -> Result<Suite, Failure> {
+    let build = || Suite::build(SHIPPED, variables);
+    times::step("build the programs and their tests", build)
+}
+
+/// Installs the Debian packages that `parts` need, and checks the versions of their toolchains.
+pub(crate) fn provide(parts: &[Part]) -> Result<(), Failure> {
+    let wanted = Vec::from_iter(parts.iter().flat_map(|part| part.packages().concat()));
+    packages::provide(&wanted)?;
+    if wanted.contains(&"golang-go") {
+        go::check_version()?;
+    }
+    if wanted.contains(&"nodejs") {
+        node::check_version()?;
+    }
+    Ok(())
+}
+
+impl Part {
+    /// All parts, in the order in which `cargo xtask rest` starts them. Parts that do not use cargo
+    /// follow `Lint`, because clippy locks the target directory for minutes.
+    pub(crate) const ALL: [Part; 8] = [
+        Part::Lint,
+        Part::Versions,
+        Part::Java,
+        Part::Peers,
+        Part::Python,
+        Part::Node,
+        Part::Go,
+        Part::Tools,
+    ];
+
+    fn packages(self) -> &'static [&'static [&'static str]] {
+        use packages::{GO, JAVA, NODE, PYTHON, SERVERS};
+        match self {
+            Part::Lint => &[],
+            Part::Versions => &[SERVERS, packages::UNPACKING],
+            Part::Peers => &[SERVERS, GO, packages::ZOOKEEPER],
+            Part::Tools => &[SERVERS, PYTHON, NODE, packages::TOOLS],
+            // A Python script generates the random programs of all clients.
+            Part::Python => &[SERVERS, PYTHON],
+            Part::Node => &[SERVERS, PYTHON, NODE],
+            Part::Java => &[SERVERS, PYTHON, JAVA],
+            Part::Go => &[SERVERS, PYTHON, GO],
+        }
+    }
+
+    fn runs_rust_tests(self) -> bool {
+        matches!(
+            self,
+            Part::Lint | Part::Versions | Part::Peers | Part::Tools
+        )
+    }
+
+    fn run(self, shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
+        let run =
+            |tests: &[Tests]| step::all(tests.iter().map(|it| shipped.run(it, &[], variables)));
+        match self {
+            Part::Lint => lint(variables),
+            Part::Versions => versions::check(Servers::Fences, shipped, variables),
+            Part::Peers => times::step("benchmarks and peers", || run(PEERS)),
+            Part::Tools => times::step("browser and other tools", || {
+                let other = shipped.run(&OTHER_CRYPTOGRAPHY, &["--ignored"], variables);
+                step::all([other, run(TOOLS)])
+            }),
+            Part::Python => times::step("Python", || python::check(variables)),
+            Part::Node => times::step("Node.js", || node::check(variables)),
+            Part::Java => times::step("Java", || java::check(variables)),
+            Part::Go => times::step("Go", || go::check(variables)),
+        }
+    }
+}
+
+fn lint(variables: &Variables) -> Result<(), Failure> {
+    let cargo =
+        |row, step: &[&str]| times::step(row, || run_cargo(&workspace_root(), step, variables));
+    step::all([
+        cargo("rustfmt and clippy", &["fmt", "--all", "--check"]),
+        cargo("rustfmt and clippy", CLIPPY),
+        cargo("API documentation", DOC),
+        cargo("API documentation", &[SHIPPED, &["--doc"]].concat()),
+        cargo("API documentation", &[SIMULATED, &["--doc"]].concat()),
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Subcommand as _;
+
+    use super::*;
+
+    #[test]
+    fn every_part_is_in_the_rest_and_in_the_hosted_workflow() {
+        let commands = Part::augment_subcommands(clap::Command::new("xtask"));
+        let names = Vec::from_iter(commands.get_subcommands().map(clap::Command::get_name));
+        let rest = Part::ALL.map(|part| format!("{part:?}").to_lowercase());
+        assert!(
+            names.iter().all(|name| rest.iter().any(|it| it == name)),
+            "{rest:?}"
+        );
+        let workflow = workspace_root().join(".github/workflows/check.yml");
+        let workflow = std::fs::read_to_string(workflow).unwrap();
+        let jobs = format!("part: [test, {}]", names.join(", "));
+        assert!(workflow.contains(&jobs), "the workflow lacks `{jobs}`");
+    }
+}

@@ -1,0 +1,248 @@
+//! The two builds of the workspace's tests, and the test programs that they produce.
+//!
+//! Cargo unifies the features of all packages of one command, so `cargo test -p gateway` would
+//! compile many dependencies again. Each suite is therefore built once, and its test programs are
+//! started directly, each with filters of its own.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::step::{self, Variables};
+use crate::{Failure, times, workspace_root};
+
+/// The packages that are tested in the variant that ships. None of these may enable the feature
+/// `sim`.
+pub(crate) const SHIPPED: &[&str] = &[
+    "test",
+    "--no-fail-fast",
+    "--package=lockd",
+    "--package=lockd-client",
+    "--package=lockd-client-tests",
+    "--package=lockd-commit",
+    "--package=lockd-otlp",
+    "--package=lockd-runtime",
+    "--package=lockd-server",
+    "--package=lockd-testkit",
+    "--package=lockd-origin",
+    "--package=gateway",
+    "--package=demo",
+    "--package=lockd-harness",
+    "--package=loadtest",
+    "--package=lockd-servers",
+    "--package=instructions",
+    "--package=xtask",
+];
+
+/// The packages with simulators and models, which are built with planted bugs. Optimising them
+/// takes less time than it saves.
+pub(crate) const SIMULATED: &[&str] = &[
+    "test",
+    "--no-fail-fast",
+    "--config=profile.dev.package.lockd-core.opt-level=1",
+    "--config=profile.dev.package.lockd-session.opt-level=1",
+    "--config=profile.dev.package.lockd-sim.opt-level=1",
+    "--package=paxos",
+    "--package=planted",
+    "--package=lockd-protocol",
+    "--package=lockd-session",
+    "--package=lockd-core",
+    "--package=lockd-fence",
+    "--package=lockd-models",
+    "--package=lockd-sim",
+];
+
+/// Some end-to-end tests of one package.
+pub(crate) struct Tests {
+    /// The package's directory, relative to the workspace.
+    pub(crate) package: &'static str,
+    /// Filters for the test harness, each of which selects the tests whose names contain it.
+    pub(crate) filters: &'static [&'static str],
+}
+
+/// The test programs of [`SHIPPED`] or [`SIMULATED`].
+#[derive(Default)]
+pub(crate) struct Suite(Vec<Program>);
+
+struct Program {
+    /// The package's directory, relative to the workspace.
+    package: String,
+    is_end_to_end: bool,
+    executable: PathBuf,
+}
+
+impl Suite {
+    /// Builds the tests of `packages`, and the programs that these tests start.
+    pub(crate) fn build(packages: &[&str], variables: &Variables) -> Result<Suite, Failure> {
+        let root = workspace_root();
+        let only_build = ["--no-run", "--message-format=json-render-diagnostics"];
+        let messages = step::cargo_output(&root, &[packages, &only_build].concat(), variables)?;
+        let programs = messages
+            .lines()
+            .filter_map(|line| Program::read(line, &root));
+        let mut programs = Vec::from_iter(programs);
+        programs.sort_by(|a, b| (&a.package, &a.executable).cmp(&(&b.package, &b.executable)));
+        match programs.is_empty() {
+            true => Err(Failure("cargo reported no test program".into())),
+            false => Ok(Suite(programs)),
+        }
+    }
+
+    /// Runs all tests except `others`. The table of times gets a row for each top-level directory.
+    pub(crate) fn run_all_but(
+        &self,
+        others: &[&Tests],
+        row: &str,
+        variables: &Variables,
+    ) -> Result<(), Failure> {
+        step::all(self.0.iter().map(|program| {
+            let own = others.iter().filter(|tests| program.has(tests.package));
+            let filters = own.flat_map(|tests| tests.filters);
+            let skips = Vec::from_iter(filters.flat_map(|filter| ["--skip", filter]));
+            let directory = program.package.split('/').next().unwrap_or_default();
+            times::step(&format!("{row} in {directory}/"), || {
+                step::run_tests(&mut program.command(&skips, variables))
+            })
+        }))
+    }
+
+    /// Runs `tests`, with further `options` for the test harness.
+    pub(crate) fn run(
+        &self,
+        tests: &Tests,
+        options: &[&str],
+        variables: &Variables,
+    ) -> Result<(), Failure> {
+        // The harness passes if a filter selects nothing, so a renamed module would go untested.
+        let names = self.names(tests)?;
+        let is_unused = |filter: &&&str| !names.iter().any(|name| name.contains(**filter));
+        if let Some(filter) = tests.filters.iter().find(is_unused) {
+            let package = tests.package;
+            return Err(Failure(format!(
+                "no end-to-end test of {package} matches `{filter}`: correct the filter in xtask"
+            )));
+        }
+        let arguments = [tests.filters, options].concat();
+        step::run_tests(&mut self.end_to_end(tests)?.command(&arguments, variables))
+    }
+
+    /// Returns the full names of `tests`, including ignored ones.
+    pub(crate) fn names(&self, tests: &Tests) -> Result<Vec<String>, Failure> {
+        let arguments = [tests.filters, &["--list"]].concat();
+        let listed = step::output(&mut self.end_to_end(tests)?.command(&arguments, &[]))?;
+        let names = listed.lines().filter_map(|it| it.strip_suffix(": test"));
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    fn end_to_end(&self, tests: &Tests) -> Result<&Program, Failure> {
+        let program = self.0.iter().find(|program| program.has(tests.package));
+        program.ok_or_else(|| Failure(format!("{} has no end-to-end tests", tests.package)))
+    }
+}
+
+impl Program {
+    /// Parses one of cargo's JSON messages. Returns `None` unless it reports a test program.
+    fn read(message: &str, root: &Path) -> Option<Program> {
+        let message: serde_json::Value = serde_json::from_str(message).ok()?;
+        let directory = Path::new(message["manifest_path"].as_str()?).parent()?;
+        let program = Program {
+            package: directory.strip_prefix(root).ok()?.to_str()?.to_owned(),
+            is_end_to_end: message["target"]["name"] == "end_to_end",
+            executable: message["executable"].as_str()?.into(),
+        };
+        (message["profile"]["test"] == true).then_some(program)
+    }
+
+    /// Whether this program has the end-to-end tests of `package`.
+    fn has(&self, package: &str) -> bool {
+        self.is_end_to_end && self.package == package
+    }
+
+    /// Builds a command that starts the program in its package's directory, as cargo does.
+    fn command(&self, arguments: &[&str], variables: &Variables) -> Command {
+        let mut command = Command::new(&self.executable);
+        command.args(arguments).envs(variables.iter().cloned());
+        command.current_dir(workspace_root().join(&self.package));
+        command
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn packages(step: &[&'static str]) -> Vec<&'static str> {
+        let named = step.iter().filter(|word| word.starts_with("--package="));
+        named.copied().collect()
+    }
+
+    /// Returns a line for each package that cargo builds, with its features.
+    fn tree(arguments: &[&str]) -> String {
+        let tree = ["tree", "--prefix=none", "--format={p} [{f}]"];
+        step::cargo_output(&workspace_root(), &[&tree, arguments].concat(), &[]).unwrap()
+    }
+
+    #[test]
+    fn a_filter_that_selects_no_test_is_an_error() {
+        let own = Suite(vec![Program {
+            package: "xtask".into(),
+            is_end_to_end: true,
+            executable: std::env::current_exe().unwrap(),
+        }]);
+        let run = |filters| {
+            let package = "xtask";
+            own.run(&Tests { package, filters }, &["--list"], &[])
+        };
+        run(&["suites::"]).unwrap();
+        let Failure(error) = run(&["suites::", "renamed::"]).unwrap_err();
+        assert!(error.contains("matches `renamed::`"), "{error}");
+    }
+
+    #[test]
+    fn every_package_is_tested_once() {
+        let members = tree(&["--workspace", "--depth=0"]);
+        let names = members.lines().filter_map(|line| line.split_once(' '));
+        let mut members: Vec<_> = names.map(|(name, _)| format!("--package={name}")).collect();
+        let mut tested = [packages(SHIPPED), packages(SIMULATED)].concat();
+        members.sort();
+        tested.sort_unstable();
+        assert_eq!(tested, members);
+    }
+
+    /// Returns whether the tree's rustls has the features `ring` and `aws_lc_rs`.
+    fn providers(tree: &str) -> [bool; 2] {
+        let rustls = tree.lines().find(|line| line.starts_with("rustls v"));
+        let features = Vec::from_iter(rustls.unwrap().split(['[', ',', ']']));
+        ["ring", "aws_lc_rs"].map(|provider| features.contains(&provider))
+    }
+
+    #[test]
+    fn programs_and_native_modules_use_only_ring() {
+        assert_eq!(providers(&tree(&packages(SHIPPED))), [true, false]);
+        for selection in [
+            "--package=lockd",
+            "--package=gateway",
+            "--package=lockd-client",
+            "--manifest-path=lockd/client/python/Cargo.toml",
+            "--manifest-path=lockd/client/node/Cargo.toml",
+        ] {
+            let tree = tree(&[selection, "--edges=normal", "--locked"]);
+            assert_eq!(providers(&tree), [true, false], "{selection}");
+            assert!(!tree.contains("sqlx"), "{selection}");
+        }
+    }
+
+    #[test]
+    fn the_test_kit_leaves_the_choice_of_cryptography_to_the_program() {
+        let tree = tree(&["--package=lockd-testkit", "--edges=normal"]);
+        assert_eq!(providers(&tree), [false, false]);
+    }
+
+    #[test]
+    fn shipped_programs_have_no_planted_bugs() {
+        let has_bugs = |tree: String| tree.lines().any(|line| line.starts_with("planted v"));
+        assert!(!has_bugs(tree(&packages(SHIPPED))));
+        assert!(has_bugs(tree(&["--package=paxos"])));
+        let all = ["--workspace", "--exclude=planted", "--edges=normal"];
+        assert!(!has_bugs(tree(&all)));
+    }
+}

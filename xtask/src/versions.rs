@@ -1,0 +1,115 @@
+//! Repeats the gateway's end-to-end tests on the servers that `servers.rs` unpacks.
+
+use crate::servers::{self, Set};
+use crate::step::{self, Variables};
+use crate::suites::{Suite, Tests};
+use crate::{Failure, times};
+
+/// Selects the database versions that the gateway is tested with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Servers {
+    /// Only the installed database versions.
+    Installed,
+    /// Also run the tests of the fences on current database versions, MySQL and Valkey.
+    Fences,
+    /// Also run all database tests on each of these, and on PostgreSQL 17.
+    All,
+}
+
+/// The word in the name of each test that cannot run on MySQL.
+const MARIADB_ONLY: &str = "mariadb_only";
+
+/// A module with an ignored test that needs the current PgBouncer.
+pub(crate) const NEEDS_NEWEST: Tests = of_gateway(&["postgres::transaction_pooler::"]);
+
+const FENCES: &[(Set, Tests)] = &[
+    (
+        Set::Newest,
+        of_gateway(&[
+            "postgres::conversations::",
+            "postgres::row_fence::",
+            "postgres::transaction_fence::",
+            "postgres::transaction_tickets::",
+            "postgres::without_rules::fenced_logins::",
+            "mysql::fence::",
+            "mysql::transaction_tickets::",
+            "redis::data::commands::",
+            "redis::fence::",
+        ]),
+    ),
+    (
+        Set::Mysql,
+        of_gateway(&[
+            "mysql::conversations::",
+            "mysql::drill::",
+            "mysql::fence::",
+            "mysql::topology::",
+            "mysql::transaction_tickets::",
+            "mysql::without_rules::",
+        ]),
+    ),
+    (
+        Set::Valkey,
+        of_gateway(&["redis::data::commands::", "redis::fence::commands::"]),
+    ),
+];
+
+const ALL: &[(Set, Tests)] = &[
+    (
+        Set::Newest,
+        of_gateway(&[
+            "eager::",
+            "edge_cases::",
+            "monitoring::",
+            "mysql::",
+            "passwords::",
+            "postgres::",
+            "processes::",
+            "redis::",
+        ]),
+    ),
+    (Set::Valkey, of_gateway(&["redis::"])),
+    (Set::Postgres17, of_gateway(&["postgres::"])),
+    (Set::Mysql, of_gateway(&["mysql::"])),
+];
+
+/// Selects end-to-end tests of the gateway.
+pub(crate) const fn of_gateway(filters: &'static [&'static str]) -> Tests {
+    let package = "gateway";
+    Tests { package, filters }
+}
+
+/// Unpacks the sets of servers that `servers` selects, and runs each set's tests.
+pub(crate) fn check(servers: Servers, suite: &Suite, variables: &Variables) -> Result<(), Failure> {
+    let sets = match servers {
+        Servers::Installed => &[],
+        Servers::Fences => FENCES,
+        Servers::All => ALL,
+    };
+    step::all(sets.iter().map(|(set, tests)| {
+        times::step("unpack further servers", || servers::provide(*set))?;
+        let variables = [variables, &set.variables()].concat();
+        let row = format!("tests on the server set {set:?}");
+        times::step(&row, || check_set(*set, tests, suite, &variables))
+    }))
+}
+
+fn check_set(set: Set, tests: &Tests, suite: &Suite, variables: &Variables) -> Result<(), Failure> {
+    match set {
+        Set::Newest => step::all([
+            suite.run(tests, &[], variables),
+            suite.run(&NEEDS_NEWEST, &["--ignored"], variables),
+        ]),
+        Set::Mysql => {
+            for name in suite
+                .names(tests)?
+                .iter()
+                .filter(|it| it.contains(MARIADB_ONLY))
+            {
+                println!("xtask: skipped on MySQL: {name}");
+            }
+            suite.run(tests, &["--skip", MARIADB_ONLY], variables)
+        }
+        Set::Valkey | Set::Postgres17 => suite.run(tests, &[], variables),
+    }
+}
