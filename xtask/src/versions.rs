@@ -27,6 +27,8 @@ const FENCES: &[(Set, Tests)] = &[
         Set::Newest,
         of_gateway(&[
             "postgres::conversations::",
+            "postgres::hosted::",
+            "postgres::neighbours::",
             "postgres::row_fence::",
             "postgres::transaction_fence::",
             "postgres::transaction_tickets::",
@@ -40,9 +42,11 @@ const FENCES: &[(Set, Tests)] = &[
     (
         Set::Mysql,
         of_gateway(&[
+            "in_mysql",
             "mysql::conversations::",
             "mysql::drill::",
             "mysql::fence::",
+            "mysql::production::",
             "mysql::topology::",
             "mysql::transaction_tickets::",
             "mysql::without_rules::",
@@ -60,6 +64,7 @@ const ALL: &[(Set, Tests)] = &[
         of_gateway(&[
             "eager::",
             "edge_cases::",
+            "fenced_out::",
             "monitoring::",
             "mysql::",
             "passwords::",
@@ -70,7 +75,7 @@ const ALL: &[(Set, Tests)] = &[
     ),
     (Set::Valkey, of_gateway(&["redis::"])),
     (Set::Postgres17, of_gateway(&["postgres::"])),
-    (Set::Mysql, of_gateway(&["mysql::"])),
+    (Set::Mysql, of_gateway(&["in_mysql", "mysql::"])),
 ];
 
 /// Selects end-to-end tests of the gateway.
