@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use gateway::backend::mysql::install;
+use gateway::backend::mysql::{install, uninstall};
 use gateway::config::Upstream;
 
 use crate::common::mysql::{MysqlBed, connect, refused, run, start_server};
@@ -94,4 +94,23 @@ async fn a_second_gateway_may_have_an_account_of_its_own() {
     run(&mut new, WRITE).await.unwrap();
     assert_eq!(refused(run(&mut old, WRITE).await).0, "FN001");
     run(&mut old, &bed.show(&[("orders/1", 7)])).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_users_own_database_named_fence_is_left_alone() {
+    let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
+    let (config, root) = (bed.mysql(), bed.server.url("root", "mysql"));
+    uninstall::uninstall(&config, Some(&root)).await.unwrap();
+    let mut admin = connect(&root).await;
+    for sql in ["create database fence", "create table fence.posts (id int)"] {
+        run(&mut admin, sql).await.unwrap();
+    }
+    for result in [
+        install::install(&config, Some(&root)).await,
+        uninstall::uninstall(&config, Some(&root)).await,
+    ] {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("is not lockd's"), "{error}");
+    }
+    run(&mut admin, "select * from fence.posts").await.unwrap();
 }

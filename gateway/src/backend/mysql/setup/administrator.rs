@@ -81,6 +81,23 @@ impl Administrator {
         Ok(admin)
     }
 
+    /// Fails if the server has a user's own database named `fence`, which `uninstall` would drop. A
+    /// damaged fence counts as ours as long as it has one of its main tables.
+    pub(crate) async fn require_own_schema(&mut self) -> Result<(), InstallError> {
+        let tables = "select table_name from information_schema.tables where table_schema = 'fence'
+            order by table_name in ('hw', 'held', 'boot', 'floor') desc limit 1";
+        match self.rows::<String>(tables, ()).await?.first() {
+            Some(table) if !["hw", "held", "boot", "floor"].contains(&table.as_str()) => {
+                Err(InstallError::Missing(format!(
+                    "the database `fence` is not lockd's: it has the table `{table}`, and none of \
+                     a fence. Nothing was changed. The fence needs that name, so move your tables \
+                     to another database"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Waits until no other `install` or `uninstall` runs, and excludes them until this connection
     /// ends.
     pub(crate) async fn take_turn(&mut self) -> Result<(), InstallError> {

@@ -73,6 +73,7 @@ pub async fn install(
     let mut admin = Administrator::connect(config, admin_url).await?;
     preflight::require_primary(&mut admin).await?;
     admin.take_turn().await?;
+    admin.require_own_schema().await?;
     let plan = preflight::plan(&mut admin, config).await?;
     install_fence(&mut admin, config, plan.sets_password).await?;
     let mut notes = guard_all(&mut admin, config, &plan.tables).await?;

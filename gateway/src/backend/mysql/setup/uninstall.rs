@@ -74,6 +74,7 @@ pub async fn uninstall(
     let config = &Administrator::locate(config, admin_url).await?;
     let mut admin = Administrator::connect(config, admin_url).await?;
     admin.take_turn().await?;
+    admin.require_own_schema().await?;
     // An application's account may be able to drop its tables' triggers, and nothing else.
     admin.change("the schema fence", TRY_RIGHTS).await?;
     let triggers: Vec<(String, String)> = admin.rows(TRIGGERS, ()).await?;
