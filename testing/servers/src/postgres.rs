@@ -1,5 +1,6 @@
 //! A private PostgreSQL server.
 
+mod initdb;
 pub mod patroni;
 pub mod replication;
 
@@ -97,10 +98,7 @@ fn make_home() -> Result<Home, ServerError> {
 }
 
 fn make_cluster(home: &Home, programs: &Path, options: &Options) -> Result<(), ServerError> {
-    let mut initdb = home.command(&programs.join("initdb"));
-    initdb.args(["--pgdata", DATA, "--username=postgres", "--auth=trust"]);
-    initdb.args(["--encoding=UTF8", "--no-locale", "--no-sync"]);
-    succeed(initdb.args(&options.initdb))?;
+    initdb::create(home, programs, &options.initdb)?;
     let data = home.path().join(DATA);
     let mut settings = fs::OpenOptions::new()
         .append(true)

@@ -310,6 +310,14 @@ impl Home {
         self.give(&file)
     }
 
+    /// Creates a directory that only the server may enter.
+    pub(crate) fn create_directory(&self, name: &str) -> io::Result<()> {
+        let directory = self.path().join(name);
+        fs::create_dir(&directory)?;
+        fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
+        self.give(&directory)
+    }
+
     fn give(&self, path: &Path) -> io::Result<()> {
         match self.user {
             Some((user, group)) => chown(path, Some(user), Some(group)),
