@@ -18,6 +18,9 @@ pub(crate) enum Part {
     /// Tests the fences on current PostgreSQL, MariaDB, Redis and PgBouncer, on MySQL and on
     /// Valkey.
     Versions,
+    /// Runs the further chaos runs, with failovers and outages of the databases, and counts the
+    /// gateway's round trips.
+    Chaos,
     /// Tests the benchmarks, the comparison with other lock services, and the gateway with the
     /// client libraries of etcd and ZooKeeper.
     Peers,
@@ -32,6 +35,26 @@ pub(crate) enum Part {
     /// Checks and tests the Go client, also with ORMs.
     Go,
 }
+
+/// `cargo xtask test` keeps the run with mixed faults, and the one without guard rules.
+const CHAOS: &[Tests] = &[Tests {
+    package: "loadtest",
+    filters: &[
+        "availability::",
+        "chaos::client_without_udp",
+        "chaos::faults_are_injected_on_loopback",
+        "chaos::holders_behind_a_balancer",
+        "chaos::idle_external_worker",
+        "chaos::new_addresses",
+        "chaos::node_with_a_failed_sync",
+        "chaos::nothing_is_broken_by_slewed_clocks",
+        "chaos::parallel_runs",
+        "chaos::restored_cell",
+        "chaos::rolled_back_node",
+        "failover::",
+        "trips::",
+    ],
+}];
 
 const PEERS: &[Tests] = &[
     Tests {
@@ -96,7 +119,7 @@ const DOC: &[&str] = &[
 
 /// Returns the end-to-end tests that belong to a part.
 pub(crate) fn tests() -> Vec<&'static Tests> {
-    PEERS.iter().chain(TOOLS).collect()
+    [CHAOS, PEERS, TOOLS].into_iter().flatten().collect()
 }
 
 /// Installs and builds the prerequisites of `parts`, and runs these two at a time.
@@ -141,10 +164,11 @@ pub(crate) fn provide(parts: &[Part]) -> Result<(), Failure> {
 impl Part {
     /// All parts, in the order in which `cargo xtask rest` starts them. Parts that do not use cargo
     /// follow `Lint`, because clippy locks the target directory for minutes.
-    pub(crate) const ALL: [Part; 8] = [
+    pub(crate) const ALL: [Part; 9] = [
         Part::Lint,
         Part::Versions,
         Part::Java,
+        Part::Chaos,
         Part::Peers,
         Part::Python,
         Part::Node,
@@ -157,6 +181,7 @@ impl Part {
         match self {
             Part::Lint => &[],
             Part::Versions => &[SERVERS, packages::UNPACKING],
+            Part::Chaos => &[SERVERS],
             Part::Peers => &[SERVERS, GO, packages::ZOOKEEPER],
             Part::Tools => &[SERVERS, PYTHON, NODE, packages::TOOLS],
             // A Python script generates the random programs of all clients.
@@ -168,10 +193,7 @@ impl Part {
     }
 
     fn runs_rust_tests(self) -> bool {
-        matches!(
-            self,
-            Part::Lint | Part::Versions | Part::Peers | Part::Tools
-        )
+        !matches!(self, Part::Python | Part::Node | Part::Java | Part::Go)
     }
 
     fn run(self, shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
@@ -180,6 +202,7 @@ impl Part {
         match self {
             Part::Lint => lint(variables),
             Part::Versions => versions::check(Servers::Fences, shipped, variables),
+            Part::Chaos => times::step("further chaos runs", || run(CHAOS)),
             Part::Peers => times::step("benchmarks and peers", || run(PEERS)),
             Part::Tools => times::step("browser and other tools", || {
                 let other = shipped.run(&OTHER_CRYPTOGRAPHY, &["--ignored"], variables);

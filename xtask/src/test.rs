@@ -1,6 +1,6 @@
 //! `cargo xtask test`: the tests of the product that need no toolchain but Rust.
 //!
-//! These are the unit tests, simulators, models, floods, conversations, chaos runs, and the
+//! These are the unit tests, simulators, models, floods, conversations, two chaos runs, and the
 //! end-to-end tests on the installed databases. `parts.rs` has the rest of the check. Each command
 //! is printed, so that anyone can repeat it by hand.
 
