@@ -173,7 +173,7 @@ impl Relay {
         if objection == Some(Objection::LongName) {
             return self.violation("the name of a prepared statement is too long".into());
         }
-        if !message.tickets().is_empty() || self.is_in_doubt(&message) {
+        if self.depends_on_tickets(&message) || self.is_in_doubt(&message) {
             self.await_mark(Mark::UnitEnd)?;
         }
         // The client's work must not run if a `BEGIN` or a setting of the gateway fails.
@@ -229,6 +229,20 @@ impl Relay {
             return self.look_at(header, self.up.rest(), header.total);
         }
         Ok((message, objection))
+    }
+
+    /// Whether the relay treats a request differently in a transaction with tickets, even if their
+    /// pin is held. An error in an earlier unit may have skipped a `BEGIN` or a `COMMIT`, so the
+    /// forecast cannot tell whether the request runs in such a transaction.
+    fn depends_on_tickets(&self, message: &Message) -> bool {
+        let has_tickets = self.expected.forecast().has_tickets;
+        !message.tickets().is_empty()
+            || message.runs(|kind| match kind {
+                // A pin follows these, and would take the snapshot of an unrelated transaction.
+                Kind::Unset | Kind::ResetAll => has_tickets,
+                Kind::TwoPhase => self.is_holder,
+                _ => false,
+            })
     }
 
     /// Whether the meaning of a request depends on the outcome of an earlier unit.

@@ -1,5 +1,6 @@
 //! Tests of the relay's limits, and of the steps that the random conversations do not assert.
 
+use super::conversations::statements::{FAILS_TO_RUN, ISOLATION, UNSET};
 use super::conversations::{World, passes};
 use super::*;
 use crate::backend::postgres::wire::messages::{bind, execute, frontend, message, parse, query};
@@ -297,6 +298,43 @@ fn two_phase_commit_is_refused_only_with_rules_or_tickets() {
         let sent = [query("prepare transaction 'p'")];
         offer(&mut world.relay, &sent);
         assert_eq!(world.relay.up.cleared() != sent[0], is_refused);
+    }
+}
+
+#[test]
+fn two_phase_commit_is_refused_behind_a_pipelined_commit_that_was_skipped() {
+    let mut world = world();
+    let firm = "begin; select set_config('fence.ticket', 'a', true); savepoint s";
+    assert_eq!(errors(&mut world, &[query(firm)]), "");
+    let skipped = format!("{FAILS_TO_RUN}; commit");
+    let sent = [&skipped, "rollback to s", "prepare transaction 'p'"];
+    offer(&mut world.relay, &sent.map(query));
+    assert_eq!(errors(&mut world, &[]), "22012 0A000");
+}
+
+#[test]
+fn a_pipelined_reset_is_pinned_only_if_its_transaction_still_has_tickets() {
+    for (statements, expected) in [
+        (&["rollback to s"][..], "25P01"),
+        (&[FAILS_TO_RUN, "begin"], "22012"),
+        (&["begin"], "25001"),
+    ] {
+        for reset in ["reset all", UNSET] {
+            let simple = query(&format!("{reset}; {ISOLATION}"));
+            let extended = [unnamed(reset), unnamed(ISOLATION), sync()].concat();
+            for next_unit in [simple, extended] {
+                let (mut world, mut sent) = (world(), vec![parse(b"", PRESENT), run(b"", &["a"])]);
+                sent.extend(statements.iter().copied().map(unnamed));
+                sent.extend([sync(), next_unit]);
+                offer(&mut world.relay, &sent);
+                world.relay.answer(Answer::Recalled(passes("a").ok()));
+                world.relay.advance();
+                assert_eq!(errors(&mut world, &[]), expected, "{statements:?}, {reset}");
+                let forwarded = String::from_utf8_lossy(&world.forwarded);
+                let has_own_pin = forwarded.contains("current_setting('fence.ticket'");
+                assert_eq!(has_own_pin, statements == ["begin"]);
+            }
+        }
     }
 }
 
