@@ -1,5 +1,8 @@
 //! The `gateway` command: flags, exit codes, and one file per longer subcommand.
 
+// These macros panic on a closed pipe: use `output`.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
 pub(crate) mod admin_url;
 mod dev;
 mod drain;
@@ -9,6 +12,7 @@ mod fences;
 mod foreign_marks;
 mod install;
 mod manual;
+mod output;
 mod refusals;
 mod report;
 mod setup;

@@ -19,7 +19,7 @@ use lockd_server::provision::init::{InitOptions, Predecessor};
 use tempfile::TempDir;
 
 use self::control::Database;
-use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE, uninstall};
+use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE, output, uninstall};
 use crate::config::{Config, ConfigError, PostgresUrl, Upstream};
 use crate::process;
 
@@ -133,10 +133,10 @@ impl DevArgs {
             Some(file) => (std::path::absolute(file).map_err(failed)?, None),
             None => {
                 let cell = start_cell(self.data.is_some().then(|| data.join("cell")), highest)?;
-                println!(
+                output::say(format_args!(
                     "lock service: lockd lock --config {} ..",
                     cell.client_config().display()
-                );
+                ));
                 (cell.gateway_config(), Some(cell))
             }
         };

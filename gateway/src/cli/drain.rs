@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use lockd_runtime::monitoring;
 
 use super::report::unreachable;
-use super::{CHECK_FAILED, CONFIG, Failure, runtime};
+use super::{CHECK_FAILED, CONFIG, Failure, output, runtime};
 use crate::config::Config;
 use crate::net::draining::Progress;
 
@@ -58,7 +58,7 @@ pub(super) fn run(file: &Path, timeout: Option<Duration>) -> Result<(), Failure>
             });
         }
         if printed != Some(connections) {
-            eprintln!("gateway: open connections: {connections}");
+            output::warn(format_args!("gateway: open connections: {connections}"));
             printed = Some(connections);
         }
         std::thread::sleep(PAUSE);

@@ -57,7 +57,7 @@ use self::verdict::{Evidence, Verdict, WholeRun};
 use super::dev::directory::{CLIENT_CONFIG, DRILL_SOCKET, State};
 use super::dev::survey::Survey;
 use super::dev::{control, failed};
-use super::{CHECK_FAILED, CONFIG, Failure, runtime};
+use super::{CHECK_FAILED, CONFIG, Failure, output, runtime};
 use crate::process::Ends;
 
 /// The most lock names that a message lists.
@@ -141,13 +141,13 @@ impl DrillArgs {
         logging::finish();
         let message = match verdict {
             Verdict::Refused(proof) => {
-                println!("REFUSED: {proof}");
+                output::say(format_args!("REFUSED: {proof}"));
                 return Ok(());
             }
             Verdict::NotFenced(finding) => format!("NOT FENCED: {finding}"),
             Verdict::Inconclusive(reason) => format!("INCONCLUSIVE: {reason}"),
         };
-        eprintln!("{message}");
+        output::warn(message);
         Err(Failure {
             code: CHECK_FAILED,
             message: String::new(),

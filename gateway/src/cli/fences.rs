@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::report::{ask_http, unexpected, unreachable};
-use super::{CONFIG, Failure, runtime};
+use super::{CONFIG, Failure, output, runtime};
 use crate::admission::gateway::{self, Backend};
 use crate::backend::http::control::{Question, Reply};
 use crate::backend::mysql::Mysql;
@@ -35,15 +35,13 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
         Upstream::Store(store) => of_store(&config, store)?,
     };
     let clients = clients(&config)?;
-    let mut out = std::io::stdout().lock();
-    let written = if as_json {
+    if as_json {
         fences.sort_by(|one, other| one.lock.cmp(&other.lock));
-        print_json(&mut out, &fences, clients.as_ref())
+        output::print_with(|out| print_json(out, &fences, clients.as_ref()))
     } else {
         sort_newest_first(&mut fences);
-        print_text(&mut out, &fences, clients.as_ref())
-    };
-    written.map_err(unreachable)
+        output::print_with(|out| print_text(out, &fences, clients.as_ref()))
+    }
 }
 
 /// Prints the highest token admitted for any lock, for `lockd init --tokens-above`.
@@ -58,7 +56,7 @@ pub(super) fn highest(file: &Path) -> Result<(), Failure> {
             ),
         });
     };
-    writeln!(std::io::stdout(), "{highest}").map_err(unreachable)
+    output::print(&format!("{highest}\n"))
 }
 
 /// Returns the highest token admitted for any lock, unless the server keeps no marks.
@@ -157,10 +155,10 @@ pub(super) fn clients(config: &Config) -> Result<Option<Report>, Failure> {
     match runtime()?.block_on(lockd_runtime::monitoring::get(address, "/clients")) {
         Ok(report) => Ok(Some(report)),
         Err(reason) => {
-            eprintln!(
+            output::warn(format_args!(
                 "gateway: cannot list the clients that have presented tickets: {reason}; check \
                  that the gateway is running"
-            );
+            ));
             Ok(None)
         }
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::report::{fenced_by, print_findings};
-use super::{Failure, admin_url, nothing_to_install, runtime};
+use super::{Failure, admin_url, nothing_to_install, output, runtime};
 use crate::backend::mysql;
 use crate::backend::postgres::{self, sql::Options};
 use crate::backend::redis;
@@ -31,25 +31,25 @@ pub(super) fn run(
     admin_url::require_configured(admin, &upstream)?;
     match upstream {
         Upstream::Postgres(config) if print => {
-            print!("{}", postgres::sql::install_with(&config, options))
+            output::print(&postgres::sql::install_with(&config, options))?
         }
         Upstream::Postgres(config) => {
             print_findings(&into_postgres(&config, admin, options)?);
             match config.policy {
                 Policy::Require => print_installed(&config.guards),
-                Policy::Observe => println!(
+                Policy::Observe => output::say(format_args!(
                     "installed; the fence only OBSERVES {}, and refuses nothing",
                     fenced_by(config.guards.len())
-                ),
+                )),
             }
         }
-        Upstream::Mysql(config) if print => print!("{}", mysql::install::sql(&config)),
+        Upstream::Mysql(config) if print => output::print(&mysql::install::sql(&config))?,
         Upstream::Mysql(config) => {
             let notes = runtime()?.block_on(mysql::install::install(&config, admin))?;
             print_findings(&notes);
             print_installed(&config.guards);
         }
-        Upstream::Redis(config) if print => print!("{}", redis::install::text(&config)),
+        Upstream::Redis(config) if print => output::print(&redis::install::text(&config))?,
         Upstream::Redis(config) => {
             let left_to_do = runtime()?.block_on(redis::install::install(&config, admin))?;
             print_findings(&left_to_do);
@@ -64,16 +64,16 @@ pub(super) fn run(
 /// tables.
 fn print_installed(rules: &[TableRule]) {
     match rules.len() {
-        0 => println!("installed; {} are fenced", fenced_by(0)),
+        0 => output::say(format_args!("installed; {} are fenced", fenced_by(0))),
         count if rules.iter().any(TableRule::has_schema_pattern) => print_rules_hold(count),
-        1 => println!("installed; 1 table is under guard"),
-        count => println!("installed; {count} tables are under guard"),
+        1 => output::say("installed; 1 table is under guard"),
+        count => output::say(format_args!("installed; {count} tables are under guard")),
     }
 }
 
 fn print_rules_hold(count: usize) {
     let hold = if count == 1 { "holds" } else { "hold" };
-    println!("installed; {} {hold}", fenced_by(count));
+    output::say(format_args!("installed; {} {hold}", fenced_by(count)));
 }
 
 pub(super) fn into_postgres(

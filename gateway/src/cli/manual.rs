@@ -1,12 +1,13 @@
 //! `gateway man` and `gateway completions`, from the definition of the flags.
 
-use std::io::{self, ErrorKind, Write as _};
+use std::io;
 use std::path::Path;
 
 use clap::CommandFactory as _;
 use clap_complete::Shell;
 use lockd_runtime::manual;
 
+use super::output::print;
 use super::{Cli, Failure, UNREACHABLE};
 
 /// Prints the command's manual page, or writes all manual pages into a directory.
@@ -24,16 +25,6 @@ pub(super) fn man(dir: Option<&Path>) -> Result<(), Failure> {
 /// Prints the completion script for a shell.
 pub(super) fn completions(shell: Shell) -> Result<(), Failure> {
     print(&manual::completions(Cli::command(), shell))
-}
-
-fn print(text: &str) -> Result<(), Failure> {
-    match io::stdout().write_all(text.as_bytes()) {
-        // Ignore a broken pipe: a reader such as `head` may close it early.
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            Err(failed("cannot write to stdout", &error))
-        }
-        _ => Ok(()),
-    }
 }
 
 fn failed(what: &str, error: &io::Error) -> Failure {

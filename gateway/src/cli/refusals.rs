@@ -8,8 +8,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::json;
 
 use super::fences::{ask, at_primary, clients, own_connections};
-use super::report::unreachable;
-use super::{Failure, UNREACHABLE};
+use super::{Failure, UNREACHABLE, output};
 use crate::backend::postgres::Postgres;
 use crate::config::{Config, Policy, Upstream};
 use crate::limits::FENCES_LISTED_MAX;
@@ -38,14 +37,13 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
     let own = report.refusals.into_iter();
     refusals.extend(own.map(|listed| (listed, String::new())));
     refusals.sort_by_key(|(listed, _)| std::cmp::Reverse(listed.count));
-    let mut out = std::io::stdout().lock();
-    let written = if as_json {
-        print_json(&mut out, config.policy, &refusals, &report.fenced_out)
-    } else {
-        print_text(&mut out, config.policy, &refusals)
-            .and_then(|()| print_fenced_out(&mut out, &report.fenced_out))
-    };
-    written.map_err(unreachable)
+    output::print_with(|out| {
+        if as_json {
+            return print_json(out, config.policy, &refusals, &report.fenced_out);
+        }
+        print_text(out, config.policy, &refusals)?;
+        print_fenced_out(out, &report.fenced_out)
+    })
 }
 
 /// Builds the error for when the list of refusals cannot be obtained. Printing an empty list would

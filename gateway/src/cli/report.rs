@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use super::{
-    CHECK_FAILED, CONFIG, Failure, UNREACHABLE, foreign_marks, nothing_to_install, runtime, version,
+    CHECK_FAILED, CONFIG, Failure, UNREACHABLE, foreign_marks, nothing_to_install, output, runtime,
+    version,
 };
 use crate::backend::http;
 use crate::backend::http::control::{Question, Reply};
@@ -37,7 +38,7 @@ pub(super) fn check_loaded(config: Config, file: &Path) -> Result<(), Failure> {
             return Err(nothing_to_install(file));
         }
     };
-    println!("{}", version::for_server(upstream));
+    output::say(version::for_server(upstream));
     let mut findings = runtime()?.block_on(findings(upstream))?;
     findings.extend(foreign_marks::finding(&config));
     findings.extend(of_config);
@@ -49,11 +50,11 @@ pub(super) fn check_loaded(config: Config, file: &Path) -> Result<(), Failure> {
         0 => {
             let fenced = fenced_by(rules);
             match policy {
-                Policy::Require => println!("the fence holds for {fenced}"),
-                Policy::Observe => println!(
+                Policy::Require => output::say(format_args!("the fence holds for {fenced}")),
+                Policy::Observe => output::say(format_args!(
                     "the fence only OBSERVES {fenced}, and refuses nothing \
                      (policy = \"observe\")"
-                ),
+                )),
             }
             Ok(())
         }
@@ -98,9 +99,9 @@ pub(super) fn print_findings(findings: &[Finding]) {
             Severity::Problem => "problem",
             Severity::Note => "note",
         };
-        println!("{word}: {}", finding.what);
+        output::say(format_args!("{word}: {}", finding.what));
         for line in finding.remedy.iter().flat_map(|remedy| remedy.lines()) {
-            println!("    {line}");
+            output::say(format_args!("    {line}"));
         }
     }
 }
@@ -119,7 +120,9 @@ pub(super) fn settle(file: &Path, lock: Option<String>) -> Result<(), Failure> {
     match ask_http(file, &server, &Question::Settle(lock))? {
         Reply::Settled(ended) => {
             let writes = if ended == 1 { "write" } else { "writes" };
-            println!("settled {ended} {writes} with an unknown outcome");
+            output::say(format_args!(
+                "settled {ended} {writes} with an unknown outcome"
+            ));
             Ok(())
         }
         other => Err(unexpected(other)),

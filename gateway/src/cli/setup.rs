@@ -15,7 +15,7 @@ use lockd_runtime::machine::Machine;
 
 use self::database::Database;
 use self::files::Files;
-use super::{CHECK_FAILED, CONFIG, Failure, foreign_marks, report};
+use super::{CHECK_FAILED, CONFIG, Failure, foreign_marks, output, report};
 use crate::backend::installed::Installed;
 use crate::config::{Config, Upstream};
 
@@ -85,12 +85,14 @@ impl SetupArgs {
             .map_err(unusable)?;
 
         if let Some(metrics) = &config.metrics {
-            println!("\nPrometheus finds the gateway's metrics at http://{metrics}/metrics");
+            output::say(format_args!(
+                "\nPrometheus finds the gateway's metrics at http://{metrics}/metrics"
+            ));
         }
-        println!(
+        output::say(format_args!(
             "\n{job_settings}\n\nThen export that variable in the job's account, and run:\n\
              gateway verify --login DATABASE_URL"
-        );
+        ));
         Ok(())
     }
 }

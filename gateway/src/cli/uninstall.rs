@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::report::print_findings;
-use super::{Failure, admin_url, nothing_to_install, runtime};
+use super::{Failure, admin_url, nothing_to_install, output, runtime};
 use crate::backend::mysql;
 use crate::backend::postgres;
 use crate::backend::redis;
@@ -35,21 +35,21 @@ pub(super) fn from(
     };
     let mut left = match upstream {
         Upstream::Postgres(config) if print => {
-            print!("{}", postgres::uninstall::sql(&config));
+            output::print(&postgres::uninstall::sql(&config))?;
             return Ok(());
         }
         Upstream::Postgres(config) => {
             runtime()?.block_on(postgres::uninstall::uninstall(&config, admin))?
         }
         Upstream::Mysql(config) if print => {
-            print!("{}", mysql::uninstall::sql(&config));
+            output::print(&mysql::uninstall::sql(&config))?;
             return Ok(());
         }
         Upstream::Mysql(config) => {
             runtime()?.block_on(mysql::uninstall::uninstall(&config, admin))?
         }
         Upstream::Redis(config) if print => {
-            print!("{}", redis::uninstall::text(&config));
+            output::print(&redis::uninstall::text(&config))?;
             return Ok(());
         }
         Upstream::Redis(config) => {
@@ -99,5 +99,5 @@ pub(super) fn connected_gateways(
 /// Prints the objects that could not be removed, with remedies, and the final status.
 fn report(left: &[Finding]) {
     print_findings(left);
-    println!("uninstalled; the database no longer has a fence");
+    output::say("uninstalled; the database no longer has a fence");
 }

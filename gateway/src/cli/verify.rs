@@ -18,7 +18,6 @@ mod url;
 mod verdict;
 
 use std::fmt::Display;
-use std::io::Write as _;
 use std::path::PathBuf;
 
 use lockd_client::{Cells, Client, ConfigSource, LockGuard, Mode, Wait, login};
@@ -27,6 +26,7 @@ use lockd_runtime::machine::{JOB_CLIENT_CONFIG, Machine};
 
 use self::connection::{Connection, Error, ErrorKind};
 use self::url::JobUrl;
+use super::output::say;
 use super::{CONFIG, Failure, UNREACHABLE, runtime};
 use crate::config::{Endpoint, variable};
 use crate::limits::{VERIFY_STEP_TIMEOUT, VERIFY_TTL};
@@ -253,11 +253,6 @@ impl Job {
 
 fn prefix(guard: &LockGuard) -> String {
     lockd_protocol::login::prefix(guard.name(), guard.token())
-}
-
-fn say(line: impl Display) {
-    // The exit code has the verdict, so a closed pipe need not stop the check.
-    let _ = writeln!(std::io::stdout(), "{line}");
 }
 
 fn unusable(reason: impl Display) -> Failure {

@@ -6,6 +6,7 @@
 mod admin_logins;
 mod alerts;
 mod capacity;
+mod closed_output;
 mod common;
 mod durability;
 mod eager;

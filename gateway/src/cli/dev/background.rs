@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, lookup_host};
 use super::control::{self, Database};
 use super::directory::{self, DRILL_SOCKET, LOG, Server, State};
 use super::{failed, handshake};
-use crate::cli::{CONFIG, Failure, UNREACHABLE, runtime};
+use crate::cli::{CONFIG, Failure, UNREACHABLE, output, runtime};
 use crate::config::Config;
 use crate::process::{self, Ends};
 
@@ -31,8 +31,8 @@ pub(super) fn start(listen: SocketAddr) -> Result<(), Failure> {
         .stderr(directory::create().map_err(cannot_start)?)
         .spawn()
         .map_err(cannot_start)?;
-    let output = child.stdout.take().map(BufReader::new);
-    let mut lines = output
+    let stdout = child.stdout.take().map(BufReader::new);
+    let mut lines = stdout
         .into_iter()
         .flat_map(|it| it.lines())
         .map_while(Result::ok);
@@ -40,7 +40,7 @@ pub(super) fn start(listen: SocketAddr) -> Result<(), Failure> {
     // Log records begin with their time. The other lines are messages for the user.
     let log = std::fs::read_to_string(LOG).unwrap_or_default();
     let messages = log.lines().filter(|it| !it.starts_with(char::is_numeric));
-    messages.for_each(|line| eprintln!("{line}"));
+    messages.for_each(output::warn);
     let Some(ready) = ready else {
         let code = child.wait().map_err(failed)?.code();
         directory::remove().map_err(failed)?;
@@ -51,13 +51,15 @@ pub(super) fn start(listen: SocketAddr) -> Result<(), Failure> {
             message: "the gateway was not started".into(),
         });
     };
-    println!(
+    output::say(format_args!(
         "{ready}\nprograms in this directory find the lock service through ./client.toml\n\
          the log is {LOG}; to stop, run `gateway dev --stop` here"
-    );
+    ));
     for name in ["LOCKD_CONFIG", "LOCKD_IDENTITY"] {
         if std::env::var_os(name).is_some_and(|it| !it.is_empty()) {
-            eprintln!("note: {name} is set, and takes precedence over ./client.toml");
+            output::warn(format_args!(
+                "note: {name} is set, and takes precedence over ./client.toml"
+            ));
         }
     }
     Ok(())
@@ -83,7 +85,7 @@ pub(super) fn stop() -> Result<(), Failure> {
         None => "no gateway runs in this directory".to_owned(),
     };
     directory::remove().map_err(failed)?;
-    println!("{message}");
+    output::say(message);
     Ok(())
 }
 
@@ -128,7 +130,7 @@ pub(super) fn serve(
         state.publish(client_config).map_err(failed)?;
         // Leave the terminal only now, so that Ctrl-C can still abort the start.
         setsid().map_err(failed)?;
-        println!("listening on {}", state.listen);
+        output::say(format_args!("listening on {}", state.listen));
         loop {
             tokio::select! {
                 Ok((client, _)) = listener.accept() => {

@@ -13,7 +13,7 @@ use super::failed;
 use super::origin::{Existing, Origin};
 use crate::backend::mysql::administrator::account;
 use crate::backend::mysql::{connection, install};
-use crate::cli::{CONFIG, Failure, runtime};
+use crate::cli::{CONFIG, Failure, output, runtime};
 use crate::config::{MysqlConfig, MysqlUrl};
 
 /// The gateway's own account.
@@ -89,12 +89,12 @@ pub(super) fn install(
         true => "none of your tables was changed",
         false => "the tables of --guard have triggers",
     };
-    eprintln!(
+    output::warn(format_args!(
         "added to the server: the schema fence, and the accounts fence_owner and {ACCOUNT}; \
          {tables}\n{}\n\
          dumps of all databases now include the schema fence; schema dumps of one are unchanged",
         origin.how_to_remove()
-    );
+    ));
     let highest = runtime.block_on(Box::pin(ask(own, "call fence.highest()")));
     let highest = Token(highest.map_err(failed)?);
     // If other gateways use this fence, do not start above their tokens: that would make all

@@ -10,7 +10,7 @@ use super::origin::{Existing, Origin};
 use crate::backend::postgres::install::administrator;
 use crate::backend::postgres::sql::{OF_TRIAL, Options};
 use crate::cli::install::into_postgres;
-use crate::cli::{Failure, runtime};
+use crate::cli::{Failure, output, runtime};
 use crate::config::{PostgresConfig, UpstreamTls};
 
 /// Finds out whether the fence is a trial's or missing, whether it serves the role of another
@@ -91,14 +91,14 @@ pub(super) fn install(
         false => "the tables of --guard have triggers",
     };
     // Scripts read the cell and the address from the first two lines of standard output.
-    eprintln!(
+    output::warn(format_args!(
         "added to the database {}: the schemas fence and fence_api, and the {roles}; {tables}\n{}",
         config.database,
         origin.how_to_remove()
-    );
-    eprintln!(
+    ));
+    output::warn(
         "pg_dump now needs --exclude-schema=fence --exclude-schema=fence_api, also in the schema \
-         dumps of Rails and dbmate: see docs/gateway/migrations.md"
+         dumps of Rails and dbmate: see docs/gateway/migrations.md",
     );
     let highest: i64 = installed.try_get(0).map_err(failed)?;
     // Higher tokens would shut out the cell of the other gateways for ever.

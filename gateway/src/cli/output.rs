@@ -1,0 +1,36 @@
+//! The commands' output. A reader such as `head` may close its pipe early, which must neither
+//! interrupt a command nor change its exit code. `println!` and `eprintln!` would panic.
+
+use std::fmt::Display;
+use std::io::{self, ErrorKind, StdoutLock, Write as _};
+
+use super::{Failure, UNREACHABLE};
+
+/// Prints a line about a command's progress or verdict, which the exit code reports too.
+pub(super) fn say(line: impl Display) {
+    let _ = writeln!(io::stdout(), "{line}");
+}
+
+/// Like [`say`], on stderr.
+pub(super) fn warn(line: impl Display) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
+/// Prints the text that is a command's result, such as a script. Fails if a file would lack a part.
+pub(super) fn print(text: &str) -> Result<(), Failure> {
+    print_with(|out| out.write_all(text.as_bytes()))
+}
+
+/// Like [`print`], for a result that `write` produces piece by piece.
+pub(super) fn print_with(
+    write: impl FnOnce(&mut StdoutLock<'static>) -> io::Result<()>,
+) -> Result<(), Failure> {
+    let mut out = io::stdout().lock();
+    match write(&mut out).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(Failure {
+            code: UNREACHABLE,
+            message: format!("cannot write to stdout: {error}"),
+        }),
+        _ => Ok(()),
+    }
+}
