@@ -8,7 +8,8 @@
 //!    gateway that enforces the fence sends that code.
 //!
 //! A driver may choose any of the URL's addresses. So each one has the holder once, with the
-//! successor at the next, which also finds gateways that lead to different databases.
+//! successor at the next, which also finds gateways that lead to different databases. An
+//! address that does not answer prevents a pass, unless it is an unused one on loopback.
 
 mod connection;
 mod mysql;
@@ -59,6 +60,13 @@ struct Address {
     endpoint: Endpoint,
     /// The outcome of a login there without a lock.
     without_lock: Result<(), Error>,
+}
+
+/// An address of the job's URL at which no server answers.
+struct Absent {
+    /// The address and its error.
+    description: String,
+    is_vacant_loopback: bool,
 }
 
 impl VerifyArgs {
@@ -124,9 +132,11 @@ impl Job {
              any other, so an alert such as LockdStaleWritesRefused may fire.",
             self.lock
         ));
-        let mut addresses = Vec::new();
+        let (mut addresses, mut absent) = (Vec::new(), Vec::new());
         for host in &self.url.hosts {
-            addresses.extend(self.addresses_of(host).await?);
+            let (answering, others) = self.addresses_of(host).await?;
+            addresses.extend(answering);
+            absent.extend(others);
         }
         let mut notes = Vec::new();
         for (first, next) in addresses.iter().zip(addresses.iter().cycle().skip(1)) {
@@ -145,6 +155,9 @@ impl Job {
         for note in notes {
             say(format_args!("note: {note}"));
         }
+        for note in verdict::of_absent(&absent)? {
+            say(format_args!("note: {note}"));
+        }
         say(
             "note: only `gateway drill` checks that a job's own writes use this login; run it \
              on a test database.",
@@ -153,8 +166,8 @@ impl Job {
         Ok(())
     }
 
-    /// Returns at least one address of a host, and tries a login without a lock at each.
-    async fn addresses_of(&self, host: &Endpoint) -> Result<Vec<Address>, Failure> {
+    /// Tries a login without a lock at each address of a host. Fails if no address answers.
+    async fn addresses_of(&self, host: &Endpoint) -> Result<(Vec<Address>, Vec<Absent>), Failure> {
         let (mut addresses, mut absent) = (Vec::new(), Vec::new());
         for endpoint in connection::resolve(host).await {
             let without_lock = match Connection::open(&self.url, &endpoint, "").await {
@@ -163,7 +176,10 @@ impl Job {
                     Ok(())
                 }
                 Err(error) if error.kind == ErrorKind::Unreachable => {
-                    absent.push(format!("{endpoint} ({error})"));
+                    absent.push(Absent {
+                        description: format!("{endpoint} ({error})"),
+                        is_vacant_loopback: connection::is_vacant_loopback(&endpoint).await,
+                    });
                     continue;
                 }
                 Err(error) => Err(error),
@@ -177,14 +193,10 @@ impl Job {
             return Err(unavailable(format!(
                 "cannot reach {}. Start that gateway, as with `gateway setup`, or correct the URL. \
                  If the gateway does not start, run `gateway check --config FILE`",
-                absent.join(", ")
+                Vec::from_iter(absent.into_iter().map(|it| it.description)).join(", ")
             )));
         }
-        // A name such as `localhost` often has an address on which nothing listens.
-        for address in absent {
-            say(format_args!("note: not checked: {address}"));
-        }
-        Ok(addresses)
+        Ok((addresses, absent))
     }
 
     /// Lets a successor at `next` overtake a holder at `first`. Returns any advice on drivers.

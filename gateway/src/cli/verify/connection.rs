@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::url::{Dialect, JobUrl};
@@ -143,10 +144,40 @@ pub(super) async fn resolve(host: &Endpoint) -> Vec<Endpoint> {
     addresses.into_iter().map(at).collect()
 }
 
+/// Whether the endpoint is a loopback address on which nothing listens. On another machine, a
+/// refused connection may mean only that an unchecked server is down.
+pub(super) async fn is_vacant_loopback(endpoint: &Endpoint) -> bool {
+    let Some(address) = endpoint.address.filter(|it| it.is_loopback()) else {
+        return false;
+    };
+    let connecting = TcpStream::connect((address, endpoint.port));
+    matches!(timeout(VERIFY_STEP_TIMEOUT, connecting).await, Ok(Err(_)))
+}
+
 async fn in_time<T>(step: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     let outcome = timeout(VERIFY_STEP_TIMEOUT, step).await;
     outcome.unwrap_or_else(|_| {
         let message = format!("no answer within {} s", VERIFY_STEP_TIMEOUT.as_secs());
         Err(Error::new(ErrorKind::Other, message))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_loopback_address_is_vacant_only_without_a_listener() {
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listening = silent.local_addr().unwrap();
+        // A client's port has no listener, and no other test can take it.
+        let client = TcpStream::connect(listening).await.unwrap();
+        for (at, is_vacant) in [(listening, false), (client.local_addr().unwrap(), true)] {
+            let mut endpoint = Endpoint::new("localhost", at.port());
+            endpoint.address = Some(at.ip());
+            assert_eq!(is_vacant_loopback(&endpoint).await, is_vacant);
+        }
+    }
 }

@@ -3,8 +3,8 @@
 use lockd_protocol::login::PREFIX;
 
 use super::connection::{Error, ErrorKind};
-use super::{Address, unavailable, unusable};
-use crate::cli::{CHECK_FAILED, Failure};
+use super::{Absent, Address, unavailable, unusable};
+use crate::cli::{CHECK_FAILED, Failure, UNREACHABLE};
 
 /// Judges the old holder's query and login after a handover. Returns its connection's fate.
 pub(super) fn of_handover(
@@ -32,6 +32,26 @@ pub(super) fn of_handover(
             _ => Err(disturbed(first, &login)),
         },
     }
+}
+
+/// Fails if the job might later reach an unchecked server at one of these addresses. Otherwise
+/// returns a note for each: `localhost` often has an address on which nothing listens.
+pub(super) fn of_absent(absent: &[Absent]) -> Result<Vec<String>, Failure> {
+    let unchecked = absent.iter().filter(|it| !it.is_vacant_loopback);
+    let unchecked = Vec::from_iter(unchecked.map(|it| it.description.as_str()));
+    if unchecked.is_empty() {
+        let note = |it: &Absent| format!("nothing listens at {}", it.description);
+        return Ok(absent.iter().map(note).collect());
+    }
+    Err(Failure {
+        code: UNREACHABLE,
+        message: format!(
+            "the check is incomplete: cannot reach {}. The other addresses passed, but the job's \
+             driver may choose any. Start a gateway at each address and repeat this check, or give \
+             the job a URL with only the addresses of gateways",
+            unchecked.join(", ")
+        ),
+    })
 }
 
 /// Explains why the lock's current holder could not log in.
@@ -104,6 +124,19 @@ mod tests {
     use super::ErrorKind::{Denied, Ended, NoFence, Other, Stale, Unreachable};
     use super::*;
     use crate::config::Endpoint;
+
+    #[test]
+    fn an_absent_address_prevents_a_pass_unless_it_is_vacant_on_loopback() {
+        let absent = |description: &str, is_vacant_loopback| Absent {
+            description: description.into(),
+            is_vacant_loopback,
+        };
+        let notes = of_absent(&[absent("local", true)]).ok();
+        assert_eq!(notes.unwrap(), ["nothing listens at local"]);
+        let failure = of_absent(&[absent("local", true), absent("remote", false)]).unwrap_err();
+        assert_eq!(failure.code, UNREACHABLE);
+        assert!(failure.message.contains("cannot reach remote."));
+    }
 
     #[test]
     fn a_pass_needs_a_stopped_connection_and_a_stale_login() {
