@@ -30,7 +30,7 @@ use clap::{Parser, Subcommand};
 use lockd_client::Cells;
 use lockd_runtime::logging::{self, LogFormat, Traced};
 
-use crate::config::{Config, ConfigError, LockService};
+use crate::config::{Config, ConfigError, LockService, Parameters};
 use crate::net::upstream::{CallError, InstallError};
 use crate::process::{self, ServeError};
 
@@ -198,11 +198,16 @@ pub fn run(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> ExitC
     if !matches!(cli.command, Command::Serve { .. }) {
         logging::start(LogFormat::Text, LOGGED, None);
     }
+    let advice = cli.command.url().and_then(Parameters::encoding_advice);
     let code = match cli.command.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { code, message }) => {
             if !message.is_empty() {
                 logging::say_as("gateway", message);
+            }
+            if let Some(advice) = advice {
+                let line = format!("if the URL's @ belongs to a parameter, {advice}");
+                logging::say_as("gateway", line);
             }
             ExitCode::from(code)
         }
@@ -212,6 +217,16 @@ pub fn run(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> ExitC
 }
 
 impl Command {
+    /// Returns the value of the flag that may have a PostgreSQL server's URL.
+    fn url(&self) -> Option<&str> {
+        match self {
+            Command::Install { admin, .. } | Command::Uninstall { admin, .. } => admin.as_deref(),
+            Command::Setup(args) => Some(&args.admin),
+            Command::Dev(args) => args.postgres.as_deref(),
+            _ => None,
+        }
+    }
+
     fn run(self) -> Result<(), Failure> {
         match self {
             Command::Serve { config } => {

@@ -30,7 +30,7 @@ pub(super) struct DevArgs {
     /// this has to be an administrator: postgres://user@host:port/database. The password and
     /// TLS settings may come from PGPASSWORD, ~/.pgpass and PGSSLMODE, as for psql.
     #[arg(long, value_name = "URL", group = "database", conflicts_with = "http")]
-    postgres: Option<String>,
+    pub(super) postgres: Option<String>,
     /// Your MariaDB or MySQL server, likewise as an administrator: mysql://user@host:port. The
     /// password may come from ~/.my.cnf or MYSQL_PWD.
     #[arg(long, value_name = "URL", group = "database", conflicts_with = "http")]

@@ -36,7 +36,7 @@ pub(super) struct SetupArgs {
     /// mysql://user@host/database. Name replicas too, as in @one,two:5433. The password is found as
     /// for `install`, and is not stored.
     #[arg(long, value_name = "URL")]
-    admin: String,
+    pub(super) admin: String,
     /// The authorities of the database's certificate, a PEM file; the system's by default.
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,

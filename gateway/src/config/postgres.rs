@@ -9,6 +9,7 @@ use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 use super::postgres_url::{PORT_DEFAULT, PostgresUrl};
 use super::server::{Section, UpstreamTls};
 use super::sql::Raw;
+use super::url::AMBIGUOUS;
 use super::{Endpoint, Policy, RawGuard, TlsFiles, Wrong, wrong};
 use crate::rules::TableRule;
 
@@ -151,6 +152,7 @@ impl Raw {
         let password = section.password(dir, self.password, self.password_file.as_deref())?;
         let needed = |field: &str, value: Option<String>| match value {
             Some(value) if !value.is_empty() && !value.contains('\0') => Ok(value),
+            _ if from_url.is_ambiguous => section.wrong("url", AMBIGUOUS),
             _ => section.wrong(field, "is missing: write it here or in postgres.url"),
         };
         let tls = self.tls.or(from_url.tls).unwrap_or_default();

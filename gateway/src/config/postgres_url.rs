@@ -12,6 +12,7 @@ use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
 pub(crate) use self::parameters::Parameters;
 use super::server::{self, UpstreamTls};
+use super::url::AMBIGUOUS;
 use super::{Endpoint, TlsFiles};
 
 pub(super) const PORT_DEFAULT: u16 = 5432;
@@ -33,6 +34,8 @@ pub(crate) struct PostgresUrl {
     pub(crate) ca: Option<PathBuf>,
     /// The client certificate and its key, from the URL's `sslcert` and `sslkey` parameters.
     pub(crate) identity: Option<TlsFiles>,
+    /// Whether the URL's `@` could also be part of a parameter's value.
+    pub(super) is_ambiguous: bool,
 }
 
 impl PostgresUrl {
@@ -49,7 +52,10 @@ impl PostgresUrl {
         if parameters.get("passfile").is_some() {
             return Err("passfile is not supported here: remove it, and set password_file".into());
         }
-        PostgresUrl::of(&parameters)
+        match PostgresUrl::of(&parameters) {
+            Err(reason) if parameters.is_ambiguous => Err(format!("{reason}; or {AMBIGUOUS}")),
+            parsed => parsed,
+        }
     }
 
     pub(super) fn of(parameters: &Parameters) -> Result<PostgresUrl, String> {
@@ -77,6 +83,7 @@ impl PostgresUrl {
             tls,
             ca,
             identity,
+            is_ambiguous: parameters.is_ambiguous,
         })
     }
 }
@@ -373,6 +380,24 @@ mod tests {
     }
 
     #[test]
+    fn a_password_may_look_like_a_port_and_a_query() {
+        for (password, address) in [
+            ("5432/x?user=a", "db"),
+            (
+                "5432/x?user=a",
+                "db/shop?sslmode=require&application_name=b",
+            ),
+            ("?host=a&port=1", "db:5433"),
+            ("5432/x?password=a", "db:5432/shop"),
+        ] {
+            let url = PostgresUrl::parse(&format!("postgres://gw:{password}@{address}")).unwrap();
+            assert_eq!(url.login.get_user(), Some("gw"));
+            assert_eq!(url.login.get_password(), Some(password.as_bytes()));
+            assert_eq!(url.servers[0].host, "db");
+        }
+    }
+
+    #[test]
     fn no_part_of_a_password_is_taken_for_a_host_or_named() {
         for url in [
             "postgres://gw:secret@island/w#rd%1@127.0.0.1:5432/shop",
@@ -380,6 +405,8 @@ mod tests {
             "postgresql://gw:secret@island?x=1@127.0.0.1/shop",
             "postgres://127.0.0.1:5432/shop?user=gw&password=secret@island",
             "postgres://db?password=secret@island",
+            "postgres://db/shop?password=secret@island/x",
+            "postgres://db/shop?user=gw@island&password=secret",
             "postgres://[::1],db/shop?password=secret&application_name=a@island",
         ] {
             let reason = PostgresUrl::parse(url).unwrap_err();

@@ -85,6 +85,7 @@ fn errors_never_quote_a_secret() {
         ("password = 53", "line 4, `password`: expected a string"),
         ("password = { s3cret = 53 }", "expected a string"),
         ("url = \"postgres://gw:s3cret@53@h/d\"", "%40"),
+        ("url = \"postgres://h:5432/d?user=gw@corp\"", "%40"),
         ("url = \"postgres://gw:s3cret@h:53x/d\"", "port"),
     ] {
         let error = parse(&POSTGRES.replacen(url, line, 1))

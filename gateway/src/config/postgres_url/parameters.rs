@@ -19,6 +19,9 @@ pub(crate) struct Parameters {
     /// Whether an error may quote the name of an unknown parameter. After `password=`, a space or
     /// an `&` in the password would make the rest of it such a name.
     pub(super) has_public_names: bool,
+    /// Whether the `@` behind the credentials could also be part of a parameter's value. Any
+    /// failure with such a URL needs the advice to encode it.
+    pub(super) is_ambiguous: bool,
 }
 
 impl Parameters {
@@ -34,6 +37,12 @@ impl Parameters {
             }
             _ => Err(FORM.into()),
         }
+    }
+
+    /// Returns the remedy for a failure with a URL that [`Parameters::parse`] may have misread.
+    pub(crate) fn encoding_advice(text: &str) -> Option<&'static str> {
+        let parameters = Parameters::parse(text).ok()?;
+        parameters.is_ambiguous.then_some(AMBIGUOUS)
     }
 
     /// Returns a parameter's value. As in libpq, an empty value counts as none.
@@ -74,14 +83,28 @@ impl Parameters {
 
     fn of_url(url: &Url<'_>) -> Result<Parameters, String> {
         url.refuse_unencoded(&['@'])?;
-        // A password may contain `/` and `?`, but `h:5432/shop?password=pa@ss` has no user `h`.
+        // In `a:5432/b?user=c@d`, `a` may be a host, or a user whose password contains `/` and `?`.
+        // Released programs take it for a user.
         let is_known = |(name, value): (&str, Option<&str>)| {
             value.is_some() && !matches!(Support::of(name), Support::Unknown)
         };
         let other = url.other_reading();
-        if other.is_some_and(|other| other.parameters().any(is_known)) {
+        let Some(other) = other.filter(|other| other.parameters().any(is_known)) else {
+            return Parameters::of_parts(url);
+        };
+        // The end of `?password=pa@ss` must not become a host, which is resolved and printed.
+        let has_secret = other.parameters().any(|(name, _)| name == "password");
+        let has_ports = url.servers().all(|(_, port)| port.parse::<u16>().is_ok());
+        if url.authority.contains('&') || (has_secret && !has_ports) {
             return Err(AMBIGUOUS.into());
         }
+        Ok(Parameters {
+            is_ambiguous: true,
+            ..Parameters::of_parts(url).or(Err(AMBIGUOUS))?
+        })
+    }
+
+    fn of_parts(url: &Url<'_>) -> Result<Parameters, String> {
         let mut parameters = Parameters::default();
         for (name, value) in url.parameters() {
             parameters.add(&decoded(name)?, &decoded(value.ok_or(FORM)?)?);

@@ -50,7 +50,9 @@ const POSTGRES_WITHOUT_TLS: &[Line] = &[
     Line("PGPASSWORD=s3c", "boss", "", Fails(3, "PGPASSWORD")),
     Line("PGUSER=other", "", "", Fails(3, "PGUSER")),
     Line("", "boss", "", Fails(3, ".pgpass")),
-    // No release reads this URL as its author meant it.
+    Line("", "postgres:5432/s3c?user=a", "", Works),
+    // No release reads these URLs as their authors meant them.
+    Line("", "", "?user=boss@127.0.0.2", Fails(2, "%40")),
     Line("", "", "?user=boss&password=s3c@s3c", Fails(2, "%40")),
 ];
 

@@ -31,6 +31,7 @@ fn connection_strings_are_read_as_in_libpq() {
     let (mut same, mut in_query) = (0, 0);
     for (seed, (text, line)) in texts.iter().zip(ask_libpq(&texts)).enumerate() {
         let ours = Parameters::parse(text);
+        let is_advised = Parameters::encoding_advice(text).is_some();
         let ours = ours.as_ref().map(|it| BTreeMap::from_iter(it.all()));
         let pairs = line.split('\t').filter_map(|pair| pair.split_once('='));
         let theirs = BTreeMap::from_iter(pairs);
@@ -38,7 +39,7 @@ fn connection_strings_are_read_as_in_libpq() {
             continue;
         } else if ours.as_ref() == Ok(&theirs) {
             same += 1;
-        } else if ours.as_ref().is_err_and(|reason| *reason == AMBIGUOUS) {
+        } else if is_advised || ours.as_ref().is_err_and(|reason| *reason == AMBIGUOUS) {
             let (before, _) = text.rsplit_once('@').unwrap();
             assert!(before.contains(['@', '?']), "seed {seed}: {text}");
             in_query += u64::from(!before.contains('@'));
@@ -64,7 +65,7 @@ fn is_deliberate(text: &str, theirs: &BTreeMap<&str, &str>) -> bool {
         return true;
     }
     // A `/` ends libpq's search for credentials. The gateway takes it for a part of the password,
-    // but must not do so with an `@` in libpq's query.
+    // but an `@` in libpq's query needs the advice to encode it.
     let (before, _) = rest.split_once('@').unwrap_or_default();
     let (_, query) = before.split_once('?').unwrap_or_default();
     before.contains('/') && !query.contains('=')
