@@ -84,49 +84,56 @@ end
 -- Returns the privileges with which an account, or a role granted to it, could disable the fence:
 -- certain global ones, and any on the fence's schema. Returns NULL if there are none. CREATE
 -- TEMPORARY TABLES counts, because a writer's temporary table would shadow the fence's in a
--- trigger. MariaDB reports less detail for roles.
+-- trigger. A role's privileges are not named.
 create or replace definer = fence_owner@localhost function fence.excess(account varchar(128))
   returns varchar(2000) reads sql data sql security definer
 begin
   declare v_rights varchar(2000);
-  select coalesce(
-    (select group_concat(distinct u.privilege_type order by u.privilege_type separator ', ')
-       from information_schema.user_privileges u
-      where left(u.grantee, char_length(account) + 3) = concat('''', account, '''@')
-        and u.privilege_type in ('SUPER', 'SET USER', 'BINLOG REPLAY', 'CREATE USER',
-          'SET_ANY_DEFINER', 'SET_USER_ID', 'BINLOG_ADMIN', 'REPLICATION_APPLIER', 'ROLE_ADMIN',
-          'SESSION_VARIABLES_ADMIN', 'SYSTEM_VARIABLES_ADMIN', 'CREATE TEMPORARY TABLES',
-          'INSERT', 'UPDATE', 'DELETE', 'DROP', 'ALTER', 'TRIGGER', 'EXECUTE',
-          'ALTER ROUTINE')),
-    (with recursive granted (name, is_role) as (
-        select cast(account as char(128)), false
-        /*M! union select 'PUBLIC', true
-        union select m.role, true from mysql.roles_mapping m join granted g on m.user = g.name */
-        /*!80000 union select e.from_user, true from mysql.role_edges e
-          join granted g on e.to_user = g.name */)
-      select min(case
-        when exists (select 1 from mysql.db d where d.user = g.name
-            and (d.db = 'fence' or 'fence' like d.db and 'Y' in (
-              d.create_tmp_table_priv, d.insert_priv, d.update_priv, d.delete_priv, d.drop_priv,
-              d.alter_priv, d.trigger_priv, d.execute_priv, d.alter_routine_priv)))
-          or exists (select 1 from mysql.tables_priv t where t.user = g.name and t.db = 'fence')
-          or exists (select 1 from mysql.procs_priv r where r.user = g.name and r.db = 'fence')
-          then 'rights on the schema fence'
-        -- The view mysql.user is slow to open, so MariaDB's bits are read directly. From the
-        -- lowest: INSERT, UPDATE, DELETE, DROP, ALTER, SUPER, CREATE TEMPORARY TABLES, EXECUTE,
-        -- ALTER ROUTINE, CREATE USER and TRIGGER.
-        when g.is_role then
-          /*M! (select concat('rights of the role ', g.name) from mysql.global_priv r
-           where r.host = '' and r.user = g.name
-             and json_value(r.priv, '$.access') & 0x0b05a02e) */
-          /*!80000 (select concat(min(u.privilege_type), ' of the role ', g.name)
-            from information_schema.user_privileges u
-           where left(u.grantee, char_length(g.name) + 3) = concat('''', g.name, '''@')
-             and u.privilege_type in ('SUPER', 'CREATE USER', 'SET_ANY_DEFINER', 'SET_USER_ID',
-               'BINLOG_ADMIN', 'REPLICATION_APPLIER', 'ROLE_ADMIN', 'SESSION_VARIABLES_ADMIN',
-               'SYSTEM_VARIABLES_ADMIN', 'CREATE TEMPORARY TABLES', 'INSERT', 'UPDATE', 'DELETE',
-               'DROP', 'ALTER', 'TRIGGER', 'EXECUTE', 'ALTER ROUTINE')) */
-        end) from granted g)) into v_rights;
+  -- MySQL grants the mandatory roles to every account, and lists them in no table.
+  /*!80000 declare mandatory text default if(@@global.mandatory_roles = '', null,
+    regexp_replace(@@global.mandatory_roles, '[`''"[:space:]]|@[^,]*', '')); */
+  with recursive granted (name, is_role) as (
+      select cast(account as char(128) character set utf8mb4) collate utf8mb4_bin, false
+      /*M! union select 'PUBLIC', true
+      union select m.role, true from mysql.roles_mapping m join granted g on m.user = g.name */
+      /*!80000 union select u.user, true from mysql.user u
+        where mandatory is not null and find_in_set(replace(u.user, ' ', ''), mandatory)
+      union select e.from_user, true from mysql.role_edges e
+        join granted g on e.to_user = g.name */)
+    select min(case
+      when exists (select 1 from mysql.db d where d.user = g.name
+          and (d.db = 'fence' or 'fence' like d.db and 'Y' in (
+            d.create_tmp_table_priv, d.insert_priv, d.update_priv, d.delete_priv, d.drop_priv,
+            d.alter_priv, d.trigger_priv, d.execute_priv, d.alter_routine_priv)))
+        or exists (select 1 from mysql.tables_priv t where t.user = g.name and t.db = 'fence')
+        or exists (select 1 from mysql.procs_priv r where r.user = g.name and r.db = 'fence')
+        then 'rights on the schema fence'
+      -- The view mysql.user is slow to open, so MariaDB's bits are read directly. From the
+      -- lowest: INSERT, UPDATE, DELETE, DROP, ALTER, SUPER, CREATE TEMPORARY TABLES, EXECUTE,
+      -- ALTER ROUTINE, CREATE USER, TRIGGER, SET USER and BINLOG REPLAY.
+      when /*M! exists (select 1 from mysql.global_priv r
+          where r.user = g.name and (r.host = '' or not g.is_role)
+            and json_value(r.priv, '$.access') & 0x204b05a02e) */
+        /*!80000 exists (select 1 from mysql.user u where u.user = g.name and 'Y' in (
+            u.insert_priv, u.update_priv, u.delete_priv, u.drop_priv, u.alter_priv, u.super_priv,
+            u.create_tmp_table_priv, u.execute_priv, u.alter_routine_priv, u.create_user_priv,
+            u.trigger_priv))
+        or exists (select 1 from mysql.global_grants u where u.user = g.name and u.priv in (
+            'SET_ANY_DEFINER', 'SET_USER_ID', 'BINLOG_ADMIN', 'REPLICATION_APPLIER', 'ROLE_ADMIN',
+            'SESSION_VARIABLES_ADMIN', 'SYSTEM_VARIABLES_ADMIN')) */
+        then concat('rights of the role ', g.name)
+      end) into v_rights from granted g;
+  if v_rights is null then return null; end if;
+  -- Name the account's own privileges, if it has any. This view lists those of all accounts, which
+  -- is too slow for every login.
+  select coalesce(group_concat(distinct u.privilege_type order by u.privilege_type separator ', '),
+      v_rights) into v_rights
+    from information_schema.user_privileges u
+   where left(u.grantee, char_length(account) + 3) = concat('''', account, '''@')
+     and u.privilege_type in ('SUPER', 'SET USER', 'BINLOG REPLAY', 'CREATE USER',
+       'SET_ANY_DEFINER', 'SET_USER_ID', 'BINLOG_ADMIN', 'REPLICATION_APPLIER', 'ROLE_ADMIN',
+       'SESSION_VARIABLES_ADMIN', 'SYSTEM_VARIABLES_ADMIN', 'CREATE TEMPORARY TABLES',
+       'INSERT', 'UPDATE', 'DELETE', 'DROP', 'ALTER', 'TRIGGER', 'EXECUTE', 'ALTER ROUTINE');
   return v_rights;
 end
 //

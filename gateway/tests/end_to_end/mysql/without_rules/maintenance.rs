@@ -4,7 +4,9 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 
 use super::{WRITE, job, serve_with, until_gone, writes};
-use crate::common::mysql::{MysqlBed, code, connect, number, refused, run, run_all, try_connect};
+use crate::common::mysql::{
+    MysqlBed, code, connect, is_mysql, number, refused, run, run_all, try_connect,
+};
 use crate::common::{Running, granting, login};
 
 const OPTIMIZE: &str = "optimize table fence.added, fence.boot, fence.era, fence.floor,
@@ -111,29 +113,43 @@ async fn the_fence_gives_the_same_answers_after_flush_tables() {
 }
 
 #[tokio::test]
-async fn a_further_login_is_refused_as_soon_as_a_role_of_its_account_is_privileged() {
+async fn a_further_login_is_refused_as_soon_as_its_account_or_a_role_is_privileged() {
+    const COMMON: &str = "insert,update,delete,drop,alter,super,create temporary tables,execute,\
+        alter routine,create user,trigger";
+    const MARIADB: &str = "set user,binlog replay";
+    const MYSQL: &str = "binlog_admin,replication_applier,role_admin,session_variables_admin,\
+        system_variables_admin";
     let stage = Stage::new().await;
     let (bed, mut admin) = (&stage.bed, stage.bed.admin().await);
     let roles = [
-        "create role near, far",
+        "create role near, far, everybody",
         "grant far to near",
         "grant near to native",
-        "grant select, reload on *.* to far",
+        "grant select, reload, process on *.* to native, far, everybody",
+        "/*M! grant everybody to public */
+         /*!80000 set global mandatory_roles = 'missing, `everybody`@`%`' */",
     ];
     run_all(&mut admin, &roles).await;
     let _first = stage.log_in("job", 5).await;
     let user = login(&[(&bed.lock("job"), 5)], "native:pencil");
     let url = bed.url(&user, stage.gateway.address);
-    let global = "insert,update,delete,drop,alter,super,create temporary tables,execute,\
-                  alter routine,create user,trigger";
-    let global = global.split(',').map(|right| format!("{right} on *.*"));
+    let further = if is_mysql() { MYSQL } else { MARIADB };
+    let global = COMMON.split(',').chain(further.split(','));
+    let global = global.map(|right| format!("{right} on *.*"));
     let on_fence = ["select on fence.hw", "execute on procedure fence.admit"];
+    let mut admitted = Vec::new();
     for right in global.chain(on_fence.map(String::from)) {
-        run_all(&mut admin, &[&format!("grant {right} to far")]).await;
-        assert_eq!(refused(try_connect(&url).await).0, "28000", "{right}");
-        run_all(&mut admin, &[&format!("revoke {right} from far")]).await;
+        for grantee in ["native", "far", "everybody"] {
+            run_all(&mut admin, &[&format!("grant {right} to {grantee}")]).await;
+            match try_connect(&url).await {
+                Ok(_) => admitted.push(format!("{right} to {grantee}")),
+                failed => assert_eq!(refused(failed).0, "28000", "{right} to {grantee}"),
+            }
+            run_all(&mut admin, &[&format!("revoke {right} from {grantee}")]).await;
+        }
         stage.log_in("job", 5).await;
     }
+    assert!(admitted.is_empty(), "{admitted:#?}");
 }
 
 /// The server lists all of its status variables to report the time of its start.
