@@ -237,6 +237,12 @@ pub const MYSQL_UPGRADE_PAUSE: Duration = Duration::from_secs(1);
 /// How long a MariaDB connection keeps the registration of its last transaction for the next one.
 pub const MYSQL_KEEP_TIME: Duration = Duration::from_secs(1);
 
+/// How long the release of a closed MariaDB login waits to share the next admission's commit.
+pub const MYSQL_DEFER_TIME: Duration = Duration::from_millis(100);
+
+/// Most releases of closed MariaDB logins that wait for an admission, which each of them delays.
+pub const MYSQL_DEFERRED_MAX: usize = 8;
+
 /// How long a MariaDB login waits before it is refused, if its own job holds the global read lock.
 pub const MYSQL_READ_LOCK_WAIT: Duration = Duration::from_secs(2);
 

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use self::batches::{Batches, Request};
 use self::links::{Link, Links};
+use self::releases::Deferred;
 pub(crate) use self::watches::Watch;
 use self::watches::Watches;
 use crate::admission::steps::Fence;
@@ -82,6 +83,8 @@ pub(crate) struct Identity {
     pub(crate) server: Option<Vec<u8>>,
     /// Whether the installed fence has binding registrations.
     pub(crate) binds: bool,
+    /// False if [`Admin::has_guards`] would find no table to look at.
+    pub(crate) may_have_guards: bool,
 }
 
 /// The pool of the gateway's own connections.
@@ -90,6 +93,7 @@ pub struct Admin {
     links: Arc<Links>,
     watches: Arc<Watches>,
     releaser: Mutex<Link>,
+    deferred: Deferred,
     /// The sequences of calls on behalf of sessions, chosen by the session's connection number.
     sessions: Vec<Mutex<Link>>,
     batches: Arc<Batches>,
@@ -120,6 +124,7 @@ impl Admin {
             batches: Arc::new(Batches::new(Links::new(config))),
             watches: Arc::new(Watches::new(Arc::clone(&links))),
             releaser: Mutex::default(),
+            deferred: Deferred::default(),
             links,
             sessions: places().collect(),
             drains: places().collect(),
@@ -144,6 +149,7 @@ impl Admin {
             user: field(row, 4).ok(),
             server: field(row, 5).ok(),
             binds: field(row, 7).unwrap_or(false),
+            may_have_guards: field(row, 8).unwrap_or(true),
             thread: Thread {
                 connection,
                 boot: field(row, 2)?,
@@ -416,12 +422,12 @@ impl Fence for Admin {
             match set.tickets() {
                 [ticket] if purpose == Purpose::Replace && registration != 0 => {
                     let ticket = Some(ticket.clone());
-                    self.in_batch(Request {
+                    let admission = self.in_batch(Request {
                         thread,
                         registration,
                         ticket,
-                    })
-                    .await
+                    });
+                    tokio::join!(self.release_deferred(), admission).1
                 }
                 _ => Ok(None),
             }

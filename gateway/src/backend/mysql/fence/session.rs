@@ -57,6 +57,8 @@ pub(crate) struct Writer {
     carries: bool,
     /// Whether the installed fence supports binding registrations.
     can_bind: bool,
+    /// False if no table of the server had a guard when the session was identified for its login.
+    may_have_guards: bool,
     /// Whether the admission in progress is for one transaction.
     is_for_transaction: bool,
     /// Whether the user name has locks, so that every registration is binding.
@@ -91,6 +93,7 @@ impl Writer {
             registration: REGISTRATION_BASE,
             carries: false,
             can_bind: false,
+            may_have_guards: true,
             is_for_transaction: false,
             is_bound_by_login: false,
             binding: None,
@@ -218,15 +221,18 @@ impl session::Writer for Writer {
     }
 
     async fn forget(self, gateway: &Gateway) -> Result<(), CallError> {
-        match self.registered() {
-            Some(thread) => {
-                gateway
-                    .admin
-                    .unregister(thread, self.registration, true)
-                    .await
-            }
-            None => Ok(()),
+        let Some(thread) = self.registered() else {
+            return Ok(());
+        };
+        // A bound connection gets here only if it was idle, so no lock of it can fail a batch.
+        let may_defer = self.is_bound_by_login && self.binding.is_some();
+        let (admin, registration) = (&gateway.admin, self.registration);
+        // End the watch now, because it polls the server.
+        drop(self);
+        if may_defer && admin.defer_release(thread, registration).await {
+            return Ok(());
         }
+        admin.unregister(thread, registration, true).await
     }
 }
 
@@ -248,7 +254,8 @@ impl FencedLogin for Writer {
 
     async fn tickets_grant_rights(&self, gateway: &Gateway) -> Result<bool, Refusal> {
         let connection = u64::from(self.connection);
-        Ok(gateway.has_rules() || gateway.admin.has_guards(connection).await?)
+        Ok(gateway.has_rules()
+            || self.may_have_guards && gateway.admin.has_guards(connection).await?)
     }
 }
 
@@ -475,6 +482,7 @@ impl Session {
         let identity = self.identity(server, dialect).await;
         self.writer.identified_at = Instant::now();
         self.writer.can_bind = identity.as_ref().is_ok_and(|it| it.binds);
+        self.writer.may_have_guards = identity.as_ref().map_or(true, |it| it.may_have_guards);
         self.writer.thread = match &identity {
             Ok(identity) => Ok(identity.thread),
             Err(Unwelcome::Refusal(refusal)) => Err(refusal.clone()),

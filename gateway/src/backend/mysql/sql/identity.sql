@@ -166,7 +166,11 @@ begin
   set session innodb_lock_wait_timeout = 1, session time_zone = '+00:00';
   set transaction isolation level read committed;
   start transaction;
-  if not fence.is_current() then
+  -- MySQL opens every view that a function may use, so the usual case avoids fence.is_current.
+  select fence.whole() into latest;
+  select count(*) into found from fence.boot b where b.one = latest and b.started = @fence_started;
+  if found = 0 then select fence.is_current() into found; end if;
+  if found = 0 then
     -- Server runs are identified by the second of their start, so wait until that second has passed
     -- before recording this run.
     while pauses < 30 and unix_timestamp() = fence.started() do
@@ -201,7 +205,10 @@ begin
          -- An upgrade grants this after the other new rights, and each account needs its own.
          exists (select 1 from mysql.procs_priv r
            where r.db = 'fence' and r.routine_name = 'overtaken'
-             and locate(cast(concat(r.user, '@') as binary), cast(user() as binary)) = 1) as binds
+             and locate(cast(concat(r.user, '@') as binary), cast(user() as binary)) = 1) as binds,
+         -- Whether fence.look_at_guarded has any rows, which saves most logins that call.
+         exists (select 1 from mysql.tables_priv t
+           where t.user = 'fence_owner' and find_in_set('Trigger', t.table_priv)) as may_have_guards
     from dual where v_user is not null;
 end
 //

@@ -7,7 +7,7 @@ use super::{WRITE, job, serve_with, until_gone, writes};
 use crate::common::mysql::{
     MysqlBed, code, connect, is_mysql, number, refused, run, run_all, try_connect,
 };
-use crate::common::{Running, granting, login};
+use crate::common::{Running, granting, login, until};
 
 const OPTIMIZE: &str = "optimize table fence.added, fence.boot, fence.era, fence.floor,
     fence.guarded, fence.held, fence.hw, fence.listed, fence.session";
@@ -150,6 +150,33 @@ async fn a_further_login_is_refused_as_soon_as_its_account_or_a_role_is_privileg
         stage.log_in("job", 5).await;
     }
     assert!(admitted.is_empty(), "{admitted:#?}");
+}
+
+#[tokio::test]
+async fn a_closed_login_is_released_by_the_next_admission_or_else_by_itself() {
+    let stage = Stage::new().await;
+    let mut admin = stage.bed.admin().await;
+    let rows = |conn: &Conn| {
+        let id = conn.id();
+        format!("select count(*) from fence.held where connection = {id}")
+    };
+    let open = stage.log_in("job", 5).await;
+    let alone = stage.log_in("job", 5).await;
+    let of_alone = rows(&alone);
+    alone.disconnect().await.unwrap();
+    until(async || number(&mut admin, &of_alone).await == 0).await;
+
+    run_all(&mut admin, &["drop procedure fence.give_back"]).await;
+    // On a busy machine the next login may come too late, so the test repeats both.
+    until(async || {
+        let closed = stage.log_in("job", 5).await;
+        let of_closed = rows(&closed);
+        closed.disconnect().await.unwrap();
+        stage.log_in("job", 5).await;
+        number(&mut admin, &of_closed).await == 0
+    })
+    .await;
+    assert_eq!(number(&mut admin, &rows(&open)).await, 1);
 }
 
 /// The server lists all of its status variables to report the time of its start.

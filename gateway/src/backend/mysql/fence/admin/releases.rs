@@ -1,17 +1,35 @@
 //! The two sides of a handover between binding registrations: an old holder's release, and its
-//! successor's wait, which ends the connections that are not released in time.
+//! successor's wait, which ends the connections that are not released in time. Also lets the
+//! release of a closed login share a commit with the next admission.
 
 use std::future::poll_fn;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Admin, Request, Thread, Watch, listing, lists};
 use crate::backend::mysql::wire::connection::{field, first, no_row};
 use crate::fence::set::TicketSet;
-use crate::limits::{MYSQL_POLL_PAUSE, MYSQL_RELEASE_GRACE, MYSQL_RETRY_PAUSE};
+use crate::limits::{
+    MYSQL_DEFER_TIME, MYSQL_DEFERRED_MAX, MYSQL_POLL_PAUSE, MYSQL_RELEASE_GRACE, MYSQL_RETRY_PAUSE,
+};
 use crate::net::upstream::CallError;
+
+/// The releases that wait for an admission, each with the channel that reports its success.
+#[derive(Default)]
+pub(super) struct Deferred(Mutex<Vec<(Request, oneshot::Sender<()>)>>);
+
+impl Deferred {
+    /// Returns the releases that have not timed out.
+    fn waiting(&self) -> MutexGuard<'_, Vec<(Request, oneshot::Sender<()>)>> {
+        let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting.retain(|(_, done)| !done.is_closed());
+        waiting
+    }
+}
 
 impl Admin {
     /// Begins to watch a connection's binding registration.
@@ -39,21 +57,40 @@ impl Admin {
         false
     }
 
+    /// Offers the release of a closed connection to the next admission's batch, and returns whether
+    /// that batch has done it in time. A successor does not wait for this: it unbinds a connection
+    /// that is gone.
+    pub(crate) async fn defer_release(&self, thread: Thread, registration: i64) -> bool {
+        let (done, released) = oneshot::channel();
+        {
+            let mut waiting = self.deferred.waiting();
+            if waiting.len() >= MYSQL_DEFERRED_MAX {
+                return false;
+            }
+            waiting.push((Request::release(thread, registration), done));
+        }
+        timeout(MYSQL_DEFER_TIME, released).await == Ok(Ok(()))
+    }
+
+    /// Queues the deferred releases at the first poll, so that they can share a batch with an
+    /// admission.
+    pub(super) async fn release_deferred(&self) {
+        let waiting = std::mem::take(&mut *self.deferred.waiting());
+        all(waiting.into_iter().map(|(request, done)| async move {
+            if let Ok(Some(_)) = self.in_batch(request).await {
+                // The wait for this release may have timed out.
+                let _ = done.send(());
+            }
+        }))
+        .await;
+    }
+
     /// Releases this gateway's kept registrations with lower tokens. All requests are queued at the
     /// first poll, so they can share a batch with the admission. If one fails, its session is told
     /// by its watch.
     pub(super) async fn release_kept_below(&self, set: &TicketSet) {
-        let release = |(thread, number)| Box::pin(self.in_batch(Request::release(thread, number)));
-        let displaced = self.watches.displace(set).into_iter();
-        let mut calls: Vec<_> = displaced.map(release).collect();
-        poll_fn(|cx| {
-            calls.retain_mut(|call| call.as_mut().poll(cx).is_pending());
-            match calls.is_empty() {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
-            }
-        })
-        .await;
+        let release = |(thread, number)| self.in_batch(Request::release(thread, number));
+        all(self.watches.displace(set).into_iter().map(release)).await;
     }
 
     /// Waits until no other connection is bound by a lower token. The marks must have been raised.
@@ -91,4 +128,16 @@ impl Admin {
             pause = (begun.elapsed() / 4).min(MYSQL_POLL_PAUSE);
         }
     }
+}
+
+/// Runs calls concurrently, and discards their results.
+fn all<F: Future>(calls: impl Iterator<Item = F>) -> impl Future<Output = ()> {
+    let mut calls: Vec<_> = calls.map(Box::pin).collect();
+    poll_fn(move |cx| {
+        calls.retain_mut(|call| call.as_mut().poll(cx).is_pending());
+        match calls.is_empty() {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        }
+    })
 }
