@@ -5,7 +5,7 @@ use std::error::Error;
 use std::pin::pin;
 
 use hyper::body::{Body, Incoming};
-use hyper::header::{CONNECTION, HeaderValue};
+use hyper::header::{CONNECTION, EXPECT, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
@@ -29,11 +29,15 @@ pub(crate) async fn serve<B, F, Answering>(
     Answering: Future<Output = Response<B>>,
 {
     let is_stopping = |phases: &Phases| matches!(*phases.borrow(), Phase::Stopping(_));
-    let service = service_fn(|request| {
+    let service = service_fn(|request: Request<Incoming>| {
+        let withholds_body = request.headers().contains_key(EXPECT);
         let (answering, phases) = (answer(request), phases.as_ref());
         async move {
             let mut response = answering.await;
-            if phases.is_some_and(is_stopping) {
+            // hyper closes the connection if a request's body was not sent, and a client that is
+            // not told would lose its next request.
+            let may_lack_body = withholds_body && !response.status().is_success();
+            if may_lack_body || phases.is_some_and(is_stopping) {
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
             }

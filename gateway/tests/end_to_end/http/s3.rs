@@ -60,6 +60,20 @@ async fn only_requests_signed_for_s3_get_xml() {
 }
 
 #[tokio::test]
+async fn a_refusal_before_the_upload_announces_the_end_of_the_connection() {
+    let (_origin, _bed, gateway) = plain().await;
+    let mut raw = Raw::connect(gateway.address).await;
+    let head = "PUT /orders/1 HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\nExpect: 100-continue";
+    raw.send(format!("{head}\r\nAuthorization: {SIGNED}\r\n\r\n"))
+        .await;
+    let reply = raw.reply().await.unwrap();
+    is_s3_error(&reply, 428, "FN002");
+    assert_eq!(header(&reply.head, "connection").unwrap(), "close");
+    let reply = put(&gateway, "/orders/1", &[]).await;
+    assert!(header(&reply.head, "connection").is_none(), "{reply:?}");
+}
+
+#[tokio::test]
 async fn an_s3_error_keeps_status_code_and_retry_after() {
     let (origin, _bed, gateway) = plain().await;
     let (old, new) = (ticket("orders/1", 100), ticket("orders/1", 101));
