@@ -91,8 +91,9 @@ pub(super) struct Args {
     /// is free
     #[arg(long, value_name = "TIME", value_parser = lockd_runtime::durations::parse)]
     wait: Option<Duration>,
-    /// How long the lock stays held if this process dies or is cut off from the cell. By default
-    /// 10s, but a killed lockd then frees the lock as soon as the command's processes are dead
+    /// How long the lock stays held after its last renewal, if this process dies or is cut off from
+    /// the cell. By default 10s, but a killed lockd then frees the lock as soon as the command's
+    /// processes are dead
     #[arg(long, value_name = "TIME", value_parser = lockd_runtime::durations::parse)]
     ttl: Option<Duration>,
     /// Write the ticket to this inherited file descriptor, and not into the environment

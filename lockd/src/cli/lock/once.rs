@@ -46,8 +46,9 @@ pub(in crate::cli) struct Args {
     /// Run the job even if this tick has had its run, as after you have mended it
     #[arg(long)]
     again: bool,
-    /// How long the lock stays held if this process dies or is cut off from the cell. By default
-    /// 2m, but a killed lockd then frees the lock as soon as the command's processes are dead
+    /// How long the lock stays held after its last renewal, if this process dies or is cut off from
+    /// the cell. By default 2m, but a killed lockd then frees the lock as soon as the command's
+    /// processes are dead
     #[arg(long, value_name = "TIME", value_parser = durations::parse)]
     ttl: Option<Duration>,
     #[command(flatten)]
