@@ -14,12 +14,13 @@ const GUIDE: &str = include_str!("../../../../docs/gateway/postgresql.md");
 const WRITE: &str = "update orders set v = 'x'";
 
 /// The install scripts of the releases.
-const RELEASED: [&str; 5] = [
+const RELEASED: [&str; 6] = [
     include_str!("../released/fence_8254c1e.sql"),
     include_str!("../released/fence_a261fdc.sql"),
     include_str!("../released/fence_95df9fbf.sql"),
     include_str!("../released/fence_39728f5d.sql"),
     include_str!("../released/fence_3994a3c8.sql"),
+    include_str!("../released/fence_447f93e3.sql"),
 ];
 
 /// Builds a database without a fence, and the administrator `boss` with the rights that the guide
