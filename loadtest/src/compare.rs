@@ -1,9 +1,12 @@
 //! `loadtest compare`: runs the same workload on lockd and on other lock services, in alternating
-//! rounds on locally started servers. Can also compare their behaviour in accidents and failovers.
+//! rounds on locally started servers. Can also compare their behaviour in accidents, failovers and
+//! takeovers.
 
 pub mod accident;
 pub mod failover;
 pub mod report;
+pub mod takeover;
+mod times;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -100,8 +103,12 @@ pub struct CompareArgs {
     /// measure for how long no lock is granted.
     #[arg(long, conflicts_with_all = ["endpoints", "rate", "csv", "html"])]
     pub failover: bool,
-    /// The number of trials: holders for each fault of `--accident`, or leaders that each cluster
-    /// loses in each way.
+    /// Instead of measuring acquire-release cycles: kill lock holders, and measure how long their
+    /// successors wait.
+    #[arg(long, conflicts_with_all = ["accident", "failover", "endpoints", "rate", "csv", "html"])]
+    pub takeover: bool,
+    /// The number of trials: holders for each fault of `--accident`, killed holders of each kind, or
+    /// leaders that each cluster loses in each way.
     #[arg(long, default_value_t = 10,
           value_parser = clap::value_parser!(u64).range(1..=TRIALS_MAX))]
     pub trials: u64,

@@ -20,6 +20,19 @@ pub fn is_lockd() -> bool {
     name.is_some_and(|name| Path::new(&name).file_name() == Some(LOCKD.as_ref()))
 }
 
+/// Returns a link in `directory` under which `program`, this executable, acts as `lockd`.
+pub(crate) fn link_as_lockd(program: &Path, directory: &Path) -> Result<PathBuf, ProcessError> {
+    let lockd = directory.join(LOCKD);
+    if !lockd.exists() {
+        let failed = |source| ProcessError::Start {
+            name: LOCKD.to_owned(),
+            source,
+        };
+        symlink(program, &lockd).map_err(failed)?;
+    }
+    Ok(lockd)
+}
+
 pub(super) struct Operator {
     /// The path of this executable.
     pub(super) program: PathBuf,
@@ -33,14 +46,7 @@ impl Operator {
         let config = self.directory.join("operator/client.toml");
         let environment = [("LOCKD_CONFIG".to_owned(), config.display().to_string())];
         let log = self.directory.join("operator.log");
-        let lockd = self.directory.join(LOCKD);
-        if !lockd.exists() {
-            let failed = |source| ProcessError::Start {
-                name: LOCKD.to_owned(),
-                source,
-            };
-            symlink(&self.program, &lockd).map_err(failed)?;
-        }
+        let lockd = link_as_lockd(&self.program, &self.directory)?;
         let command = Process::start_in(LOCKD, &lockd, arguments, &environment, &log);
         command?.first_line(PATIENCE).await
     }

@@ -17,6 +17,7 @@ use crate::chaos::availability;
 use crate::chaos::failover::database::Database;
 use crate::chaos::worker::{self, WorkerArgs};
 use crate::compare::accident::holder::{self, HolderArgs};
+use crate::compare::takeover::{self, WaiterArgs};
 use crate::compare::{accident, failover};
 use crate::output::{self, WriteError};
 use crate::report::results::Results;
@@ -47,6 +48,9 @@ pub(super) enum Role {
     /// Runs a lock holder that suffers an injected fault between its read and its write.
     #[command(name = "__holder", hide = true)]
     Holder(HolderArgs),
+    /// Runs a client that waits for a lock, and then holds it until it is killed.
+    #[command(name = "__waiter", hide = true)]
+    Waiter(WaiterArgs),
     /// A holder of locks that is paused while its database fails over.
     #[command(name = "__paused", hide = true)]
     Paused,
@@ -69,6 +73,7 @@ pub(super) fn play(role: Role) -> Result<ExitCode, String> {
         Role::Worker(arguments) => in_runtime(worker::run(&arguments)),
         Role::External { command, flags } => Err(worker::become_external(&command, &flags)),
         Role::Holder(arguments) => in_runtime(holder::run(&arguments)),
+        Role::Waiter(arguments) => in_runtime(takeover::wait(&arguments)),
         Role::Paused => in_runtime(chaos::failover::holder::run()),
         Role::Balanced => in_runtime(chaos::balanced::run()),
         Role::Pair { database } => chaos::failover::keeper::keep(database),
@@ -176,6 +181,10 @@ async fn compare_all(arguments: &CompareArgs) -> Result<ExitCode, String> {
     }
     if arguments.failover {
         let work = failover::compare(arguments, &program);
+        return conclude(work, json, |it| verdict(it.passed(), it.is_complete())).await;
+    }
+    if arguments.takeover {
+        let work = Box::pin(takeover::compare(arguments, &program));
         return conclude(work, json, |it| verdict(it.passed(), it.is_complete())).await;
     }
     let work = Box::pin(compare::compare(arguments, &program));

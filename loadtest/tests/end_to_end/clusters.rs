@@ -1,4 +1,4 @@
-//! `loadtest compare` on clusters: failovers, and cleanup of user-supplied clusters.
+//! `loadtest compare` on clusters: failovers, takeovers, and cleanup of user-supplied clusters.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -48,6 +48,24 @@ fn grants_again(peer: &str) {
     let all = |peer| ["kill", "stop", "pause"].map(|loss| (peer, loss));
     let expected = [all("lockd"), all(peer)].concat();
     assert_eq!(tried, expected);
+}
+
+#[test]
+fn every_killed_holder_is_replaced() {
+    let words = "compare --takeover --trials=1 --ttl=6s --peers=postgres-advisory --json=-";
+    let output = run(&Vec::from_iter(words.split(' ')));
+    assert!(output.status.success(), "{}", printed(&output));
+    let json: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let mut holders = Vec::new();
+    for row in json["rows"].as_array().unwrap() {
+        holders.push(row["holder"].as_str().unwrap());
+        assert_eq!(row["violations"], 0, "{row}");
+        assert_eq!(row["times_ms"].as_array().unwrap().len(), 1, "{row}");
+    }
+    // The trial's timeout is shorter than the TTL of `lockd once`, whose session thus ended early.
+    let commands = ["lockd lock", "lockd once", "lockd lock --ttl"];
+    let libraries = ["lockd", "postgres-advisory"];
+    assert_eq!(holders, [commands.as_slice(), &libraries].concat());
 }
 
 /// Returns etcd's key count, as a fragment of its JSON response.

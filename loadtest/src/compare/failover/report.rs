@@ -9,6 +9,7 @@ use lockd_harness::names::Named as _;
 use serde::Serialize;
 
 use crate::compare::CompareArgs;
+use crate::compare::times::{in_words, median_min_max, milliseconds};
 use crate::machine::Machine;
 use crate::oracle::Violation;
 use crate::peer::Peer;
@@ -68,10 +69,6 @@ pub struct Row {
     pub not_measured: Option<String>,
 }
 
-fn milliseconds<S: serde::Serializer>(gaps: &[Duration], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(gaps.iter().map(|gap| gap.as_secs_f64() * 1e3))
-}
-
 impl Row {
     #[must_use]
     pub fn new(peer: Peer, loss: Fate, timeouts: Timeouts) -> Row {
@@ -88,21 +85,6 @@ impl Row {
             not_linearizable: Vec::new(),
             not_measured: None,
         }
-    }
-}
-
-/// Returns the (lower) median, the minimum and the maximum.
-fn median_min_max(gaps: &[Duration]) -> Option<[Duration; 3]> {
-    let mut sorted = gaps.to_vec();
-    sorted.sort_unstable();
-    let median = sorted.get(sorted.len().saturating_sub(1) / 2)?;
-    Some([*median, *sorted.first()?, *sorted.last()?])
-}
-
-fn in_words(gap: Duration) -> String {
-    match gap.as_millis() {
-        ms @ ..100 => format!("{ms} ms"),
-        _ => format!("{:.2} s", gap.as_secs_f64()),
     }
 }
 
