@@ -38,6 +38,20 @@ pub const ENTRY_SHARE_BYTES: usize = 8 * 1024;
 /// already cost more than the entry's overhead.
 pub const GATHER_BYTES_MAX: usize = 4 * 1024;
 
+/// A request is prompt if it follows its connection's last answer within the time in which this
+/// many log entries are decided.
+pub const PROMPT_DECISIONS_MAX: u64 = 4;
+
+/// A log entry waits for a connection's next request after this many prompt ones. A wait in vain
+/// cancels as many.
+pub const PROMPT_REQUESTS_MIN: u32 = 8;
+
+/// The most prompt requests that a connection can set against waits in vain.
+pub const PROMPT_CREDIT_MAX: u32 = 40;
+
+/// How often [`PROMPT_REQUESTS_MIN`] doubles for a connection that is repeatedly awaited in vain.
+pub const PROMPT_BACKOFF_MAX: u32 = 7;
+
 /// The maximum number of decided entries that the leader may not yet have sent to a follower, for
 /// that follower to still count as caught up.
 pub const SPARE_ENTRIES_MAX: u64 = 128;

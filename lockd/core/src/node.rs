@@ -15,7 +15,7 @@
 //! * `succession`: the successor of a leader that stops.
 //! * `leases`: session timers and renewals. `expiries`: the log of expired holders.
 //! * `timers`: ends of waits and breaks. `abandoned`: the early expiry of a dead client's session.
-//! * `proposals`: commands on their way into the log. `gathering`: how long they wait.
+//! * `proposals`: commands on their way into the log. `gathering` and `wave`: how long they wait.
 //! * `watching`: sends changes to watches. [`history`]: recent changes kept for them.
 //! * [`members`]: the membership and its changes. [`address_book`]: node addresses.
 //! * `releases`: keeps new entries from older nodes. `receipts`: whether logins were used.
@@ -56,6 +56,7 @@ mod succession;
 mod tests;
 mod timers;
 mod watching;
+mod wave;
 mod work;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -76,6 +77,7 @@ use answers::OwnQuestion;
 use clients::{Clients, ConnectionId, Outgoing};
 use compaction::{CompactFailure, Compaction, CompactionBounds};
 use expiries::ExpiryRate;
+use gathering::Gathering;
 use history::HistoryBounds;
 use leading::Leading;
 use members::Members;
@@ -176,8 +178,8 @@ pub struct Core {
     log_first: Option<Slot>,
     clients: Clients,
     proposals: Proposals,
-    /// Deadline for batching more commands into the next entry.
-    gathers_until: Option<Time>,
+    /// The wait of the pending commands for more to share their entry, if they are waiting.
+    gathering: Option<Gathering>,
     /// Queries that this node answers without a quorum, a few per iteration of its loop.
     own_questions: VecDeque<OwnQuestion>,
     /// Facts that only the node's I/O layer knows, for the report that operators can query.
@@ -228,7 +230,7 @@ impl Core {
             log_first: None,
             clients: Clients::default(),
             proposals: Proposals::default(),
-            gathers_until: None,
+            gathering: None,
             own_questions: VecDeque::new(),
             facts: BTreeMap::new(),
             leading: None,
@@ -440,7 +442,7 @@ impl Core {
             return Time(0);
         }
         let mut next = self.replica.next_timer();
-        next = self.gathers_until.map_or(next, |until| next.min(until));
+        next = self.gathering.map_or(next, |wait| next.min(wait.due));
         if let Some(leading) = self.leading.as_ref().filter(|leading| leading.established) {
             let own = [leading.leases.next_deadline(), leading.timers.next()];
             next = own.into_iter().flatten().fold(next, Time::min);
@@ -481,6 +483,9 @@ impl Core {
                 Ok(slot) => {
                     self.proposals.proposed(slot, payload.len());
                     self.note_proposed(now, slot);
+                    if let Some(leading) = &mut self.leading {
+                        leading.wave.proposed(now);
+                    }
                 }
                 // The replica cannot take a proposal now, so keep the commands. During a membership
                 // change they wait for the change of role that ends it.

@@ -16,6 +16,7 @@ use paxos::Time;
 
 use super::metrics::Refusals;
 use super::quota::Rate;
+use super::wave::Pace;
 use crate::limits::{
     CLIENT_OUTBOX_BYTES_MAX, PENDING_QUERIES_PER_CONNECTION_MAX, RENEWALS_PER_CONNECTION_MAX,
     RENEWALS_PER_SESSION_MAX, WATCH_OUTBOX_BYTES_MAX,
@@ -74,6 +75,7 @@ struct Connection {
     queries: usize,
     /// The number of this connection's requests that were refused for overload.
     penalties: u32,
+    pace: Pace,
 }
 
 /// Output that the node's I/O layer must write to a client connection.
@@ -297,6 +299,10 @@ impl Clients {
     pub(super) fn take_penalties(&mut self, id: ConnectionId) -> u32 {
         let connection = self.connections.get_mut(&id);
         connection.map_or(0, |connection| std::mem::take(&mut connection.penalties))
+    }
+
+    pub(super) fn pace(&mut self, id: ConnectionId) -> Option<&mut Pace> {
+        Some(&mut self.connections.get_mut(&id)?.pace)
     }
 
     pub(super) fn is_operator(&self, id: ConnectionId) -> bool {

@@ -133,7 +133,7 @@ impl Core {
                 session, sequence, ..
             } => match self.state.identity_of(session) {
                 Some(identity) if identity == self.clients.identity(connection) => {
-                    self.request(connection, frame);
+                    self.request(now, connection, frame);
                 }
                 Some(_) if self.state.is_disowned(session) => {
                     self.tell_ended(connection, session, EndReason::Unknown);
@@ -210,7 +210,7 @@ impl Core {
     }
 
     /// Handles a request of a session that belongs to the connection's identity.
-    fn request(&mut self, connection: ConnectionId, frame: ClientFrame) {
+    fn request(&mut self, now: Time, connection: ConnectionId, frame: ClientFrame) {
         let ClientFrame::Request {
             session,
             sequence,
@@ -265,6 +265,7 @@ impl Core {
             Err(refusal) => Some(refusal),
         };
         let is_record = matches!(operation, Operation::Job { .. }) && refusal.is_none();
+        let queues = self.would_queue(session, &operation);
         let command = match refusal {
             Some(refusal) => Command::Refuse {
                 session,
@@ -284,6 +285,9 @@ impl Core {
             return self.refuse_request(connection, session, sequence, Refusal::Busy);
         }
         if let Some(leading) = &mut self.leading {
+            if let Some(pace) = self.clients.pace(connection) {
+                leading.wave.asked(now, pace, queues);
+            }
             leading.has_proposed_run |= is_record;
             if closes {
                 leading.leases.mark_ending(session);

@@ -16,6 +16,7 @@ use super::leases::{Judgement, Leases};
 use super::receipts::Receipts;
 use super::spans::Commits;
 use super::timers::{Alarm, Timers};
+use super::wave::Wave;
 use crate::limits::STALL;
 use crate::state::command::Command;
 use crate::state::{Claim, Effect, State};
@@ -36,6 +37,7 @@ pub(super) struct Leading {
     pub(super) commits: Commits,
     pub(super) remembered: Remembered,
     pub(super) receipts: Receipts,
+    pub(super) wave: Wave,
     /// Whether this leader has proposed a change to a job's record, which may be undecided.
     pub(super) has_proposed_run: bool,
 }
@@ -177,6 +179,7 @@ impl Core {
                 commits: Commits::default(),
                 remembered: Remembered::default(),
                 receipts: Receipts::new(Token(u64::MAX)),
+                wave: Wave::default(),
                 has_proposed_run: false,
             });
         }
@@ -252,6 +255,11 @@ impl Core {
                     tickets: tickets.into_iter().map(sign).collect(),
                 };
                 self.clients.send(connection, &reply);
+                if let Some(leading) = &mut self.leading
+                    && let Some(pace) = self.clients.pace(connection)
+                {
+                    leading.wave.answered(now, pace);
+                }
             }
             Effect::WaitBegan { .. } | Effect::Closed { .. } => self.set_timer(now, &effect),
             Effect::BreakBegan { .. } => {

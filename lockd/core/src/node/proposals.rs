@@ -156,6 +156,11 @@ impl Proposals {
         }
     }
 
+    /// Whether a payload is proposed, and not yet recorded as decided.
+    pub(super) fn has_undecided(&self) -> bool {
+        !self.undecided.is_empty()
+    }
+
     /// Returns the next log entry's payload, if no further commands wait behind it.
     pub(super) fn only_payload(&self) -> Option<&[u8]> {
         (self.open.len() == self.bytes).then(|| self.open.as_bytes())
