@@ -74,7 +74,11 @@ enum Measurement {
 #[must_use]
 pub fn main() -> ExitCode {
     if crate::chaos::operator::is_lockd() {
-        process::die_with_parent();
+        // The keeper of `lockd lock` is a hidden subcommand, and has to outlive its parent.
+        let subcommand = std::env::args_os().nth(1).unwrap_or_default();
+        if !subcommand.as_encoded_bytes().starts_with(b"__") {
+            process::die_with_parent();
+        }
         return lockd::cli::main();
     }
     let result = match Arguments::parse().command {
