@@ -190,6 +190,22 @@ fn the_keeper_of_a_killed_lockd_expires_its_session_unless_a_flag_forbids_that()
 }
 
 #[test]
+fn the_session_expires_also_if_the_job_dies_just_before_lockd() {
+    let (_nodes, config) = one_node();
+    let mut job = start(&config, "once job --every 1d", "echo $$; read line");
+    let shell = job.line();
+    assert_eq!(runs(&config, "job")[0].result, RunResult::Running);
+    job.signal(Signal::STOP);
+    job.write(b"\n");
+    wait_until("the job is reaped", || {
+        !Path::new("/proc").join(&shell).exists()
+    });
+    job.signal(Signal::KILL);
+    // The TTL of `once` outlasts this wait.
+    assert_eq!(run(&config, "lock job", "true").code, 0);
+}
+
+#[test]
 fn a_held_lock_or_an_absent_cell_is_awaited_for_one_interval() {
     let (_nodes, config) = one_node();
     let [_stuck, brief] = ["stuck", "brief"].map(|name| {

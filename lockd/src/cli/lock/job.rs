@@ -105,7 +105,7 @@ impl Job {
         self.order(&Order::Kill);
     }
 
-    /// Lets the command's remaining descendants keep running.
+    /// Dismisses the keeper, and lets the command's remaining descendants keep running.
     pub(super) fn leave(&mut self) {
         self.order(&Order::Leave);
     }

@@ -254,12 +254,18 @@ impl Keeper {
             }
         }
         self.report(&Report::Alone);
-        // If the command was killed together with `lockd lock`, the pipe's end may be unread.
-        if let Some(expiry) = &self.expiry
-            && (!self.led || getppid() != self.lockd)
-        {
-            expiry.request().await;
+        let Some(expiry) = self.expiry.take() else {
+            return;
+        };
+        // If the command was killed together with `lockd lock`, the latter may still be dying. So
+        // wait for its order to leave, or for the pipe's end.
+        while self.led {
+            let order = self.orders.next_line().await;
+            if self.obey(order.ok().flatten()) {
+                return;
+            }
         }
+        expiry.request().await;
     }
 
     /// Carries out an order from the parent process, `lockd lock`; `None` means that the parent is

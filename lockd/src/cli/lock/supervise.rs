@@ -233,7 +233,10 @@ pub(super) async fn supervise(
                      wait for them",
                     held(guard)
                 )),
-                Some(Report::Alone) => break,
+                Some(Report::Alone) => {
+                    job.leave();
+                    break;
+                }
                 Some(Report::Overdue) => {
                     watch.note(guard);
                     let why = "lockd was suspended, or got no CPU time to renew the lock";
