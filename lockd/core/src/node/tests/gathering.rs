@@ -1,6 +1,7 @@
 //! Tests of batching: which commands share a log entry, and how long they wait for more.
 
 use super::*;
+use crate::limits::PROMPT_BACKOFF_MAX;
 
 const BATCH_MILLIS: u64 = 4;
 
@@ -156,7 +157,9 @@ fn a_client_that_misses_its_waves_is_seldom_awaited() {
         let (latencies, _) = work(&[pause, 23], 10_000);
         // Without waves, a request waits for at most one other entry.
         let delayed = latencies[1].iter().filter(|it| **it > 2 * decision + 1);
-        assert!(delayed.count() <= 4, "pause {pause}: {:?}", latencies[1]);
+        // The first two misses cost the same, and each further one doubles the time to the next.
+        let most = PROMPT_BACKOFF_MAX as usize + 2;
+        assert!(delayed.count() <= most, "pause {pause}: {:?}", latencies[1]);
     }
 }
 
