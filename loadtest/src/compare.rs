@@ -107,8 +107,8 @@ pub struct CompareArgs {
     /// successors wait.
     #[arg(long, conflicts_with_all = ["accident", "failover", "endpoints", "rate", "csv", "html"])]
     pub takeover: bool,
-    /// The number of trials: holders for each fault of `--accident`, killed holders of each kind, or
-    /// leaders that each cluster loses in each way.
+    /// The number of trials: holders for each fault of `--accident`, killed holders of each kind,
+    /// or leaders that each cluster loses in each way.
     #[arg(long, default_value_t = 10,
           value_parser = clap::value_parser!(u64).range(1..=TRIALS_MAX))]
     pub trials: u64,
