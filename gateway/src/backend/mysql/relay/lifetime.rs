@@ -50,6 +50,8 @@ pub(super) struct Lifetime {
     initial_tickets: String,
     counted: Counted,
     loss: Option<Loss>,
+    /// Whether the gateway has forgotten a loss because the current command ends its transaction.
+    is_ending_loss: bool,
     ownership: Ownership,
     keeping: Keeping,
     outputs: VecDeque<Output>,
@@ -130,6 +132,7 @@ impl Lifetime {
             initial_tickets: String::new(),
             counted: Counted::default(),
             loss: None,
+            is_ending_loss: false,
             ownership: Ownership::default(),
             keeping: Keeping::default(),
             outputs: VecDeque::new(),

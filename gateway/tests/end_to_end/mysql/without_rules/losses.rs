@@ -101,6 +101,31 @@ async fn work_is_refused_for_as_long_as_the_lost_ticket_would_have_lasted() {
 }
 
 #[tokio::test]
+async fn a_connection_is_closed_if_it_fails_to_end_its_lost_transaction() {
+    let bed = MysqlBed::new().await;
+    let gateway = serve(&bed).await;
+    let mut successor = bed.app(&gateway).await;
+    let cases = [
+        ("begin", "start transaction nonsense", "42000"),
+        ("begin", "rollback release chain", "42000"),
+        (MANUAL, "set autocommit = 1, missing = 1", "HY000"),
+    ];
+    for ((opening, ending, state), token) in cases.into_iter().zip(1..) {
+        let mut app = bed.app(&gateway).await;
+        run_all(&mut app, &[&job(&bed, token)]).await;
+        run_all(&mut successor, &[&job(&bed, token + 1), "rollback"]).await;
+        run_all(&mut app, &[opening]).await;
+        assert_eq!(refused(run(&mut app, ending).await).0, state, "{ending}");
+        let outcome = run(&mut app, WRITE).await;
+        assert!(
+            matches!(outcome, Err(mysql_async::Error::Io(_))),
+            "{ending}: {outcome:?}"
+        );
+    }
+    assert_eq!(writes(&bed).await, 0);
+}
+
+#[tokio::test]
 async fn the_victim_of_a_deadlock_must_end_its_transaction() {
     let bed = MysqlBed::new().await;
     let gateway = serve(&bed).await;

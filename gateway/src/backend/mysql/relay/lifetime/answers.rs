@@ -25,6 +25,7 @@ impl Lifetime {
         status: Option<u16>,
         held: Option<Vec<u8>>,
     ) {
+        self.is_ending_loss = false;
         let (had_tickets, had_locks) = (
             self.transaction.has_valid_tickets(),
             self.transaction.locks_tables(),
@@ -56,6 +57,9 @@ impl Lifetime {
             self.enter(Phase::Broken("the server refused START TRANSACTION".into()));
             return;
         }
+        if self.is_ending_loss {
+            return self.close_unended();
+        }
         if LOCK_TIMEOUTS.contains(&code) {
             self.report(Event::LockTimeout);
         }
@@ -68,6 +72,13 @@ impl Lifetime {
         if self.transaction.has_valid_tickets() && (forecast.runs || self.transaction.has_begun()) {
             self.send(Own::Recover(Box::new(failure)));
         }
+    }
+
+    /// Closes the connection after the failure of a command that should have ended a loss. The
+    /// client still believes in its transaction, whose next writes would run without a ticket.
+    pub(super) fn close_unended(&mut self) {
+        let reason = "a transaction has lost its ticket, and the statement that ends it has failed";
+        self.enter(Phase::Dismissed(reason.into()));
     }
 
     /// Takes a complete answer: its status flags or its error's code, and its value.
@@ -110,7 +121,9 @@ impl Lifetime {
                 }
             }
             (Own::Abandon, Some(status)) => {
-                self.loss.take_if(|loss| !loss.is_of_connection());
+                let ended = self.loss.take_if(|loss| !loss.is_of_connection());
+                self.is_ending_loss = self.objection.is_none()
+                    && ended.is_some_and(|loss| loss.is_of_transaction(&self.transaction));
                 self.transaction.abandoned(status);
                 if self.transaction.tickets() == Tickets::Expired && self.may_release() {
                     self.release();

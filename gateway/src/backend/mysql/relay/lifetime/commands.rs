@@ -89,8 +89,10 @@ impl Lifetime {
                 self.objection.clone_from(why);
                 self.send(Own::Abandon);
             }
+            Step::Refuse(_) if self.is_ending_loss => self.close_unended(),
             Step::Refuse(why) => self.note_refused(command, why),
             Step::DeferBegin => {
+                self.is_ending_loss = false;
                 self.transaction.defer_begin();
                 self.reply(packet::ok(1, self.transaction.status()));
             }

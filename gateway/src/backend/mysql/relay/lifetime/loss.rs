@@ -88,7 +88,7 @@ impl Loss {
         self.cause != Cause::RolledBack && self.is_of_transaction(transaction)
     }
 
-    fn is_of_transaction(&self, transaction: &Transaction) -> bool {
+    pub(super) fn is_of_transaction(&self, transaction: &Transaction) -> bool {
         self.span == Span::Open || self.span == Span::Next && !transaction.autocommits()
     }
 

@@ -35,6 +35,8 @@ pub(super) enum Intent {
     Reset,
     /// Neither ends a ticket nor uses it up.
     Neutral,
+    /// Like `Neutral`, but fails, and so counts as a use of the open transaction.
+    Malformed,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -211,7 +213,7 @@ impl Client {
         let (was_open, it) = (self.is_open, &mut self.transaction);
         if !matches!(
             intent,
-            Intent::Neutral | Intent::Autocommit(_) | Intent::RollbackTo
+            Intent::Neutral | Intent::Malformed | Intent::Autocommit(_) | Intent::RollbackTo
         ) {
             self.is_open = server.is_open() || intent == Intent::Begin;
         }
@@ -286,6 +288,10 @@ impl Client {
                 false
             }
             Intent::Neutral => false,
+            Intent::Malformed => {
+                it.is_used |= server.is_open();
+                false
+            }
         };
         if has_ended {
             self.end();

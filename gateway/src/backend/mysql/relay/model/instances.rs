@@ -36,6 +36,8 @@ queries! {
     BAD_DDL: "drop table missing", Intent::Ddl, [Commit, Fail(1051)];
     TEMPORARY: "create /*!32302 temporary */ table s", Intent::Work, [];
     BAD_BATCH: "do missing(); commit", Intent::Work, [Fail(1305)];
+    BAD_BEGIN: "start transaction nonsense", Intent::Malformed, [Fail(1064)];
+    BAD_AUTOMATIC: "set autocommit=1, missing=1", Intent::Neutral, [Fail(1193)];
     DISGUISED: "do '\\', '; begin'", Intent::Work, [];
     LOCK: "lock tables t write", Intent::LockTables, [LockTables];
     UNLOCK: "unlock tables", Intent::UnlockTables, [UnlockTables];
@@ -74,6 +76,11 @@ fn errors_end_no_ticket_in_silence() {
         &[MANUAL, ERROR, DEADLOCK, DDL, BAD_DDL, BAD_BATCH, RESET],
     )
     .check();
+}
+
+#[test]
+fn a_statement_that_fails_to_end_its_transaction_unfences_no_write() {
+    with("a", &[MANUAL, BAD_BEGIN, BAD_AUTOMATIC, DEADLOCK, WITHDRAW]).check();
 }
 
 #[test]
@@ -158,7 +165,7 @@ fn each_kind_of_ticket_works_with_each_kind_of_statement() {
     ];
     let statements: [&[_]; 4] = [
         &[AUTOMATIC, COMMITS, FETCHES, SIGNALS, SWITCHES],
-        &[ERROR, DEADLOCK, DDL, BAD_DDL],
+        &[ERROR, DEADLOCK, DDL, BAD_DDL, BAD_BEGIN, BAD_AUTOMATIC],
         &[LOCK, UNLOCK],
         &[SAVEPOINT, ROLLBACK_TO, CHAIN],
     ];
