@@ -313,7 +313,7 @@ impl From<InstallError> for Failure {
     fn from(error: InstallError) -> Failure {
         let code = match &error {
             InstallError::Call(error) => call_code(error),
-            InstallError::Login { error, .. } => call_code(error),
+            InstallError::Authentication { error, .. } => call_code(error),
             InstallError::Missing(_) => CHECK_FAILED,
             InstallError::Url(_) | InstallError::NoAdministrator => CONFIG,
         };

@@ -38,7 +38,7 @@ pub(crate) use self::destination::Destination;
 pub use self::endpoint::{Endpoint, Network};
 pub use self::http::HttpConfig;
 pub use self::http_url::HttpUrl;
-pub use self::locks::{LockLogin, LockServers, LockService, ZookeeperConfig};
+pub use self::locks::{Credentials, LockServers, LockService, ZookeeperConfig};
 pub use self::mysql::MysqlConfig;
 pub(crate) use self::mysql_url::MysqlUrl;
 pub(crate) use self::option_files::password as mysql_client_password;
@@ -155,7 +155,7 @@ impl Upstream {
 
     /// Whether clients can be served although the server refuses the gateway's own login, as it
     /// does before `install`. With several hosts, that login has to find the primary.
-    pub(crate) fn serves_without_login(&self) -> bool {
+    pub(crate) fn serves_without_account(&self) -> bool {
         let is_single = match self {
             Upstream::Postgres(postgres) => postgres.other_hosts.is_empty(),
             Upstream::Mysql(mysql) => mysql.other_hosts.is_empty(),

@@ -14,7 +14,7 @@ pub const TICKETS_WITHOUT_SQL_MAX: usize = 16;
 pub const CONNECTIONS_DEFAULT: usize = 2000;
 
 /// Most PostgreSQL logins that wait at the connection limit; further ones are refused.
-pub const LOGINS_WAITING_MAX: usize = 512;
+pub const CLIENTS_WAITING_MAX: usize = 512;
 
 /// Connections beyond all sessions and waiting logins, on which cancel requests can still arrive.
 pub const CANCEL_REQUESTS_MAX: usize = 64;
@@ -117,14 +117,14 @@ pub const SURVEY_PATIENCE: Duration = Duration::from_secs(1);
 pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a client's login waits for a primary server to become available.
-pub const LOGIN_HOLD: Duration = Duration::from_secs(3);
+pub const PRIMARY_WAIT: Duration = Duration::from_secs(3);
 
 /// How long a login waits for the fence if there is no guard rule. After that, only the session's
 /// first ticket does.
 pub const IDENTIFY_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Logins no longer wait once there has been no primary for this long.
-pub const LOGIN_HOLD_OUTAGE_MAX: Duration = Duration::from_secs(60);
+/// Authentications no longer wait once there has been no primary for this long.
+pub const PRIMARY_WAIT_OUTAGE_MAX: Duration = Duration::from_secs(60);
 
 /// How long a load balancer may take to send its PROXY header.
 pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -147,7 +147,7 @@ pub const STARTUP_TICKETS_BYTES_MAX: usize =
     TICKETS_PER_SESSION_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 32);
 
 /// Longest message relayed whole during a login, bytes.
-pub const LOGIN_MESSAGE_BYTES_MAX: usize = 64 * 1024;
+pub const AUTHENTICATION_MESSAGE_BYTES_MAX: usize = 64 * 1024;
 
 /// Longest PostgreSQL cancel request, bytes: protocol 3.2 allows a key of 256 bytes.
 pub const CANCEL_REQUEST_BYTES_MAX: usize = 12 + 256;
@@ -257,7 +257,7 @@ pub const MYSQL_PREPARED_MAX: usize = 16 * 1024;
 pub const MYSQL_SCHEMAS_MAX: usize = 16;
 
 /// Longest packet of a MariaDB login, bytes.
-pub const MYSQL_LOGIN_PACKET_BYTES_MAX: usize = 64 * 1024;
+pub const MYSQL_AUTHENTICATION_PACKET_BYTES_MAX: usize = 64 * 1024;
 
 /// Longest response to a statement that presents tickets or resets a session, bytes.
 pub const MYSQL_SHORT_ANSWER_BYTES_MAX: usize = 16 * 1024;
@@ -285,7 +285,7 @@ pub const BACKEND_EXIT_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often the gateway repeats a holder's PostgreSQL login that has met a connection limit. An
 /// ended backend counts towards the limit until its process has exited.
-pub const LOGIN_REPEATS_MAX: u32 = 3;
+pub const AUTHENTICATION_REPEATS_MAX: u32 = 3;
 
 /// Most servers of etcd or ZooKeeper in a configuration.
 pub const LOCK_MEMBERS_MAX: usize = 7;

@@ -19,7 +19,7 @@ use crate::fence::continuity::Term;
 use crate::fence::limits::TICKETS_PER_SESSION_MAX;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
-use crate::limits::LOGIN_HOLD;
+use crate::limits::PRIMARY_WAIT;
 use crate::lock_service::Cell;
 use crate::lock_service::tickets::Tickets;
 use crate::net::listen::{Entrance, Peer, Serving};
@@ -260,7 +260,7 @@ impl<S: Backend> Gateway<S> {
         self: &Arc<Gateway<S>>,
         client: &mut Wire,
     ) -> Result<Arc<Gateway<S>>, String> {
-        self.primary.present(LOGIN_HOLD).await?;
+        self.primary.present(PRIMARY_WAIT).await?;
         let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(newest) = newest.as_ref()
             && let Some(gateway) = newest.gateway.upgrade()

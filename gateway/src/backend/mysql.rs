@@ -27,10 +27,10 @@ use self::fence::session::{Session, Writer};
 use self::relay::shell::Shell;
 pub(crate) use self::setup::{administrator, survey};
 pub use self::setup::{check, install, uninstall};
+use self::wire::authentication::{AtLimit, Authenticated, AuthenticationError, Greeted};
 pub use self::wire::connection;
 use self::wire::handshake::Greeting;
-use self::wire::login::{AtLimit, Greeted, LoggedIn, LoginError};
-use self::wire::{login, messages};
+use self::wire::{authentication, messages};
 use crate::admission::gateway::{self, Backend, NoSession};
 use crate::config::{Config, MysqlConfig, Upstream, UpstreamTls};
 use crate::fence::refusal::Refusal;
@@ -98,10 +98,10 @@ impl Backend for Mysql {
             fences_connections: mysql.fence_connections,
             fenced_users: mysql.fenced_users.clone(),
             own_account: mysql.user.clone(),
-            target: login::target(mysql, mysql.tls)?,
+            target: authentication::target(mysql, mysql.tls)?,
             encrypted: match mysql.tls == UpstreamTls::Disable && !mysql.forbids_tls {
                 // A Unix socket has no host name for TLS, and counts as secure without it.
-                true => login::target(mysql, UpstreamTls::Require).ok(),
+                true => authentication::target(mysql, UpstreamTls::Require).ok(),
                 false => None,
             },
             own_certificate: match config.tls {
@@ -188,8 +188,10 @@ impl Gateway {
             if let Some(objection) = gateway.health.objection() {
                 return Err(no_server(client, format!("FN004: {objection}")));
             }
-            let error = match login::dial(&gateway.server.target).await {
-                Ok((server, port)) => return gateway.log_in(client, peer, server, port).await,
+            let error = match authentication::dial(&gateway.server.target).await {
+                Ok((server, port)) => {
+                    return gateway.authenticate(client, peer, server, port).await;
+                }
                 Err(error) => error.to_string(),
             };
             if !self.primary.is_worth_redial(begun).await {
@@ -198,14 +200,14 @@ impl Gateway {
         }
     }
 
-    async fn log_in(
+    async fn authenticate(
         self: Arc<Gateway>,
         client: Wire,
         peer: Peer,
         mut server: Wire,
         port: Option<u16>,
     ) -> Result<Shell, NoSession> {
-        let greeting = match login::greeting(&mut server).await {
+        let greeting = match authentication::greeting(&mut server).await {
             Ok(Greeted::Hello(greeting)) => greeting,
             Ok(Greeted::No(message)) => {
                 let reason = "the database server refuses new logins".to_owned();
@@ -222,40 +224,40 @@ impl Gateway {
             Some(own) => Some(TlsAcceptor::from(Arc::clone(&own.config))),
             None => self.tls.clone(),
         };
-        let login = login::log_in(client, server, &greeting, &self, acceptor).await;
-        let mut login = match login {
-            Ok(login) => login,
+        let authenticated = authentication::relay(client, server, &greeting, &self, acceptor).await;
+        let mut authenticated = match authenticated {
+            Ok(authenticated) => authenticated,
             Err(error) => return Err(Box::pin(self.refuse(error, peer)).await),
         };
-        let who = Who::new(peer, &login.name.user, &login.application);
+        let who = Who::new(peer, &authenticated.name.user, &authenticated.application);
         let client = Client::new(Arc::clone(&self.telemetry), who);
-        let writer = Writer::new(login.connection, port);
+        let writer = Writer::new(authenticated.connection, port);
         let mut session = Session::new(Arc::clone(&self), writer, client);
-        let (server, tickets) = (&mut login.server, login.tickets.as_deref());
-        let welcome = session.welcome(server, login.dialect, &login.name, tickets);
+        let (server, tickets) = (&mut authenticated.server, authenticated.tickets.as_deref());
+        let welcome = session.welcome(server, authenticated.dialect, &authenticated.name, tickets);
         if let Err(unwelcome) = Box::pin(welcome).await {
             session.end();
-            let (message, reason) = messages::unwelcome(login.sequence, &unwelcome);
-            return Err(NoSession::Tell(login.client, message, reason));
+            let (message, reason) = messages::unwelcome(authenticated.sequence, &unwelcome);
+            return Err(NoSession::Tell(authenticated.client, message, reason));
         }
         if let Some(own) = own {
-            self.vouch(&mut login, &own.der).await;
+            self.vouch(&mut authenticated, &own.der).await;
         }
-        Ok(Shell::new(login, session))
+        Ok(Shell::new(authenticated, session))
     }
 
     /// Builds the answer to a failed login.
-    async fn refuse(self: Arc<Gateway>, error: LoginError, peer: Peer) -> NoSession {
+    async fn refuse(self: Arc<Gateway>, error: AuthenticationError, peer: Peer) -> NoSession {
         match error {
-            LoginError::Quiet(reason) => NoSession::Quiet(reason),
-            LoginError::Unwelcome(client, sequence, why) => {
+            AuthenticationError::Quiet(reason) => NoSession::Quiet(reason),
+            AuthenticationError::Unwelcome(client, sequence, why) => {
                 let (message, reason) = messages::unwelcome(sequence, &why);
                 NoSession::Tell(client, message, reason)
             }
-            LoginError::Tell(client, sequence, reason) => {
-                NoSession::Tell(client, messages::no_login(sequence, &reason), reason)
+            AuthenticationError::Tell(client, sequence, reason) => {
+                NoSession::Tell(client, messages::no_session(sequence, &reason), reason)
             }
-            LoginError::AtLimit(login) => self.refuse_at_limit(*login, peer).await,
+            AuthenticationError::AtLimit(refused) => self.refuse_at_limit(*refused, peer).await,
         }
     }
 
@@ -263,31 +265,33 @@ impl Gateway {
     ///
     /// The gateway does not repeat the login itself. The client has the refused connection's ID
     /// from the greeting, so its `KILL QUERY` for a timeout or Ctrl-C would cancel nothing.
-    async fn refuse_at_limit(self: Arc<Gateway>, mut login: AtLimit, peer: Peer) -> NoSession {
-        let who = Who::new(peer, &login.name.user, &login.application);
+    async fn refuse_at_limit(self: Arc<Gateway>, mut refused: AtLimit, peer: Peer) -> NoSession {
+        let who = Who::new(peer, &refused.name.user, &refused.application);
         let client = Client::new(Arc::clone(&self.telemetry), who);
-        let tickets = login.tickets.filter(|_| self.server.fences_connections);
+        let tickets = refused.tickets.filter(|_| self.server.fences_connections);
         let session = Session::new(self, Writer::unconnected(), client);
         let mut reason = "the account has reached a limit of the database server".to_owned();
         if session
-            .make_room(&login.name, &tickets.unwrap_or_default())
+            .make_room(&refused.name, &tickets.unwrap_or_default())
             .await
         {
             reason += "; earlier holders of its locks are now shut out, so it can try again";
-            login.error = messages::with_room_made(&login.error);
+            refused.error = messages::with_room_made(&refused.error);
         }
-        NoSession::Tell(login.client, login.error, reason)
+        NoSession::Tell(refused.client, refused.error, reason)
     }
 
     /// Adds the proof that makes a MariaDB client trust the gateway's self-signed certificate.
-    async fn vouch(&self, login: &mut LoggedIn, certificate: &[u8]) {
-        if !login.by_mariadb || !matches!(login.client, Stream::Client(_)) {
+    async fn vouch(&self, authenticated: &mut Authenticated, certificate: &[u8]) {
+        if !authenticated.by_mariadb || !matches!(authenticated.client, Stream::Client(_)) {
             return;
         }
-        let connection = u64::from(login.connection);
-        let digest = self.admin.vouch(connection, &login.scramble, certificate);
+        let connection = u64::from(authenticated.connection);
+        let digest = self
+            .admin
+            .vouch(connection, &authenticated.scramble, certificate);
         match digest.await {
-            Ok(Some(digest)) => login.prove(&digest),
+            Ok(Some(digest)) => authenticated.prove(&digest),
             Ok(None) => {}
             Err(error) => {
                 tracing::warn!(
@@ -302,6 +306,6 @@ impl Gateway {
 
 /// Refuses a client with an error packet in place of the server's greeting.
 fn no_server(client: Wire, reason: String) -> NoSession {
-    let message = messages::no_login(0, &reason);
+    let message = messages::no_session(0, &reason);
     NoSession::Tell(Stream::Plain(client), message, reason)
 }

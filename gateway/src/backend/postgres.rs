@@ -38,7 +38,7 @@ use tokio::time::Instant;
 
 pub use self::fence::admin;
 use self::fence::admin::Admin;
-use self::fence::identity::Login;
+use self::fence::identity::Facts;
 use self::fence::incarnation;
 use self::fence::incarnation::Reached;
 use self::fence::session::{Session, Writer};
@@ -47,16 +47,17 @@ use self::relay::places::Places;
 use self::relay::shell::Shell;
 pub use self::setup::{check, install, sql, uninstall};
 pub(crate) use self::setup::{encryption, survey};
+use self::wire::authentication::{Authenticated, Authentication, AuthenticationError};
 use self::wire::messages::{Severity, significant};
 use self::wire::startup::{Opening, Startup};
-use self::wire::{login, messages, startup, upstream};
+use self::wire::{authentication, messages, startup, upstream};
 use crate::admission::gateway::{self, Backend, NoSession};
 use crate::config::{Config, FenceMode, Policy, PostgresConfig, Unguarded, Upstream};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{
-    CANCEL_REQUESTS_MAX, FENCES_LISTED_MAX, IDENTIFY_PATIENCE, LOGIN_HOLD, LOGINS_WAITING_MAX,
-    OBSERVED_FOLD_PAUSE, SURVEY_PAUSE_MIN,
+    CANCEL_REQUESTS_MAX, CLIENTS_WAITING_MAX, FENCES_LISTED_MAX, IDENTIFY_PATIENCE,
+    OBSERVED_FOLD_PAUSE, PRIMARY_WAIT, SURVEY_PAUSE_MIN,
 };
 use crate::net::listen::Peer;
 use crate::net::stream::Stream;
@@ -106,7 +107,7 @@ impl Backend for Postgres {
 
     const KIND: &'static str = "postgres";
     const ALPN: &'static [&'static [u8]] = &[upstream::ALPN];
-    const SPARE_CONNECTIONS: usize = LOGINS_WAITING_MAX + CANCEL_REQUESTS_MAX;
+    const SPARE_CONNECTIONS: usize = CLIENTS_WAITING_MAX + CANCEL_REQUESTS_MAX;
 
     fn section(upstream: &Upstream) -> Option<&PostgresConfig> {
         match upstream {
@@ -218,7 +219,7 @@ impl Gateway {
     /// Reads a connection's start-up packet. Returns `None` after forwarding a cancel request.
     async fn open(&self, stream: Wire) -> Result<Option<(Stream, Startup)>, NoSession> {
         match startup::open(stream, self.tls.as_ref()).await {
-            Ok(Opening::Login(client, startup)) => Ok(Some((client, startup))),
+            Ok(Opening::Startup(client, startup)) => Ok(Some((client, startup))),
             Ok(Opening::Cancel(client, bytes)) => {
                 self.cancel(&bytes).await.map_err(NoSession::Quiet)?;
                 // libpq reports success only if the TLS session is closed properly.
@@ -255,7 +256,7 @@ impl Gateway {
         client: &mut Stream,
         is_probe: bool,
     ) -> Result<(Arc<Gateway>, Stream), String> {
-        let deadline = Instant::now() + LOGIN_HOLD;
+        let deadline = Instant::now() + PRIMARY_WAIT;
         if is_probe
             && !self.primary.is_assumed()
             && let Some(reason) = self.primary.absence()
@@ -310,22 +311,24 @@ impl Gateway {
             ));
         }
         let who = Who::new(peer, startup.user(), startup.application());
-        let (logged_in, reached) = match self.log_in(&mut client, &mut server, startup, &who).await
+        let (authenticated, reached) = match self
+            .relay_authentication(&mut client, &mut server, startup, &who)
+            .await
         {
-            Ok(logged_in) => logged_in,
-            Err(login::LoginError::OverLimit(refused)) => {
+            Ok(authenticated) => authenticated,
+            Err(AuthenticationError::OverLimit(refused)) => {
                 let message = messages::message(messages::backend::ERROR, &refused.fields);
                 let text = String::from_utf8_lossy(messages::error_field(&refused.fields, b'M'));
                 return Err(NoSession::Tell(client, message, text.into_owned()));
             }
-            Err(login::LoginError::Server(error)) => {
+            Err(AuthenticationError::Server(error)) => {
                 // Suspect the primary: a load balancer that has no server accepts the connection,
                 // and then closes it.
                 self.primary.suspect();
                 let text = format!("the PostgreSQL server broke off the login: {error}");
                 return Err(cannot_connect_now(client, &text));
             }
-            Err(login::LoginError::Violation(text)) => {
+            Err(AuthenticationError::Violation(text)) => {
                 return Err(refused(
                     client,
                     "08P01",
@@ -334,12 +337,12 @@ impl Gateway {
                      server.",
                 ));
             }
-            Err(error @ login::LoginError::Binding) => {
+            Err(error @ AuthenticationError::Binding) => {
                 let hint = "Programs with libpq also take PGCHANNELBINDING=disable. Or put the \
                             server's certificate and key in the gateway's [tls].";
                 return Err(refused(client, "28000", &error.to_string(), hint));
             }
-            Err(error @ login::LoginError::Md5) => {
+            Err(error @ AuthenticationError::Md5) => {
                 let hint = "Set the role's password again with password_encryption = \
                             'scram-sha-256'. In PgBouncer, set auth_type = scram-sha-256.";
                 return Err(refused(client, "FN005", &error.to_string(), hint));
@@ -347,26 +350,26 @@ impl Gateway {
             Err(error) => return Err(NoSession::Quiet(error.to_string())),
         };
         match is_in_other_database {
-            true => crate::net::logins::record_in_other_database(),
-            false => crate::net::logins::record(),
+            true => crate::net::authentications::record_in_other_database(),
+            false => crate::net::authentications::record(),
         }
-        let login = Login {
+        let facts = Facts {
             reached,
-            pid: logged_in.pid,
-            is_superuser: logged_in.superuser,
+            pid: authenticated.pid,
+            is_superuser: authenticated.superuser,
             is_in_other_database,
         };
-        let mut writer = Writer::new(login, logged_in.cancel_key.clone());
+        let mut writer = Writer::new(facts, authenticated.cancel_key.clone());
         if !startup.name.claims_locks()
-            && let Err((code, text)) = self.identify_at_login(&mut writer).await
+            && let Err((code, text)) = self.identify_at_start(&mut writer).await
         {
-            let login = Refused {
+            let record = Refused {
                 code,
                 resource: "",
                 lock: "",
                 text: &text,
             };
-            self.telemetry.refused(&who, login);
+            self.telemetry.refused(&who, record);
             let hint = "Ask the operator of the gateway.";
             return Err(refused(client, code, &text, hint));
         }
@@ -388,7 +391,7 @@ impl Gateway {
                 return Err(NoSession::Tell(client, message, refusal.to_string()));
             }
         }
-        Ok(Some(Shell::new(client, server, logged_in, session)))
+        Ok(Some(Shell::new(client, server, authenticated, session)))
     }
 
     /// Returns the message and hint for a login that must not reach the server.
@@ -406,30 +409,33 @@ impl Gateway {
         ))
     }
 
-    /// Relays the login, and asks which server the connection has reached.
-    async fn log_in(
+    /// Relays the authentication, and asks which server the connection has reached.
+    async fn relay_authentication(
         self: &Arc<Gateway>,
         client: &mut Stream,
         server: &mut Stream,
         startup: &Startup,
         who: &Who,
-    ) -> Result<(login::LoggedIn, Option<Reached>), login::LoginError> {
-        let answer = upstream::start_login(&self.server.target, server, &startup.encode()).await;
-        let answer = answer.map_err(login::LoginError::Server)?;
-        let login = login::Login::new(startup.name.claims_locks());
-        let mut logged_in = match login::relay(client, server, Vec::new(), answer, login).await {
-            Err(login::LoginError::OverLimit(refused)) => {
-                Box::pin(self.log_in_over_limit(client, server, startup, who, refused)).await?
-            }
-            outcome => outcome?,
-        };
-        let reached = incarnation::ask(server, &mut logged_in.server_ahead).await?;
-        Ok((logged_in, reached))
+    ) -> Result<(Authenticated, Option<Reached>), AuthenticationError> {
+        let answer =
+            upstream::start_authentication(&self.server.target, server, &startup.encode()).await;
+        let answer = answer.map_err(AuthenticationError::Server)?;
+        let state = Authentication::new(startup.name.claims_locks());
+        let mut authenticated =
+            match authentication::relay(client, server, Vec::new(), answer, state).await {
+                Err(AuthenticationError::OverLimit(refused)) => {
+                    Box::pin(self.authenticate_over_limit(client, server, startup, who, refused))
+                        .await?
+                }
+                outcome => outcome?,
+            };
+        let reached = incarnation::ask(server, &mut authenticated.server_ahead).await?;
+        Ok((authenticated, reached))
     }
 
     /// Identifies a new session. With guard rules, fails with a code and a message if the session
     /// cannot be fenced. Without them only its tickets are refused, and each ticket tries again.
-    async fn identify_at_login(&self, writer: &mut Writer) -> Result<(), (&'static str, String)> {
+    async fn identify_at_start(&self, writer: &mut Writer) -> Result<(), (&'static str, String)> {
         if !self.has_rules() {
             drop(tokio::time::timeout(IDENTIFY_PATIENCE, writer.identify(self)).await);
             return Ok(());

@@ -110,7 +110,7 @@ impl DevArgs {
         let parsed = Config::parse(&file, &self.config_text(&data, &data)?);
         let mut upstream = parsed.map_err(name_flag)?.upstream;
         match (&mut upstream, written.as_deref().or(self.mysql.as_deref())) {
-            (Upstream::Postgres(server), Some(url)) => postgres::try_login(server, url)?,
+            (Upstream::Postgres(server), Some(url)) => postgres::try_connection(server, url)?,
             (Upstream::Mysql(server), Some(url)) => mysql::add_password(server, url)?,
             _ => {}
         }

@@ -12,7 +12,7 @@
 //!
 //! To detect `bypasses`, the drill compares the server's open connections before and after the
 //! runs, and the server's count of logins with the gateway's own. So each of the gateway's logins
-//! at its server must be recorded in `net::logins`.
+//! at its server must be recorded in `net::authentications`.
 
 mod bypasses;
 mod census;

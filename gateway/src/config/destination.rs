@@ -61,12 +61,12 @@ impl Destination {
             return Err(FORM.into());
         }
         let parsed = PostgresUrl::of(&Parameters::parse(url)?)?;
-        let login = &parsed.login;
-        let Some(database) = login.get_dbname() else {
+        let driver_config = &parsed.driver_config;
+        let Some(database) = driver_config.get_dbname() else {
             return Err(format!("name the database to fence: {FORM}"));
         };
-        let binds = login.get_channel_binding() == ChannelBinding::Require;
-        let is_direct = login.get_ssl_negotiation() == SslNegotiation::Direct;
+        let binds = driver_config.get_channel_binding() == ChannelBinding::Require;
+        let is_direct = driver_config.get_ssl_negotiation() == SslNegotiation::Direct;
         let parameters = [
             binds.then_some("channel_binding=require"),
             is_direct.then_some("sslnegotiation=direct"),
@@ -84,12 +84,12 @@ impl Destination {
 
     fn of_mysql(url: &str) -> Result<Destination, String> {
         let parsed = MysqlUrl::parse(url)?;
-        let login = &parsed.login;
+        let driver_config = &parsed.driver_config;
         let (hosts, port) = match &parsed.hosts {
             Some(hosts) => (hosts.as_str(), mysql::PORT_DEFAULT),
-            None => (login.ip_or_hostname(), login.tcp_port()),
+            None => (driver_config.ip_or_hostname(), driver_config.tcp_port()),
         };
-        let hosts = login.socket().unwrap_or(hosts).split(',');
+        let hosts = driver_config.socket().unwrap_or(hosts).split(',');
         let servers: Option<_> = hosts.map(|host| Endpoint::parse(host, port)).collect();
         let has = |parameter| mysql_url::has(url, parameter);
         let tls = match parsed.tls {
@@ -102,7 +102,7 @@ impl Destination {
         Ok(Destination {
             section: "mysql",
             servers: servers.ok_or(FORM)?,
-            database: login.db_name().map(str::to_owned),
+            database: driver_config.db_name().map(str::to_owned),
             tls,
             ca: None,
             parameters: Vec::new(),

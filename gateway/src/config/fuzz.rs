@@ -56,7 +56,7 @@ fn postgres_password(written: &str) -> Result<String, String> {
 }
 
 fn mysql_password(written: &str) -> Result<String, String> {
-    let url = MysqlUrl::parse(&format!("mysql://gw:{written}@db/shop"))?.login;
+    let url = MysqlUrl::parse(&format!("mysql://gw:{written}@db/shop"))?.driver_config;
     let others = [url.user(), Some(url.ip_or_hostname()), url.db_name()];
     assert_eq!(others, ["gw", "db", "shop"].map(Some));
     Ok(url.pass().unwrap_or_default().to_owned())

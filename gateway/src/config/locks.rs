@@ -27,7 +27,7 @@ pub struct LockServers {
     /// The gateway's client certificate, if the lock service's servers require one.
     pub certificate: Option<TlsFiles>,
     /// The gateway's login, if the lock service requires authentication.
-    pub login: Option<LockLogin>,
+    pub credentials: Option<Credentials>,
 }
 
 /// An ensemble of ZooKeeper.
@@ -41,7 +41,7 @@ pub struct ZookeeperConfig {
 
 /// The user name and password with which the gateway logs in to a lock service.
 #[derive(Clone, Debug, PartialEq)]
-pub struct LockLogin {
+pub struct Credentials {
     pub user: String,
     /// The password as read at startup.
     pub password: String,
@@ -49,7 +49,7 @@ pub struct LockLogin {
     pub password_file: Option<PathBuf>,
 }
 
-impl LockLogin {
+impl Credentials {
     /// Returns the current password, reading its file again if there is one.
     pub(crate) fn current_password(&self) -> String {
         let now = current_password(self.password_file.as_deref(), Some(&self.password));
@@ -162,8 +162,8 @@ impl Raw {
             _ => return SECTION.wrong("certificate", "give certificate and key, or neither"),
         };
         let password = SECTION.password(dir, self.password, self.password_file.as_deref())?;
-        let login = match (self.user, password) {
-            (Some(user), Some(password)) => Some(LockLogin {
+        let credentials = match (self.user, password) {
+            (Some(user), Some(password)) => Some(Credentials {
                 user,
                 password,
                 password_file: self.password_file.map(|file| dir.join(file)),
@@ -175,7 +175,7 @@ impl Raw {
             endpoints,
             ca,
             certificate,
-            login,
+            credentials,
         })
     }
 }
@@ -218,7 +218,7 @@ mod tests {
     fn etcd_can_replace_the_cell_section() {
         let plain = etcd(LOCKS);
         assert_eq!((plain.endpoints.len(), plain.endpoints[0].port), (1, 2379));
-        assert!(plain.ca.is_none() && plain.login.is_none());
+        assert!(plain.ca.is_none() && plain.credentials.is_none());
         let all = LOCKS.replace("http:", "https:")
             + "\nca = \"ca.pem\"\ncertificate = \"c.pem\"\nkey = \"k.pem\"\n\
                user = \"gateway\"\npassword = \"secret\"";
@@ -228,9 +228,9 @@ mod tests {
             all.certificate.unwrap().key,
             Path::new("/etc/gateway/k.pem")
         );
-        let login = all.login.unwrap();
+        let credentials = all.credentials.unwrap();
         assert_eq!(
-            (login.user.as_str(), login.password.as_str()),
+            (credentials.user.as_str(), credentials.password.as_str()),
             ("gateway", "secret")
         );
     }

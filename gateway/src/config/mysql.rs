@@ -79,8 +79,8 @@ impl Raw {
         }
         let url = self.url.as_deref().map(MysqlUrl::parse).transpose();
         let url = url.or_else(|reason| wrong("mysql.url", reason))?;
-        let login = url.as_ref().map(|url| &url.login);
-        let from_url = |part: fn(&Opts) -> Option<&str>| login.and_then(part);
+        let driver_config = url.as_ref().map(|url| &url.driver_config);
+        let from_url = |part: fn(&Opts) -> Option<&str>| driver_config.and_then(part);
         let password = section.password(dir, self.password, self.password_file.as_deref())?;
         let needed = |field: &str, here: Option<String>, there: Option<&str>| match here
             .or(there.map(str::to_owned))
@@ -97,7 +97,7 @@ impl Raw {
             .filter(|name| !name.is_empty());
         let port = self
             .port
-            .or(login.map(Opts::tcp_port))
+            .or(driver_config.map(Opts::tcp_port))
             .unwrap_or(PORT_DEFAULT);
         let several = url.as_ref().and_then(|url| url.hosts.clone());
         let (first, other_hosts) = match (self.host, several) {

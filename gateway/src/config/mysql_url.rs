@@ -14,7 +14,7 @@ const FORM: &str = "write mysql://user:password@host:port/database";
 #[derive(Debug)]
 pub(crate) struct MysqlUrl {
     /// All connection options except TLS.
-    pub(crate) login: Opts,
+    pub(crate) driver_config: Opts,
     /// The URL's comma-separated hosts, if it has several. `login` contains only the first.
     pub(crate) hosts: Option<String>,
     /// The TLS mode that `require_ssl`, `verify_ca` and `verify_identity` select.
@@ -32,7 +32,7 @@ impl MysqlUrl {
     pub(crate) fn parse(url: &str) -> Result<MysqlUrl, String> {
         let parts = Url::split(url).ok_or(FORM)?;
         parts.refuse_unencoded(&MysqlUrl::RESERVED)?;
-        let login = Opts::from_url(&for_driver(&parts)).map_err(|error| match error {
+        let driver_config = Opts::from_url(&for_driver(&parts)).map_err(|error| match error {
             UrlError::UnknownParameter { param } => format!(
                 "the gateway does not support {param}: remove it; for TLS, write require_ssl=true"
             ),
@@ -42,12 +42,12 @@ impl MysqlUrl {
             }
             error => format!("{error}; {FORM}"),
         })?;
-        let tls = tls_mode(url, &login);
+        let tls = tls_mode(url, &driver_config);
         let uses_system = tls >= UpstreamTls::VerifyCa && !has(url, "built_in_roots=false");
         let ca = uses_system.then(server::system_authorities).transpose()?;
         let hosts = parts.authority;
         Ok(MysqlUrl {
-            login,
+            driver_config,
             hosts: hosts.contains(',').then(|| hosts.to_owned()),
             tls,
             ca,
@@ -66,8 +66,8 @@ impl MysqlUrl {
 
 /// The driver ignores a request to verify the server unless `require_ssl=true` accompanies it. For
 /// the servers' own clients, such a request implies TLS.
-fn tls_mode(url: &str, login: &Opts) -> UpstreamTls {
-    match login.ssl_opts() {
+fn tls_mode(url: &str, driver_config: &Opts) -> UpstreamTls {
+    match driver_config.ssl_opts() {
         Some(ssl) if ssl.accept_invalid_certs() => UpstreamTls::Require,
         Some(ssl) if ssl.skip_domain_validation() => UpstreamTls::VerifyCa,
         Some(_) => UpstreamTls::VerifyFull,

@@ -148,7 +148,7 @@ impl Raw {
         let from_url = self.url.as_deref().map(PostgresUrl::parse).transpose();
         let from_url = from_url.or_else(|reason| section.wrong("url", reason))?;
         let from_url = from_url.unwrap_or_default();
-        let login = &from_url.login;
+        let driver_config = &from_url.driver_config;
         let password = section.password(dir, self.password, self.password_file.as_deref())?;
         let needed = |field: &str, value: Option<String>| match value {
             Some(value) if !value.is_empty() && !value.contains('\0') => Ok(value),
@@ -156,7 +156,7 @@ impl Raw {
             _ => section.wrong(field, "is missing: write it here or in postgres.url"),
         };
         let tls = self.tls.or(from_url.tls).unwrap_or_default();
-        let direct_tls = login.get_ssl_negotiation() == SslNegotiation::Direct;
+        let direct_tls = driver_config.get_ssl_negotiation() == SslNegotiation::Direct;
         if direct_tls && tls < UpstreamTls::Require {
             return section.wrong("url", PostgresUrl::DIRECT_NEEDS_TLS);
         }
@@ -188,7 +188,7 @@ impl Raw {
                 section.first_and_others(hosts.collect())?
             }
         };
-        let in_url = login.get_password().map(String::from_utf8_lossy);
+        let in_url = driver_config.get_password().map(String::from_utf8_lossy);
         Ok(PostgresConfig {
             host: needed("host", Some(first.host))?,
             port: first.port,
@@ -196,16 +196,19 @@ impl Raw {
             other_hosts,
             database: needed(
                 "database",
-                self.database.or(login.get_dbname().map(Into::into)),
+                self.database.or(driver_config.get_dbname().map(Into::into)),
             )?,
-            user: needed("user", self.user.or(login.get_user().map(Into::into)))?,
+            user: needed(
+                "user",
+                self.user.or(driver_config.get_user().map(Into::into)),
+            )?,
             password: password.or(in_url.map(Into::into)),
             password_file: self.password_file.map(|file| dir.join(file)),
             tls,
             ca: section.authorities(dir, tls, self.ca.or(from_url.ca))?,
             identity: section.identity(dir, tls, certificate, key)?,
             clients_need_tls: false,
-            channel_binding: login.get_channel_binding(),
+            channel_binding: driver_config.get_channel_binding(),
             direct_tls,
             allow_superusers: self.allow_superusers,
             shares_role: false,

@@ -27,7 +27,7 @@ pub(crate) struct PostgresUrl {
     /// The URL's first port, for hosts that are named elsewhere.
     pub(crate) port: Option<u16>,
     /// The options of the login itself.
-    pub(crate) login: Config,
+    pub(crate) driver_config: Config,
     /// The URL's `sslmode`, if it has one.
     pub(crate) tls: Option<UpstreamTls>,
     /// The file of certificate authorities, from the URL's `sslrootcert` parameter.
@@ -79,7 +79,7 @@ impl PostgresUrl {
         Ok(PostgresUrl {
             servers: servers(parameters, &ports)?,
             port: ports.first().copied(),
-            login: login(parameters)?,
+            driver_config: driver_config(parameters)?,
             tls,
             ca,
             identity,
@@ -164,28 +164,34 @@ fn servers(parameters: &Parameters, ports: &[u16]) -> Result<Vec<Endpoint>, Stri
     hosts.into_iter().enumerate().map(server).collect()
 }
 
-fn login(parameters: &Parameters) -> Result<Config, String> {
-    let mut login = Config::new();
+fn driver_config(parameters: &Parameters) -> Result<Config, String> {
+    let mut driver_config = Config::new();
     for (name, value) in parameters.all() {
         match (name, value) {
-            ("user", _) => login.user(value),
-            ("password", _) => login.password(value),
-            ("dbname", _) => login.dbname(value),
-            ("options", _) => login.options(value),
-            ("application_name", _) => login.application_name(value),
-            ("channel_binding", "disable") => login.channel_binding(ChannelBinding::Disable),
-            ("channel_binding", "prefer") => login.channel_binding(ChannelBinding::Prefer),
-            ("channel_binding", "require") => login.channel_binding(ChannelBinding::Require),
+            ("user", _) => driver_config.user(value),
+            ("password", _) => driver_config.password(value),
+            ("dbname", _) => driver_config.dbname(value),
+            ("options", _) => driver_config.options(value),
+            ("application_name", _) => driver_config.application_name(value),
+            ("channel_binding", "disable") => {
+                driver_config.channel_binding(ChannelBinding::Disable)
+            }
+            ("channel_binding", "prefer") => driver_config.channel_binding(ChannelBinding::Prefer),
+            ("channel_binding", "require") => {
+                driver_config.channel_binding(ChannelBinding::Require)
+            }
             ("channel_binding", _) => {
                 return Err("channel_binding: write disable, prefer or require".into());
             }
-            ("sslnegotiation", "postgres") => login.ssl_negotiation(SslNegotiation::Postgres),
-            ("sslnegotiation", "direct") => login.ssl_negotiation(SslNegotiation::Direct),
+            ("sslnegotiation", "postgres") => {
+                driver_config.ssl_negotiation(SslNegotiation::Postgres)
+            }
+            ("sslnegotiation", "direct") => driver_config.ssl_negotiation(SslNegotiation::Direct),
             ("sslnegotiation", _) => return Err("sslnegotiation: write postgres or direct".into()),
             _ => continue,
         };
     }
-    Ok(login)
+    Ok(driver_config)
 }
 
 /// Returns the TLS mode, and the file of the authorities that it verifies the server against.
@@ -285,8 +291,8 @@ mod tests {
         ] {
             let url = PostgresUrl::parse(&format!("postgres://u:p%3f?@h/d{query}")).unwrap();
             assert_eq!((url.tls, url.ca), (tls, ca.map(PathBuf::from)), "{query}");
-            assert_eq!(url.login.get_password(), Some(&b"p??"[..]));
-            assert_eq!(url.login.get_dbname(), Some("d"));
+            assert_eq!(url.driver_config.get_password(), Some(&b"p??"[..]));
+            assert_eq!(url.driver_config.get_dbname(), Some("d"));
         }
         let words = PostgresUrl::parse("host=h user=u sslmode=require").unwrap();
         assert_eq!(words.tls, Some(UpstreamTls::Require));
@@ -328,7 +334,7 @@ mod tests {
     fn a_url_survives_its_conversion_to_keywords() {
         let parameters = Parameters::parse("postgres://u:a%20'%5C=://@h/d").unwrap();
         let url = PostgresUrl::parse(&parameters.to_keywords()).unwrap();
-        assert_eq!(url.login.get_password(), Some(&b"a '\\=://"[..]));
+        assert_eq!(url.driver_config.get_password(), Some(&b"a '\\=://"[..]));
     }
 
     #[test]
@@ -391,8 +397,8 @@ mod tests {
             ("5432/x?password=a", "db:5432/shop"),
         ] {
             let url = PostgresUrl::parse(&format!("postgres://gw:{password}@{address}")).unwrap();
-            assert_eq!(url.login.get_user(), Some("gw"));
-            assert_eq!(url.login.get_password(), Some(password.as_bytes()));
+            assert_eq!(url.driver_config.get_user(), Some("gw"));
+            assert_eq!(url.driver_config.get_password(), Some(password.as_bytes()));
             assert_eq!(url.servers[0].host, "db");
         }
     }
@@ -429,7 +435,7 @@ mod tests {
     fn a_password_needs_no_encoding_if_the_url_has_one_reading() {
         for password in ["se/c#r?e%t", "12/34", "/a?b=c", "1?user", "a/b?user=c"] {
             let url = PostgresUrl::parse(&format!("postgres://gw:{password}@h/shop")).unwrap();
-            assert_eq!(url.login.get_password(), Some(password.as_bytes()));
+            assert_eq!(url.driver_config.get_password(), Some(password.as_bytes()));
         }
     }
 }

@@ -219,7 +219,7 @@ impl Raw {
             }
         };
         let password = SECTION.password(dir, self.password, self.password_file.as_deref())?;
-        let (user, password) = own_login(self.fence, self.user, password)?;
+        let (user, password) = own_credentials(self.fence, self.user, password)?;
         let tls = self.tls.unwrap_or_default();
         let users = self
             .apps
@@ -345,7 +345,7 @@ impl RawUser {
 
 /// Returns the gateway's user and password. If the fence uses watch keys, the gateway may share the
 /// applications' login.
-fn own_login(
+fn own_credentials(
     fence: RedisFence,
     user: Option<String>,
     password: Option<String>,

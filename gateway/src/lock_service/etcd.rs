@@ -197,7 +197,7 @@ mod tests {
             endpoints: vec![member],
             ca: None,
             certificate: None,
-            login: None,
+            credentials: None,
         };
         let etcd = EtcdCell::new(&config).unwrap();
         let mut asking = JoinSet::new();

@@ -99,7 +99,7 @@ pub enum InstallError {
     Call(#[from] CallError),
     /// The administrator's login failed.
     #[error("{error}{sources}")]
-    Login {
+    Authentication {
         /// The reason for the failure.
         error: Box<CallError>,
         /// The end of the message, which names the variables and files that the login used.
@@ -117,8 +117,8 @@ pub enum InstallError {
 }
 
 impl InstallError {
-    pub(crate) fn login(error: CallError, sources: &Sources) -> InstallError {
-        InstallError::Login {
+    pub(crate) fn authentication(error: CallError, sources: &Sources) -> InstallError {
+        InstallError::Authentication {
             error: Box::new(error),
             sources: sources.to_string(),
         }

@@ -44,7 +44,7 @@ pub(super) async fn first_check(
 ) -> Result<Vec<Finding>, ServeError> {
     match check(primary).await {
         Err(ServeError::Upstream(error))
-            if error.is_refusal() && config.upstream.serves_without_login() =>
+            if error.is_refusal() && config.upstream.serves_without_account() =>
         {
             let what = format!("the gateway cannot use the fence, and refuses tickets: {error}");
             let remedy = "run `gateway install`, or correct the gateway's user and password";

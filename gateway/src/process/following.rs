@@ -174,7 +174,7 @@ impl Server {
                 }
             }
             Choice::Refused(reason) | Choice::Unreachable(reason)
-                if may_be_up && self.config.upstream.serves_without_login() =>
+                if may_be_up && self.config.upstream.serves_without_account() =>
             {
                 primary.set_assumed(true);
                 primary.lose(&format!("{reason}; has `gateway install` been run?"));

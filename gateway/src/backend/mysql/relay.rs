@@ -243,8 +243,8 @@ impl Relay {
     }
 
     /// Records the session's state in the fence after its login.
-    pub(super) fn log_in_with(&mut self, registration: Registration) {
-        self.handle(Input::LoggedIn(registration));
+    pub(super) fn start_with(&mut self, registration: Registration) {
+        self.handle(Input::Authenticated(registration));
     }
 
     /// Handles as much of the buffered input as possible.

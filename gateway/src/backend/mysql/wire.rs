@@ -1,10 +1,10 @@
 //! The MariaDB protocol: its messages, logins and connections.
 
 pub(crate) mod attributes;
+pub(super) mod authentication;
 pub(crate) mod command;
 pub mod connection;
 pub(crate) mod handshake;
-pub(super) mod login;
 pub(super) mod messages;
 pub(crate) mod packet;
 pub(super) mod probe;

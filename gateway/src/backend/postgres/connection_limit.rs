@@ -9,10 +9,12 @@ use std::sync::Arc;
 
 use super::Gateway;
 use super::fence::session::{Session, Writer};
-use super::wire::login::{self, Exchange, LoggedIn, Login, LoginError, OverLimit};
+use super::wire::authentication::{
+    self, Authenticated, Authentication, AuthenticationError, Exchange, OverLimit,
+};
 use super::wire::startup::Startup;
 use super::wire::{messages, upstream};
-use crate::limits::{BACKEND_EXIT_PAUSE, LOGIN_REPEATS_MAX};
+use crate::limits::{AUTHENTICATION_REPEATS_MAX, BACKEND_EXIT_PAUSE};
 use crate::net::stream::Stream;
 use crate::telemetry::{Client, Who};
 
@@ -21,16 +23,16 @@ const HINT: &[u8] = b"HThe gateway has shut out any earlier holder of this lock.
 
 impl Gateway {
     /// Continues a login that has met a connection limit. Replaces `server` if the login succeeds.
-    pub(super) async fn log_in_over_limit(
+    pub(super) async fn authenticate_over_limit(
         self: &Arc<Gateway>,
         client: &mut Stream,
         server: &mut Stream,
         startup: &Startup,
         who: &Who,
         mut refused: Box<OverLimit>,
-    ) -> Result<LoggedIn, LoginError> {
+    ) -> Result<Authenticated, AuthenticationError> {
         if !self.make_room(startup, who).await {
-            return Err(LoginError::OverLimit(refused));
+            return Err(AuthenticationError::OverLimit(refused));
         }
         let Some(exchange) = refused.exchange.take() else {
             if messages::error_field(&refused.fields, b'H').is_empty() {
@@ -38,21 +40,29 @@ impl Gateway {
                 drop(refused.fields.splice(end..end, HINT.iter().copied()));
             }
             tokio::time::sleep(BACKEND_EXIT_PAUSE).await;
-            return Err(LoginError::OverLimit(refused));
+            return Err(AuthenticationError::OverLimit(refused));
         };
-        for repeat in 1..=LOGIN_REPEATS_MAX {
+        for repeat in 1..=AUTHENTICATION_REPEATS_MAX {
             tokio::time::sleep(BACKEND_EXIT_PAUSE * repeat).await;
             let Some((next, ahead)) = self.authenticate(client, startup, &exchange).await else {
                 break;
             };
             *server = next;
             let from_client = take(&mut refused.client_ahead);
-            match login::relay(client, server, from_client, ahead, Login::authenticated()).await {
-                Err(LoginError::OverLimit(again)) => refused = again,
+            match authentication::relay(
+                client,
+                server,
+                from_client,
+                ahead,
+                Authentication::authenticated(),
+            )
+            .await
+            {
+                Err(AuthenticationError::OverLimit(again)) => refused = again,
                 outcome => return outcome,
             }
         }
-        Err(LoginError::OverLimit(refused))
+        Err(AuthenticationError::OverLimit(refused))
     }
 
     /// Shuts out the earlier holders of a login's locks, and returns whether it has done so.
@@ -77,7 +87,7 @@ impl Gateway {
     ) -> Option<(Stream, Vec<u8>)> {
         let (target, packet) = (&self.server.target, startup.encode());
         let mut server = upstream::dial_for(target, client).await.ok()?;
-        let mut ahead = upstream::start_login(target, &mut server, &packet)
+        let mut ahead = upstream::start_authentication(target, &mut server, &packet)
             .await
             .ok()?;
         let is_accepted = exchange.repeat(&mut server, &mut ahead).await.ok()?;

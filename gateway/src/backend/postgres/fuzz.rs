@@ -50,7 +50,7 @@ pub(crate) fn dialog(input: &[u8]) {
     };
     let mut relay = Relay::new(options, Quoting::default(), b"", b"");
     if options.shares_backend {
-        relay.log_in_with("ticket", passes());
+        relay.start_with("ticket", passes());
     }
     let (said, pieces) = two_sides(records);
     let mut unread = said.each_ref().map(Vec::as_slice);

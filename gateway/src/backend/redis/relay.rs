@@ -96,8 +96,8 @@ impl Relay {
             let went = match intercepted {
                 Some(Intercepted::Tickets(tickets)) => self.show(&tickets).await,
                 Some(Intercepted::Sentinel(words)) => self.answer_as_sentinel(&words).await,
-                Some(Intercepted::OwnLogin) => {
-                    self.refuse_own_login();
+                Some(Intercepted::OwnCredentials) => {
+                    self.refuse_own_credentials();
                     Ok(())
                 }
                 Some(Intercepted::Script(arguments)) => {
@@ -242,7 +242,7 @@ impl Relay {
 
     /// Replaces a client's login as the gateway's user with one that must fail, so the server
     /// refuses it in order with the other replies.
-    fn refuse_own_login(&mut self) {
+    fn refuse_own_credentials(&mut self) {
         self.client().refused_by_server(Refused {
             code: "WRONGPASS",
             resource: "",
@@ -303,7 +303,7 @@ impl Relay {
                           run CLIENT ID and ACL WHOAMI";
             Err(Refusal::Misplaced(reason))
         };
-        let settled = match (admitted, self.session.login()) {
+        let settled = match (admitted, self.session.authentication()) {
             (Ok(()), Some(auth)) => {
                 let taken = self.ask(&auth).await? == Value::Text(b"OK".to_vec());
                 Box::pin(self.session.admitted(taken)).await
@@ -364,7 +364,7 @@ impl Relay {
         let (stop, twice) = match first {
             Ok(stop) => (stop?, false),
             Err(_)
-                if self.from_server.demands_login()
+                if self.from_server.demands_authentication()
                     && self
                         .from_server
                         .has_answered(self.from_client.commands() + 1) =>

@@ -164,7 +164,7 @@ async fn forward(
     let mut gateway = TcpStream::connect(gateway).await?;
     gateway.set_nodelay(true)?;
     if is_drilling && matches!(server, Server::Postgres) {
-        handshake::relay_login(&mut client, &mut gateway).await?;
+        handshake::relay_authentication(&mut client, &mut gateway).await?;
     }
     copy_bidirectional(&mut client, &mut gateway).await
 }

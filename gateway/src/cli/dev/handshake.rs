@@ -17,7 +17,10 @@ const UNANSWERED: [u32; 2] = [0, 12];
 
 /// Relays a login, and waits for the gateway's answers even if the client has gone. Otherwise the
 /// server could count a session that the gateway has given up, which would look like a bypass.
-pub(super) async fn relay_login(client: &mut TcpStream, gateway: &mut TcpStream) -> io::Result<()> {
+pub(super) async fn relay_authentication(
+    client: &mut TcpStream,
+    gateway: &mut TcpStream,
+) -> io::Result<()> {
     relay_startup(client, gateway).await?;
     loop {
         let (kind, body) = read_message(gateway).await?;

@@ -108,21 +108,21 @@ pub(super) async fn present(
     gateway: SocketAddr,
     ticket: &str,
 ) -> Result<(), String> {
-    let login = OptsBuilder::default()
+    let driver_config = OptsBuilder::default()
         .ip_or_hostname(gateway.ip().to_string())
         .tcp_port(gateway.port())
         .prefer_socket(false)
         .user(Some(&administrator.user))
         .pass(administrator.password.as_ref());
     // If the login at the server uses TLS, the login through the gateway may need TLS too.
-    let tls = mysql_async::Opts::from(connection::login(administrator));
+    let tls = mysql_async::Opts::from(connection::driver_config(administrator));
     let tls = tls.ssl_opts().map(|_| {
         let any = mysql_async::SslOpts::default().with_danger_accept_invalid_certs(true);
         any.with_danger_skip_domain_validation(true)
     });
     let set = format!("set @fence_transaction_ticket = '{ticket}'");
     let present = async {
-        let mut conn = Conn::new(login.ssl_opts(tls)).await?;
+        let mut conn = Conn::new(driver_config.ssl_opts(tls)).await?;
         for statement in ["begin", &set, "commit"] {
             conn.query_drop(statement).await?;
         }
@@ -132,8 +132,8 @@ pub(super) async fn present(
 }
 
 /// Returns the first row of a query, from a connection of its own.
-async fn ask<T: FromRow>(login: &MysqlConfig, query: &str) -> Result<T, String> {
-    let conn = connection::connect(connection::login(login)).await;
+async fn ask<T: FromRow>(account: &MysqlConfig, query: &str) -> Result<T, String> {
+    let conn = connection::connect(connection::driver_config(account)).await;
     let mut conn = conn.map_err(|error| error.to_string())?;
     let row = conn.query_first::<Row, _>(query).await;
     connection::disconnect(conn).await;

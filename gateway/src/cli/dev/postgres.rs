@@ -37,7 +37,7 @@ const INSTALLED: &str = "select fence.highest(), to_regrole('fence_admin_option'
 
 /// Logs in with the URL as the user wrote it, so that a failure names the variables and files that
 /// completed it.
-pub(super) fn try_login(config: &PostgresConfig, url: &str) -> Result<(), Failure> {
+pub(super) fn try_connection(config: &PostgresConfig, url: &str) -> Result<(), Failure> {
     // The TLS mode comes from the URL again, and no error advises to change a configuration file.
     let config = PostgresConfig {
         tls: UpstreamTls::Disable,
@@ -111,12 +111,12 @@ pub(super) async fn present(
     gateway: SocketAddr,
     ticket: &str,
 ) -> Result<(), String> {
-    let mut login = tokio_postgres::Config::new();
-    login.hostaddr(gateway.ip()).port(gateway.port());
-    login.user(&server.user).dbname(&server.database);
-    login.password(server.password.clone().unwrap_or_default());
+    let mut driver_config = tokio_postgres::Config::new();
+    driver_config.hostaddr(gateway.ip()).port(gateway.port());
+    driver_config.user(&server.user).dbname(&server.database);
+    driver_config.password(server.password.clone().unwrap_or_default());
     let present = async {
-        let (mut client, connection) = login.connect(NoTls).await?;
+        let (mut client, connection) = driver_config.connect(NoTls).await?;
         tokio::spawn(connection);
         let transaction = client.transaction().await?;
         let statement = "select set_config('fence.ticket', $1, true)";

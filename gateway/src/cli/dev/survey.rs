@@ -16,7 +16,7 @@ use super::control::Database;
 use super::postgres::describe;
 use crate::backend::mysql::connection;
 use crate::backend::postgres::install::administrator;
-use crate::net::logins;
+use crate::net::authentications;
 
 /// The pause between two counts of the logins. PostgreSQL 14 may report a login 0.5 s late.
 const COUNT_PAUSE: Duration = Duration::from_millis(600);
@@ -25,7 +25,7 @@ const COUNTS_MAX: usize = 5;
 /// MariaDB's and MySQL's errors for a missing privilege: on a database, on a table, or global.
 const DENIED: [u16; 3] = [1044, 1142, 1227];
 
-const POSTGRES_LOGINS: &str = "
+const POSTGRES_AUTHENTICATIONS: &str = "
     select sum(sessions) filter (where datname = current_database())::int8,
            coalesce(sum(sessions) filter (where datname <> current_database()), 0)::int8
       from pg_stat_database";
@@ -73,7 +73,7 @@ const CLIENT_THREADS: &str = "
 /// The state of the server at one moment.
 #[derive(Default, Serialize, Deserialize)]
 pub(in crate::cli) struct Survey {
-    pub(in crate::cli) logins: Logins,
+    pub(in crate::cli) logins: Authentications,
     /// The open connections by their IDs, except the gateway's own.
     pub(in crate::cli) connections: BTreeMap<i64, Connection>,
     /// Whether the server shows the activity of all connections to the administrator.
@@ -82,7 +82,7 @@ pub(in crate::cli) struct Survey {
 
 /// The numbers of logins that did not come from the gateway. Only differences have a meaning.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::cli) struct Logins {
+pub(in crate::cli) struct Authentications {
     /// The logins to PostgreSQL's fenced database, or to the whole MariaDB or MySQL server.
     pub(in crate::cli) direct: i64,
     pub(in crate::cli) in_other_databases: i64,
@@ -120,7 +120,7 @@ impl Session {
                 client.map(Session::Postgres).map_err(|it| it.to_string())
             }
             Database::Mysql(server) => {
-                let conn = connection::connect(connection::login(server)).await;
+                let conn = connection::connect(connection::driver_config(server)).await;
                 conn.map(Session::Mysql).map_err(|it| it.to_string())
             }
         }
@@ -143,10 +143,10 @@ impl Session {
         Ok(Survey { logins, ..survey? })
     }
 
-    async fn logins(&mut self) -> Result<Logins, String> {
+    async fn logins(&mut self) -> Result<Authentications, String> {
         let (fenced, others): (i64, i64) = match self {
             Session::Postgres(client) => {
-                let row = client.query_one(POSTGRES_LOGINS, &[]).await;
+                let row = client.query_one(POSTGRES_AUTHENTICATIONS, &[]).await;
                 let counts = row.and_then(|row| Ok((row.try_get(0)?, row.try_get(1)?)));
                 counts.map_err(|error| describe(&error))?
             }
@@ -156,9 +156,9 @@ impl Session {
                 (status.first().ok_or("the server does not count them")?.1, 0)
             }
         };
-        Ok(Logins {
-            direct: fenced - logins::count().cast_signed(),
-            in_other_databases: others - logins::count_in_other_databases().cast_signed(),
+        Ok(Authentications {
+            direct: fenced - authentications::count().cast_signed(),
+            in_other_databases: others - authentications::count_in_other_databases().cast_signed(),
         })
     }
 }

@@ -53,7 +53,7 @@ struct Tap {
 
 /// Relays a connection until one side closes it.
 pub(super) async fn relay(client: UnixStream, observer: Arc<Observer>) -> io::Result<()> {
-    let (mut tap, mut dialog) = Box::pin(Tap::log_in(client, observer)).await?;
+    let (mut tap, mut dialog) = Box::pin(Tap::authenticate(client, observer)).await?;
     let end = Box::pin(tap.serve(&mut dialog)).await;
     // The job may have gone, but its last statement still has to be judged.
     if dialog.has_suspect() {
@@ -66,7 +66,10 @@ pub(super) async fn relay(client: UnixStream, observer: Arc<Observer>) -> io::Re
 impl Tap {
     /// Relays the login. If the client asks for TLS, both connections get it, so that the packets
     /// keep their numbers and the password methods see the same protection on both sides.
-    async fn log_in(mut client: UnixStream, observer: Arc<Observer>) -> io::Result<(Tap, Dialog)> {
+    async fn authenticate(
+        mut client: UnixStream,
+        observer: Arc<Observer>,
+    ) -> io::Result<(Tap, Dialog)> {
         let host = observer.gateway.ip().to_string();
         let place = Location::Tcp(host.clone(), observer.gateway.port());
         let target = Target::new("the gateway", place, &host, UpstreamTls::Require, None);
@@ -75,24 +78,30 @@ impl Tap {
         let hello = Message::read(&mut gateway).await?;
         hello.send(&mut client).await?;
         let greeting = Greeting::parse(hello.payload()).map_err(io::Error::other)?;
-        let mut login = Message::read(&mut client).await?;
-        login.send(&mut gateway).await?;
+        let mut response = Message::read(&mut client).await?;
+        response.send(&mut gateway).await?;
         let (client, gateway): (Box<dyn Duplex>, Box<dyn Duplex>) =
-            if is_ssl_request(login.payload()) {
+            if is_ssl_request(response.payload()) {
                 let certificate = OwnCertificate::new().map_err(io::Error::other)?;
                 let mut client = TlsAcceptor::from(certificate.config).accept(client).await?;
                 let mut gateway = target.encrypt(gateway).await?;
-                login = Message::read(&mut client).await?;
-                login.send(&mut gateway).await?;
+                response = Message::read(&mut client).await?;
+                response.send(&mut gateway).await?;
                 (Box::new(client), Box::new(gateway))
             } else {
                 (Box::new(client), Box::new(gateway))
             };
         // The gateway reports a malformed login to the client.
-        let answer = handshake::Answer::parse(login.payload(), &greeting).ok();
+        let answer = handshake::Answer::parse(response.payload(), &greeting).ok();
         let dialect = answer.as_ref().map(|it| it.dialect).unwrap_or_default();
         let tickets = answer.and_then(|it| it.tickets).unwrap_or_default();
-        let user = Fields(login.payload().get(SSL_REQUEST_BYTES..).unwrap_or_default()).text();
+        let user = Fields(
+            response
+                .payload()
+                .get(SSL_REQUEST_BYTES..)
+                .unwrap_or_default(),
+        )
+        .text();
         let (lock, mut ledger) = (Arc::clone(&observer.lock), Ledger::default());
         let user = lock.log_in(user.unwrap_or_default());
         ledger.log_in(user, lock.in_tickets(tickets.as_bytes()));
@@ -102,7 +111,7 @@ impl Tap {
             dialect,
             observer,
         };
-        let outcome = tap.answer(Response::Login, true).await?;
+        let outcome = tap.answer(Response::Authentication, true).await?;
         if !outcome.is_abandoned {
             ledger.note_refusal(LOGIN, &outcome.answer());
         }
@@ -200,13 +209,14 @@ impl Tap {
     }
 
     async fn answer(&mut self, mut response: Response, is_relayed: bool) -> io::Result<Outcome> {
-        let (mut outcome, is_login) = (Outcome::default(), response == Response::Login);
+        let (mut outcome, is_authentication) =
+            (Outcome::default(), response == Response::Authentication);
         loop {
             let message = Message::read(&mut self.gateway).await?;
             let (was_row, payload) = (response == Response::Rows, message.payload());
             let taken = response.take(message.header, payload, self.dialect);
             let taken = taken.map_err(io::Error::other)?;
-            if is_login && matches!(taken, Taken::Failed) {
+            if is_authentication && matches!(taken, Taken::Failed) {
                 let input = timeout(Duration::ZERO, self.client.fill_buf()).await;
                 outcome.is_abandoned = matches!(input, Ok(Ok([]) | Err(_)));
             }

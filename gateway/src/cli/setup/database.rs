@@ -89,11 +89,11 @@ impl<'a> Database<'a> {
         };
         let (runtime, mut notes) = (runtime()?, Vec::new());
         for server in servers.iter().filter(|_| servers.len() > 1) {
-            let login = runtime.block_on(async {
-                let login = tokio::time::timeout(ADMIN_CALL_TIMEOUT, topology.connect(server));
-                login.await.unwrap_or(Err(CallError::Timeout)).map(drop)
+            let connected = runtime.block_on(async {
+                let connected = tokio::time::timeout(ADMIN_CALL_TIMEOUT, topology.connect(server));
+                connected.await.unwrap_or(Err(CallError::Timeout)).map(drop)
             });
-            if let Err(error) = login {
+            if let Err(error) = connected {
                 let what = format!("the gateway could not follow a failover to {server}: {error}");
                 let remedy = self.missing_access(&what).unwrap_or_else(|| {
                     "repeat this command once that server is up and has replicated the role".into()

@@ -40,10 +40,10 @@ pub(super) async fn open(url: &JobUrl, at: &Endpoint, user: &str) -> Result<Conn
     let mut settings = settings(url, at, user).map_err(Error::settings)?;
     let stream = Bounded::new(dial(&settings, at).await?);
     // Dialling has negotiated TLS already, so the driver must not ask for it again.
-    let login = settings.login.ssl_mode(SslMode::Require);
-    login.ssl_negotiation(SslNegotiation::Direct);
-    login.application_name("gateway verify");
-    let (client, driver) = login.connect_raw(stream, AsItIs).await?;
+    let driver_config = settings.driver_config.ssl_mode(SslMode::Require);
+    driver_config.ssl_negotiation(SslNegotiation::Direct);
+    driver_config.application_name("gateway verify");
+    let (client, driver) = driver_config.connect_raw(stream, AsItIs).await?;
     let task = Some(tokio::spawn(driver));
     Ok(Connection { client, task })
 }
@@ -90,7 +90,7 @@ fn settings(url: &JobUrl, at: &Endpoint, user: &str) -> Result<PostgresUrl, Stri
 }
 
 async fn dial(settings: &PostgresUrl, at: &Endpoint) -> Result<Stream, Error> {
-    let is_direct = settings.login.get_ssl_negotiation() == SslNegotiation::Direct;
+    let is_direct = settings.driver_config.get_ssl_negotiation() == SslNegotiation::Direct;
     let (mode, ca) = (settings.tls.unwrap_or_default(), settings.ca.as_deref());
     let target = upstream::target(&at.host, at.port, mode, ca)
         .and_then(|it| it.at(at.address).with_identity(settings.identity.as_ref()))

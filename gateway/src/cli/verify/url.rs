@@ -55,9 +55,9 @@ fn in_libpq_syntax(name: &str, value: &str) -> Option<(Dialect, String)> {
     if name == "PGUSER" {
         return Some((Dialect::Postgres, format!("postgres://{}@", encoded(value))));
     }
-    if let Some((login, rest)) = value.rsplit_once("@tcp(") {
-        let login = login.strip_prefix("mysql://").unwrap_or(login);
-        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    if let Some((credentials, rest)) = value.rsplit_once("@tcp(") {
+        let credentials = credentials.strip_prefix("mysql://").unwrap_or(credentials);
+        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         let (user, password) = (encoded(user), encoded(password));
         let (host, rest) = rest.split_once(')')?;
         let (path, query) = rest.split_once('?').unwrap_or((rest, ""));

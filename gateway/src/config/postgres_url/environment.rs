@@ -70,7 +70,7 @@ impl PostgresUrl {
         if is_direct && tls < Some(UpstreamTls::Require) {
             return Err(format!("{}{sources}", PostgresUrl::DIRECT_NEEDS_TLS));
         }
-        let database = parsed.login.get_dbname().unwrap_or_default();
+        let database = parsed.driver_config.get_dbname().unwrap_or_default();
         completion.add_password(&parsed.servers, database);
         let mut parameters = completion.parameters;
         parameters.fill("sslmode", tls.is_none().then_some("prefer"));
@@ -243,10 +243,10 @@ fn read_private(file: &Path) -> Option<String> {
 }
 
 /// Returns the password of the first line that matches this host, port, database and user.
-fn password_in(text: &str, login: [&str; 4]) -> Option<String> {
+fn password_in(text: &str, credentials: [&str; 4]) -> Option<String> {
     let mut lines = text.lines().filter(|line| !line.starts_with('#'));
     lines.find_map(|mut rest| {
-        for wanted in login {
+        for wanted in credentials {
             let (value, after) = first_field(rest);
             if value != wanted && !rest.starts_with("*:") {
                 return None;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
 use super::connections::Connections;
-use crate::config::{LockLogin, LockServers};
+use crate::config::{Credentials, LockServers};
 use crate::limits::LOCK_MEMBER_TIMEOUT;
 use crate::lock_service::CellError;
 use crate::lock_service::member;
@@ -36,18 +36,18 @@ pub(super) struct Link {
     members: Vec<Connections>,
     /// The index of the etcd member that answered the last request.
     current: AtomicUsize,
-    login: Option<LockLogin>,
-    /// The login that requests share, until it fails or etcd rejects its credential.
-    attempt: Mutex<Arc<LoginAttempt>>,
+    credentials: Option<Credentials>,
+    /// The authentication that requests share, until it fails or etcd rejects its token.
+    attempt: Mutex<Arc<AuthenticationAttempt>>,
 }
 
 /// The outcome of one login. etcd hashes the password for each, so the first request logs in and
 /// the others wait. They share a failure too, or their timeouts would add up.
 #[derive(Default)]
-struct LoginAttempt(OnceCell<Result<Credential, NoAnswer>>);
+struct AuthenticationAttempt(OnceCell<Result<Authorization, NoAnswer>>);
 
-enum Credential {
-    /// Requests to etcd carry no credential: no user is configured, or etcd's authentication is
+enum Authorization {
+    /// Requests to etcd carry no authorization: no user is configured, or etcd's authentication is
     /// off.
     Anonymous,
     Token(String),
@@ -88,7 +88,7 @@ impl Link {
         Ok(Link {
             members: members.map(Connections::new).collect(),
             current: AtomicUsize::new(0),
-            login: config.login.clone(),
+            credentials: config.credentials.clone(),
             attempt: Mutex::default(),
         })
     }
@@ -103,58 +103,59 @@ impl Link {
         let failed = |error: NoAnswer| CellError(error.to_string());
         let question = Bytes::from(question.to_string());
         let attempt = Arc::clone(&self.attempt());
-        let credential = self.credential(&attempt).await.map_err(failed)?;
-        let mut answer = self.ask_members(path, &question, credential).await;
+        let authorization = self.authorization(&attempt).await.map_err(failed)?;
+        let mut answer = self.ask_members(path, &question, authorization).await;
         // Log in again after these errors: etcd's auth tokens expire, also when any user's rights
         // change, and `auth enable` ends anonymous access.
         let outdated = [StatusCode::UNAUTHORIZED, StatusCode::BAD_REQUEST];
-        if self.login.is_some()
+        if self.credentials.is_some()
             && matches!(&answer, Err(NoAnswer::Refused(status, _)) if outdated.contains(status))
         {
             self.discard(&attempt);
             let attempt = Arc::clone(&self.attempt());
-            let credential = self.credential(&attempt).await.map_err(failed)?;
-            answer = self.ask_members(path, &question, credential).await;
+            let authorization = self.authorization(&attempt).await.map_err(failed)?;
+            answer = self.ask_members(path, &question, authorization).await;
         }
         let answer = answer.map_err(failed)?;
         serde_json::from_slice(&answer)
             .map_err(|error| CellError(format!("etcd's answer cannot be understood: {error}")))
     }
 
-    fn attempt(&self) -> MutexGuard<'_, Arc<LoginAttempt>> {
+    fn attempt(&self) -> MutexGuard<'_, Arc<AuthenticationAttempt>> {
         self.attempt.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes the next request log in, unless another request has already replaced this attempt.
-    fn discard(&self, attempt: &Arc<LoginAttempt>) {
+    fn discard(&self, attempt: &Arc<AuthenticationAttempt>) {
         let mut current = self.attempt();
         if Arc::ptr_eq(&current, attempt) {
             *current = Arc::default();
         }
     }
 
-    /// Returns the attempt's credential, and logs in unless another request does or did.
-    async fn credential<'a>(
+    /// Returns the attempt's authorization, and logs in unless another request does or did.
+    async fn authorization<'a>(
         &self,
-        attempt: &'a Arc<LoginAttempt>,
-    ) -> Result<&'a Credential, NoAnswer> {
-        let outcome = attempt.0.get_or_init(|| self.log_in()).await;
+        attempt: &'a Arc<AuthenticationAttempt>,
+    ) -> Result<&'a Authorization, NoAnswer> {
+        let outcome = attempt.0.get_or_init(|| self.authenticate()).await;
         if outcome.is_err() {
             self.discard(attempt);
         }
         outcome.as_ref().map_err(NoAnswer::clone)
     }
 
-    async fn log_in(&self) -> Result<Credential, NoAnswer> {
-        let Some(login) = &self.login else {
-            return Ok(Credential::Anonymous);
+    async fn authenticate(&self) -> Result<Authorization, NoAnswer> {
+        let Some(credentials) = &self.credentials else {
+            return Ok(Authorization::Anonymous);
         };
-        let question = json!({ "name": login.user, "password": login.current_password() });
+        let question =
+            json!({ "name": credentials.user, "password": credentials.current_password() });
         let question = Bytes::from(question.to_string());
-        let answer = self.ask_members("auth/authenticate", &question, &Credential::Anonymous);
-        let credential = match answer.await {
+        let answer = self.ask_members("auth/authenticate", &question, &Authorization::Anonymous);
+        let authorization = match answer.await {
             Err(NoAnswer::Refused(_, reason)) if reason.contains(AUTHENTICATION_OFF) => {
-                Credential::Anonymous
+                Authorization::Anonymous
             }
             answer => {
                 let answer: Authenticated = serde_json::from_slice(&answer?).map_err(|_| {
@@ -165,23 +166,23 @@ impl Link {
                             .into(),
                     )
                 })?;
-                Credential::Token(answer.token)
+                Authorization::Token(answer.token)
             }
         };
-        Ok(credential)
+        Ok(authorization)
     }
 
     async fn ask_members(
         &self,
         path: &str,
         question: &Bytes,
-        credential: &Credential,
+        authorization: &Authorization,
     ) -> Result<Bytes, NoAnswer> {
         let first = self.current.load(Ordering::Relaxed);
         let mut reasons = Vec::new();
         let members = self.members.iter().enumerate().cycle().skip(first);
         for (index, connections) in members.take(self.members.len()) {
-            let asked = connections.ask(path, question.clone(), credential);
+            let asked = connections.ask(path, question.clone(), authorization);
             let answer = tokio::time::timeout(LOCK_MEMBER_TIMEOUT, asked).await;
             let late = || format!("no answer within {} s", LOCK_MEMBER_TIMEOUT.as_secs());
             match answer.unwrap_or_else(|_| Err(NoAnswer::Here(late()))) {
@@ -205,13 +206,13 @@ impl Connections {
         &self,
         path: &str,
         question: Bytes,
-        credential: &Credential,
+        authorization: &Authorization,
     ) -> Result<Bytes, NoAnswer> {
         let here = |error: &dyn fmt::Display| NoAnswer::Here(error.to_string());
         let mut request = Request::post(format!("/v3/{path}"))
             .header(header::HOST, self.member.url.authority.clone())
             .header(header::CONTENT_TYPE, "application/json");
-        if let Credential::Token(token) = credential {
+        if let Authorization::Token(token) = authorization {
             request = request.header(header::AUTHORIZATION, token);
         }
         let request = request.body(Full::new(question)).map_err(|e| here(&e))?;

@@ -30,7 +30,7 @@ pub(super) async fn hold(
     ensemble: Arc<Ensemble>,
     lock: String,
 ) -> Result<Box<dyn Hold>, CellError> {
-    let has_login = ensemble.has_login();
+    let has_credentials = ensemble.has_credentials();
     let place = Node {
         session: Arc::new(Session::new(ensemble, ACTIVE_TTL, false)),
         name: format!("_c_{:032x}-lock-", rand::random::<u128>()),
@@ -39,12 +39,16 @@ pub(super) async fn hold(
     // A retried request may create a second ephemeral znode. That is harmless: both are deleted
     // when the session ends.
     let node = format!("{}/{}", place.lock, place.name);
-    let node = [Request::create(&node, Kind::EphemeralSequential, has_login)];
+    let node = [Request::create(
+        &node,
+        Kind::EphemeralSequential,
+        has_credentials,
+    )];
     if is_missing_parent(&place.session.ask(&node).await?) {
         let ends = place.lock.match_indices('/').skip(1).map(|(end, _)| end);
         let parents = ends.chain([place.lock.len()]);
         let parents = parents.filter_map(|end| place.lock.get(..end));
-        let parents = parents.map(|path| Request::create(path, Kind::Persistent, has_login));
+        let parents = parents.map(|path| Request::create(path, Kind::Persistent, has_credentials));
         place.session.ask(&parents.collect::<Vec<_>>()).await?;
         if is_missing_parent(&place.session.ask(&node).await?) {
             return Err(CellError(

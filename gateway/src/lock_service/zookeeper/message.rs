@@ -8,7 +8,7 @@ use lockd_protocol::types::Token;
 /// The `xid` of the reply to a ping.
 pub(super) const PING_XID: i32 = -2;
 /// The `xid` of a login and its reply.
-const LOGIN_XID: i32 = -4;
+const AUTHENTICATION_XID: i32 = -4;
 
 /// The size of the header of each ZooKeeper reply: `xid`, `zxid` and error code.
 const REPLY_HEADER_BYTES: usize = 16;
@@ -28,7 +28,7 @@ enum Operation {
     Sync = 9,
     Ping = 11,
     Children = 12,
-    Login = 100,
+    Authentication = 100,
     Close = -11,
 }
 
@@ -68,7 +68,7 @@ pub(super) enum Refused {
     #[error("the node's ACL does not permit it: check user and password")]
     NoPermission,
     #[error("the login failed: check `user` and `password` in [locks]")]
-    LoginFailed,
+    AuthenticationFailed,
     /// The ZooKeeper session has expired, or has moved to another connection.
     #[error("the gateway's session has ended")]
     SessionEnded,
@@ -127,8 +127,8 @@ impl Request {
     }
 
     /// Builds a request that creates an empty node. With a login, only that user may access it.
-    pub(super) fn create(path: &str, kind: Kind, has_login: bool) -> Request {
-        let (scheme, id) = if has_login {
+    pub(super) fn create(path: &str, kind: Kind, has_credentials: bool) -> Request {
+        let (scheme, id) = if has_credentials {
             ("auth", "")
         } else {
             ("world", "anyone")
@@ -144,10 +144,13 @@ impl Request {
         Request::new(Operation::Delete, body)
     }
 
-    pub(super) fn login(user: &str, password: &str) -> Request {
-        let login = format!("{user}:{password}");
+    pub(super) fn authentication(user: &str, password: &str) -> Request {
+        let credentials = format!("{user}:{password}");
         let body = Writer::default().int(0).text("digest");
-        Request::new(Operation::Login, body.buffer(login.as_bytes()))
+        Request::new(
+            Operation::Authentication,
+            body.buffer(credentials.as_bytes()),
+        )
     }
 
     pub(super) fn ping() -> Request {
@@ -164,7 +167,7 @@ impl Request {
     pub(super) fn frame(&self, xid: i32) -> (i32, Vec<u8>) {
         let xid = match self.operation {
             Operation::Ping => PING_XID,
-            Operation::Login => LOGIN_XID,
+            Operation::Authentication => AUTHENTICATION_XID,
             _ => xid,
         };
         let mut frame = Writer::default().int(xid).int(self.operation as i32);
@@ -212,7 +215,7 @@ impl Reply {
             -102 => Some(Refused::NoPermission),
             -110 => Some(Refused::NodeExists),
             -112 | -118 => Some(Refused::SessionEnded),
-            -115 => Some(Refused::LoginFailed),
+            -115 => Some(Refused::AuthenticationFailed),
             code => Some(Refused::Other(code)),
         };
         let body = frame.get(REPLY_HEADER_BYTES..).unwrap_or_default().to_vec();

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::connection::{Connection, Fault};
 use super::message::{Refused, Reply, Request, SessionKey};
-use crate::config::{LockLogin, LockServers};
+use crate::config::{Credentials, LockServers};
 use crate::limits::LOCK_MEMBER_TIMEOUT;
 use crate::lock_service::CellError;
 use crate::lock_service::member::{self, Member};
@@ -29,7 +29,7 @@ pub(super) struct Ensemble {
     members: Vec<Member>,
     /// Index of the server that the next connection tries first.
     next: AtomicUsize,
-    login: Option<LockLogin>,
+    credentials: Option<Credentials>,
     /// The highest `zxid` that was ever seen.
     newest: AtomicU64,
 }
@@ -74,13 +74,13 @@ impl Ensemble {
         Ok(Ensemble {
             members: member::all(config)?,
             next: AtomicUsize::new(0),
-            login: config.login.clone(),
+            credentials: config.credentials.clone(),
             newest: AtomicU64::new(0),
         })
     }
 
-    pub(super) fn has_login(&self) -> bool {
-        self.login.is_some()
+    pub(super) fn has_credentials(&self) -> bool {
+        self.credentials.is_some()
     }
 
     /// An ensemble that was rolled back is not trusted: it may reuse transaction numbers.
@@ -155,11 +155,11 @@ impl Session {
     /// with any password, and then permits nothing.
     async fn has_old_password(&self, replies: &[Reply]) -> bool {
         let is_refused = |reply: &Reply| reply.error == Some(Refused::NoPermission);
-        let Some(login) = &self.ensemble.login else {
+        let Some(credentials) = &self.ensemble.credentials else {
             return false;
         };
         replies.iter().any(is_refused)
-            && self.state.lock().await.password != Some(login.current_password())
+            && self.state.lock().await.password != Some(credentials.current_password())
     }
 
     /// Returns the current connection, or connects to the first server that accepts the session.
@@ -229,10 +229,10 @@ impl Session {
                 }
             }
         };
-        if let Some(login) = &self.ensemble.login {
-            let password = login.current_password();
-            let login = vec![Request::login(&login.user, &password)];
-            accepted(&connection.ask(login).await?).map_err(NoSession::Nowhere)?;
+        if let Some(credentials) = &self.ensemble.credentials {
+            let password = credentials.current_password();
+            let requests = vec![Request::authentication(&credentials.user, &password)];
+            accepted(&connection.ask(requests).await?).map_err(NoSession::Nowhere)?;
             state.password = Some(password);
         }
         let replies = connection.ask(vec![barrier()]).await?;

@@ -10,7 +10,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::primary_probe::PrimaryProbe;
-use crate::limits::{FORMER_PRIMARIES_MAX, LOGIN_HOLD, LOGIN_HOLD_OUTAGE_MAX, SURVEY_PAUSE_MIN};
+use crate::limits::{
+    FORMER_PRIMARIES_MAX, PRIMARY_WAIT, PRIMARY_WAIT_OUTAGE_MAX, SURVEY_PAUSE_MIN,
+};
 
 /// Whether the gateway has a primary now; initially it has one. A gateway shares this state with
 /// its successors after a reload or failover.
@@ -55,7 +57,7 @@ impl Primary {
         let mut absence = self.absence.subscribe();
         let since = absence.borrow().as_ref().map(|absence| absence.since);
         if let Some(since) = since {
-            let deadline = (Instant::now() + patience).min(since + LOGIN_HOLD_OUTAGE_MAX);
+            let deadline = (Instant::now() + patience).min(since + PRIMARY_WAIT_OUTAGE_MAX);
             // Ignore whether the wait timed out: the result depends only on whether there is a
             // primary afterwards.
             let is_served = |it: &Option<Absence>| it.is_none() || self.is_assumed();
@@ -127,7 +129,7 @@ impl Primary {
     /// next probes may find another primary, or another address of the same one.
     pub(crate) async fn is_worth_redial(&self, first_dial: Instant) -> bool {
         self.suspect();
-        let is_early = first_dial.elapsed() < LOGIN_HOLD;
+        let is_early = first_dial.elapsed() < PRIMARY_WAIT;
         if is_early {
             sleep(SURVEY_PAUSE_MIN).await;
         }

@@ -120,7 +120,8 @@ impl Topology for MysqlConfig {
 
     fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>> {
         Box::pin(async move {
-            let conn = connection::connect(connection::login(&pinned(self, endpoint))).await?;
+            let conn =
+                connection::connect(connection::driver_config(&pinned(self, endpoint))).await?;
             Ok(Box::new(Probing(conn)) as Box<dyn Prober>)
         })
     }

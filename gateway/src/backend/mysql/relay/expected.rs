@@ -42,7 +42,7 @@ pub(super) enum Turn {
     /// The client uploads a file for `LOAD DATA LOCAL`.
     File,
     /// The client sends its next authentication packet.
-    Login,
+    Authentication,
 }
 
 impl Entry {

@@ -31,7 +31,9 @@ impl Relay {
                 self.forward_to_server(header);
             }
             (Position::Between, Some(Turn::File)) => self.end_turn(header, Response::Result),
-            (Position::Between, Some(Turn::Login)) => self.end_turn(header, Response::Login),
+            (Position::Between, Some(Turn::Authentication)) => {
+                self.end_turn(header, Response::Authentication)
+            }
             (Position::Between, None) => return self.read_command(header),
         }
         true

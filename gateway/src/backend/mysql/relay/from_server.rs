@@ -72,7 +72,7 @@ impl Relay {
         entry.passed(header);
         entry.turn = match taken {
             Taken::File => Turn::File,
-            Taken::Ask => Turn::Login,
+            Taken::Ask => Turn::Authentication,
             _ => Turn::Server(response),
         };
         if let Taken::Next(status) | Taken::Done(Some(status)) = taken {

@@ -59,7 +59,7 @@ pub(super) struct Lifetime {
 
 /// An event that may change a session's tickets.
 pub(super) enum Input<'a> {
-    LoggedIn(Registration),
+    Authenticated(Registration),
     /// The relay takes this step for a client's command.
     Command(Command<'a>, &'a Step),
     /// The server has answered a client's command. `held` is its OK packet, if that is held back.
@@ -141,7 +141,7 @@ impl Lifetime {
 
     pub(super) fn handle(&mut self, input: Input<'_>) {
         match input {
-            Input::LoggedIn(registration) => self.logged_in(registration),
+            Input::Authenticated(registration) => self.authenticated(registration),
             Input::Command(command, step) => self.take_step(command, step),
             Input::Succeeded {
                 forecast,
@@ -205,7 +205,7 @@ impl Lifetime {
             || loss.is_some_and(|loss| loss.awaits_rollback(&self.transaction))
     }
 
-    fn logged_in(&mut self, registration: Registration) {
+    fn authenticated(&mut self, registration: Registration) {
         self.registration = registration;
         self.adopt_carried();
         if self.fences_connection() {

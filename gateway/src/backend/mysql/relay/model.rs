@@ -118,7 +118,7 @@ impl World {
         let fence = Fence::new(login, instance.outages);
         let mut relay = Relay::new(options, AUTOCOMMIT, b"", b"");
         (relay.up, relay.down) = (Buffer::new(BUFFER_BYTES), Buffer::new(BUFFER_BYTES));
-        relay.log_in_with(fence.registration());
+        relay.start_with(fence.registration());
         World {
             relay,
             client: Client::new(login),

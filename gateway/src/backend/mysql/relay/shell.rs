@@ -14,7 +14,7 @@ use super::{Answer, Earlier, Event, Options, Phase, Registration, Relay, Request
 use crate::admission::login::UserName;
 use crate::backend::mysql::fence::admin::Purpose;
 use crate::backend::mysql::fence::session::{LockWait, Session};
-use crate::backend::mysql::wire::login::LoggedIn;
+use crate::backend::mysql::wire::authentication::Authenticated;
 use crate::backend::mysql::wire::messages::Unwelcome;
 use crate::backend::mysql::wire::packet::HEADER_BYTES;
 use crate::backend::mysql::wire::response::ok_status;
@@ -53,25 +53,25 @@ enum Stall {
 }
 
 impl Shell {
-    pub(crate) fn new(login: LoggedIn, session: Session) -> Shell {
+    pub(crate) fn new(authenticated: Authenticated, session: Session) -> Shell {
         let server = &session.gateway.server;
         let options = Options {
-            dialect: login.dialect,
-            is_mariadb: login.is_mariadb,
+            dialect: authenticated.dialect,
+            is_mariadb: authenticated.is_mariadb,
             has_rules: session.gateway.has_rules(),
             fences_connections: server.fences_connections,
             own_account: server.own_account.clone(),
         };
-        let status = login.done.get(HEADER_BYTES..).and_then(ok_status);
-        let (up, down) = (&login.client_ahead, &login.server_ahead);
+        let status = authenticated.done.get(HEADER_BYTES..).and_then(ok_status);
+        let (up, down) = (&authenticated.client_ahead, &authenticated.server_ahead);
         let mut relay = Relay::new(options, status.unwrap_or_default(), up, down);
-        relay.down.put_ahead(&login.done);
-        relay.log_in_with(registration(&session));
+        relay.down.put_ahead(&authenticated.done);
+        relay.start_with(registration(&session));
         let mut findings = session.gateway.health.changes();
-        relay.tenants = Tenants::new(server.tenants.iter(), &login.schema);
+        relay.tenants = Tenants::new(server.tenants.iter(), &authenticated.schema);
         relay.tenants.set_unguarded(&findings.open_tenants());
         Shell {
-            legs: Legs::new(login.client, login.server),
+            legs: Legs::new(authenticated.client, authenticated.server),
             relay,
             session,
             findings,

@@ -67,8 +67,8 @@ impl Tenants {
         let schema = match command.payload() {
             [INIT_DB, schema @ ..] => Some(schema),
             [QUERY, ..] => command.query_text().and_then(|it| used_schemas(it).last()),
-            [CHANGE_USER, login @ ..] => {
-                let mut fields = Fields(login);
+            [CHANGE_USER, credentials @ ..] => {
+                let mut fields = Fields(credentials);
                 let password = fields.text().and_then(|_| fields.u8());
                 let behind = password.and_then(|length| fields.bytes(usize::from(length)));
                 behind.and_then(|_| fields.text())

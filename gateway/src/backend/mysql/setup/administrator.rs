@@ -73,8 +73,8 @@ impl Administrator {
     ) -> Result<Administrator, InstallError> {
         let url = parse(admin_url)?;
         let mut conn = match &url {
-            Some(url) => log_in(config, url).await?.1,
-            None => match connection::connect(connection::login(config)).await {
+            Some(url) => connect_by_url(config, url).await?.1,
+            None => match connection::connect(connection::driver_config(config)).await {
                 Err(CallError::Server(reason)) => {
                     let hint = "name an administrator in --admin, as mysql://user:password@host";
                     return Err(CallError::Server(format!("{reason}; {hint}")).into());
@@ -84,7 +84,7 @@ impl Administrator {
         };
         let is_mariadb = connection::known_server(&mut conn).await?;
         let mut admin = Administrator { conn, is_mariadb };
-        if let Some(socket) = url.as_ref().and_then(|url| url.login.socket()) {
+        if let Some(socket) = url.as_ref().and_then(|url| url.driver_config.socket()) {
             admin.require_socket(socket, config).await?;
         }
         Ok(admin)
@@ -259,17 +259,20 @@ pub(crate) async fn account(
     config: &MysqlConfig,
     url: &MysqlUrl,
 ) -> Result<MysqlConfig, InstallError> {
-    let (account, conn) = log_in(config, url).await?;
+    let (account, conn) = connect_by_url(config, url).await?;
     connection::disconnect(conn).await;
     Ok(account)
 }
 
 /// Logs in at the primary with the URL's account in place of the gateway's own.
-async fn log_in(config: &MysqlConfig, url: &MysqlUrl) -> Result<(MysqlConfig, Conn), InstallError> {
+async fn connect_by_url(
+    config: &MysqlConfig,
+    url: &MysqlUrl,
+) -> Result<(MysqlConfig, Conn), InstallError> {
     require_configured_database(url, config)?;
     let as_written = MysqlConfig {
-        user: url.login.user().unwrap_or_default().to_owned(),
-        password: url.login.pass().map(str::to_owned),
+        user: url.driver_config.user().unwrap_or_default().to_owned(),
+        password: url.driver_config.pass().map(str::to_owned),
         password_file: None,
         // Use at least the TLS mode that the URL asks for, because a password may be sent.
         tls: config.tls.max(url.tls),
@@ -294,12 +297,12 @@ async fn log_in(config: &MysqlConfig, url: &MysqlUrl) -> Result<(MysqlConfig, Co
     {
         return Ok(reached);
     }
-    Err(InstallError::login(error, &sources))
+    Err(InstallError::authentication(error, &sources))
 }
 
 async fn reach(account: &MysqlConfig) -> Result<(MysqlConfig, Conn), CallError> {
     let located = primary::locate(account).await?;
-    let conn = connection::connect(connection::login(&located)).await?;
+    let conn = connection::connect(connection::driver_config(&located)).await?;
     Ok((located, conn))
 }
 
@@ -307,7 +310,7 @@ async fn reach(account: &MysqlConfig) -> Result<(MysqlConfig, Conn), CallError> 
 /// server, but such a URL suggests that the operator expects the command to affect only that
 /// database.
 fn require_configured_database(url: &MysqlUrl, config: &MysqlConfig) -> Result<(), InstallError> {
-    let Some(named) = url.login.db_name().filter(|name| !name.is_empty()) else {
+    let Some(named) = url.driver_config.db_name().filter(|name| !name.is_empty()) else {
         return Ok(());
     };
     let is_guarded = config

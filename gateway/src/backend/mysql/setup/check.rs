@@ -57,7 +57,7 @@ const OVER_FENCE: &str = "INSERT,UPDATE,DELETE,CREATE,DROP,ALTER,TRIGGER,EXECUTE
 /// [`CallError`] if the server cannot be asked.
 pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
     let config = &primary::locate(config).await?;
-    let mut conn = connection::connect(connection::login(config)).await?;
+    let mut conn = connection::connect(connection::driver_config(config)).await?;
     let is_mariadb = connection::known_server(&mut conn).await?;
     let mut checked = Checked {
         conn,
@@ -75,7 +75,7 @@ pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
     }
     if checked.server(config).await? {
         checked.fence_rights(config).await?;
-        checked.logins(config).await?;
+        checked.probe_authentication(config).await?;
         for row in &checked.rows("call fence.look_at_guarded()", ()).await? {
             checked.ever_guarded.push((field(row, 0)?, field(row, 1)?));
         }
@@ -246,7 +246,7 @@ impl Checked {
 
     /// Finds accounts whose login restrictions (address or TLS) the server checks against the
     /// gateway's connection rather than the client's.
-    async fn logins(&mut self, config: &MysqlConfig) -> Outcome<()> {
+    async fn probe_authentication(&mut self, config: &MysqlConfig) -> Outcome<()> {
         if self.version < VERSION_DESCRIBING {
             return Ok(());
         }

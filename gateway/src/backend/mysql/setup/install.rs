@@ -126,8 +126,8 @@ async fn install_fence(
     }
     // Test the gateway's login first: once the triggers are installed, applications cannot write
     // without a working gateway.
-    let login = connection::connect(connection::login(config)).await;
-    let conn = login.map_err(|error| {
+    let connected = connection::connect(connection::driver_config(config)).await;
+    let conn = connected.map_err(|error| {
         let user = &config.user;
         InstallError::Missing(format!(
             "the gateway cannot log in as {user}, so no guard was changed: {error}"

@@ -182,8 +182,8 @@ async fn has_other_password(
     if config.password.is_none() || admin.rows::<i64>(sql, (&config.user,)).await?.is_empty() {
         return Ok(false);
     }
-    let login = Conn::new(connection::login(config));
-    match tokio::time::timeout(ADMIN_CALL_TIMEOUT, login).await {
+    let connected = Conn::new(connection::driver_config(config));
+    match tokio::time::timeout(ADMIN_CALL_TIMEOUT, connected).await {
         Ok(Ok(conn)) => {
             connection::disconnect(conn).await;
             Ok(false)

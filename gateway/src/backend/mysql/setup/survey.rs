@@ -119,7 +119,7 @@ pub(crate) async fn job_tls(config: &MysqlConfig, admin_url: &str) -> Result<Job
         return Ok(JobTls::Unavailable);
     }
     primary.tls = primary.tls.max(UpstreamTls::Require);
-    match connection::connect(connection::login(&primary)).await {
+    match connection::connect(connection::driver_config(&primary)).await {
         Ok(conn) => connection::disconnect(conn).await,
         Err(error) if error.is_tls_failure() => return Ok(JobTls::Unavailable),
         Err(error) => return Err(error.into()),

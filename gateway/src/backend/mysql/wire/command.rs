@@ -138,7 +138,7 @@ impl<'a> Command<'a> {
             [FIELD_LIST | FETCH, ..] => (Response::Rows, None),
             [STATISTICS, ..] => (Response::Count(1), None),
             [CHANGE_USER, ..] => match UserName::parse(self.new_user()) {
-                Ok(name) => (Response::Login, Some(Special::ChangeUser(name))),
+                Ok(name) => (Response::Authentication, Some(Special::ChangeUser(name))),
                 Err(refusal) => return Look::Refuse(Refused::Tickets(refusal)),
             },
             [RESET_CONNECTION, ..] => (Response::Result, Some(Special::Reset)),

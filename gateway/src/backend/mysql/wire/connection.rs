@@ -36,7 +36,7 @@ const ANY_NAME: &str = "NotValidForName";
 
 /// Builds the login settings of the gateway's own account, with its current certificates. If a file
 /// has never been usable, the driver gets its path instead of its contents, and reports the error.
-pub(crate) fn login(config: &MysqlConfig) -> OptsBuilder {
+pub(crate) fn driver_config(config: &MysqlConfig) -> OptsBuilder {
     let tls = tls_options(config.tls, config.ca.as_deref());
     let identity = config.identity.clone();
     let identity = identity.map(|files| match credentials::identity(&files) {
@@ -96,7 +96,7 @@ pub(crate) fn tls_options(mode: UpstreamTls, ca: Option<&Path>) -> Option<SslOpt
 pub(crate) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
     let opts = opts.into();
     let address = format!("{}:{}", opts.ip_or_hostname(), opts.tcp_port());
-    crate::net::logins::record();
+    crate::net::authentications::record();
     let connecting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, Conn::new(opts));
     match connecting.await {
         Ok(Ok(conn)) => Ok(conn),
@@ -260,7 +260,7 @@ mod tests {
         let Upstream::Mysql(config) = config.upstream else {
             panic!("not MariaDB")
         };
-        let opts = Opts::from(login(&config));
+        let opts = Opts::from(driver_config(&config));
         assert_eq!(opts.tcp_keepalive(), Some(KEEPALIVE_IDLE));
     }
 

@@ -251,7 +251,7 @@ pub(crate) fn with_room_made(error: &[u8]) -> Vec<u8> {
 }
 
 /// Builds the error packet for a login that could not be relayed to the server.
-pub(crate) fn no_login(sequence: u8, text: &str) -> Vec<u8> {
+pub(crate) fn no_session(sequence: u8, text: &str) -> Vec<u8> {
     packet::error(sequence, HANDSHAKE, "08S01", text)
 }
 

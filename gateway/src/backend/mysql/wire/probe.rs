@@ -5,8 +5,8 @@ use std::io;
 
 use tokio::io::AsyncWriteExt;
 
+use super::authentication::read_packet;
 use super::command;
-use super::login::read_packet;
 use super::packet::{self, Fields};
 use super::response::{Dialect, Response, Taken};
 use crate::limits::ADMIN_CALL_TIMEOUT;

@@ -56,7 +56,7 @@ pub(crate) enum Response {
     /// The server's answer has this many more packets, of any kind.
     Count(u64),
     /// The server will authenticate the client again, after a change of user.
-    Login,
+    Authentication,
 }
 
 /// Whether a packet continues or ends the server's answer.
@@ -123,7 +123,7 @@ impl Response {
                 let over = left <= 1;
                 Ok(if over { Taken::Done(None) } else { Taken::More })
             }
-            Response::Login => match first {
+            Response::Authentication => match first {
                 Some(OK) => Ok(Taken::Done(ok_status(payload))),
                 Some(ERR) => Ok(Taken::Failed),
                 _ if payload == KNOWN_PASSWORD => Ok(Taken::More),
@@ -421,11 +421,19 @@ mod tests {
         assert_eq!(last(Response::Result, OLD, packets), Taken::Done(Some(2)));
         assert_eq!(last(Response::Result, OLD, &[b"\xfbfile.csv"]), Taken::File);
         assert_eq!(
-            last(Response::Login, OLD, &[b"\xfemysql_native_password\0"]),
+            last(
+                Response::Authentication,
+                OLD,
+                &[b"\xfemysql_native_password\0"]
+            ),
             Taken::Ask
         );
         assert_eq!(
-            last(Response::Login, OLD, &[&KNOWN_PASSWORD, OK_AUTOCOMMIT]),
+            last(
+                Response::Authentication,
+                OLD,
+                &[&KNOWN_PASSWORD, OK_AUTOCOMMIT]
+            ),
             Taken::Done(Some(2))
         );
         assert_eq!(
@@ -444,7 +452,7 @@ mod tests {
             Response::Rows,
             Response::Prepared,
             Response::Count(1),
-            Response::Login,
+            Response::Authentication,
         ];
         for state in states {
             for first in 0..=255_u8 {

@@ -460,9 +460,9 @@ impl Admin {
 }
 
 /// Builds the login settings of the gateway's own role.
-pub(crate) fn login(config: &PostgresConfig) -> tokio_postgres::Config {
-    let mut login = tokio_postgres::Config::new();
-    login
+pub(crate) fn driver_config(config: &PostgresConfig) -> tokio_postgres::Config {
+    let mut driver_config = tokio_postgres::Config::new();
+    driver_config
         .user(&config.user)
         .dbname(&config.database)
         .application_name("lockd gateway")
@@ -470,13 +470,13 @@ pub(crate) fn login(config: &PostgresConfig) -> tokio_postgres::Config {
         .channel_binding(config.channel_binding);
     let (file, at_start) = (config.password_file.as_deref(), config.password.as_deref());
     if let Some(password) = current_password(file, at_start) {
-        login.password(password);
+        driver_config.password(password);
     }
-    login
+    driver_config
 }
 
 /// Connects and logs in. TLS is negotiated while dialling, before the driver sees the stream.
-pub(crate) async fn log_in(
+pub(crate) async fn connect(
     target: &Target,
     config: &tokio_postgres::Config,
 ) -> Result<Client, CallError> {
@@ -490,18 +490,18 @@ pub(crate) async fn log_in(
         config.channel_binding(ChannelBinding::Disable);
     }
     let was_encrypted = upstream::is_encrypted(&stream);
-    let mut login = config.connect_raw(Bounded::new(stream), AsItIs).await;
-    if login.is_err()
+    let mut connected = config.connect_raw(Bounded::new(stream), AsItIs).await;
+    if connected.is_err()
         && let Some(stream) = upstream::redial(target, was_encrypted).await
     {
         // Of two failures, a missing line in `pg_hba.conf` is the less telling one.
         let no_line = SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
         match config.connect_raw(Bounded::new(stream), AsItIs).await {
             Err(error) if error.code() == Some(&no_line) => {}
-            second => login = second,
+            second => connected = second,
         }
     }
-    let (client, connection) = login.map_err(|error| match server_error(&error) {
+    let (client, connection) = connected.map_err(|error| match server_error(&error) {
         CallError::Broken(reason) if crate::net::tls::is_cause_of(&error) => {
             let address = target.address();
             CallError::Handshake { address, reason }
@@ -518,7 +518,7 @@ pub(crate) async fn log_in(
         }
         other => other,
     })?;
-    crate::net::logins::record();
+    crate::net::authentications::record();
     tokio::spawn(async move {
         if let Err(error) = connection.await {
             let error = server_error(&error);

@@ -13,7 +13,7 @@ const OTHER_DATABASE: Refusal = Refusal::Misplaced(
 
 /// The facts about a session that its login has revealed.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Login {
+pub(crate) struct Facts {
     /// `None` if the server has refused to identify itself.
     pub(crate) reached: Option<Reached>,
     /// The process ID that the login announced. A pooler invents it.
@@ -25,14 +25,14 @@ pub(crate) struct Login {
 impl Gateway {
     /// Returns the session's backend if it has one of its own, or the reason why the session cannot
     /// be fenced. Asks over a connection to the server that the session is on.
-    pub(super) async fn identify(&self, login: Login) -> Result<Option<Backend>, Refusal> {
-        if login.is_in_other_database {
+    pub(super) async fn identify(&self, facts: Facts) -> Result<Option<Backend>, Refusal> {
+        if facts.is_in_other_database {
             return Err(OTHER_DATABASE);
         }
-        if login.is_superuser && !self.server.allow_superusers {
+        if facts.is_superuser && !self.server.allow_superusers {
             return Err(Refusal::SUPERUSER);
         }
-        let Some(Reached { server, pid, port }) = login.reached else {
+        let Some(Reached { server, pid, port }) = facts.reached else {
             return Err(Refusal::Unavailable(incarnation::UNKNOWN.into()));
         };
         if !self.has_rules() {
@@ -43,7 +43,7 @@ impl Gateway {
         }
         let identity = self.admin.identify(server, pid).await;
         let identity = identity.inspect_err(|_| self.primary.suspect())?;
-        match identity.filter(|it| login.pid == Some(pid) && it.backend.port == port && it.here) {
+        match identity.filter(|it| facts.pid == Some(pid) && it.backend.port == port && it.here) {
             Some(it) if it.superuser && !self.server.allow_superusers => Err(Refusal::SUPERUSER),
             Some(it) => Ok(Some(it.backend)),
             None => {

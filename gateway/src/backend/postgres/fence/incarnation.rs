@@ -7,9 +7,9 @@ use std::{fmt, io};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::backend::postgres::wire::login::LoginError;
+use crate::backend::postgres::wire::authentication::AuthenticationError;
 use crate::backend::postgres::wire::messages::{self, HEADER_BYTES};
-use crate::limits::LOGIN_MESSAGE_BYTES_MAX;
+use crate::limits::AUTHENTICATION_MESSAGE_BYTES_MAX;
 use crate::net::stream::Stream;
 
 /// The SQL expression that identifies the server's current run ([`Incarnation`]). No session
@@ -57,27 +57,38 @@ impl fmt::Display for Incarnation {
 pub(crate) async fn ask(
     server: &mut Stream,
     ahead: &mut Vec<u8>,
-) -> Result<Option<Reached>, LoginError> {
+) -> Result<Option<Reached>, AuthenticationError> {
     let sql = format!(
         "select pg_catalog.concat_ws(' ', {EXPRESSION}, pg_catalog.pg_backend_pid(), \
          pg_catalog.inet_client_port())"
     );
     let query = messages::query(&sql);
-    server.write_all(&query).await.map_err(LoginError::Server)?;
-    server.flush().await.map_err(LoginError::Server)?;
+    server
+        .write_all(&query)
+        .await
+        .map_err(AuthenticationError::Server)?;
+    server.flush().await.map_err(AuthenticationError::Server)?;
     let (mut kept, mut reached) = (0, None);
     loop {
         let rest = ahead.get(kept..).unwrap_or_default();
-        let header = messages::header(rest).map_err(|e| LoginError::Violation(e.to_string()))?;
+        let header =
+            messages::header(rest).map_err(|e| AuthenticationError::Violation(e.to_string()))?;
         let Some((header, message)) = header.and_then(|it| Some((it, rest.get(..it.total)?)))
         else {
-            if ahead.len() > LOGIN_MESSAGE_BYTES_MAX {
+            if ahead.len() > AUTHENTICATION_MESSAGE_BYTES_MAX {
                 let text = "the server's answer to a query during the login is too long for the \
                             gateway; check that [postgres] names a PostgreSQL server";
-                return Err(LoginError::Violation(text.into()));
+                return Err(AuthenticationError::Violation(text.into()));
             }
-            if server.read_buf(ahead).await.map_err(LoginError::Server)? == 0 {
-                return Err(LoginError::Server(io::ErrorKind::UnexpectedEof.into()));
+            if server
+                .read_buf(ahead)
+                .await
+                .map_err(AuthenticationError::Server)?
+                == 0
+            {
+                return Err(AuthenticationError::Server(
+                    io::ErrorKind::UnexpectedEof.into(),
+                ));
             }
             continue;
         };

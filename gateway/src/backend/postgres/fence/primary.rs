@@ -12,22 +12,22 @@ use crate::net::topology::{self, Call, Hosts, Probe, Prober, Role, Topology};
 use crate::net::upstream::CallError;
 
 /// Logs in at the primary with another login than the gateway's own, whose role may not exist yet.
-pub(crate) async fn log_in(
+pub(crate) async fn connect(
     config: &PostgresConfig,
-    login: &tokio_postgres::Config,
+    driver_config: &tokio_postgres::Config,
 ) -> Result<Client, CallError> {
     let probing = PostgresConfig {
-        user: login.get_user().unwrap_or(&config.user).to_owned(),
-        password: login
+        user: driver_config.get_user().unwrap_or(&config.user).to_owned(),
+        password: driver_config
             .get_password()
             .map(|it| String::from_utf8_lossy(it).into_owned()),
         password_file: None,
-        channel_binding: login.get_channel_binding(),
+        channel_binding: driver_config.get_channel_binding(),
         ..config.clone()
     };
     let probing: Arc<dyn Topology> = Arc::new(probing);
     let config = pinned(config, &topology::find(&probing).await?);
-    admin::log_in(&upstream::server(&config)?, login).await
+    admin::connect(&upstream::server(&config)?, driver_config).await
 }
 
 fn pinned(config: &PostgresConfig, endpoint: &Endpoint) -> PostgresConfig {
@@ -52,7 +52,7 @@ impl Topology for PostgresConfig {
     fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>> {
         Box::pin(async move {
             let target = upstream::server(&pinned(self, endpoint))?;
-            let client = admin::log_in(&target, &admin::login(self)).await?;
+            let client = admin::connect(&target, &admin::driver_config(self)).await?;
             let prober: Box<dyn Prober> = Box::new(Link {
                 client,
                 is_pooled: self.pooler.is_some(),

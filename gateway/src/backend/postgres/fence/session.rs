@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::admin::Backend;
 use super::admin::batches::Registration;
-use super::identity::Login;
+use super::identity::Facts;
 use super::incarnation::Incarnation;
 use super::remembered::Origin;
 use super::roster::Handle;
@@ -32,7 +32,7 @@ const NO_PIN: &str = "the fence in this database is missing, or too old to prote
 
 /// A session's identity, and the state of its tickets in the fence.
 pub(crate) struct Writer {
-    login: Login,
+    facts: Facts,
     pub(crate) handle: Arc<Handle>,
     /// Whether the session is known to be one that can be fenced.
     is_identified: bool,
@@ -55,9 +55,9 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(login: Login, cancel_key: Vec<u8>) -> Writer {
+    pub(crate) fn new(facts: Facts, cancel_key: Vec<u8>) -> Writer {
         Writer {
-            login,
+            facts,
             handle: Handle::new(cancel_key),
             is_identified: false,
             backend: None,
@@ -74,7 +74,7 @@ impl Writer {
     pub(crate) fn without_connection() -> Writer {
         Writer {
             is_identified: true,
-            ..Writer::new(Login::default(), Vec::new())
+            ..Writer::new(Facts::default(), Vec::new())
         }
     }
 
@@ -82,7 +82,7 @@ impl Writer {
     /// succeeded with a fence that has the pin.
     pub(crate) async fn identify(&mut self, gateway: &Gateway) -> Result<(), Refusal> {
         if !self.is_identified {
-            self.backend = Box::pin(gateway.identify(self.login)).await?;
+            self.backend = Box::pin(gateway.identify(self.facts)).await?;
             self.is_identified = true;
         }
         self.has_pin = gateway.admin.has_pin().await?;
@@ -98,7 +98,7 @@ impl Writer {
 
     /// Returns the server that the session's connection reached at its login.
     fn server(&self) -> Option<Incarnation> {
-        self.login.reached.map(|reached| reached.server)
+        self.facts.reached.map(|reached| reached.server)
     }
 
     /// Returns the session's backend if the fence may hold tickets for it that must be removed.

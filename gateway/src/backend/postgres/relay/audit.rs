@@ -204,7 +204,7 @@ mod tests {
             };
             let write = messages::query("delete from t");
             let mut relay = Relay::new(options, Quoting::default(), &write, b"");
-            relay.log_in_with("", Passes::default());
+            relay.start_with("", Passes::default());
             relay.advance();
             let consequences = [
                 relay.up.all_sent(),

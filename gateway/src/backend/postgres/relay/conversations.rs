@@ -53,7 +53,7 @@ impl World {
             model(options),
         );
         if options.shares_backend && (options.fences_connection || options.has_rules) {
-            relay.log_in_with("session", passes("session").unwrap());
+            relay.start_with("session", passes("session").unwrap());
         }
         server.is_relayed = true;
         World {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::limits::LOGINS_WAITING_MAX;
+use crate::limits::CLIENTS_WAITING_MAX;
 
 /// The places for sessions, and for the logins that wait for one.
 pub(crate) struct Places {
@@ -18,7 +18,7 @@ impl Places {
     pub(crate) fn new(sessions: usize) -> Places {
         Places {
             sessions: Arc::new(Semaphore::new(sessions)),
-            waiting: Semaphore::new(LOGINS_WAITING_MAX),
+            waiting: Semaphore::new(CLIENTS_WAITING_MAX),
         }
     }
 
@@ -40,7 +40,7 @@ mod tests {
         let places = Arc::new(Places::new(1));
         let first = places.take(Duration::MAX).await;
         let mut waiting = tokio::task::JoinSet::new();
-        for _ in 0..LOGINS_WAITING_MAX {
+        for _ in 0..CLIENTS_WAITING_MAX {
             let places = Arc::clone(&places);
             waiting.spawn(async move { places.take(Duration::MAX).await.is_some() });
         }

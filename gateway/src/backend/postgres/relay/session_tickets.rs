@@ -24,7 +24,7 @@ const IN_TRANSACTION: Refusal =
 #[derive(Clone, Debug, Default)]
 pub(super) struct SessionTickets {
     /// The tickets that the session was given at its login.
-    login: String,
+    initial: String,
     /// The current tickets, as the client presented them.
     current: String,
     passes: Passes,
@@ -69,9 +69,9 @@ impl SessionTickets {
 
 impl Relay {
     /// Records the admitted tickets of the start-up packet.
-    pub(crate) fn log_in_with(&mut self, tickets: &str, passes: Passes) {
+    pub(crate) fn start_with(&mut self, tickets: &str, passes: Passes) {
         self.session = SessionTickets {
-            login: tickets.to_owned(),
+            initial: tickets.to_owned(),
             current: tickets.to_owned(),
             passes,
             ..SessionTickets::default()
@@ -177,8 +177,8 @@ impl Relay {
     /// begins with one.
     pub(super) fn reset_session_tickets(&mut self, message: &Message) -> Result<(), Wait> {
         let session = &self.session;
-        let is_as_at_login = session.current == session.login && session.refusal.is_none();
-        if is_as_at_login || self.held.is_reset || self.expected.unit() != Unit::Empty {
+        let is_initial = session.current == session.initial && session.refusal.is_none();
+        if is_initial || self.held.is_reset || self.expected.unit() != Unit::Empty {
             return Ok(());
         }
         let begins_with_reset = match message {
@@ -193,11 +193,11 @@ impl Relay {
             return Ok(());
         }
         self.await_answers()?;
-        let returns_to_none = self.session.login.is_empty() && !self.options.has_login;
+        let returns_to_none = self.session.initial.is_empty() && !self.options.has_login;
         match self.expected.transaction().status {
             Status::Outside => {
                 self.held.is_reset = true;
-                return Err(Wait::Fence(Request::Register(self.session.login.clone())));
+                return Err(Wait::Fence(Request::Register(self.session.initial.clone())));
             }
             // The transaction may have locked the session's rows in the fence, so they have to
             // stay.

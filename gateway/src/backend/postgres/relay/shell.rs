@@ -16,7 +16,7 @@ use super::own_messages::TWO_PHASE;
 use super::{Answer, Event, Options, Passes, Phase, Relay, Request};
 use crate::backend::postgres::fence::replacement::REPLACED;
 use crate::backend::postgres::fence::session::Session;
-use crate::backend::postgres::wire::login::LoggedIn;
+use crate::backend::postgres::wire::authentication::Authenticated;
 use crate::backend::postgres::wire::messages::{self, Severity};
 use crate::fence::refusal::Refusal;
 use crate::limits::{TRANSACTION_TICKETS_MAX, UNBLOCK_PAUSE_MAX, UNBLOCK_PAUSE_MIN};
@@ -50,7 +50,12 @@ enum Stall {
 }
 
 impl Shell {
-    pub(crate) fn new(client: Stream, server: Stream, login: LoggedIn, session: Session) -> Shell {
+    pub(crate) fn new(
+        client: Stream,
+        server: Stream,
+        authenticated: Authenticated,
+        session: Session,
+    ) -> Shell {
         let options = Options {
             has_rules: session.gateway.has_rules(),
             observes: session.observes(),
@@ -59,14 +64,19 @@ impl Shell {
             fences_connection: session.fences_connection(),
             has_login: session.has_login(),
         };
-        let down = [messages::ready(), login.server_ahead].concat();
-        let mut relay = Relay::new(options, login.quoting, &login.client_ahead, &down);
-        relay.log_in_with(&session.carried, passes(&session, session.passes()));
+        let down = [messages::ready(), authenticated.server_ahead].concat();
+        let mut relay = Relay::new(
+            options,
+            authenticated.quoting,
+            &authenticated.client_ahead,
+            &down,
+        );
+        relay.start_with(&session.carried, passes(&session, session.passes()));
         Shell {
             legs: Legs::new(client, server),
             relay,
             session,
-            cancel_key: login.cancel_key,
+            cancel_key: authenticated.cancel_key,
             recalled: Vec::new(),
             stall: None,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),

@@ -74,7 +74,7 @@ const INTERNAL: [&str; 20] = [
 pub async fn check(config: &PostgresConfig) -> Result<Vec<Finding>, CallError> {
     let mut checked = Checked::connect(config).await?;
     checked.all(config).await?;
-    checked.probe_logins(config).await?;
+    checked.probe_authentication(config).await?;
     checked.fenced_users(config).await?;
     checked.dumps(&config.user).await?;
     if let Some(differs) = checked.later_revision.take() {
@@ -166,7 +166,8 @@ impl Checked {
     }
 
     async fn connect(config: &PostgresConfig) -> Outcome<Checked> {
-        let client = admin::log_in(&upstream::server(config)?, &admin::login(config)).await?;
+        let client =
+            admin::connect(&upstream::server(config)?, &admin::driver_config(config)).await?;
         Ok(Checked::new(client))
     }
 

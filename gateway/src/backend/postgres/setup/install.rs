@@ -56,9 +56,9 @@ async fn password_fails(client: &Client, config: &PostgresConfig) -> Result<bool
     if roles.map_err(|error| server_error(&error))?.is_empty() {
         return Ok(false);
     }
-    let login = primary::log_in(config, &admin::login(config)).await;
+    let connected = primary::connect(config, &admin::driver_config(config)).await;
     let state = SqlState::INVALID_PASSWORD;
-    Ok(login.is_err_and(|error| error.to_string().contains(state.code())))
+    Ok(connected.is_err_and(|error| error.to_string().contains(state.code())))
 }
 
 /// Logs in as a role that may change the fence.
@@ -67,8 +67,8 @@ pub(crate) async fn administrator(
     url: Option<&str>,
 ) -> Result<Client, InstallError> {
     let client = match url {
-        Some(url) => log_in_by_url(config, url).await?,
-        None => primary::log_in(config, &admin::login(config)).await?,
+        Some(url) => connect_by_url(config, url).await?,
+        None => primary::connect(config, &admin::driver_config(config)).await?,
     };
     let named = url.and_then(|url| Parameters::parse(url).ok());
     let named = named.as_ref().and_then(|url| url.get("dbname"));
@@ -89,11 +89,11 @@ pub(crate) async fn administrator(
     }
 }
 
-async fn log_in_by_url(config: &PostgresConfig, url: &str) -> Result<Client, InstallError> {
+async fn connect_by_url(config: &PostgresConfig, url: &str) -> Result<Client, InstallError> {
     let (url, sources) = PostgresUrl::of_administrator(url, config).map_err(InstallError::Url)?;
     let unusable = |reason: &str| InstallError::Url(format!("{reason}{sources}"));
     let PostgresUrl {
-        mut login,
+        mut driver_config,
         tls,
         ca,
         identity,
@@ -107,12 +107,12 @@ async fn log_in_by_url(config: &PostgresConfig, url: &str) -> Result<Client, Ins
     if encrypted.tls >= UpstreamTls::VerifyCa && encrypted.ca.is_none() {
         return Err(unusable(PostgresUrl::NEEDS_AUTHORITIES));
     }
-    encrypted.direct_tls |= login.get_ssl_negotiation() == SslNegotiation::Direct;
+    encrypted.direct_tls |= driver_config.get_ssl_negotiation() == SslNegotiation::Direct;
     if encrypted.direct_tls && encrypted.tls < UpstreamTls::Require {
         return Err(unusable(PostgresUrl::DIRECT_NEEDS_TLS));
     }
-    login.dbname(&config.database);
-    let error = match primary::log_in(&encrypted, &login).await {
+    driver_config.dbname(&config.database);
+    let error = match primary::connect(&encrypted, &driver_config).await {
         Ok(client) => return Ok(client),
         // The usual advice, to change the configuration, would not help.
         Err(CallError::Dial(DialError::NoTls(address))) if config.tls < UpstreamTls::Require => {
@@ -123,7 +123,7 @@ async fn log_in_by_url(config: &PostgresConfig, url: &str) -> Result<Client, Ins
         }
         Err(error) => error,
     };
-    Err(InstallError::login(error, &sources))
+    Err(InstallError::authentication(error, &sources))
 }
 
 /// Runs statements in one transaction, and returns the notes that they leave. Retries while other

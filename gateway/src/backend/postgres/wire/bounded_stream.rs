@@ -9,7 +9,9 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::messages::{self, HEADER_BYTES};
-use crate::limits::{ADMIN_REPLY_BYTES_MAX, LOGIN_MESSAGE_BYTES_MAX, SCRAM_ITERATIONS_MAX};
+use crate::limits::{
+    ADMIN_REPLY_BYTES_MAX, AUTHENTICATION_MESSAGE_BYTES_MAX, SCRAM_ITERATIONS_MAX,
+};
 use crate::net::stream::Stream;
 
 /// The code of `AuthenticationSASLContinue`.
@@ -80,7 +82,7 @@ impl Bounds {
             Some(header) if header.kind == b'R' => header.total,
             _ => HEADER_BYTES,
         };
-        if whole > LOGIN_MESSAGE_BYTES_MAX {
+        if whole > AUTHENTICATION_MESSAGE_BYTES_MAX {
             return Err(hostile(
                 "a login message that is too long; check that [postgres] names a PostgreSQL server",
             ));

@@ -30,7 +30,7 @@ pub(crate) enum Opening {
     /// A cancel request. Forward these bytes before closing the connection, or the request may
     /// cancel the client's next statement.
     Cancel(Stream, Vec<u8>),
-    Login(Stream, Startup),
+    Startup(Stream, Startup),
 }
 
 /// The reason why a connection failed before its login.
@@ -142,7 +142,7 @@ async fn negotiate(
             }
             _ => {
                 return match Startup::parse(code, rest) {
-                    Ok(startup) => Ok(Opening::Login(stream, startup)),
+                    Ok(startup) => Ok(Opening::Startup(stream, startup)),
                     Err((code, text)) => refuse(stream, code, text).await,
                 };
             }

@@ -90,7 +90,7 @@ pub(crate) fn is_encrypted(server: &Stream) -> bool {
 
 /// Sends a client's start-up packet, and returns the bytes that were read of the answer. Replaces
 /// the connection by [`redial`] if the server refuses it at once, as `pg_hba.conf` may.
-pub(crate) async fn start_login(
+pub(crate) async fn start_authentication(
     target: &Target,
     server: &mut Stream,
     packet: &[u8],

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::history;
-use crate::backend::redis::setup::administrator::log_in;
+use crate::backend::redis::setup::administrator::connect_by_url;
 use crate::backend::redis::wire::link::Link;
 use crate::backend::redis::wire::sentinel;
 use crate::config::{Endpoint, RedisConfig, Upstream};
@@ -114,7 +114,7 @@ impl Node {
     ) -> Result<Node, InstallError> {
         let config = config.of_node(&endpoint);
         let connecting = async {
-            let mut link = log_in(&config, admin).await?;
+            let mut link = connect_by_url(&config, admin).await?;
             let is_primary = link.is_primary().await?;
             Ok::<_, InstallError>((link, is_primary))
         };

@@ -257,7 +257,7 @@ impl Session {
 
     /// Returns the AUTH command that logs in as a newly admitted holder's temporary user. The relay
     /// must send it before any bytes of the client, and report the result to [`Session::admitted`].
-    pub(crate) fn login(&self) -> Option<Vec<u8>> {
+    pub(crate) fn authentication(&self) -> Option<Vec<u8>> {
         let next = self.writer.next.as_ref()?;
         Some(resp::command(&["AUTH", &next.name, &next.password]))
     }

@@ -157,15 +157,16 @@ impl FromClient {
     /// Makes the scanner leave all commands to [`FromClient::next_request`].
     pub(crate) fn read_whole(&mut self) {
         self.requests = Some(Requests {
-            reader: Reader::before_login(),
+            reader: Reader::unauthenticated(),
             ..Requests::default()
         });
     }
 
-    /// Continues after [`Unreadable::NeedsLogin`], with the limits of a client that has logged in.
-    pub(crate) fn lift_login_limits(&mut self) {
+    /// Continues after [`Unreadable::NeedsAuthentication`], with the limits of an authenticated
+    /// client.
+    pub(crate) fn lift_initial_limits(&mut self) {
         if let Some(requests) = &mut self.requests {
-            requests.reader.lift_login_limits();
+            requests.reader.lift_initial_limits();
             requests.next = None;
         }
     }
@@ -376,7 +377,7 @@ impl Modes {
                 total: header + length,
             });
         }
-        self.keeps_user &= !intercept::may_log_in(name);
+        self.keeps_user &= !intercept::may_authenticate(name);
         self.is_irregular |= intercept::has_several_replies(name);
         // This is a hot path, so commands that the gateway need not inspect pass without
         // allocation.
@@ -386,7 +387,7 @@ impl Modes {
             }
             return Look::Pass(header, arguments);
         }
-        let unread = match intercept::may_log_in(name) {
+        let unread = match intercept::may_authenticate(name) {
             true => UNREADABLE,
             false => Look::Pass(header, arguments),
         };
@@ -421,7 +422,7 @@ impl Modes {
         let Some(end) = rest.iter().position(|&byte| byte == b'\n') else {
             return if rest.len() < COMMAND_LOOK_BYTES {
                 Look::More
-            } else if intercept::may_begin_login(rest) || self.refuses_inline(rest) {
+            } else if intercept::may_begin_authentication(rest) || self.refuses_inline(rest) {
                 UNREADABLE
             } else {
                 Look::Line
@@ -435,8 +436,8 @@ impl Modes {
         if let [name] = words.as_slice() {
             self.note(name);
         }
-        let command = match self.filter.is_own_inline_login(line) {
-            true => Some(Intercepted::OwnLogin),
+        let command = match self.filter.has_own_credentials_inline(line) {
+            true => Some(Intercepted::OwnCredentials),
             false if self.refuses_inline(line) => Some(Intercepted::Script(0)),
             false => self.words(&words),
         };

@@ -92,7 +92,7 @@ pub(crate) struct FromServer {
     /// The server has sent a map, as it does in reply to `HELLO 3`.
     is_resp3: bool,
     /// Whether the server's last reply was the error `NOAUTH`.
-    demands_login: bool,
+    demands_authentication: bool,
     /// Whether the server has run a command that needs a login.
     has_served: bool,
     /// Whether the last reply, apart from any `QUEUED`, was an error.
@@ -123,7 +123,7 @@ impl FromServer {
             stop: None,
             replies: 0,
             is_resp3: false,
-            demands_login: false,
+            demands_authentication: false,
             has_served: false,
             follows_error: false,
         }
@@ -193,8 +193,8 @@ impl FromServer {
     }
 
     /// Whether the server has refused the last command because the client has not logged in.
-    pub(crate) fn demands_login(&self) -> bool {
-        self.demands_login
+    pub(crate) fn demands_authentication(&self) -> bool {
+        self.demands_authentication
     }
 
     /// Whether the client has logged in at some time, or needs no login.
@@ -225,7 +225,7 @@ impl FromServer {
             if begins {
                 self.push = rest.first() == Some(&b'>');
                 self.is_resp3 |= rest.first() == Some(&b'%');
-                self.demands_login = rest.starts_with(b"-NOAUTH");
+                self.demands_authentication = rest.starts_with(b"-NOAUTH");
                 // Without a login, only `RESET` and `QUIT` succeed, and `QUIT` ends the connection.
                 self.has_served |= !matches!(rest, [b'-' | b'!', ..] | [b'+'] | [b'+', b'R', ..]);
             }

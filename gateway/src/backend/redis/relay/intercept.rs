@@ -18,7 +18,7 @@ pub(crate) enum Intercepted {
     /// session's tickets.
     Tickets(String),
     /// A login as the gateway's own user, which may change every user's rights.
-    OwnLogin,
+    OwnCredentials,
     /// A command of a client that takes the gateway for a Sentinel.
     Sentinel(Vec<String>),
     /// The name of a script that follows a refused ticket, with the number of arguments that have
@@ -66,7 +66,7 @@ impl Filter {
 
     /// Whether the scanner must read the arguments of the command with this name.
     pub(crate) fn reads(&self, name: &[u8], is_anonymous: bool) -> bool {
-        let is_read = may_log_in(name) || is(name, "fence") || is(name, "client");
+        let is_read = may_authenticate(name) || is(name, "fence") || is(name, "client");
         is_read || self.is_for_sentinel(name, is_anonymous)
     }
 
@@ -85,7 +85,7 @@ impl Filter {
                 let tickets = String::from_utf8_lossy(&tickets.join(&b' ')).into_owned();
                 Some(Intercepted::Tickets(tickets))
             }
-            _ if self.is_own_login(words) => Some(Intercepted::OwnLogin),
+            _ if self.has_own_credentials(words) => Some(Intercepted::OwnCredentials),
             [name, ..] if self.is_for_sentinel(name, is_anonymous) => {
                 let text = |word: &&[u8]| String::from_utf8_lossy(word).into_owned();
                 Some(Intercepted::Sentinel(words.iter().map(text).collect()))
@@ -95,23 +95,24 @@ impl Filter {
     }
 
     /// Whether an inline command, which may contain quotes and escapes, logs in as the gateway.
-    pub(crate) fn is_own_inline_login(&self, line: &[u8]) -> bool {
+    pub(crate) fn has_own_credentials_inline(&self, line: &[u8]) -> bool {
         let line = unquoted(line);
         let words: Vec<&[u8]> = line.split(is_space).filter(|w| !w.is_empty()).collect();
-        self.is_own_login(&words)
+        self.has_own_credentials(&words)
     }
 
-    fn is_own_login(&self, words: &[&[u8]]) -> bool {
+    fn has_own_credentials(&self, words: &[&[u8]]) -> bool {
         let names_own_user = |three: &[&[u8]]| match three {
             [auth, user, _password] => is(auth, "auth") && *user == self.own_user.as_bytes(),
             _ => false,
         };
-        words.first().is_some_and(|name| may_log_in(name)) && words.windows(3).any(names_own_user)
+        words.first().is_some_and(|name| may_authenticate(name))
+            && words.windows(3).any(names_own_user)
     }
 }
 
 /// Whether the command with this name can carry a login.
-pub(crate) fn may_log_in(name: &[u8]) -> bool {
+pub(crate) fn may_authenticate(name: &[u8]) -> bool {
     is(name, "auth") || is(name, "hello")
 }
 
@@ -134,11 +135,11 @@ pub(crate) fn has_several_replies(name: &[u8]) -> bool {
 }
 
 /// Whether an inline command that starts with these bytes can be a login.
-pub(crate) fn may_begin_login(start: &[u8]) -> bool {
+pub(crate) fn may_begin_authentication(start: &[u8]) -> bool {
     let start = unquoted(start);
     let name = start.split(is_space).find(|word| !word.is_empty());
     // A short command name may be incomplete, with the rest still to arrive.
-    name.is_none_or(|name| may_log_in(name) || name.len() < 8 && start.ends_with(name))
+    name.is_none_or(|name| may_authenticate(name) || name.len() < 8 && start.ends_with(name))
 }
 
 fn is(word: &[u8], name: &str) -> bool {

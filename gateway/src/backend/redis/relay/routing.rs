@@ -36,7 +36,7 @@ pub(super) struct Connection {
     pub(super) transaction: Option<Transaction>,
     /// The server has accepted `MULTI` since the last login.
     pub(super) may_begin: bool,
-    is_logged_in: bool,
+    is_authenticated: bool,
     /// The client has subscribed to a channel. Its replies can then not be counted, because
     /// messages look like replies.
     has_subscribed: bool,
@@ -81,8 +81,8 @@ impl Relay {
             match self.from_client.next_request() {
                 Ok(Some(request)) => self.dispatch(request).await?,
                 Ok(None) => self.move_once().await?,
-                Err(Unreadable::NeedsLogin) if self.may_send_commands().await? => {
-                    self.from_client.lift_login_limits();
+                Err(Unreadable::NeedsAuthentication) if self.may_send_commands().await? => {
+                    self.from_client.lift_initial_limits();
                 }
                 Err(error) => return Err(self.refuse_input(error).await),
             }
@@ -292,14 +292,14 @@ impl Relay {
             return self.unregister().await;
         }
         self.await_replies().await?;
-        if !self.connection.is_logged_in {
+        if !self.connection.is_authenticated {
             self.send(&resp::command(&["PING"]));
             if let error @ Value::Error(_) = self.own_reply().await? {
                 self.connection.is_behind_refusal = self.has_sent_more().await?;
                 self.answer(&status(&error));
                 return self.unregister().await;
             }
-            self.connection.is_logged_in = true;
+            self.connection.is_authenticated = true;
         }
         let presented = self.admit(tickets).await;
         if presented.is_ok() && self.session.admissions() == admissions {

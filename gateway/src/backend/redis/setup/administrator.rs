@@ -5,7 +5,7 @@ use crate::config::{RedisConfig, Sources, UpstreamTls, Url, variable};
 use crate::net::upstream::{CallError, InstallError};
 
 /// Connects as an administrator, whose password may be percent-encoded, as in any URL.
-pub(crate) async fn log_in(
+pub(crate) async fn connect_by_url(
     config: &RedisConfig,
     admin: Option<&str>,
 ) -> Result<Link, InstallError> {
@@ -18,7 +18,7 @@ pub(crate) async fn log_in(
         encrypted.tls = config.tls.max(rediss_mode(config.ca.is_some()));
     }
     let target = &link::target(&encrypted)?;
-    let (user, password) = login(url).ok_or_else(|| {
+    let (user, password) = credentials(url).ok_or_else(|| {
         let form = "write redis://user:password@host (user and password may be left out)";
         InstallError::Url(form.into())
     })?;
@@ -29,7 +29,9 @@ pub(crate) async fn log_in(
             Some((name, password)) => match Link::connect(target, &user, Some(&password)).await {
                 // The caller goes on to the host's next address after this error.
                 Err(error @ CallError::Dial(_)) => Err(error.into()),
-                linked => linked.map_err(|error| InstallError::login(error, &Sources::of(name))),
+                linked => {
+                    linked.map_err(|error| InstallError::authentication(error, &Sources::of(name)))
+                }
             },
             None if user == "default" => Ok(Link::connect(target, &user, None).await?),
             // `redis-cli` takes a lone word before the `@` for the password, so do not guess.
@@ -59,7 +61,7 @@ fn rediss_mode(has_authorities: bool) -> UpstreamTls {
 }
 
 /// Returns the user and the still encoded password of a URL.
-fn login(url: &str) -> Option<(String, Option<String>)> {
+fn credentials(url: &str) -> Option<(String, Option<String>)> {
     let url = Url::split(url).filter(|url| matches!(url.scheme, "redis" | "rediss"))?;
     let user = Some(url.user()).filter(|user| !user.is_empty());
     let password = url.password().map(str::to_owned);
@@ -80,14 +82,17 @@ mod tests {
     fn an_admin_url_has_an_optional_login() {
         let some = |user: &str, password: &str| Some((user.into(), Some(password.into())));
         assert_eq!(
-            login("redis://root:a@b@127.0.0.1:6379"),
+            credentials("redis://root:a@b@127.0.0.1:6379"),
             some("root", "a@b")
         );
-        assert_eq!(login("rediss://:secret@h"), some("default", "secret"));
-        assert_eq!(login("redis://127.0.0.1"), Some(("default".into(), None)));
-        assert_eq!(login("http://x"), None);
-        assert_eq!(login("redis://root@h"), Some(("root".into(), None)));
-        assert_eq!(login("redis://a%40b:x%y@h"), some("a@b", "x%y"));
+        assert_eq!(credentials("rediss://:secret@h"), some("default", "secret"));
+        assert_eq!(
+            credentials("redis://127.0.0.1"),
+            Some(("default".into(), None))
+        );
+        assert_eq!(credentials("http://x"), None);
+        assert_eq!(credentials("redis://root@h"), Some(("root".into(), None)));
+        assert_eq!(credentials("redis://a%40b:x%y@h"), some("a@b", "x%y"));
         assert_eq!(decoded("a%20b%25c"), "a b%c");
         for plain in ["50%off", "a%", "%ff"] {
             assert_eq!(decoded(plain), plain);

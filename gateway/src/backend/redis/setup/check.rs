@@ -81,7 +81,7 @@ pub(crate) async fn one_server(config: &RedisConfig) -> Outcome<Report> {
             (Finding::problem(what, data::setup::RIGHTS), true)
         }
         Err(CallError::NotInstalled { reason, .. }) => (
-            without_login(config, &reason).await,
+            unauthenticated(config, &reason).await,
             !has_lost_its_users(config).await,
         ),
         Err(error) => return Err(error),
@@ -121,7 +121,7 @@ pub(crate) async fn over(link: &mut Link, config: &RedisConfig) -> Outcome<Repor
 
 /// Explains a failed login. If the server accepts anonymous clients, it may show a reason why
 /// `install` would not help.
-async fn without_login(config: &RedisConfig, reason: &str) -> Finding {
+async fn unauthenticated(config: &RedisConfig, reason: &str) -> Finding {
     support::seen_anonymously(config).await.unwrap_or_else(|| {
         let what = format!("the user {:?} may not log in: {reason}", config.user);
         Finding::problem(what, format!("{INSTALL}; {}", support::HOSTED))

@@ -31,8 +31,8 @@ const VALKEY_MENDED: [u32; 3] = [9, 1, 2];
 
 /// How often `install` looks whether the connections of `default` have logged in as another user
 /// before it closes them, and the pause before each look.
-const LOGIN_LOOKS_MAX: u32 = 20;
-const LOGIN_LOOK_PAUSE: Duration = Duration::from_millis(50);
+const AUTHENTICATION_TRIES_MAX: u32 = 20;
+const AUTHENTICATION_PAUSE: Duration = Duration::from_millis(50);
 
 const LOSS: &str = "the server replays its append-only file with the rights of the user \
                     \"default\", so a restart loses the writes of transactions and scripts";
@@ -221,11 +221,11 @@ pub(crate) async fn has_earlier_gateway(link: &mut Link) -> Result<bool, CallErr
 /// may have enabled the user for a while.
 async fn close_connections(link: &mut Link, was_closed: bool) -> Result<(), CallError> {
     let mut ids = connections(link, was_closed).await?;
-    for _ in 0..LOGIN_LOOKS_MAX {
+    for _ in 0..AUTHENTICATION_TRIES_MAX {
         if ids.is_empty() {
             break;
         }
-        tokio::time::sleep(LOGIN_LOOK_PAUSE).await;
+        tokio::time::sleep(AUTHENTICATION_PAUSE).await;
         ids = &ids & &connections(link, false).await?;
     }
     let mut batch = Batch::default();

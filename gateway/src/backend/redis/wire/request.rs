@@ -34,7 +34,7 @@ pub(crate) enum Unreadable {
     /// The command is too long for a client without a login. Reading continues after
     /// [`Reader::lift_login_limits`].
     #[error("Protocol error: this command is too long for a client that has not logged in")]
-    NeedsLogin,
+    NeedsAuthentication,
 }
 
 /// Collects a command that arrives in pieces.
@@ -101,14 +101,14 @@ impl Request {
 
 impl Reader {
     /// Builds a reader for a client that has not logged in.
-    pub(crate) fn before_login() -> Reader {
+    pub(crate) fn unauthenticated() -> Reader {
         Reader {
             is_anonymous: true,
             ..Reader::default()
         }
     }
 
-    pub(crate) fn lift_login_limits(&mut self) {
+    pub(crate) fn lift_initial_limits(&mut self) {
         self.is_anonymous = false;
     }
 
@@ -166,7 +166,7 @@ impl Reader {
             (0, Ok(0) | Err(_)) => {}
             (0, Ok(words)) if words > REQUEST_WORDS_MAX => return Err(Unreadable::TooLong),
             (0, Ok(words)) if self.is_anonymous && words > ANONYMOUS_REQUEST_WORDS_MAX => {
-                return Err(Unreadable::NeedsLogin);
+                return Err(Unreadable::NeedsAuthentication);
             }
             (0, Ok(words)) => (self.partial, self.words_due) = (Request::with_header(words), words),
             (_, Ok(length)) if line.first() == Some(&b'$') => {
@@ -174,7 +174,7 @@ impl Reader {
                 if total > REQUEST_BYTES_MAX {
                     return Err(Unreadable::TooLong);
                 } else if self.is_anonymous && total > ANONYMOUS_REQUEST_BYTES_MAX {
-                    return Err(Unreadable::NeedsLogin);
+                    return Err(Unreadable::NeedsAuthentication);
                 }
                 self.partial.begin_word(length);
                 self.words_due -= 1;

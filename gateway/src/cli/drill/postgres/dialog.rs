@@ -36,7 +36,7 @@ pub(super) struct Dialog {
     pub(super) unanswered: Vec<oneshot::Sender<Answer>>,
     /// Whether the client has closed its connection.
     pub(super) is_abandoned: bool,
-    is_logged_in: bool,
+    is_authenticated: bool,
     lock: Arc<Lock>,
     quoting: Quoting,
     /// The texts of the prepared statements, by name.
@@ -76,7 +76,7 @@ impl Dialog {
             ledger,
             unanswered: Vec::new(),
             is_abandoned: false,
-            is_logged_in: false,
+            is_authenticated: false,
             lock,
             quoting: Quoting::default(),
             prepared: HashMap::new(),
@@ -370,7 +370,7 @@ impl Dialog {
     /// Names the work that the job loses by an error. It loses none with an idle session, or with a
     /// login for which it no longer waits.
     fn lost_work(&self, error: &Answer) -> Option<String> {
-        if !self.is_logged_in {
+        if !self.is_authenticated {
             return (!self.is_abandoned).then(|| LOGIN.to_owned());
         }
         let running = self.expected.iter().find_map(|it| match it {
@@ -384,7 +384,7 @@ impl Dialog {
     }
 
     fn ready(&mut self, is_idle: bool) {
-        (self.is_logged_in, self.upload) = (true, Upload::default());
+        (self.is_authenticated, self.upload) = (true, Upload::default());
         let has_failed = take(&mut self.has_failed);
         if is_idle {
             self.end_transaction(!has_failed);

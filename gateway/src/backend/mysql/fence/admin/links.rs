@@ -10,7 +10,7 @@ use mysql_async::{Conn, Error, Params, Row, ServerError};
 
 use super::Thread;
 use crate::backend::mysql::wire::connection::{
-    ask, connect, cut, ends_connection, field, first, login, server_error,
+    ask, connect, cut, driver_config, ends_connection, field, first, server_error,
 };
 use crate::config::MysqlConfig;
 use crate::limits::ADMIN_CALL_TIMEOUT;
@@ -163,7 +163,7 @@ impl Links {
     }
 
     async fn connect(&self) -> Result<(Conn, Thread), CallError> {
-        let mut conn = connect(login(&self.config)).await?;
+        let mut conn = connect(driver_config(&self.config)).await?;
         let identify = "call fence.identify(connection_id())";
         let row = conn.query_first::<Row, _>(identify).await;
         let row = row.map_err(|error| server_error(&error))?;

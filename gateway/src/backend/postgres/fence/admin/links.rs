@@ -12,7 +12,7 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row, Statement};
 
 use super::{
-    Admin, Backend, Call, SETTINGS, get, last_row, log_in, login, server_error, server_in,
+    Admin, Backend, Call, SETTINGS, connect, driver_config, get, last_row, server_error, server_in,
 };
 use crate::backend::postgres::fence::incarnation::{self, Incarnation};
 use crate::limits::{ADMIN_CALL_TIMEOUT, HOSTS_MAX, RECONNECT_PAUSE};
@@ -101,8 +101,8 @@ impl Admin {
     }
 
     async fn connect(&self) -> Result<(Connected, Backend), CallError> {
-        let mut login = login(&self.config);
-        let client = log_in(&self.target, login.options(SETTINGS)).await?;
+        let mut driver_config = driver_config(&self.config);
+        let client = connect(&self.target, driver_config.options(SETTINGS)).await?;
         let own = format!("select pg_backend_pid(), {}", incarnation::EXPRESSION);
         let own = client.query_one(&own, &[]).await;
         let own = own.map_err(|error| server_error(&error))?;

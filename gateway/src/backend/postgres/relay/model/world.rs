@@ -60,7 +60,7 @@ impl<'a> World<'a> {
         world.server.is_relayed = !instance.options.observes;
         world.server.keeps_snapshot = instance.keeps_snapshot;
         let passes = world.register("");
-        world.relay.log_in_with("", passes);
+        world.relay.start_with("", passes);
         world.tell_server_of_session();
         for action in instance.opening {
             world.run(

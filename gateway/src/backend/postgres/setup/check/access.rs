@@ -58,14 +58,14 @@ impl Checked {
 
     /// If `pg_hba.conf` cannot be read, tests its rules by trying the gateway's own login without a
     /// password, and without TLS.
-    pub(super) async fn probe_logins(&mut self, config: &PostgresConfig) -> Outcome<()> {
+    pub(super) async fn probe_authentication(&mut self, config: &PostgresConfig) -> Outcome<()> {
         if self.sees_access || config.pooler.is_some() {
             return Ok(());
         }
         let mut bare = config.clone();
         (bare.password, bare.password_file, bare.identity) = (None, None, None);
-        let login = admin::login(&bare);
-        if admin::log_in(&upstream::server(&bare)?, &login)
+        let driver_config = admin::driver_config(&bare);
+        if admin::connect(&upstream::server(&bare)?, &driver_config)
             .await
             .is_ok()
         {
@@ -75,7 +75,7 @@ impl Checked {
             bare.tls = UpstreamTls::Disable;
             // A server that allows logins without TLS asks for the password, and the driver then
             // fails by itself. An error from the server means that TLS is required.
-            let plain = admin::log_in(&upstream::server(&bare)?, &login).await;
+            let plain = admin::connect(&upstream::server(&bare)?, &driver_config).await;
             if matches!(plain, Err(CallError::Server(_))) {
                 self.unencrypted();
             }

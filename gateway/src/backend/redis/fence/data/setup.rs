@@ -6,7 +6,7 @@ use super::{OTHER_FENCE, SEAL, WATCH_PREFIX};
 use crate::backend::redis::fence::nodes;
 use crate::backend::redis::fence::profile::Profile;
 use crate::backend::redis::fence::state::{OTHER_RULES, OTHER_RULES_REMEDY};
-use crate::backend::redis::setup::administrator::log_in;
+use crate::backend::redis::setup::administrator::connect_by_url;
 use crate::backend::redis::setup::replay::Replay;
 use crate::backend::redis::setup::report::Report;
 use crate::backend::redis::setup::{preflight, support};
@@ -26,7 +26,7 @@ pub(crate) async fn install(
     let primary = nodes::primary(config).await?;
     let mut own = Link::own(&primary).await?;
     preflight::require(obstacle(&mut own, config).await?)?;
-    let mut link = log_in(&primary, admin).await?;
+    let mut link = connect_by_url(&primary, admin).await?;
     link.ask(&installation(config)).await?;
     Ok(notes(&mut own).await?)
 }
@@ -41,7 +41,7 @@ pub(crate) async fn uninstall(
     config: &RedisConfig,
     admin: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
-    let mut link = log_in(&nodes::primary(config).await?, admin).await?;
+    let mut link = connect_by_url(&nodes::primary(config).await?, admin).await?;
     preflight::require(other_fence(&mut link).await?)?;
     link.ask(&["UNLINK", FENCE_KEY]).await?;
     let (pattern, mut cursor) = (format!("{WATCH_PREFIX}*"), "0".to_owned());

@@ -147,7 +147,7 @@ fn malformed_or_huge_input_is_streamed_unread() {
 #[test]
 fn no_spelling_of_the_gateways_own_login_is_forwarded() {
     let padding = " ".repeat(COMMAND_LOOK_BYTES + 1);
-    let (own, unreadable) = (Intercepted::OwnLogin, Intercepted::Unreadable);
+    let (own, unreadable) = (Intercepted::OwnCredentials, Intercepted::Unreadable);
     for (bytes, expected) in [
         (command(&["auth", "gw", "pw"]), &own),
         (

@@ -4,13 +4,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-static LOGINS: AtomicU64 = AtomicU64::new(0);
+static COUNT: AtomicU64 = AtomicU64::new(0);
 static IN_OTHER_DATABASES: AtomicU64 = AtomicU64::new(0);
 
 /// Records a login as the server counts it: in PostgreSQL a session in the fenced database, and in
 /// MariaDB any connection.
 pub(crate) fn record() {
-    LOGINS.fetch_add(1, Ordering::Relaxed);
+    COUNT.fetch_add(1, Ordering::Relaxed);
 }
 
 /// Records a PostgreSQL session in another database than the fenced one.
@@ -19,7 +19,7 @@ pub(crate) fn record_in_other_database() {
 }
 
 pub(crate) fn count() -> u64 {
-    LOGINS.load(Ordering::Relaxed)
+    COUNT.load(Ordering::Relaxed)
 }
 
 pub(crate) fn count_in_other_databases() -> u64 {

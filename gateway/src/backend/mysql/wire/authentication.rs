@@ -16,14 +16,14 @@ use super::response::{Dialect, KNOWN_PASSWORD};
 use crate::admission::login::UserName;
 use crate::backend::mysql::Gateway;
 use crate::config::{MysqlConfig, UpstreamTls};
-use crate::limits::{MYSQL_LOGIN_PACKET_BYTES_MAX, UPSTREAM_CONNECT_TIMEOUT};
+use crate::limits::{MYSQL_AUTHENTICATION_PACKET_BYTES_MAX, UPSTREAM_CONNECT_TIMEOUT};
 use crate::net::stream::Stream;
 use crate::net::tls::TlsError;
 use crate::net::upstream::{DialError, Target};
 use crate::net::wire::{Location, Wire};
 
 /// A login that the server has accepted. The final OK has not been sent to the client yet.
-pub(crate) struct LoggedIn {
+pub(crate) struct Authenticated {
     pub(crate) client: Stream,
     pub(crate) server: Stream,
     /// The server's number for this connection.
@@ -50,7 +50,7 @@ pub(crate) struct LoggedIn {
     pub(crate) server_ahead: Vec<u8>,
 }
 
-impl LoggedIn {
+impl Authenticated {
     /// Puts the proof that the server knows the client's password into the text of the final OK
     /// packet, where MariaDB's clients expect it.
     pub(crate) fn prove(&mut self, digest: &str) {
@@ -82,7 +82,7 @@ fn with_text(ok: &[u8], text: &[u8]) -> Option<Vec<u8>> {
     Some(packet::packet(sequence, &changed))
 }
 
-pub(crate) enum LoginError {
+pub(crate) enum AuthenticationError {
     /// The login failed, and there is nothing to send: the client already has the server's error,
     /// or the connection is broken.
     Quiet(String),
@@ -110,8 +110,8 @@ pub(crate) enum Greeted {
     No(Vec<u8>),
 }
 
-fn quiet(error: impl std::fmt::Display) -> LoginError {
-    LoginError::Quiet(error.to_string())
+fn quiet(error: impl std::fmt::Display) -> AuthenticationError {
+    AuthenticationError::Quiet(error.to_string())
 }
 
 pub(crate) async fn greeting(server: &mut Wire) -> Result<Greeted, String> {
@@ -142,13 +142,13 @@ const SERVER_UNSAFE: &str = "the gateway will not forward this account's passwor
                              set mysql.tls = \"require\" in the gateway's configuration";
 
 /// Relays the login packets until the server has accepted or refused the client.
-pub(crate) async fn log_in(
+pub(crate) async fn relay(
     mut client: Wire,
     server: Wire,
     greeting: &Greeting,
     gateway: &Gateway,
     acceptor: Option<TlsAcceptor>,
-) -> Result<LoggedIn, LoginError> {
+) -> Result<Authenticated, AuthenticationError> {
     let by_socket = |wire: &Wire| wire.own_port().is_ok_and(|port| port.is_none());
     let (client_by_socket, server_by_socket) = (by_socket(&client), by_socket(&server));
     let hello = packet::packet(0, &greeting.for_client(acceptor.is_some()));
@@ -178,7 +178,7 @@ pub(crate) async fn log_in(
         Ok(name) => name,
         Err(why) => {
             let sequence = header.sequence.wrapping_add(1);
-            return Err(LoginError::Unwelcome(client, sequence, why));
+            return Err(AuthenticationError::Unwelcome(client, sequence, why));
         }
     };
     let client_is_safe = client_by_socket || matches!(client, Stream::Client(_));
@@ -210,7 +210,7 @@ pub(crate) async fn log_in(
             let sequence = header.sequence.wrapping_add(offset);
             let bytes = packet::packet(sequence, &payload);
             if payload.first() == Some(&OK) {
-                return Ok(LoggedIn {
+                return Ok(Authenticated {
                     client,
                     server,
                     connection: greeting.connection,
@@ -233,12 +233,16 @@ pub(crate) async fn log_in(
                     true => SERVER_UNSAFE,
                     false => CLIENT_UNSAFE,
                 };
-                return Err(LoginError::Tell(client, sequence, reason.to_owned()));
+                return Err(AuthenticationError::Tell(
+                    client,
+                    sequence,
+                    reason.to_owned(),
+                ));
             }
             if let [ERR, low, high, ..] = payload[..]
                 && ACCOUNT_LIMITS.contains(&u16::from_le_bytes([low, high]))
             {
-                return Err(LoginError::AtLimit(Box::new(AtLimit {
+                return Err(AuthenticationError::AtLimit(Box::new(AtLimit {
                     client,
                     error: bytes,
                     name,
@@ -262,7 +266,7 @@ pub(crate) async fn log_in(
             send(&mut server, &bytes).await.map_err(quiet)?;
             is_asked = false;
         }
-        let has_room = from_client.len() <= MYSQL_LOGIN_PACKET_BYTES_MAX + HEADER_BYTES;
+        let has_room = from_client.len() <= MYSQL_AUTHENTICATION_PACKET_BYTES_MAX + HEADER_BYTES;
         let read = tokio::select! {
             read = server.read_buf(&mut from_server) => read,
             read = client.read_buf(&mut from_client), if has_room => read,
@@ -285,8 +289,8 @@ fn other_scramble(payload: &[u8]) -> Option<Vec<u8>> {
     Some(rest.0.strip_suffix(b"\0").unwrap_or(rest.0).to_vec())
 }
 
-fn tell(client: Stream, header: Header, reason: impl ToString) -> LoginError {
-    LoginError::Tell(client, header.sequence.wrapping_add(1), reason.to_string())
+fn tell(client: Stream, header: Header, reason: impl ToString) -> AuthenticationError {
+    AuthenticationError::Tell(client, header.sequence.wrapping_add(1), reason.to_string())
 }
 
 /// Builds the address and TLS settings for connecting to the configured server.
@@ -299,7 +303,7 @@ pub(crate) fn target(config: &MysqlConfig, tls: UpstreamTls) -> Result<Target, T
 /// Connects without TLS, because the server greets first. Also returns our local port, as
 /// [`Target::connect`] does.
 pub(crate) async fn dial(target: &Target) -> Result<(Wire, Option<u16>), DialError> {
-    crate::net::logins::record();
+    crate::net::authentications::record();
     let connected = tokio::time::timeout(UPSTREAM_CONNECT_TIMEOUT, target.connect()).await;
     let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     connected.map_err(|source| target.failed(source))
@@ -350,7 +354,7 @@ pub(crate) async fn read_packet(
 }
 
 fn short_enough(header: Header) -> io::Result<()> {
-    if header.payload > MYSQL_LOGIN_PACKET_BYTES_MAX {
+    if header.payload > MYSQL_AUTHENTICATION_PACKET_BYTES_MAX {
         return Err(io::Error::other(
             "a MySQL login packet is too long for the gateway, so the connection is closed",
         ));

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::binding::is_bound_to_another;
 use super::messages::{self, backend};
 use super::statement::Quoting;
-use crate::limits::LOGIN_MESSAGE_BYTES_MAX;
+use crate::limits::AUTHENTICATION_MESSAGE_BYTES_MAX;
 use crate::net::stream::Stream;
 
 /// The start of the body of an AuthenticationMD5Password.
@@ -68,7 +68,7 @@ impl fmt::Debug for Exchange {
 }
 
 /// A login that the server has accepted. Its ReadyForQuery has not been sent to the client yet.
-pub(crate) struct LoggedIn {
+pub(crate) struct Authenticated {
     /// The process ID of the server's backend, if the server reported one.
     pub(crate) pid: Option<i32>,
     /// The process ID and the secret with which the client cancels a statement.
@@ -83,7 +83,7 @@ pub(crate) struct LoggedIn {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LoginError {
+pub(crate) enum AuthenticationError {
     /// The server refused the login, and its error has been forwarded to the client.
     #[error("the server refused the login")]
     Refused,
@@ -114,44 +114,47 @@ pub(crate) async fn relay(
     server: &mut Stream,
     mut from_client: Vec<u8>,
     mut from_server: Vec<u8>,
-    mut login: Login,
-) -> Result<LoggedIn, LoginError> {
+    mut authentication: Authentication,
+) -> Result<Authenticated, AuthenticationError> {
     loop {
-        if login.take_from_server(&mut from_server, client).await? {
-            return Ok(LoggedIn {
-                pid: login
+        if authentication
+            .take_from_server(&mut from_server, client)
+            .await?
+        {
+            return Ok(Authenticated {
+                pid: authentication
                     .cancel_key
                     .first_chunk()
                     .copied()
                     .map(i32::from_be_bytes),
-                cancel_key: login.cancel_key,
-                quoting: login.quoting,
-                superuser: login.superuser,
+                cancel_key: authentication.cancel_key,
+                quoting: authentication.quoting,
+                superuser: authentication.superuser,
                 client_ahead: from_client,
                 server_ahead: from_server,
             });
         }
-        if let Some(fields) = login.over_limit {
+        if let Some(fields) = authentication.over_limit {
             // The refused backend counts towards the limit until it closes its connection.
             let _ = server.read_u8().await;
-            return Err(LoginError::OverLimit(Box::new(OverLimit {
+            return Err(AuthenticationError::OverLimit(Box::new(OverLimit {
                 fields,
-                exchange: login.exchange,
+                exchange: authentication.exchange,
                 client_ahead: from_client,
             })));
         }
-        let may_read_client = from_client.len() < LOGIN_MESSAGE_BYTES_MAX;
+        let may_read_client = from_client.len() < AUTHENTICATION_MESSAGE_BYTES_MAX;
         tokio::select! {
             read = server.read_buf(&mut from_server) => match read {
-                Ok(0) if login.said_error => return Err(LoginError::Refused),
-                Ok(0) => return Err(LoginError::Server(io::ErrorKind::UnexpectedEof.into())),
+                Ok(0) if authentication.said_error => return Err(AuthenticationError::Refused),
+                Ok(0) => return Err(AuthenticationError::Server(io::ErrorKind::UnexpectedEof.into())),
                 Ok(_) => {}
-                Err(error) => return Err(LoginError::Server(error)),
+                Err(error) => return Err(AuthenticationError::Server(error)),
             },
             read = client.read_buf(&mut from_client), if may_read_client => match read {
-                Ok(0) => return Err(LoginError::Client(io::ErrorKind::UnexpectedEof.into())),
-                Ok(_) => login.take_from_client(&mut from_client, server).await?,
-                Err(error) => return Err(LoginError::Client(error)),
+                Ok(0) => return Err(AuthenticationError::Client(io::ErrorKind::UnexpectedEof.into())),
+                Ok(_) => authentication.take_from_client(&mut from_client, server).await?,
+                Err(error) => return Err(AuthenticationError::Client(error)),
             },
         }
     }
@@ -159,7 +162,7 @@ pub(crate) async fn relay(
 
 /// The state of a login in progress.
 #[derive(Default)]
-pub(crate) struct Login {
+pub(crate) struct Authentication {
     cancel_key: Vec<u8>,
     quoting: Quoting,
     superuser: bool,
@@ -174,21 +177,21 @@ pub(crate) struct Login {
     over_limit: Option<Vec<u8>>,
 }
 
-impl Login {
+impl Authentication {
     /// Begins a login. `is_renamed` says that the gateway has changed the user name.
-    pub(crate) fn new(is_renamed: bool) -> Login {
-        Login {
+    pub(crate) fn new(is_renamed: bool) -> Authentication {
+        Authentication {
             is_renamed,
             exchange: Some(Exchange::default()),
-            ..Login::default()
+            ..Authentication::default()
         }
     }
 
     /// Continues a login after [`Exchange::repeat`].
-    pub(crate) fn authenticated() -> Login {
-        Login {
+    pub(crate) fn authenticated() -> Authentication {
+        Authentication {
             is_authenticated: true,
-            ..Login::default()
+            ..Authentication::default()
         }
     }
 
@@ -197,7 +200,9 @@ impl Login {
         if let Some(exchange) = self.exchange.as_mut().filter(|_| !self.is_authenticated) {
             exchange.from_server.extend(from_server);
             exchange.from_client.extend(from_client);
-            if exchange.from_server.len() + exchange.from_client.len() > LOGIN_MESSAGE_BYTES_MAX {
+            if exchange.from_server.len() + exchange.from_client.len()
+                > AUTHENTICATION_MESSAGE_BYTES_MAX
+            {
                 self.exchange = None;
             }
         }
@@ -209,7 +214,7 @@ impl Login {
         &mut self,
         bytes: &mut Vec<u8>,
         client: &mut Stream,
-    ) -> Result<bool, LoginError> {
+    ) -> Result<bool, AuthenticationError> {
         let mut whole = 0;
         let mut ready = None;
         while let Some(rest) = bytes.get(whole..) {
@@ -230,7 +235,7 @@ impl Login {
             let body = message.get(messages::HEADER_BYTES..).unwrap_or_default();
             match header.kind {
                 b'R' if self.is_renamed && body.starts_with(ASKS_FOR_MD5) => {
-                    return Err(LoginError::Md5);
+                    return Err(AuthenticationError::Md5);
                 }
                 b'R' => {
                     self.is_misbound = false;
@@ -247,7 +252,7 @@ impl Login {
                     self.over_limit = Some(body.to_vec());
                     break;
                 }
-                backend::ERROR if self.is_misbound => return Err(LoginError::Binding),
+                backend::ERROR if self.is_misbound => return Err(AuthenticationError::Binding),
                 backend::BACKEND_KEY => self.cancel_key = body.to_vec(),
                 backend::PARAMETER_STATUS => {
                     self.superuser |= body == b"is_superuser\0on\0";
@@ -263,8 +268,8 @@ impl Login {
             client
                 .write_all(message)
                 .await
-                .map_err(LoginError::Client)?;
-            client.flush().await.map_err(LoginError::Client)?;
+                .map_err(AuthenticationError::Client)?;
+            client.flush().await.map_err(AuthenticationError::Client)?;
         }
         bytes.drain(..whole + ready.unwrap_or(0));
         Ok(ready.is_some())
@@ -275,7 +280,7 @@ impl Login {
         &mut self,
         bytes: &mut Vec<u8>,
         server: &mut Stream,
-    ) -> Result<(), LoginError> {
+    ) -> Result<(), AuthenticationError> {
         let mut whole = 0;
         while let Some(rest) = bytes.get(whole..) {
             if rest.first() != Some(&b'p') {
@@ -294,8 +299,8 @@ impl Login {
             server
                 .write_all(messages)
                 .await
-                .map_err(LoginError::Server)?;
-            server.flush().await.map_err(LoginError::Server)?;
+                .map_err(AuthenticationError::Server)?;
+            server.flush().await.map_err(AuthenticationError::Server)?;
         }
         bytes.drain(..whole);
         Ok(())
@@ -328,13 +333,14 @@ fn without_channel_binding(message: &[u8]) -> Option<Vec<u8>> {
     Some(messages::message(b'R', &others))
 }
 
-fn header(bytes: &[u8]) -> Result<Option<messages::Header>, LoginError> {
+fn header(bytes: &[u8]) -> Result<Option<messages::Header>, AuthenticationError> {
     match messages::header(bytes) {
-        Ok(Some(header)) if header.total > LOGIN_MESSAGE_BYTES_MAX => Err(LoginError::Violation(
-            "a PostgreSQL login message is too long for the gateway, so the connection is closed"
-                .into(),
-        )),
+        Ok(Some(header)) if header.total > AUTHENTICATION_MESSAGE_BYTES_MAX => {
+            let text = "a PostgreSQL login message is too long for the gateway, so the connection \
+                        is closed";
+            Err(AuthenticationError::Violation(text.into()))
+        }
         Ok(header) => Ok(header),
-        Err(error) => Err(LoginError::Violation(error.to_string())),
+        Err(error) => Err(AuthenticationError::Violation(error.to_string())),
     }
 }
