@@ -6,7 +6,7 @@
 use std::sync::{Mutex, PoisonError};
 
 use crate::step::{self, Variables};
-use crate::suites::{Program, SHIPPED, SIMULATED, Suite, Tests};
+use crate::suites::{SHIPPED, SIMULATED, Suite, Tests};
 use crate::versions::{self, Servers};
 use crate::{Failure, go, java, lint, node, packages, python, site, times, workshop};
 
@@ -20,9 +20,12 @@ pub(crate) enum Part {
     Versions,
     /// Tests the gateway with Redis, HTTP and etcd, and through failovers and load balancers.
     Backends,
-    /// Runs the model checks of the replica and of leases.
+    /// Tests the gateway's commands, such as `drill`, `dev` and `verify`, and its upgrades.
+    Operations,
+    /// Runs the model checks of the replica, of leases and of the fence, and all link topologies.
     Models,
-    /// Tests `loadtest` with its chaos runs and counts of round trips, the demo and the README.
+    /// Floods the guard rules, and tests `loadtest` with its chaos runs and counts of round trips,
+    /// the demo and the README.
     Chaos,
     /// Tests the benchmarks, the comparison with other lock services, and the gateway with the
     /// client libraries of etcd and ZooKeeper.
@@ -51,6 +54,32 @@ const BACKENDS: &[Tests] = &[Tests {
         "lock_service::foreign_marks::",
         "redis",
         "topology::",
+    ],
+}];
+
+const OPERATIONS: &[Tests] = &[Tests {
+    package: "gateway",
+    filters: &[
+        "::dev::",
+        "::drill::",
+        "::hosted::",
+        "::live_install::",
+        "::production::",
+        "::upgrade::",
+        "admin_logins::",
+        "postgres::installing::",
+        "processes::",
+        "verify::",
+    ],
+}];
+
+const FLOODS: &[Tests] = &[Tests {
+    package: "gateway",
+    filters: &[
+        "mysql::flood::",
+        "postgres::flood::",
+        "postgres::row_rules::",
+        "postgres::transaction_flood::",
     ],
 }];
 
@@ -99,14 +128,27 @@ pub(crate) const OTHER_CRYPTOGRAPHY: Tests = Tests {
     filters: &["aws_lc::"],
 };
 
-/// Whether a program of [`SIMULATED`] belongs to [`Part::Models`].
-pub(crate) fn is_long_search(program: &Program) -> bool {
-    ["model", "lease_model"].contains(&program.name.as_str())
-}
+/// The targets of [`SIMULATED`] that `cargo xtask test` builds and runs. The others belong to
+/// [`Part::Models`].
+pub(crate) const SHORT_SEARCHES: &[&str] = &[
+    "--lib",
+    "--example=seeds",
+    "--test=once",
+    "--test=order_model",
+    "--test=replicas",
+    "--test=seeds",
+    "--test=transcripts",
+];
+
+const TOPOLOGIES: Tests = Tests {
+    package: "paxos",
+    filters: &["topologies::"],
+};
 
 /// Returns the end-to-end tests that belong to a part.
 pub(crate) fn tests() -> Vec<&'static Tests> {
-    [BACKENDS, PEERS, TOOLS].into_iter().flatten().collect()
+    let all = [BACKENDS, OPERATIONS, &[TOPOLOGIES], FLOODS, PEERS, TOOLS];
+    all.into_iter().flatten().collect()
 }
 
 /// Installs and builds the prerequisites of `parts`, and runs these three at a time.
@@ -137,9 +179,9 @@ pub(crate) fn build_shipped(packages: &[&str], variables: &Variables) -> Result<
     times::step("build the programs and their tests", build)
 }
 
-/// Builds the simulators and models, and the unit tests of their packages.
-pub(crate) fn build_simulated(variables: &Variables) -> Result<Suite, Failure> {
-    let build = || Suite::build(SIMULATED, variables);
+/// Builds these targets of the packages with simulators and models, or all if none is named.
+pub(crate) fn build_simulated(targets: &[&str], variables: &Variables) -> Result<Suite, Failure> {
+    let build = || Suite::build(&[SIMULATED, targets].concat(), variables);
     times::step("build simulators and models", build)
 }
 
@@ -160,13 +202,14 @@ impl Part {
     /// All parts, in the order in which `cargo xtask rest` starts them. Parts that do not use cargo
     /// follow `Lint`, because clippy locks the target directory for minutes. The models are last,
     /// because they use any CPU that the others leave idle.
-    pub(crate) const ALL: [Part; 12] = [
+    pub(crate) const ALL: [Part; 13] = [
         Part::Lint,
         Part::Versions,
         Part::Java,
         Part::Chaos,
         Part::Backends,
         Part::Python,
+        Part::Operations,
         Part::Node,
         Part::Go,
         Part::Peers,
@@ -179,6 +222,7 @@ impl Part {
         use packages::{GO, JAVA, MORE_SERVERS, NODE, PYTHON, SERVERS};
         match self {
             Part::Lint | Part::Models => &[],
+            Part::Operations => &[SERVERS],
             Part::Versions => &[SERVERS, MORE_SERVERS, packages::UNPACKING],
             Part::Backends | Part::Chaos => &[SERVERS, MORE_SERVERS],
             Part::Peers => &[SERVERS, MORE_SERVERS, GO, packages::ZOOKEEPER],
@@ -200,13 +244,21 @@ impl Part {
             Part::Lint => lint::check(variables),
             Part::Versions => versions::check(Servers::Fences, shipped, variables),
             Part::Backends => times::step("other backends and failovers", || run(BACKENDS)),
+            Part::Operations => times::step("the gateway's commands", || run(OPERATIONS)),
             Part::Models => {
-                let searches = build_simulated(variables)?.only(is_long_search);
-                searches.run_all_but(&[], "models", variables)
+                let all = build_simulated(&[], variables)?;
+                let long = all.only(|program| !SHORT_SEARCHES.contains(&&*program.selector));
+                step::all([
+                    long.run_all_but(&[], "models", variables),
+                    times::step("link topologies", || all.run(&TOPOLOGIES, &[], variables)),
+                ])
             }
             Part::Chaos => {
                 let loadtest = shipped.only(|program| program.package == "loadtest");
-                loadtest.run_all_but(&tests(), "chaos runs and other tests", variables)
+                step::all([
+                    loadtest.run_all_but(&tests(), "chaos runs and other tests", variables),
+                    times::step("floods of guard rules", || run(FLOODS)),
+                ])
             }
             Part::Peers => times::step("benchmarks and peers", || run(PEERS)),
             Part::Tools => times::step("browser and other tools", || {

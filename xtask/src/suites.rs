@@ -73,8 +73,8 @@ pub(crate) struct Suite(Vec<Program>);
 pub(crate) struct Program {
     /// The package's directory, relative to the workspace.
     pub(crate) package: String,
-    /// The name of cargo's target.
-    pub(crate) name: String,
+    /// The option with which cargo selects the program's target, such as `--test=end_to_end`.
+    pub(crate) selector: String,
     executable: PathBuf,
 }
 
@@ -157,17 +157,23 @@ impl Program {
     fn read(message: &str, root: &Path) -> Option<Program> {
         let message: serde_json::Value = serde_json::from_str(message).ok()?;
         let directory = Path::new(message["manifest_path"].as_str()?).parent()?;
+        let target = &message["target"];
         let program = Program {
             package: directory.strip_prefix(root).ok()?.to_str()?.to_owned(),
-            name: message["target"]["name"].as_str()?.to_owned(),
+            selector: match target["kind"][0].as_str()? {
+                "lib" => "--lib".to_owned(),
+                kind => format!("--{kind}={}", target["name"].as_str()?),
+            },
             executable: message["executable"].as_str()?.into(),
         };
         (message["profile"]["test"] == true).then_some(program)
     }
 
-    /// Whether this program has the end-to-end tests of `package`.
+    /// Whether this program has the end-to-end tests of `package`. Those of `paxos` run whole
+    /// cells of replicas.
     fn has(&self, package: &str) -> bool {
-        self.name == "end_to_end" && self.package == package
+        matches!(&*self.selector, "--test=end_to_end" | "--test=replicas")
+            && self.package == package
     }
 
     /// Builds a command that starts the program in its package's directory, as cargo does.
@@ -198,7 +204,7 @@ mod tests {
     fn a_filter_that_selects_no_test_is_an_error() {
         let own = Suite(vec![Program {
             package: "xtask".into(),
-            name: "end_to_end".into(),
+            selector: "--test=end_to_end".into(),
             executable: std::env::current_exe().unwrap(),
         }]);
         let run = |filters| {

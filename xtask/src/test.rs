@@ -1,6 +1,6 @@
 //! `cargo xtask test`: the tests of the product that need no toolchain but Rust.
 //!
-//! These are the unit tests, the simulators, the fence's model, and the end-to-end tests of the
+//! These are the unit tests, the simulators, the relays' models, and the end-to-end tests of the
 //! cell and of the SQL fences on the installed databases. `parts.rs` has the rest of the check.
 //! Each command is printed, so that anyone can repeat it by hand.
 
@@ -68,8 +68,9 @@ pub(crate) fn run(arguments: &TestArgs) -> Result<(), Failure> {
 }
 
 fn simulate(variables: &Variables) -> Result<(), Failure> {
-    let suite = parts::build_simulated(variables)?.only(|it| !parts::is_long_search(it));
-    suite.run_all_but(&[], "simulators, models and their tests", variables)
+    let suite = parts::build_simulated(parts::SHORT_SEARCHES, variables)?;
+    let row = "simulators, models and their tests";
+    suite.run_all_but(&parts::tests(), row, variables)
 }
 
 #[cfg(test)]
