@@ -46,7 +46,8 @@ pub const PROMPT_DECISIONS_MAX: u64 = 4;
 /// cancels as many.
 pub const PROMPT_REQUESTS_MIN: u32 = 8;
 
-/// The most prompt requests that a connection can set against waits in vain.
+/// The most prompt requests that count at a wait in vain, so that a long prompt past excuses only
+/// a few such waits.
 pub const PROMPT_CREDIT_MAX: u32 = 40;
 
 /// How often [`PROMPT_REQUESTS_MIN`] doubles for a connection that is repeatedly awaited in vain.
