@@ -28,7 +28,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: install
-          image: lockd:0.5.0
+          image: lockd:0.6.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
