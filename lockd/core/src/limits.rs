@@ -42,12 +42,12 @@ pub const GATHER_BYTES_MAX: usize = 4 * 1024;
 /// many log entries are decided.
 pub const PROMPT_DECISIONS_MAX: u64 = 4;
 
-/// A log entry waits for a connection's next request after this many prompt ones. A wait in vain
-/// cancels as many.
+/// A connection earns one credit for each prompt request. With this much credit, the leader delays
+/// a log entry for the connection's next request. If that request is late, it costs this much.
 pub const PROMPT_REQUESTS_MIN: u32 = 8;
 
-/// The most prompt requests that count at a wait in vain, so that a long prompt past excuses only
-/// a few such waits.
+/// A late request first cuts its connection's credit to this value. Otherwise a client that was
+/// busy for an hour and then slowed down would delay thousands of log entries.
 pub const PROMPT_CREDIT_MAX: u32 = 40;
 
 /// How often [`PROMPT_REQUESTS_MIN`] doubles for a connection that is repeatedly awaited in vain.

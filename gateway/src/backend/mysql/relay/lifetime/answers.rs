@@ -74,8 +74,9 @@ impl Lifetime {
         }
     }
 
-    /// Closes the connection after the failure of a command that should have ended a loss. The
-    /// client still believes in its transaction, whose next writes would run without a ticket.
+    /// Closes the connection if its transaction has lost its ticket, and the client's attempt to
+    /// end that transaction, such as a `ROLLBACK`, has failed. The client assumes that the
+    /// transaction continues, but its next writes would run without a ticket.
     pub(super) fn close_unended(&mut self) {
         let reason = "a transaction has lost its ticket, and the statement that ends it has failed";
         self.enter(Phase::Dismissed(reason.into()));

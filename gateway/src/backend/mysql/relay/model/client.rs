@@ -35,7 +35,8 @@ pub(super) enum Intent {
     Reset,
     /// Neither ends a ticket nor uses it up.
     Neutral,
-    /// Like `Neutral`, but fails, and so counts as a use of the open transaction.
+    /// A statement that the server rejects. It ends no ticket, but counts as a use of the open
+    /// transaction.
     Malformed,
 }
 
