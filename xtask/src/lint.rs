@@ -6,7 +6,7 @@ use crate::step::{self, Variables, run_cargo};
 use crate::suites::{SHIPPED, SIMULATED};
 use crate::{Failure, times, workspace_root};
 
-/// This feature selects one import, and compiles a large C library. `cargo xtask tools` builds and
+/// This feature selects one import, and compiles a large C library. `cargo xtask rust` builds and
 /// tests it.
 const LEFT_OUT: &str = "lockd-client/aws-lc-rs";
 

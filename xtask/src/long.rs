@@ -4,7 +4,6 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::dist::{self, DistArgs};
-use crate::parts::OTHER_CRYPTOGRAPHY;
 use crate::released::clients::ReleasedArgs;
 use crate::servers::{self, Set};
 use crate::step::{self, Variable, Variables, all, run_cargo};
@@ -98,12 +97,7 @@ fn test_upgrades(root: &Path, commit: &str, variables: &Variables) -> Result<(),
 
 /// Runs the ignored tests that no other step runs, and names each one that lacks a prerequisite.
 fn test_ignored(root: &Path, variables: &Variables) -> Result<(), Failure> {
-    let others = [
-        NEEDS_NEWEST.filters,
-        OTHER_CRYPTOGRAPHY.filters,
-        &[UPGRADES, PACKAGED],
-    ]
-    .concat();
+    let others = [NEEDS_NEWEST.filters, &[UPGRADES, PACKAGED]].concat();
     all([SHIPPED, SIMULATED].map(|packages| {
         let selection = [packages, &["--tests"]].concat();
         for line in ignored::run(root, &selection, &others, variables)? {

@@ -48,9 +48,9 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Installs the databases, and runs the tests that need no toolchain but Rust.
+    /// Installs the databases, and runs the tests that need only Rust and a C compiler.
     Test(test::TestArgs),
-    /// Runs the rest of the check: the next twelve commands, three at a time.
+    /// Runs the rest of the check: the commands from `lint` to `site`, three at a time.
     Rest,
     #[command(flatten)]
     Part(Part),

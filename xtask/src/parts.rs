@@ -6,9 +6,11 @@
 use std::sync::{Mutex, PoisonError};
 
 use crate::step::{self, Variables};
-use crate::suites::{SHIPPED, SIMULATED, Suite, Tests};
+use crate::suites::{CLIENT_FEATURES, SHIPPED, SIMULATED, Suite, Tests};
 use crate::versions::{self, Servers};
-use crate::{Failure, go, java, lint, node, packages, python, site, times, workshop};
+use crate::{
+    Failure, go, java, lint, node, packages, python, site, times, workshop, workspace_root,
+};
 
 /// A part of the check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::Subcommand)]
@@ -30,8 +32,10 @@ pub(crate) enum Part {
     /// Tests the benchmarks, the comparison with other lock services, and the gateway with the
     /// client libraries of etcd and ZooKeeper.
     Peers,
-    /// Runs the tests that need a browser, Prometheus, systemd, an interpreter or aws-lc.
+    /// Runs the tests that need a browser, Prometheus, systemd or an interpreter.
     Tools,
+    /// Tests the Rust client with sqlx, tokio-postgres and aws-lc.
+    Rust,
     /// Builds the Python package of the client, and checks and tests it, also with ORMs.
     Python,
     /// Builds the Node.js package of the client, and checks and tests it, also with ORMs.
@@ -122,12 +126,6 @@ const TOOLS: &[Tests] = &[
     },
 ];
 
-/// An ignored test that builds the Rust client with its other cryptography library.
-pub(crate) const OTHER_CRYPTOGRAPHY: Tests = Tests {
-    package: "lockd/client/rust-tests",
-    filters: &["aws_lc::"],
-};
-
 /// The targets of [`SIMULATED`] that `cargo xtask test` builds and runs. The others belong to
 /// [`Part::Models`].
 pub(crate) const SHORT_SEARCHES: &[&str] = &[
@@ -157,7 +155,7 @@ pub(crate) fn check(parts: &[Part], variables: &Variables) -> Result<(), Failure
     let shipped = match parts {
         [Part::Models | Part::Site] => Suite::default(),
         // A client's suite needs only the two programs, which build much faster than all tests.
-        [Part::Python | Part::Node | Part::Java | Part::Go] => {
+        [Part::Rust | Part::Python | Part::Node | Part::Java | Part::Go] => {
             times::step("build the programs", || workshop::build_programs(variables))?;
             Suite::default()
         }
@@ -202,7 +200,7 @@ impl Part {
     /// All parts, in the order in which `cargo xtask rest` starts them. Parts that do not use cargo
     /// follow `Lint`, because clippy locks the target directory for minutes. The models are last,
     /// because they use any CPU that the others leave idle.
-    pub(crate) const ALL: [Part; 13] = [
+    pub(crate) const ALL: [Part; 14] = [
         Part::Lint,
         Part::Versions,
         Part::Java,
@@ -212,6 +210,7 @@ impl Part {
         Part::Operations,
         Part::Node,
         Part::Go,
+        Part::Rust,
         Part::Peers,
         Part::Tools,
         Part::Site,
@@ -222,7 +221,7 @@ impl Part {
         use packages::{GO, JAVA, MORE_SERVERS, NODE, PYTHON, SERVERS};
         match self {
             Part::Lint | Part::Models => &[],
-            Part::Operations => &[SERVERS],
+            Part::Operations | Part::Rust => &[SERVERS],
             Part::Versions => &[SERVERS, MORE_SERVERS, packages::UNPACKING],
             Part::Backends | Part::Chaos => &[SERVERS, MORE_SERVERS],
             Part::Peers => &[SERVERS, MORE_SERVERS, GO, packages::ZOOKEEPER],
@@ -261,9 +260,10 @@ impl Part {
                 ])
             }
             Part::Peers => times::step("benchmarks and peers", || run(PEERS)),
-            Part::Tools => times::step("browser and other tools", || {
-                let other = shipped.run(&OTHER_CRYPTOGRAPHY, &["--ignored"], variables);
-                step::all([other, run(TOOLS)])
+            Part::Tools => times::step("browser and other tools", || run(TOOLS)),
+            Part::Rust => times::step("Rust client's features", || {
+                let step = [CLIENT_FEATURES, &["--", "--include-ignored"]].concat();
+                step::run_cargo(&workspace_root(), &step, variables)
             }),
             Part::Python => times::step("Python", || python::check(variables)),
             Part::Node => times::step("Node.js", || node::check(variables)),
@@ -279,7 +279,6 @@ mod tests {
     use clap::Subcommand as _;
 
     use super::*;
-    use crate::workspace_root;
 
     #[test]
     fn every_part_is_in_the_rest_and_in_the_hosted_workflow() {

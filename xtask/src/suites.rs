@@ -1,4 +1,4 @@
-//! The two builds of the workspace's tests, and the test programs that they produce.
+//! The three builds of the workspace's tests, and the test programs that they produce.
 //!
 //! Cargo unifies the features of all packages of one command, so `cargo test -p gateway` would
 //! compile many dependencies again. Each suite is therefore built once, and its test programs are
@@ -17,7 +17,6 @@ pub(crate) const SHIPPED: &[&str] = &[
     "--no-fail-fast",
     "--package=lockd",
     "--package=lockd-client",
-    "--package=lockd-client-tests",
     "--package=lockd-commit",
     "--package=lockd-otlp",
     "--package=lockd-runtime",
@@ -35,6 +34,12 @@ pub(crate) const SHIPPED: &[&str] = &[
 
 /// [`SHIPPED`] without its last package, which brings the clients of other lock services.
 pub(crate) const WITHOUT_LOADTEST: &[&str] = SHIPPED.split_at(SHIPPED.len() - 1).0;
+
+/// The tests of the Rust client's optional features, which compile two versions of sqlx. In one
+/// command with [`SHIPPED`], these features would make cargo build the programs and their tests
+/// again.
+pub(crate) const CLIENT_FEATURES: &[&str] =
+    &["test", "--no-fail-fast", "--package=lockd-client-tests"];
 
 /// The packages with simulators and models, which are built with planted bugs. Optimising them
 /// takes less time than it saves.
@@ -221,7 +226,7 @@ mod tests {
         let members = tree(&["--workspace", "--depth=0"]);
         let names = members.lines().filter_map(|line| line.split_once(' '));
         let mut members: Vec<_> = names.map(|(name, _)| format!("--package={name}")).collect();
-        let mut tested = [packages(SHIPPED), packages(SIMULATED)].concat();
+        let mut tested = [SHIPPED, CLIENT_FEATURES, SIMULATED].map(packages).concat();
         members.sort();
         tested.sort_unstable();
         assert_eq!(tested, members);

@@ -1,4 +1,4 @@
-//! `cargo xtask test`: the tests of the product that need no toolchain but Rust.
+//! `cargo xtask test`: the tests of the product that need only Rust and a C compiler.
 //!
 //! These are the unit tests, the simulators, the relays' models, and the end-to-end tests of the
 //! cell and of the SQL fences on the installed databases. `parts.rs` has the rest of the check.

@@ -38,7 +38,7 @@ const ALLOWED: &[Allowed] = &[
     Allowed {
         package: "lockd-client-tests",
         on: &["lockd-client"],
-        tests_on: &["lockd", "lockd-servers", "lockd-testkit"],
+        tests_on: &["lockd", "lockd-features", "lockd-servers", "lockd-testkit"],
     },
     Allowed {
         package: "lockd-core",
