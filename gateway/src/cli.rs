@@ -191,7 +191,7 @@ pub fn run(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> ExitC
         Err(error) => {
             let code = u8::try_from(error.exit_code()).unwrap_or(CONFIG);
             // If printing the usage error fails, there is nowhere to report that.
-            let _ = error.print();
+            let _ = lockd_runtime::usage::without_passwords(error).print();
             return ExitCode::from(code);
         }
     };

@@ -114,6 +114,7 @@ pub fn main() -> ExitCode {
     match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => run(cli.command),
         Err(error) if usage_error::is_mistake(&error) => {
+            let error = lockd_runtime::usage::without_passwords(error);
             let words: Vec<OsString> = std::env::args_os().skip(1).collect();
             Failure::usage(usage_error::explain(&error, &words)).report()
         }

@@ -153,3 +153,31 @@ async fn a_redis_password_comes_from_the_environment() {
     assert!(said.contains("used REDISCLI_AUTH"), "{said}");
     run(home, &[("REDISCLI_AUTH", "root")], &words).unwrap();
 }
+
+#[test]
+fn a_usage_error_does_not_repeat_a_connection_string() {
+    let home = tempfile::tempdir().unwrap();
+    let lockd = Path::new(GATEWAY).with_file_name("lockd");
+    let lockd = lockd.to_str().unwrap();
+    for front in [
+        &[GATEWAY][..],
+        &[GATEWAY, "install", "--config=gateway.toml"],
+        &[GATEWAY, "dev", "--listen"],
+        &[lockd, "once", "job", "--every=1d"],
+        &[lockd, "lock", "job", "--on-lost"],
+    ] {
+        let said = |last| run(home.path(), &[], &[front, &[last]].concat()).unwrap_err();
+        assert!(said("misplaced").contains("'misplaced'"), "{front:?}");
+        for text in [
+            "postgres://boss:hunter2@db/shop",
+            "postgres://db/shop?password=hunter2",
+            "host=db password = hunter2",
+            "Server=db;Pwd=hunter2",
+            "boss:hunter2@tcp(db)/shop",
+        ] {
+            let said = said(text);
+            assert!(said.contains("'[connection string]'"), "{said}");
+            assert!(!said.contains("hunter2"), "{said}");
+        }
+    }
+}

@@ -29,6 +29,8 @@ pub mod reload;
 #[cfg(feature = "service")]
 pub mod supervisor;
 #[cfg(feature = "service")]
+pub mod usage;
+#[cfg(feature = "service")]
 pub mod validity;
 #[cfg(feature = "service")]
 pub mod version;
