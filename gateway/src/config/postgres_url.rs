@@ -135,9 +135,12 @@ fn require_supported(name: &str, value: &str, is_public: bool) -> Result<(), Str
         Support::Unknown if !is_public || !is_word => Err(format!(
             "a parameter is not supported: remove it, or quote a value with spaces, or {FORM}"
         )),
-        Support::Unknown | Support::Only([]) => {
-            Err(format!("the gateway does not support {name}: remove it"))
-        }
+        // Removing a misspelt `sslmode` would silently give up TLS.
+        Support::Unknown => Err(format!(
+            "the gateway does not know {name}: remove it only if it is not misspelt; TLS is \
+             configured by sslmode and sslrootcert"
+        )),
+        Support::Only([]) => Err(format!("the gateway does not support {name}: remove it")),
         Support::Only(values) => Err(format!(
             "the gateway supports {name} only as {}: remove it",
             values.join(" or ")
@@ -375,6 +378,7 @@ mod tests {
             ),
             ("postgres://u@h/d?sslcert=f", "sslcert"),
             ("postgres://u@h/d?pgbouncer=true", "pgbouncer: remove it"),
+            ("postgres://u@h/d?sslmod=require", "by sslmode"),
             ("postgresql+psycopg://u@h/d", "remove the `+`"),
             ("jdbc:postgresql://h/d", "remove `jdbc:`"),
             ("host=h user=u sslrootcert=f", "sslrootcert"),

@@ -8,7 +8,7 @@ use std::path::Path;
 use lockd_runtime::dates::in_tls_error;
 use rustls::pki_types::ServerName;
 
-use crate::config::{Sources, TlsFiles, UpstreamTls};
+use crate::config::{Endpoint, Sources, TlsFiles, UpstreamTls};
 use crate::fence::refusal::Refusal;
 use crate::limits::{ADMIN_CALL_TIMEOUT, UPSTREAM_CONNECT_TIMEOUT};
 use crate::net::stream::Stream;
@@ -126,6 +126,19 @@ impl InstallError {
 }
 
 impl CallError {
+    /// Adds the address to the error of a login that timed out or broke. That happens if the port
+    /// belongs to another kind of server.
+    pub(crate) fn of_login_at(self, servers: &[Endpoint]) -> CallError {
+        match (&self, servers) {
+            (CallError::Timeout | CallError::Broken(_), [server]) => CallError::Unreachable {
+                address: server.to_string(),
+                reason: format!("{self}; check the host and the port"),
+                is_closed: false,
+            },
+            _ => self,
+        }
+    }
+
     /// Returns whether the host refused the connection, which shows that no server runs there.
     pub(crate) fn is_port_closed(&self) -> bool {
         match self {

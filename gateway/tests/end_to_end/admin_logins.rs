@@ -181,3 +181,14 @@ fn a_usage_error_does_not_repeat_a_connection_string() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_login_at_another_kind_of_server_names_the_address() {
+    let (postgres, mysql) = (Bed::new().await, MysqlBed::new().await);
+    for (kind, server) in [("mysql", &postgres.server), ("postgres", &mysql.server)] {
+        let address = server.address();
+        let flag = format!("--{kind}={kind}://boss:secret@{address}/shop");
+        let said = run(mysql.dir.path(), &[], &[GATEWAY, "dev", &flag]).unwrap_err();
+        assert!(said.contains(&format!("the server at {address}")), "{said}");
+    }
+}

@@ -134,7 +134,7 @@ pub(super) async fn present(
 /// Returns the first row of a query, from a connection of its own.
 async fn ask<T: FromRow>(account: &MysqlConfig, query: &str) -> Result<T, String> {
     let conn = connection::connect(connection::driver_config(account)).await;
-    let mut conn = conn.map_err(|error| error.to_string())?;
+    let mut conn = conn.map_err(|error| error.of_login_at(&account.endpoints()).to_string())?;
     let row = conn.query_first::<Row, _>(query).await;
     connection::disconnect(conn).await;
     let row = row.map_err(|error| format!("{error}; --mysql must name an administrator"))?;

@@ -190,7 +190,7 @@ impl Completion {
     fn take(&mut self, name: &str, parameter: &str) -> Result<(), String> {
         if let (None, Some(value)) = (self.parameters.get(parameter), variable(name)) {
             require_supported(parameter, &value, true)
-                .map_err(|_| format!("the gateway does not support this {name}: unset it"))?;
+                .map_err(|_| format!("the gateway cannot do what {name} demands: unset it"))?;
             self.parameters.set(parameter, &value);
             self.sources.add(name);
         }

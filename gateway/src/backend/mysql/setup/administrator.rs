@@ -302,7 +302,8 @@ async fn connect_by_url(
 
 async fn reach(account: &MysqlConfig) -> Result<(MysqlConfig, Conn), CallError> {
     let located = primary::locate(account).await?;
-    let conn = connection::connect(connection::driver_config(&located)).await?;
+    let conn = connection::connect(connection::driver_config(&located)).await;
+    let conn = conn.map_err(|error| error.of_login_at(&located.endpoints()))?;
     Ok((located, conn))
 }
 

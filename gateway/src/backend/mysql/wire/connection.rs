@@ -109,16 +109,24 @@ pub(crate) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
             if tls::is_cause_of(&error)
                 || matches!(error, Error::Driver(DriverError::NoClientSslFlagFromServer)) =>
         {
-            let reason = error.to_string();
+            let reason = reason_of(&error);
             Err(CallError::Handshake { address, reason })
         }
         Ok(Err(error)) => Err(CallError::Unreachable {
             address,
-            reason: error.to_string(),
+            reason: reason_of(&error),
             is_closed: matches!(&error, Error::Io(IoError::Io(error))
                 if error.kind() == ErrorKind::ConnectionRefused),
         }),
         Err(_) => Err(CallError::Timeout),
+    }
+}
+
+/// Formats the driver's error without "Input/output error", which it would put in front twice.
+fn reason_of(error: &Error) -> String {
+    match error {
+        Error::Io(IoError::Io(error)) => error.to_string(),
+        error => error.to_string(),
     }
 }
 

@@ -121,7 +121,7 @@ async fn connect_by_url(config: &PostgresConfig, url: &str) -> Result<Client, In
                  sslmode requires"
             ))
         }
-        Err(error) => error,
+        Err(error) => error.of_login_at(&config.endpoints()),
     };
     Err(InstallError::authentication(error, &sources))
 }
