@@ -16,6 +16,19 @@ pub fn parse(text: &str) -> Result<Duration, DurationError> {
     humantime::parse_duration(text).map(|duration| duration.min(DURATION_MAX))
 }
 
+/// Like [`parse`], but refuses the unit `M`. It means months, and people write it for minutes.
+/// Flags that were released with that unit must keep [`parse`].
+///
+/// # Errors
+/// A message with an example, if the text is no duration or has that unit.
+pub fn parse_unambiguous(text: &str) -> Result<Duration, String> {
+    let mut units = text.split(|c: char| !c.is_alphabetic());
+    if units.any(|unit| unit == "M") {
+        return Err("the unit M is ambiguous: write `m` for minutes, or `months`".into());
+    }
+    parse(text).map_err(|error| format!("{error}; write a time such as 5m, 2h or 1d"))
+}
+
 /// Adds the terms up one by one, because `humantime` panics if their sum is exactly 2^64 seconds.
 fn check_sum(mut text: &str) -> Result<(), DurationError> {
     let mut sum = Duration::ZERO;

@@ -137,6 +137,16 @@ fn a_run_of_another_minute_serves_only_a_nearby_tick_and_is_named() {
 }
 
 #[test]
+fn a_capital_m_is_not_taken_for_months() {
+    let (_nodes, config) = one_node();
+    for times in ["5M", "1h30M", "5m --overdue-after 20M", "1d --at-most 30M"] {
+        let said = run(&config, &format!("once job --every {times}"), "true");
+        assert!(said.one_line(2).contains("`m` for minutes"), "{times}");
+    }
+    assert_eq!(run(&config, "once job --every 3months", "exit 7").code, 7);
+}
+
+#[test]
 fn a_killed_or_broken_run_is_lost_and_is_not_repeated() {
     let (nodes, config) = one_node();
     let [killed, broken] = ["killed", "broken"].map(|name| {

@@ -37,11 +37,11 @@ pub(in crate::cli) struct Args {
     #[arg(value_name = "NAME")]
     name: LockName,
     /// The schedule's shortest interval, such as 5m or 1d; at least a minute
-    #[arg(long, value_name = "TIME", value_parser = durations::parse)]
+    #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
     every: Duration,
     /// Report the job as overdue if no run starts for this long, for a schedule with gaps; by
     /// default --every plus a tenth, and at least ten minutes more
-    #[arg(long, value_name = "TIME", value_parser = durations::parse)]
+    #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
     overdue_after: Option<Duration>,
     /// Run the job even if this tick has had its run, as after you have mended it
     #[arg(long)]
@@ -49,7 +49,7 @@ pub(in crate::cli) struct Args {
     /// How long the lock stays held after its last renewal, if this process dies or is cut off from
     /// the cell. By default 2m, but a killed lockd then frees the lock as soon as the command's
     /// processes are dead
-    #[arg(long, value_name = "TIME", value_parser = durations::parse)]
+    #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
     ttl: Option<Duration>,
     #[command(flatten)]
     job: CommandArgs,

@@ -26,7 +26,7 @@ use crate::limits::{AT_MOST_GRACE, RECEIPT_TIMEOUT};
 pub(super) struct CommandArgs {
     /// End the command if it runs for longer than this, such as 2h: by SIGTERM, and by SIGKILL
     /// after the grace period
-    #[arg(long, value_name = "TIME", value_parser = durations::parse)]
+    #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
     at_most: Option<Duration>,
     /// Fence the command's database connections: put the locks in front of the user name in this
     /// environment variable, which has a connection string for the gateway or only the user name;
