@@ -114,6 +114,7 @@ async fn troubled_jobs_come_first_and_fail_the_check() {
         assert_eq!(rows(&table.out)[at][..2], [name, state]);
         assert_eq!(listed[at]["troubles"], json!(trouble.as_slice()), "{name}");
     }
+    assert!(table.out.contains("The run had no --login."));
     let check = runs(&cell, &["--check"]);
     assert_eq!((check.code, rows(&check.out).len()), (1, 8));
     assert!(check.out.contains("trouble: 8 of 12"), "{}", check.out);

@@ -294,6 +294,39 @@ fn an_unused_login_is_reported_despite_rivals_and_observers() {
 }
 
 #[test]
+fn the_first_run_that_drops_its_login_warns() {
+    let (_nodes, config) = one_node();
+    let once = "once job --every 1d --again";
+    let with_login = format!("{once} --login DB_USER");
+    let mut job = start(&config, &with_login, "echo $LOCKD_TOKEN; cat");
+    let (name, token) = ("job".parse().unwrap(), Token(job.line().parse().unwrap()));
+    with_client(&config, async |it| it.who_logs_in(&name, token).await).unwrap();
+    assert_eq!(Said::of(job.wait()).err, "");
+    let dropped = run(&config, once, "exit 7");
+    assert!(dropped.one_line(7).contains("runs without --login"));
+    assert_eq!(run(&config, once, "true").err, "");
+}
+
+#[test]
+fn a_login_flag_among_the_commands_arguments_warns() {
+    let (_nodes, config) = one_node();
+    for words in ["once job --every 1d --again", "lock job"] {
+        for (arguments, warns) in [
+            ("--login DB_USER", true),
+            ("--login=DB_USER", true),
+            ("--login alice", false),
+            ("lockd lock inner --login DB_USER -- job", false),
+        ] {
+            let mut command = command(&config, words, "exit 7");
+            command.args(arguments.split(' '));
+            let said = Said::of(Process::start(command).wait());
+            let has_warned = said.err.contains("put the flag before `--`");
+            assert_eq!((said.code, has_warned), (7, warns), "{arguments}");
+        }
+    }
+}
+
+#[test]
 fn a_failed_command_is_told_of_its_password_file() {
     let (nodes, config) = one_node();
     let file = nodes.root().join("passwords");

@@ -64,6 +64,29 @@ impl Logins {
         }
     }
 
+    /// Warns if `--login VARIABLE` stands only among the command's arguments. In front of a further
+    /// `--`, the flag belongs to a nested `lockd`.
+    pub(super) fn warn_of_misplaced_flag(&self, command: &[OsString]) {
+        let innermost = command.rsplit(|word| word == "--").next();
+        let words = innermost.unwrap_or_default().iter();
+        let mut words = words.filter_map(|word| word.to_str());
+        while let Some(word) = words.next() {
+            let variable = match word {
+                "--login" => words.next(),
+                _ => word.strip_prefix("--login="),
+            };
+            if let Some(variable) = variable
+                && !self.0.contains_key(variable)
+                && value_of(variable).is_ok()
+            {
+                say(format_args!(
+                    "warning: `--login {variable}` is an argument of the command, so lockd ignores \
+                     it: to fence the command, put the flag before `--`"
+                ));
+            }
+        }
+    }
+
     /// Returns each variable with its value for the command.
     pub(super) fn fenced(&self, guard: &LockGuard) -> Result<Vec<(&str, Option<String>)>, Failure> {
         let logins = self.0.iter().map(|(name, value)| match guard.login(value) {

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use lockd_client::core::once::{Action, Event, Once, TICK, Verdict, patience};
 use lockd_client::protocol::client::runs::{
-    JobChange, REPORT_JOBS, Run, RunResult, Schedule, Timestamp,
+    JobChange, LoginUse, REPORT_JOBS, Run, RunResult, Schedule, Timestamp,
 };
 use lockd_client::protocol::client::{Outcome, Refusal};
 use lockd_client::protocol::{LockName, Millis};
@@ -112,6 +112,7 @@ pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
                     client,
                     once,
                     guard: None,
+                    last_login: None,
                     obstacle: None,
                     finished: None,
                 };
@@ -135,6 +136,8 @@ struct Driver<'a> {
     client: &'a Client,
     once: Once,
     guard: Option<LockGuard>,
+    /// Whether the job's previous run has used a login.
+    last_login: Option<LoginUse>,
     /// The reason why the last attempt has failed.
     obstacle: Option<Obstacle>,
     finished: Option<Finished>,
@@ -152,6 +155,7 @@ impl Driver<'_> {
             let event = match (self.once.action().clone(), &self.guard) {
                 (Action::Exit(verdict), _) => return self.conclude(verdict).await,
                 (Action::RunJob, Some(guard)) => {
+                    self.warn_of_dropped_login();
                     // This process may have been frozen since the cell's answer.
                     if let Err(reason) = guard.check() {
                         let failure = Failure::new(exit::LOST, format!("it was lost: {reason}"));
@@ -208,7 +212,10 @@ impl Driver<'_> {
 
     async fn read(&mut self) -> Result<Event, Failure> {
         match self.client.job(&self.args.name).await {
-            Ok(job) => Ok(Event::Read(job.map(Box::new))),
+            Ok(job) => {
+                self.last_login = job.as_ref().and_then(|job| Some(job.last_ended()?.login));
+                Ok(Event::Read(job.map(Box::new)))
+            }
             Err(QueryError::Refused(Refusal::Unsupported { .. })) => {
                 Err(Box::pin(self.outdated_nodes()).await)
             }
@@ -280,6 +287,17 @@ impl Driver<'_> {
                 "warning: {} has {}, but lost its lock before the cell confirmed that result: \
                  `lockd runs` may show the run as lost",
                 self.args.name, finished.result
+            ));
+        }
+    }
+
+    /// Warns if `--login` has gone missing, as from one machine's crontab or in a run by hand.
+    fn warn_of_dropped_login(&self) {
+        if self.last_login == Some(LoginUse::Used) && !self.args.job.has_login() {
+            say(format_args!(
+                "warning: {} runs without --login, although its previous run used one: add the \
+                 flag, unless the job now presents its ticket itself",
+                self.args.name
             ));
         }
     }

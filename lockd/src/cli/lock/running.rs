@@ -68,6 +68,7 @@ impl CommandArgs {
     ) -> Result<Logins, Failure> {
         let logins = Logins::read(&self.logins, locks, mode, any)?;
         logins.check_unexpanded(&self.command)?;
+        logins.warn_of_misplaced_flag(&self.command);
         Ok(logins)
     }
 

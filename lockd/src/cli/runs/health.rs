@@ -51,6 +51,12 @@ pub(in crate::cli) fn legend(jobs: &[Health]) -> Vec<(&'static str, &'static str
         let limit = "The run may not have used its login. The cell could not tell.";
         terms.push(("unknown", limit));
     }
+    let mut latest = jobs.iter().filter_map(|it| it.job.runs.first());
+    if latest.any(|run| run.login == LoginUse::NotGiven) {
+        let limit =
+            "The run had no --login. Its writes are protected only if it presents its ticket.";
+        terms.push(("none", limit));
+    }
     terms
 }
 
@@ -120,7 +126,7 @@ impl Trouble {
             ),
             Trouble::Lost => (
                 "lost",
-                "The run's lock expired or was broken. The job may be half done.",
+                "The run's lock expired or was broken. The job may be half done, or still at work.",
             ),
             Trouble::LoginUnused => (
                 "unfenced",
