@@ -246,7 +246,8 @@ groups:
           runbook_url: docs/operate/monitoring.md#alerts
           summary: The gateway at {{ $labels.instance }} cannot use its lock service
           description: >-
-            After a restart of the database it will refuse new holders. Its /readyz has the reason.
+            It refuses new fenced logins, and after a restart of the database all new holders. Its
+            /readyz has the reason.
       - alert: LockdFenceOpen
         expr: lockd_gateway_fence_open == 1
         for: 1m
