@@ -221,9 +221,9 @@ impl Part {
         use packages::{GO, JAVA, MORE_SERVERS, NODE, PYTHON, SERVERS};
         match self {
             Part::Lint | Part::Models => &[],
-            Part::Operations | Part::Rust => &[SERVERS],
+            Part::Rust => &[SERVERS],
             Part::Versions => &[SERVERS, MORE_SERVERS, packages::UNPACKING],
-            Part::Backends | Part::Chaos => &[SERVERS, MORE_SERVERS],
+            Part::Backends | Part::Operations | Part::Chaos => &[SERVERS, MORE_SERVERS],
             Part::Peers => &[SERVERS, MORE_SERVERS, GO, packages::ZOOKEEPER],
             Part::Tools => &[SERVERS, MORE_SERVERS, PYTHON, NODE, packages::TOOLS],
             // A Python script generates the random programs of all clients.
