@@ -474,6 +474,10 @@ pub const CLIENT_NAME_BYTES_MAX: usize = 64;
 /// Pause between two health probes of the server and the lock service.
 pub const PROBE_PAUSE: Duration = Duration::from_secs(10);
 
+/// Pause after a failed probe of the lock service. It is short, because the machine's scheduled
+/// jobs are delayed until a probe passes.
+pub const PROBE_CELL_RETRY: Duration = Duration::from_secs(1);
+
 /// Timeout of one health probe.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 

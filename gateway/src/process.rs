@@ -12,9 +12,11 @@ pub(crate) mod lock_service;
 mod served;
 mod signals;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockd_runtime::status_socket::StatusSocket;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -27,7 +29,7 @@ use self::served::{Served, make};
 pub(crate) use self::signals::Ends;
 use crate::backend::postgres::encryption;
 use crate::config::{Config, Policy, Upstream};
-use crate::limits::{PROBE_PAUSE, RECHECK_PAUSE, RECHECK_TIMEOUT};
+use crate::limits::{RECHECK_PAUSE, RECHECK_TIMEOUT};
 use crate::net::draining::Draining;
 use crate::net::listen::{Address, Entrance, Listener, Serving};
 use crate::net::phase::Phase;
@@ -37,6 +39,7 @@ use crate::process::lock_service::Locks;
 use crate::telemetry::certificates;
 use crate::telemetry::endpoint;
 use crate::telemetry::findings::Finding;
+use crate::telemetry::readiness::Readiness;
 
 /// Extra time after `drain_timeout` for sessions to finish closing.
 const GRACE: Duration = Duration::from_secs(1);
@@ -70,7 +73,7 @@ async fn run(config: &Config) -> Result<(), ServeError> {
     // Install the signal handlers before announcing the address, so that an early signal is not
     // lost.
     let mut ends = Ends::new()?;
-    let (address, mut server) = Server::bind(config).await?;
+    let (address, mut server) = Server::bind(config, None).await?;
     announce(&address)?;
     tokio::select! {
         () = server.serve() => {}
@@ -89,19 +92,16 @@ async fn run(config: &Config) -> Result<(), ServeError> {
 /// # Errors
 /// [`ServeError`] if the gateway cannot start.
 pub async fn bind(config: &Config) -> Result<(Address, Serving), ServeError> {
-    let (address, mut server) = Server::bind(config).await?;
-    Ok((address, Box::pin(async move { server.serve().await })))
+    bind_behind(config, None).await
 }
 
-/// Keeps one of the gateway's own connections open, because the server may refuse a new one when a
-/// holder needs it. With `metrics`, the health probes do that.
-async fn stay_connected(gateway: Arc<dyn Served>) {
-    loop {
-        if let Err(error) = gateway.ping().await {
-            tracing::debug!(%error, "the gateway has no connection of its own to the server");
-        }
-        tokio::time::sleep(PROBE_PAUSE).await;
-    }
+/// Like [`bind`], but names the status socket after the `forwarder` to which clients connect.
+pub(crate) async fn bind_behind(
+    config: &Config,
+    forwarder: Option<SocketAddr>,
+) -> Result<(Address, Serving), ServeError> {
+    let (address, mut server) = Server::bind(config, forwarder).await?;
+    Ok((address, Box::pin(async move { server.serve().await })))
 }
 
 /// The listening gateway, and its predecessors that still have sessions.
@@ -117,6 +117,10 @@ struct Server {
     refusing: Option<Listener>,
     draining: Arc<Draining>,
     metrics: Option<Listener>,
+    /// The status socket, for as long as this process has the TCP port in its name.
+    status: Option<Arc<StatusSocket>>,
+    /// The task that answers on the status socket.
+    reporting: JoinSet<()>,
     gateway: Arc<dyn Served>,
     /// Tracks the current primary. `None` for a kind of server that does not fail over.
     following: Option<Following>,
@@ -129,7 +133,10 @@ struct Server {
 }
 
 impl Server {
-    async fn bind(config: &Config) -> Result<(Address, Server), ServeError> {
+    async fn bind(
+        config: &Config,
+        forwarder: Option<SocketAddr>,
+    ) -> Result<(Address, Server), ServeError> {
         insist(crate::telemetry::advice::findings(config))?;
         let locks = Locks::new(&config.locks)?;
         let following = Following::new(config, None).await;
@@ -173,6 +180,10 @@ impl Server {
             // logged again.
             health.update(known, gateway.telemetry());
         }
+        let port = match &listener {
+            Listener::Tcp(listener) => Some(forwarder.unwrap_or(listener.local_addr()?)),
+            Listener::Unix(_) => None,
+        };
         let mut server = Server {
             config: config.clone(),
             locks,
@@ -181,6 +192,8 @@ impl Server {
             refusing: None,
             draining: Arc::default(),
             metrics,
+            status: port.and_then(StatusSocket::new).map(Arc::new),
+            reporting: JoinSet::new(),
             gateway,
             following,
             phases: Vec::new(),
@@ -224,13 +237,30 @@ impl Server {
         ));
         self.beside
             .spawn(async move { presented.keep_logging().await });
+        self.begin_monitoring();
+    }
+
+    /// Starts the newest gateway's probes, its monitoring pages and its status socket. Without
+    /// `metrics`, it probes only the services that a fenced login needs.
+    fn begin_monitoring(&mut self) {
+        let gateway = Arc::clone(&self.gateway);
+        let readiness = Readiness::new(gateway, Arc::clone(&self.draining));
+        let has_database = !matches!(self.config.upstream, Upstream::Http(_) | Upstream::Store(_));
+        if self.metrics.is_some() || has_database {
+            self.beside.spawn(Arc::clone(&readiness).watch_server());
+        }
+        if self.metrics.is_some() || (has_database && self.locks.followed.is_some()) {
+            let cell = Arc::clone(&self.locks.cell);
+            self.beside.spawn(Arc::clone(&readiness).watch_cell(cell));
+        }
         if let Some(metrics) = self.metrics.clone() {
-            let (gateway, cell) = (Arc::clone(&self.gateway), Arc::clone(&self.locks.cell));
-            let draining = Arc::clone(&self.draining);
-            self.beside
-                .spawn(endpoint::serve(metrics, gateway, cell, draining));
-        } else {
-            self.beside.spawn(stay_connected(Arc::clone(&self.gateway)));
+            let pages = endpoint::serve(metrics, Arc::clone(&readiness));
+            self.beside.spawn(pages);
+        }
+        self.reporting = JoinSet::new();
+        if let Some(socket) = self.status.clone() {
+            let answering = async move { socket.serve(|| readiness.status()).await };
+            self.reporting.spawn(answering);
         }
     }
 
@@ -284,6 +314,11 @@ impl Server {
     fn close(&mut self) {
         let listener = self.listener.take();
         self.refusing = listener.filter(|_| self.is_inherited);
+        if !self.is_inherited {
+            // Another gateway may take the port now, and this one must not answer in its name.
+            self.status = None;
+            self.reporting.abort_all();
+        }
         let phase = match self.config.upstream {
             // Stop an HTTP gateway instead of waiting for its connections to close: some clients
             // keep them open forever.
@@ -469,11 +504,13 @@ impl Server {
             serving: _serving,
             listener,
             metrics,
+            status,
+            reporting,
             beside,
             ..
         } = self;
         // Close the listeners, so that another gateway can bind their addresses.
-        drop((listener, metrics, beside));
+        drop((listener, metrics, status, reporting, beside));
         for phase in &phases {
             phase.send_replace(stopping);
         }

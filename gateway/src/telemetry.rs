@@ -5,7 +5,7 @@
 //! `metrics` has the counters and histograms, `refusals` remembers refused clients, `carriers`
 //! lists clients with tickets, `client` describes one client, and `spans` traces its work.
 //! `old_holders` records the holders that were fenced out, and `fenced_out` remembers them.
-//! `stale_locks` names their locks in the metrics.
+//! `stale_locks` names their locks in the metrics. `readiness` probes the server and the cell.
 //! `endpoint` and `marks` serve the monitoring pages. `findings`, `health` and `certificates`
 //! report problems with the fence and with expiring certificates.
 
@@ -22,6 +22,7 @@ mod marks;
 mod metrics;
 mod old_holders;
 mod presented;
+pub(crate) mod readiness;
 mod refusals;
 mod spans;
 mod stale_locks;

@@ -27,7 +27,11 @@ pub mod reach;
 #[cfg(feature = "service")]
 pub mod reload;
 #[cfg(feature = "service")]
+pub mod status_socket;
+#[cfg(feature = "service")]
 pub mod supervisor;
+#[cfg(feature = "service")]
+pub mod tcp_table;
 #[cfg(feature = "service")]
 pub mod usage;
 #[cfg(feature = "service")]

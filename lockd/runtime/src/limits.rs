@@ -32,3 +32,15 @@ pub const OPEN_FILES_MAX: u64 = 1 << 20;
 
 /// The soft limit on open files below which a server stops trying lower values.
 pub const OPEN_FILES_MIN: u64 = 1024;
+
+/// Timeout for the answer on a gateway's status socket.
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum size of the answer that is read from a status socket, bytes.
+pub const STATUS_BYTES_MAX: u64 = 16 * 1024;
+
+/// Maximum length of the reason that is taken from a status socket.
+pub const STATUS_REASON_CHARS_MAX: usize = 200;
+
+/// Pause before a gateway retries to bind its status socket, or to accept a client there.
+pub const STATUS_RETRY_PAUSE: Duration = Duration::from_millis(250);

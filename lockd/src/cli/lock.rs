@@ -1,6 +1,7 @@
 //! `lockd lock`: runs a command while holding a lock.
 //!
 //! * `once`: `lockd once`, which does the same for one tick of a schedule.
+//! * `doubts`: finds reasons why a job would fail on this machine.
 //! * `waiting`: waits for the grant. `running`: the flags and steps that both commands share.
 //! * `supervise`: decides when the command has to end. `signals`: handles signals to this process.
 //! * `job`: this process's handle of the command. `keeper`: the process between the two.
@@ -10,6 +11,7 @@
 //! * `password_file`: finds a password that such a user name misses.
 //! * `ticket_fd`: passes the ticket to a descriptor.
 
+mod doubts;
 pub(super) mod exec;
 mod expiry;
 mod job;

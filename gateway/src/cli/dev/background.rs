@@ -112,14 +112,15 @@ pub(super) fn serve(
         let mut ends = Ends::new().map_err(failed)?;
         let listener = TcpListener::from_std(listener).map_err(failed)?;
         let requests = UnixListener::bind(control::SOCKET).map_err(failed)?;
-        let (inner, mut serving) = Box::pin(process::bind(config)).await?;
+        let listen = listener.local_addr().map_err(failed)?;
+        let (inner, mut serving) = Box::pin(process::bind_behind(config, Some(listen))).await?;
         let (server, host, database_port) = match database {
             Database::Postgres(server) => (Server::Postgres, &server.host, server.port),
             Database::Mysql(server) => (Server::Mysql, &server.host, server.port),
         };
         let state = State {
             pid: getpid().as_raw_pid(),
-            listen: listener.local_addr().map_err(failed)?,
+            listen,
             inner: inner.to_string().parse().map_err(failed)?,
             database_port,
             server,

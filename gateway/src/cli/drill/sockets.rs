@@ -4,6 +4,8 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use lockd_runtime::tcp_table::address;
+
 use crate::cli::dev::directory::State;
 
 pub(super) struct Socket {
@@ -42,36 +44,5 @@ impl Socket {
             remote: address(fields.get(2)?)?,
             link: PathBuf::from(format!("socket:[{inode}]")),
         })
-    }
-}
-
-/// Parses an address, which the kernel prints as words of 32 bits in the machine's byte order.
-fn address(text: &str) -> Option<SocketAddr> {
-    let (mut words, port) = text.split_once(':')?;
-    let mut bytes = Vec::new();
-    while let Some((word, rest)) = words.split_at_checked(8) {
-        bytes.extend(u32::from_str_radix(word, 16).ok()?.to_ne_bytes());
-        words = rest;
-    }
-    let ip = match <[u8; 4]>::try_from(bytes) {
-        Ok(v4) => IpAddr::from(v4),
-        Err(v6) => IpAddr::from(<[u8; 16]>::try_from(v6).ok()?).to_canonical(),
-    };
-    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
-}
-
-#[cfg(all(test, target_endian = "little"))]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn addresses_of_both_families_are_read() {
-        for (text, expected) in [
-            ("0200007F:1538", "127.0.0.2:5432"),
-            ("0000000000000000FFFF00000200007F:1538", "127.0.0.2:5432"),
-            ("00000000000000000000000001000000:1538", "[::1]:5432"),
-        ] {
-            assert_eq!(address(text), Some(expected.parse().unwrap()));
-        }
     }
 }

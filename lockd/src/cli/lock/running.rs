@@ -32,7 +32,7 @@ pub(super) struct CommandArgs {
     /// environment variable, which has a connection string for the gateway or only the user name;
     /// may be repeated
     #[arg(long = "login", value_name = "VARIABLE")]
-    logins: Vec<String>,
+    pub(super) logins: Vec<String>,
     /// Do not warn if the command succeeds without using its login, because it does not always
     /// connect
     #[arg(long, requires = "logins")]

@@ -1,0 +1,161 @@
+//! Looks for a reason why a job would fail on this machine, so that the others can go first.
+//!
+//! A doubt only delays the job, and a fact that cannot be learned is no doubt. Nothing here
+//! connects to a gateway's port; [`status_socket`] says why.
+
+mod loopback;
+
+use std::env;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+
+use lockd_runtime::status_socket::{self, Answer};
+use lockd_runtime::tcp_table;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
+
+use self::loopback::Loopback;
+use super::running::CommandArgs;
+
+/// The directories that the C library searches if `PATH` is not set.
+const DEFAULT_PATH: &str = match cfg!(target_env = "musl") {
+    true => "/usr/local/bin:/bin:/usr/bin",
+    false => "/bin:/usr/bin",
+};
+
+/// Returns the first doubt about the job's program or gateways, as a clause without secrets.
+pub(super) async fn of_this_machine(job: &CommandArgs) -> Option<String> {
+    let path = env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
+    if let Some(doubt) = of_program(job.command.first()?, &path) {
+        return Some(doubt);
+    }
+    for variable in &job.logins {
+        if let Ok(value) = env::var(variable)
+            && let Some(gateway) = Loopback::named_by(&value)
+            && let Some(doubt) = of_gateway(gateway, variable).await
+        {
+            return Some(doubt);
+        }
+    }
+    None
+}
+
+/// Searches for the program as execvp(3) does.
+fn of_program(program: &OsStr, path: &OsStr) -> Option<String> {
+    let (files, mut fault) = if program.as_encoded_bytes().contains(&b'/') {
+        (vec![PathBuf::from(program)], "does not exist")
+    } else {
+        let files = env::split_paths(path).map(|directory| directory.join(program));
+        (files.collect(), "is not in PATH")
+    };
+    for file in files {
+        match check_executable(&file) {
+            Err(Errno::NOENT | Errno::NOTDIR) => {}
+            Err(Errno::ACCESS | Errno::LOOP) => fault = "is not executable",
+            Ok(()) | Err(_) => return None,
+        }
+    }
+    // A shell line or an assignment in the program's place may contain a password.
+    let name = program.to_string_lossy();
+    let name = match name.split_once(|c: char| c == '=' || c == ' ' || c.is_control()) {
+        Some((first, _)) => format!("{first}.."),
+        None => name.into_owned(),
+    };
+    Some(format!("the program {name} {fault}"))
+}
+
+fn check_executable(file: &Path) -> Result<(), Errno> {
+    access(file, Access::EXEC_OK)?;
+    file.is_file().then_some(()).ok_or(Errno::ACCESS)
+}
+
+async fn of_gateway(gateway: Loopback, variable: &str) -> Option<String> {
+    let subject = format!("{gateway}, the gateway of {variable}");
+    let addresses = gateway.bound_addresses();
+    for address in &addresses {
+        return match status_socket::ask(*address).await {
+            None => continue,
+            Some(Answer::Silent) => Some(format!("{subject}, does not answer")),
+            Some(Answer::Status(status)) => {
+                (!status.ready).then(|| format!("{subject}, reports that {}", status.reason))
+            }
+        };
+    }
+    // Any listener counts: an older gateway, a proxy, or systemd, which starts a gateway on demand.
+    (!tcp_table::has_listener(&addresses)?).then(|| format!("nothing listens on {subject}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::io::ErrorKind;
+    use std::net::{SocketAddr, TcpListener};
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use lockd_runtime::status_socket::{Status, StatusSocket};
+
+    use super::*;
+
+    #[test]
+    fn the_program_is_searched_as_by_exec() {
+        let home = tempfile::tempdir().unwrap();
+        let at = |name: &str| home.path().join(name);
+        for (file, mode) in [("a/job", 0o644), ("b/job", 0o755), ("a/text", 0o644)] {
+            fs::create_dir_all(at(file).with_file_name("folder")).unwrap();
+            fs::write(at(file), "").unwrap();
+            fs::set_permissions(at(file), fs::Permissions::from_mode(mode)).unwrap();
+        }
+        let path = env::join_paths(["none", "a/text", "a", "b"].map(at)).unwrap();
+        for (program, fault) in [
+            ("job".into(), None),
+            (at("b/job"), None),
+            (at("a/job"), Some("is not executable")),
+            ("text".into(), Some("is not executable")),
+            ("folder".into(), Some("is not executable")),
+            ("other".into(), Some("is not in PATH")),
+            ("./job".into(), Some("does not exist")),
+        ] {
+            let expected = fault.map(|it| format!("the program {} {it}", program.display()));
+            assert_eq!(of_program(program.as_os_str(), &path), expected);
+        }
+        let doubt = of_program("PGPASSWORD=secret".as_ref(), &path).unwrap();
+        assert_eq!(doubt, "the program PGPASSWORD.. is not in PATH");
+    }
+
+    async fn doubt_about(host: &str, port: u16) -> Option<String> {
+        let gateway = Loopback::named_by(&format!("mysql://app@{host}:{port}")).unwrap();
+        let doubt = of_gateway(gateway, "URL").await?;
+        Some(doubt.replace(&format!("{host}:{port}, the gateway of URL"), "IT"))
+    }
+
+    #[tokio::test]
+    async fn a_listener_without_a_status_is_trusted_and_gets_no_connection() {
+        for (bound, of_other) in [
+            ("127.0.0.1", Some("nothing listens on IT")),
+            ("0.0.0.0", None),
+        ] {
+            let listener = TcpListener::bind((bound, 0)).unwrap();
+            let port = listener.local_addr().unwrap().port();
+            assert_eq!(doubt_about("127.0.0.1", port).await, None);
+            assert_eq!(doubt_about("localhost", port).await, None);
+            assert_eq!(doubt_about("127.0.9.9", port).await.as_deref(), of_other);
+            listener.set_nonblocking(true).unwrap();
+            assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+        }
+    }
+
+    #[tokio::test]
+    async fn gateways_with_one_port_on_different_addresses_are_told_apart() {
+        let reserved = TcpListener::bind("0.0.0.0:0").unwrap();
+        let port = reserved.local_addr().unwrap().port();
+        for (host, ready) in [(1, true), (2, false)] {
+            let socket = StatusSocket::new(SocketAddr::from(([127, 0, 0, host], port))).unwrap();
+            let reason = "it is draining".to_owned();
+            let status = Status { ready, reason };
+            tokio::spawn(async move { socket.serve(|| status.clone()).await });
+        }
+        assert_eq!(doubt_about("127.0.0.1", port).await, None);
+        let doubt = doubt_about("127.0.0.2", port).await.unwrap();
+        assert_eq!(doubt, "IT, reports that it is draining");
+    }
+}
