@@ -116,6 +116,9 @@ groups:
       # scrape may still be visible. While no leader lists the jobs, the rule repeats its own last
       # result, until an hour after the cell's last node has gone. Do not split the expression,
       # because two rules could see different scrapes.
+      #
+      # A bad run counts for 15 minutes after the next start, unless its job is forgotten. That needs
+      # earlier scrapes too, because the record of a frequent job drops the run sooner.
       - record: lock:lockd_job_trouble:current
         expr: |-
           group by (cell, lock, reason) (
@@ -126,31 +129,57 @@ groups:
                   > lockd_node_job_overdue_after_seconds
                 or lockd_node_job_start_timestamp_seconds - time() > 600,
                 "reason", "overdue", "", "")
+              or label_replace(
+                lockd_node_job_overlong_timestamp_seconds < time(), "reason", "overlong", "", "")
             )
             and on (cell, node)
             topk by (cell) (1, lockd_node_applied_entries_total and lockd_node_jobs_listed == 1)
+          )
+          or group by (cell, lock, reason) (
+            abs(time() - last_over_time(
+              lockd_node_job_bad_run_timestamp_seconds{reason!="login_unused"}[15m])) <= 15 * 60
+            and on (cell, lock) lockd_node_job_start_timestamp_seconds
           )
           or (
             lock:lockd_job_trouble:current
             unless on (cell) lockd_node_jobs_listed == 1
             and on (cell) max_over_time(lockd_node_jobs_listed[1h])
           )
+      # The host of each trouble's latest run, for the summaries. As a label of an alert, the host
+      # would restart that alert whenever it changes.
+      - record: lock:lockd_job_trouble:host
+        expr: |-
+          (
+            topk by (cell, lock, reason) (1, max by (cell, lock, reason, host) (
+              lockd_node_job_bad_run_timestamp_seconds
+              or label_replace(
+                lockd_node_job_overlong_timestamp_seconds, "reason", "overlong", "", "")
+            ))
+            or on (cell, lock, reason) topk by (cell, lock, reason) (1, lock:lockd_job_trouble:host)
+          )
+          and on (cell, lock, reason) lock:lockd_job_trouble:current
       - alert: LockdJobFailed
         expr: lock:lockd_job_trouble:current{reason="failed"}
         labels:
           severity: warning
         annotations:
           runbook_url: docs/operate/monitoring.md#jobs
-          summary: Job {{ $labels.lock }} has failed
+          summary: >-
+            Job {{ $labels.lock }} has failed
+            {{- range printf "lock:lockd_job_trouble:host{cell=%q,lock=%q,reason=%q}"
+            $labels.cell $labels.lock $labels.reason | query }} on {{ .Labels.host }}{{ end }}
           description: >-
-            `lockd runs {{ $labels.lock }}` shows the host and the exit code.
+            `lockd runs {{ $labels.lock }}` shows the exit code. The job's output is on its host.
       - alert: LockdJobTimedOut
         expr: lock:lockd_job_trouble:current{reason="timed_out"}
         labels:
           severity: warning
         annotations:
           runbook_url: docs/operate/monitoring.md#jobs
-          summary: Job {{ $labels.lock }} was ended for exceeding --at-most
+          summary: >-
+            Job {{ $labels.lock }} was ended for exceeding --at-most
+            {{- range printf "lock:lockd_job_trouble:host{cell=%q,lock=%q,reason=%q}"
+            $labels.cell $labels.lock $labels.reason | query }} on {{ .Labels.host }}{{ end }}
           description: >-
             `lockd runs {{ $labels.lock }}` shows the host, and how long earlier runs took.
       - alert: LockdJobLost
@@ -159,7 +188,10 @@ groups:
           severity: warning
         annotations:
           runbook_url: docs/operate/monitoring.md#jobs
-          summary: Job {{ $labels.lock }} lost its lock before it finished
+          summary: >-
+            Job {{ $labels.lock }} lost its lock before it finished
+            {{- range printf "lock:lockd_job_trouble:host{cell=%q,lock=%q,reason=%q}"
+            $labels.cell $labels.lock $labels.reason | query }} on {{ .Labels.host }}{{ end }}
           description: >-
             It was killed, frozen or cut off, or an operator broke its lock.
             `lockd runs {{ $labels.lock }}` shows the host.
@@ -169,7 +201,10 @@ groups:
           severity: warning
         annotations:
           runbook_url: docs/operate/monitoring.md#jobs
-          summary: Job {{ $labels.lock }} did not use its fenced login
+          summary: >-
+            Job {{ $labels.lock }} did not use its fenced login
+            {{- range printf "lock:lockd_job_trouble:host{cell=%q,lock=%q,reason=%q}"
+            $labels.cell $labels.lock $labels.reason | query }} on {{ .Labels.host }}{{ end }}
           description: >-
             Its writes were probably not fenced. Look for a sourced .env file, cached settings or
             a variable that is expanded too early.
@@ -182,8 +217,32 @@ groups:
           summary: Job {{ $labels.lock }} is overdue
           description: >-
             Its scheduler has not started it, its lock is still held, or a wrong clock has dated
-            its last run in the future.
+            its last run in the future. Or its --cron, --timezone or --every does not match the
+            scheduler.
             `lockd runs {{ $labels.lock }}` shows the last run.
+      - alert: LockdJobOverlong
+        expr: lock:lockd_job_trouble:current{reason="overlong"}
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: docs/operate/monitoring.md#jobs
+          summary: >-
+            Job {{ $labels.lock }} may be hung
+            {{- range printf "lock:lockd_job_trouble:host{cell=%q,lock=%q,reason=%q}"
+            $labels.cell $labels.lock $labels.reason | query }} on {{ .Labels.host }}{{ end }}
+          description: >-
+            Its run has outlasted the interval of its --cron or --every, and no other can start.
+            `lockd who {{ $labels.lock }}` shows the process. --at-most ends such runs.
+      - alert: LockdJobTableNearlyFull
+        expr: max by (cell) (lockd_node_jobs) >= 0.9 * 10000
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: docs/operate/monitoring.md#jobs
+          summary: Cell {{ $labels.cell }} has {{ $value }} of at most 10000 jobs on record
+          description: >-
+            At the limit, no job with a new name runs. Remove retired jobs with
+            `lockd runs NAME --forget`, and keep dates and ids out of the jobs' names.
       - alert: LockdJobsUnlisted
         expr: >-
           max by (cell) (lockd_node_jobs_listed) == 0

@@ -85,7 +85,7 @@ async fn hold_with_the_library() {
 
 #[tokio::test]
 #[ignore = "takes half a minute"]
-async fn troubled_jobs_fire_their_alerts_until_a_good_run() {
+async fn troubled_jobs_fire_their_alerts_through_an_outage_and_a_good_run() {
     let mut site = Monitored::start().await;
     let good = format!("psql $URL -c '{WRITE}'");
     let direct = site.bed.server.url("app", &site.bed.database);
@@ -120,7 +120,11 @@ async fn troubled_jobs_fire_their_alerts_until_a_good_run() {
         let mut again = site.lockd(&once(&format!("{name} --again")), &good);
         until(async || again.output().unwrap().status.success()).await;
     }
-    site.until_firing(&[]).await;
+    // Only the unused login's alert ends at once. The others last for 15 more minutes.
+    let [failed, _, lost, timed_out] = troubles;
+    site.until_series("lockd_node_job_trouble", 0).await;
+    let lasting = site.until_firing(&[failed, lost, timed_out]).await;
+    assert!(lasting.iter().all(|start| since.contains(start)));
 }
 
 /// A cell, a gateway and its database, with a Prometheus that scrapes the first two.

@@ -158,7 +158,11 @@ pub const EXPIRIES_PER_TURN_MAX: usize = 1024;
 /// ones are only counted.
 pub const EXPIRIES_LOGGED_MAX: u32 = 20;
 
-/// The window of the rate limit on log lines about expired holders.
+/// The maximum number of bad runs that a node logs in one [`EXPIRIES_LOG_WINDOW`]. A database's
+/// outage fails all jobs of a tick at once.
+pub const BAD_RUNS_LOGGED_MAX: u32 = 1000;
+
+/// The window of the rate limit on log lines about expired holders and bad runs.
 pub const EXPIRIES_LOG_WINDOW: Duration = Duration::from_secs(10);
 
 /// The maximum number of locks that the log line about an expired holder names.

@@ -76,7 +76,7 @@ use address_book::AddressBook;
 use answers::OwnQuestion;
 use clients::{Clients, ConnectionId, Outgoing};
 use compaction::{CompactFailure, Compaction, CompactionBounds};
-use expiries::ExpiryRate;
+use expiries::LogRate;
 use gathering::Gathering;
 use history::HistoryBounds;
 use leading::Leading;
@@ -173,7 +173,7 @@ pub struct Core {
     damage: Damage,
     counts: Counts,
     expired_locks: metrics::ExpiredLocks,
-    expiry_rate: ExpiryRate,
+    log_rate: LogRate,
     /// The first slot that the log keeps; `None` until this node's first write to its store.
     log_first: Option<Slot>,
     clients: Clients,
@@ -226,7 +226,7 @@ impl Core {
             damage: Damage::default(),
             counts: Counts::default(),
             expired_locks: metrics::ExpiredLocks::default(),
-            expiry_rate: ExpiryRate::default(),
+            log_rate: LogRate::default(),
             log_first: None,
             clients: Clients::default(),
             proposals: Proposals::default(),
@@ -399,7 +399,7 @@ impl Core {
             self.replica.handle(now, Input::Tick);
         }
         self.judge_by_the_clock(now);
-        self.expiry_rate.tick(now);
+        self.log_rate.tick(now);
         let mut work = Work {
             peers_changed: self.expects_another(),
             ..Work::default()
@@ -589,7 +589,7 @@ impl Core {
             self.counts.applied(waits, &effects);
             self.tell_spans(now, entry.slot, &effects);
             self.log_expiries(now, &effects);
-            self.note_expired_locks(now, &effects);
+            self.note_ended_grants(now, &effects);
         }
         for effect in effects.drain(..) {
             match effect {

@@ -1,16 +1,19 @@
-//! The leader's log of sessions that expired while they held locks. Only observes: no lease and no
-//! replicated state depends on this module.
+//! The leader's log of sessions that expired while they held locks, and of jobs' bad runs. Only
+//! observes: no lease and no replicated state depends on this module.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lockd_protocol::SessionId;
+use lockd_protocol::client::runs::Run;
 use lockd_protocol::client::{Change, EndReason, Holder};
+use lockd_protocol::{LockName, SessionId};
 use paxos::Time;
 
 use super::Core;
 use super::clients::{Clients, ConnectionId};
-use crate::limits::{EXPIRED_LOCKS_NAMED_MAX, EXPIRIES_LOG_WINDOW, EXPIRIES_LOGGED_MAX};
+use crate::limits::{
+    BAD_RUNS_LOGGED_MAX, EXPIRED_LOCKS_NAMED_MAX, EXPIRIES_LOG_WINDOW, EXPIRIES_LOGGED_MAX,
+};
 use crate::state::{Effect, State};
 
 /// Details of sessions that a leader keeps for its log, because the connection and the replicated
@@ -49,33 +52,50 @@ impl Remembered {
     }
 }
 
-/// The rate limit of the log lines about expired holders.
+/// The rate limit of the log lines about expired holders and bad runs.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "model", derive(Clone))]
-pub(super) struct ExpiryRate {
+pub(super) struct LogRate {
     /// The end of the current window; `None` until the next line begins one.
     until: Option<Time>,
-    logged: u32,
-    suppressed: u64,
+    expiries: u32,
+    bad_runs: u32,
 }
 
-impl ExpiryRate {
+impl LogRate {
     /// Counts an expiry, and returns whether it may be logged.
-    fn allows(&mut self, now: Time) -> bool {
-        let window = EXPIRIES_LOG_WINDOW.as_micros() as u64;
-        self.until.get_or_insert(now.plus_micros(window));
-        let allowed = self.logged < EXPIRIES_LOGGED_MAX;
-        self.logged += u32::from(allowed);
-        self.suppressed += u64::from(!allowed);
-        allowed
+    fn allows_expiry(&mut self, now: Time) -> bool {
+        self.open_window(now);
+        self.expiries = self.expiries.saturating_add(1);
+        self.expiries <= EXPIRIES_LOGGED_MAX
     }
 
-    /// Ends the window if it is over, and logs the number of expiries that it suppressed.
+    /// Counts a bad run, and returns whether it may be logged.
+    fn allows_bad_run(&mut self, now: Time) -> bool {
+        self.open_window(now);
+        self.bad_runs = self.bad_runs.saturating_add(1);
+        self.bad_runs <= BAD_RUNS_LOGGED_MAX
+    }
+
+    fn open_window(&mut self, now: Time) {
+        let window = EXPIRIES_LOG_WINDOW.as_micros() as u64;
+        self.until.get_or_insert(now.plus_micros(window));
+    }
+
+    /// Ends the window if it is over, and logs the number of lines that it suppressed.
     pub(super) fn tick(&mut self, now: Time) {
         if self.until.is_none_or(|until| now < until) {
             return;
         }
-        let sessions = std::mem::take(self).suppressed;
+        let counted = std::mem::take(self);
+        let runs = counted.bad_runs.saturating_sub(BAD_RUNS_LOGGED_MAX);
+        if runs > 0 {
+            tracing::warn!(
+                runs,
+                "further runs ended badly, too many to log each; see `lockd runs`"
+            );
+        }
+        let sessions = counted.expiries.saturating_sub(EXPIRIES_LOGGED_MAX);
         if sessions > 0 {
             tracing::warn!(
                 sessions,
@@ -87,6 +107,20 @@ impl ExpiryRate {
 }
 
 impl Core {
+    /// Logs a run that failed, timed out or was lost, because the job's record soon forgets it.
+    pub(super) fn log_bad_run(&mut self, now: Time, job: &LockName, run: &Run) {
+        if self.log_rate.allows_bad_run(now) {
+            tracing::warn!(
+                lock = job.as_str(),
+                result = run.result.to_string(),
+                host = run.host,
+                identity = run.identity,
+                token = run.token.0,
+                "a job's run ended badly; its output is on its host"
+            );
+        }
+    }
+
     /// Logs each session that an applied entry expired while it held locks.
     pub(super) fn log_expiries(&mut self, now: Time, effects: &[Effect]) {
         let Some(leading) = &mut self.leading else {
@@ -104,7 +138,8 @@ impl Core {
                 _ => continue,
             };
             let details = leading.remembered.0.remove(&session).unwrap_or_default();
-            if reason == EndReason::Expired && !lost.is_empty() && self.expiry_rate.allows(now) {
+            if reason == EndReason::Expired && !lost.is_empty() && self.log_rate.allows_expiry(now)
+            {
                 let route = self.clients.route(session);
                 let address = route.and_then(|connection| self.clients.address(connection));
                 tracing::warn!(
@@ -130,5 +165,21 @@ fn name_locks(grants: &[&Holder]) -> String {
     match others.len() {
         0 => names,
         others => format!("{names} and {others} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bad_runs_have_their_own_limit_in_each_window() {
+        let mut rate = LogRate::default();
+        assert!((0..BAD_RUNS_LOGGED_MAX).all(|_| rate.allows_bad_run(Time(0))));
+        assert!(!rate.allows_bad_run(Time(0)));
+        assert!(rate.allows_expiry(Time(0)));
+        let later = Time(EXPIRIES_LOG_WINDOW.as_micros() as u64);
+        rate.tick(later);
+        assert!(rate.allows_bad_run(later));
     }
 }

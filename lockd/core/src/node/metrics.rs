@@ -11,7 +11,7 @@ use paxos::message::{Body, Message};
 use paxos::{Slot, Time};
 
 pub(super) use self::jobs::ExpiredLocks;
-pub use self::jobs::{JobMetrics, JobPage};
+pub use self::jobs::{DatedRun, JobMetrics, JobPage};
 use super::Core;
 use crate::state::Effect;
 

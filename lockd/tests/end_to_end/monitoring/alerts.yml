@@ -268,6 +268,92 @@ tests:
         exp_samples:
           - { labels: '{alertname="LockdJobFailed", lock="bad"}', value: 10 }
 
+  - name: a run hangs on a Friday, beside one that ends within the margin
+    interval: 1m
+    input_series:
+      - *up
+      - &listed { series: 'lockd_node_jobs_listed{cell="a", node="1"}', values: "1+0x40" }
+      - &log { series: 'lockd_node_applied_entries_total{cell="a", node="1"}', values: "1+1x40" }
+      - series: 'lockd_node_job_overlong_timestamp_seconds{cell="a", node="1", lock="a", host="x"}'
+        values: "1500+0x29 stale"
+      - series: 'lockd_node_job_overlong_timestamp_seconds{cell="a", node="1", lock="b", host="y"}'
+        values: "1500+0x24 stale"
+    promql_expr_test:
+      - expr: 'sum by (alertname, lock) (count_over_time(ALERTS{alertstate="firing"}[3h]))'
+        eval_time: 40m
+        exp_samples: [{ labels: '{alertname="LockdJobOverlong", lock="a"}', value: 4 }]
+    alert_rule_test:
+      - alertname: LockdJobOverlong
+        eval_time: 26m
+        exp_alerts:
+          - exp_labels: { cell: a, lock: a, reason: overlong, severity: warning }
+            exp_annotations:
+              runbook_url: docs/operate/monitoring.md#jobs
+              summary: Job a may be hung on x
+              description: >-
+                Its run has outlasted the interval of its --cron or --every, and no other can start.
+                `lockd who a` shows the process. --at-most ends such runs.
+
+  - name: a failure on a second host changes only the summary, which outlasts the record
+    interval: 1m
+    input_series:
+      - *up
+      - *listed
+      - *log
+      - series: 'lockd_node_job_start_timestamp_seconds{cell="a", node="1", lock="a\"b"}'
+        values: "0+60x40"
+      - series: >-
+          lockd_node_job_bad_run_timestamp_seconds{cell="a", node="1", lock="a\"b",
+          reason="failed", host="x"}
+        values: "0+0x4 stale"
+      - series: >-
+          lockd_node_job_bad_run_timestamp_seconds{cell="a", node="1", lock="a\"b",
+          reason="failed", host="y"}
+        values: "_x5 300+0x8 stale"
+    promql_expr_test:
+      - expr: 'max(count_over_time(ALERTS{alertstate="firing"}[3h]))'
+        eval_time: 40m
+        exp_samples: [{ labels: "{}", value: 21 }]
+    alert_rule_test:
+      - alertname: LockdJobFailed
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { cell: a, lock: a"b, reason: failed, severity: warning }
+            exp_annotations:
+              runbook_url: docs/operate/monitoring.md#jobs
+              summary: Job a"b has failed on y
+              description: >-
+                `lockd runs a"b` shows the exit code. The job's output is on its host.
+
+  - name: neither a forgotten job nor a date in the future keeps a bad run's alert
+    interval: 1m
+    input_series:
+      - *up
+      - *listed
+      - *log
+      - series: 'lockd_node_job_start_timestamp_seconds{cell="a", node="1", lock="a"}'
+        values: "0+0x2 stale"
+      - series: 'lockd_node_job_bad_run_timestamp_seconds{cell="a", lock="a", reason="lost"}'
+        values: "0+0x2 stale"
+      - series: 'lockd_node_job_start_timestamp_seconds{cell="a", node="1", lock="b"}'
+        values: "0+0x20"
+      - series: 'lockd_node_job_bad_run_timestamp_seconds{cell="a", lock="b", reason="lost"}'
+        values: "86400+0x20"
+    promql_expr_test:
+      - expr: 'sum by (alertname, lock) (count_over_time(ALERTS{alertstate="firing"}[3h]))'
+        eval_time: 20m
+        exp_samples: [{ labels: '{alertname="LockdJobLost", lock="a"}', value: 3 }]
+
+  - name: the table of jobs fills up
+    interval: 1m
+    input_series:
+      - *up
+      - { series: 'lockd_node_jobs{cell="a", node="1"}', values: "8999 9000 10000 8999" }
+    promql_expr_test:
+      - expr: 'sum by (alertname) (count_over_time(ALERTS{alertstate="firing"}[3h]))'
+        eval_time: 3m
+        exp_samples: [{ labels: '{alertname="LockdJobTableNearlyFull"}', value: 2 }]
+
   - name: a leader stops listing its jobs
     interval: 1m
     input_series:

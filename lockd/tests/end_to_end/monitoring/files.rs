@@ -5,8 +5,9 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use lockd_client::protocol::limits::{JOBS_MAX, RUNS_KEPT};
 use lockd_servers::{Server, prometheus};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{documented, nodes_with_each};
 use crate::cli_support::wait_until;
@@ -108,10 +109,16 @@ fn alerts_and_dashboard_work_in_a_real_prometheus() {
     assert!(firing.is_empty(), "{firing:?}");
 
     nodes.operate(&["once", "broken", "--every", "1d", "--", "false"]);
-    wait_until("the failed job has an alert", || {
-        let alert = "ALERTS{alertname=\"LockdJobFailed\", lock=\"broken\"}";
-        prometheus.query(alert).len() == 1
-    });
+    nodes.succeed(&["once", "broken", "--every", "1d", "--again", "--", "true"]);
+    wait_until(
+        "the mended job's failure has an alert with its host",
+        || {
+            let is_mended = r#"lockd_node_job_success_timestamp_seconds{lock="broken"}"#;
+            let alerts = || prometheus.ask("/api/v1/alerts").to_string();
+            !prometheus.query(is_mended).is_empty()
+                && alerts().contains("Job broken has failed on ")
+        },
+    );
 
     let dashboard: Value = serde_json::from_str(DASHBOARD).expect("JSON");
     let mut ids = BTreeSet::new();
@@ -144,15 +151,10 @@ fn alerts_and_dashboard_work_in_a_real_prometheus() {
 fn each_alert_fires_only_after_its_duration() {
     let tests =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/end_to_end/monitoring/alerts.yml");
-    let output = Command::new("promtool")
-        .args(["test", "rules"])
-        .arg(&tests)
-        .output();
-    let output = output.expect("it is installed");
-    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
+    test_rules(&tests);
     let alerts = std::fs::read_to_string(deployed("alerts.yml")).expect("alerts");
     let tests = std::fs::read_to_string(&tests).expect("tests");
+    assert!(alerts.contains(&format!("(lockd_node_jobs) >= 0.9 * {JOBS_MAX}\n")));
     let links = alerts
         .lines()
         .filter_map(|line| line.split_once("runbook_url: "));
@@ -170,4 +172,57 @@ fn each_alert_fires_only_after_its_duration() {
             assert!(tests.contains(&format!("{alert:?}")), "{alert} has no test");
         }
     }
+}
+
+/// Minutely jobs end badly in each second between two scrapes, and succeed a second later.
+#[test]
+fn a_bad_run_alerts_for_15_minutes_whatever_the_phase_of_the_scrapes() {
+    const SCRAPE: usize = 15;
+    const END: usize = 18 * 60;
+    let mut input = Vec::new();
+    let mut export = |name: &str, labels: &str, value: &dyn Fn(usize) -> Option<usize>| {
+        let sample = |second| value(second).map_or("stale".to_owned(), |it| it.to_string());
+        let values = Vec::from_iter((0..=END).step_by(SCRAPE).map(sample)).join(" ");
+        let series = format!("lockd_node_{name}{{cell='a',node='1',{labels}}}");
+        input.push(json!({ "series": series, "values": values }));
+    };
+    export("jobs_listed", "", &|_| Some(1));
+    export("applied_entries_total", "", &Some);
+    for reason in ["failed", "timed_out", "lost"] {
+        for end in 60..60 + SCRAPE {
+            let lock = format!("lock='{reason}-{end}'");
+            let fault = format!("{lock},reason='{reason}'");
+            let remembered = end..end + (RUNS_KEPT - 1) * 60;
+            let date = |now| if now == end { end - 60 } else { end + 1 };
+            let bad_run = |now| remembered.contains(&now).then(|| date(now));
+            export("job_start_timestamp_seconds", &lock, &Some);
+            export("job_trouble", &fault, &|now| (now == end).then_some(1));
+            export("job_bad_run_timestamp_seconds", &fault, &bad_run);
+        }
+    }
+    let seconds = format!("count_over_time(ALERTS{{lock!=''}}[1h]) * {SCRAPE}");
+    let expected = ["Failed", "TimedOut", "Lost"]
+        .map(|it| json!({ "labels": format!("{{alertname='LockdJob{it}'}}"), "value": SCRAPE }));
+    let check = json!({
+        "expr": format!("count by (alertname) ({seconds} >= 900 <= 900 + {SCRAPE})"),
+        "eval_time": format!("{END}s"),
+        "exp_samples": expected,
+    });
+    let interval = format!("{SCRAPE}s");
+    let tests = json!({
+        "rule_files": [deployed("alerts.yml")],
+        "evaluation_interval": interval,
+        "tests": [{ "interval": interval, "input_series": input, "promql_expr_test": [check] }],
+    });
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, tests.to_string()).expect("written");
+    test_rules(file.path());
+}
+
+fn test_rules(tests: &Path) {
+    let mut promtool = Command::new("promtool");
+    let output = promtool.args(["test", "rules"]).arg(tests).output();
+    let output = output.expect("it is installed");
+    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{said}");
 }

@@ -16,6 +16,8 @@ use crate::nodes::Nodes;
 /// The number of jobs that have a name of their own.
 const NAMED: usize = 7;
 
+const HOST: &str = "nightly-export-29315520-x7k2p";
+
 /// Records a run from second 60 to second 90. Without an `end`, the run is lost.
 async fn run(client: Client, name: String, end: Option<(RunResult, LoginUse)>) {
     let guard = client.lock(name.as_str()).acquire().await.expect("free");
@@ -24,7 +26,7 @@ async fn run(client: Client, name: String, end: Option<(RunResult, LoginUse)>) {
         token,
         schedule: Schedule::regular(Millis(60_000)),
         tick: Timestamp(60_000),
-        host: "nightly-export-29315520-x7k2p".to_owned(),
+        host: HOST.to_owned(),
         at: Timestamp(60_000),
         has_login: true,
     };
@@ -94,6 +96,31 @@ fn each_leader_exports_all_jobs_and_a_node_without_a_majority_none() {
 }
 
 #[test]
+fn the_leader_logs_each_bad_run_once() {
+    let nodes = Nodes::started_with(1);
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().build().expect("a runtime");
+    runtime.block_on(record_runs(&nodes, 1));
+    nodes.succeed(&["lock", "hung", "--", "true"]);
+    nodes.operate(&["once", "last", "--every", "1d", "--", "false"]);
+    let last = r#"lock="last""#;
+    wait_until("the last run is logged", || nodes.log(1).contains(last));
+    let expected = [
+        &format!(r#"result="failed (signal 9)" host="{HOST}""#),
+        r#"lock="hung" result="timed out""#,
+        r#"lock="killed" result="lost""#,
+        r#"lock="mended" result="failed (exit code 1)""#,
+        last,
+    ];
+    let log = nodes.log(1);
+    let lines = Vec::from_iter(log.lines().filter(|line| line.contains("ended badly")));
+    assert_eq!(lines.len(), expected.len(), "{log}");
+    for (line, expected) in lines.iter().zip(expected) {
+        assert!(line.contains(expected), "{line}");
+    }
+}
+
+#[test]
 #[ignore = "records 10,000 jobs"]
 fn one_scrape_has_the_most_jobs_that_a_cell_remembers() {
     expect_exported(JOBS_MAX);
@@ -145,6 +172,10 @@ fn expect_exported(jobs: usize) {
     let times = ["start_timestamp", "success_timestamp", "overdue_after"];
     let times = times.map(|it| value(&page, &format!("lockd_node_job_{it}_seconds"), "mended"));
     assert_eq!(times, [60.0, 90.0, 660.0]);
+    let hidden = format!(r#""mended",reason="failed",host="{HOST}"}} 60"#);
+    let bad_runs = series(&page, "lockd_node_job_bad_run");
+    assert!(bad_runs.contains(&hidden.as_str()), "{bad_runs:?}");
+    assert_eq!(bad_runs.len(), troubles.len() + 1);
 
     nodes.kill(leader);
     let others = [leader % 3 + 1, (leader + 1) % 3 + 1];

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use lockd_protocol::client::runs::{Job, Run, Timestamp};
+use lockd_protocol::client::runs::{Job, Run, RunResult, Schedule, Timestamp};
 use lockd_protocol::client::{Answer, Change};
 use lockd_protocol::{LockName, Millis};
 use paxos::Time;
@@ -22,22 +22,63 @@ pub struct JobMetrics {
     pub overdue_after: Millis,
     /// The fault of the latest run that has ended, if it had one.
     pub trouble: Option<&'static str>,
+    /// The latest remembered run with each fault. It is dated by its successor's start, because a
+    /// lost run has no end, and by its own start until then.
+    pub bad_runs: Vec<(&'static str, DatedRun)>,
+    /// The run in progress, dated by the time at which it outlasts its interval and the margin.
+    pub overlong: Option<DatedRun>,
+}
+
+/// A run's host, and the time from which its alert counts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DatedRun {
+    pub host: String,
+    pub at: Timestamp,
 }
 
 impl From<Job> for JobMetrics {
     fn from(job: Job) -> JobMetrics {
-        let trouble = |run: &Run| match run.result.is_bad() {
-            true => Some(run.result.name()),
-            false => run.left_login_unused().then_some("login_unused"),
-        };
+        // The recorded `overdue_after` may span a weekend, or be shorter than the interval.
+        let limit = Schedule::regular(job.schedule.every).overdue_after;
+        let running = job
+            .runs
+            .first()
+            .filter(|it| it.result == RunResult::Running);
         JobMetrics {
             start: job.runs.first().map(|run| run.start),
-            trouble: job.last_ended().and_then(trouble),
+            trouble: job.last_ended().and_then(fault),
+            bad_runs: bad_runs(&job.runs),
+            overlong: running.map(|run| DatedRun {
+                host: run.host.clone(),
+                at: Timestamp(run.start.0.saturating_add(limit.0)),
+            }),
             success: job.last_success.and_then(|run| run.end),
             overdue_after: job.schedule.overdue_after,
             name: job.name,
         }
     }
+}
+
+fn fault(run: &Run) -> Option<&'static str> {
+    match run.result.is_bad() {
+        true => Some(run.result.name()),
+        false => run.left_login_unused().then_some("login_unused"),
+    }
+}
+
+fn bad_runs(runs: &[Run]) -> Vec<(&'static str, DatedRun)> {
+    let mut found = Vec::new();
+    let mut next_start = None;
+    for run in runs {
+        let at = next_start.replace(run.start).unwrap_or(run.start);
+        if let Some(fault) = fault(run)
+            && found.iter().all(|(known, _)| *known != fault)
+        {
+            let host = run.host.clone();
+            found.push((fault, DatedRun { host, at }));
+        }
+    }
+    found
 }
 
 /// The metrics of consecutive jobs, in order of name.
@@ -90,20 +131,22 @@ impl Core {
         }
     }
 
-    /// Remembers the expired locks of an entry, except those whose loss a job's record shows.
-    pub(in crate::node) fn note_expired_locks(&mut self, now: Time, effects: &[Effect]) {
+    /// Logs the bad runs whose grants an entry has ended, and remembers its other expired locks.
+    pub(in crate::node) fn note_ended_grants(&mut self, now: Time, effects: &[Effect]) {
         // A new leader first applies old entries, which must not raise their alerts again.
         if !self.is_established() {
             return;
         }
         for effect in effects {
             if let Effect::Changed(event) = effect
-                && event.change == Change::Expired
+                && event.change.is_end()
             {
                 let (lock, token) = (&event.holder.lock, event.holder.token);
                 let runs = self.state.job(lock).map(|job| job.runs).unwrap_or_default();
-                if runs.iter().all(|run| run.token != token) {
-                    self.expired_locks.note(now, lock);
+                match runs.iter().find(|run| run.token == token) {
+                    Some(run) if run.result.is_bad() => self.log_bad_run(now, lock, run),
+                    None if event.change == Change::Expired => self.expired_locks.note(now, lock),
+                    _ => {}
                 }
             }
         }
@@ -112,7 +155,60 @@ impl Core {
 
 #[cfg(test)]
 mod tests {
+    use lockd_protocol::Token;
+    use lockd_protocol::client::runs::LoginUse;
+
     use super::*;
+
+    const MINUTE: u64 = 60_000;
+
+    /// Builds the metrics of a minutely job. Run N starts in minute N, on host N.
+    fn metrics_after(results: &[RunResult]) -> JobMetrics {
+        let run = |(n, result): (usize, &RunResult)| Run {
+            tick: Timestamp(n as u64 * MINUTE),
+            host: n.to_string(),
+            identity: String::new(),
+            token: Token(n as u64),
+            start: Timestamp(n as u64 * MINUTE),
+            end: None,
+            result: *result,
+            login: LoginUse::NotGiven,
+        };
+        JobMetrics::from(Job {
+            name: LockName::new("job").unwrap(),
+            schedule: Schedule {
+                every: Millis(MINUTE),
+                overdue_after: Millis(63 * 60 * MINUTE),
+            },
+            runs: results.iter().enumerate().map(run).rev().collect(),
+            last_success: None,
+        })
+    }
+
+    fn dated(host: &str, minute: u64) -> DatedRun {
+        let (host, at) = (host.to_owned(), Timestamp(minute * MINUTE));
+        DatedRun { host, at }
+    }
+
+    #[test]
+    fn later_runs_hide_no_kind_of_fault() {
+        use RunResult::*;
+        let metrics = metrics_after(&[Failed(1), Lost, Signalled(9), Succeeded, TimedOut]);
+        let expected = [
+            ("timed_out", dated("4", 4)),
+            ("failed", dated("2", 3)),
+            ("lost", dated("1", 2)),
+        ];
+        assert_eq!(metrics.bad_runs, expected);
+        assert_eq!(metrics.overlong, None);
+    }
+
+    #[test]
+    fn a_run_is_overlong_after_its_interval_and_the_default_margin() {
+        let metrics = metrics_after(&[RunResult::Succeeded, RunResult::Running]);
+        assert_eq!(metrics.overlong, Some(dated("1", 1 + 1 + 10)));
+        assert_eq!(metrics.bad_runs, []);
+    }
 
     #[test]
     fn expired_locks_are_distinct_bounded_and_forgotten() {

@@ -111,6 +111,22 @@ impl Collector for ByLock {
             Some((labels, 1))
         });
         gauges(&mut out, "job_trouble", help, troubles)?;
+        let help = "Unix time of the start that followed a job's latest run with this fault";
+        let bad_runs = self.jobs.iter().flat_map(|job| {
+            job.bad_runs.iter().map(|(reason, run)| {
+                let (lock, host) = (job.name.as_str(), run.host.as_str());
+                let labels = [("lock", lock), ("reason", *reason), ("host", host)];
+                (labels, run.at.0 / 1000)
+            })
+        });
+        gauges(&mut out, "job_bad_run_timestamp_seconds", help, bad_runs)?;
+        let help = "Unix time at which a job's run in progress outlasts its interval and a margin";
+        let running = self.jobs.iter().filter_map(|job| {
+            let run = job.overlong.as_ref()?;
+            let labels = [("lock", job.name.as_str()), ("host", run.host.as_str())];
+            Some((labels, run.at.0 / 1000))
+        });
+        gauges(&mut out, "job_overlong_timestamp_seconds", help, running)?;
         let help = "Locks that have just expired, unless their holder was a recorded run";
         let expired = self.expired.iter().map(|it| ([("lock", it.as_str())], 1));
         gauges(&mut out, "recently_expired", help, expired)
