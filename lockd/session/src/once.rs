@@ -10,20 +10,26 @@
 //! Only the holder writes the record, so no run can start between the read and the write of step 3.
 //! A held lock decides nothing, because its holder may die before it records a run.
 //!
+//! A *doubtful* machine, on which the job would probably fail, repeats step 1 for [`HEAD_START`].
+//! Then it competes too, so that a failure of all machines is still recorded.
+//!
 //! The driver carries out each [`Action`], and passes the result to [`Once::handle`].
+
+mod tick;
 
 use std::time::Duration;
 
 use lockd_protocol::Millis;
-use lockd_protocol::client::runs::{Job, Run, Timestamp};
+use lockd_protocol::client::runs::{Job, Run, Schedule, Timestamp};
 
+pub use self::tick::{Calendar, MISSED_MAX, Notice, Tick, are_close};
 use crate::{Backoff, Time};
 
 /// Start times are rounded down to this unit, which is also the shortest interval of a schedule.
 pub const TICK: Millis = Millis(60_000);
 
-/// The greatest distance at which a remembered tick serves another one.
-const TOLERANCE_MAX: Millis = Millis(10 * TICK.0);
+/// The longest time for which a doubtful machine lets the others go first.
+pub const HEAD_START: Duration = Duration::from_secs(10);
 
 /// The longest time for which a command tries to serve its tick.
 const PATIENCE_MAX: Duration = Duration::from_secs(5 * 60);
@@ -83,12 +89,30 @@ pub enum Verdict {
     Unconfirmed,
 }
 
+/// The facts that decide whether a command lets other machines go first.
+#[derive(Clone, Debug)]
+pub struct Machine {
+    /// The name under which the machine records its runs.
+    pub host: String,
+    /// Whether a local check has found a reason why the job would fail here.
+    pub has_fault: bool,
+}
+
+impl Machine {
+    fn is_doubtful(&self, job: Option<&Job>) -> bool {
+        let own = job.and_then(|job| job.runs.iter().find(|run| run.host == self.host));
+        self.has_fault || own.is_some_and(|run| run.result.is_bad())
+    }
+}
+
 /// One command's attempt to serve its tick.
 #[derive(Debug)]
 pub struct Once {
-    tick: Timestamp,
-    every: Millis,
+    tick: Tick,
     again: bool,
+    /// The machine that may have to wait, until the first read has decided that.
+    machine: Option<Machine>,
+    compete_at: Time,
     give_up_at: Time,
     pauses: Backoff,
     action: Action,
@@ -102,11 +126,19 @@ impl Once {
     /// runs a tick that is served.
     #[must_use]
     pub fn new(now: Time, wall: Timestamp, every: Millis, again: bool, seed: u64) -> Once {
+        let tick = Tick::by_interval(wall, Schedule::regular(every));
+        Once::for_tick(now, tick, again, seed)
+    }
+
+    /// Like [`Once::new`], for a tick of any schedule.
+    #[must_use]
+    pub fn for_tick(now: Time, tick: Tick, again: bool, seed: u64) -> Once {
         Once {
-            tick: Timestamp(wall.0 - wall.0 % TICK.0),
-            every,
+            give_up_at: now.after(patience(tick.every())),
+            tick,
             again,
-            give_up_at: now.after(patience(every)),
+            machine: None,
+            compete_at: Time::default(),
             pauses: Backoff::new(PAUSE_MIN, PAUSE_MAX, seed),
             action: Action::Read,
             is_holder: false,
@@ -114,10 +146,15 @@ impl Once {
         }
     }
 
-    /// Returns the command's start time, rounded down to the minute.
+    /// Lets other machines go first if this one is doubtful. Call it before the first action.
+    pub fn yield_if_doubtful(&mut self, machine: Machine) {
+        self.machine = Some(machine);
+    }
+
+    /// Returns the minute that the command's run records as its tick.
     #[must_use]
     pub fn tick(&self) -> Timestamp {
-        self.tick
+        self.tick.recorded()
     }
 
     /// Returns the step that the driver has to carry out now.
@@ -153,26 +190,28 @@ impl Once {
     }
 
     fn judge(&mut self, now: Time, job: Option<&Job>) -> Action {
-        match job.and_then(|job| self.serving(job)) {
+        if self.machine.take().is_some_and(|it| it.is_doubtful(job)) {
+            // If the cell has answered late, the wait must leave time to compete.
+            let latest = self.give_up_at.before(HEAD_START);
+            self.compete_at = now.after(HEAD_START).min(latest);
+        }
+        match job.and_then(|job| self.tick.serving(job)) {
             Some(run) if !self.again => self.end(Verdict::Served(run.clone())),
             // After a long freeze of this process, the record may have dropped this tick's run.
             _ if now >= self.give_up_at => self.end(Verdict::GaveUp),
             _ if self.is_holder => Action::RecordStart,
+            _ if now < self.compete_at => self.pause(now, self.compete_at),
             _ => Action::Acquire,
         }
     }
 
-    /// Returns the latest run that serves this command's tick.
-    fn serving<'a>(&self, job: &'a Job) -> Option<&'a Run> {
-        job.runs.iter().chain(&job.last_success).find(|run| {
-            let apart = run.tick.0.abs_diff(self.tick.0);
-            apart <= TOLERANCE_MAX.0 && 2 * apart < self.every.0
-        })
+    fn pause(&mut self, now: Time, limit: Time) -> Action {
+        Action::Pause(now.after(self.pauses.next_delay()).min(limit))
     }
 
     fn retry(&mut self, now: Time) -> Action {
         match now < self.give_up_at {
-            true => Action::Pause(now.after(self.pauses.next_delay()).min(self.give_up_at)),
+            true => self.pause(now, self.give_up_at),
             false => self.end(Verdict::GaveUp),
         }
     }

@@ -32,8 +32,13 @@ fn remedy(error: &clap::Error, words: &[OsString]) -> Option<String> {
     }
     let of_once = words.first().is_some_and(|word| is(word, "once"));
     if of_once && !words.iter().any(|word| is(word, "--")) {
-        let remedy = "put the command after `--`, as in `lockd once NAME --every 1d -- COMMAND`";
+        let remedy = "put the command after `--`, as in `lockd once NAME --cron @daily -- COMMAND`";
         return Some(remedy.to_owned());
+    }
+    let is_one_field = |word: &OsString| !word.to_string_lossy().contains([' ', '@']);
+    let is_unquoted = |pair: &[OsString]| is(&pair[0], "--cron") && is_one_field(&pair[1]);
+    if of_once && error.kind() == ErrorKind::UnknownArgument && words.windows(2).any(is_unquoted) {
+        return Some("put the expression in quotes, as in --cron '0 3 * * *'".to_owned());
     }
     let meant = [
         ContextKind::SuggestedSubcommand,

@@ -8,7 +8,7 @@ use lockd_protocol::client::runs::{Run, RunResult};
 use lockd_session::once::{Action, Verdict};
 use paxos::sim::Violation;
 
-use crate::plan::{Fault, MILD_MAX, TTL};
+use crate::plan::{Fault, MILD_MAX, SECOND, TTL};
 use crate::process::{Exit, Process, Step};
 
 pub(crate) const AT_MOST_ONCE: &str = "no tick runs twice";
@@ -16,6 +16,8 @@ pub(crate) const NO_SILENT_MISS: &str =
     "a tick without a successful job has a bad result on record, or no command exits with 0";
 pub(crate) const NO_OWN_RIVAL: &str = "no command takes its own record for another command's run";
 pub(crate) const NO_FALSE_ALARM: &str = "a tick with at most one short fault gives no error";
+pub(crate) const HEALTHY_FIRST: &str = "a faulty host leaves a calm tick to a punctual healthy one";
+pub(crate) const HEALTHY_AT_ONCE: &str = "a healthy host does not wait before it tries the lock";
 const TRUE_RECORD: &str = "a run's final result is its job's result, or lost";
 
 /// A case that the seeds must reach.
@@ -30,6 +32,8 @@ pub(crate) enum Seen {
     ServedAcrossSkewedClocks,
     RecordedButNeverStarted,
     RanAfterDeclinedRecord,
+    RanDespiteFault,
+    WaitedAfterBadRun,
 }
 
 impl Seen {
@@ -46,6 +50,8 @@ impl Seen {
                 Seen::ServedAcrossSkewedClocks,
                 Seen::RecordedButNeverStarted,
                 Seen::RanAfterDeclinedRecord,
+                Seen::RanDespiteFault,
+                Seen::WaitedAfterBadRun,
             ])
     }
 }
@@ -58,6 +64,8 @@ struct Disturbance {
 #[derive(Default)]
 pub(crate) struct Judge {
     disturbances: Vec<Disturbance>,
+    /// The hosts that have recorded a bad run at any time.
+    failed_hosts: BTreeSet<&'static str>,
     seen: BTreeSet<Seen>,
 }
 
@@ -74,6 +82,9 @@ impl Judge {
         runs: &BTreeMap<Token, Run>,
     ) -> Result<BTreeSet<Seen>, Violation> {
         for process in processes {
+            if recorded(process, runs).is_some_and(RunResult::is_bad) {
+                self.failed_hosts.insert(process.launch.host.name);
+            }
             if process.job.is_some() && process.launch.job_result.is_bad() {
                 let (time, is_mild) = (process.launch.at..exit(process).0, false);
                 self.disturbances.push(Disturbance { time, is_mild });
@@ -112,17 +123,41 @@ impl Judge {
             self.seen.insert(calm);
             let is_clean = successes == commands.len() && results == [RunResult::Succeeded];
             require(is_clean, NO_FALSE_ALARM)?;
+            if calm == Seen::UndisturbedTick {
+                self.check_order(commands)?;
+            }
         }
         commands
             .iter()
             .try_for_each(|it| self.check_command(it, recorded(it, runs)))?;
-        let clocks = commands.iter().map(|it| it.launch.clock_behind);
+        let clocks = commands.iter().map(|it| it.launch.host.clock_behind);
         let first = commands[0].launch;
-        let is_skewed = clocks.max() > Some(first.clock_behind + 2 * first.every.0);
+        let is_skewed = clocks.max() > Some(first.host.clock_behind + 2 * first.every.0);
         self.note(
             is_skewed && successes == commands.len(),
             Seen::ServedAcrossSkewedClocks,
         );
+        Ok(())
+    }
+
+    /// Checks which hosts of an undisturbed tick have let the others go first.
+    fn check_order(&mut self, commands: &[Process]) -> Result<(), &'static str> {
+        let runner = commands.iter().find(|it| it.job.is_some());
+        let faulty_runner = runner.filter(|it| it.launch.host.has_fault);
+        self.note(faulty_runner.is_some(), Seen::RanDespiteFault);
+        for command in commands.iter().filter(|it| !it.launch.host.has_fault) {
+            let has_waited = command.steps.starts_with(&[Step::Read, Step::Pause]);
+            if self.failed_hosts.contains(command.launch.host.name) {
+                self.note(has_waited, Seen::WaitedAfterBadRun);
+                continue;
+            }
+            require(!has_waited, HEALTHY_AT_ONCE)?;
+            // A command that has tried the lock may have found it held for another tick.
+            let was_overtaken = |runner: &Process| {
+                command.steps == [Step::Read] && command.launch.at < runner.launch.at + 9 * SECOND
+            };
+            require(!faulty_runner.is_some_and(was_overtaken), HEALTHY_FIRST)?;
+        }
         Ok(())
     }
 

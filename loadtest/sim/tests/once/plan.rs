@@ -1,6 +1,8 @@
 //! The schedule and the faults of one seed. They stay within the limits that the manual states.
 
 use lockd_protocol::Millis;
+use lockd_protocol::client::runs::Timestamp;
+use lockd_session::once::Calendar;
 use paxos::sim::Dice;
 
 pub(crate) const SECOND: u64 = 1_000;
@@ -43,11 +45,39 @@ impl Fault {
     ];
 }
 
+/// A calendar of all multiples of an interval.
+#[derive(Debug)]
+pub(crate) struct Multiples(pub(crate) u64);
+
+impl Calendar for Multiples {
+    fn at_or_before(&self, time: Timestamp) -> Option<Timestamp> {
+        Some(Timestamp(time.0 - time.0 % self.0))
+    }
+
+    fn after(&self, time: Timestamp) -> Option<Timestamp> {
+        self.at_or_before(Timestamp(time.0 + self.0))
+    }
+
+    fn is_due(&self, _: Timestamp) -> bool {
+        true
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Host {
+    pub(crate) name: &'static str,
+    /// How far the host's wall clock is behind the true time.
+    pub(crate) clock_behind: u64,
+    /// Whether the host's command has `--cron` instead of `--every`.
+    pub(crate) has_calendar: bool,
+    /// Whether the command's local checks fail.
+    pub(crate) has_fault: bool,
+}
+
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) every: u64,
-    /// How far each host's wall clock is behind the true time.
-    pub(crate) behind: [u64; 3],
+    pub(crate) hosts: [Host; 3],
     /// The bound on a command's lateness, by its host's clock.
     pub(crate) lateness: u64,
     /// The probability of a fault at each step, and of a job that fails or overruns.
@@ -62,10 +92,21 @@ impl Plan {
         let (every, tolerated) = dice.pick(&[(1, 1), (2, 1), (5, 3), (20, 10), (24 * 60, 11)]);
         let every = every * MINUTE;
         let skew = dice.pick(&[0, 50, 5 * SECOND, 3 * every]);
+        let (calendars, faulty) = (dice.pick(&[0, 500, 1_000]), dice.pick(&[0, 500]));
+        let hosts = ["a", "b", "c"].map(|name| Host {
+            name,
+            clock_behind: dice.below(skew),
+            has_calendar: dice.per_mille(calendars),
+            has_fault: dice.per_mille(faulty),
+        });
+        let tolerated = hosts.iter().map(|host| match host.has_calendar {
+            true => every - (every / 12).min(30 * SECOND),
+            false => tolerated * MINUTE,
+        });
         Plan {
             every,
-            behind: [(); 3].map(|()| dice.below(skew)),
-            lateness: dice.pick(&[0, 100, tolerated * MINUTE]),
+            hosts,
+            lateness: dice.pick(&[0, 100, tolerated.min().unwrap_or_default()]),
             faults_per_mille: dice.pick(&[0, 10, 30, 100]),
             unready_until: dice.pick(&[0, 0, 0, 10 * SECOND]),
         }

@@ -1,15 +1,16 @@
 //! One `lockd once` command: carries out the actions of the real [`Once`] through a real session.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use lockd_protocol::client::runs::{Job, JobChange, LoginUse, RunResult, Schedule, Timestamp};
 use lockd_protocol::client::{About, ClientFrame, Operation, Outcome, Wait};
 use lockd_protocol::{Millis, Nonce, Sequence, Token};
-use lockd_session::once::{Action, Event, Once, Verdict};
+use lockd_session::once::{Action, Event, Machine, Once, Tick, Verdict};
 use lockd_session::{Input, Output, RequestId, SessionCore, SessionOptions, Time};
 
 use crate::cell::{acquire, lock};
-use crate::plan::{SECOND, TTL};
+use crate::plan::{Host, MINUTE, Multiples, SECOND, TTL};
 
 /// The time after which a read or an attempt at the lock counts as unanswered.
 const REQUEST_TIMEOUT: u64 = 10 * SECOND;
@@ -26,6 +27,9 @@ pub(crate) enum Bug {
     HeldLockServes,
     RetriesUnansweredRecord,
     AbandonsEndRecord,
+    IgnoresLocalFault,
+    HostsShareOneName,
+    IgnoresCalendar,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,10 +109,36 @@ pub(crate) struct Launch {
     /// The number of the schedule's tick, which only the judge knows.
     pub(crate) tick: u64,
     pub(crate) at: u64,
-    pub(crate) clock_behind: u64,
+    pub(crate) host: Host,
     pub(crate) job_length: u64,
     pub(crate) job_result: RunResult,
     pub(crate) bug: Option<Bug>,
+}
+
+impl Launch {
+    /// Reads the host's wall clock. It starts at one interval, so that each tick has one before it.
+    fn wall(&self, now: u64) -> Timestamp {
+        Timestamp(self.every.0 + now - self.host.clock_behind)
+    }
+
+    fn place(&self) -> Tick {
+        let started = self.wall(self.at);
+        if !self.host.has_calendar || self.bug == Some(Bug::IgnoresCalendar) {
+            return Tick::by_interval(started, Schedule::regular(self.every));
+        }
+        let calendar = Arc::new(Multiples(self.every.0));
+        Tick::by_calendar(started, calendar, Millis(10 * MINUTE)).expect("multiples never end")
+    }
+
+    fn machine(&self) -> Machine {
+        Machine {
+            host: match self.bug {
+                Some(Bug::HostsShareOneName) => String::new(),
+                _ => self.host.name.to_owned(),
+            },
+            has_fault: self.host.has_fault && self.bug != Some(Bug::IgnoresLocalFault),
+        }
+    }
 }
 
 pub(crate) struct Process {
@@ -131,14 +161,15 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn new(launch: Launch) -> Process {
-        let wall = Timestamp(launch.at - launch.clock_behind);
         let start = match launch.bug {
             Some(Bug::NeverGivesUp) => Time::MAX,
             _ => time(launch.at),
         };
+        let mut once = Once::for_tick(start, launch.place(), false, launch.seed);
+        once.yield_if_doubtful(launch.machine());
         Process {
             launch,
-            once: Once::new(start, wall, launch.every, false, launch.seed),
+            once,
             session: None,
             grant: None,
             action: 0,
@@ -314,13 +345,13 @@ impl Process {
     fn record(&mut self, now: u64) {
         let (_, token) = self.grant.expect("only a holder records");
         self.tokens.push(token);
-        let at = Timestamp(now - self.launch.clock_behind);
+        let at = self.launch.wall(now);
         let change = Box::new(match self.job {
             None => JobChange::Start {
                 token,
-                schedule: Schedule::regular(self.launch.every),
+                schedule: self.launch.place().schedule(at),
                 tick: self.once.tick(),
-                host: String::new(),
+                host: self.launch.machine().host,
                 at,
                 has_login: false,
             },

@@ -1,9 +1,9 @@
-//! The boundaries of the rule that decides whether a tick is served.
+//! The boundaries of the rules that decide whether a tick is served, and which machine waits.
 
 use lockd_protocol::client::runs::{Job, LoginUse, Run, RunResult, Schedule, Timestamp};
 use lockd_protocol::{Millis, Token};
 use lockd_session::Time;
-use lockd_session::once::{Action, Event, Once, Verdict};
+use lockd_session::once::{Action, Event, Machine, Once, Verdict};
 
 use crate::cell::lock;
 use crate::plan::MINUTE;
@@ -124,5 +124,65 @@ fn a_command_gives_up_after_its_interval_or_five_minutes() {
                 assert_eq!(has_given_up, waited == patience, "{every}, {event:?}");
             }
         }
+    }
+}
+
+/// Returns the second at which a minutely command first tries the lock.
+fn competes_at(has_fault: bool, first_read_s: u64, reads: [Event; 2]) -> u64 {
+    let (mut once, host) = (once(NOON, MINUTE, false), String::new());
+    once.yield_if_doubtful(Machine { host, has_fault });
+    let [first, later] = reads;
+    let mut now = Time::from_micros(first_read_s * 1_000_000);
+    once.handle(now, first);
+    while let Action::Pause(until) = *once.action() {
+        now = until;
+        once.handle(now, Event::Done);
+        once.handle(now, later.clone());
+    }
+    assert_eq!(*once.action(), Action::Acquire);
+    now.as_micros().div_ceil(1_000_000)
+}
+
+#[test]
+fn a_faulty_machine_waits_ten_seconds_but_keeps_time_to_compete() {
+    for (first_read, expected) in [(0, 10), (30, 40), (45, 50), (55, 55)] {
+        let reads = || [Event::Read(None), Event::Read(None)];
+        assert_eq!(competes_at(true, first_read, reads()), expected);
+        assert_eq!(competes_at(false, first_read, reads()), first_read);
+    }
+}
+
+#[test]
+fn only_a_machines_own_latest_run_makes_it_doubtful() {
+    use RunResult::{Failed, Lost, Running, Succeeded, TimedOut};
+    let own = |result| run(0, result);
+    let other = |result| Run {
+        host: "other".to_owned(),
+        ..own(result)
+    };
+    for (runs, expected) in [
+        (vec![own(Failed(1))], 10),
+        (vec![own(TimedOut), own(Succeeded)], 10),
+        (vec![other(Succeeded), own(Lost)], 10),
+        (vec![own(Succeeded), own(Lost)], 0),
+        (vec![own(Running)], 0),
+        (vec![other(Lost)], 0),
+    ] {
+        let reads = [record(runs.clone(), None), Event::Read(None)];
+        assert_eq!(competes_at(false, 0, reads), expected, "{runs:?}");
+    }
+}
+
+#[test]
+fn a_run_that_fails_after_the_first_read_delays_nobody() {
+    let (once, host, has_fault) = (&mut once(NOON, DAY, false), String::new(), false);
+    once.yield_if_doubtful(Machine { host, has_fault });
+    for result in [RunResult::Running, RunResult::TimedOut] {
+        assert_eq!(
+            after(once, record(vec![run(0, result)], None)),
+            Action::Acquire
+        );
+        after(once, Event::Declined);
+        after(once, Event::Done);
     }
 }

@@ -9,7 +9,7 @@ use paxos::sim::{Dice, Queue, Story, Violation};
 use crate::Options;
 use crate::cell::Cell;
 use crate::judge::{Judge, Seen};
-use crate::plan::{Fault, MINUTE, Plan, SECOND, TICKS};
+use crate::plan::{Fault, Host, MINUTE, Plan, SECOND, TICKS};
 use crate::process::{Bug, Exit, Launch, Process, Request, Step, Wake};
 
 /// Bounds a seed whose commands never end.
@@ -69,8 +69,8 @@ impl World {
             story,
         };
         for tick in 0..TICKS {
-            for clock_behind in world.plan.behind {
-                world.schedule(tick, clock_behind, options.bug);
+            for host in world.plan.hosts {
+                world.schedule(tick, host, options.bug);
             }
         }
         world
@@ -93,9 +93,9 @@ impl World {
     }
 
     /// Schedules a command for the time at which its host's clock shows the tick, or later.
-    fn schedule(&mut self, tick: u64, clock_behind: u64, bug: Option<Bug>) {
+    fn schedule(&mut self, tick: u64, host: Host, bug: Option<Bug>) {
         let (dice, plan) = (&mut self.dice, &self.plan);
-        let at = tick * plan.every + clock_behind + dice.below(plan.lateness);
+        let at = tick * plan.every + host.clock_behind + dice.below(plan.lateness);
         let usual = dice.pick(&[0, (plan.every / 10).min(MINUTE)]);
         let bad = [
             (usual, RunResult::Failed(1)),
@@ -111,7 +111,7 @@ impl World {
             every,
             tick,
             at,
-            clock_behind,
+            host,
             job_length,
             job_result,
             bug,

@@ -1,25 +1,31 @@
 //! `lockd once`: runs a scheduled job once for each tick, and records the run.
 //!
-//! [`Once`] makes the decisions. This module carries them out, and words the result.
+//! [`Once`] makes the decisions. This module carries them out.
+
+mod cron;
+mod messages;
+mod schedule;
 
 use std::env;
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use lockd_client::core::once::{Action, Event, Once, TICK, Verdict, patience};
+use lockd_client::core::once::{Action, Event, HEAD_START, Machine, Once, Tick, Verdict, patience};
+use lockd_client::protocol::LockName;
 use lockd_client::protocol::client::runs::{
-    JobChange, LoginUse, REPORT_JOBS, Run, RunResult, Schedule, Timestamp,
+    Job, JobChange, LoginUse, REPORT_JOBS, Run, RunResult, Timestamp,
 };
 use lockd_client::protocol::client::{Outcome, Refusal};
-use lockd_client::protocol::{LockName, Millis};
 use lockd_client::{AcquireError, Client, LockGuard, LostReason, Mode, QueryError, Wait, now};
 use lockd_runtime::durations;
 use lockd_runtime::logging::say;
 
+use self::messages::Messages;
+use self::schedule::ScheduleArgs;
 use super::running::{CommandArgs, Finished, Prepared, host};
 use super::signals::Signals;
-use super::{End, environment, waiting, with_client};
+use super::{End, doubts, environment, waiting, with_client};
 use crate::cli::config::About;
 use crate::cli::exit::{self, Failure};
 use crate::cli::run_async;
@@ -31,18 +37,16 @@ use crate::limits::{ONCE_BACKGROUND_WAIT, ONCE_RENEWAL_INTERVAL_MAX, ONCE_TTL};
 /// Let cron, systemd or Kubernetes start the same command on each machine. One of them runs the job
 /// under the lock NAME, and exits with its status. The others exit with 0, unless that run has
 /// already ended badly. `lockd runs` shows the results.
+///
+/// Pipes, `>` and `&&` belong in a script. After this command, the shell would carry them out on
+/// every machine, also where the job does not run.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
     /// The name of the job and of its lock
     #[arg(value_name = "NAME")]
     name: LockName,
-    /// The schedule's shortest interval, such as 5m or 1d; at least a minute
-    #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
-    every: Duration,
-    /// Report the job as overdue if no run starts for this long, for a schedule with gaps; by
-    /// default --every plus a tenth, and at least ten minutes more
-    #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
-    overdue_after: Option<Duration>,
+    #[command(flatten)]
+    schedule: ScheduleArgs,
     /// Run the job even if this tick has had its run, as after you have mended it
     #[arg(long)]
     again: bool,
@@ -55,36 +59,14 @@ pub(in crate::cli) struct Args {
     job: CommandArgs,
 }
 
-impl Args {
-    fn schedule(&self) -> Result<Schedule, Failure> {
-        let millis = |span: Duration| Millis(span.as_millis().try_into().unwrap_or(u64::MAX));
-        let every = millis(self.every);
-        if every < TICK {
-            return Err(Failure::usage(
-                "--every must be at least 1m, because ticks are whole minutes: for more frequent \
-                 work, run a loop under `lockd lock`",
-            ));
-        }
-        match self.overdue_after.map(millis) {
-            None => Ok(Schedule::regular(every)),
-            Some(overdue_after) if overdue_after > every => Ok(Schedule {
-                every,
-                overdue_after,
-            }),
-            Some(_) => Err(Failure::usage(
-                "--overdue-after must be longer than --every, because it counts from the last \
-                 run's start: give the schedule's longest gap, and a margin",
-            )),
-        }
-    }
-}
-
 pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let schedule = args.schedule()?;
     let started = Timestamp::from(SystemTime::now());
     let seed = started.0 ^ u64::from(std::process::id());
-    let once = Once::new(now(), started, schedule.every, args.again, seed);
-    let names = std::slice::from_ref(&args.name);
+    let (tick, zone) = args.schedule.place(started)?;
+    let mut once = Once::for_tick(now(), tick.clone(), args.again, seed);
+    let (name, tick) = (&args.name, &tick);
+    let messages = &Messages { name, tick, zone };
+    let names = std::slice::from_ref(name);
     let ttl = args.ttl.unwrap_or(ONCE_TTL);
     let mut command = Prepared {
         args: &args.job,
@@ -97,8 +79,11 @@ pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let signals = Signals::catch()?;
         let client = args.job.client("once")?.ttl(ttl);
         let client = client.keepalive((ttl / 3).min(ONCE_RENEWAL_INTERVAL_MAX));
-        let client = client.connect_timeout(patience(schedule.every));
-        let (tick, mut is_connected) = (once.tick(), false);
+        let client = client.connect_timeout(patience(tick.every()));
+        if !args.again && !is_watched() {
+            once.yield_if_doubtful(examine_machine(args).await);
+        }
+        let mut is_connected = false;
         let served = with_client(
             signals,
             client,
@@ -107,12 +92,13 @@ pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 is_connected = true;
                 let driver = Driver {
                     args,
-                    schedule,
+                    tick,
+                    messages,
                     command,
                     client,
                     once,
                     guard: None,
-                    last_login: None,
+                    record: None,
                     obstacle: None,
                     finished: None,
                 };
@@ -122,22 +108,39 @@ pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let served = served.await;
         match is_connected {
             true => served,
-            false => (served.and_then(interrupted)).map_err(|it| not_run(&args.name, tick, it)),
+            false => (served.and_then(interrupted)).map_err(|it| messages.not_run(it)),
         }
     });
     end.map(End::exit)
 }
 
+/// Checks whether the job could work on this machine, and warns if not.
+async fn examine_machine(args: &Args) -> Machine {
+    let fault = doubts::of_this_machine(&args.job).await;
+    if let Some(fault) = &fault {
+        say(format_args!(
+            "warning: {} lets other machines go first, for up to {}: {fault}",
+            args.name,
+            humantime::format_duration(HEAD_START)
+        ));
+    }
+    Machine {
+        host: host(),
+        has_fault: fault.is_some(),
+    }
+}
+
 /// Carries out the actions of one command.
 struct Driver<'a> {
     args: &'a Args,
-    schedule: Schedule,
+    tick: &'a Tick,
+    messages: &'a Messages<'a>,
     command: Prepared<'a>,
     client: &'a Client,
     once: Once,
     guard: Option<LockGuard>,
-    /// Whether the job's previous run has used a login.
-    last_login: Option<LoginUse>,
+    /// The job's record at the last read, which lacks this command's run.
+    record: Option<Job>,
     /// The reason why the last attempt has failed.
     obstacle: Option<Obstacle>,
     finished: Option<Finished>,
@@ -155,7 +158,7 @@ impl Driver<'_> {
             let event = match (self.once.action().clone(), &self.guard) {
                 (Action::Exit(verdict), _) => return self.conclude(verdict).await,
                 (Action::RunJob, Some(guard)) => {
-                    self.warn_of_dropped_login();
+                    self.compare_with_earlier_runs();
                     // This process may have been frozen since the cell's answer.
                     if let Err(reason) = guard.check() {
                         let failure = Failure::new(exit::LOST, format!("it was lost: {reason}"));
@@ -213,7 +216,7 @@ impl Driver<'_> {
     async fn read(&mut self) -> Result<Event, Failure> {
         match self.client.job(&self.args.name).await {
             Ok(job) => {
-                self.last_login = job.as_ref().and_then(|job| Some(job.last_ended()?.login));
+                self.record.clone_from(&job);
                 Ok(Event::Read(job.map(Box::new)))
             }
             Err(QueryError::Refused(Refusal::Unsupported { .. })) => {
@@ -245,12 +248,13 @@ impl Driver<'_> {
         let outcome = match self.guard.as_ref().filter(|guard| guard.check().is_ok()) {
             None => Some(Outcome::NotHeld),
             Some(guard) => {
+                let at = SystemTime::now().into();
                 let start = JobChange::Start {
                     token: guard.token(),
-                    schedule: self.schedule,
+                    schedule: self.tick.schedule(at),
                     tick: self.once.tick(),
                     host: host(),
-                    at: SystemTime::now().into(),
+                    at,
                     has_login: self.args.job.has_login(),
                 };
                 guard.record(start).await
@@ -291,9 +295,18 @@ impl Driver<'_> {
         }
     }
 
-    /// Warns if `--login` has gone missing, as from one machine's crontab or in a run by hand.
-    fn warn_of_dropped_login(&self) {
-        if self.last_login == Some(LoginUse::Used) && !self.args.job.has_login() {
+    /// Warns of missed, late and close runs, and of a `--login` that has gone missing, as from one
+    /// machine's crontab or in a run by hand.
+    fn compare_with_earlier_runs(&self) {
+        let Some(job) = &self.record else {
+            return;
+        };
+        let at = SystemTime::now().into();
+        for notice in self.tick.notices(job, at, self.args.again) {
+            say(format_args!("{}", self.messages.warning(&notice)));
+        }
+        let last_login = job.last_ended().map(|run| run.login);
+        if last_login == Some(LoginUse::Used) && !self.args.job.has_login() {
             say(format_args!(
                 "warning: {} runs without --login, although its previous run used one: add the \
                  flag, unless the job now presents its ticket itself",
@@ -338,7 +351,7 @@ impl Driver<'_> {
             ),
             (Verdict::GaveUp | Verdict::Ran, None) => {
                 let Failure { code, message } = self.explain().await;
-                let waited = humantime::format_duration(patience(self.schedule.every));
+                let waited = humantime::format_duration(patience(self.tick.every()));
                 Failure::new(code, format!("gave up after {waited}: {message}"))
             }
         };
@@ -346,12 +359,7 @@ impl Driver<'_> {
     }
 
     fn served(&self, run: &Run) -> Result<End, Failure> {
-        let (name, tick) = (&self.args.name, date(run.tick));
-        let state = match run.result {
-            RunResult::Running => "is in progress".to_owned(),
-            RunResult::Lost => "was lost".to_owned(),
-            result => format!("has {result}"),
-        };
+        let name = &self.args.name;
         let inherits = |variable, value: &str| env::var(variable).is_ok_and(|it| it == value);
         if inherits("LOCKD_LOCK", name.as_str()) && inherits("LOCKD_TOKEN", &run.token.to_string())
         {
@@ -360,21 +368,13 @@ impl Driver<'_> {
                  remove one `lockd once`, or give this step another name"
             )));
         }
-        let host = &run.host;
-        let report = format!("{name} was not run again: its run for {tick} on {host} {state}");
-        let remedy = "to repeat it by hand, add --again";
+        let host = host();
+        let report = self.messages.served(run, &host);
         if run.result.is_bad() {
-            return Err(Failure::new(
-                exit::NOT_ACQUIRED,
-                format!("{report}; {remedy}"),
-            ));
+            return Err(Failure::new(exit::NOT_ACQUIRED, report));
         }
-        if run.tick != self.once.tick() {
-            say(format_args!(
-                "{report}; if this start was meant as a tick of its own, shorten --every; {remedy}"
-            ));
-        } else if is_watched() {
-            say(format_args!("{report}; {remedy}"));
+        if is_watched() || self.tick.is_apart_from(run, &host) {
+            say(format_args!("{report}"));
         }
         Ok(End::Code(0))
     }
@@ -395,7 +395,7 @@ impl Driver<'_> {
     }
 
     fn not_run(&self, failure: Failure) -> Failure {
-        not_run(&self.args.name, self.once.tick(), failure)
+        self.messages.not_run(failure)
     }
 }
 
@@ -407,16 +407,7 @@ fn interrupted(end: End) -> Result<End, Failure> {
     }
 }
 
-fn not_run(name: &LockName, tick: Timestamp, Failure { code, message }: Failure) -> Failure {
-    let tick = date(tick);
-    Failure::new(code, format!("{name} was not run for {tick}: {message}"))
-}
-
 /// Returns whether a person reads the messages. Under cron, each one would become a mail.
 fn is_watched() -> bool {
     std::io::stderr().is_terminal()
-}
-
-fn date(time: Timestamp) -> humantime::Rfc3339Timestamp {
-    humantime::format_rfc3339_seconds(time.into())
 }
