@@ -253,6 +253,12 @@ fn check_strips_of_runs(browser: &Browser, cell: &DevCell) {
     let colours = "return new Set([...document.querySelectorAll('.run')]
                        .map(run => getComputedStyle(run).backgroundColor)).size";
     assert_eq!(browser.run(colours), 2);
+    let marks = "return [...document.querySelectorAll('.run')]
+                     .map(run => getComputedStyle(run, '::after').content.includes('close'))";
+    assert_eq!(browser.run(marks), json!([true, false, false]));
+    let gap =
+        "return stripLabels({ troubles: [], runs: [{ result: 'lost', gap_before_ms: 12e4 }] })";
+    assert!(browser.run(gap)[1][0].to_string().contains("no run for 2"));
     for (result, login, word) in [
         ("succeeded", "used", "ok"),
         ("succeeded", "unused", "unfenced"),

@@ -187,13 +187,16 @@ pub(super) fn span_to_text(span: Millis) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 60 * MINUTE;
     const DAY: u64 = 24 * HOUR;
+    const MONTH: u64 = 30 * DAY;
     let exact = Duration::from(span);
     let whole = |seconds: u64, unit: u64| Duration::from_secs(seconds - seconds % unit);
     let span = match exact.as_secs() {
         0..10 => exact,
         seconds @ 10..HOUR => whole(seconds, 1),
         seconds @ HOUR..DAY => whole(seconds, MINUTE),
-        seconds => whole(seconds, HOUR),
+        seconds @ DAY..MONTH => whole(seconds, HOUR),
+        // humantime's months have 30.44 days, which would leave odd remainders.
+        seconds => return format!("{}days", (seconds + DAY / 2) / DAY),
     };
     humantime::format_duration(span).to_string()
 }

@@ -198,3 +198,36 @@ async fn only_an_operator_forgets_a_job_and_not_while_it_runs() {
     assert_eq!(runs(&cell, &["--json"]).out, "[]\n");
     forget().one_line(124);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gaps_and_close_runs_are_shown_but_are_no_trouble() {
+    let cell = Cell::start();
+    let (jobs, now) = (Recorder::connect(&cell).await, hours_ago(0));
+    for (name, ages) in [("even", [72, 36, 48, 0]), ("uneven", [72, 35, 11, 0])] {
+        for age in ages {
+            jobs.run(name, Timestamp(now.0 - age * HOUR_MS), Succeeded, Used)
+                .await;
+        }
+    }
+    let even = runs(&cell, &["even"]).out;
+    assert!(
+        !even.contains("no run") && !even.contains("close"),
+        "{even}"
+    );
+    let uneven = runs(&cell, &["uneven"]).out;
+    let rows = rows(uneven.split_once("\n\n").unwrap().1);
+    let notes = Vec::from_iter(rows.iter().map(|row| row[8..].concat()));
+    assert_eq!(
+        notes,
+        [
+            "close to the previous run",
+            "",
+            "no run for 1day 13h before it",
+            ""
+        ]
+    );
+    let listed = runs(&cell, &["uneven", "--json", "--check"]);
+    let job: Value = serde_json::from_str(&listed.out).unwrap();
+    assert_eq!((listed.code, &job["runs"][0]["close"]), (0, &json!(true)));
+    assert_eq!(job["runs"][2]["gap_before_ms"], 37 * HOUR_MS);
+}

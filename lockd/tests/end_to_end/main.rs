@@ -36,6 +36,7 @@ mod members;
 mod monitoring;
 mod nodes;
 mod once;
+mod once_schedules;
 mod outdated_addresses;
 mod own_authority;
 mod owners;

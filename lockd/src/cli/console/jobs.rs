@@ -87,7 +87,7 @@ async fn list(config: &ConfigArgs, prefix: &str) -> Result<Value, Failure> {
         "jobs": jobs.iter().map(runs::json::job).collect::<Value>(),
         "total": total,
         "troubled": troubled,
-        "legend": health::legend(&jobs),
+        "legend": health::legend_of_runs(&jobs),
         "now": now.0,
     }))
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use lockd_client::core::once::are_close;
 use lockd_protocol::Millis;
 use lockd_protocol::client::runs::{Job, LoginUse, Run, RunResult, Timestamp};
 use lockd_protocol::limits::OVERDUE_MARGIN_MIN_MS;
@@ -28,6 +29,16 @@ pub(super) enum Trouble {
     Overdue,
     /// The latest run's start is in the future, so the job could not become overdue in time.
     WrongClock,
+}
+
+/// An unusual distance between a run and the one before it. It is no trouble, because the record
+/// shows neither the pauses of a calendar nor `--again`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Spacing {
+    /// More than one and a half intervals.
+    Gap(Millis),
+    /// Less than half an interval.
+    Close,
 }
 
 /// Judges the jobs, and moves the troubled ones to the front. Both groups keep their order.
@@ -60,6 +71,22 @@ pub(in crate::cli) fn legend(jobs: &[Health]) -> Vec<(&'static str, &'static str
     terms
 }
 
+/// Like [`legend`], for a view that shows each run of these jobs.
+pub(in crate::cli) fn legend_of_runs(jobs: &[Health]) -> Vec<(&'static str, &'static str)> {
+    let mut terms = legend(jobs);
+    let spacings = || jobs.iter().flat_map(Health::spacings).flatten();
+    if spacings().any(|it| it != Spacing::Close) {
+        let causes = "Ticks were missed, or the schedule has a pause there, such as a weekend.";
+        terms.push(("no run", causes));
+    }
+    if spacings().any(|it| it == Spacing::Close) {
+        let causes = "Under half an interval after another run: a doubled tick, --again, a late \
+                      run, or an uneven schedule.";
+        terms.push(("close", causes));
+    }
+    terms
+}
+
 impl Health {
     pub(super) fn of(job: Job, now: Timestamp) -> Health {
         let is_overlong = |run: &Run| {
@@ -82,6 +109,30 @@ impl Health {
 
     pub(in crate::cli) fn is_in_trouble(&self) -> bool {
         !self.troubles.is_empty()
+    }
+
+    /// Returns the time after which the job is overdue, unless another run starts.
+    pub(super) fn overdue_at(&self) -> Option<Timestamp> {
+        let (start, allowed) = (
+            self.job.runs.first()?.start,
+            self.job.schedule.overdue_after,
+        );
+        Some(Timestamp(start.0.saturating_add(allowed.0)))
+    }
+
+    /// Returns the spacing of each run, in the order of the record.
+    pub(super) fn spacings(&self) -> impl Iterator<Item = Option<Spacing>> {
+        let (runs, every) = (&self.job.runs, self.job.schedule.every);
+        runs.iter().map(move |run| {
+            // A machine with a slow clock records its tick after later ones.
+            let others = runs.iter().map(|it| (it.tick, it.token));
+            let (before, _) = others.filter(|it| *it < (run.tick, run.token)).max()?;
+            let apart = run.tick.0 - before.0;
+            match apart > every.0.saturating_add(every.0 / 2) {
+                true => Some(Spacing::Gap(Millis(apart))),
+                false => are_close(run.tick, before, every).then_some(Spacing::Close),
+            }
+        })
     }
 
     /// Describes the job in a few words.
@@ -134,8 +185,8 @@ impl Trouble {
             ),
             Trouble::Overlong => (
                 "hung?",
-                "The run has lasted longer than --every, and blocks the next. --at-most ends such \
-                 runs.",
+                "The run has lasted longer than its interval, and blocks the next. --at-most ends \
+                 such runs.",
             ),
             Trouble::WrongClock => (
                 "clock",

@@ -1,10 +1,10 @@
 //! The tables of `lockd runs`, each with an explanation of its terms.
 
-use humantime::{format_duration, format_rfc3339_seconds};
+use humantime::format_rfc3339_seconds;
 use lockd_protocol::Millis;
 use lockd_protocol::client::runs::{Run, Timestamp};
 
-use super::health::{self, Health};
+use super::health::{self, Health, Spacing};
 use crate::cli::ls::text;
 use crate::cli::output::Table;
 use crate::cli::reading::span_to_text;
@@ -20,6 +20,7 @@ pub(super) fn overview(jobs: &[Health], total: usize) -> String {
         "HOST",
         "LOGIN",
         "LAST SUCCESS",
+        "OVERDUE",
     ]);
     for one in jobs {
         let latest = one.job.runs.first();
@@ -34,13 +35,14 @@ pub(super) fn overview(jobs: &[Health], total: usize) -> String {
             text(latest.map(|run| &run.host)),
             text(latest.map(health::login)),
             success.unwrap_or_else(|| "never".to_owned()),
+            text(one.overdue_at().map(|at| ago(at, one.now))),
         ]);
     }
     let troubled = jobs.iter().filter(|it| it.is_in_trouble()).count();
     format!(
         "{}\nJobs in trouble: {troubled} of {total}. `lockd runs NAME` shows a job's history.\n{}",
         table.render(),
-        legend(jobs)
+        legend(health::legend(jobs))
     )
 }
 
@@ -56,8 +58,9 @@ pub(super) fn history(one: &Health) -> String {
         "HOST",
         "IDENTITY",
         "TOKEN",
+        "NOTE",
     ]);
-    for run in &job.runs {
+    for (run, spacing) in job.runs.iter().zip(one.spacings()) {
         table.row([
             minute(run.tick),
             ago(run.start, *now),
@@ -67,6 +70,11 @@ pub(super) fn history(one: &Health) -> String {
             run.host.clone(),
             run.identity.clone(),
             run.token.to_string(),
+            match spacing {
+                Some(Spacing::Gap(gap)) => format!("no run for {} before it", span_to_text(gap)),
+                Some(Spacing::Close) => "close to the previous run".to_owned(),
+                None => String::new(),
+            },
         ]);
     }
     let success = match &job.last_success {
@@ -74,19 +82,19 @@ pub(super) fn history(one: &Health) -> String {
         None => "never".to_owned(),
     };
     format!(
-        "{}: {}\nevery {}, overdue after {}; last success: {success}\n{}\n{}",
+        "{}: {}\nevery {}, overdue after {} UTC; last success: {success}\n{}\n{}",
         job.name,
         one.state(),
-        format_duration(job.schedule.every.into()),
-        format_duration(job.schedule.overdue_after.into()),
-        legend(std::slice::from_ref(one)),
+        span_to_text(job.schedule.every),
+        text(one.overdue_at().map(minute)),
+        legend(health::legend_of_runs(std::slice::from_ref(one))),
         table.render(),
     )
 }
 
-fn legend(jobs: &[Health]) -> String {
+fn legend(terms: Vec<(&str, &str)>) -> String {
     let line = |(term, meaning)| format!("  {term:<9}  {meaning}\n");
-    let lines: Vec<String> = health::legend(jobs).into_iter().map(line).collect();
+    let lines: Vec<String> = terms.into_iter().map(line).collect();
     lines.concat()
 }
 
@@ -94,7 +102,7 @@ fn took(run: &Run, now: Timestamp) -> String {
     text(health::duration(run, now).map(span_to_text))
 }
 
-/// Formats a time relative to `now`. It is in the future if the job's host has a fast clock.
+/// Formats a time relative to `now`.
 fn ago(time: Timestamp, now: Timestamp) -> String {
     let whole = Millis(now.0.abs_diff(time.0) / 1000 * 1000);
     match time > now && whole.0 > 0 {
