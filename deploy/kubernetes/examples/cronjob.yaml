@@ -9,12 +9,10 @@ spec:
   timeZone: Etc/UTC
   # lockd prevents overlapping runs and reports them. `Forbid` would skip a run in silence.
   concurrencyPolicy: Allow
-  # A run's tick is the minute in which its container starts, so a late start is a tick of its own.
-  startingDeadlineSeconds: 300
   jobTemplate:
     spec:
-      # No retries. An early one can find a dead run still in progress, and exit with 0, which
-      # hides the failure. A late one is a new tick, and runs the job again.
+      # No retries. A retry can find a dead run still in progress, and exit with 0, which
+      # hides the failure.
       backoffLimit: 0
       template:
         spec:
@@ -38,8 +36,8 @@ spec:
           containers:
             - name: nightly
               image: registry.example/nightly:1
-              command: [/opt/lockd/lockd, once, nightly, --every, 1d, --at-most, 2h,
-                        --login, DATABASE_URL, --, /app/nightly]
+              command: [/opt/lockd/lockd, once, nightly, --cron, "0 3 * * *", --timezone, Etc/UTC,
+                        --at-most, 2h, --login, DATABASE_URL, --, /app/nightly]
               env:
                 - name: LOCKD_IDENTITY
                   valueFrom: { secretKeyRef: { name: nightly, key: identity } }

@@ -1,12 +1,20 @@
 //! Runs the examples of the manual's page on scheduled jobs, without their schedulers.
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
+use std::sync::LazyLock;
 
 use crate::cli_support::{Cell, Process, Said};
 
 const PAGE: &str = include_str!("../../../docs/scheduled-jobs.md");
+
+/// A time zone in which it is about noon, so that no test straddles the page's 03:00.
+static NOON: LazyLock<String> = LazyLock::new(|| {
+    let hour = jiff::Timestamp::now().as_second() / 3600 % 24;
+    format!("NOON{}", hour - 12)
+});
 
 /// Returns the page's code blocks in this language.
 pub(crate) fn blocks(language: &str) -> Vec<&'static str> {
@@ -21,19 +29,25 @@ fn crontab() -> (&'static str, &'static str) {
     blocks("crontab")[0].split_once("0 3 * * *  ").unwrap()
 }
 
+/// Starts a script as cron would, with these lines of variables.
+fn cron(cell: &Cell, home: &Path, variables: &str, script: &str) -> Process {
+    let programs = Path::new(env!("CARGO_BIN_EXE_lockd")).parent().unwrap();
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", script]).current_dir(home).env_clear();
+    shell.envs(variables.lines().filter_map(|it| it.split_once('=')));
+    shell.env("PATH", format!(".:{}:/usr/bin:/bin", programs.display()));
+    shell.env("LOCKD_CONFIG", &cell.config).env("TZ", &*NOON);
+    Process::start(shell)
+}
+
 #[test]
 fn the_crontab_line_runs_its_job_on_one_of_three_machines() {
     let (cell, home) = (Cell::start(), tempfile::tempdir().unwrap());
     let (variables, line) = crontab();
-    let programs = Path::new(env!("CARGO_BIN_EXE_lockd")).parent().unwrap();
-    let start = |script: &str| {
-        let mut shell = Command::new("sh");
-        shell.args(["-ec", script]).current_dir(&home).env_clear();
-        shell.envs(variables.lines().filter_map(|it| it.split_once('=')));
-        shell.env("PATH", format!("{}:/usr/bin:/bin", programs.display()));
-        shell.env("LOCKD_CONFIG", &cell.config);
-        Process::start(shell)
-    };
+    // Without a listener, each machine would let the others go first.
+    let gateway = TcpListener::bind("127.0.0.1:0").unwrap();
+    let variables = variables.replace("6543", &gateway.local_addr().unwrap().port().to_string());
+    let start = |script: &str| cron(&cell, home.path(), &variables, script);
     let run = |script: &str| Said::of(start(script).wait());
     run(r"printf '#!/bin/sh\necho $DATABASE_URL >>log' >nightly; chmod +x nightly");
     let log = || fs::read_to_string(home.path().join("log")).unwrap();
@@ -49,12 +63,41 @@ fn the_crontab_line_runs_its_job_on_one_of_three_machines() {
     assert!(table.contains("unfenced (login unused)"), "{table}");
     let columns = |table: &str| table.lines().next().unwrap().replace(' ', "");
     assert_eq!(columns(&table), columns(blocks("text")[0]));
-    assert_eq!(run(blocks("sh")[0]).code, 1);
+    assert_eq!(run(blocks("sh")[1]).code, 1);
 
-    let again = run(&line.replace(" -- ", " --again --login-optional --overdue-after 74h -- "));
+    let again = run(&line.replace(" -- ", " --again --login-optional --late 1h -- "));
     assert_eq!((again.code, again.err.as_str()), (0, ""));
     assert_eq!(log().lines().count(), 2);
-    assert_eq!(run(blocks("sh")[0]).code, 0);
+    assert_eq!(run(blocks("sh")[1]).code, 0);
+}
+
+#[test]
+fn the_script_runs_once_with_its_password_from_a_file_and_its_output_in_the_log() {
+    let (cell, home) = (Cell::start(), tempfile::tempdir().unwrap());
+    let run = |script: &str| Said::of(cron(&cell, home.path(), "", script).wait());
+    for (name, text) in [
+        (
+            "nightly.env",
+            "DATABASE_URL='postgres://app:a&b@db.invalid/shop'",
+        ),
+        ("nightly", blocks("bash")[0]),
+        ("dump", "#!/bin/sh\necho $DATABASE_URL"),
+        ("purge", "#!/bin/sh\necho purged >&2"),
+        ("logger", "#!/bin/sh\ncat >>$2.log"),
+        ("deploy", "#!/bin/sh\nlockd who nightly"),
+    ] {
+        run(&format!(
+            "cat >{name} <<'END'\n{text}\nEND\nchmod +x {name}"
+        ));
+    }
+    let line = blocks("crontab")[1].strip_prefix("0 3 * * *").unwrap();
+    assert!(line.contains(crontab().1.trim_end()));
+    for said in [line; 2].map(run) {
+        assert_eq!((said.code, said.out + &said.err), (0, String::new()));
+    }
+    assert!(run("zcat backup.gz").out.contains("~nightly~app:a&b@"));
+    assert_eq!(run("grep -c purged nightly.log").out, "1\n");
+    assert!(run(blocks("sh")[0]).out.contains("deploy"));
 }
 
 #[test]
@@ -62,9 +105,10 @@ fn the_other_examples_have_the_crontabs_command() {
     let (_, line) = crontab();
     assert!(include_str!("../../../README.md").contains(line));
     let (command, _) = line.split_once("./nightly").unwrap();
+    let command = &command.replace("--at-most", "--timezone Etc/UTC --at-most");
     assert!(blocks("ini")[0].contains(&format!("ExecStart={command}/")));
     let cron_job = blocks("yaml")[0];
-    let joined = |text: &str| text.replace([' ', ',', '\n'], "");
+    let joined = |text: &str| text.replace([' ', ',', '\n', '"', '\''], "");
     assert!(joined(cron_job).contains(&joined(command)));
     let mut complete = include_str!("../../../deploy/kubernetes/examples/cronjob.yaml").lines();
     for line in cron_job.lines() {

@@ -27,7 +27,7 @@ export LOCKD_IDENTITY
 # Runs a job with this name, with lockd as process 1.
 run_job() {
   unshare --pid --fork --root=root --mount-proc \
-    /lockd once "$1" --every 1m -- /lockd --version >output
+    /lockd once "$1" --cron @daily --timezone Europe/Berlin -- /lockd --version >output
   grep --fixed-strings "$VERSION" output
 }
 
