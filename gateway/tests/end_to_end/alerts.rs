@@ -141,7 +141,8 @@ impl Monitored {
         let ports = free_ports(4).unwrap();
         // Other tests take their ports on other addresses.
         let addresses = Vec::from_iter(ports.iter().map(|port| format!("127.0.0.3:{port}")));
-        let layout = init(&bed.dir.path().join("cell"), &InitOptions::default()).unwrap();
+        let options = lockd_servers::cell::with_free_ports(InitOptions::default()).unwrap();
+        let layout = init(&bed.dir.path().join("cell"), &options).unwrap();
         let config = bed.dir.path().join("gateway.toml");
         let identity = layout.clients[1].to_str().unwrap();
         let text = bed.config_text().replace("client.toml", identity);

@@ -148,9 +148,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_port_at_which_no_program_listens_is_noticed() {
-        let free = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let remote = free.local_addr().unwrap();
-        drop(free);
+        let held = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let remote = held.local_addr().unwrap();
+        // A connected socket refuses other senders, and keeps the port from other tests.
+        held.connect(remote).await.unwrap();
         refused(remote).await;
     }
 

@@ -1,7 +1,6 @@
 //! Nodes that change their addresses or use host names, as real processes.
 
 use std::fs;
-use std::net::UdpSocket;
 use std::path::PathBuf;
 
 use lockd::server::config::NodeConfig;
@@ -14,16 +13,11 @@ use crate::cli_support::{PATIENCE, Process, Said, wait_until, with_config};
 use crate::nodes::{Load, Nodes};
 use crate::support::dial;
 
-fn free_address() -> String {
-    let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
-    socket.local_addr().expect("bound").to_string()
-}
-
 /// Replaces a node's address in these files with a free one, and returns the new address.
 fn move_in(nodes: &Nodes, node: u64, files: &[PathBuf]) -> String {
     let config = NodeConfig::load(&nodes.home(node).join("node.toml")).expect("a configuration");
     let old = format!("\"{}\"", config.address().expect("its own"));
-    let new = free_address();
+    let new = lockd_servers::free_address().expect("a port").to_string();
     for file in files {
         let text = fs::read_to_string(file).expect("readable");
         assert!(text.contains(&old), "{text}");

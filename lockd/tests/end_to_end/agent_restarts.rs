@@ -2,14 +2,12 @@
 
 use std::fs;
 
-use lockd_client::ClientConfig;
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::agent::Agent;
 use crate::agent_keeping::{ask, is_free, keep, run_of_terraform};
 use crate::cli_support::{Cell, wait_until};
-use crate::nodes::Nodes;
 
 fn stop(agent: Agent, signal: Signal) {
     agent.process.signal(signal);
@@ -74,11 +72,8 @@ fn path_releases_only_its_own_grant_after_a_crash() {
 #[test]
 fn terraform_unlocks_after_a_restart_by_its_id_or_at_the_same_place() {
     let cell = Cell::start();
-    // `init` finds a free port that the kernel does not give to others during the restart.
-    let unused = ClientConfig::load(&Nodes::of(1).layout.operator)
-        .unwrap()
-        .nodes;
-    let start = || Agent::start_at(&cell.config, &unused[0], &[]);
+    let address = lockd_servers::free_address().unwrap().to_string();
+    let start = || Agent::start_at(&cell.config, &address, &[]);
     let (mut agent, elsewhere) = (start(), Agent::start(&cell, &[]));
     let (path, [one, two]) = ("/terraform/prod", ["one", "two"].map(run_of_terraform));
     for (signal, run, other, unlock) in [

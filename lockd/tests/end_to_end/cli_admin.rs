@@ -169,6 +169,13 @@ fn a_ttl_out_of_range_is_named() {
 }
 
 #[test]
+fn dev_creates_a_cell_in_a_new_directory() {
+    let cell = Cell::start_in(tempfile::tempdir().expect("a directory"));
+    let said = once_reachable(|| cell.run(&["lock", "a", "--", "true"]));
+    assert_eq!(said.code, 0, "{}", said.err);
+}
+
+#[test]
 fn a_cell_that_is_gone_is_unreachable() {
     let Cell {
         process,

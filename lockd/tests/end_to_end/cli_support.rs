@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use lockd::init::{InitOptions, init};
+use lockd_servers::cell::with_free_ports;
 use lockd_servers::process;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
@@ -118,6 +120,13 @@ pub(crate) struct Cell {
 impl Cell {
     pub(crate) fn start() -> Cell {
         let dir = tempfile::tempdir().expect("a directory");
+        let options = with_free_ports(InitOptions::default()).expect("ports");
+        init(&dir.path().join("cell"), &options).expect("a cell");
+        Cell::start_in(dir)
+    }
+
+    /// Runs `lockd dev` on the subdirectory `cell`, which need not exist.
+    pub(crate) fn start_in(dir: tempfile::TempDir) -> Cell {
         let root = dir.path().join("cell");
         let mut command = lockd(&["dev", "--dir"]);
         command.arg(&root).env("RUST_LOG", "off");

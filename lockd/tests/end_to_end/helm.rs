@@ -2,7 +2,6 @@
 //! `kubernetes-helm`, `kubernetes-server` and `kubernetes-client`.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -108,8 +107,7 @@ fn a_component_overrides_the_annotations_and_priority_of_all_pods() {
 fn a_restricted_namespace_admits_the_chart() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let ports = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let [store, peer, api] = ports.map(|port| port.local_addr().unwrap().port());
+    let [store, peer, api] = [(); 3].map(|()| lockd_servers::free_address().unwrap().port());
     fs::write(dir.join("tokens"), "token,admin,1,system:masters\n").unwrap();
     succeed(dir, "openssl genrsa -out accounts.key 2048");
     let etcd = format!(

@@ -19,8 +19,8 @@ use lockd::server::config::NodeConfig;
 use lockd_client::protocol::client::Status;
 use lockd_client::{AcquireError, Client, ClientConfig, GuardState, Wait, probe};
 use lockd_protocol::NodeId;
-use lockd_servers::cell::{OwnCell, edit_config};
-use lockd_servers::process;
+use lockd_servers::cell::{OwnCell, edit_config, with_free_ports};
+use lockd_servers::{free_address, process};
 use paxos::store::FileStore;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -82,7 +82,8 @@ impl Nodes {
     /// Creates the files of a cell with these options, without starting its nodes.
     pub(crate) fn made_with(options: &InitOptions) -> Nodes {
         let dir = tempfile::tempdir().expect("a directory");
-        let layout = init(&dir.path().join("cell"), options).expect("a cell");
+        let options = with_free_ports(options.clone()).expect("ports");
+        let layout = init(&dir.path().join("cell"), &options).expect("a cell");
         Nodes::over(dir, layout)
     }
 
@@ -91,7 +92,11 @@ impl Nodes {
         let dir = tempfile::tempdir().expect("a directory");
         let root = dir.path().join("cell");
         let mut init = Command::new(program);
-        let made = init.arg("init").arg(&root).args(flags).output().unwrap();
+        init.arg("init").arg(&root).args(flags);
+        if !flags.contains(&"--address") {
+            init.args([(); 3].map(|()| address_flag()));
+        }
+        let made = init.output().unwrap();
         assert!(made.status.success(), "{made:?}");
         let identity = |name: &str| root.join(name).join("client.toml");
         let operator = identity("operator");
@@ -357,7 +362,8 @@ impl Nodes {
     /// Prepares and starts a joining node. Returns its number and its address.
     pub(crate) fn prepare(&mut self) -> (u64, String) {
         let root = self.root();
-        let said = self.succeed(&["member", "prepare", root.to_str().expect("text")]);
+        let root = root.to_str().expect("text");
+        let said = self.succeed(&["member", "prepare", root, &address_flag()]);
         let word = |after: &str| {
             let rest = said.out.split(after).nth(1).expect("it is said");
             rest.split_whitespace().next().expect("a word").to_owned()
@@ -373,6 +379,10 @@ impl Nodes {
         self.succeed(&["member", "add", &node.to_string(), "--address", &address]);
         node
     }
+}
+
+fn address_flag() -> String {
+    format!("--address={}", free_address().expect("a port"))
 }
 
 fn process_of(cell: &mut OwnCell, node: u64) -> &mut process::Process {

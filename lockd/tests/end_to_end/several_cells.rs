@@ -4,11 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lockd::dev::DevCell;
 use lockd::init::{CellLayout, InitOptions, init};
 use lockd_client::{
     AcquireError, Cells, Client, ClientConfig, LockBuilder, LostReason, Wait, WatchError,
 };
+use lockd_servers::cell::in_process;
 use tempfile::TempDir;
 
 use crate::cli_support::{Process, Said, wait_until, with_config};
@@ -43,8 +43,8 @@ fn assert_names_both(text: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn losing_one_cell_spares_locks_in_the_other() {
-    let home = DevCell::start(None).expect("a cell");
-    let mut billing = DevCell::start(None).expect("a cell");
+    let home = in_process(None).expect("a cell");
+    let mut billing = in_process(None).expect("a cell");
     give(&home.client_config(), "billing/", &billing.client_config());
     let client = connect(&home.client_config()).await;
     let first = client.lock("orders/1").acquire().await.expect("free");
@@ -106,8 +106,8 @@ async fn losing_one_cell_spares_locks_in_the_other() {
 
 #[test]
 fn the_command_line_finds_the_cell_of_each_lock() {
-    let home = DevCell::start(None).expect("a cell");
-    let billing = DevCell::start(None).expect("a cell");
+    let home = in_process(None).expect("a cell");
+    let billing = in_process(None).expect("a cell");
     let config = home.client_config();
     give(&config, "billing/", &billing.client_config());
     let run = |arguments: &[&str]| Said::of(Process::start(with_config(&config, arguments)).wait());

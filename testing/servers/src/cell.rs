@@ -10,7 +10,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use lockd_client::protocol::{CellId, NodeId};
 use lockd_client::{Client, ClientConfig, probe};
-use lockd_server::provision::init::{CellLayout, InitError, InitOptions, init};
+use lockd_server::dev::{DevCell, DevError};
+use lockd_server::provision::init::{CellLayout, InitError, InitOptions, any_port, init};
 use lockd_server::provision::renewal::renew;
 use rustix::process::Signal;
 
@@ -73,6 +74,30 @@ pub enum CellError {
     },
 }
 
+/// Starts a cell like [`DevCell::start`], for a test that stops its nodes.
+///
+/// # Errors
+/// [`DevError`].
+pub fn in_process(directory: Option<PathBuf>) -> Result<DevCell, DevError> {
+    DevCell::start_with(directory, &with_free_ports(InitOptions::default())?)
+}
+
+/// Replaces each [`any_port`] by one of the [`free_ports`](crate::free_ports). A port that `init`
+/// chooses could go to another test's cell while its node is down.
+///
+/// # Errors
+/// If no port can be bound.
+pub fn with_free_ports(mut options: InitOptions) -> Result<InitOptions, InitError> {
+    let no_port = |error: io::Error| InitError::Machine {
+        what: "free port",
+        reason: error.to_string(),
+    };
+    for address in options.addresses.iter_mut().filter(|it| **it == any_port()) {
+        *address = crate::free_address().map_err(no_port)?.into();
+    }
+    Ok(options)
+}
+
 impl OwnCell {
     /// Creates a cell in `directory` (new or empty), starts its nodes by running `program` (see
     /// [`node_command`]), and waits for a leader.
@@ -113,6 +138,7 @@ impl OwnCell {
             let advertised = options.behind.iter().map(|(known, _)| (*known).into());
             settings.addresses = advertised.collect();
         }
+        let settings = with_free_ports(settings)?;
         let mut cell = OwnCell::over(init(&directory, &settings)?, &directory, &directory);
         cell.prepare_nodes(program, NodeId(1), options)?;
         Ok(cell)

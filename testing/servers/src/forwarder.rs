@@ -36,7 +36,7 @@ impl Forwarder {
     /// # Errors
     /// If no port can be bound.
     pub async fn to(server: SocketAddr) -> io::Result<Forwarder> {
-        Forwarder::start(ANY_PORT, vec![server], Arc::default()).await
+        Forwarder::start(crate::free_address()?, vec![server], Arc::default()).await
     }
 
     /// Listens on `address`, in front of at least one server. Several forwarders may share a line.

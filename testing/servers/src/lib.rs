@@ -9,6 +9,7 @@
 //! - [`Frozen`]: stops all processes of a server.
 //! - `forwarder`: a TCP port in front of servers, which delays or cuts their traffic.
 //! - [`cell`]: a lockd cell whose nodes can be paused, killed and restarted.
+//! - [`free_ports`]: ports that no other test takes while their server is down.
 //! - [`process`]: any other program that is to be paused, killed or talked to.
 //!
 //! No published crate depends on this one except for its tests.
@@ -22,6 +23,7 @@ pub mod mariadb;
 pub mod nginx;
 mod pair;
 pub mod pgbouncer;
+mod ports;
 pub mod postgres;
 pub mod process;
 pub mod prometheus;
@@ -34,4 +36,5 @@ pub mod zookeeper;
 
 pub use frozen::Frozen;
 pub use pair::Pair;
-pub use server::{Server, ServerError, free_ports};
+pub use ports::{free_address, free_ports};
+pub use server::{Server, ServerError};

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+use crate::ports::{free_ports, is_free};
 use crate::process::{Process, ProcessError};
 
 /// Timeout for all servers to become ready.
@@ -29,9 +30,6 @@ const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 
 /// Number of attempts to start servers, each on new ports, if another program takes a port first.
 const ATTEMPTS: u32 = 5;
-
-/// Ports below the kernel's ephemeral range, so that a restarted server finds its port still free.
-const PORTS: std::ops::Range<u16> = 15_000..32_000;
 
 /// The file in a server's directory that receives its output.
 pub(crate) const LOG: &str = "log";
@@ -399,25 +397,4 @@ pub(crate) fn start_all(mut nodes: Vec<Server>) -> Result<Vec<Server>, ServerErr
     let begun = Instant::now();
     nodes.iter_mut().try_for_each(|node| node.wait(begun))?;
     Ok(nodes)
-}
-
-/// Returns distinct ports of 127.0.0.1 that are currently free.
-///
-/// # Errors
-/// If no port can be bound.
-pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
-    let mut held = Vec::new();
-    while held.len() < count {
-        let port = rand::random_range(PORTS);
-        match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-            Ok(listener) => held.push((port, listener)),
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(held.into_iter().map(|(port, _)| port).collect())
-}
-
-fn is_free(port: u16) -> bool {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
 }

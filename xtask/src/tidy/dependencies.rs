@@ -33,7 +33,7 @@ const ALLOWED: &[Allowed] = &[
         package: "lockd-client",
         on: &["lockd-protocol", "lockd-runtime", "lockd-session"],
         // The client's examples need a cell to talk to.
-        tests_on: &["lockd"],
+        tests_on: &["lockd", "lockd-servers"],
     },
     Allowed {
         package: "lockd-client-tests",

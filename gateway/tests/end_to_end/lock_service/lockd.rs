@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 
 use gateway::config::{Config, LockService, Upstream};
 use gateway::process;
-use lockd::dev::DevCell;
 use lockd_client::{Client, LockGuard, Wait};
+use lockd_servers::cell::in_process;
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -34,7 +34,7 @@ fn show(guard: &LockGuard) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cell_confirms_tickets_after_marks_are_lost() {
-    let cell = DevCell::start(None).unwrap();
+    let cell = in_process(None).unwrap();
     let bed = Bed::new().await;
     let mut config: Config = bed.config();
     config.locks = LockService::Lockd(cell.gateway_config());
@@ -83,7 +83,7 @@ async fn the_cell_confirms_tickets_after_marks_are_lost() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cell_confirms_only_the_logins_whose_tickets_it_would_sign() {
-    let cell = DevCell::start(None).unwrap();
+    let cell = in_process(None).unwrap();
     let bed = Bed::new().await;
     let mut config: Config = bed.config();
     config.locks = LockService::Lockd(cell.gateway_config());

@@ -11,6 +11,7 @@ use lockd::restore::{RestoreOptions, restore};
 use lockd::server::config::NodeConfig;
 use lockd_client::{AcquireError, Client, LockGuard, Wait};
 use lockd_protocol::types::{LockName, Millis};
+use lockd_servers::cell::in_process;
 
 use crate::common::{Bed, connect, in_time, refused};
 
@@ -36,7 +37,7 @@ fn show(guard: &LockGuard) -> String {
 async fn a_restored_cell_fences_off_the_holders_of_the_lost_one() {
     let dir = tempfile::tempdir().unwrap();
     let place = |name: &str| dir.path().join(name);
-    let cell = DevCell::start(Some(place("cell"))).unwrap();
+    let cell = in_process(Some(place("cell"))).unwrap();
     let bed = Bed::new().await;
     let mut config: Config = bed.config();
     config.locks = LockService::Lockd(cell.gateway_config());
@@ -80,7 +81,7 @@ async fn a_restored_cell_fences_off_the_holders_of_the_lost_one() {
 async fn a_restored_cell_does_not_vouch_for_a_lost_holder() {
     let dir = tempfile::tempdir().unwrap();
     let place = |name: &str| dir.path().join(name);
-    let cell = DevCell::start(Some(place("cell"))).unwrap();
+    let cell = in_process(Some(place("cell"))).unwrap();
     let (config, lock) = (cell.gateway_config(), LockName::new("orders/1").unwrap());
     let client = Client::builder().config_file(cell.client_config()).unwrap();
     let client = client.ttl(Duration::from_secs(600)).connect().await;

@@ -14,6 +14,7 @@ use lockd_client::{Client, ClientConfig, LockGuard, Wait};
 use lockd_protocol::rights::{LockRights, Rights};
 use lockd_protocol::roles::Role;
 use lockd_protocol::types::LockName;
+use lockd_servers::cell::in_process;
 use lockd_servers::process::Process;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -58,7 +59,7 @@ async fn put(address: &str, key: &str, holder: &LockGuard) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_ticket_must_come_from_its_locks_cell() {
-    let (home, billing) = (DevCell::start(None).unwrap(), DevCell::start(None).unwrap());
+    let (home, billing) = (in_process(None).unwrap(), in_process(None).unwrap());
     give(&home.gateway_config(), &billing.gateway_config());
     let dir = tempfile::tempdir().unwrap();
     let file = configure(dir.path(), &home);
@@ -84,7 +85,7 @@ async fn a_ticket_must_come_from_its_locks_cell() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drawn_token_is_above_those_of_all_cells() {
-    let (home, billing) = (DevCell::start(None).unwrap(), DevCell::start(None).unwrap());
+    let (home, billing) = (in_process(None).unwrap(), in_process(None).unwrap());
     give(&home.gateway_config(), &billing.gateway_config());
     let mut newest = acquire(&home.client_config(), "orders/1").await.token();
     for _ in 0..5 {
@@ -108,7 +109,7 @@ async fn a_drawn_token_is_above_those_of_all_cells() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limited_gateway_tells_held_ended_and_foreign_permits_apart() {
-    let (home, billing) = (DevCell::start(None).unwrap(), DevCell::start(None).unwrap());
+    let (home, billing) = (in_process(None).unwrap(), in_process(None).unwrap());
     let config = billing.client_config();
     let rights = Rights {
         read: LockRights::parse(&["billing/w".to_owned()]).unwrap(),
@@ -149,7 +150,7 @@ async fn limited_gateway_tells_held_ended_and_foreign_permits_apart() {
 
 #[test]
 fn unused_gateway_warns_of_a_file_that_leads_to_a_minority() {
-    let (home, billing) = (DevCell::start(None).unwrap(), DevCell::start(None).unwrap());
+    let (home, billing) = (in_process(None).unwrap(), in_process(None).unwrap());
     give(&home.gateway_config(), &billing.gateway_config());
     let nodes = ClientConfig::load(billing.gateway_config()).unwrap().nodes;
     let (all, one) = (format!("{nodes:?}"), format!("{:?}", &nodes[..1]));

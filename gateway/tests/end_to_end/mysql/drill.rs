@@ -24,7 +24,9 @@ async fn the_drill_accounts_for_every_write() {
     let mut admin = Conn::from_url(&root).await.unwrap();
     admin.query_drop(schema()).await.unwrap();
     let before: Vec<String> = admin.query(INVENTORY).await.unwrap();
-    let trial = Trial::start(server, format!("{root}/shop"), START);
+    let address = lockd_servers::free_address().unwrap().to_string();
+    let start = START.replace("127.0.0.1:0", &address);
+    let trial = Trial::start(server, format!("{root}/shop"), &start);
     std::fs::write(trial.directory.path().join("one"), "1\n").unwrap();
     let program = std::env::current_exe().unwrap().display().to_string();
     let test = "mysql::drill::the_drill_accounts_for_every_write";
@@ -35,8 +37,7 @@ async fn the_drill_accounts_for_every_write() {
 
     // The second gateway has a new cell and password, and finds the marks of the first.
     trial.expect("gateway dev --stop", 0, "--mysql URL --uninstall");
-    let again = START.replace("127.0.0.1:0", "$(echo $FENCED | sed 's/.*@//; s,/.*,,')");
-    trial.expect(&again, 0, "listening on");
+    trial.expect(&start, 0, "listening on");
     for (selection, code, verdict) in [
         ("transaction", 0, "REFUSED: insert into first had no effect"),
         ("bypass", 1, "1 login bypassed the gateway"),

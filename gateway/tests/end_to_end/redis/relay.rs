@@ -423,10 +423,7 @@ async fn a_driver_presents_a_ticket_with_one_command() {
 async fn both_legs_may_be_encrypted() {
     let dir = tempfile::tempdir().unwrap();
     let files = certificate(dir.path());
-    let port = {
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        free.local_addr().unwrap().port()
-    };
+    let port = lockd_servers::free_ports(1).unwrap()[0];
     let (certificate, key) = (
         files.certificate.to_str().unwrap(),
         files.key.to_str().unwrap(),

@@ -53,9 +53,9 @@ impl Sentinel {
 
 const AS_ROOT: &str = "sentinel auth-user shop root\nsentinel auth-pass shop root\n";
 
-/// Returns a port on which a server of this test has just stopped.
+/// Returns a port on which nothing listens.
 fn closed_port() -> u16 {
-    lockd_servers::redis::start(&[]).unwrap().port()
+    lockd_servers::free_ports(1).unwrap()[0]
 }
 
 fn with_servers(bed: &RedisBed, servers: &str) -> String {

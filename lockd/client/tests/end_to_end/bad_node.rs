@@ -154,9 +154,7 @@ async fn unsolicited_answers_open_no_session() {
 
 #[tokio::test]
 async fn unreachable_leader_is_reported_with_its_address() {
-    let free = std::net::UdpSocket::bind("127.0.0.1:0").expect("a free port");
-    let nowhere = free.local_addr().expect("bound").to_string();
-    drop(free);
+    let nowhere = lockd_servers::free_address().expect("a port").to_string();
     let leader = Some((NodeId(2), nowhere.clone()));
     let says = |cell| {
         let leader = leader.clone();

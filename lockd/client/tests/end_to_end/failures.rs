@@ -10,6 +10,7 @@ use lockd_client::{
     AcquireError, BreakError, Client, ClientConfig, ConnectError, ErrorKind, GuardState,
     LostReason, ReconfigureError, Wait,
 };
+use lockd_servers::cell::in_process;
 
 use crate::{SHORT_TIMEOUT, in_time, leader, operator, until};
 
@@ -30,7 +31,7 @@ async fn refusal(config: ClientConfig) -> ConnectError {
 
 #[tokio::test]
 async fn grants_waits_and_requests_survive_a_change_of_leader() {
-    let mut cell = DevCell::start(None).expect("a cell");
+    let mut cell = in_process(None).expect("a cell");
     let ttl = Duration::from_secs(20);
     let (a, b) = (connect(&cell, ttl).await, connect(&cell, ttl).await);
     let guard = a.lock("orders/42").acquire().await.expect("free");
@@ -60,7 +61,7 @@ async fn grants_waits_and_requests_survive_a_change_of_leader() {
 
 #[tokio::test]
 async fn cancellation_survives_a_change_of_leader() {
-    let mut cell = DevCell::start(None).expect("a cell");
+    let mut cell = in_process(None).expect("a cell");
     let ttl = Duration::from_secs(20);
     let (a, b) = (connect(&cell, ttl).await, connect(&cell, ttl).await);
     let guard = a.lock("orders/42").acquire().await.expect("free");
@@ -75,7 +76,7 @@ async fn cancellation_survives_a_change_of_leader() {
 
 #[tokio::test]
 async fn guard_is_in_jeopardy_then_lost_without_a_cell() {
-    let mut cell = DevCell::start(None).expect("a cell");
+    let mut cell = in_process(None).expect("a cell");
     let client = connect(&cell, Duration::from_secs(8)).await;
     let guard = client.lock("orders/42").acquire().await.expect("free");
     assert_eq!(guard.state(), GuardState::Held);
@@ -120,7 +121,7 @@ async fn guard_is_in_jeopardy_then_lost_without_a_cell() {
 
 #[tokio::test]
 async fn acquisition_fails_as_unavailable_without_a_cell() {
-    let mut cell = DevCell::start(None).expect("a cell");
+    let mut cell = in_process(None).expect("a cell");
     let builder = Client::builder()
         .config(config(&cell))
         .request_timeout(Duration::from_millis(300));
@@ -134,7 +135,7 @@ async fn acquisition_fails_as_unavailable_without_a_cell() {
 
 #[tokio::test]
 async fn a_cell_that_is_not_there_is_unreachable() {
-    let cell = DevCell::start(None).expect("a cell");
+    let cell = in_process(None).expect("a cell");
     let config = config(&cell);
     drop(cell);
     let builder = Client::builder().config(config);
@@ -150,7 +151,7 @@ async fn a_cell_that_is_not_there_is_unreachable() {
 
 #[tokio::test]
 async fn failed_lookup_is_reported() {
-    let cell = DevCell::start(None).expect("a cell");
+    let cell = in_process(None).expect("a cell");
     let mut config = config(&cell);
     // This host name is too long for a DNS label, so the lookup fails before any query is sent.
     let name = "x".repeat(64);
@@ -171,7 +172,7 @@ async fn failed_lookup_is_reported() {
 
 #[tokio::test]
 async fn next_connection_uses_the_reloaded_configuration() {
-    let mut cell = DevCell::start(None).expect("a cell");
+    let mut cell = in_process(None).expect("a cell");
     let client = Client::builder().config(config(&cell));
     let client = client.without_session().connect().await;
     let client = client.expect("the cell runs");
@@ -207,7 +208,7 @@ async fn next_connection_uses_the_reloaded_configuration() {
 
 #[tokio::test]
 async fn without_a_majority_there_is_no_leader() {
-    let mut cell = DevCell::start(None).expect("a cell");
+    let mut cell = in_process(None).expect("a cell");
     cell.stop_node(0);
     cell.stop_node(1);
     let builder = Client::builder().config(config(&cell));
@@ -219,8 +220,8 @@ async fn without_a_majority_there_is_no_leader() {
 #[tokio::test]
 async fn a_certificate_of_another_cell_is_refused_on_both_sides() {
     let (ours, theirs) = (
-        DevCell::start(None).expect("a cell"),
-        DevCell::start(None).expect("another cell"),
+        in_process(None).expect("a cell"),
+        in_process(None).expect("another cell"),
     );
     let mut wrong_ca = config(&ours);
     wrong_ca.ca = config(&theirs).ca;
@@ -244,7 +245,7 @@ async fn a_certificate_of_another_cell_is_refused_on_both_sides() {
 #[tokio::test]
 async fn a_nodes_certificate_is_refused_as_a_clients() {
     let dir = tempfile::tempdir().expect("a directory");
-    let cell = DevCell::start(Some(dir.path().to_owned())).expect("a cell");
+    let cell = in_process(Some(dir.path().to_owned())).expect("a cell");
     let node = dir.path().join("node-1");
     let mut config = config(&cell);
     config.certificate = std::fs::read(node.join("cert.pem")).expect("the node's certificate");
@@ -258,7 +259,7 @@ async fn a_nodes_certificate_is_refused_as_a_clients() {
 
 #[tokio::test]
 async fn wrong_cell_id_is_reported() {
-    let cell = DevCell::start(None).expect("a cell");
+    let cell = in_process(None).expect("a cell");
     let mut config = config(&cell);
     config.cell.0[0] ^= 1;
     let error = refusal(config).await;
@@ -269,7 +270,7 @@ async fn wrong_cell_id_is_reported() {
 
 #[tokio::test]
 async fn invalid_settings_are_refused_locally() {
-    let cell = DevCell::start(None).expect("a cell");
+    let cell = in_process(None).expect("a cell");
     let short = Client::builder()
         .config(config(&cell))
         .ttl(Duration::from_millis(1));
@@ -293,7 +294,7 @@ async fn invalid_settings_are_refused_locally() {
 
 #[tokio::test]
 async fn oversized_break_reason_is_refused() {
-    let cell = DevCell::start(None).expect("a cell");
+    let cell = in_process(None).expect("a cell");
     let client = operator(&cell).await;
     for reason in ["x".repeat(FRAME_BYTES_MAX), "\n".to_owned()] {
         let refused = client.break_lock("orders/42", &reason, false).await;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use lockd::dev::DevCell;
 use lockd_client::{
     AcquireError, Change, EventNumber, Holders, MetadataError, Update, Watch, WatchError,
 };
+use lockd_servers::cell::in_process;
 use tokio::task::JoinSet;
 
 use crate::{connect, in_time, leader, operator, until};
@@ -27,7 +27,7 @@ fn is(change: Change, lock: &str, metadata: Option<&str>) -> (Change, String, Op
 
 #[tokio::test]
 async fn metadata_lasts_as_long_as_its_grant() {
-    let cell = DevCell::start(None).expect("a cell");
+    let cell = in_process(None).expect("a cell");
     let (a, b) = (connect(&cell).await, operator(&cell).await);
     let guard = a
         .lock("job")
@@ -62,7 +62,7 @@ async fn metadata_lasts_as_long_as_its_grant() {
 
 #[tokio::test]
 async fn metadata_that_is_too_long_is_refused_before_it_is_sent() {
-    let cell = DevCell::start(None).expect("a cell");
+    let cell = in_process(None).expect("a cell");
     let client = connect(&cell).await;
     let long = vec![0; 4097];
     let refused = client.lock("a").metadata(&long).acquire().await;
@@ -83,7 +83,7 @@ async fn metadata_that_is_too_long_is_refused_before_it_is_sent() {
 
 #[tokio::test]
 async fn watch_reports_a_snapshot_then_every_change() {
-    let cell = DevCell::start(None).expect("a cell");
+    let cell = in_process(None).expect("a cell");
     let (a, b) = (connect(&cell).await, operator(&cell).await);
     let held = a.lock("s/1").metadata("one").acquire().await.expect("free");
     let mut watch = b.watch_prefix("s/");
@@ -121,7 +121,7 @@ async fn watch_reports_a_snapshot_then_every_change() {
 
 #[tokio::test]
 async fn watch_has_no_gap_when_the_leader_dies() {
-    let mut cell = DevCell::start(None).expect("a cell");
+    let mut cell = in_process(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let mut watch = b.watch_prefix("job/");
     assert!(matches!(
@@ -164,7 +164,7 @@ async fn watch_has_no_gap_when_the_leader_dies() {
 
 #[tokio::test]
 async fn slow_watcher_gets_a_resync() {
-    let cell = DevCell::start(None).expect("a cell");
+    let cell = in_process(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let mut watch = b.watch("busy");
     let mut holders = Holders::default();
@@ -202,7 +202,7 @@ async fn slow_watcher_gets_a_resync() {
 
 #[tokio::test]
 async fn refused_watch_reports_the_reason() {
-    let cell = DevCell::start(None).expect("a cell");
+    let cell = in_process(None).expect("a cell");
     let client = connect(&cell).await;
     let bad = client.watch("a\nb").next().await;
     assert!(matches!(bad, Err(WatchError::Name(_))), "{bad:?}");
@@ -228,7 +228,7 @@ async fn refused_watch_reports_the_reason() {
 
 #[tokio::test]
 async fn observer_sees_terms_in_order() {
-    let mut cell = DevCell::start(None).expect("a cell");
+    let mut cell = in_process(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let election = b.election("leader");
     assert_eq!(election.leader().await, Ok(None));
@@ -278,7 +278,7 @@ async fn observer_sees_terms_in_order() {
 
 #[tokio::test]
 async fn a_watch_outlives_its_client_and_keeps_no_session_open() {
-    let cell = DevCell::start(None).expect("a cell");
+    let cell = in_process(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let mut watch = b.watch("job");
     assert!(matches!(

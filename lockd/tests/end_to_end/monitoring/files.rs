@@ -1,7 +1,6 @@
 //! The alerts and the dashboard in `deploy/monitoring`, in a real Prometheus that watches a cell.
 
 use std::collections::BTreeSet;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -26,11 +25,8 @@ fn deployed(file: &str) -> PathBuf {
     root.join("deploy/monitoring").join(file)
 }
 
-/// Finds a free port on 127.0.0.2. On 127.0.0.1 an outgoing connection could take it before its
-/// use.
 pub(super) fn free_address() -> String {
-    let listener = TcpListener::bind("127.0.0.2:0").expect("a port");
-    listener.local_addr().expect("bound").to_string()
+    lockd_servers::free_address().expect("a port").to_string()
 }
 
 pub(super) struct Prometheus(Server);

@@ -5,8 +5,8 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use lockd::init::{InitOptions, any_port};
-use lockd_client::ClientConfig;
+use lockd::init::InitOptions;
+use lockd_servers::free_address;
 
 use super::middlebox::Middlebox;
 use crate::cli_support::{Process, Said, wait_until, with_config};
@@ -24,7 +24,7 @@ pub(super) struct Site {
 impl Site {
     /// Starts `count` nodes, with the TOML text `tables` appended to each `node.toml`.
     pub(super) fn start(count: usize, tables: &str) -> Site {
-        let inside = free_addresses(count);
+        let inside = Vec::from_iter((0..count).map(|_| free_address().unwrap()));
         let firewall = |target: &SocketAddr| Middlebox::firewall(*target, &inside);
         let firewalls: Vec<Middlebox> = inside.iter().map(firewall).collect();
         let mut nodes = Nodes::made_with(&InitOptions {
@@ -81,16 +81,6 @@ impl Site {
         fs::write(&path, format!("{before}nodes = [\"{address}\"]{after}")).unwrap();
         path
     }
-}
-
-/// Lets `lockd init` choose addresses that are free for UDP and TCP.
-fn free_addresses(count: usize) -> Vec<SocketAddr> {
-    let unused = Nodes::made_with(&InitOptions {
-        addresses: vec![any_port(); count],
-        ..InitOptions::default()
-    });
-    let config = ClientConfig::load(&unused.layout.operator).unwrap();
-    config.nodes.iter().map(|it| it.parse().unwrap()).collect()
 }
 
 pub(super) fn run(config: &Path, arguments: &[&str]) -> Said {

@@ -35,9 +35,7 @@ async fn assert_unsupported(bed: &RedisBed, words: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_node_is_refused() {
-    let bus = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = bus.local_addr().unwrap().port().to_string();
-    drop(bus);
+    let port = lockd_servers::free_ports(1).unwrap()[0].to_string();
     let bed = RedisBed::bare(&["--cluster-enabled", "yes", "--cluster-port", &port]);
     bed.make_root().await;
     assert_unsupported(&bed, "Redis Cluster").await;
