@@ -3,6 +3,7 @@
 //!
 //! Nothing of the product lives here, and nothing of the product depends on this crate.
 
+mod apt;
 mod bench;
 mod boot;
 mod dist;
@@ -17,6 +18,7 @@ mod packages;
 mod parts;
 mod python;
 mod released;
+mod rights;
 mod servers;
 mod site;
 mod step;

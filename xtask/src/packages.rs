@@ -1,13 +1,13 @@
 //! Installs the programs of other projects that the tests start: database servers and tools.
 //!
-//! All missing packages are installed by one `apt-get` command, through `sudo` if necessary. Where
-//! that is impossible, the error has the complete command. No service is left enabled.
+//! This file knows which packages are missing; `apt.rs` installs them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use crate::{Failure, boot};
+use crate::Failure;
+use crate::apt::{self, succeeds};
 
 /// Packages of Debian and Ubuntu, and the programs that tests start from them or from their
 /// dependencies.
@@ -76,7 +76,6 @@ const PACKAGES: &[(&str, &[&str])] = &[
 pub(crate) const SERVERS: &[&str] = &[
     "curl",
     "faketime",
-    "iproute2",
     "mariadb-server",
     "openssl",
     "pgbouncer",
@@ -84,11 +83,12 @@ pub(crate) const SERVERS: &[&str] = &[
     "strace",
 ];
 
-/// The servers that only the rest of the check needs.
+/// The servers and tools that only the rest of the check needs.
 pub(crate) const MORE_SERVERS: &[&str] = &[
     "etcd-client",
     "etcd-server",
     "haproxy",
+    "iproute2",
     "nginx",
     "redis-server",
 ];
@@ -134,60 +134,67 @@ pub(crate) const FOR_IGNORED_TESTS: &[&str] = &[
     "python3-etcd",
 ];
 
-/// Keeps the packages from asking questions and from starting their servers during the
-/// installation.
-const QUIETLY: [&str; 3] = [
-    "DEBIAN_FRONTEND=noninteractive",
-    "RUNLEVEL=1",
-    "SYSTEMD_OFFLINE=1",
-];
+/// The data directory that the packages of MySQL and of MariaDB both use.
+const MYSQL_DATA: &str = "/var/lib/mysql";
+
+const UNPACK_MARIADB: &str = "Unpack MariaDB instead, which installs nothing, and start again:
+    xtask/unpack-mariadb.sh /var/tmp/lockd-mariadb && export PATH=$PATH:/var/tmp/lockd-mariadb/bin";
+
+/// Missing packages that can be installed without harm.
+pub(crate) struct Plan(Vec<&'static str>);
+
+impl Plan {
+    /// Finds the packages in `wanted` that are missing, and fails if they cannot be installed. This
+    /// takes only seconds, so it can precede a build.
+    pub(crate) fn new(wanted: &[&'static str]) -> Result<Plan, Failure> {
+        let packages = missing(wanted);
+        if packages.is_empty() {
+            return Ok(Plan(packages));
+        }
+        if !has("apt-get") {
+            return Err(without_apt(&packages));
+        }
+        let needs_mariadb = packages.contains(&"mariadb-server");
+        // apt knows nothing of a MySQL from an archive, or of the data of a removed one.
+        if needs_mariadb && !has("mariadbd") && (has("mysqld") || Path::new(MYSQL_DATA).exists()) {
+            return Err(Failure(format!(
+                "the tests need MariaDB, but this machine has MySQL or its data, and MariaDB's \
+                 package would take over {MYSQL_DATA}. {UNPACK_MARIADB}"
+            )));
+        }
+        let conflicts = apt::conflicts(&packages)?.join(", ");
+        if !conflicts.is_empty() {
+            let is_mysql = conflicts.contains("mysql") || conflicts.contains("percona");
+            let remedy = match needs_mariadb && is_mysql {
+                true => UNPACK_MARIADB,
+                false => "Put their programs on the PATH yourself, and start again.",
+            };
+            return Err(Failure(format!(
+                "the tests need {}, whose installation would remove {conflicts}. {remedy}",
+                packages.join(", ")
+            )));
+        }
+        apt::require_root(&packages)?;
+        Ok(Plan(packages))
+    }
+
+    pub(crate) fn install(self) -> Result<(), Failure> {
+        if !self.0.is_empty() {
+            apt::install(&self.0)?;
+        }
+        match missing(&self.0).as_slice() {
+            [] => Ok(()),
+            still => Err(Failure(format!(
+                "the programs of {} are neither on the PATH nor under {DEBIAN_VERSIONS}/*/bin",
+                still.join(", ")
+            ))),
+        }
+    }
+}
 
 /// Installs the packages in `wanted` that are missing, and no others.
 pub(crate) fn provide(wanted: &[&'static str]) -> Result<(), Failure> {
-    install(&missing(wanted))?;
-    match missing(wanted).as_slice() {
-        [] => Ok(()),
-        still => Err(Failure(format!(
-            "the programs of {} are neither on the PATH nor under {DEBIAN_VERSIONS}/*/bin",
-            still.join(", ")
-        ))),
-    }
-}
-
-/// Installs packages of Debian or Ubuntu.
-fn install(packages: &[&str]) -> Result<(), Failure> {
-    if packages.is_empty() {
-        return Ok(());
-    }
-    let install = [&["install", "-y", "--no-install-recommends"], packages].concat();
-    // Update the package index only if the installation fails.
-    let attempt = || apt_get(&install) || (apt_get(&["update"]) && apt_get(&install));
-    let before = boot::enabled(Path::new("/etc"));
-    let is_installed = has("apt-get") && can_be_root() && attempt();
-    for link in boot::enabled(Path::new("/etc")).difference(&before) {
-        // `update-rc.d` has also removed the systemd link of its service.
-        if !link.is_symlink() {
-            continue;
-        }
-        let command = boot::disabling(link);
-        println!("xtask: {}", command.join(" "));
-        if !succeeds(as_root("env").args(&command)) {
-            println!("xtask: that command failed, so the service will start at the next boot");
-        }
-    }
-    if is_installed {
-        return Ok(());
-    }
-    Err(Failure(format!(
-        "the tests need packages that could not be installed. Run this command as root, or install \
-         their equivalents, and start again:\n    apt-get update && apt-get {}",
-        install.join(" ")
-    )))
-}
-
-/// Whether this process is root, or can try to become root through `sudo`.
-pub(crate) fn can_be_root() -> bool {
-    rustix::process::geteuid().is_root() || has("sudo")
+    Plan::new(wanted)?.install()
 }
 
 /// Whether a program is installed.
@@ -195,14 +202,25 @@ pub(crate) fn has(program: &'static str) -> bool {
     missing_from(&[program], &search_path()).is_empty()
 }
 
-/// Builds a command that runs `program` as root, through `sudo` if this process is not root.
-pub(crate) fn as_root(program: &str) -> Command {
-    if rustix::process::geteuid().is_root() {
-        return Command::new(program);
-    }
-    let mut sudo = Command::new("sudo");
-    sudo.arg(program);
-    sudo
+/// Names the missing programs, because other distributions divide their packages differently.
+fn without_apt(packages: &[&'static str]) -> Failure {
+    let lines = packages.iter().map(|package| match programs_of(package) {
+        Some(programs) => {
+            let programs = missing_from(programs, &search_path()).join(", ");
+            format!("\n    {programs} (in Debian: {package})")
+        }
+        None => format!("\n    {package}"),
+    });
+    Failure(format!(
+        "the tests need these programs. Install them with this system's package manager, and start \
+         again:{}",
+        String::from_iter(lines)
+    ))
+}
+
+fn programs_of(package: &str) -> Option<&'static [&'static str]> {
+    let known = PACKAGES.iter().find(|(name, _)| *name == package);
+    known.map(|(_, programs)| *programs)
 }
 
 fn missing(packages: &[&'static str]) -> Vec<&'static str> {
@@ -211,8 +229,8 @@ fn missing(packages: &[&'static str]) -> Vec<&'static str> {
 }
 
 fn is_there(package: &'static str) -> bool {
-    match PACKAGES.iter().find(|(name, _)| *name == package) {
-        Some((_, programs)) => missing_from(programs, &search_path()).is_empty(),
+    match programs_of(package) {
+        Some(programs) => missing_from(programs, &search_path()).is_empty(),
         // Debian ships `ensurepip`, a part of Python's standard library, in a separate package.
         None if package == "python3-venv" => {
             succeeds(Command::new("python3").args(["-c", "import ensurepip"]))
@@ -223,18 +241,6 @@ fn is_there(package: &'static str) -> bool {
 
 fn is_installed(package: &str) -> bool {
     succeeds(Command::new("dpkg").args(["--status", package]))
-}
-
-fn succeeds(command: &mut Command) -> bool {
-    command.output().is_ok_and(|output| output.status.success())
-}
-
-fn apt_get(arguments: &[&str]) -> bool {
-    println!("xtask: apt-get {}", arguments.join(" "));
-    let mut command = as_root("env");
-    command.args(QUIETLY).arg("apt-get").args(arguments);
-    let status = command.stdin(Stdio::null()).status();
-    status.is_ok_and(|status| status.success())
 }
 
 fn missing_from(programs: &[&'static str], directories: &[PathBuf]) -> Vec<&'static str> {
@@ -253,7 +259,9 @@ fn search_path() -> Vec<PathBuf> {
         "/usr/share/java",
         "/usr/lib/python3/dist-packages",
     ];
-    let others = others.map(PathBuf::from);
+    let others = others.into_iter().map(PathBuf::from);
+    // Fedora's `/usr/sbin` is only a link to `/usr/bin`.
+    let others = others.filter(|directory| !directory.ends_with("sbin") || !directory.is_symlink());
     let path = path_directories().into_iter();
     path.chain(others).chain(debian).collect()
 }

@@ -5,6 +5,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
+use crate::rights::Right;
 use crate::step::{self, Variables};
 use crate::suites::{CLIENT_FEATURES, SHIPPED, SIMULATED, Suite, Tests};
 use crate::versions::{self, Servers};
@@ -26,8 +27,8 @@ pub(crate) enum Part {
     Operations,
     /// Runs the model checks of the replica, of leases and of the fence, and all link topologies.
     Models,
-    /// Floods the guard rules, and tests `loadtest` with its chaos runs and counts of round trips,
-    /// the demo and the README.
+    /// Floods the guard rules, and tests nodes with failing disks, `loadtest` with its chaos runs
+    /// and counts of round trips, the demo and the README.
     Chaos,
     /// Tests the benchmarks, the comparison with other lock services, and the gateway with the
     /// client libraries of etcd and ZooKeeper.
@@ -87,6 +88,20 @@ const FLOODS: &[Tests] = &[Tests {
     ],
 }];
 
+const OUTAGES: &[Tests] = &[Tests {
+    package: "lockd",
+    filters: &[
+        // These tests need namespaces, or attach strace to a running node.
+        "faults::a_node_whose_disk_is_stuck_",
+        "faults::failed_sync_of_the_leader_",
+        "faults::leader_exits_on_full_disk_",
+        "faults::leader_with_a_stuck_disk_",
+        "faults::nothing_is_acknowledged_after_a_failed_sync",
+        // This test waits for a minute.
+        "once::a_held_lock_or_an_absent_cell_",
+    ],
+}];
+
 const PEERS: &[Tests] = &[
     Tests {
         package: "gateway",
@@ -120,6 +135,7 @@ const TOOLS: &[Tests] = &[
         filters: &[
             "_from_python_node_and_curl",
             "kubernetes::cronjob::",
+            "kubernetes::pods_come_back_",
             "monitoring::files::",
             "units::",
         ],
@@ -145,13 +161,21 @@ const TOPOLOGIES: Tests = Tests {
 
 /// Returns the end-to-end tests that belong to a part.
 pub(crate) fn tests() -> Vec<&'static Tests> {
-    let all = [BACKENDS, OPERATIONS, &[TOPOLOGIES], FLOODS, PEERS, TOOLS];
+    let all = [
+        BACKENDS,
+        OPERATIONS,
+        &[TOPOLOGIES],
+        FLOODS,
+        OUTAGES,
+        PEERS,
+        TOOLS,
+    ];
     all.into_iter().flatten().collect()
 }
 
 /// Installs and builds the prerequisites of `parts`, and runs these three at a time.
 pub(crate) fn check(parts: &[Part], variables: &Variables) -> Result<(), Failure> {
-    times::step("install packages", || provide(parts))?;
+    times::step("install packages", || prepare(parts))?;
     let shipped = match parts {
         [Part::Models | Part::Site] => Suite::default(),
         // A client's suite needs only the two programs, which build much faster than all tests.
@@ -183,8 +207,8 @@ pub(crate) fn build_simulated(targets: &[&str], variables: &Variables) -> Result
     times::step("build simulators and models", build)
 }
 
-/// Installs the Debian packages that `parts` need, and checks the versions of their toolchains.
-pub(crate) fn provide(parts: &[Part]) -> Result<(), Failure> {
+/// Installs the Debian packages that `parts` need, and checks their toolchains and rights.
+pub(crate) fn prepare(parts: &[Part]) -> Result<(), Failure> {
     let wanted = Vec::from_iter(parts.iter().flat_map(|part| part.packages().concat()));
     packages::provide(&wanted)?;
     if wanted.contains(&"golang-go") {
@@ -193,7 +217,33 @@ pub(crate) fn provide(parts: &[Part]) -> Result<(), Failure> {
     if wanted.contains(&"nodejs") {
         node::check_version()?;
     }
-    Ok(())
+    require_rights(parts, Right::probe)
+}
+
+/// Fails with a list of the rights that `parts` need and that `probe` finds missing.
+fn require_rights(
+    parts: &[Part],
+    probe: impl Fn(Right) -> Result<(), String>,
+) -> Result<(), Failure> {
+    let mut missing = Vec::new();
+    for right in Right::ALL {
+        let needing = parts.iter().filter(|part| part.rights().contains(&right));
+        let names = Vec::from_iter(needing.map(|part| format!("`{part:?}`").to_lowercase()));
+        if !names.is_empty()
+            && let Err(refusal) = probe(right)
+        {
+            missing.push(format!("  {} must {refusal}", names.join(", ")));
+        }
+    }
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(Failure(format!(
+        "no test has run, because this account lacks rights:\n{}\nThese remedies apply to all \
+         accounts until the next boot. You can also run as root (a container needs \
+         `--privileged`), or run the other parts singly: see `cargo xtask help`.",
+        missing.join("\n")
+    )))
 }
 
 impl Part {
@@ -236,6 +286,14 @@ impl Part {
         }
     }
 
+    fn rights(self) -> &'static [Right] {
+        match self {
+            Part::Chaos => &Right::ALL,
+            Part::Tools | Part::Go => &[Right::Namespaces],
+            _ => &[],
+        }
+    }
+
     fn run(self, shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
         let run =
             |tests: &[Tests]| step::all(tests.iter().map(|it| shipped.run(it, &[], variables)));
@@ -257,6 +315,7 @@ impl Part {
                 step::all([
                     loadtest.run_all_but(&tests(), "chaos runs and other tests", variables),
                     times::step("floods of guard rules", || run(FLOODS)),
+                    times::step("failing disks and outages", || run(OUTAGES)),
                 ])
             }
             Part::Peers => times::step("benchmarks and peers", || run(PEERS)),
@@ -279,6 +338,16 @@ mod tests {
     use clap::Subcommand as _;
 
     use super::*;
+
+    #[test]
+    fn a_missing_right_stops_only_the_parts_that_need_it() {
+        let refuse = |right| Err(format!("have {right:?}"));
+        require_rights(&Part::ALL, |_| Ok(())).unwrap();
+        require_rights(&[Part::Lint, Part::Python], refuse).unwrap();
+        let Failure(error) = require_rights(&Part::ALL, refuse).unwrap_err();
+        let lines = "`chaos`, `go`, `tools` must have Namespaces\n  `chaos` must have Tracing\n";
+        assert!(error.contains(lines), "{error}");
+    }
 
     #[test]
     fn every_part_is_in_the_rest_and_in_the_hosted_workflow() {

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use clap::ValueEnum;
 
 use crate::step::Variable;
-use crate::{Failure, packages};
+use crate::{Failure, apt, packages};
 
 /// The directory into which the database servers are unpacked. The unprivileged user that runs them
 /// must be able to read it.
@@ -230,7 +230,7 @@ fn provide_as_root(set: Set) -> Result<(), Failure> {
     let own = own.to_string_lossy();
     let value = set.to_possible_value();
     let name = value.as_ref().map_or("", |value| value.get_name());
-    if packages::can_be_root() && run(packages::as_root(&own).args(["servers", name])).is_ok() {
+    if run(apt::as_root(&own).args(["servers", name])).is_ok() {
         return Ok(());
     }
     Err(Failure(format!(

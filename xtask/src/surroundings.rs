@@ -6,6 +6,8 @@
 
 use std::path::{Path, PathBuf};
 
+use rustix::process::{Resource, getrlimit, setrlimit};
+
 use crate::step::{Variable, Variables};
 use crate::{Failure, times};
 
@@ -24,11 +26,15 @@ const MEMORY: &str = "/dev/shm";
 /// Free space needed in [`MEMORY`]: the files of all concurrent servers take up to 1.3 GiB.
 const FREE_BYTES_MIN: u64 = 3 << 30;
 
+/// Limit on open files for the tests. Concurrent tests of a program would share the usual 1,024.
+const OPEN_FILES: u64 = 16_384;
+
 /// Name prefix of the test directories; the creator's process id follows.
 const PREFIX: &str = "lockd-tests-";
 
 /// Runs a command's steps with the environment variables for tests, and prints their times.
 pub(crate) fn within(run: impl FnOnce(&Variables) -> Result<(), Failure>) -> Result<(), Failure> {
+    raise_open_files();
     let surroundings = Surroundings::new();
     let variables = Vec::from_iter(surroundings.variables());
     for (name, value) in &variables {
@@ -82,6 +88,14 @@ impl Drop for Surroundings {
             let _ = std::fs::remove_dir_all(directory);
         }
     }
+}
+
+fn raise_open_files() {
+    let mut limit = getrlimit(Resource::Nofile);
+    let wanted = limit.maximum.unwrap_or(OPEN_FILES).min(OPEN_FILES);
+    limit.current = limit.current.map(|current| current.max(wanted));
+    // On a machine with few cores, the present limit is enough.
+    let _ = setrlimit(Resource::Nofile, limit);
 }
 
 fn remove_left_behind(parent: &Path) {

@@ -2,7 +2,8 @@
 //!
 //! These are the unit tests, the simulators, the relays' models, and the end-to-end tests of the
 //! cell and of the SQL fences on the installed databases. `parts.rs` has the rest of the check.
-//! Each command is printed, so that anyone can repeat it by hand.
+//! None needs the rights of `rights.rs`. Each command is printed, so that anyone can repeat it
+//! by hand.
 
 use crate::parts::{self, Part};
 use crate::step::{self, Variables};
@@ -39,11 +40,15 @@ pub(crate) fn run(arguments: &TestArgs) -> Result<(), Failure> {
     if arguments.servers() != Servers::Installed {
         servers.extend(packages::MORE_SERVERS);
     }
+    if arguments.long {
+        parts::prepare(&Part::ALL)?;
+    }
+    let missing = packages::Plan::new(&servers)?;
     surroundings::within(|variables| {
         // Tests start the programs of other packages too, so all are built before any test runs.
         let (shipped, installed) = step::side_by_side(
             || parts::build_shipped(WITHOUT_LOADTEST, variables),
-            || times::step("install packages", || packages::provide(&servers)),
+            || times::step("install packages", || missing.install()),
         );
         installed?;
         let shipped = shipped?;
@@ -62,6 +67,11 @@ pub(crate) fn run(arguments: &TestArgs) -> Result<(), Failure> {
                 let module = versions::NEEDS_NEWEST.filters.concat();
                 println!("xtask: not run: {module}: its ignored test needs `--servers fences`");
             }
+        } else {
+            println!(
+                "xtask: `cargo xtask rest` runs the other tests, including all that need \
+                 namespaces or attach strace to a running node"
+            );
         }
         step::all(results)
     })

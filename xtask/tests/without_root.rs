@@ -1,7 +1,7 @@
 //! How `xtask` installs missing packages for a user who is not root.
 //!
-//! `PATH` has only fake `sudo` and `apt-get` scripts, which record their calls, so nothing is
-//! installed.
+//! `PATH` has only fake `sudo`, `apt-get` and `cargo` scripts, which record their calls, so nothing
+//! is installed or compiled.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -16,8 +16,19 @@ const REFUSING_SUDO: &str = r#"echo "sudo $*" >> calls; exit 1"#;
 const APT_GET: &str = r#"echo "apt-get $*" >> calls"#;
 const APT_GET_WITHOUT_INDEX: &str =
     r#"echo "apt-get $*" >> calls; [ "$1" = update ] && : > index; [ -e index ]"#;
+const APT_GET_WITH_STALE_INDEX: &str = r#"echo "apt-get $*" >> calls
+    [ "$1" = update ] && : > index; [ -e index ] || [ "$1" = --simulate ]"#;
+const APT_GET_BESIDE_MYSQL: &str =
+    r#"echo "apt-get $*" >> calls; echo 'Remv mysql-client-8.0 [8.0.43]'"#;
 
-const INSTALL: &str = "apt-get install -y --no-install-recommends ";
+/// The programs of every run. With `mariadbd`, the result does not depend on a real MySQL.
+const ALWAYS: [(&str, &str); 3] = [
+    ("cargo", "echo cargo >> calls"),
+    ("mariadbd", ""),
+    ("true", ""),
+];
+
+const INSTALL: &str = "apt-get install -y --no-install-recommends --no-upgrade --no-remove ";
 
 /// The result of one `xtask` command with fake programs.
 struct Run {
@@ -30,6 +41,10 @@ impl Run {
     /// Runs `xtask rest`, which first installs all packages that the tests need. The command always
     /// fails, at the latest after that step, because the fake `apt-get` provides no programs.
     fn with(name: &str, scripts: &[(&str, &str)]) -> Run {
+        Run::of("rest", name, scripts)
+    }
+
+    fn of(command: &str, name: &str, scripts: &[(&str, &str)]) -> Run {
         // `TMPDIR` may be closed to other users, or forbid the execution of programs.
         let directory = PathBuf::from(format!("/tmp/xtask-{name}-{}", std::process::id()));
         // A shell writes the programs. A file that this process had open for writing could be
@@ -40,11 +55,17 @@ impl Run {
         let mut shell = Command::new("sh");
         shell.args(["-ec", prepare]).arg(&directory);
         shell.arg(env!("CARGO_BIN_EXE_xtask"));
-        shell.args(scripts.iter().flat_map(|(name, text)| [name, text]));
+        shell.args(
+            ALWAYS
+                .iter()
+                .chain(scripts)
+                .flat_map(|(name, text)| [name, text]),
+        );
         assert!(shell.status().expect("sh starts").success());
 
         let mut xtask = Command::new(directory.join("xtask"));
-        xtask.arg("rest").env_clear().env("PATH", &directory);
+        xtask.arg(command).env_clear().env("PATH", &directory);
+        xtask.env("CARGO_MANIFEST_DIR", directory.join("xtask"));
         if rustix::process::geteuid().is_root() {
             xtask.uid(NOBODY).gid(NOBODY);
         }
@@ -57,6 +78,16 @@ impl Run {
             calls: calls.lines().map(str::to_owned).collect(),
             error: String::from_utf8_lossy(&stderr).into_owned(),
         }
+    }
+
+    /// Returns the first argument of each call of `apt-get`.
+    fn verbs(&self) -> Vec<&str> {
+        let calls = self.calls.iter().filter(|it| it.starts_with("apt-get"));
+        calls.filter_map(|it| it.split(' ').nth(1)).collect()
+    }
+
+    fn has_compiled(&self) -> bool {
+        self.calls.iter().any(|it| it == "cargo")
     }
 
     /// Asserts that the error ends with one command that installs all missing packages.
@@ -79,35 +110,65 @@ fn assert_installs_all(command: &str) {
 #[test]
 fn one_sudo_call_installs_all_packages() {
     let run = Run::with("sudo", &[("sudo", SUDO), ("apt-get", APT_GET)]);
-    let [sudo, apt_get] = &run.calls[..] else {
+    assert_eq!(run.verbs(), ["--simulate", "install"]);
+    let [.., sudo, apt_get] = &run.calls[..] else {
         panic!("{:#?}", run.calls);
     };
     assert_installs_all(apt_get);
-    let quietly = "DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 SYSTEMD_OFFLINE=1";
+    let quietly =
+        "DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 RUNLEVEL=1 SYSTEMD_OFFLINE=1";
     assert_eq!(*sudo, format!("sudo env {quietly} {apt_get}"));
     assert!(run.error.contains("neither on the PATH"), "{}", run.error);
 }
 
 #[test]
-fn failed_install_is_retried_after_an_update() {
+fn an_empty_index_is_updated_before_the_build() {
     let scripts = [("sudo", SUDO), ("apt-get", APT_GET_WITHOUT_INDEX)];
+    let run = Run::of("test", "empty", &scripts);
+    assert_eq!(
+        run.verbs(),
+        ["--simulate", "update", "--simulate", "install"]
+    );
+    assert!(run.has_compiled());
+}
+
+#[test]
+fn a_conflict_with_mysql_stops_before_the_build() {
+    let scripts = [("sudo", SUDO), ("apt-get", APT_GET_BESIDE_MYSQL)];
+    let run = Run::of("test", "mysql", &scripts);
+    assert_eq!(run.verbs(), ["--simulate", "update", "--simulate"]);
+    assert!(!run.has_compiled());
+    for part in ["would remove mysql-client-8.0.", "xtask/unpack-mariadb.sh"] {
+        assert!(run.error.contains(part), "{}", run.error);
+    }
+}
+
+#[test]
+fn without_apt_the_missing_programs_are_named_before_the_build() {
+    let run = Run::of("test", "no-apt", &[("sudo", SUDO)]);
+    assert!(run.calls.is_empty(), "{:#?}", run.calls);
+    assert!(!run.error.contains("apt-get"), "{}", run.error);
+    assert!(run.error.contains("mariadb-dump"), "{}", run.error);
+}
+
+#[test]
+fn failed_install_is_retried_after_an_update() {
+    let scripts = [("sudo", SUDO), ("apt-get", APT_GET_WITH_STALE_INDEX)];
     let run = Run::with("update", &scripts);
-    let calls = run.calls.iter().filter(|it| it.starts_with("apt-get"));
-    let verbs: Vec<_> = calls.filter_map(|it| it.split(' ').nth(1)).collect();
-    assert_eq!(verbs, ["install", "update", "install"]);
+    assert_eq!(run.verbs(), ["--simulate", "install", "update", "install"]);
     assert!(run.error.contains("neither on the PATH"), "{}", run.error);
 }
 
 #[test]
 fn without_sudo_the_command_is_printed() {
     let run = Run::with("no-sudo", &[("apt-get", APT_GET)]);
-    assert!(run.calls.is_empty(), "{:#?}", run.calls);
+    assert_eq!(run.verbs(), ["--simulate"]);
     run.assert_prints_the_command();
 }
 
 #[test]
 fn if_sudo_refuses_the_command_is_printed() {
     let run = Run::with("refused", &[("sudo", REFUSING_SUDO), ("apt-get", APT_GET)]);
-    assert!(run.calls.iter().all(|it| it.starts_with("sudo ")));
+    assert_eq!(run.verbs(), ["--simulate"]);
     run.assert_prints_the_command();
 }

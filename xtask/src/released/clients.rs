@@ -67,7 +67,7 @@ impl ReleasedArgs {
     pub(crate) fn run(&self) -> Result<(), Failure> {
         surroundings::within(|variables| {
             if PROGRAMS.iter().any(|name| std::env::var_os(name).is_none()) {
-                parts::provide(&[Part::Python, Part::Node, Part::Go, Part::Java])?;
+                parts::prepare(&[Part::Python, Part::Node, Part::Go, Part::Java])?;
                 times::step("build the programs", || workshop::build_programs(variables))?;
             }
             for language in self.languages().filter(|_| self.built.is_none()) {
