@@ -31,11 +31,22 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      # The check denies warnings, and each Rust release adds some.
-      - run: rustup toolchain install 1.95 --component clippy,rustfmt && rustup default 1.95
-      # The chaos tests run in user namespaces, which Ubuntu restricts.
-      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - uses: ./.github/actions/prepare
+        with:
+          cache-key: ${{ matrix.part }}
+      # The other parts must pass under Ubuntu's restrictions.
+      - name: Allow user namespaces and attaching strace
+        if: contains(fromJSON('["chaos", "tools", "go"]'), matrix.part)
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0 kernel.yama.ptrace_scope=0
       - run: cargo xtask ${{ matrix.part }}
+
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup default "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
+      - run: cargo check --locked
 
   # Not a part of `.ci/run`: this job downloads the RustSec database, so it can fail without a change.
   advisories:

@@ -28,3 +28,26 @@ jobs:
           name: lockd-${{ github.ref_name }}
           path: target/dist/packages
           if-no-files-found: error
+
+  # A job of its own, so that no build script runs with the right to write.
+  release:
+    needs: packages
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v4
+        with:
+          name: lockd-${{ github.ref_name }}
+          path: packages
+      - name: Check that the packages and the changelog have the tag's version
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          ls packages/lockd_"$version"_*.deb
+          awk -v version="$version" '/^## / { on = $2 == version; next } on' CHANGELOG.md >notes.md
+          test -s notes.md
+      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file notes.md packages/*
+        env:
+          GH_TOKEN: ${{ github.token }}
