@@ -56,6 +56,7 @@ const AT_CHANGES: &[&str] = &[
     "30 2 * * *",
     "30 1 * * *",
     "0 */2 * * *",
+    "0,59 * * * *",
     "*/15 1-3 * * *",
     "30 2,14 * * *",
     "0,30 0-3,23 * * *",
@@ -187,13 +188,13 @@ fn replay_year(is_wanted: impl Fn(usize) -> bool) {
 
 #[test]
 fn a_year_has_no_doubled_run_false_alert_or_unreported_drop() {
-    replay_year(|starts_a_day| starts_a_day <= 24);
+    replay_year(|starts_a_day| starts_a_day <= 8);
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn a_year_of_frequent_jobs_has_no_doubled_run_false_alert_or_unreported_drop() {
-    replay_year(|starts_a_day| starts_a_day > 24);
+    replay_year(|starts_a_day| starts_a_day > 8);
 }
 
 #[test]
@@ -203,12 +204,9 @@ fn clock_changes_are_right_under_each_scheduler() {
         let zone = &calendar("@daily", name).zone;
         let mut changes = zone.following("2027-01-01T00:00Z".parse().unwrap());
         for change in [(); 2].map(|()| changes.next().unwrap().timestamp()) {
-            for expression in [PUBLIC, AT_CHANGES].concat() {
+            for expression in AT_CHANGES {
                 let day = zone.to_datetime(change).date();
-                let days = match fields(expression)[0].len() {
-                    1..=4 => days_from(day.yesterday().unwrap(), 3),
-                    _ => vec![day],
-                };
+                let days = days_from(day.yesterday().unwrap(), 3);
                 for scheduler in Scheduler::ALL {
                     replay(expression, name, scheduler, &days);
                 }
