@@ -8,6 +8,7 @@ mod alerts;
 mod capacity;
 mod closed_output;
 mod common;
+mod doubts;
 mod durability;
 mod eager;
 mod edge_cases;

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 
+use lockd_runtime::status_socket::{self, Answer};
 use mysql_async::prelude::Queryable;
 use rustix::process::Signal;
 
@@ -207,6 +208,10 @@ async fn a_systemd_restart_loses_no_client_or_transaction() {
     drain.args(["drain", "--timeout", "0s", "--config"]);
     assert_eq!(drain.arg(&file).status().unwrap().code(), Some(1));
     until(async || try_connect(&url).await.is_err()).await;
+    if cfg!(target_os = "linux") {
+        let is_draining = |it| matches!(it, Answer::Status(it) if it.reason == "it is draining");
+        until(async || status_socket::ask(address).await.is_some_and(is_draining)).await;
+    }
     let said = session.outcome(&query("select 1"), 1).await;
     assert_eq!(said, ["done SELECT 1"]);
 }

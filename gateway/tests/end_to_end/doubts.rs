@@ -1,0 +1,177 @@
+//! `lockd once` beside a gateway that cannot serve its job.
+
+use std::cell::Cell;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+
+use lockd::dev::DevCell;
+use lockd::init::{InitOptions, init};
+use lockd_runtime::status_socket::{Answer, ask};
+use lockd_servers::process::Process;
+use rustix::process::Signal;
+
+use crate::common::trial::Trial;
+use crate::common::{
+    Bed, GatewayProcess, PATIENCE, connect, run_gateway, start_gateway, start_server, until,
+};
+use crate::monitoring::{get, metric};
+
+/// The job's output.
+const RAN: &str = "the job has run";
+
+/// An address of these tests alone, so that no other test takes a stopped gateway's port.
+const LISTEN: &str = "127.0.8.5:0";
+
+#[tokio::test]
+async fn a_machine_with_a_frozen_or_stopped_gateway_leaves_the_tick_to_a_healthy_one() {
+    let site = Site::new(Bed::new().await);
+    let healthy = start_gateway(&site.configure(LISTEN, "metrics = \"unix:metrics\""));
+    let mut broken = site.healthy_gateway(&site.configure(LISTEN, "")).await;
+    broken.signal(Signal::STOP);
+    site.until_says(broken.address, "does not answer").await;
+    broken.signal(Signal::KILL);
+    broken.wait();
+
+    let mut doubtful = site.once("nightly", broken.address);
+    let line = doubtful.read_line(PATIENCE).unwrap();
+    // The pause keeps a slow machine from using up the command's wait.
+    doubtful.pause().unwrap();
+    let doubt = format!("nothing listens on {}, the gateway of URL", broken.address);
+    assert!(line.contains(&doubt), "{line}");
+    let mut other = site.once("nightly", healthy.address);
+    assert!(other.wait(PATIENCE).unwrap().success());
+    doubtful.resume().unwrap();
+    assert!(doubtful.wait(PATIENCE).unwrap().success());
+    let runs = fs::read_to_string(site.bed.dir.path().join("nightly")).unwrap();
+    assert_eq!(
+        runs.trim(),
+        site.url(healthy.address).split_once('@').unwrap().1
+    );
+
+    // The test's own connection is the first that the healthy gateway has seen.
+    let _first = connect(&site.url(healthy.address)).await;
+    let page = get(site.bed.dir.path(), "/metrics").await;
+    assert_eq!(metric(&page, "lockd_gateway_accepted_total", ""), 1.0);
+}
+
+#[tokio::test]
+async fn a_gateway_without_metrics_reports_the_outage_of_its_database() {
+    let mut site = Site::new(Bed::on(Arc::new(start_server())).await);
+    let gateway = site.healthy_gateway(&site.configure(LISTEN, "")).await;
+    Arc::get_mut(&mut site.bed.server).unwrap().stop();
+    site.until_says(gateway.address, "its database is unavailable")
+        .await;
+    Arc::get_mut(&mut site.bed.server).unwrap().run().unwrap();
+    site.until_says(gateway.address, RAN).await;
+}
+
+#[tokio::test]
+async fn a_gateway_without_metrics_reports_that_it_has_no_cell() {
+    let site = Site::new(Bed::new().await);
+    // This gateway's configuration names no nodes.
+    let gateway = site.bed.gateway_process();
+    site.until_says(gateway.address, "it cannot reach the cell")
+        .await;
+}
+
+#[tokio::test]
+async fn a_drained_gateway_does_not_answer_for_the_next_one_on_its_port() {
+    let site = Site::new(Bed::new().await);
+    let config = site.configure(LISTEN, "metrics = \"unix:metrics\"");
+    let old = site.healthy_gateway(&config).await;
+    let (code, said) = run_gateway(&["drain"], &config);
+    assert_eq!(code, Some(0), "{said}");
+    site.until_says(old.address, "nothing listens").await;
+    let config = site.configure(&old.address.to_string(), "");
+    let new = site.healthy_gateway(&config).await;
+    new.signal(Signal::STOP);
+    site.until_says(new.address, "does not answer").await;
+}
+
+#[tokio::test]
+async fn a_background_gateway_reports_under_the_address_of_its_forwarder() {
+    let server = start_server();
+    let direct = server.url("postgres", "postgres");
+    let start = r#"gateway dev --postgres "$DIRECT" --listen 127.0.0.1:0 --background"#;
+    let trial = Trial::start(server, direct, start);
+    let (_, url) = trial.run("echo ${FENCED#*@}");
+    let address = url.split('/').next().unwrap().parse().unwrap();
+    until(async || matches!(ask(address).await, Some(Answer::Status(it)) if it.ready)).await;
+}
+
+/// A cell and a database.
+struct Site {
+    cell: DevCell,
+    gateway_identity: PathBuf,
+    bed: Bed,
+    jobs: Cell<u32>,
+}
+
+impl Site {
+    fn new(bed: Bed) -> Site {
+        let layout = init(&bed.dir.path().join("cell"), &InitOptions::default()).unwrap();
+        Site {
+            gateway_identity: layout.clients[1].clone(),
+            cell: DevCell::run(layout).unwrap(),
+            bed,
+            jobs: Cell::default(),
+        }
+    }
+
+    fn configure(&self, listen: &str, setting: &str) -> PathBuf {
+        let file = self.bed.dir.path().join("gateway.toml");
+        let text = self.bed.config_text().replacen("127.0.0.1:0", listen, 1);
+        let text = text.replace("client.toml", self.gateway_identity.to_str().unwrap());
+        fs::write(&file, format!("{setting}\n{text}")).unwrap();
+        file
+    }
+
+    /// Starts a gateway, and waits until a job runs beside it without a message.
+    async fn healthy_gateway(&self, config: &Path) -> GatewayProcess {
+        let gateway = start_gateway(config);
+        self.until_says(gateway.address, RAN).await;
+        gateway
+    }
+
+    fn url(&self, gateway: SocketAddr) -> String {
+        self.bed.url("app:secret", gateway)
+    }
+
+    /// Starts a job that appends its gateway's address to the file `name`, and does not connect.
+    fn once(&self, name: &str, gateway: SocketAddr) -> Process {
+        let mut command = Command::new("sh");
+        command
+            .args(["-c", "exec \"$0\" \"$@\" 2>&1"])
+            .arg(Path::new(env!("CARGO_BIN_EXE_gateway")).with_file_name("lockd"))
+            .args([
+                "once",
+                name,
+                "--every=1d",
+                "--login=URL",
+                "--login-optional",
+            ])
+            .args(["--", "sh", "-c"])
+            .arg(format!("echo ${{URL#*@}} >>{name}; echo {RAN}"))
+            .current_dir(&self.bed.dir)
+            .env("LOCKD_CONFIG", self.cell.client_config())
+            .env("URL", self.url(gateway))
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped());
+        Process::spawn_without_log(name, &mut command).unwrap()
+    }
+
+    /// Starts new jobs until the first line of one has this text.
+    async fn until_says(&self, gateway: SocketAddr, text: &str) {
+        until(async || {
+            let name = format!("job-{}", self.jobs.replace(self.jobs.get() + 1));
+            let line = self.once(&name, gateway).read_line(PATIENCE).unwrap();
+            println!("{line}");
+            assert!(!line.contains("secret"));
+            line.contains(text)
+        })
+        .await;
+    }
+}
