@@ -117,8 +117,8 @@ groups:
       # result, until an hour after the cell's last node has gone. Do not split the expression,
       # because two rules could see different scrapes.
       #
-      # A bad run counts for 15 minutes after the next start, unless its job is forgotten. That needs
-      # earlier scrapes too, because the record of a frequent job drops the run sooner.
+      # A bad run counts for 15 minutes after the next start, unless its job is forgotten. That
+      # needs earlier scrapes too, because the record of a frequent job drops the run sooner.
       - record: lock:lockd_job_trouble:current
         expr: |-
           group by (cell, lock, reason) (
