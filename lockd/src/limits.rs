@@ -63,6 +63,26 @@ pub const STOP_FAILURE_DELAY_MAX: Duration = Duration::from_secs(5);
 /// therefore be the job's clean-up already.
 pub const STOP_TYPED_DELAY_MAX: Duration = Duration::from_millis(100);
 
+/// A command that runs for longer than this after Ctrl-C may have survived it, as a console does.
+pub const STOP_CTRL_C_LAPSES_AFTER: Duration = Duration::from_secs(5);
+
+/// How long the orphans of a killed command may clean up before they get SIGTERM, if they get any.
+pub const ORPHANS_TERMINATE_AFTER: Duration = Duration::from_secs(10);
+
+/// Longest time for which the orphans of a killed command keep its lock.
+pub const ORPHANS_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// Shortest pause between the keeper's checks of the processes that it awaits or kills.
+pub const KEEPER_POLL_MIN: Duration = Duration::from_millis(10);
+
+/// Longest pause between the keeper's checks, also of the clock: timers stop while the machine is
+/// suspended.
+pub const KEEPER_POLL_MAX: Duration = Duration::from_secs(1);
+
+/// How long the keeper waits before it reports an unkillable process, which may exit by itself once
+/// the others are dead.
+pub const KEEPER_UNKILLABLE_AFTER: Duration = Duration::from_secs(1);
+
 /// How long `lockd lock` waits for the processes of a stopped job before it names them.
 pub const STOP_NOTICE_AFTER: Duration = Duration::from_secs(3);
 
@@ -122,6 +142,7 @@ pub const AGENT_PROBE_TIME_MAX: Duration = Duration::from_secs(8);
 /// leader.
 pub const AGENT_PROBE_RETRY: Duration = Duration::from_millis(200);
 
+const _: () = assert!(ORPHANS_TERMINATE_AFTER.as_millis() < ORPHANS_WAIT_MAX.as_millis());
 const _: () =
     assert!(CONSOLE_ANSWER_TIME_MAX.as_millis() < MONITORING_CONNECTION_TIME_MAX.as_millis());
 const _: () = assert!(CONSOLE_GATEWAY_TIME_MAX.as_millis() < CONSOLE_ANSWER_TIME_MAX.as_millis());

@@ -97,7 +97,8 @@ const OUTAGES: &[Tests] = &[Tests {
         "faults::leader_exits_on_full_disk_",
         "faults::leader_with_a_stuck_disk_",
         "faults::nothing_is_acknowledged_after_a_failed_sync",
-        // This test waits for a minute.
+        // These tests wait for up to a minute.
+        "cli_slow_stops::",
         "once::a_held_lock_or_an_absent_cell_",
     ],
 }];

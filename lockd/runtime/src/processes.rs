@@ -1,6 +1,7 @@
 //! Finds this process's descendants in `/proc`, and sends signals to them.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -17,21 +18,38 @@ pub struct Process {
     /// The name of the process's program, at most 15 bytes.
     pub name: String,
     pub group: i32,
-    parent: i32,
-    state: char,
+    /// The id of the process's Unix session.
+    pub session: i32,
+    pub parent: i32,
+    /// The state's letter in proc_pid_stat(5); that of a living thread, if there is one.
+    pub state: char,
+    pub threads: i32,
     /// The device number of the process's controlling terminal, or 0 if it has none.
-    terminal: i32,
+    pub terminal: i32,
     /// The process's start time in ticks since boot. Together with the pid, it identifies the
     /// process uniquely.
-    started: u64,
+    pub start_ticks: u64,
     /// The bit mask of the signals up to 31 that the process ignores.
-    ignored: i32,
+    pub ignored: i32,
 }
 
 impl Process {
     /// Reads the state of the process `pid`, if it exists.
     pub fn read(pid: Pid) -> Option<Process> {
-        let bytes = std::fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
+        let directory = Path::new("/proc").join(pid.as_raw_pid().to_string());
+        let mut process = Process::read_in(pid, &directory)?;
+        // After `pthread_exit` in its main thread, a working process is listed as a zombie.
+        if process.has_ended() && process.threads > 1 {
+            let tasks = std::fs::read_dir(directory.join("task")).ok()?.flatten();
+            let mut threads = tasks.filter_map(|task| Process::read_in(pid, &task.path()));
+            let living = threads.find(|thread| !thread.has_ended());
+            process.state = living.map_or('R', |thread| thread.state);
+        }
+        Some(process)
+    }
+
+    fn read_in(pid: Pid, directory: &Path) -> Option<Process> {
+        let bytes = std::fs::read(directory.join("stat")).ok()?;
         Process::parse(pid, &String::from_utf8_lossy(&bytes))
     }
 
@@ -48,8 +66,10 @@ impl Process {
             state: fields.first()?.chars().next()?,
             parent: number(4)?,
             group: number(5)?,
+            session: number(6)?,
             terminal: number(7)?,
-            started: fields.get(22 - 3)?.parse().ok()?,
+            threads: number(20)?,
+            start_ticks: fields.get(22 - 3)?.parse().ok()?,
             ignored: number(33).unwrap_or(0),
         })
     }
@@ -59,15 +79,10 @@ impl Process {
         self.terminal != 0
     }
 
-    /// Whether the process's parent is the calling process.
-    pub fn is_own_child(&self) -> bool {
-        self.parent == getpid().as_raw_pid()
-    }
-
     /// Returns the process's start time by the boot-time clock, rounded down to a tick.
     pub fn started(&self) -> Duration {
         const TICK_MILLIS: u64 = 10;
-        Duration::from_millis(self.started.saturating_mul(TICK_MILLIS))
+        Duration::from_millis(self.start_ticks.saturating_mul(TICK_MILLIS))
     }
 
     pub fn ignores(&self, signal: Signal) -> bool {
@@ -78,13 +93,14 @@ impl Process {
         self.state == 'T'
     }
 
-    /// Whether the process is a zombie.
+    /// Whether the process is a zombie, without any living thread.
     pub fn has_ended(&self) -> bool {
         self.state == 'Z'
     }
 
-    fn is(&self, other: &Process) -> bool {
-        (self.pid, self.started) == (other.pid, other.started)
+    /// Whether both snapshots show the same process.
+    pub fn is(&self, other: &Process) -> bool {
+        (self.pid, self.start_ticks) == (other.pid, other.start_ticks)
     }
 
     /// Sends a signal to the process. Does nothing if it has ended.
@@ -155,11 +171,12 @@ mod tests {
 
     #[test]
     fn a_name_with_brackets_and_spaces_is_no_field() {
-        let line = "7 (a) R 1 (b) S 5 6 6 34816 6 4194560 1 2 3 4 5 6 7 8 20 0 1 0 4711 9 9";
+        let line = "7 (a) R 1 (b) S 5 6 4 34816 6 4194560 1 2 3 4 5 6 7 8 20 0 1 0 4711 9 9";
         let process = Process::parse(getpid(), line).expect("as the kernel writes it");
         assert_eq!(process.name, "a) R 1 (b");
         assert_eq!((process.parent, process.group), (5, 6));
-        assert_eq!(process.started, 4711);
+        assert_eq!((process.session, process.threads), (4, 1));
+        assert_eq!(process.start_ticks, 4711);
         assert!(process.has_terminal() && !process.is_stopped());
         assert!(Process::parse(getpid(), "7 (a) S 5").is_none());
     }

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal};
 
-use crate::cli_support::{Cell, Process, SHORT_TTL, Said, is_alive, pid};
+use crate::cli_support::{Cell, Process, SHORT_TTL, Said, is_alive, pid, wait_until};
 
 fn id(line: &str) -> Pid {
     pid(line.trim().parse::<i32>().expect("a process id"))
@@ -45,6 +45,22 @@ fn nothing_outlives_a_lockd_that_is_killed() {
         assert_eq!(cell.run(&["lock", lock, "--", "true"]).code, 0);
         assert!(!is_alive(escaped), "{way}");
     });
+}
+
+#[test]
+fn a_process_whose_main_thread_has_exited_does_not_outlive_a_killed_lockd() {
+    let cell = Cell::start();
+    let program = "import ctypes, os, threading, time; print(os.getpid(), flush=True); \
+        threading.Thread(target=time.sleep, args=[100]).start(); ctypes.CDLL(None).pthread_exit(0)";
+    let mut holder = cell.lock(&["a"], &format!("python3 -c '{program}' & wait"));
+    let worker = id(&holder.line());
+    wait_until("the main thread has exited", || {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", worker.as_raw_pid()));
+        stat.expect("it runs").contains(") Z ")
+    });
+    holder.signal(Signal::KILL);
+    assert_eq!(cell.run(&["lock", "a", "--", "true"]).code, 0);
+    assert!(!is_alive(worker));
 }
 
 #[test]

@@ -1,37 +1,52 @@
-//! A `lockd lock` that a signal stops keeps its lock until the job's last process has ended.
+//! A job that is stopped or killed keeps its lock until its work has ended, and daemons survive.
+//!
+//! Tests that wait for the keeper's longer timeouts are in `cli_slow_stops`.
 
 use std::fs;
 use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 
-use crate::cli_support::{Cell, Process, Said, wait_until};
+use crate::cli_support::{Cell, Process, Said, is_alive, pid, wait_until};
 
-/// A script that logs its start and each SIGTERM, and works until its log is removed.
+/// A script that logs its start, each SIGTERM and each probe, and works until its log is removed.
 const WORKER: &str = "exec >>$1 2>/dev/null; trap 'echo term' TERM; echo runs
-    while [ -e $1 ]; do sleep 0.1; done";
+    while [ -e $1 ]; do [ -e $1.probe ] && rm $1.probe && echo lives; sleep 0.1; done";
+
+/// A shell function for the jobs: `await NAME` returns once that file has a line.
+const AWAIT: &str = "await() { until [ -s $1 ] || [ ! -e worker ]; do sleep 0.1; done; }";
+
+pub(crate) const LOCK: &str = "lock --ttl=60s --grace=1s";
+pub(crate) const ONCE: &str = "once --every=1d --again --grace=1s";
 
 /// A shell script under a lock, which can start workers with `sh worker NAME`.
-struct Job<'a> {
+pub(crate) struct Job<'a> {
     cell: &'a Cell,
-    lockd: Process,
+    name: &'a str,
+    pub(crate) lockd: Process,
     directory: tempfile::TempDir,
 }
 
 impl<'a> Job<'a> {
-    /// Starts the script, and waits for its worker `a`.
     fn start(cell: &'a Cell, script: &str) -> Job<'a> {
+        Job::under(cell, LOCK, "job", script)
+    }
+
+    /// Starts the script under a subcommand with its flags, and waits for the script's worker `a`.
+    pub(crate) fn under(cell: &'a Cell, words: &str, name: &'a str, script: &str) -> Job<'a> {
         let directory = tempfile::tempdir().expect("a directory");
         fs::write(directory.path().join("worker"), WORKER).expect("writable");
-        // The tests themselves may run with ignored signals, as under `nohup`.
+        // The tests themselves may run at a terminal, or with ignored signals, as under `nohup`.
         let mut command = Command::new("env");
-        command.args(["--default-signal", env!("CARGO_BIN_EXE_lockd")]);
-        command.args(["lock", "job", "--ttl=60s", "--grace=1s", "--", "sh", "-c"]);
-        command.arg(format!("exec 2>/dev/null; {script}"));
+        command.args(["--default-signal", "setsid", env!("CARGO_BIN_EXE_lockd")]);
+        command.args(words.split(' '));
+        command.args([name, "--", "sh", "-c"]);
+        command.arg(format!("exec 2>/dev/null; {AWAIT}; {script}"));
         command.env("LOCKD_CONFIG", &cell.config);
         command.current_dir(&directory);
         let job = Job {
             cell,
+            name,
             lockd: Process::start(command),
             directory,
         };
@@ -40,28 +55,44 @@ impl<'a> Job<'a> {
     }
 
     /// Waits until a worker's log consists of these words.
-    fn expect(&self, worker: &str, words: &str) {
+    pub(crate) fn expect(&self, worker: &str, words: &str) {
         wait_until(&format!("{worker} logs `{words}`"), || {
             let log = fs::read_to_string(self.directory.path().join(worker));
             log.is_ok_and(|log| log.lines().eq(words.split(' ')))
         });
     }
 
+    /// Checks that a worker still runs, and has logged only these words.
+    pub(crate) fn expect_alive(&self, worker: &str, words: &str) {
+        self.expect(worker, words);
+        let probe = self.directory.path().join(format!("{worker}.probe"));
+        fs::write(probe, "").expect("writable");
+        self.expect(worker, &format!("{words} lives"));
+    }
+
+    /// Waits until a successor has had the lock.
+    pub(crate) fn expect_released(&self) {
+        assert_eq!(self.cell.run(&["lock", self.name, "--", "true"]).code, 0);
+    }
+
     /// Waits until `lockd` names the remaining processes, and checks that it still has the lock.
-    fn expect_waiting(&mut self) {
+    pub(crate) fn expect_waiting(&mut self) {
         let line = self.lockd.error_line();
-        assert!(line.contains("job stays held"), "{line}");
+        assert!(
+            line.contains(&format!("{} stays held", self.name)),
+            "{line}"
+        );
         assert!(line.contains(" (sh)"), "{line}");
-        let next = self.cell.run(&["lock", "job", "--try", "--", "true"]);
+        let next = self.cell.run(&["lock", self.name, "--try", "--", "true"]);
         assert_eq!(next.code, 120);
     }
 
-    fn end(&self, worker: &str) {
+    pub(crate) fn end(&self, worker: &str) {
         fs::remove_file(self.directory.path().join(worker)).expect("it has started");
     }
 
     /// Ends all workers, and returns the exit code of `lockd`.
-    fn finish(self) -> i32 {
+    pub(crate) fn finish(self) -> i32 {
         drop(self.directory);
         Said::of(self.lockd.wait()).code
     }
@@ -70,7 +101,7 @@ impl<'a> Job<'a> {
 #[test]
 fn each_process_gets_one_sigterm_and_the_clean_up_only_the_users() {
     let cell = Cell::start();
-    let script = "trap 'setsid sh worker clean-up & exit 0' TERM; sh worker a &
+    let script = "trap 'sh worker clean-up & exit 0' TERM; sh worker a &
         setsid sh -c 'sh worker child & exec sh worker parent' & wait";
     let mut job = Job::start(&cell, script);
     job.expect("parent", "runs");
@@ -146,4 +177,116 @@ fn background_processes_stay_after_signals_that_the_command_survives() {
     assert_eq!(cell.run(&["lock", "job", "--", "true"]).code, 0);
     job.expect("a", "runs");
     assert_eq!(job.finish(), 0);
+}
+
+#[test]
+fn the_workers_of_a_killed_command_keep_the_lock_but_its_daemons_do_not() {
+    let cell = Cell::start();
+    let ends = [
+        ("a", "kill -KILL $$", 137),
+        ("b", "kill -ALRM $$", 142),
+        ("c", "exit 137", 137),
+    ];
+    let jobs = ends.map(|(name, end, code)| {
+        let script = format!("setsid sh worker daemon & sh worker a & {end}");
+        (Job::under(&cell, LOCK, name, &script), code)
+    });
+    for (mut job, code) in jobs {
+        job.expect_waiting();
+        job.end("a");
+        job.expect_released();
+        job.expect_alive("daemon", "runs");
+        assert_eq!(job.finish(), code);
+    }
+}
+
+#[test]
+fn background_processes_do_not_keep_the_lock_after_a_failure_or_sigpipe() {
+    let cell = Cell::start();
+    for (end, code) in [("exit 124", 124), ("exit 141", 141), ("kill -PIPE $$", 141)] {
+        let job = Job::under(&cell, ONCE, "job", &format!("sh worker a & {end}"));
+        job.expect_released();
+        job.expect_alive("a", "runs");
+        assert_eq!(job.finish(), code);
+    }
+}
+
+#[test]
+fn a_daemon_survives_a_script_that_kills_its_own_group() {
+    let cell = Cell::start();
+    let job = Job::under(
+        &cell,
+        ONCE,
+        "job",
+        "trap 'kill 0' EXIT; setsid sh worker a & await a",
+    );
+    job.expect_released();
+    job.expect_alive("a", "runs");
+    assert_eq!(job.finish(), 143);
+}
+
+#[test]
+fn a_daemon_survives_its_restart_after_a_signal_that_bypassed_lockd() {
+    let cell = Cell::start();
+    // The daemon leaves the command's session only after the command has ended.
+    let script = "trap '(sleep 0.5; exec setsid sh worker a) & exit 143' TERM; kill $$";
+    let job = Job::under(&cell, ONCE, "job", script);
+    job.expect_released();
+    job.expect_alive("a", "runs");
+    assert_eq!(job.finish(), 143);
+}
+
+/// A job whose clean-up restarts a daemon with a child, while its worker `a` continues.
+pub(crate) const RESTART: &str =
+    "restart() { setsid sh -c 'sh worker child & exec sh worker daemon' & }
+    trap 'restart; exit 1' TERM; sh worker a & wait";
+
+#[test]
+fn a_daemon_that_the_clean_up_restarts_is_neither_awaited_nor_signalled() {
+    let cell = Cell::start();
+    let mut job = Job::start(&cell, RESTART);
+    job.lockd.signal(Signal::TERM);
+    job.expect("a", "runs term");
+    job.expect("daemon", "runs");
+    job.expect_waiting();
+    job.lockd.signal(Signal::TERM);
+    job.expect("a", "runs term term");
+    job.end("a");
+    job.expect_released();
+    job.expect_alive("daemon", "runs");
+    job.expect_alive("child", "runs");
+    assert_eq!(job.finish(), 1);
+}
+
+#[test]
+fn a_lost_lock_or_a_killed_lockd_ends_even_a_restarted_daemon() {
+    let cell = Cell::start();
+    let script = "trap 'setsid sh worker daemon & echo $!; exit 1' TERM; sh worker a & wait";
+    for name in ["broken", "killed"] {
+        let mut job = Job::under(&cell, ONCE, name, script);
+        job.lockd.signal(Signal::TERM);
+        let daemon = pid(job.lockd.line().parse::<i32>().unwrap());
+        job.expect("daemon", "runs");
+        if name == "killed" {
+            job.lockd.signal(Signal::KILL);
+            job.expect_released();
+        } else {
+            assert_eq!(cell.operate(&["break", name, "--reason", "x"]).code, 0);
+            assert_eq!(Said::of(job.lockd.wait()).code, 121);
+        }
+        assert!(!is_alive(daemon), "{name}");
+    }
+}
+
+#[test]
+fn the_next_step_of_a_detached_worker_keeps_the_lock_of_a_stopped_job() {
+    let cell = Cell::start();
+    let script = r#"setsid sh -c 'trap "sh worker next & exit" TERM; sh worker a & wait' & wait"#;
+    let mut job = Job::start(&cell, script);
+    job.lockd.signal(Signal::TERM);
+    job.expect("a", "runs term");
+    job.end("a");
+    job.expect_waiting();
+    job.expect_alive("next", "runs");
+    assert_eq!(job.finish(), 143);
 }

@@ -173,6 +173,41 @@ fn ctrl_c_keeps_the_lock_until_a_background_helper_has_ended() {
 }
 
 #[test]
+fn success_long_after_ctrl_c_spares_daemons_but_awaits_workers() {
+    let cell = Cell::start();
+    // Each helper waits first, because a very young process counts as clean-up.
+    let helper = "trap 'echo $0 flushes' TERM; sleep 0.5; echo runs
+        while [ -e $0 ]; do sleep 0.1; done; echo $0 ends";
+    let file = |name| cell.config.with_file_name(name);
+    let mut terminal = Terminal::open(&cell);
+    terminal.enter(&format!("cd {}", file(".").display()));
+    for (trap, is_spared) in [("sleep 8; exit 0", true), ("exit 0", false)] {
+        let job = format!("trap '{trap}' INT; setsid sh daemon & sh worker & wait");
+        for (name, text) in [("job", &*job), ("daemon", helper), ("worker", helper)] {
+            fs::write(file(name), text).expect("writable");
+        }
+        terminal.enter("lockd lock a --ttl 60s -- sh job");
+        terminal.read_to("runs");
+        terminal.read_to("runs");
+        terminal.press(CTRL_C);
+        let mut lines = terminal.read_to("worker flushes").1;
+        assert_eq!(cell.run(&["lock", "a", "--try", "--", "true"]).code, 120);
+        fs::remove_file(file("worker")).expect("it is there");
+        lines.extend(terminal.read_to("worker ends").1);
+        match is_spared {
+            true => assert_eq!(cell.run(&["lock", "a", "--", "true"]).code, 0),
+            false => assert_eq!(cell.run(&["lock", "a", "--try", "--", "true"]).code, 120),
+        }
+        fs::remove_file(file("daemon")).expect("it is there");
+        lines.extend(terminal.read_to("daemon ends").1);
+        let is_signalled = lines.iter().any(|line| line.ends_with("daemon flushes"));
+        assert_eq!(is_signalled, !is_spared, "{lines:?}");
+        // The shell's prompt may precede the code.
+        assert_eq!(terminal.code().0.rsplit(' ').next(), Some("0"));
+    }
+}
+
+#[test]
 fn ctrl_c_leaves_the_queue_and_ends_the_script() {
     let cell = Cell::start();
     let _holder = cell.lock(&["a"], "sleep 60");

@@ -18,6 +18,7 @@ mod cli_lock;
 mod cli_processes;
 mod cli_reading;
 mod cli_runs;
+mod cli_slow_stops;
 mod cli_stopping;
 mod cli_support;
 mod cli_terminal;

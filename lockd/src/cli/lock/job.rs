@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::net::unix::pipe;
 
 use super::expiry::Expiry;
-use super::keeper::{self, HowEnded, Order, Report};
+use super::keeper::{self, Leftovers, Order, Report};
 use super::signals::{self, Sent};
 use crate::cli::exit::Failure;
 
@@ -89,10 +89,20 @@ impl Job {
     }
 
     /// Forwards a signal to the command and to its descendants in its process group, unless the
-    /// terminal has sent it to them. Once the command was stopped, all its descendants get it.
+    /// terminal has sent it to them. Once the command was stopped, all awaited processes get it.
     pub(super) fn signal(&mut self, Sent { signal, typed }: Sent) {
         let (number, at) = (signal.as_raw(), boot_time());
         self.order(&Order::Signal { number, typed, at });
+    }
+
+    /// Stops the job with SIGTERM for exceeding its time limit.
+    pub(super) fn time_out(&mut self) {
+        self.order(&Order::TimeOut);
+    }
+
+    /// Sends SIGKILL to the job that has timed out, but not to daemons that its clean-up started.
+    pub(super) fn kill_timed_out(&mut self) {
+        self.order(&Order::KillTimedOut);
     }
 
     /// Sends SIGTERM to the command and all its descendants.
@@ -110,10 +120,9 @@ impl Job {
         self.order(&Order::Leave);
     }
 
-    /// Waits for the ended command's descendants if a signal has stopped it, and otherwise for at
-    /// most `background`. [`Report::Alone`] follows in both cases.
-    pub(super) fn finish(&mut self, how: HowEnded, background: Option<Duration>) {
-        self.order(&Order::Finish { how, background });
+    /// Waits for the ended command's remaining work, if any. [`Report::JobOver`] follows.
+    pub(super) fn finish(&mut self, leftovers: Leftovers) {
+        self.order(&Order::Finish(leftovers));
     }
 
     /// Kills the command's processes after their supervising keeper process has died, and waits

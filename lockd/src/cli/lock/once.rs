@@ -75,6 +75,7 @@ pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
         has_explicit_ttl: args.ttl.is_some(),
     };
     command.terms.background = args.job.has_login().then_some(ONCE_BACKGROUND_WAIT);
+    command.terms.is_scheduled = true;
     let end = run_async(async {
         let signals = Signals::catch()?;
         let client = args.job.client("once")?.ttl(ttl);

@@ -25,7 +25,7 @@ use crate::limits::{AT_MOST_GRACE, RECEIPT_TIMEOUT};
 #[derive(Debug, clap::Args)]
 pub(super) struct CommandArgs {
     /// End the command if it runs for longer than this, such as 2h: by SIGTERM, and by SIGKILL
-    /// after the grace period
+    /// after the grace period. Ends only local processes, not remote work behind ssh or docker
     #[arg(long, value_name = "TIME", value_parser = durations::parse_unambiguous)]
     at_most: Option<Duration>,
     /// Fence the command's database connections: put the locks in front of the user name in this
@@ -85,6 +85,7 @@ impl CommandArgs {
             at_most: self.at_most,
             at_most_grace: self.grace.unwrap_or(AT_MOST_GRACE),
             background: None,
+            is_scheduled: false,
         })
     }
 
@@ -178,8 +179,8 @@ impl Prepared<'_> {
             Outcome::TimedOut => {
                 let limit = humantime::format_duration(self.args.at_most.unwrap_or_default());
                 let message = format!(
-                    "{held} timed out: the command was ended, because it ran for longer than \
-                     --at-most {limit}"
+                    "{held} timed out: the command ran for longer than --at-most {limit}, so its \
+                     local processes were ended; remote work, as behind ssh or docker, may continue"
                 );
                 let failure = Failure::new(exit::TIMED_OUT, message);
                 (RunResult::TimedOut, Err(failure))

@@ -3,52 +3,88 @@
 //! A shell dies of SIGTERM at once while its children continue, so a stopped job keeps its lock
 //! until its last process has ended. Processes that missed the signal get one SIGTERM, because a
 //! script's `helper &` ignores SIGINT, and `nohup` ignores SIGHUP. Processes that started after the
-//! signal are the job's clean-up, and get none.
+//! signal are the job's clean-up, and get none. Unix sessions that were created after the signal
+//! are daemons that the clean-up has restarted, and are not even awaited.
 //!
 //! This module reads no clock and sends no signal. Times are those of the boot-time clock.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use lockd_runtime::processes::{Pid, Process};
 use rustix::process::Signal;
 
 use super::keeper::HowEnded;
-use crate::cli::exit;
-use crate::limits::STOP_FAILURE_DELAY_MAX;
+use crate::limits::{STOP_CTRL_C_LAPSES_AFTER, STOP_FAILURE_DELAY_MAX};
+
+/// A signal that `lockd lock` has received.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Received {
+    pub(super) signal: Signal,
+    /// Whether the terminal has sent the signal to the command's process group too.
+    pub(super) typed: bool,
+    pub(super) at: Duration,
+}
 
 /// The arrivals of the signals that may have stopped the command: at most one for each signal.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals(Vec<Arrival>);
 
 #[derive(Debug)]
-struct Arrival {
-    signal: Signal,
+pub(super) struct Arrival {
+    pub(super) signal: Signal,
+    /// The job's Unix sessions when the stop began.
+    pub(super) sessions: BTreeSet<i32>,
+    /// The time of the signal's latest arrival.
     at: Duration,
     /// Whether the signal has asked the command to stop. SIGHUP may only ask for a reload.
     is_request: bool,
+    is_ctrl_c: bool,
     /// The processes that existed then, and did not get the signal or ignored it.
     missed: Vec<Process>,
 }
 
+impl Arrival {
+    /// Whether this is a Ctrl-C that may only have cancelled a line in a console.
+    pub(super) fn has_lapsed(&self, now: Duration) -> bool {
+        self.is_ctrl_c && now.saturating_sub(self.at) > STOP_CTRL_C_LAPSES_AFTER
+    }
+
+    /// Whether the process has missed this signal, and had no request to stop since.
+    pub(super) fn is_missed_by(&self, process: &Process) -> bool {
+        self.missed.iter().any(|it| it.is(process))
+    }
+}
+
 impl Arrivals {
-    /// Records a signal, and the existing processes that have `missed` it.
+    /// Records a signal, the existing processes that have `missed` it, and the existing sessions.
     pub(super) fn note(
         &mut self,
-        signal: Signal,
-        at: Duration,
+        Received { signal, typed, at }: Received,
         command: Option<Pid>,
         missed: Vec<Process>,
+        sessions: BTreeSet<i32>,
     ) {
         let is_request = asks_to_stop(signal) && !missed.iter().any(|it| Some(it.pid) == command);
+        let is_ctrl_c = typed && signal == Signal::INT;
+        let sessions = self
+            .stop_in_progress(at)
+            .map_or(sessions, |it| it.sessions.clone());
         // Keep the first request, because the clean-up may be running when the user repeats it.
         self.0.retain(|it| it.signal != signal || it.is_request);
-        if !self.0.iter().any(|it| it.signal == signal) {
-            self.0.push(Arrival {
+        match self.0.iter_mut().find(|it| it.signal == signal) {
+            Some(first) => {
+                (first.at, first.sessions) = (at, sessions);
+                first.is_ctrl_c &= is_ctrl_c;
+            }
+            None => self.0.push(Arrival {
                 signal,
+                sessions,
                 at,
                 is_request,
+                is_ctrl_c,
                 missed,
-            });
+            }),
         }
     }
 
@@ -62,23 +98,31 @@ impl Arrivals {
         }
     }
 
-    /// Returns the signal that has stopped the command; `None` after a normal exit.
-    pub(super) fn cause(&self, how: HowEnded, now: Duration) -> Option<Signal> {
-        // A shell reports its child's death by the exit code for that signal.
-        let is_fatal = |it: &&Arrival| how.code() == exit::by_signal(it.signal.as_raw());
+    /// Returns the signal that has stopped the command; `None` if none has.
+    pub(super) fn cause(&self, how: HowEnded, now: Duration) -> Option<&Arrival> {
         // `trap 'exit 1' HUP` differs from a reload only in the failure that follows.
         let precedes_failure =
             |it: &&Arrival| how.code() != 0 && now.saturating_sub(it.at) <= STOP_FAILURE_DELAY_MAX;
-        let cause = self.0.iter().find(is_fatal);
-        let cause = cause.or(self.0.iter().find(|it| it.is_request));
-        let cause = cause.or(self.0.iter().rfind(precedes_failure));
-        cause.map(|it| it.signal)
+        let cause = self.0.iter().find(|it| how.is_by(it.signal));
+        let cause = cause
+            .or(self.stop_in_progress(now))
+            .or(self.first_request());
+        cause.or(self.0.iter().rfind(precedes_failure))
     }
 
-    /// Returns the processes that have missed this signal, and had no request to stop since.
-    pub(super) fn missed(&self, signal: Signal) -> Vec<Process> {
-        let arrival = self.0.iter().find(|it| it.signal == signal);
-        arrival.map(|it| it.missed.clone()).unwrap_or_default()
+    /// Returns the first request to stop that has not lapsed.
+    pub(super) fn stop_in_progress(&self, now: Duration) -> Option<&Arrival> {
+        self.0
+            .iter()
+            .find(|it| it.is_request && !it.has_lapsed(now))
+    }
+
+    pub(super) fn first_request(&self) -> Option<&Arrival> {
+        self.0.iter().find(|it| it.is_request)
+    }
+
+    pub(super) fn of(&self, signal: Signal) -> Option<&Arrival> {
+        self.0.iter().find(|it| it.signal == signal)
     }
 }
 
@@ -91,7 +135,15 @@ mod tests {
     use super::HowEnded::{Exited, Killed};
     use super::*;
 
-    const START: Duration = Duration::ZERO;
+    fn note(arrivals: &mut Arrivals, signal: Signal, missed: Vec<Process>) {
+        let (typed, at) = (false, Duration::ZERO);
+        arrivals.note(
+            Received { signal, typed, at },
+            None,
+            missed,
+            BTreeSet::new(),
+        );
+    }
 
     fn process() -> Process {
         Process::read(rustix::process::getpid()).expect("it runs")
@@ -114,9 +166,10 @@ mod tests {
         ] {
             let mut arrivals = Arrivals::default();
             for &signal in signals {
-                arrivals.note(signal, START, None, Vec::new());
+                note(&mut arrivals, signal, Vec::new());
             }
-            assert_eq!(arrivals.cause(how, now), cause, "{signals:?} {how:?}");
+            let found = arrivals.cause(how, now).map(|it| it.signal);
+            assert_eq!(found, cause, "{signals:?} {how:?}");
         }
     }
 
@@ -124,9 +177,9 @@ mod tests {
     fn a_repeated_request_does_not_note_the_clean_up() {
         let mut arrivals = Arrivals::default();
         for (signal, noted) in [(Signal::HUP, 1), (Signal::TERM, 0)] {
-            arrivals.note(signal, START, None, Vec::new());
-            arrivals.note(signal, START, None, vec![process()]);
-            assert_eq!(arrivals.missed(signal).len(), noted);
+            note(&mut arrivals, signal, Vec::new());
+            note(&mut arrivals, signal, vec![process()]);
+            assert_eq!(arrivals.of(signal).expect("noted").missed.len(), noted);
         }
     }
 }

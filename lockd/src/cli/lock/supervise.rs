@@ -1,4 +1,4 @@
-//! Supervises the command of `lockd lock`: all its descendants must be dead before another client
+//! Supervises the command of `lockd lock`: the job's work must have ended before another client
 //! can have the lock.
 
 use std::time::Duration;
@@ -12,9 +12,10 @@ use rustix::process::Signal;
 
 use super::held;
 use super::job::Job;
-use super::keeper::{HowEnded, Report};
+use super::keeper::{HowEnded, Leftovers, Report};
 use super::signals::{Sent, Signals};
 use crate::cli::exit::Failure;
+use crate::limits::ORPHANS_WAIT_MAX;
 
 /// The action to take on the command when the lock is being lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -58,6 +59,8 @@ pub(super) struct Terms {
     pub(super) at_most_grace: Duration,
     /// How long to wait for the command's background processes after its normal end.
     pub(super) background: Option<Duration>,
+    /// Whether the command runs under `lockd once`.
+    pub(super) is_scheduled: bool,
 }
 
 /// The times at which to signal the command, counted back from the end of the lock's lease.
@@ -185,7 +188,7 @@ fn step(
 }
 
 /// Waits for the command to end, and forwards signals to it. If the lock is being lost, ends the
-/// command and all its descendants in time. If a signal stops the command, waits for them too.
+/// command and all its descendants in time. If a signal ends the command, waits for them too.
 pub(super) async fn supervise(
     job: &mut Job,
     guard: &LockGuard,
@@ -195,7 +198,10 @@ pub(super) async fn supervise(
     let Terms { lease, on_lost, .. } = terms;
     let mut watch = Watch {
         limit: terms.at_most.map(|span| now().after(span)),
-        background: terms.background,
+        leftovers: Leftovers {
+            background: terms.background,
+            is_scheduled: terms.is_scheduled,
+        },
         ..Watch::default()
     };
     loop {
@@ -227,13 +233,24 @@ pub(super) async fn supervise(
                      {processes}; a further signal goes to all of them",
                     held(guard)
                 )),
+                Some(Report::WaitingForOrphans(processes)) => say(format_args!(
+                    "{} stays held for up to {}s while waiting for the killed command's \
+                     processes: {processes}; a signal to lockd goes to all of them",
+                    held(guard),
+                    ORPHANS_WAIT_MAX.as_secs()
+                )),
+                Some(Report::LeftOrphans(processes)) => say(format_args!(
+                    "warning: releasing {} although the killed command's processes still run: \
+                     {processes}; end them if they are workers, and start services with `setsid`",
+                    held(guard)
+                )),
                 Some(Report::Left(processes)) => say(format_args!(
                     "warning: {}: the command has left these processes running: {processes}; its \
                      login ends with the lock, so their writes will be refused: let the command \
                      wait for them",
                     held(guard)
                 )),
-                Some(Report::Alone) => {
+                Some(Report::JobOver) => {
                     job.leave();
                     break;
                 }
@@ -283,7 +300,7 @@ struct Watch {
     /// The time of the next signal for exceeding `--at-most`.
     limit: Option<Time>,
     is_timed_out: bool,
-    background: Option<Duration>,
+    leftovers: Leftovers,
 }
 
 impl Watch {
@@ -320,16 +337,16 @@ impl Watch {
 
     /// Signals the command if it has exceeded its time limit. Returns the time of the next check.
     fn enforce_limit(&mut self, job: &mut Job, grace: Duration) -> Time {
-        // The wait for the background processes of a normal end has its own limit.
+        // The wait for the processes of a command that nobody stopped has its own limit.
         if self.killed || (self.is_finishing && !self.is_signalled) {
             return Time::MAX;
         }
         if self.limit.take_if(|limit| now() >= *limit).is_some() {
             if self.is_timed_out {
-                job.kill();
+                job.kill_timed_out();
             } else {
                 (self.is_timed_out, self.limit) = (true, Some(now().after(grace)));
-                job.terminate();
+                job.time_out();
             }
         }
         self.limit.unwrap_or(Time::MAX)
@@ -353,9 +370,9 @@ impl Watch {
             return false;
         };
         self.is_finishing = true;
-        let waits = self.is_signalled || self.background.is_some();
+        let waits = self.is_signalled || how.is_abrupt() || self.leftovers.background.is_some();
         match waits {
-            true => job.finish(how, self.background),
+            true => job.finish(self.leftovers),
             false => job.leave(),
         }
         !waits
