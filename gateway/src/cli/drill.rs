@@ -47,12 +47,12 @@ use tokio::time::{sleep, timeout_at};
 
 use self::bypasses::Bypasses;
 use self::census::Allowed;
-use self::ledger::Lock;
+use self::ledger::{Answer, Lock};
 use self::prefixes::Prefixes;
 use self::run::{End, Event, Run, SURVIVOR_WAIT, Seen, Stage};
 use self::scheduled::Scheduled;
 use self::statement::Guess;
-use self::tap::{Answer, Candidate, Held};
+use self::tap::{Candidate, Held};
 use self::verdict::{Evidence, Verdict, WholeRun};
 use super::dev::directory::{CLIENT_CONFIG, DRILL_SOCKET, State};
 use super::dev::survey::Survey;

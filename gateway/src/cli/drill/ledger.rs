@@ -12,7 +12,6 @@ use lockd_protocol::types::LockName;
 
 use super::prefixes::Prefixes;
 use super::statement::Summary;
-use super::tap::Answer;
 
 /// The name under which a refused login is listed.
 pub(super) const LOGIN: &str = "a login";
@@ -91,6 +90,18 @@ pub(super) struct Write {
     pub(super) period: Period,
     pub(super) ticket: Ticket,
     pub(super) has_prefix: bool,
+}
+
+/// The database's answer to a statement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Answer {
+    Accepted,
+    /// The database has ended the session, as an admission does to older holders.
+    Ended,
+    Error {
+        code: String,
+        message: String,
+    },
 }
 
 /// Writes, and how often each was made.

@@ -18,8 +18,8 @@ use tokio_rustls::TlsAcceptor;
 
 use self::dialog::{Dialog, Outcome, PROBE};
 use self::request::{Request, Statement};
-use super::ledger::{LOGIN, Ledger};
-use super::tap::{Answer, Observer};
+use super::ledger::{Answer, LOGIN, Ledger};
+use super::tap::Observer;
 use crate::backend::mysql::wire::command::{self, PING};
 use crate::backend::mysql::wire::handshake::{self, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
 use crate::backend::mysql::wire::packet::{self, Fields, HEADER_BYTES, Header};

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use lockd_client::{Client, Watch};
 use tokio::sync::{mpsc, oneshot};
 
-use super::ledger::{Counts, Ledger, Lock, Period, Tally};
+use super::ledger::{Answer, Counts, Ledger, Lock, Period, Tally};
 use super::statement::{Guess, Summary};
 
 /// The state that the taps of one run share with the drill.
@@ -80,18 +80,6 @@ impl Hold {
     pub(super) fn release(self) {
         let _ = self.0.send(());
     }
-}
-
-/// The database's answer to a statement.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
-    Accepted,
-    /// The database has ended the session, as an admission does to older holders.
-    Ended,
-    Error {
-        code: String,
-        message: String,
-    },
 }
 
 impl Observer {

@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use super::DrillArgs;
 use super::bypasses::Bypasses;
 use super::census::Allowed;
-use super::ledger::{Counts, Period, Ticket};
+use super::ledger::{Answer, Counts, Period, Ticket};
 use super::run::{End, SURVIVOR_WAIT, Seen};
-use super::tap::Answer;
 use crate::cli::dev::directory::{Server, State};
 
 /// The SQLSTATE of a stale ticket.

@@ -20,9 +20,9 @@ use crate::backend::mysql::wire::response::{
     AUTOCOMMIT, Dialect, IN_TRANSACTION, NO_BACKSLASH_ESCAPES, Response, error_code,
 };
 use crate::backend::mysql::wire::statement::Effect;
-use crate::cli::drill::ledger::{LOGIN, Ledger, Lock, Locks, Period};
+use crate::cli::drill::ledger::{Answer, LOGIN, Ledger, Lock, Locks, Period};
 use crate::cli::drill::prefixes::Upload;
-use crate::cli::drill::tap::{Answer, Candidate};
+use crate::cli::drill::tap::Candidate;
 
 pub(super) const PROBE: &str = "show session status where variable_name regexp \
     '^Com_(insert|update|delete|replace|load|truncate|create|alter|drop|rename|grant|revoke)'";

@@ -18,10 +18,10 @@ use crate::backend::postgres::wire::messages::{
 use crate::backend::postgres::wire::statement::Quoting;
 use crate::backend::postgres::wire::statement::control::{self, Kind};
 use crate::cli::dev::handshake::is_challenge;
-use crate::cli::drill::ledger::{LOGIN, Ledger, Lock, Locks, Period};
+use crate::cli::drill::ledger::{Answer, LOGIN, Ledger, Lock, Locks, Period};
 use crate::cli::drill::prefixes::Upload;
 use crate::cli::drill::statement::Guess;
-use crate::cli::drill::tap::{Answer, Candidate};
+use crate::cli::drill::tap::Candidate;
 use crate::limits::STATEMENT_LOOK_BYTES;
 
 const PASSWORD: u8 = b'p';
