@@ -9,6 +9,7 @@
 //! for it. A `run` puts a *tap*, a small proxy for `postgres` or `mysql`, on each connection of the
 //! `job`. The tap records that connection's writes in a `ledger`. The `census` adds up all ledgers,
 //! and `verdict` judges the result. `scheduled` prepares the cell for a job under `lockd once`.
+//! All other new connections to the gateway are `foreign`.
 //!
 //! To detect `bypasses`, the drill compares the server's open connections before and after the
 //! runs, and the server's count of logins with the gateway's own. So each of the gateway's logins
@@ -16,6 +17,7 @@
 
 mod bypasses;
 mod census;
+mod foreign;
 mod job;
 mod ledger;
 mod mysql;
@@ -28,6 +30,7 @@ mod statement;
 mod tap;
 mod verdict;
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -51,6 +54,7 @@ use self::ledger::{Answer, Lock};
 use self::prefixes::Prefixes;
 use self::run::{End, Event, Run, SURVIVOR_WAIT, Seen, Stage};
 use self::scheduled::Scheduled;
+use self::sockets::Socket;
 use self::statement::Guess;
 use self::tap::{Candidate, Held};
 use self::verdict::{Evidence, Verdict, WholeRun};
@@ -72,13 +76,14 @@ const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(clap::Args)]
 pub(super) struct DrillArgs {
     /// The exclusive lock that the job takes.
-    #[arg(value_name = "LOCK")]
+    #[arg(value_name = "LOCK", default_value_if("relay", "true", ""))]
     lock: String,
     /// Excuse the listed statements and processes whose names contain this text, such as a
     /// library's heartbeats.
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     allow: Vec<String>,
-    /// Check only the writes through the gateway, because other programs use the server too.
+    /// Check only the writes through the gateway, because other programs or health checks use the
+    /// server too.
     #[arg(long)]
     shared_database: bool,
     /// Run the job only once, and test only its first write under the lock.
@@ -88,11 +93,15 @@ pub(super) struct DrillArgs {
     #[arg(long, value_name = "N")]
     skip: Option<u64>,
     /// The longest wait for each step: the job's write, the end of its lease, its exit, and its
-    /// second run.
+    /// second run. A `lockd once` job must finish within it.
     #[arg(long, value_name = "TIME", default_value = "1m")]
     #[arg(value_parser = lockd_runtime::durations::parse)]
     timeout: Duration,
-    /// The job and its arguments. It really runs, twice, and the second run commits.
+    /// Relay one connection for a running drill.
+    #[arg(long, hide = true, exclusive = true)]
+    relay: bool,
+    /// The job and its arguments. It really runs, twice, and the second run commits. It gets no
+    /// standard input.
     #[arg(value_name = "COMMAND", last = true, required = true)]
     command: Vec<OsString>,
 }
@@ -105,6 +114,11 @@ impl DrillArgs {
                  started `gateway dev --background`",
             )
         })?;
+        if self.relay {
+            return runtime()?
+                .block_on(foreign::relay(&gateway))
+                .map_err(failed);
+        }
         scheduled::check_cell(&self.command)?;
         let verdict = runtime()?.block_on(async {
             let cell = Client::builder()
@@ -158,6 +172,10 @@ impl DrillArgs {
         self.once || self.skip.is_some()
     }
 
+    fn watches_foreign_connections(&self) -> bool {
+        !self.shared_database && !self.runs_once()
+    }
+
     async fn drill(
         &self,
         gateway: State,
@@ -181,9 +199,9 @@ impl DrillArgs {
             verifier: config.verifier().map_err(failed)?,
             prefixes: Prefixes::default(),
         };
-        let before = self.survey(&gateway).await?;
         let mut grants = cell.watch_prefix("");
         grants.next().await.map_err(failed)?;
+        let before = self.survey(&gateway).await?;
         // An earlier drill may have left its socket.
         let _ = std::fs::remove_file(DRILL_SOCKET);
         let stage = Stage {
@@ -191,24 +209,33 @@ impl DrillArgs {
             cell,
             lock: Arc::new(lock),
             listener: UnixListener::bind(DRILL_SOCKET).map_err(failed)?,
+            foreign: self.watches_foreign_connections().then(RefCell::default),
             timeout: self.timeout,
             survivor_wait: match self.runs_once() {
                 true => Duration::ZERO,
                 false => SURVIVOR_WAIT,
             },
         };
+        let had_clients = Socket::all()
+            .iter()
+            .any(|it| it.is_accepted_by(&stage.gateway));
         let drill = Drill {
             args: self,
             stage: &stage,
             scheduled,
             grants,
             seen: Seen::default(),
+            other_runs: scheduled.runs().await?,
             skipped: 0,
             last_write: None,
         };
         let mut evidence = drill.run().await?;
         drop(stage.listener);
-        evidence.bypasses = Bypasses::between(&before, &self.survey(&stage.gateway).await?);
+        let after = self.survey(&stage.gateway).await?;
+        evidence.bypasses = Bypasses::between(&before, &after, had_clients);
+        evidence.seen.has_unread_work = stage
+            .foreign
+            .is_some_and(|it| it.into_inner().may_have_worked());
         let (lines, verdict) = evidence.judge(self, &stage.gateway);
         lines.iter().for_each(report);
         Ok(verdict)
@@ -234,6 +261,8 @@ struct Drill<'a> {
     grants: lockd_client::Watch,
     /// The observations of the finished runs.
     seen: Seen,
+    /// The runs of `lockd once` that had started before the drill.
+    other_runs: Vec<Token>,
     /// The number of writes that `--skip` has let pass.
     skipped: u64,
     /// The latest write that the drill has let pass, with its answer.
@@ -251,12 +280,13 @@ impl<'a> Drill<'a> {
         if !self.args.runs_once() {
             report("the job will run twice, and the second run commits its writes");
         }
+        report("the job gets no standard input");
         let (accident, whole_run) = match self.attempt().await? {
             Attempt::Accident(verdict @ Verdict::Refused(_)) if !self.args.runs_once() => {
                 report("running the job again, without a pause");
                 let mut run = self.start().await?;
                 let end = run.undisturbed().await.map_err(failed)?;
-                (verdict, Some(self.finish(run, end).await))
+                (verdict, Some(self.finish(run, end).await?))
             }
             Attempt::Accident(verdict) => (verdict, None),
             Attempt::NoWrite(run) if run.fenced > 0 && !self.args.runs_once() => {
@@ -283,7 +313,7 @@ impl<'a> Drill<'a> {
         let (held, token) = loop {
             let held = match run.next(deadline).await.map_err(failed)? {
                 Event::Statement(held) => held,
-                Event::End(end) => return Ok(Attempt::NoWrite(self.finish(run, end).await)),
+                Event::End(end) => return Ok(Attempt::NoWrite(self.finish(run, end).await?)),
             };
             if self.is_suitable(&held.candidate, &run)
                 && let Some(token) = holder(&self.stage.cell, &self.args.lock).await?
@@ -395,6 +425,10 @@ impl<'a> Drill<'a> {
                 "Its number of writes under {lock:?} was {skipped}: give a lower --skip, or let \
                  the job do more work and wait for its threads under the lock"
             )
+        } else if self.seen.foreign_connections > 0 && !self.seen.hidden.is_empty() {
+            "It may have written from a process that the drill may not inspect, such as another \
+             account's"
+                .to_owned()
         } else if is_starting && self.seen.connections == 0 {
             "It was still starting, or at least had not connected to the gateway yet: give a \
              longer --timeout"
@@ -443,8 +477,12 @@ impl<'a> Drill<'a> {
     }
 
     /// Ends a run in which the job was not paused.
-    async fn finish(&mut self, mut run: Run<'_>, end: End) -> WholeRun {
+    async fn finish(&mut self, mut run: Run<'_>, end: End) -> Result<WholeRun, Failure> {
         run.look_at_connections();
+        if matches!(end, End::TimedOut) {
+            let runs = run.meanwhile(self.scheduled.runs()).await?;
+            run.seen.is_cut_short = runs.iter().any(|it| !self.other_runs.contains(it));
+        }
         run.stop().await;
         // A stopped job may not release its lock, which the next run or drill needs.
         let ending = self.scheduled.end_lease(&self.args.lock);
@@ -462,7 +500,7 @@ impl<'a> Drill<'a> {
         let seen = run.seen;
         let (total, fenced) = (seen.census.total(), seen.census.fenced());
         self.seen.merge(seen);
-        WholeRun { end, total, fenced }
+        Ok(WholeRun { end, total, fenced })
     }
 }
 

@@ -12,10 +12,13 @@ pub(super) struct Bypasses {
     pub(super) connections: Vec<String>,
     /// Whether further connections may have worked unseen.
     pub(super) is_partial: bool,
+    /// Whether the gateway already had clients, and the server may hide their activity.
+    pub(super) has_hidden_clients: bool,
 }
 
 impl Bypasses {
-    pub(super) fn between(before: &Survey, after: &Survey) -> Bypasses {
+    /// `had_clients` tells whether the gateway had open connections at the first survey.
+    pub(super) fn between(before: &Survey, after: &Survey, had_clients: bool) -> Bypasses {
         let describe = |(id, old): (&i64, &Connection)| {
             let (client, fate) = match after.connections.get(id) {
                 Some(new) if new.progress == old.progress && !new.is_busy && !old.is_busy => {
@@ -26,12 +29,14 @@ impl Bypasses {
             };
             Some(format!("connection {id} of {client}{fate}").replace(char::is_control, " "))
         };
+        let is_partial = !(before.is_complete && after.is_complete);
         let (old, new) = (before.logins, after.logins);
         Bypasses {
             logins: new.direct - old.direct,
             logins_in_other_databases: new.in_other_databases - old.in_other_databases,
             connections: before.connections.iter().filter_map(describe).collect(),
-            is_partial: !(before.is_complete && after.is_complete),
+            is_partial,
+            has_hidden_clients: is_partial && had_clients,
         }
     }
 }
@@ -59,7 +64,7 @@ mod tests {
         let before = survey(&[1, 2, 3, 4].map(|id| (id, "a", false)));
         let after = survey(&[(1, "a", false), (2, "b", false), (3, "a", true)]);
         assert_eq!(
-            Bypasses::between(&before, &after).connections,
+            Bypasses::between(&before, &after, false).connections,
             [
                 "connection 2 of app",
                 "connection 3 of app",

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -21,8 +21,17 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A command and its descendants. Dropping it resumes and ends them.
 pub(super) struct Job {
     child: Child,
-    /// Children that this process has inherited through `exec`, and that must be left alone.
+    /// Children that must be left alone: relays, and those inherited through `exec`.
     others: Vec<Process>,
+}
+
+/// The open files of a job's processes.
+#[derive(Default)]
+pub(super) struct OpenFiles {
+    /// The targets of the links in `/proc/PID/fd`.
+    pub(super) links: HashSet<PathBuf>,
+    /// The names of the processes whose links the drill may not read.
+    pub(super) hidden: Vec<String>,
 }
 
 impl Job {
@@ -82,25 +91,31 @@ impl Job {
         self.signal(Signal::KILL);
     }
 
-    /// Names the running processes.
-    pub(super) fn names(&self) -> Vec<String> {
-        let name = |process: &Process| match script(process) {
-            Some(script) if script != process.name => format!("process {} {script}", process.name),
-            _ => format!("process {}", process.name),
-        };
-        let processes = self.processes();
-        processes
-            .iter()
-            .map(|it| name(it).replace(char::is_control, " "))
-            .collect()
+    /// Records that a new child of the drill is no part of the job.
+    pub(super) fn exclude(&mut self, child: Process) {
+        self.others.retain(|it| Process::read(it.pid).is_some());
+        self.others.push(child);
     }
 
-    /// Returns the targets of the processes' links in `/proc/PID/fd`.
-    pub(super) fn open_files(&self) -> HashSet<PathBuf> {
-        let descriptors = |it: &Process| fs::read_dir(format!("/proc/{}/fd", it.pid.as_raw_pid()));
-        let processes = self.processes();
-        let entries = processes.iter().flat_map(descriptors).flatten().flatten();
-        entries.flat_map(|it| fs::read_link(it.path())).collect()
+    /// Names the running processes.
+    pub(super) fn names(&self) -> Vec<String> {
+        self.processes().iter().map(name).collect()
+    }
+
+    pub(super) fn open_files(&self) -> OpenFiles {
+        let mut files = OpenFiles::default();
+        for process in self.processes() {
+            let directory = directory(&process);
+            match links(&directory.join("fd")) {
+                Ok(links) => files.links.extend(links),
+                // Access is also denied while a process exits, but its arguments are gone by then.
+                Err(_) if fs::read(directory.join("cmdline")).is_ok_and(|it| !it.is_empty()) => {
+                    files.hidden.push(name(&process));
+                }
+                Err(_) => {}
+            }
+        }
+        files
     }
 
     fn processes(&self) -> Vec<Process> {
@@ -129,9 +144,29 @@ impl Drop for Job {
     }
 }
 
+fn directory(process: &Process) -> PathBuf {
+    PathBuf::from(format!("/proc/{}", process.pid.as_raw_pid()))
+}
+
+/// Returns the targets of a directory's links, except those that are removed meanwhile.
+fn links(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(directory)?
+        .map(|entry| fs::read_link(entry?.path()))
+        .filter(|link| !matches!(link, Err(error) if error.kind() == io::ErrorKind::NotFound))
+        .collect()
+}
+
+fn name(process: &Process) -> String {
+    let name = match script(process) {
+        Some(script) if script != process.name => format!("process {} {script}", process.name),
+        _ => format!("process {}", process.name),
+    };
+    name.replace(char::is_control, " ")
+}
+
 /// Returns the file that a process's first argument names. Other arguments may be secrets.
 fn script(process: &Process) -> Option<String> {
-    let directory = PathBuf::from(format!("/proc/{}", process.pid.as_raw_pid()));
+    let directory = directory(process);
     let arguments = fs::read(directory.join("cmdline")).ok()?;
     let first = arguments.split(|byte| *byte == 0).nth(1)?;
     let path = directory.join("cwd").join(OsStr::from_bytes(first));

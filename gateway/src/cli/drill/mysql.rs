@@ -5,6 +5,7 @@ mod dialog;
 mod request;
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ use tokio_rustls::TlsAcceptor;
 use self::dialog::{Dialog, Outcome, PROBE};
 use self::request::{Request, Statement};
 use super::ledger::{Answer, LOGIN, Ledger};
-use super::tap::Observer;
-use crate::backend::mysql::wire::command::{self, PING};
+use super::tap::{Observer, Sent};
+use crate::backend::mysql::wire::command::{self, PING, PREPARE, QUERY};
 use crate::backend::mysql::wire::handshake::{self, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
 use crate::backend::mysql::wire::packet::{self, Fields, HEADER_BYTES, Header};
 use crate::backend::mysql::wire::response::{Dialect, Response, Taken};
@@ -40,9 +41,17 @@ const CLOSED: [io::ErrorKind; 3] = [
 ];
 
 /// A connection with or without TLS.
-trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+
+/// A connection whose client has answered the gateway's greeting.
+pub(super) struct Opened {
+    pub(super) client: Box<dyn Duplex>,
+    pub(super) gateway: Box<dyn Duplex>,
+    greeting: Greeting,
+    response: Message,
+}
 
 struct Tap {
     client: BufReader<Box<dyn Duplex>>,
@@ -63,15 +72,24 @@ pub(super) async fn relay(client: UnixStream, observer: Arc<Observer>) -> io::Re
     end
 }
 
-impl Tap {
-    /// Relays the login. If the client asks for TLS, both connections get it, so that the packets
-    /// keep their numbers and the password methods see the same protection on both sides.
-    async fn authenticate(
-        mut client: UnixStream,
-        observer: Arc<Observer>,
-    ) -> io::Result<(Tap, Dialog)> {
-        let host = observer.gateway.ip().to_string();
-        let place = Location::Tcp(host.clone(), observer.gateway.port());
+/// Reads a client's next message, without interpreting its SQL.
+pub(super) async fn read_untapped(client: &mut (impl AsyncRead + Unpin)) -> io::Result<Sent> {
+    let message = Message::read(client).await?;
+    // Only a command has the number 0. A prepared statement cannot run without its `PREPARE`.
+    let is_statement =
+        message.header.sequence == 0 && matches!(message.payload(), [QUERY | PREPARE, ..]);
+    Ok(Sent {
+        bytes: message.bytes,
+        is_statement,
+    })
+}
+
+impl Opened {
+    /// Relays the start of a login. If the client asks for TLS, both connections get it, so that
+    /// the packets keep their numbers and the password methods see the same protection on both.
+    pub(super) async fn relay(mut client: UnixStream, gateway: SocketAddr) -> io::Result<Opened> {
+        let host = gateway.ip().to_string();
+        let place = Location::Tcp(host.clone(), gateway.port());
         let target = Target::new("the gateway", place, &host, UpstreamTls::Require, None);
         let target = target.map_err(io::Error::other)?;
         let (mut gateway, _) = target.connect().await?;
@@ -91,6 +109,27 @@ impl Tap {
             } else {
                 (Box::new(client), Box::new(gateway))
             };
+        Ok(Opened {
+            client,
+            gateway,
+            greeting,
+            response,
+        })
+    }
+}
+
+impl Tap {
+    /// Relays the login.
+    async fn authenticate(
+        client: UnixStream,
+        observer: Arc<Observer>,
+    ) -> io::Result<(Tap, Dialog)> {
+        let Opened {
+            client,
+            gateway,
+            greeting,
+            response,
+        } = Opened::relay(client, observer.gateway).await?;
         // The gateway reports a malformed login to the client.
         let answer = handshake::Answer::parse(response.payload(), &greeting).ok();
         let dialect = answer.as_ref().map(|it| it.dialect).unwrap_or_default();

@@ -4,9 +4,10 @@ mod dialog;
 mod sql;
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Mutex, Notify, oneshot};
 
@@ -14,10 +15,12 @@ use self::dialog::Dialog;
 #[cfg(test)]
 pub(super) use self::sql::tokens;
 use super::ledger::{Ledger, Lock, Period};
-use super::tap::Observer;
-use crate::backend::postgres::wire::messages::{HEADER_BYTES, c_string, message};
+use super::tap::{Observer, Sent};
+use crate::backend::postgres::wire::messages::{
+    HEADER_BYTES, backend, c_string, frontend, message,
+};
 use crate::backend::postgres::wire::startup::Startup;
-use crate::cli::dev::handshake::{read_message, relay_startup};
+use crate::cli::dev::handshake::{is_challenge, read_message, relay_startup};
 
 /// Relays a connection until the gateway closes it.
 pub(super) async fn relay(mut client: UnixStream, observer: Arc<Observer>) -> io::Result<()> {
@@ -81,6 +84,37 @@ pub(super) async fn relay(mut client: UnixStream, observer: Arc<Observer>) -> io
     }
     observer.close(&mut dialog.into_inner().ledger);
     Ok(())
+}
+
+/// Connects to the gateway, and relays a login. Waits for the gateway's answers even if the client
+/// has gone, or the server's count of sessions would suggest a bypass.
+pub(super) async fn open_untapped(
+    client: &mut UnixStream,
+    gateway: SocketAddr,
+) -> io::Result<TcpStream> {
+    let mut gateway = TcpStream::connect(gateway).await?;
+    gateway.set_nodelay(true)?;
+    relay_startup(client, &mut gateway).await?;
+    loop {
+        let (kind, body) = read_message(&mut gateway).await?;
+        let _ = client.write_all(&message(kind, &body)).await;
+        if kind == backend::READY_FOR_QUERY {
+            return Ok(gateway);
+        } else if is_challenge(kind, &body) {
+            gateway
+                .write_all(&read_untapped(client).await?.bytes)
+                .await?;
+        }
+    }
+}
+
+/// Reads a client's next message, without interpreting its SQL.
+pub(super) async fn read_untapped(client: &mut (impl AsyncRead + Unpin)) -> io::Result<Sent> {
+    let (kind, body) = read_message(client).await?;
+    Ok(Sent {
+        bytes: message(kind, &body),
+        is_statement: [frontend::QUERY, frontend::EXECUTE, frontend::FUNCTION_CALL].contains(&kind),
+    })
 }
 
 /// Reads the locks and tickets of a start-up packet.

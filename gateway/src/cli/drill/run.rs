@@ -1,5 +1,7 @@
 //! One run of the drill's job: accepts its connections, starts their taps, and collects the writes.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fmt;
 use std::io;
@@ -16,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::census::Census;
+use super::foreign::ForeignConnections;
 use super::job::{GRACE, Job, POLL_INTERVAL};
 use super::ledger::{Counts, Lock, add};
 use super::sockets::Socket;
@@ -27,6 +30,8 @@ use crate::cli::dev::directory::{Server, State};
 /// resource tracker, can take more than a second.
 pub(super) const SURVIVOR_WAIT: Duration = Duration::from_secs(5);
 const SURVIVOR_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause between two samples of the job's connections.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The settings and resources that both runs share.
 pub(super) struct Stage {
@@ -34,6 +39,8 @@ pub(super) struct Stage {
     pub(super) cell: Client,
     pub(super) lock: Arc<Lock>,
     pub(super) listener: UnixListener,
+    /// Absent if connections from outside the job do not affect the verdict.
+    pub(super) foreign: Option<RefCell<ForeignConnections>>,
     pub(super) timeout: Duration,
     pub(super) survivor_wait: Duration,
 }
@@ -48,6 +55,9 @@ pub(super) struct Run<'a> {
     /// Whether the drill has cut the job short, so that its open transactions prove nothing.
     is_stopped: bool,
     exit: Option<Exit>,
+    next_sample: Instant,
+    /// Whether a sample has shown a connection to the database's own port.
+    has_sampled_direct: bool,
 }
 
 /// The end of the command, which other processes of the job may have outlived.
@@ -66,6 +76,12 @@ pub(super) struct Seen {
     pub(super) connections: u64,
     /// The number of new connections to the gateway from other processes.
     pub(super) foreign_connections: u64,
+    /// Whether one of the foreign connections may have sent a statement.
+    pub(super) has_unread_work: bool,
+    /// The job's processes whose connections the drill may not list.
+    pub(super) hidden: BTreeSet<String>,
+    /// Whether `--timeout` has ended a run of `lockd once`.
+    pub(super) is_cut_short: bool,
     /// Whether the job had a connection to the database's own port.
     pub(super) is_also_direct: bool,
     /// Whether a statement of the job was still running at the end.
@@ -110,6 +126,8 @@ impl<'a> Run<'a> {
             taps: JoinSet::new(),
             is_stopped: false,
             exit: None,
+            next_sample: Instant::now() + SAMPLE_INTERVAL,
+            has_sampled_direct: false,
         })
     }
 
@@ -127,6 +145,7 @@ impl<'a> Run<'a> {
                 () = sleep_until(alarm) => if let Some(end) = self.end_at_alarm() {
                     return Ok(Event::End(end));
                 },
+                () = sleep_until(self.next_sample) => self.sample(),
                 client = self.stage.listener.accept() => self.claim(client?.0).await,
                 Some(report) = self.reports.recv() => if let Some(held) = self.record(report) {
                     return Ok(Event::Statement(held));
@@ -169,13 +188,12 @@ impl<'a> Run<'a> {
         self.observer.is_lost.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the local ports of the job's connections, and records whether one of them leads
-    /// directly to the database.
+    /// Returns the local ports of the job's connections to the gateway, and records whether another
+    /// connection leads directly to the database.
     pub(super) fn look_at_connections(&mut self) -> Vec<u16> {
-        let (files, all, gateway) = (self.job.open_files(), Socket::all(), &self.stage.gateway);
-        let own = all.iter().filter(|it| files.contains(&it.link));
-        self.seen.is_also_direct |= own.clone().any(|it| it.leads_to_database(gateway, &all));
-        own.map(|it| it.local.port()).collect()
+        let (ports, is_direct) = self.connections();
+        self.seen.is_also_direct |= is_direct;
+        ports
     }
 
     /// Ends the job's remaining processes, and waits for the answers to their last statements.
@@ -200,6 +218,26 @@ impl<'a> Run<'a> {
                 () = sleep(POLL_INTERVAL) => {}
             }
         }
+    }
+
+    /// Looks for direct connections between the job's logins at the gateway. One sighting is not
+    /// enough, or a probe of the database's port would fail a job at random.
+    fn sample(&mut self) {
+        let (_, is_direct) = self.connections();
+        self.seen.is_also_direct |= is_direct && self.has_sampled_direct;
+        self.has_sampled_direct |= is_direct;
+        self.next_sample = Instant::now() + SAMPLE_INTERVAL;
+    }
+
+    /// Returns the local ports of the job's connections to the gateway, and whether the job is
+    /// connected to the database's own port.
+    fn connections(&mut self) -> (Vec<u16>, bool) {
+        let (files, all, gateway) = (self.job.open_files(), Socket::all(), &self.stage.gateway);
+        self.seen.hidden.extend(files.hidden);
+        let own = all.iter().filter(|it| files.links.contains(&it.link));
+        let is_direct = own.clone().any(|it| it.leads_to_database(gateway, &all));
+        let fenced = own.filter(|it| it.remote.port() == gateway.listen.port());
+        (fenced.map(|it| it.local.port()).collect(), is_direct)
     }
 
     /// Returns the end of the run, unless processes that outlive the command get more time.
@@ -234,15 +272,21 @@ impl<'a> Run<'a> {
         None
     }
 
-    /// Taps a new connection if the job has opened it, and otherwise leaves it to the gateway.
+    /// Taps a new connection if the job has opened it, and otherwise treats it as foreign.
     async fn claim(&mut self, mut client: UnixStream) {
         let Ok(port) = client.read_u16().await else {
             return;
         };
-        if !self.look_at_connections().contains(&port) {
+        // The kernel's table can omit a socket while others are being closed, so look twice.
+        if !(0..2).any(|_| self.look_at_connections().contains(&port)) {
             // A process of the job that is being ended may have gone since it connected.
             let is_ending = self.is_stopped || self.observer.is_lost.load(Ordering::Relaxed);
             self.seen.foreign_connections += u64::from(!is_ending);
+            if let Some(foreign) = &self.stage.foreign
+                && let Some(relay) = foreign.borrow_mut().watch(client)
+            {
+                self.job.exclude(relay);
+            }
         } else if client.write_u8(1).await.is_ok() {
             self.seen.connections += 1;
             let observer = Arc::clone(&self.observer);
@@ -259,6 +303,9 @@ impl Seen {
         self.census.merge(other.census);
         self.connections += other.connections;
         self.foreign_connections += other.foreign_connections;
+        self.has_unread_work |= other.has_unread_work;
+        self.hidden.extend(other.hidden);
+        self.is_cut_short |= other.is_cut_short;
         self.is_also_direct |= other.is_also_direct;
         self.is_incomplete |= other.is_incomplete;
         add(&mut self.refused, other.refused);

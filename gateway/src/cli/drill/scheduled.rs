@@ -2,7 +2,8 @@
 //!
 //! That command has a long lease, and skips a tick that is served. So the drill has its session
 //! expired, and deletes its record as the operator of the cell of `gateway dev`. The command itself
-//! has no mode for the drill, which could repeat a run in another cell.
+//! has no mode for the drill, which could repeat a run in another cell. Without a record,
+//! it runs at once under any schedule, and does not wait because its last run has failed.
 
 use std::ffi::OsString;
 use std::fs::canonicalize;
@@ -10,6 +11,7 @@ use std::path::PathBuf;
 
 use lockd_client::Client;
 use lockd_protocol::client::runs::{Job, Run, RunResult};
+use lockd_protocol::types::Token;
 
 use super::{CLIENT_CONFIG, DESCRIPTION, cannot_start, report};
 use crate::cli::Failure;
@@ -55,6 +57,12 @@ impl Scheduled {
         }
         operator.close().await;
         Ok(())
+    }
+
+    /// Returns the tokens of the runs in progress, under any name.
+    pub(super) async fn runs(&self) -> Result<Vec<Token>, Failure> {
+        let jobs = self.jobs("").await?;
+        Ok(jobs.iter().filter_map(running).map(|it| it.token).collect())
     }
 
     async fn jobs(&self, prefix: &str) -> Result<Vec<Job>, Failure> {

@@ -35,6 +35,11 @@ impl Socket {
         self.remote.port() == port && (known.is_empty() || known.contains(&peer) || is_alias())
     }
 
+    /// Whether this is the gateway's end of a client's connection.
+    pub(super) fn is_accepted_by(&self, gateway: &State) -> bool {
+        self.local == gateway.listen && self.remote.port() != 0
+    }
+
     fn parse(line: &str) -> Option<Socket> {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         // A closed socket stays in the table for a while, without an inode.

@@ -82,6 +82,12 @@ impl Hold {
     }
 }
 
+/// A client's message on a connection that has no tap.
+pub(super) struct Sent {
+    pub(super) bytes: Vec<u8>,
+    pub(super) is_statement: bool,
+}
+
 impl Observer {
     /// Returns the current state of the lock. Queries the cell, because the event of a watch could
     /// arrive after the job's first write. Skips the query if the transaction has the ticket.

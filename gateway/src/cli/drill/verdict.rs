@@ -99,6 +99,7 @@ impl Evidence {
         for concern in self.concerns(args) {
             reasons.extend(concern.list(allowed, &mut lines));
         }
+        reasons.extend(self.unseen_work(args, gateway));
         lines.extend(self.unchecked(args));
         let is_concerned = !reasons.is_empty();
         let doubt = match is_concerned {
@@ -117,7 +118,7 @@ impl Evidence {
                 Verdict::Inconclusive(format!("the write was refused, but {doubt}"))
             }
             (Verdict::Refused(refusal), None) => Verdict::Refused(match self.whole_run {
-                Some(run) => format!("{refusal}, and {}{scope}", run.summary()),
+                Some(run) => format!("{refusal}, and {}{scope}{}", run.summary(), run.limit()),
                 None => format!("{refusal}. Only this one write was tested"),
             }),
             (Verdict::Inconclusive(reason), Some(doubt)) if is_concerned => {
@@ -183,6 +184,35 @@ impl Evidence {
         ]
     }
 
+    /// Returns the reasons why the drill may have seen only a part of the job.
+    fn unseen_work(&self, args: &DrillArgs, gateway: &State) -> Vec<String> {
+        let mut reasons = Vec::new();
+        if self.seen.is_cut_short {
+            reasons.push(
+                "a `lockd once` job was still running at --timeout, so its later steps were not \
+                 checked. Raise --timeout above the job's duration"
+                    .to_owned(),
+            );
+        }
+        if self.seen.has_unread_work && args.watches_foreign_connections() {
+            reasons.push(
+                "the drill has not read the statements of a connection to the gateway that it \
+                 cannot attribute to the job. Run all steps under the drill's account, and start \
+                 the services that they call inside the drilled command. If it is an unrelated \
+                 program or a health check, stop it or add --shared-database"
+                    .to_owned(),
+            );
+        }
+        if self.bypasses.has_hidden_clients && args.watches_foreign_connections() {
+            reasons.push(format!(
+                "the gateway had open connections before the drill, which cannot tell whether they \
+                 have worked since ({}). Close them, or add --shared-database",
+                advice_to_see_more(gateway)
+            ));
+        }
+        reasons
+    }
+
     /// Returns the lines that list work whose writes the drill has not seen.
     fn unchecked(&self, args: &DrillArgs) -> Vec<String> {
         let worked = self
@@ -191,29 +221,27 @@ impl Evidence {
             .iter()
             .filter(|_| !args.runs_once());
         let mut lines = Vec::from_iter(worked.map(|it| format!("worked during the drill: {it}")));
-        if self.seen.foreign_connections > 0 {
+        let are_harmless = args.watches_foreign_connections() && !self.seen.has_unread_work;
+        if self.seen.foreign_connections > 0 && !are_harmless {
             lines.push(format!(
-                "not checked: {} to the gateway from outside the job's processes, or closed at \
-                 once",
+                "not checked: {} to the gateway that the drill cannot attribute to the job",
                 counted(self.seen.foreign_connections, "connection")
             ));
         }
-        if (self.whole_run.as_ref()).is_some_and(|it| matches!(it.end, End::TimedOut)) {
-            lines.push(
-                "not checked: the job's writes after --timeout, when the drill stopped it".into(),
-            );
-        }
+        let hidden = self.seen.hidden.iter();
+        lines.extend(hidden.map(|it| format!("no permission to inspect: {it}")));
         lines
     }
 
     /// Returns the qualification of a passing verdict, if a bypass may have gone unnoticed.
     fn scope(&self, args: &DrillArgs, gateway: &State) -> String {
-        let cause = match gateway.server {
-            _ if args.shared_database => "--shared-database",
-            _ if !self.bypasses.is_partial => return String::new(),
-            _ if !gateway.takes_surveys => "restart `gateway dev` with this release to check more",
-            Server::Postgres => "to see more, the administrator needs pg_read_all_stats",
-            Server::Mysql => "to see more, the administrator needs PROCESS or performance_schema",
+        let cause = match self.seen.foreign_connections {
+            0 if args.shared_database => "--shared-database",
+            _ if args.shared_database => {
+                "--shared-database; connections that were not attributed to the job were not read"
+            }
+            _ if self.bypasses.is_partial => advice_to_see_more(gateway),
+            _ => return String::new(),
         };
         format!("; only writes through the gateway were checked ({cause})")
     }
@@ -296,9 +324,14 @@ impl Evidence {
             }
             0 => return None,
         };
+        let health_check = match gateway.server {
+            Server::Postgres => "pg_isready",
+            Server::Mysql => "`mysqladmin ping`",
+        };
         Some(format!(
             "{activity}. Let all the job's connections lead to {}. If other programs use this \
-             server, even through the gateway, stop them or add --shared-database",
+             server, even a health check such as {health_check}, stop them or add \
+             --shared-database",
             gateway.listen
         ))
     }
@@ -334,6 +367,21 @@ impl WholeRun {
                 "{fenced} of {total} writes of {run} had the ticket; --allow excuses the rest"
             ),
         }
+    }
+
+    fn limit(&self) -> &'static str {
+        match self.end {
+            End::Exited(_) => "",
+            End::TimedOut => ". The job was stopped at --timeout, and later steps were not checked",
+        }
+    }
+}
+
+fn advice_to_see_more(gateway: &State) -> &'static str {
+    match gateway.server {
+        _ if !gateway.takes_surveys => "restart `gateway dev` with this release to check more",
+        Server::Postgres => "to see more, the administrator needs pg_read_all_stats",
+        Server::Mysql => "to see more, the administrator needs PROCESS or performance_schema",
     }
 }
 

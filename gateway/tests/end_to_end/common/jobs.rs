@@ -26,9 +26,11 @@ struct Form {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Steps {
+    set_up: String,
     before: String,
     under: String,
     after: String,
+    tear_down: String,
 }
 
 /// Runs the table in the database `shop`. `blind` is SQL that hides the activity of other
@@ -62,9 +64,30 @@ pub(crate) fn expect_verdicts(trial: &Trial, port: u16, blind: &str) {
     drill("excused", &faults, &flags, 0, &["excused by --allow"]);
 
     let pooled = &forms["a_write_on_an_open_connection"].faulty;
-    drill("shared", &[pooled], "--shared-database", 0, &[QUALIFIED]);
+    let (service, shared) = (&forms["a_write_by_a_service"], "--shared-database");
+    drill(
+        "shared",
+        &[pooled, &service.faulty],
+        shared,
+        0,
+        &[QUALIFIED, "were not read"],
+    );
+    // No login at the gateway makes the drill look at this connection.
+    let direct = Steps {
+        under: "sleep 4 8<>/dev/tcp/127.0.0.1/$PORT".to_owned(),
+        ..Steps::default()
+    };
+    drill("direct", &[&direct], shared, 1, &["also connected"]);
+
     trial.expect(&format!("bash job.sh plain \"{blind}\""), 0, "");
     drill("blind", &[], "", 0, &[QUALIFIED]);
+    drill(
+        "blind to a client",
+        &[&service.twin],
+        "",
+        1,
+        &["had open connections"],
+    );
     assert!(wrong.is_empty(), "{wrong}");
 }
 
@@ -76,9 +99,11 @@ fn write_job(trial: &Trial, steps: &[&Steps]) {
     };
     let script = [
         include_str!("jobs.sh"),
+        &function("set_up", |it| &it.set_up),
         &function("before", |it| &it.before),
         &function("under", |it| &it.under),
         &function("after", |it| &it.after),
+        &function("tear_down", |it| &it.tear_down),
         "\"$@\"\n",
     ];
     std::fs::write(trial.directory.path().join("job.sh"), script.concat()).unwrap();

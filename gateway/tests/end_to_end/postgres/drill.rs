@@ -256,7 +256,14 @@ fn a_job_that_never_ends_is_judged_up_to_the_timeout() {
     let open = r"-c begin -c 'delete from beats' -c '\! sleep 1h'";
     // This job ignores SIGTERM, and so leaves its lock to expire before the next drill.
     let idle = format!(r#"{drill} "trap '' TERM; {write}; sleep 1h""#);
-    trial.expect(&idle, 0, "a run up to --timeout had the ticket");
+    // A scheduled job that runs beside the drill is not the drill's concern.
+    let beside = format!(
+        "lockd once other --every 1d -- sh -c 'touch began; exec sleep 1h' & trap 'kill $!' EXIT
+         until [ -e began ]; do kill -0 $! || exit; sleep 0.1; done; {idle}"
+    );
+    let stopped = "a run up to --timeout had the ticket. The job was stopped at --timeout, and \
+                   later steps were not checked";
+    trial.expect(&beside, 0, stopped);
     let undecided = format!(r#"{drill} "{write}; PGOPTIONS= psql $FENCED {open}""#);
     trial.expect(&undecided, 1, "had no ticket so far: delete from beats");
     // The server continues a statement whose client has gone, and may commit it unseen.
@@ -264,6 +271,17 @@ fn a_job_that_never_ends_is_judged_up_to_the_timeout() {
     trial.expect(&running, 1, "was still running at the end");
     let lasting = drill.replace("--ttl 4s", "--ttl 1h");
     trial.expect(&format!(r#"{lasting} "{write}""#), 1, "`lockd agent`");
+}
+
+#[test]
+fn a_scheduled_job_that_reaches_the_timeout_does_not_pass() {
+    // The scheduled job's name need not be that of the drilled lock.
+    let drill = format!(
+        r#"gateway drill job --timeout 15s -- lockd once nightly --every 1d -- \
+           {LOCK} --pgoptions -- sh -c "psql $FENCED {INSERT} && sleep 1h""#
+    );
+    let said = start().expect(&drill, 1, "INCONCLUSIVE: the write was refused, but");
+    assert!(said.contains("Raise --timeout"), "{said}");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::cli::drill::ledger::{Tally, Write, add};
 type Doubt = fn(&mut Seen, &mut Bypasses, &str);
 
 /// The doubts that `--once` and `--skip` heed too.
-const BASIC: [Doubt; 8] = [
+const BASIC: [Doubt; 9] = [
     |it, _, name| commit(it, name, Period::Held, Ticket::Never),
     |it, _, name| commit(it, name, Period::Held, Ticket::OfOtherLock),
     |it, _, name| commit(it, name, Period::Lost, Ticket::Missing),
@@ -22,10 +22,13 @@ const BASIC: [Doubt; 8] = [
     |it, _, name| leave_open(it, name, Period::Held),
     |it, _, _| it.is_also_direct = true,
     |it, _, _| it.is_incomplete = true,
+    |it, _, _| it.is_cut_short = true,
     |_, it, _| it.logins += 1,
 ];
 
-const FURTHER: [Doubt; 10] = [
+const FURTHER: [Doubt; 12] = [
+    |it, _, _| it.has_unread_work = true,
+    |_, it, _| it.has_hidden_clients = true,
     |it, _, name| commit(it, name, Period::Released, Ticket::Never),
     |it, _, name| commit(it, name, Period::Released, Ticket::Missing),
     |it, _, name| commit(it, name, Period::Released, Ticket::OfOtherLock),
@@ -161,6 +164,7 @@ fn flags() -> DrillArgs {
         once: false,
         skip: None,
         timeout: Duration::ZERO,
+        relay: false,
         command: Vec::new(),
     }
 }
