@@ -204,6 +204,19 @@ fn a_line_with_once_is_drilled_unchanged() {
 }
 
 #[test]
+fn a_line_with_a_calendar_is_drilled_unchanged() {
+    let trial = start();
+    let once = "env LOGIN=$FENCED lockd once job --cron '0 3 * * *' --timezone Europe/Berlin \
+                --late 20m --login LOGIN --";
+    // This run serves the tick, and its failure would make the next run on this host wait.
+    trial.expect(&format!("{once} sh -c 'exit 7'"), 7, "");
+    let drill = format!(r#"gateway drill job -- {once} sh -c "psql \$LOGIN {INSERT}""#);
+    let said = trial.expect(&drill, 0, "REFUSED: insert into notes");
+    assert!(said.contains("the job gets no standard input"), "{said}");
+    expect_rows(&trial, 1);
+}
+
+#[test]
 fn a_job_that_proves_nothing_does_not_pass() {
     let trial = start();
     let psql = format!("{LOCK} --pgoptions -- psql");
