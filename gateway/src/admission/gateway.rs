@@ -62,6 +62,11 @@ pub trait Backend: Sized + Send + Sync + 'static {
     /// Builds the gateway's own connections, which are opened on first use.
     fn admin(section: &Self::Section, telemetry: Arc<Telemetry>) -> Result<Self::Admin, TlsError>;
 
+    /// Like [`Backend::admin`], for a command that only reads the fence.
+    fn reader(section: &Self::Section, telemetry: Arc<Telemetry>) -> Result<Self::Admin, TlsError> {
+        Self::admin(section, telemetry)
+    }
+
     /// Takes over the state that must outlast a configuration reload or a change of the primary.
     fn inherit(_admin: &mut Self::Admin, _earlier: &Self::Admin) {}
 

@@ -120,6 +120,10 @@ impl Backend for Mysql {
         admin.ping().await
     }
 
+    fn reader(mysql: &MysqlConfig, telemetry: Arc<Telemetry>) -> Result<Admin, TlsError> {
+        Ok(Admin::for_reading(mysql, telemetry))
+    }
+
     async fn fences(admin: &Admin) -> Result<Vec<LockFence>, CallError> {
         let marks = admin.marks(FENCES_LISTED_MAX as i32).await?;
         Ok(marks.into_iter().map(LockFence::from).collect())

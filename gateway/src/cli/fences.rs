@@ -80,13 +80,13 @@ pub(super) fn at_primary(config: Config) -> Result<Config, Failure> {
     Ok(Config { upstream, ..config })
 }
 
-/// Builds admin connections to the server, without a running gateway.
+/// Builds connections that read the fence, without a running gateway.
 pub(super) fn own_connections<S: Backend>(
     config: &Config,
     section: &S::Section,
 ) -> Result<S::Admin, Failure> {
     let telemetry = gateway::telemetry::<S>(config.policy, section);
-    Ok(S::admin(section, telemetry).map_err(ServeError::Tls)?)
+    Ok(S::reader(section, telemetry).map_err(ServeError::Tls)?)
 }
 
 /// Blocks until a call to the server completes.

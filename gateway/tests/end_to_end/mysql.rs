@@ -13,6 +13,7 @@ mod holders;
 mod kept;
 mod lifetimes;
 pub(crate) mod production;
+mod read_only;
 mod relay;
 mod schema;
 mod snapshots;

@@ -18,6 +18,7 @@ const VERSION_3: &str = include_str!("../released/mysql_fence_a261fdc.sql");
 const VERSION_5: &str = include_str!("../released/mysql_fence_39728f5d.sql");
 const VERSION_6: &str = include_str!("../released/mysql_fence_3994a3c8.sql");
 const VERSION_7: &str = include_str!("../released/mysql_fence_447f93e3.sql");
+pub(super) const VERSION_8: &str = include_str!("../released/mysql_fence_a9efdd46.sql");
 
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
     where table_schema = 'fence' and engine <> 'InnoDB'";
@@ -39,8 +40,13 @@ async fn uninstall(bed: &MysqlBed) {
 }
 
 /// Replaces the fence on the test's tables with that of an earlier version.
-async fn install_released(bed: &MysqlBed, script: &str) {
+pub(super) async fn install_released(bed: &MysqlBed, script: &str) {
     uninstall(bed).await;
+    run_released(bed, script).await;
+}
+
+/// Runs an earlier version's installation script.
+pub(super) async fn run_released(bed: &MysqlBed, script: &str) {
     let admin = &mut bed.admin().await;
     run(admin, "set session sql_mode = ''").await.unwrap();
     let hex = |text: &str| text.bytes().map(|byte| format!("{byte:02x}")).collect();
@@ -91,6 +97,11 @@ async fn version_6_is_upgraded_under_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn version_7_is_upgraded_under_load() {
     upgrade_under_load(VERSION_7).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revision_1_of_version_8_is_upgraded_under_load() {
+    upgrade_under_load(VERSION_8).await;
 }
 
 #[tokio::test]

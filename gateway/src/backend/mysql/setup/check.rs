@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use mysql_async::{Conn, Params, Row};
 
 use super::guard::{self, EVENTS, Trigger, is_own_schema};
-use super::script::{VERSION, VERSION_PREFIX};
+use super::script::{REVISION, VERSION, VERSION_PREFIX};
 use crate::backend::mysql::fence::primary::{self, Settings};
 use crate::backend::mysql::wire::connection::{self, field, server_error};
 use crate::config::{MysqlConfig, UpstreamTls};
@@ -74,6 +74,7 @@ pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
         );
     }
     if checked.server(config).await? {
+        checked.revision(is_mariadb).await?;
         checked.fence_rights(config).await?;
         checked.probe_authentication(config).await?;
         for row in &checked.rows("call fence.look_at_guarded()", ()).await? {
@@ -118,7 +119,7 @@ fn revocation(rights: &str, scope: &str, grantee: &str) -> String {
 
 /// Describes the version of the fence that this gateway installs.
 pub(crate) fn fence_version() -> String {
-    format!("version {VERSION}")
+    format!("version {VERSION}, revision {REVISION}")
 }
 
 struct Checked {
@@ -204,6 +205,32 @@ impl Checked {
             }
         }
         Ok(self.fence_tables(&field::<Option<String>>(row, 3)?.unwrap_or_default()))
+    }
+
+    /// Notes an earlier revision, and routines that ignore `read_only`. Neither lets a stale write
+    /// through.
+    async fn revision(&mut self, is_mariadb: bool) -> Outcome<()> {
+        let sql = "call fence.look_at_revision()";
+        let rows = self.rows_if_installed(sql, ()).await?.unwrap_or_default();
+        let (revision, ignores_read_only) = match rows.first() {
+            Some(row) => (field(row, 0)?, field(row, 1)?),
+            None => (1, !is_mariadb),
+        };
+        if self.version == VERSION && revision < REVISION {
+            let what = format!(
+                "this gateway is for revision {REVISION} of the fence, and its account can use \
+                 only revision {revision}"
+            );
+            self.note(what, INSTALL);
+        }
+        if ignores_read_only {
+            self.note(
+                "fence_owner@localhost has CONNECTION_ADMIN, which overrides read_only: a gateway \
+                 can write on a demoted server, and so break its replication",
+                "run `gateway install` of this version; until then, demote with super_read_only",
+            );
+        }
+        Ok(())
     }
 
     /// Notices a fence that only another configuration has upgraded, for its own account.

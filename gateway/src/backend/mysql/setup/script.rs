@@ -7,6 +7,10 @@ use crate::config::{MysqlConfig, machine_role};
 /// The version of the fence's schema that this gateway installs.
 pub(crate) const VERSION: u32 = 8;
 
+/// The revision within the fence's version. It rises with changes that earlier gateways need not
+/// notice: they stop checking the guards of a later version.
+pub(crate) const REVISION: u32 = 2;
+
 /// The column types whose values have only one text form and so can be part of a lock name, as a
 /// regular expression for the server.
 pub(crate) const KEY_TYPES: &str = "^((tiny|small|medium|big)?int|decimal|uuid|(var)?char|\
@@ -50,7 +54,13 @@ const FENCE: [&str; 15] = [
 const GATEWAY_USER: &str = include_str!("../sql/gateway_user.sql");
 
 /// The text with which the definition of each of the fence's stored routines begins.
-const ROUTINE: &str = "create or replace definer = fence_owner@localhost ";
+const ROUTINE: &str = "create or replace definer = ";
+
+/// The definer of all routines but one.
+const OWNER: &str = "fence_owner@localhost ";
+
+/// The account that ends connections: see `schema.sql`.
+const TERMINATOR: &str = "/*M! fence_owner@localhost */ /*!80000 fence_owner@'127.0.0.1' */";
 
 /// The last clause before the body in the definition of each stored routine.
 const SECURITY: &str = "sql security definer";
@@ -67,9 +77,10 @@ pub(crate) fn fence(config: &MysqlConfig) -> String {
     let fence = FENCE
         .concat()
         .replace("{version}", &format!("{VERSION_PREFIX}{VERSION}"))
+        .replace("{revision}", &REVISION.to_string())
         .replace("{catalog_name}", CATALOG_NAME)
         .replace("{key_types}", KEY_TYPES);
-    for_both_servers(&fence) + &account
+    for_both_servers(&fence).replace("{terminator}", TERMINATOR) + &account
 }
 
 /// Returns a query for the procedures that a gateway may call, with the order of their grants.
@@ -91,10 +102,13 @@ fn for_both_servers(sql: &str) -> String {
     let mut parts = sql.split(ROUTINE);
     let mut both = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let (routine, _) = part.split_once('(').unwrap_or((part, ""));
-        let (kind, name) = routine.split_once(' ').unwrap_or((routine, ""));
+        let (head, _) = part.split_once('(').unwrap_or((part, ""));
+        let (_definer, routine) = head.split_once(' ').unwrap_or(("", head));
         let (text, rest) = part.split_once(DELIMITER).unwrap_or((part, ""));
-        let digest = hex(&digest::digest(&digest::SHA256, text.as_bytes()).as_ref()[..16]);
+        let (kind, name) = routine.split_once(' ').unwrap_or((routine, ""));
+        // Released digests omit the usual definer, and unchanged routines must keep theirs.
+        let hashed = text.strip_prefix(OWNER).unwrap_or(text);
+        let digest = hex(&digest::digest(&digest::SHA256, hashed.as_bytes()).as_ref()[..16]);
         let drop = format!("drop {kind} if exists {name}");
         both += &format!("/* {digest} */ /*M! do 0 */ /*!80000 {drop} */{DELIMITER}");
         both += &ROUTINE.replace("or replace", "/*M! or replace */");

@@ -70,7 +70,7 @@ fn machine_accounts() -> String {
 
 const TRY_RIGHTS: &str = "drop table if exists fence.no_such_table";
 const DROP_SCHEMA: &str = "drop database if exists fence";
-const DROP_OWNER: &str = "drop user if exists fence_owner@localhost";
+const DROP_OWNER: &str = "drop user if exists fence_owner@localhost, fence_owner@'127.0.0.1'";
 
 fn drop_gateway(user: &str) -> String {
     format!("drop user if exists {}@'%'", identifier(user))

@@ -248,7 +248,7 @@ create or replace definer = fence_owner@localhost procedure fence.evict(
 begin
   declare ended int default 0;
   declare i, found int;
-  declare no_more, spared boolean default false;
+  declare no_more, spared, is_gone boolean default false;
   declare v bigint unsigned;
   declare own varchar(128) default substring_index(user(), '@', 1);
   /*!80000 declare lockers cursor for
@@ -277,7 +277,6 @@ begin
        and (pr.user <> 'fence_owner'
          or exists (select 1 from fence.session s where s.connection = pr.id));
   declare continue handler for not found set no_more = true;
-  declare continue handler for 1094 begin end;
   set @fence_ended = null;
   set transaction isolation level read committed;
   start transaction;
@@ -295,7 +294,7 @@ begin
     end while;
     if not spared then
       call fence.note_ended(v, true);
-      kill connection v;
+      call fence.end_connection(v, is_gone);
       set ended = ended + 1;
     end if;
   end loop;
@@ -318,7 +317,7 @@ begin
     end while;
     if not spared then
       call fence.note_ended(v, true);
-      kill connection v;
+      call fence.end_connection(v, is_gone);
       set ended = ended + 1;
     end if;
   end loop;
@@ -339,7 +338,7 @@ create or replace definer = fence_owner@localhost procedure fence.clear_way(
   modifies sql data sql security definer
 begin
   declare ended, found int default 0;
-  declare for_table, for_row, no_more boolean default false;
+  declare for_table, for_row, no_more, is_gone boolean default false;
   declare v bigint unsigned;
   declare v_number bigint;
   declare older cursor for
@@ -354,7 +353,6 @@ begin
          or exists (select 1 from information_schema.innodb_trx t
            where t.trx_mysql_thread_id = o.connection and (for_table or t.trx_lock_structs > 0)));
   declare continue handler for not found set no_more = true;
-  declare continue handler for 1094 begin end;
   set @fence_ended = null;
   set transaction isolation level read committed;
   start transaction;
@@ -378,7 +376,7 @@ begin
        where s.connection = v and s.number = v_number;
       if found = 0 then iterate each_one; end if;
       call fence.note_ended(v, true);
-      kill connection v;
+      call fence.end_connection(v, is_gone);
       set ended = ended + 1;
     end loop;
     close older;
@@ -444,7 +442,7 @@ create or replace definer = fence_owner@localhost procedure fence.retire(
 begin
   declare i, found int default 0;
   declare own varchar(128) default substring_index(user(), '@', 1);
-  declare continue handler for 1094 begin end;
+  declare is_gone boolean;
   select count(*) into found from fence.boot b
    where b.one = fence.latest() and b.nonce = p_boot and b.started = fence.started()
      and b.server = fence.here();
@@ -452,7 +450,7 @@ begin
     select count(*) into found from information_schema.processlist pr
      where pr.id = p and pr.user in (own, 'fence_owner');
     if found > 0 then
-      if i = 0 then kill connection p; end if;
+      if i = 0 then call fence.end_connection(p, is_gone); end if;
       do sleep(0.001);
       set i = i + 1;
     end if;

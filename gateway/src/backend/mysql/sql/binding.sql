@@ -17,7 +17,7 @@ create or replace definer = fence_owner@localhost function fence.retains(p_numbe
 
 -- Kills a connection. A killed connection may still commit, so it counts as gone only once the
 -- server no longer knows it.
-create or replace definer = fence_owner@localhost procedure fence.end_connection(
+create or replace definer = {terminator} procedure fence.end_connection(
     p bigint unsigned, out is_gone boolean)
   modifies sql data sql security definer
 begin
@@ -25,6 +25,9 @@ begin
   set is_gone = false;
   kill connection p;
 end
+//
+-- A definer needs the right to its own procedure, and loses it when MySQL replaces the procedure.
+/*M! do 0 */ /*!80000 grant execute on procedure fence.end_connection to fence_owner@'127.0.0.1' */
 //
 
 -- Counts the connections other than p that are bound by a token below one of these tickets and

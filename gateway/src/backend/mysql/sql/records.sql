@@ -46,15 +46,19 @@ create or replace definer = fence_owner@localhost procedure fence.marks_of(locks
 create or replace definer = fence_owner@localhost procedure fence.newest_marks(most int)
   reads sql data sql security definer
 begin
+  declare v_nonce bigint;
+  -- On a replica or after a restart, the registrations name the connections of another run.
+  select max(b.nonce) into v_nonce from fence.boot b
+   where b.one = (select max(l.one) from fence.boot l) and b.server = fence.here()
+     and b.started = fence.started();
   select cast(h.lck as char character set utf8mb4) as lck, h.token, h.drained,
          count(case when not s.stale then s.connection end) as sessions,
          count(case when s.stale then s.connection end) as stale_sessions
     from (select m.lck, m.token, m.drained from fence.hw m
            where m.token > 0 order by m.token desc limit most) h
     left join fence.held d on d.lck = h.lck
-    left join (fence.session s join fence.boot b on b.one = fence.latest() and b.nonce = s.boot
-      join information_schema.processlist pr on pr.id = s.connection)
-      on s.connection = d.connection
+    left join (fence.session s join information_schema.processlist pr on pr.id = s.connection)
+      on s.connection = d.connection and s.boot = v_nonce
    group by h.lck, h.token, h.drained;
 end
 //

@@ -22,11 +22,22 @@ prepare fence_owner from @fence_owner
 //
 execute fence_owner
 //
+-- In MySQL, the right to end connections also overrides read_only, and a write on a demoted server
+-- breaks replication. So a second account has that right, and defines only fence.end_connection.
+-- It has the same user name, by which fence.evict and fence.retire recognise a running call.
+set @fence_owner = /*M! 'do 0' */ /*!80000 replace(@fence_owner, '@localhost', '@`127.0.0.1`') */
+//
+prepare fence_owner from @fence_owner
+//
+execute fence_owner
+//
 deallocate prepare fence_owner
 //
--- Lets fence_owner end the connections of stale writers, and list connections, lock waits and
--- privileges. The account cannot log in.
-grant process, /*M! connection admin */ /*!80000 connection_admin */ on *.* to fence_owner@localhost
+-- Lets fence_owner list connections, lock waits and privileges. The account cannot log in.
+grant process on *.* to fence_owner@localhost
+//
+-- The right to end the connections of stale writers.
+grant /*M! connection admin */ /*!80000 connection_admin */ on *.* to {terminator}
 //
 grant select on mysql.* to fence_owner@localhost
 //
@@ -194,7 +205,7 @@ begin
       and cast(concat(g.user, '@', g.host) as binary) in (select cast(current_user() as binary)
         union select cast(concat(r.role_name, '@', r.role_host) as binary)
           from information_schema.enabled_roles r)) then
-      grant system_user on *.* to fence_owner@localhost;
+      grant system_user on *.* to fence_owner@localhost, fence_owner@'127.0.0.1';
     end if;
   end; */
   -- Let fence_owner see tables that have no triggers yet, if the administrator may grant that.

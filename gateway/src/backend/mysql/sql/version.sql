@@ -1,3 +1,16 @@
+-- Up to 0.6.0, the owner ended connections itself. Its routines need that right until all of them
+-- are replaced.
+/*M! do 0 */ /*!80000 revoke connection_admin on *.* from fence_owner@localhost */
+//
+-- Returns the fence's revision, and whether its routines can write on a read-only server. The
+-- `install` of 0.6.0 grants that right again, and leaves this procedure alone.
+create or replace definer = fence_owner@localhost procedure fence.look_at_revision()
+  reads sql data sql security definer
+begin
+  select {revision}, /*M! false */ /*!80000 exists (select 1 from mysql.global_grants g
+    where g.user = 'fence_owner' and g.host = 'localhost' and g.priv = 'CONNECTION_ADMIN') */;
+end
+//
 -- Records the fence's new version number, after all routines of that version are installed.
 drop procedure if exists fence.upgrade
 //

@@ -27,6 +27,8 @@ const RETIRE: &str = "call fence.retire(?, ?)";
 pub(super) struct Links {
     config: MysqlConfig,
     pool: Pool<(Conn, Thread)>,
+    /// Whether the calls only read, so that a broken connection's thread need not be ended.
+    only_reads: bool,
 }
 
 /// A sequence of calls that take effect in order.
@@ -57,6 +59,15 @@ impl Links {
         Links {
             config: config.clone(),
             pool: Pool::default(),
+            only_reads: false,
+        }
+    }
+
+    /// Builds connections that skip `fence.identify`, which writes on a replica or after a restart.
+    pub(super) fn for_reading(config: &MysqlConfig) -> Links {
+        Links {
+            only_reads: true,
+            ..Links::new(config)
         }
     }
 
@@ -164,6 +175,12 @@ impl Links {
 
     async fn connect(&self) -> Result<(Conn, Thread), CallError> {
         let mut conn = connect(driver_config(&self.config)).await?;
+        let connection = u64::from(conn.id());
+        if self.only_reads {
+            // No run has this nonce, so `fence.retire` ends nothing.
+            let boot = -1;
+            return Ok((conn, Thread { connection, boot }));
+        }
         let identify = "call fence.identify(connection_id())";
         let row = conn.query_first::<Row, _>(identify).await;
         let row = row.map_err(|error| server_error(&error))?;
@@ -177,7 +194,6 @@ impl Links {
                 ));
             }
         };
-        let connection = u64::from(conn.id());
         Ok((conn, Thread { connection, boot }))
     }
 }

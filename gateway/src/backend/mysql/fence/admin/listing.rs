@@ -5,11 +5,22 @@ use std::sync::Arc;
 use mysql_async::Row;
 
 use super::Admin;
+use super::links::Links;
 use crate::backend::mysql::wire::connection::field;
+use crate::config::MysqlConfig;
 use crate::net::upstream::CallError;
 use crate::telemetry::{Mark, Selection, Telemetry};
 
 impl Admin {
+    /// Creates a pool that only lists marks, and so also works on a read-only server.
+    pub(crate) fn for_reading(config: &MysqlConfig, telemetry: Arc<Telemetry>) -> Admin {
+        Admin {
+            links: Arc::new(Links::for_reading(config)),
+            sweeps: Links::for_reading(config),
+            ..Admin::new(config, telemetry)
+        }
+    }
+
     /// Returns the marks, ordered by lock.
     ///
     /// # Errors
