@@ -93,6 +93,8 @@ pub struct Config {
     pub upstream: Upstream,
     /// The service that grants the locks.
     pub locks: LockService,
+    /// Whether the gateway adds its cells to a SQL fence's list. `gateway dev` does not.
+    pub records_cells: bool,
 }
 
 /// Whether writes without a ticket are refused, or only recorded.
@@ -457,6 +459,7 @@ impl Raw {
         let locks = locks::check(dir, self.cell, self.locks, upstream.is_eager())?;
         Ok(Config {
             file: None,
+            records_cells: true,
             listen: address(dir, "listen", &self.listen)?,
             proxy_protocol_from: networks(&self.proxy_protocol_from)?,
             socket_mode: socket_mode(self.socket_mode.as_deref())?,

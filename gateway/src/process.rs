@@ -5,6 +5,7 @@
 //! interface to a gateway of any kind.
 
 mod capacity;
+pub(crate) mod cells;
 mod checking;
 pub(crate) mod error;
 mod following;
@@ -108,6 +109,7 @@ pub(crate) async fn bind_behind(
 struct Server {
     config: Config,
     locks: Locks,
+    cells: Arc<cells::Recorder>,
     /// The listener for clients, or `None` once new clients are refused.
     listener: Option<Listener>,
     /// Whether the listening socket was inherited from the service manager, which keeps it open.
@@ -159,6 +161,10 @@ impl Server {
         if let Some(note) = Box::pin(encryption::channel_binding(&at_primary)).await {
             tracing::warn!(remedy = note.remedy, "{}", note.what);
         }
+        let cells = cells::Recorder::new(config);
+        if !waits {
+            cells.look(&at_primary.upstream).await;
+        }
         let inherited = Listener::inherited()?;
         let is_inherited = inherited.is_some();
         let listener = match inherited {
@@ -187,6 +193,7 @@ impl Server {
         let mut server = Server {
             config: config.clone(),
             locks,
+            cells,
             listener: Some(listener),
             is_inherited,
             refusing: None,
@@ -229,6 +236,11 @@ impl Server {
         }
         if let Some(cell) = self.locks.followed.clone() {
             self.beside.spawn(cell.watch_addresses());
+        }
+        if let Some(health) = self.gateway.health().cloned() {
+            let upstream = pinned(&self.config, self.following.as_ref()).upstream;
+            self.beside
+                .spawn(Arc::clone(&self.cells).run(upstream, health));
         }
         let presented = Arc::clone(self.gateway.telemetry());
         self.beside.spawn(certificates::watch(
@@ -507,6 +519,7 @@ impl Server {
             status,
             reporting,
             beside,
+            cells,
             ..
         } = self;
         // Close the listeners, so that another gateway can bind their addresses.
@@ -527,6 +540,8 @@ impl Server {
                 sessions,
                 "`drain_timeout` has passed: closing the open sessions"
             );
+        } else if tokio::time::timeout(GRACE, cells.finish()).await.is_err() {
+            tracing::debug!("stopping before the fence has listed this gateway's cells");
         }
     }
 }

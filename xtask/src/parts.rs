@@ -72,6 +72,7 @@ const OPERATIONS: &[Tests] = &[Tests {
         "::production::",
         "::upgrade::",
         "admin_logins::",
+        "lock_service::listed_cells::",
         "postgres::installing::",
         "processes::",
         "verify::",

@@ -350,7 +350,7 @@ impl<S: Backend> Gateway<S> {
             (Err(Refusal::Unavailable(_)), _) => self.primary.suspect(),
             _ => {}
         }
-        admitted
+        admitted.inspect(|_| self.health.admitted.notify_one())
     }
 
     /// Waits for a term if one is required, and runs [`Failback::check`] in it. Each of the two

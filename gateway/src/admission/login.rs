@@ -111,12 +111,13 @@ pub(crate) fn explain(refusal: &Refusal) -> (String, &'static str) {
         // Another cell's token can also be below this cell's latest.
         Refusal::Stale { needed: None, .. } => {
             "The lock in the user name is no longer held. Stop, acquire it again, and log in with \
-             the new user name. If that fails too, compare the job's `cell` and `[[prefix]]` \
-             tables with the gateway's."
+             the new user name. If that fails too, run `gateway check`, and compare the job's \
+             `cell` and `[[prefix]]` tables with the gateway's."
         }
         Refusal::Stale { .. } => {
             "The lock in the user name is no longer held. Stop, acquire it again, and log in with \
-             the new user name."
+             the new user name. If that fails too, run `gateway check`: the fence may have the \
+             tokens of a second cell."
         }
         Refusal::UnreachedToken { .. } | Refusal::NoLogin(_) | Refusal::Unavailable(_) => {
             refusal.hint()

@@ -25,7 +25,7 @@ use self::fence::admin::{Admin, Applicant, Purpose};
 use self::fence::read_locks::ReadLocks;
 use self::fence::session::{Session, Writer};
 use self::relay::shell::Shell;
-pub(crate) use self::setup::{administrator, survey};
+pub(crate) use self::setup::{administrator, cells, survey};
 pub use self::setup::{check, install, uninstall};
 use self::wire::authentication::{AtLimit, Authenticated, AuthenticationError, Greeted};
 pub use self::wire::connection;

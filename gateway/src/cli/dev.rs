@@ -143,6 +143,7 @@ impl DevArgs {
         let text = self.config_text(&client_config, &data)?;
         let mut config = Config::parse(&file, &text)?;
         config.upstream = own;
+        config.records_cells = false;
         if let Upstream::Postgres(server) = &mut config.upstream {
             // A developer often has only one role. Local clients gain nothing by that, unless the
             // server trusts this process's user on a Unix socket.

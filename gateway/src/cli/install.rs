@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::report::{fenced_by, print_findings};
+use super::report::{fenced_by, print_findings, print_other_cells};
 use super::{Failure, admin_url, nothing_to_install, output, runtime};
 use crate::backend::mysql;
 use crate::backend::postgres::{self, sql::Options};
@@ -27,7 +27,8 @@ pub(super) fn run(
     if !print {
         print_findings(&advice::findings(&config));
     }
-    let upstream = config.upstream;
+    let upstream = config.upstream.clone();
+    let note_other_cells = || print_other_cells(&config, admin);
     admin_url::require_configured(admin, &upstream)?;
     match upstream {
         Upstream::Postgres(config) if print => {
@@ -35,6 +36,7 @@ pub(super) fn run(
         }
         Upstream::Postgres(config) => {
             print_findings(&into_postgres(&config, admin, options)?);
+            note_other_cells()?;
             match config.policy {
                 Policy::Require => print_installed(&config.guards),
                 Policy::Observe => output::say(format_args!(
@@ -47,6 +49,7 @@ pub(super) fn run(
         Upstream::Mysql(config) => {
             let notes = runtime()?.block_on(mysql::install::install(&config, admin))?;
             print_findings(&notes);
+            note_other_cells()?;
             print_installed(&config.guards);
         }
         Upstream::Redis(config) if print => output::print(&redis::install::text(&config))?,

@@ -41,6 +41,7 @@ pub(super) fn check_loaded(config: Config, file: &Path) -> Result<(), Failure> {
     output::say(version::for_server(upstream));
     let mut findings = runtime()?.block_on(findings(upstream))?;
     findings.extend(foreign_marks::finding(&config));
+    findings.extend(runtime()?.block_on(process::cells::finding(&config, None)));
     findings.extend(of_config);
     print_findings(&findings);
     let problems = findings
@@ -90,6 +91,13 @@ async fn findings(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
         return Ok(postgres::check::check(&primary).await?);
     }
     process::check(upstream).await
+}
+
+/// Prints a note if the fence lists another cell, which it reads as this administrator.
+pub(super) fn print_other_cells(config: &Config, admin: Option<&str>) -> Result<(), Failure> {
+    let note = runtime()?.block_on(process::cells::finding(config, admin));
+    print_findings(note.as_slice());
+    Ok(())
 }
 
 /// Prints one line for each finding, with its remedy below.

@@ -69,6 +69,7 @@ impl SetupArgs {
             "install the fence and the role {role}, if missing"
         )) {
             machine.step("check the fence");
+            report::print_other_cells(&files.config, Some(&self.admin))?;
             machine
                 .start(UNIT, account, &files.path)
                 .map_err(unusable)?;

@@ -9,7 +9,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::limits::{RECHECK_OPEN_PAUSE, RECHECK_PAUSE, RECHECK_TLS_PAUSE};
 use crate::net::upstream::CallError;
@@ -25,6 +25,8 @@ pub(crate) struct FenceHealth {
     /// The reason why new connections to the server fail in TLS. The gateway's open connections
     /// do not show that, but each check opens a new one.
     tls_failure: watch::Sender<Option<String>>,
+    /// Signals that the fence has admitted a ticket.
+    pub(crate) admitted: Notify,
 }
 
 impl Default for FenceHealth {
@@ -34,6 +36,7 @@ impl Default for FenceHealth {
             findings,
             is_unchecked: AtomicBool::new(false),
             tls_failure: watch::Sender::new(None),
+            admitted: Notify::new(),
         }
     }
 }

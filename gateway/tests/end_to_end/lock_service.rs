@@ -3,6 +3,7 @@
 pub(crate) mod etcd;
 pub(crate) mod etcd_guide;
 mod foreign_marks;
+mod listed_cells;
 mod lockd;
 mod restoring;
 mod several_cells;

@@ -146,6 +146,13 @@ fn other_fences_are_left_alone(site: &Site, first: &Machine) {
         assert_says(&newcomer.setup(1, &[]), reason);
         assert_eq!((site.roles(), newcomer.files()), before);
     };
+    site.sql(site.kind.choose(
+        "select fence.rows_list_cell(repeat('a', 32), true)",
+        "call fence.record_cell(repeat('a', 32))",
+    ));
+    for said in [newcomer.setup(0, &["--dry-run"]), first.setup(0, &[])] {
+        assert_says(&said, "another cell has used this fence: aaaa");
+    }
     site.sql("insert into fence.hw values ('foreign', 1e18, 0, 0)");
     assert_refused("another cell");
     site.sql("delete from fence.hw where token = 1e18");

@@ -1,6 +1,7 @@
 //! `gateway install`, `check` and `uninstall` for MariaDB.
 
 pub(crate) mod administrator;
+pub(crate) mod cells;
 pub mod check;
 pub(super) mod guard;
 pub mod install;

@@ -1,6 +1,7 @@
 //! `gateway install`, `check` and `uninstall` for PostgreSQL.
 
 pub(super) mod bypasses;
+pub(crate) mod cells;
 pub mod check;
 pub(crate) mod encryption;
 pub mod install;

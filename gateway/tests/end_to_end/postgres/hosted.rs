@@ -14,13 +14,14 @@ const GUIDE: &str = include_str!("../../../../docs/gateway/postgresql.md");
 const WRITE: &str = "update orders set v = 'x'";
 
 /// The install scripts of the releases.
-const RELEASED: [&str; 6] = [
+const RELEASED: [&str; 7] = [
     include_str!("../released/fence_8254c1e.sql"),
     include_str!("../released/fence_a261fdc.sql"),
     include_str!("../released/fence_95df9fbf.sql"),
     include_str!("../released/fence_39728f5d.sql"),
     include_str!("../released/fence_3994a3c8.sql"),
     include_str!("../released/fence_447f93e3.sql"),
+    include_str!("../released/fence_a9efdd46.sql"),
 ];
 
 /// Builds a database without a fence, and the administrator `boss` with the rights that the guide
@@ -65,6 +66,9 @@ async fn administrator_upgrades_each_released_fence_and_removes_its_rule() {
         boss.batch_execute(unguard).await.unwrap();
         app.batch_execute(WRITE).await.unwrap();
         assert!(holds(&bed, "fence.rules()::text not like '%orders%'").await);
+        let forget = "select fence.forget_cell(repeat('a', 32))";
+        assert_eq!(refused(app.batch_execute(forget).await).0, "42501");
+        boss.batch_execute(forget).await.unwrap();
         let passes = boss.batch_execute("select from fence.epoch").await;
         assert_eq!(refused(passes).0, "42501");
 

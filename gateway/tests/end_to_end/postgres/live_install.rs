@@ -350,6 +350,11 @@ async fn the_fence_of_447f93e3_is_upgraded_under_load() {
 }
 
 #[tokio::test]
+async fn the_fence_of_a9efdd46_is_upgraded_under_load() {
+    upgrade_under_load(include_str!("../released/fence_a9efdd46.sql"), 8).await;
+}
+
+#[tokio::test]
 async fn a_transaction_that_a_released_gateway_has_announced_is_found_after_the_upgrade() {
     let bed = Bed::on(Arc::new(start_server())).await;
     let url = bed.server.url("postgres", &bed.database);

@@ -9,6 +9,7 @@ const ADMIN_OPTION: &str = include_str!("../sql/admin_option.sql");
 const APPLY_RULES: &str = include_str!("../sql/apply_rules.sql");
 const BATCHES: &str = include_str!("../sql/batches.sql");
 const BLOCKERS: &str = include_str!("../sql/blockers.sql");
+const CELLS: &str = include_str!("../sql/cells.sql");
 const ERAS: &str = include_str!("../sql/eras.sql");
 const FENCE: &str = include_str!("../sql/fence.sql");
 const GATEWAY_ROLE: &str = include_str!("../sql/gateway_role.sql");
@@ -34,7 +35,7 @@ pub(crate) const VERSION: u32 = 5;
 
 /// The revision within the fence's version. It rises with changes that earlier gateways can still
 /// work with.
-pub(crate) const REVISION: u32 = 8;
+pub(crate) const REVISION: u32 = 9;
 
 /// Begins the transaction of an installation or removal. Under READ COMMITTED, its checks see the
 /// result of a concurrent installation that it has waited for.
@@ -98,6 +99,7 @@ pub(crate) fn body(config: &PostgresConfig, options: Options) -> String {
         BLOCKERS,
         BATCHES,
         SWEEP,
+        CELLS,
         &GUARDS.replace("{observes}", &observes.to_string()),
         PIN,
         ROWS,

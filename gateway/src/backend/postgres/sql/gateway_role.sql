@@ -35,7 +35,7 @@ do $lockd$ declare o record; begin
     select r.rolname, (select string_agg(p.oid::regprocedure::text, ', ') from pg_proc p
              where p.pronamespace = i.pronamespace and p.proowner = 'fence_owner'::regrole
                and (not p.prosecdef or p.prorettype = 'trigger'::regtype
-                    or p.proname = 'guard_new_tables')) as functions
+                    or p.proname in ('guard_new_tables', 'rows_list_cell'))) as functions
       from pg_proc i join pg_roles r on not r.rolsuper and (r.oid = i.proowner
         or r.rolname = current_user and current_setting('fence.rules') <> '[]')
      where i.oid = to_regprocedure('fence.rows_installer_guard(oid[])')
@@ -167,7 +167,7 @@ begin
       fence.marks, fence.highest, fence.is_behind, fence.is_current, fence.is_overtaken,
       fence.is_guarded, fence.refusals, fence.guard_new_tables, fence.access_lines,
       fence.admit_many, fence.marks_after, fence.raise_horizon, fence.remove_marks, fence.compact,
-      fence.marks_of to %I', login);
+      fence.marks_of, fence.rows_list_cell to %I', login);
     -- Also grant the functions that run with the caller's rights, because an earlier gateway does
     -- not start unless it may call all functions that it does not know.
     execute format('grant execute on function %s to %I', (
