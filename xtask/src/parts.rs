@@ -67,6 +67,7 @@ const OPERATIONS: &[Tests] = &[Tests {
     filters: &[
         "::dev::",
         "::drill::",
+        "::filtered_replicas::",
         "::hosted::",
         "::live_install::",
         "::production::",

@@ -35,7 +35,11 @@ pub(super) fn run(
             output::print(&postgres::sql::install_with(&config, options))?
         }
         Upstream::Postgres(config) => {
-            print_findings(&into_postgres(&config, admin, options)?);
+            let announced = runtime()?.block_on(postgres::check::before_install(&config, admin))?;
+            print_findings(&announced);
+            let mut notes = into_postgres(&config, admin, options)?;
+            notes.retain(|note| !announced.contains(note));
+            print_findings(&notes);
             note_other_cells()?;
             match config.policy {
                 Policy::Require => print_installed(&config.guards),
@@ -47,6 +51,7 @@ pub(super) fn run(
         }
         Upstream::Mysql(config) if print => output::print(&mysql::install::sql(&config))?,
         Upstream::Mysql(config) => {
+            print_findings(&runtime()?.block_on(mysql::survey::before_install(&config, admin))?);
             let notes = runtime()?.block_on(mysql::install::install(&config, admin))?;
             print_findings(&notes);
             note_other_cells()?;

@@ -102,16 +102,23 @@ pub(super) fn print_other_cells(config: &Config, admin: Option<&str>) -> Result<
 
 /// Prints one line for each finding, with its remedy below.
 pub(super) fn print_findings(findings: &[Finding]) {
+    lines(findings).into_iter().for_each(output::say);
+}
+
+/// Returns the lines of [`print_findings`].
+pub(super) fn lines(findings: &[Finding]) -> Vec<String> {
+    let mut lines = Vec::new();
     for finding in findings {
         let word = match finding.severity {
             Severity::Problem => "problem",
             Severity::Note => "note",
         };
-        output::say(format_args!("{word}: {}", finding.what));
+        lines.push(format!("{word}: {}", finding.what));
         for line in finding.remedy.iter().flat_map(|remedy| remedy.lines()) {
-            output::say(format_args!("    {line}"));
+            lines.push(format!("    {line}"));
         }
     }
+    lines
 }
 
 /// Tells a gateway that no write with an unknown outcome can still take effect.

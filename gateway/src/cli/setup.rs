@@ -62,6 +62,7 @@ impl SetupArgs {
         let files = Files::plan(&machine, &self)?;
         let planned = Database::new(&files.config, &self.admin)?;
         require_joinable(&files.config, &planned.installed()?)?;
+        report::print_findings(&planned.side_effects()?);
 
         files.write(&machine, account).map_err(unusable)?;
         let role = planned.role();

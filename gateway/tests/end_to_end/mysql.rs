@@ -7,6 +7,7 @@ mod conditions;
 mod conversations;
 mod drill;
 mod fence;
+mod filtered_replicas;
 mod flood;
 mod handlers;
 mod holders;

@@ -54,7 +54,9 @@ fn machines_share_a_fence_in_mysql() {
 
 fn wrong_flags_and_dry_runs_change_nothing(site: &Site, machine: &Machine) {
     let before = (site.roles(), machine.files());
-    assert_says(&machine.setup(0, &["--dry-run"]), "would write");
+    let said = machine.setup(0, &["--dry-run"]);
+    assert_says(&said, "would write");
+    assert_eq!(said.contains("Doctrine"), site.kind == Kind::Postgres);
     // Only the exact name `localhost` counts as local, so this server is taken for a remote one.
     let remote = site.admin_url().replace("127.0.0.1", "LOCALHOST");
     assert_says(&machine.setup_at(3, &remote, &[]), "--ca FILE");

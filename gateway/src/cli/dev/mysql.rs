@@ -12,8 +12,8 @@ use mysql_async::{Conn, OptsBuilder, Row};
 use super::failed;
 use super::origin::{Existing, Origin};
 use crate::backend::mysql::administrator::account;
-use crate::backend::mysql::{connection, install};
-use crate::cli::{CONFIG, Failure, output, runtime};
+use crate::backend::mysql::{connection, install, survey};
+use crate::cli::{CONFIG, Failure, output, report, runtime};
 use crate::config::{MysqlConfig, MysqlUrl};
 
 /// The gateway's own account.
@@ -84,6 +84,8 @@ pub(super) fn install(
         return Err(origin.refuse_to_replace("the server"));
     }
     let runtime = runtime()?;
+    let notes = runtime.block_on(Box::pin(survey::before_install(own, url)))?;
+    report::lines(&notes).into_iter().for_each(output::warn);
     runtime.block_on(Box::pin(install::install(own, url)))?;
     let tables = match own.guards.is_empty() {
         true => "none of your tables was changed",

@@ -7,10 +7,11 @@ use tokio_postgres::NoTls;
 
 use super::failed;
 use super::origin::{Existing, Origin};
+use crate::backend::postgres::check::before_install;
 use crate::backend::postgres::install::administrator;
 use crate::backend::postgres::sql::{OF_TRIAL, Options};
 use crate::cli::install::into_postgres;
-use crate::cli::{Failure, output, runtime};
+use crate::cli::{Failure, output, report, runtime};
 use crate::config::{PostgresConfig, UpstreamTls};
 
 /// Finds out whether the fence is a trial's or missing, whether it serves the role of another
@@ -77,8 +78,10 @@ pub(super) fn install(
         ignores_publications,
         is_trial: origin == Origin::Trial,
     };
-    into_postgres(config, None, options)?;
     let runtime = runtime()?;
+    let notes = runtime.block_on(before_install(config, None))?;
+    report::lines(&notes).into_iter().for_each(output::warn);
+    into_postgres(config, None, options)?;
     let client = runtime.block_on(administrator(config, None))?;
     let installed = runtime.block_on(client.query_one(INSTALLED, &[]));
     let installed = installed.map_err(failed)?;
@@ -96,10 +99,6 @@ pub(super) fn install(
         config.database,
         origin.how_to_remove()
     ));
-    output::warn(
-        "pg_dump now needs --exclude-schema=fence --exclude-schema=fence_api, also in the schema \
-         dumps of Rails and dbmate: see docs/gateway/migrations.md",
-    );
     let highest: i64 = installed.try_get(0).map_err(failed)?;
     // Higher tokens would shut out the cell of the other gateways for ever.
     Ok(Some(Token(highest.cast_unsigned())).filter(|it| it.is_valid() && !has_other_gateways))

@@ -67,6 +67,15 @@ impl<'a> Database<'a> {
         }
     }
 
+    /// Returns the installation's effects on replicas, backups and schema tools.
+    pub(super) fn side_effects(&self) -> Result<Vec<Finding>, Failure> {
+        let admin = Some(self.admin);
+        match self.server {
+            Server::Postgres(it) => self.call(postgres::check::before_install(it, admin)),
+            Server::Mysql(it) => self.call(mysql::survey::before_install(it, admin)),
+        }
+    }
+
     /// Runs `gateway install`. Drops its findings, which the check repeats.
     pub(super) fn install(&self, ignores_publications: bool) -> Result<(), Failure> {
         let admin = Some(self.admin);

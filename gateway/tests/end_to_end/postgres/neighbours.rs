@@ -89,6 +89,19 @@ async fn only_a_first_install_is_refused_for_a_publication_of_all_tables() {
     assert_eq!(code, Some(1), "{by_install}");
     let mut dev = Command::new(env!("CARGO_BIN_EXE_gateway"));
     let by_dev = dev.args(["dev", "--postgres", &url]).output().unwrap();
+    // Both commands have announced their effects, although they changed nothing.
+    for said in [
+        by_install.as_str(),
+        &*String::from_utf8_lossy(&by_dev.stderr),
+    ] {
+        for part in [
+            "except the fence's: app",
+            "--exclude-schema=fence",
+            "Doctrine",
+        ] {
+            assert!(said.contains(part), "{said}");
+        }
+    }
     let (_, script) = gateway(&bed, &["install", "--print"]);
     let by_script = admin.batch_execute(&script).await.unwrap_err();
     for said in [

@@ -1,5 +1,5 @@
-//! Examines a server for `gateway setup`: its fence, the administrator's rights, and the TLS that
-//! jobs need. Changes nothing.
+//! Examines a server before an installation: its fence, its replicas, the administrator's rights,
+//! and the TLS that jobs need. Changes nothing.
 
 use lockd_protocol::types::Token;
 
@@ -10,6 +10,7 @@ use crate::backend::installed::Installed;
 use crate::backend::mysql::wire::connection;
 use crate::config::{MysqlConfig, UpstreamTls};
 use crate::net::upstream::InstallError;
+use crate::telemetry::findings::Finding;
 
 /// The global privileges with which an administrator can install the fence on either server.
 const RIGHTS: &str = "select, insert, update, delete, create, alter, drop, index, references, \
@@ -26,6 +27,37 @@ const PATTERNS: &str = "select 1 from mysql.db d \
 
 const TABLES: &str =
     "select table_name from information_schema.tables where table_schema = 'fence'";
+
+/// Counts the readers of the binary log. `SHOW REPLICAS` would need a further right.
+const LOG_READERS: &str =
+    "select count(*) from information_schema.processlist pr where pr.command like 'Binlog Dump%'";
+
+/// Returns a note if the server may have replicas, whose filters it does not know. Only a failed
+/// login is an error.
+pub(crate) async fn before_install(
+    config: &MysqlConfig,
+    admin_url: Option<&str>,
+) -> Result<Vec<Finding>, InstallError> {
+    let primary = Box::pin(Administrator::locate(config, admin_url)).await?;
+    let mut admin = Box::pin(Administrator::connect(&primary, admin_url)).await?;
+    let counted = admin.rows::<u64>(LOG_READERS, ()).await;
+    admin.disconnect().await;
+    let readers = match counted.map(|mut rows| rows.pop()) {
+        Ok(None | Some(0)) => return Ok(Vec::new()),
+        Ok(Some(1)) => "1 reader of the binary log is connected".to_owned(),
+        Ok(Some(count)) => format!("{count} readers of the binary log are connected"),
+        Err(error) => format!("cannot count the readers of the binary log ({error})"),
+    };
+    let what = format!(
+        "{readers}. The installation stops each replica that filters out the schema fence with \
+         replicate-wild-do-table, replicate-wild-ignore-table or replicate-ignore-db"
+    );
+    let remedy = "on such a replica, run this beforehand, or to resume it:\n\
+                  set sql_log_bin = 0; create database if not exists fence; start replica;\n\
+                  a replica that may be promoted must instead replicate the schema fence and the \
+                  accounts: see docs/gateway/mariadb.md";
+    Ok(vec![Finding::note(what, Some(remedy.to_owned()))])
+}
 
 /// Reads the state of the fence, after any installation in progress.
 pub(crate) async fn installed(

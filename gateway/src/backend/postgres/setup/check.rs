@@ -10,6 +10,7 @@ mod tables;
 use tokio_postgres::Client;
 use tokio_postgres::types::ToSql;
 
+pub(crate) use self::dumps::before_install;
 use super::sql::{NAME, REVISION, VERSION, identifier};
 use crate::backend::postgres::fence::admin::{self, get, server_error};
 use crate::backend::postgres::wire::upstream;
