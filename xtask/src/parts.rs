@@ -73,6 +73,7 @@ const OPERATIONS: &[Tests] = &[Tests {
         "::production::",
         "::upgrade::",
         "admin_logins::",
+        "life_cycle::",
         "lock_service::listed_cells::",
         "postgres::installing::",
         "processes::",

@@ -3,7 +3,7 @@
 use crate::servers::{self, Set};
 use crate::step::{self, Variables};
 use crate::suites::{Suite, Tests};
-use crate::{Failure, times};
+use crate::{Failure, packages, times};
 
 /// Selects the database versions that the gateway is tested with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -22,6 +22,9 @@ const MARIADB_ONLY: &str = "mariadb_only";
 
 /// A module with an ignored test that needs the current PgBouncer.
 pub(crate) const NEEDS_NEWEST: Tests = of_gateway(&["postgres::transaction_pooler::"]);
+
+/// The test of a fence's whole life on a primary with a replica.
+const LIFE_CYCLE: &str = "life_cycle::replication_outlasts_a_fence_on_mariadb_or_mysql";
 
 const FENCES: &[(Set, Tests)] = &[
     (
@@ -53,6 +56,7 @@ const FENCES: &[(Set, Tests)] = &[
             "mysql::without_rules::",
         ]),
     ),
+    (Set::Mysql84, of_gateway(&[LIFE_CYCLE])),
     (
         Set::Valkey,
         of_gateway(&["redis::data::commands::", "redis::fence::commands::"]),
@@ -82,6 +86,7 @@ const ALL: &[(Set, Tests)] = &[
 ];
 
 const MYSQL_FENCE: Tests = of_gateway(&[
+    LIFE_CYCLE,
     "mysql::fence::",
     "mysql::transaction_tickets::",
     "mysql::without_rules::",
@@ -101,6 +106,13 @@ pub(crate) fn check(servers: Servers, suite: &Suite, variables: &Variables) -> R
         Servers::All => ALL,
     };
     step::all(sets.iter().map(|(set, tests)| {
+        let set = match (servers, set) {
+            (Servers::Fences, Set::Mysql84) if !packages::has("micromamba") => {
+                println!("xtask: MySQL 8.4 needs `micromamba`; Debian's MySQL takes its place");
+                &Set::Mysql
+            }
+            _ => set,
+        };
         times::step("unpack further servers", || servers::provide(*set))?;
         let variables = [variables, &set.variables()].concat();
         let row = format!("tests on the server set {set:?}");

@@ -103,6 +103,8 @@ async fn an_unchanged_program_is_fenced_in_each_run_and_uninstall_leaves_nothing
         let notes = column(&server, "delete from notes returning note").await;
         assert_eq!(notes, ["first", "next", "request"]);
         let said = gateway.stop();
+        let cells = "select concat(obj_description('fence.rows_list_cell'::regproc, 'pg_proc'))";
+        assert_eq!(column(&server, cells).await, [""]);
         for name in column(&server, INVENTORY).await {
             assert!(
                 before.contains(&name) || said.contains(&name),

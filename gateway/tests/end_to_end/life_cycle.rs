@@ -1,0 +1,156 @@
+//! A fence's whole life on a primary with a replica. After each step, replication runs, the replica
+//! has no transaction of its own, and both servers have the rows that the jobs have committed.
+
+mod servers;
+
+use std::path::PathBuf;
+
+use lockd::dev::DevCell;
+use lockd_client::{Client, LockGuard};
+use rustix::process::Signal;
+
+use self::servers::{Connection, Servers};
+use crate::common::{GatewayProcess, PATIENCE, login, run_gateway, start_gateway, until};
+
+/// A write that no job commits.
+const STALE_WRITE: &str = "begin; insert into runs values (0)";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replication_outlasts_a_fence_on_postgres() {
+    live(Servers::postgres().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replication_outlasts_a_fence_on_mariadb_or_mysql() {
+    live(Servers::mysql().await).await;
+}
+
+async fn live(servers: Servers) {
+    let (cell, dir) = (DevCell::start(None).unwrap(), tempfile::tempdir().unwrap());
+    let (config, identity) = (dir.path().join("gateway.toml"), cell.gateway_config());
+    let section = servers.section();
+    let text = format!("listen = '127.0.0.1:0'\n{section}\n[cell]\nclient_config = {identity:?}");
+    std::fs::write(&config, text).unwrap();
+    let client = Client::builder().config_file(cell.client_config()).unwrap();
+    let client = client.ttl(PATIENCE).connect_timeout(PATIENCE);
+    let client = client.connect().await.unwrap();
+    let mut site = Site {
+        servers,
+        config,
+        client,
+        runs: 0,
+    };
+
+    site.administer("install").await;
+    let gateways = [(); 2].map(|()| start_gateway(&site.config));
+    for gateway in &gateways {
+        site.run_job(gateway).await;
+    }
+    site.assert_healthy("jobs").await;
+    site.supersede_frozen_holder(&gateways).await;
+    // Only the weaker setting shows whether the fence itself keeps from writing.
+    site.switch_over(&gateways, "read_only").await;
+    site.switch_over(&gateways, "/*M! read_only */ /*!80000 super_read_only */")
+        .await;
+    drop(gateways);
+    site.administer("uninstall").await;
+
+    site.servers.install_released().await;
+    let gateways = [(); 2].map(|()| start_gateway(&site.config));
+    site.run_job(&gateways[0]).await;
+    site.assert_healthy("the released fence").await;
+    site.administer("install").await;
+    site.switch_over(&gateways, "read_only").await;
+    site.supersede_frozen_holder(&gateways).await;
+    drop(gateways);
+    site.administer("uninstall").await;
+}
+
+struct Site {
+    servers: Servers,
+    config: PathBuf,
+    client: Client,
+    /// The number of completed jobs. Each has added the row with its number.
+    runs: u32,
+}
+
+impl Site {
+    async fn administer(&self, command: &str) {
+        let url = self.servers.admin_url(0);
+        let (code, said) = run_gateway(&[command, "--admin", &url], &self.config);
+        assert_eq!(code, Some(0), "{said}");
+        self.assert_healthy(command).await;
+    }
+
+    async fn supersede_frozen_holder(&mut self, [frozen, other]: &[GatewayProcess; 2]) {
+        let (guard, mut holder) = self.start_job(frozen, STALE_WRITE).await;
+        frozen.signal(Signal::STOP);
+        guard.release().await.unwrap();
+        self.run_job(other).await;
+        frozen.signal(Signal::CONT);
+        assert!(holder.query("commit").await.is_err());
+        self.assert_healthy("a frozen holder").await;
+    }
+
+    /// Exchanges the servers' roles while a job is logged in.
+    async fn switch_over(&mut self, gateways: &[GatewayProcess; 2], read_only: &str) {
+        let (guard, mut idle) = self.start_job(&gateways[0], "select 'idle'").await;
+        let demoted_at = self.servers.switch_over(read_only).await;
+        assert!(idle.query(STALE_WRITE).await.is_err());
+        guard.release().await.unwrap();
+        for gateway in gateways {
+            self.run_job(gateway).await;
+        }
+        self.servers.rejoin(demoted_at).await;
+        self.assert_healthy("a switchover").await;
+    }
+
+    async fn run_job(&mut self, gateway: &GatewayProcess) {
+        self.runs += 1;
+        let id = self.runs;
+        let write = format!("delete from runs where id = {id}; insert into runs values ({id})");
+        let (guard, _) = self.start_job(gateway, &write).await;
+        guard.release().await.unwrap();
+    }
+
+    /// Logs in under the lock and runs statements. Retries until the gateway has found the primary.
+    async fn start_job(&self, gateway: &GatewayProcess, sql: &str) -> (LockGuard, Connection) {
+        let guard = self.client.lock("nightly").acquire().await.unwrap();
+        let user = login(&[("nightly", guard.token().0)], "job");
+        let url = format!(
+            "{}://{user}@{}/shop",
+            self.servers.scheme(),
+            gateway.address
+        );
+        let attempt = async || {
+            let mut job = Connection::open(&url).await?;
+            job.query(sql).await.map(|_| job)
+        };
+        let mut job = Err(String::new());
+        until(async || {
+            let next = attempt().await;
+            if let Some(error) = next
+                .as_ref()
+                .err()
+                .filter(|it| Some(*it) != job.as_ref().err())
+            {
+                println!("the job tries again after {error}");
+            }
+            job = next;
+            job.is_ok()
+        })
+        .await;
+        (guard, job.unwrap())
+    }
+
+    async fn assert_healthy(&self, step: &str) {
+        println!("checking the servers after {step}");
+        self.servers.await_same_history().await;
+        let expected = Vec::from_iter((1..=self.runs).map(|id| id.to_string()));
+        for server in 0..2 {
+            let mut admin = self.servers.admin(server).await;
+            let rows = admin.rows("select concat(id) from runs order by id").await;
+            assert_eq!(rows, expected, "server {server} after {step}");
+        }
+    }
+}
