@@ -429,7 +429,12 @@ impl Gateway {
                 }
                 outcome => outcome?,
             };
-        let reached = incarnation::ask(server, &mut authenticated.server_ahead).await?;
+        let is_fenced = startup.name.claims_locks() && !self.server.observes;
+        let pid = authenticated
+            .pid
+            .filter(|_| is_fenced && self.server.mode != FenceMode::Transaction);
+        let (ahead, setup) = (&mut authenticated.server_ahead, pid.map(connection_check));
+        let reached = incarnation::ask(server, ahead, setup.as_deref()).await?;
         Ok((authenticated, reached))
     }
 
@@ -477,6 +482,19 @@ impl Gateway {
             _ => Ok(()),
         }
     }
+}
+
+/// Builds the query that makes a backend end soon after its client, even during a statement. A
+/// cancel request would instead let the rest of a pipeline run.
+///
+/// The query keeps any configured value, and fails on servers that cannot check, as on Windows. It
+/// skips a pooler's backend, whose process ID differs from the announced `pid`.
+fn connection_check(pid: i32) -> String {
+    format!(
+        "select pg_catalog.set_config(name, '1s', false) from pg_catalog.pg_settings \
+         where name = 'client_connection_check_interval' and source = 'default' \
+         and pg_catalog.pg_backend_pid() = {pid}"
+    )
 }
 
 /// Refuses a client with `cannot_connect_now`, the only error code after which libpq tries its next

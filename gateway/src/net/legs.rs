@@ -2,6 +2,7 @@
 //! This is the same for every protocol. The protocol decides which bytes may pass: see
 //! [`Buffer::pass`].
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,6 +12,10 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use super::buffer::Buffer;
 use super::phase::Leave;
 use super::stream::{Stream, poll_read, written};
+
+/// The most output that is discarded for a departed client. Beyond it the session ends, so that the
+/// server does not produce a large result for nobody.
+const DISCARDED_BYTES_MAX: usize = 1024 * 1024;
 
 /// How a session ended.
 #[derive(Debug, thiserror::Error)]
@@ -52,6 +57,11 @@ pub(crate) struct Silent {
 pub(crate) struct Legs {
     pub(crate) client: Stream,
     pub(crate) server: Stream,
+    /// Whether the server gets its EOF without the closing message of TLS. During a statement,
+    /// MariaDB and MySQL take any unread byte for a sign that their client is still there.
+    pub(crate) omits_close_notify: bool,
+    /// The number of bytes that were discarded since [`Legs::leave_client`].
+    discarded: Option<usize>,
     /// The client has sent EOF. Its earlier bytes still go to the server, and the responses to the
     /// client.
     client_ended: bool,
@@ -72,6 +82,8 @@ impl Legs {
             leave: client.take_phases().map(Leave::new),
             client,
             server,
+            omits_close_notify: false,
+            discarded: None,
             client_ended: false,
             server_sent: false,
             has_left_server: false,
@@ -91,6 +103,12 @@ impl Legs {
         self.has_left_server = true;
     }
 
+    /// Continues without a client whose connection has broken, and discards the server's output.
+    pub(crate) fn leave_client(&mut self) {
+        (self.client_ended, self.flush_client) = (true, false);
+        self.discarded.get_or_insert(0);
+    }
+
     /// Reads from and writes to the client and the server, wherever that is possible now. Returns
     /// `Pending` if no bytes can move.
     pub(crate) fn poll_move(
@@ -105,7 +123,9 @@ impl Legs {
         if write(&mut self.server, cx, up).map_err(End::ServerBroke)? {
             (moved, self.flush_server, silent.server) = (true, true, false);
         }
-        if write(&mut self.client, cx, down).map_err(End::ClientBroke)? {
+        if let Some(discarded) = &mut self.discarded {
+            moved |= discard(down, discarded)?;
+        } else if write(&mut self.client, cx, down).map_err(End::ClientBroke)? {
             (moved, self.flush_client, silent.client) = (true, true, false);
         }
         if self.flush_server
@@ -125,7 +145,7 @@ impl Legs {
             && all_sent
             && allowed.end_server
             && !self.server_sent
-            && let Poll::Ready(outcome) = Pin::new(&mut self.server).poll_shutdown(cx)
+            && let Poll::Ready(outcome) = self.poll_end_server(cx)
         {
             outcome.map_err(End::ServerBroke)?;
             (moved, self.server_sent) = (true, true);
@@ -181,7 +201,25 @@ impl Legs {
     pub(crate) async fn close(&mut self) {
         // Ignore errors while shutting down the two connections, because the session is over.
         let _ = self.client.shutdown().await;
-        let _ = self.server.shutdown().await;
+        let _ = poll_fn(|cx| self.poll_end_server(cx)).await;
+    }
+
+    fn poll_end_server(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.omits_close_notify && !self.flush_server {
+            true => Pin::new(self.server.wire_mut()).poll_shutdown(cx),
+            false => Pin::new(&mut self.server).poll_shutdown(cx),
+        }
+    }
+}
+
+/// Drops approved bytes of the buffer, and adds them to `total`. Returns whether there were any.
+fn discard(buffer: &mut Buffer, total: &mut usize) -> Result<bool, End> {
+    let count = buffer.cleared().len();
+    buffer.sent(count);
+    *total += count;
+    match *total > DISCARDED_BYTES_MAX {
+        true => Err(End::Client),
+        false => Ok(count > 0),
     }
 }
 
@@ -201,7 +239,6 @@ fn write(stream: &mut Stream, cx: &mut Context<'_>, buffer: &mut Buffer) -> io::
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;
     use std::time::Duration;

@@ -26,7 +26,7 @@ use std::collections::VecDeque;
 
 use lockd_protocol::types::LockName;
 
-use self::expected::{Expected, Turn};
+use self::expected::{Entry, Expected, Turn};
 use self::lifetime::{Input, Lifetime, Output};
 use self::read_lock::ReadLockState;
 use self::scope::Scope;
@@ -336,6 +336,17 @@ impl Relay {
     /// Whether the relay has handled every complete command of the client.
     fn is_between_commands(&self) -> bool {
         self.takes_commands() && self.is_idle() && !self.is_backlogged()
+    }
+
+    /// Whether the client's EOF may be passed on, because no command is held back. The server then
+    /// drops a statement that waits for a table, as it does without a gateway.
+    fn may_close_server(&self) -> bool {
+        let is_all_forwarded = self.up.rest().is_empty() && !self.is_within_client_packet();
+        self.is_between_commands() || self.runs_clients_command() && is_all_forwarded
+    }
+
+    fn runs_clients_command(&self) -> bool {
+        self.expected.first().is_some_and(Entry::is_clients)
     }
 
     fn takes_commands(&self) -> bool {

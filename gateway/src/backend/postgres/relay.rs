@@ -301,6 +301,15 @@ impl Relay {
     pub(super) fn may_close_server(&self) -> bool {
         // A pooler stops answering a client that has closed its sending side.
         let is_owed = self.options.shares_backend && self.expected.awaits_ready();
-        matches!(self.phase, Phase::Relaying | Phase::Terminated) && !is_owed
+        matches!(self.phase, Phase::Relaying | Phase::Terminated)
+            && !is_owed
+            && !self.outlasts_client()
+    }
+
+    /// Whether the server's connection stays open until the server closes it. A login's backend
+    /// aborts its statement at an EOF, which would lose a write that preceded Terminate.
+    pub(super) fn outlasts_client(&self) -> bool {
+        let has_terminated = self.phase == Phase::Terminated && self.up.is_between_messages();
+        has_terminated && self.options.has_login && !self.options.shares_backend
     }
 }

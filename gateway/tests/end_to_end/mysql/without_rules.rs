@@ -2,6 +2,7 @@
 
 mod bystanders;
 mod connection_limits;
+mod departures;
 mod fenced_logins;
 mod flood;
 mod losses;

@@ -4,6 +4,7 @@
 mod bystanders;
 mod connection_limits;
 mod connections;
+mod departures;
 mod eras;
 mod fenced_logins;
 mod flood;

@@ -42,6 +42,10 @@ enum Fault {
     HiddenTransaction,
     /// A login has kept its server connection after its successor's admission.
     SurvivingLogin,
+    /// The client's EOF could have reached the server before its last command.
+    EarlyEof,
+    /// The server would not learn of its client's departure during a statement.
+    HiddenEof,
     /// The relay has given up, or has left a command unanswered.
     Broken(String),
 }
@@ -80,6 +84,8 @@ struct World {
     client: Client,
     server: Server,
     fence: Fence,
+    /// Whether the relay would have forwarded an EOF that followed the client's latest command.
+    would_have_closed: bool,
 }
 
 impl Instance {
@@ -124,6 +130,7 @@ impl World {
             client: Client::new(login),
             server: Server::default(),
             fence,
+            would_have_closed: true,
         }
     }
 
@@ -155,7 +162,10 @@ impl World {
 
     fn apply(&mut self, action: Action) -> Result<(), Fault> {
         match action {
-            Action::Send(statement) => feed(&mut self.relay.up, &self.client.send(statement)),
+            Action::Send(statement) => {
+                self.would_have_closed = false;
+                feed(&mut self.relay.up, &self.client.send(statement));
+            }
             Action::Resume => self.run_server()?,
             Action::Answer => self.answer(true),
             Action::Outage => self.answer(false),
@@ -168,6 +178,7 @@ impl World {
         match &self.relay.phase {
             Phase::Broken(reason) => Err(Fault::Broken(reason.clone())),
             Phase::Asking(_) | Phase::Dismissed(_) => Ok(()),
+            _ if self.server.is_running() && !self.would_have_closed => Err(Fault::HiddenEof),
             _ if is_superseded && !self.server.is_closed() => Err(Fault::SurvivingLogin),
             _ if self.client.is_waiting() && !self.server.is_running() => {
                 Err(Fault::Broken("no answer".into()))
@@ -188,6 +199,11 @@ impl World {
                 self.client.answered(last, &mut self.server, &self.fence)?;
             }
             let commands = take(&mut self.relay.up);
+            let is_clients = |command| self.client.operations_of(command).is_some();
+            if self.would_have_closed && payloads(&commands).any(is_clients) {
+                return Err(Fault::EarlyEof);
+            }
+            self.would_have_closed |= self.relay.may_close_server();
             for command in payloads(&commands) {
                 self.server.start(command, &self.client)?;
                 self.run_server()?;
@@ -223,6 +239,7 @@ impl World {
         .hash(&mut hasher);
         (relay.up.filled(), relay.down.filled()).hash(&mut hasher);
         (&self.client, &self.server, &self.fence).hash(&mut hasher);
+        (self.would_have_closed && self.client.is_waiting()).hash(&mut hasher);
         hasher.finish()
     }
 }

@@ -136,9 +136,10 @@ impl Shell {
             }
             let allowed = Allowed {
                 hear_client: true,
-                end_server: relay.is_between_commands(),
+                end_server: relay.may_close_server(),
                 at_rest: relay.is_at_rest(),
             };
+            self.legs.omits_close_notify = relay.runs_clients_command();
             session.note_rest(allowed.at_rest && !relay.lifetime.transaction().has_valid_tickets());
             let (up, down) = (&mut relay.up, &mut relay.down);
             let moved = self.legs.poll_move(cx, up, down, allowed, &mut silent)?;

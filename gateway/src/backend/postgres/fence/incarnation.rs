@@ -53,21 +53,36 @@ impl fmt::Display for Incarnation {
 /// Returns `None` if the server refuses the query.
 ///
 /// `ahead` contains the bytes that the server has sent since the login. On return it contains the
-/// bytes that are still meant for the client.
+/// bytes that are still meant for the client. `setup` is a further query for the same round trip,
+/// whose result or failure is ignored.
 pub(crate) async fn ask(
     server: &mut Stream,
     ahead: &mut Vec<u8>,
+    setup: Option<&str>,
 ) -> Result<Option<Reached>, AuthenticationError> {
     let sql = format!(
         "select pg_catalog.concat_ws(' ', {EXPRESSION}, pg_catalog.pg_backend_pid(), \
          pg_catalog.inet_client_port())"
     );
-    let query = messages::query(&sql);
+    let mut query = messages::query(&sql);
+    query.extend(setup.map(messages::query).unwrap_or_default());
     server
         .write_all(&query)
         .await
         .map_err(AuthenticationError::Server)?;
     server.flush().await.map_err(AuthenticationError::Server)?;
+    let reached = read_answer(server, ahead).await?;
+    if setup.is_some() {
+        read_answer(server, ahead).await?;
+    }
+    Ok(reached)
+}
+
+/// Removes the answer to one query from the server's output, and parses its row.
+async fn read_answer(
+    server: &mut Stream,
+    ahead: &mut Vec<u8>,
+) -> Result<Option<Reached>, AuthenticationError> {
     let (mut kept, mut reached) = (0, None);
     loop {
         let rest = ahead.get(kept..).unwrap_or_default();

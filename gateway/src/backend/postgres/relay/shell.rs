@@ -113,6 +113,9 @@ impl Shell {
                         self.dismiss(&refusal);
                     }
                 }
+                Err(End::ClientBroke(_)) if self.relay.outlasts_client() => {
+                    self.legs.leave_client()
+                }
                 Err(end) => break end,
             }
         }

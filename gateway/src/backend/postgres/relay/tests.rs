@@ -48,6 +48,21 @@ fn pipelines_without_tickets_pass_unchanged_and_at_once() {
     assert_eq!(world.relay.up.cleared(), sent.concat());
 }
 
+#[test]
+fn a_logins_eof_is_withheld_only_after_a_complete_terminate() {
+    for (has_login, last, may_close) in [
+        (true, &b""[..], true),
+        (true, b"X\0\0\0\x04", false),
+        (true, b"X\0\0\0\x05", true),
+        (false, b"X\0\0\0\x04", true),
+    ] {
+        let mut relay = world().relay;
+        relay.options.has_login = has_login;
+        offer(&mut relay, &[query(WRITE), last.to_vec()]);
+        assert_eq!(relay.may_close_server(), may_close, "{has_login} {last:?}");
+    }
+}
+
 fn pooled_world() -> World {
     World::new(
         1,

@@ -13,14 +13,14 @@ use crate::postgres::transaction_tickets::local;
 
 const OTHER: &str = "other";
 
-async fn bed() -> Bed {
+pub(super) async fn bed() -> Bed {
     let mut bed = unguarded(Bed::new().await).await;
     bed.cell = granting(&[LOCK, OTHER], 1000);
     bed
 }
 
 /// Starts gateways without `fence_connections`: one in each mode, the second behind the pooler.
-async fn gateways(bed: &Bed, pooler: &PrivatePooler) -> [Running; 2] {
+pub(super) async fn gateways(bed: &Bed, pooler: &PrivatePooler) -> [Running; 2] {
     let pooled = |it: &mut PostgresConfig| {
         (it.mode, it.pooler) = (FenceMode::Transaction, Some(pooler.config()));
     };

@@ -175,3 +175,12 @@ fn a_client_that_reads_no_refusals_is_not_read_either() {
     });
     assert!(count.count() < RELAY_BUFFER_BYTES);
 }
+
+#[test]
+fn eof_waits_until_the_last_pipelined_command_is_forwarded() {
+    let mut bench = Bench::new();
+    bench.client(&query(WRITE).repeat(2), 1000);
+    assert!(!bench.relay.may_close_server());
+    bench.server(&packet::ok(1, IDLE), 1000);
+    assert!(bench.relay.may_close_server() && !bench.relay.is_at_rest());
+}
