@@ -265,6 +265,12 @@ pub const MYSQL_SHORT_ANSWER_BYTES_MAX: usize = 16 * 1024;
 /// Default timeout of a whole admission, after which the ticket is refused as unavailable.
 pub const ADMISSION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 
+/// How long a login waits for killed connections, unless one of its timeouts is configured.
+pub const LINGERING_WAIT: Duration = Duration::from_secs(600);
+
+/// Pause between a login's looks at killed connections that have not ended.
+pub const LINGERING_PAUSE: Duration = Duration::from_millis(500);
+
 /// How long one call on an admin connection may take.
 pub const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -55,6 +55,7 @@ const BACKENDS: &[Tests] = &[Tests {
         "failback::",
         "failover::",
         "http::",
+        "long_rollbacks::",
         "lock_service::etcd::",
         "lock_service::foreign_marks::",
         "redis",

@@ -9,11 +9,11 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use crate::admission::accept;
 use crate::admission::eager::EagerFence;
 use crate::admission::failback::Failback;
 use crate::admission::steps::{self, Answer, Fence};
 use crate::admission::sweep::{self, Marks};
+use crate::admission::{accept, lingering};
 use crate::config::{Config, Policy, Upstream};
 use crate::fence::continuity::Term;
 use crate::fence::limits::TICKETS_PER_SESSION_MAX;
@@ -126,6 +126,7 @@ pub struct Gateway<S: Backend> {
     connections: usize,
     pub(crate) handshake_timeout: Duration,
     pub(crate) admission_timeout: Duration,
+    lingering_wait: Duration,
     sweep_interval: Option<Duration>,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) health: Arc<FenceHealth>,
@@ -207,6 +208,7 @@ impl<S: Backend> Gateway<S> {
             connections: config.connections,
             handshake_timeout: config.handshake_timeout,
             admission_timeout: config.admission_timeout,
+            lingering_wait: config.lingering_wait,
             sweep_interval: config.sweep_interval,
             telemetry,
             health,
@@ -281,14 +283,16 @@ impl<S: Backend> Gateway<S> {
         self.requires_tls && matches!(client, Stream::Plain(wire) if wire.tcp().is_some())
     }
 
-    /// Waits for a session to begin, up to the handshake timeout. Sends a refused client the
-    /// reason.
+    /// Waits for a session to begin, up to the handshake timeout, which [`lingering`] can extend.
+    /// Sends a refused client the reason.
     pub(crate) async fn begun<T>(
         &self,
         peer: Peer,
-        beginning: impl Future<Output = Result<T, NoSession>>,
+        beginning: impl Future<Output = Result<T, NoSession>> + Unpin,
     ) -> Option<T> {
-        match timeout(self.handshake_timeout, beginning).await {
+        let beginning = lingering::timeout(self.handshake_timeout, beginning);
+        let limit = self.lingering_wait.saturating_sub(self.admission_timeout);
+        match lingering::scope(limit, beginning).await {
             Ok(Ok(session)) => return Some(session),
             Ok(Err(NoSession::Quiet(reason))) => tracing::debug!(
                 %peer,

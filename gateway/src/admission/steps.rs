@@ -2,11 +2,13 @@
 //! [`Fence`] implements the steps for each kind of database.
 
 use std::fmt::Display;
+use std::pin::pin;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::{Duration, Instant};
 
 use lockd_protocol::types::Token;
 
+use crate::admission::lingering;
 use crate::fence::admission::{Admission, Admitted, Era, Event, Step};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
@@ -96,7 +98,7 @@ pub(crate) async fn run<A: Answer, F: Fence<A> + Sync>(
     let begun = Instant::now();
     let _span = Work::begin("admission", set);
     let left = AtomicI32::new(0);
-    let steps = async {
+    let steps = pin!(async {
         let (mut admission, mut step) = Admission::start();
         let (mut outcome, mut passes) = (Outcome::Admitted, A::Passes::default());
         loop {
@@ -115,11 +117,16 @@ pub(crate) async fn run<A: Answer, F: Fence<A> + Sync>(
                 }
             };
         }
-    };
-    let admitted = match tokio::time::timeout(timeout, steps).await {
+    });
+    let admitted = match lingering::timeout(timeout, steps).await {
         Ok(admitted) => admitted,
         Err(_) => {
-            let reason = in_the_way(timeout, left.into_inner());
+            let waited = if lingering::is_waiting() {
+                begun.elapsed()
+            } else {
+                timeout
+            };
+            let reason = in_the_way(waited, left.load(Ordering::Relaxed));
             tracing::warn!(
                 reason,
                 ?set,
@@ -142,6 +149,7 @@ pub(crate) async fn run<A: Answer, F: Fence<A> + Sync>(
 fn in_the_way(timeout: Duration, still_there: i32) -> String {
     let within = format!("the admission timed out after {} s", timeout.as_secs());
     match still_there {
+        0 if lingering::is_waiting() => format!("{within}; {}", lingering::REASON),
         0 => format!("{within}; an older holder's transaction may still be open"),
         some => {
             format!("{within}; older sessions that were terminated, and have not ended: {some}")
@@ -169,13 +177,16 @@ async fn perform<A: Answer, F: Fence<A> + Sync>(
         Step::Evict => {
             let left = fence.evict(session, set).await.map_err(by_server)?;
             still_there.store(left, Ordering::Relaxed);
-            if F::ENDS_WRITERS {
+            if F::ENDS_WRITERS && !lingering::is_waiting() {
                 fence.telemetry().metrics.evictions.inc();
                 tracing::debug!(
                     left,
                     ?set,
                     "waited for the old holders that blocked a newer ticket, or ended them"
                 );
+            }
+            if left > 0 {
+                lingering::pause(set).await;
             }
             Event::Evicted
         }

@@ -30,8 +30,10 @@ pub use self::setup::{check, install, uninstall};
 use self::wire::authentication::{AtLimit, Authenticated, AuthenticationError, Greeted};
 pub use self::wire::connection;
 use self::wire::handshake::Greeting;
+use self::wire::messages::Unwelcome;
 use self::wire::{authentication, messages};
 use crate::admission::gateway::{self, Backend, NoSession};
+use crate::admission::lingering;
 use crate::config::{Config, MysqlConfig, Upstream, UpstreamTls};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
@@ -239,7 +241,9 @@ impl Gateway {
         let mut session = Session::new(Arc::clone(&self), writer, client);
         let (server, tickets) = (&mut authenticated.server, authenticated.tickets.as_deref());
         let welcome = session.welcome(server, authenticated.dialect, &authenticated.name, tickets);
-        if let Err(unwelcome) = Box::pin(welcome).await {
+        let (client, ahead) = (&mut authenticated.client, &mut authenticated.client_ahead);
+        let welcome = lingering::attend(client, ahead, Box::pin(welcome)).await;
+        if let Err(unwelcome) = welcome.unwrap_or_else(|why| Err(Unwelcome::Login(why))) {
             session.end();
             let (message, reason) = messages::unwelcome(authenticated.sequence, &unwelcome);
             return Err(NoSession::Tell(authenticated.client, message, reason));
@@ -275,10 +279,9 @@ impl Gateway {
         let tickets = refused.tickets.filter(|_| self.server.fences_connections);
         let session = Session::new(self, Writer::unconnected(), client);
         let mut reason = "the account has reached a limit of the database server".to_owned();
-        if session
-            .make_room(&refused.name, &tickets.unwrap_or_default())
-            .await
-        {
+        let tickets = tickets.unwrap_or_default();
+        let making_room = Box::pin(session.make_room(&refused.name, &tickets));
+        if lingering::attend(&mut refused.client, &mut Vec::new(), making_room).await == Ok(true) {
             reason += "; earlier holders of its locks are now shut out, so it can try again";
             refused.error = messages::with_room_made(&refused.error);
         }

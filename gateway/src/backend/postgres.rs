@@ -52,6 +52,7 @@ use self::wire::messages::{Severity, significant};
 use self::wire::startup::{Opening, Startup};
 use self::wire::{authentication, messages, startup, upstream};
 use crate::admission::gateway::{self, Backend, NoSession};
+use crate::admission::lingering;
 use crate::config::{Config, FenceMode, Policy, PostgresConfig, Unguarded, Upstream};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
@@ -311,7 +312,7 @@ impl Gateway {
             ));
         }
         let who = Who::new(peer, startup.user(), startup.application());
-        let (authenticated, reached) = match self
+        let (mut authenticated, reached) = match self
             .relay_authentication(&mut client, &mut server, startup, &who)
             .await
         {
@@ -378,7 +379,13 @@ impl Gateway {
         let mut admitted = session.log_in(&startup.name).await;
         if admitted.is_ok() && (startup.tickets.is_some() || session.has_login()) {
             let tickets = startup.tickets.as_deref().unwrap_or_default();
-            admitted = session.show(tickets).await;
+            let (ahead, showing) = (
+                &mut authenticated.client_ahead,
+                Box::pin(session.show(tickets)),
+            );
+            admitted = lingering::attend(&mut client, ahead, showing)
+                .await
+                .unwrap_or_else(Err);
         }
         if let Err(refusal) = admitted {
             session.client.refused(&refusal, "");

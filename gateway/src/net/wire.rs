@@ -160,6 +160,11 @@ impl Wire {
         self.phases = Some(phases);
     }
 
+    /// Returns another subscription to the gateway's life cycle state, for a client's connection.
+    pub(crate) fn phases(&self) -> Option<Phases> {
+        self.phases.clone()
+    }
+
     /// Takes the subscription to the gateway's life cycle state, if this is a client's connection.
     pub(crate) fn take_phases(&mut self) -> Option<Phases> {
         self.phases.take()

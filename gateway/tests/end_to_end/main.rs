@@ -18,6 +18,7 @@ mod hostile_server;
 mod http;
 mod life_cycle;
 mod lock_service;
+mod long_rollbacks;
 mod monitoring;
 mod mysql;
 mod passwords;

@@ -14,6 +14,7 @@ use super::wire::authentication::{
 };
 use super::wire::startup::Startup;
 use super::wire::{messages, upstream};
+use crate::admission::lingering;
 use crate::limits::{AUTHENTICATION_REPEATS_MAX, BACKEND_EXIT_PAUSE};
 use crate::net::stream::Stream;
 use crate::telemetry::{Client, Who};
@@ -31,7 +32,8 @@ impl Gateway {
         who: &Who,
         mut refused: Box<OverLimit>,
     ) -> Result<Authenticated, AuthenticationError> {
-        if !self.make_room(startup, who).await {
+        let making_room = self.make_room(startup, who);
+        if lingering::attend(client, &mut refused.client_ahead, making_room).await != Ok(true) {
             return Err(AuthenticationError::OverLimit(refused));
         }
         let Some(exchange) = refused.exchange.take() else {

@@ -27,6 +27,7 @@ use self::links::{Link, Links};
 use self::releases::Deferred;
 pub(crate) use self::watches::Watch;
 use self::watches::Watches;
+use crate::admission::lingering;
 use crate::admission::steps::Fence;
 use crate::backend::mysql::wire::connection::{ask, cut, field, first, no_row, server_error};
 use crate::config::MysqlConfig;
@@ -310,7 +311,13 @@ impl Admin {
         let mut link = place.lock().await;
         let mut live = self.links.take(&mut link).await?;
         let waiter = live.thread.connection;
-        let parameters = admit_parameters(applicant.thread, set, 0, EVICT_WAIT_SECONDS);
+        // Other locks share this connection, so a long wait takes short turns.
+        let wait_s = if lingering::is_waiting() {
+            1
+        } else {
+            EVICT_WAIT_SECONDS
+        };
+        let parameters = admit_parameters(applicant.thread, set, 0, wait_s);
         // A refusal by `fence.admit` would drop the tickets that must be retained.
         let sql = if applicant.purpose == Purpose::Replace {
             ADMIT
@@ -320,10 +327,14 @@ impl Admin {
         let waiting = ask(&mut live.conn, sql, parameters);
         let waiting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, waiting);
         let (drained, ended) = self.evict_for(waiter, set, waiting).await?;
-        drained
+        let rows = drained
             .map_err(|_| CallError::Timeout)?
             .map_err(|error| server_error(&error))?;
         self.links.put(&mut link, live);
+        drop(link);
+        if ended > 0 && first::<String>(&rows)? == "busy" {
+            lingering::pause(set).await;
+        }
         Ok(ended)
     }
 

@@ -16,8 +16,8 @@ use super::admin::{Admin, Call, columns, get, signed};
 use super::incarnation::Incarnation;
 use super::replacement::REPLACED;
 use super::roster::Handle;
-use crate::admission::batch;
 use crate::admission::steps::{Answer, Fence};
+use crate::admission::{batch, lingering};
 use crate::backend::postgres::Gateway;
 use crate::fence::admission::{Admitted, Era};
 use crate::fence::refusal::Refusal;
@@ -205,7 +205,7 @@ impl Fence<Attempt> for Admitting<'_> {
             return Ok(attempt);
         }
         let (locks, tokens) = columns(set.tickets());
-        let wait = millis(DRAIN_LOCK_TIMEOUT);
+        let wait = wait_millis(DRAIN_LOCK_TIMEOUT);
         let pid = self.session.map(|session| session.backend.pid);
         let started = self.session.map(|session| session.backend.started);
         let port = self.session.map(|session| session.backend.port);
@@ -226,7 +226,7 @@ impl Fence<Attempt> for Admitting<'_> {
     async fn evict(&self, (): (), set: &TicketSet) -> Result<i32, CallError> {
         let (locks, tokens) = columns(set.tickets());
         let pid = self.session.map(|session| session.backend.pid);
-        let wait = millis(EVICT_WAIT);
+        let wait = wait_millis(EVICT_WAIT);
         let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] =
             [&locks, &tokens, &pid, &wait];
         let evicted = self
@@ -262,6 +262,11 @@ fn token(number: i64) -> Token {
     Token(u64::try_from(number).unwrap_or(0))
 }
 
-fn millis(time: Duration) -> i32 {
+/// Returns the time for which a call may wait in the server. A login that outwaits a terminated
+/// backend pauses in the gateway instead, because other locks share the connection.
+fn wait_millis(time: Duration) -> i32 {
+    if lingering::is_waiting() {
+        return 1;
+    }
     i32::try_from(time.as_millis()).unwrap_or(i32::MAX)
 }

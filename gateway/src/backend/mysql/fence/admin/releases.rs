@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Admin, Request, Thread, Watch, listing, lists};
+use crate::admission::lingering;
 use crate::backend::mysql::wire::connection::{field, first, no_row};
 use crate::fence::set::TicketSet;
 use crate::limits::{
@@ -124,6 +125,9 @@ impl Admin {
             }
             if first::<u64>(&rows)? == 0 {
                 return Ok(());
+            }
+            if ended > 0 && begun.elapsed() >= 2 * MYSQL_RELEASE_GRACE {
+                lingering::pause(set).await;
             }
             pause = (begun.elapsed() / 4).min(MYSQL_POLL_PAUSE);
         }
