@@ -218,6 +218,9 @@ pub const MYSQL_BATCH_PAUSE: Duration = Duration::from_secs(5);
 /// The locks of one MariaDB connection that the gateway remembers, to check its own bookkeeping.
 pub const MYSQL_BOUND_LOCKS_MAX: usize = 256;
 
+/// Most closed connections that a gateway remembers, to end them if their server returns.
+pub const MYSQL_ABANDONED_MAX: usize = 4096;
+
 /// Pause between two polls for the successors of a gateway's holders in MariaDB.
 pub const MYSQL_POLL_PAUSE: Duration = Duration::from_millis(20);
 

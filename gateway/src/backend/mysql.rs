@@ -118,6 +118,10 @@ impl Backend for Mysql {
         Ok(Admin::new(mysql, telemetry))
     }
 
+    fn inherit(admin: &mut Admin, earlier: &Admin) {
+        admin.abandoned = earlier.abandoned.clone();
+    }
+
     async fn ping(admin: &Admin) -> Result<(), CallError> {
         admin.ping().await
     }

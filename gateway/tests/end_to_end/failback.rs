@@ -1,6 +1,8 @@
 //! A switchover that is rolled back although no remaining gateway saw the successor. The old
 //! primary was only read-only, so its marks lack the holder that the successor admitted.
 
+mod abandoned;
+
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;

@@ -3,6 +3,7 @@
 //! each instance. The production code decides the gateway's steps; the database is a model of
 //! `fence.sql`.
 
+mod abandoned;
 mod database;
 mod ending;
 mod failback;

@@ -2,7 +2,7 @@
 //! that server was the primary before a failover.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -24,6 +24,7 @@ pub(crate) struct Primary {
     /// time with several writable servers.
     history: Mutex<VecDeque<Option<String>>>,
     has_returned: AtomicBool,
+    changes: AtomicU64,
     /// Whether clients are relayed to the only server, although the gateway cannot probe it.
     is_assumed: AtomicBool,
     pub(crate) primary_probe: PrimaryProbe,
@@ -109,6 +110,8 @@ impl Primary {
         }
         let has_returned = history.contains(&entry) || history.front() == Some(&None);
         self.has_returned.store(has_returned, Ordering::SeqCst);
+        self.changes
+            .fetch_add(u64::from(!history.is_empty()), Ordering::SeqCst);
         history.retain(|earlier| *earlier != entry);
         history.push_front(entry);
         history.truncate(FORMER_PRIMARIES_MAX);
@@ -118,6 +121,11 @@ impl Primary {
     /// did. After such a failback the primary may lack marks without knowing it.
     pub(crate) fn has_returned(&self) -> bool {
         self.has_returned.load(Ordering::SeqCst)
+    }
+
+    /// Returns how often the primary has been replaced, restarted, or joined by a second one.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes.load(Ordering::SeqCst)
     }
 
     /// Asks for a round of probes on fresh connections, because a call to the primary has failed.

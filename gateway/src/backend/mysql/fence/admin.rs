@@ -7,6 +7,7 @@
 //! the writers that block them, look for successors (`watches`), retry releases (`releases`), and
 //! sweep old marks (`sweeping`).
 
+pub(super) mod abandoned;
 mod batches;
 mod links;
 mod listing;
@@ -22,6 +23,7 @@ use mysql_async::{Params, Row};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use self::abandoned::Abandoned;
 use self::batches::{Batches, Request};
 use self::links::{Link, Links};
 use self::releases::Deferred;
@@ -95,6 +97,7 @@ pub struct Admin {
     watches: Arc<Watches>,
     releaser: Mutex<Link>,
     deferred: Deferred,
+    pub(crate) abandoned: Abandoned,
     /// The sequences of calls on behalf of sessions, chosen by the session's connection number.
     sessions: Vec<Mutex<Link>>,
     batches: Arc<Batches>,
@@ -126,6 +129,7 @@ impl Admin {
             watches: Arc::new(Watches::new(Arc::clone(&links))),
             releaser: Mutex::default(),
             deferred: Deferred::default(),
+            abandoned: Abandoned::default(),
             links,
             sessions: places().collect(),
             drains: places().collect(),

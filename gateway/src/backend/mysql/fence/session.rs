@@ -10,9 +10,10 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, Sleep};
 
+use super::admin::abandoned::Origin;
 use super::admin::{Applicant, Identity, Purpose, Thread, Watch};
 use crate::admission::login::{FencedLogin, UserName};
-use crate::admission::session;
+use crate::admission::{lingering, session};
 use crate::backend::mysql::wire::messages::{self, Unwelcome};
 use crate::backend::mysql::wire::probe;
 use crate::backend::mysql::wire::response::Dialect;
@@ -51,6 +52,7 @@ pub(crate) struct Writer {
     /// The server thread that serves this connection, or the reason to refuse its tickets.
     thread: Result<Thread, Refusal>,
     identified_at: Instant,
+    origin: Origin,
     /// The sequence number of the session's latest request for admission.
     registration: i64,
     /// Whether the fence may hold tickets for this session.
@@ -90,6 +92,7 @@ impl Writer {
             port,
             thread: Err(unidentified()),
             identified_at: Instant::now(),
+            origin: Origin::default(),
             registration: REGISTRATION_BASE,
             carries: false,
             can_bind: false,
@@ -151,6 +154,13 @@ impl Writer {
             return Err(Refusal::UNFENCED_CONNECTION);
         }
         let thread = self.thread.clone()?;
+        if gateway.admin.abandoned.blocks(&self.origin, set) {
+            gateway.require_fence()?;
+            let ending = Box::pin(gateway.admin.end_abandoned(&self.origin, set));
+            let ended = lingering::timeout(gateway.admission_timeout, ending).await;
+            let reason = "a holder's connection from before the switchover has not ended yet";
+            ended.map_err(|_| Refusal::Unavailable(reason.into()))??;
+        }
         let binds = binds && self.can_bind;
         let purpose = match self.is_login_registered(set) {
             true => Purpose::Reuse,
@@ -344,6 +354,15 @@ impl Session {
         }
     }
 
+    /// Remembers a bound connection that is being closed with unfinished work, in case a switchover
+    /// deletes its registration.
+    pub(crate) fn note_unfinished(&self) {
+        if let Some(thread) = self.writer.registered().filter(|_| self.is_bound()) {
+            let (origin, locks) = (self.writer.origin.clone(), self.bound_locks().to_vec());
+            self.gateway.admin.abandoned.add(thread, origin, locks);
+        }
+    }
+
     /// Becomes ready when the session must give up its registration, and returns the reason. Stays
     /// ready until the registration is released. If the session `is_working`, it first gets a grace
     /// period in which it can commit.
@@ -525,6 +544,10 @@ impl Session {
         if !identity.binds && !gateway.has_rules() {
             return Err(Unwelcome::Refusal(too_old()));
         }
+        writer.origin = Origin {
+            server: identity.server.clone().unwrap_or_default(),
+            changes: gateway.primary.changes(),
+        };
         Ok(identity)
     }
 }

@@ -98,6 +98,9 @@ impl Shell {
         // The server may not have noticed the end yet. A successor needs the registration to end a
         // connection that can still commit, or holds locks.
         let is_done = self.relay.is_at_rest() && !self.relay.lifetime.transaction().locks_tables();
+        if !is_done {
+            self.session.note_unfinished();
+        }
         if let Err(error) = self.finish(&end).await {
             tracing::debug!(%error, "cannot forward the last packets to the client");
         }

@@ -13,6 +13,27 @@ begin
 end
 //
 
+-- Kills a bound connection that a gateway has left on the server p_server at a switchover. Numbers
+-- repeat after a restart, so p_boot must be a nonce of the server's current run.
+create or replace definer = fence_owner@localhost procedure fence.end_abandoned(
+    p bigint unsigned, p_boot bigint, p_server varbinary(300))
+  modifies sql data sql security definer
+begin
+  declare v_started bigint;
+  declare is_gone boolean;
+  declare is_here boolean default p_server = fence.here();
+  select count(*) = 0 into is_gone from information_schema.processlist pr where pr.id = p;
+  select max(b.started) into v_started from fence.boot b
+   where b.nonce = p_boot and b.server = p_server;
+  if is_here and not is_gone and v_started is not null then
+    select v_started <> fence.started() into is_gone;
+    if not is_gone then call fence.end_connection(p, is_gone); end if;
+  end if;
+  select case when not is_here then 'elsewhere' when is_gone then 'gone'
+    when v_started is null then 'unknown' else 'killed' end;
+end
+//
+
 -- Writes the row that describes the table of marks, for a new era.
 create or replace definer = fence_owner@localhost procedure fence.describe_marks(p_era bigint)
   modifies sql data sql security definer

@@ -68,6 +68,8 @@ grant execute on procedure fence.look_at_cascading to {user}@'%'
 //
 grant execute on procedure fence.look_at_table_rights to {user}@'%'
 //
+grant execute on procedure fence.end_abandoned to {user}@'%'
+//
 grant execute on procedure fence.end_older to {user}@'%'
 //
 grant execute on procedure fence.overtaken to {user}@'%'

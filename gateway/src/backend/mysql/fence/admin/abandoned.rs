@@ -1,0 +1,223 @@
+//! Ends the bound connections that this gateway has left on a server, once that server is the
+//! primary again.
+//!
+//! A closed connection's procedure can run on, and normally its registration lets a successor end
+//! it. But the interim primary's new era deletes all registrations, and that replicates back. So
+//! the gateway remembers each connection that it has closed without a release. An admission on the
+//! returned server kills them all, and waits for those that share one of its locks.
+//! `fence.end_abandoned` proves that a number still names the same connection.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use lockd_protocol::types::LockName;
+use tokio::time::{Instant, sleep};
+
+use super::{Admin, Thread};
+use crate::admission::lingering;
+use crate::backend::mysql::wire::connection::first;
+use crate::fence::set::TicketSet;
+use crate::limits::{
+    MYSQL_ABANDONED_MAX, MYSQL_BOUND_LOCKS_MAX, MYSQL_POLL_PAUSE, MYSQL_RELEASE_GRACE,
+};
+use crate::net::upstream::CallError;
+
+/// The server on which a connection was identified, and the time of that.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Origin {
+    /// The server's name, in the format of `fence.here()`.
+    pub(crate) server: Vec<u8>,
+    /// The number of changes of the primary that the gateway had seen.
+    pub(crate) changes: u64,
+}
+
+/// The closed connections that may still be running, oldest first. All instances of a gateway share
+/// one list.
+#[derive(Clone, Default)]
+pub(crate) struct Abandoned(Arc<Mutex<VecDeque<Arc<Connection>>>>);
+
+struct Connection {
+    thread: Thread,
+    origin: Origin,
+    locks: Vec<LockName>,
+    is_killed: AtomicBool,
+}
+
+impl Abandoned {
+    /// Lists a connection. A full list drops its oldest one.
+    pub(crate) fn add(&self, thread: Thread, origin: Origin, locks: Vec<LockName>) {
+        let (mut list, is_killed) = (self.list(), AtomicBool::new(false));
+        if list.len() >= MYSQL_ABANDONED_MAX {
+            list.pop_front();
+        }
+        list.push_back(Arc::new(Connection {
+            thread,
+            origin,
+            locks,
+            is_killed,
+        }));
+    }
+
+    /// Whether a connection keeps these tickets from being admitted for a session of this origin.
+    pub(crate) fn blocks(&self, origin: &Origin, set: &TicketSet) -> bool {
+        origin.changes > 0 && self.next(origin, set).is_some()
+    }
+
+    /// Returns a connection to kill, or else one to wait for.
+    fn next(&self, origin: &Origin, set: &TicketSet) -> Option<Arc<Connection>> {
+        let list = self.list();
+        let mut earlier = list.iter().filter(|it| it.origin.precedes(origin));
+        let running = earlier
+            .clone()
+            .find(|it| !it.is_killed.load(Ordering::SeqCst));
+        running
+            .or_else(|| earlier.find(|it| it.shares_lock(set)))
+            .cloned()
+    }
+
+    /// Removes connections, and returns their numbers.
+    fn remove(&self, is_meant: impl Fn(&Connection) -> bool) -> Vec<u64> {
+        let mut list = self.list();
+        let removed = list
+            .iter()
+            .filter(|it| is_meant(it))
+            .map(|it| it.thread.connection)
+            .collect();
+        list.retain(|it| !is_meant(it));
+        removed
+    }
+
+    fn list(&self) -> MutexGuard<'_, VecDeque<Arc<Connection>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Origin {
+    /// Whether this is the same server as `later`, before a change of the primary.
+    fn precedes(&self, later: &Origin) -> bool {
+        self.changes < later.changes && self.server == later.server
+    }
+}
+
+impl Connection {
+    fn shares_lock(&self, set: &TicketSet) -> bool {
+        self.locks.len() >= MYSQL_BOUND_LOCKS_MAX
+            || set.tickets().iter().any(|it| self.locks.contains(&it.lock))
+    }
+}
+
+impl Admin {
+    /// Ends connections until [`Abandoned::blocks`] is false. The caller bounds the wait.
+    pub(crate) async fn end_abandoned(
+        &self,
+        origin: &Origin,
+        set: &TicketSet,
+    ) -> Result<(), CallError> {
+        let (list, begun) = (&self.abandoned, Instant::now());
+        while let Some(old) = list.next(origin, set) {
+            let Thread { connection, boot } = old.thread;
+            let (sql, parameters) = (
+                "call fence.end_abandoned(?, ?, ?)",
+                (connection, boot, &origin.server),
+            );
+            let rows = match self.call(connection, sql, parameters).await {
+                Err(error @ CallError::NotInstalled { .. }) => {
+                    report_spared(
+                        &list.remove(|it| it.origin.precedes(origin)),
+                        &error.to_string(),
+                    );
+                    continue;
+                }
+                answer => answer?,
+            };
+            let forget = || list.remove(|it| it.thread == old.thread);
+            match first::<String>(&rows)?.as_str() {
+                "gone" => drop(forget()),
+                "unknown" => report_spared(
+                    &forget(),
+                    "the fence was replaced, and cannot rule out a restart",
+                ),
+                "killed" if !old.is_killed.swap(true, Ordering::SeqCst) => {
+                    self.telemetry.count_ended_connections(1);
+                    tracing::warn!(
+                        connection,
+                        locks = ?old.locks,
+                        "terminated a holder's connection that had outlasted a switchover"
+                    );
+                }
+                "killed" => {
+                    sleep(MYSQL_POLL_PAUSE).await;
+                    if begun.elapsed() >= MYSQL_RELEASE_GRACE {
+                        lingering::pause(set).await;
+                    }
+                }
+                _ => {
+                    let reason = "this session is not on the server that the gateway's own \
+                                  connections reach; connect again";
+                    return Err(CallError::Unsupported(reason.into()));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn report_spared(connections: &[u64], reason: &str) {
+    tracing::warn!(
+        ?connections,
+        reason,
+        "cannot prove that these numbers still name the holders' connections from before the \
+         change of the primary, so they are not ended; if the process list shows an old job under \
+         one of them, KILL it, because it is no longer fenced"
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use lockd_protocol::types::Token;
+
+    use super::*;
+    use crate::fence::set::VerifiedTicket;
+
+    fn origin(server: &str, changes: u64) -> Origin {
+        let server = server.into();
+        Origin { server, changes }
+    }
+
+    fn set(lock: &str) -> TicketSet {
+        let (lock, token) = (LockName::new(lock).unwrap(), Token(1));
+        TicketSet::new(vec![VerifiedTicket { lock, token }]).unwrap()
+    }
+
+    fn list_of(count: usize) -> Abandoned {
+        let (list, boot) = (Abandoned::default(), 1);
+        for connection in (0..).take(count) {
+            list.add(
+                Thread { connection, boot },
+                origin("a", 1),
+                vec![LockName::new("job").unwrap()],
+            );
+        }
+        list
+    }
+
+    #[test]
+    fn a_connection_blocks_only_on_its_returned_server() {
+        let blocks = |server, changes| list_of(1).blocks(&origin(server, changes), &set("other"));
+        assert!(!blocks("a", 1) && !blocks("b", 2) && blocks("a", 3));
+    }
+
+    #[test]
+    fn a_killed_connection_blocks_only_its_own_locks() {
+        let (list, returned) = (list_of(1), origin("a", 3));
+        list.list()[0].is_killed.store(true, Ordering::SeqCst);
+        assert!(list.blocks(&returned, &set("job")) && !list.blocks(&returned, &set("other")));
+    }
+
+    #[test]
+    fn a_full_list_drops_its_oldest_connection() {
+        let numbers = list_of(MYSQL_ABANDONED_MAX + 1).remove(|_| true);
+        assert_eq!((numbers.len(), numbers[0]), (MYSQL_ABANDONED_MAX, 1));
+    }
+}
