@@ -27,8 +27,8 @@ pub(crate) enum Part {
     Operations,
     /// Runs the model checks of the replica, of leases and of the fence, and all link topologies.
     Models,
-    /// Floods the guard rules, and tests nodes with failing disks, `loadtest` with its chaos runs
-    /// and counts of round trips, the demo and the README.
+    /// Floods the guard rules, explores the fence's SQL, and tests nodes with failing disks,
+    /// `loadtest` with its chaos runs and counts of round trips, the demo and the README.
     Chaos,
     /// Tests the benchmarks, the comparison with other lock services, and the gateway with the
     /// client libraries of etcd and ZooKeeper.
@@ -90,6 +90,11 @@ const FLOODS: &[Tests] = &[Tests {
         "postgres::row_rules::",
         "postgres::transaction_flood::",
     ],
+}];
+
+const INTERLEAVINGS: &[Tests] = &[Tests {
+    package: "gateway",
+    filters: &["interleavings::"],
 }];
 
 const OUTAGES: &[Tests] = &[Tests {
@@ -171,6 +176,7 @@ pub(crate) fn tests() -> Vec<&'static Tests> {
         OPERATIONS,
         &[TOPOLOGIES],
         FLOODS,
+        INTERLEAVINGS,
         OUTAGES,
         PEERS,
         TOOLS,
@@ -320,6 +326,7 @@ impl Part {
                 step::all([
                     loadtest.run_all_but(&tests(), "chaos runs and other tests", variables),
                     times::step("floods of guard rules", || run(FLOODS)),
+                    times::step("interleavings of the fence's SQL", || run(INTERLEAVINGS)),
                     times::step("failing disks and outages", || run(OUTAGES)),
                 ])
             }

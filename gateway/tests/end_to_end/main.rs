@@ -16,6 +16,7 @@ mod failback;
 mod fenced_out;
 mod hostile_server;
 mod http;
+mod interleavings;
 mod life_cycle;
 mod lock_service;
 mod long_rollbacks;

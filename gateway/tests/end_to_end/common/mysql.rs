@@ -170,17 +170,7 @@ impl MysqlBed {
         let mut admin = self.admin().await;
         let status = admin.query_first("show engine innodb status").await;
         let (_, _, status): (String, String, Vec<u8>) = status.unwrap().unwrap();
-        let waiter = |transaction: &str| {
-            let (_, waiting) = transaction.split_once("\nLOCK WAIT ")?;
-            let (_, id) = waiting.split_once(" thread id ")?;
-            id.split(',').next()?.parse().ok()
-        };
-        let status = String::from_utf8_lossy(&status);
-        status
-            .split("---TRANSACTION")
-            .skip(1)
-            .filter_map(waiter)
-            .collect()
+        lock_waiters_in(&String::from_utf8_lossy(&status))
     }
 
     /// Waits until the given database connection is blocked on a row lock.
@@ -315,6 +305,20 @@ impl MysqlBed {
     pub async fn app(&self, gateway: &Running) -> Conn {
         connect(&self.url("app", gateway.address)).await
     }
+}
+
+/// Returns the connections that wait for a row lock according to InnoDB's status report.
+pub fn lock_waiters_in(status: &str) -> Vec<u32> {
+    let waiter = |transaction: &str| {
+        let (_, waiting) = transaction.split_once("\nLOCK WAIT ")?;
+        let (_, id) = waiting.split_once(" thread id ")?;
+        id.split(',').next()?.parse().ok()
+    };
+    status
+        .split("---TRANSACTION")
+        .skip(1)
+        .filter_map(waiter)
+        .collect()
 }
 
 pub async fn connect(url: &str) -> Conn {
