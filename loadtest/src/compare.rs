@@ -7,6 +7,8 @@ pub mod failover;
 pub mod report;
 pub mod takeover;
 mod times;
+mod trend;
+pub mod warmup;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,13 +17,13 @@ use std::time::Duration;
 
 use lockd_harness::keeper::Timeouts;
 
-use crate::machine;
+use crate::machine::{self, SyncLatency};
 use crate::output::{self, Files, WriteError};
 use crate::peer::{Chosen, Peer, Service};
 use crate::run::CLIENTS_MAX;
 use crate::run::arrivals::RateArgs;
 use crate::run::bench::{Bench, Running};
-use crate::run::chance::ChanceArgs;
+use crate::run::chance::{ChanceArgs, Seed};
 use crate::run::interrupt::Interrupt;
 use crate::run::round::Setup;
 use crate::run::scene::route::GatewayArgs;
@@ -78,9 +80,16 @@ pub struct CompareArgs {
     /// How long to measure in each round.
     #[arg(long, default_value = "3s", value_parser = lockd_runtime::durations::parse)]
     pub duration: Duration,
-    /// How long to run before measuring.
+    /// How long to run before measuring, in each round.
     #[arg(long, default_value = "1s", value_parser = lockd_runtime::durations::parse)]
     pub warmup: Duration,
+    /// The most load that a ZooKeeper started here gets before the first round. Its JVMs count as
+    /// warm after at least 60 s, once their rate has stopped rising; otherwise the result has a
+    /// warning.
+    #[arg(long, value_name = "DURATION", default_value = "5m",
+          value_parser = lockd_runtime::durations::parse_unambiguous,
+          conflicts_with_all = ["accident", "failover", "takeover"])]
+    pub jvm_warmup_max: Duration,
     /// How long to hold each lock.
     #[arg(long, default_value = "0s", value_parser = lockd_runtime::durations::parse)]
     pub hold: Duration,
@@ -227,6 +236,38 @@ impl CompareArgs {
         shared.unwrap_or(row.clients).min(row.clients)
     }
 
+    /// Builds the parameters of one round of a row. The round's locks begin with `name`, so that it
+    /// does not wait for locks that an earlier round left behind.
+    fn setup(&self, row: &Row, name: &str, seed: Seed, disk: &SyncLatency) -> Setup {
+        Setup {
+            peer: row.peer,
+            plan: Plan {
+                workload: row.workload,
+                shape: self.shape,
+                clients: usize::try_from(row.clients).unwrap_or(usize::MAX),
+                prefix: row.workload.prefix(name),
+                hold: self.hold,
+                think: self.chance.think,
+                rate: self.rate.rate(),
+                seed,
+            },
+            connections: usize::try_from(self.connections(row)).unwrap_or(usize::MAX),
+            tickets: row.workload == Workload::FencedWrites,
+            transport: lockd_client::Transport::Quic,
+            ttl: self.ttl,
+            phases: Phases {
+                warmup: self.warmup,
+                duration: self.duration,
+            },
+            disk: disk.clone(),
+            surge: None,
+            kill_leader_at: None,
+            keep_histograms: false,
+            route: row.planned_route.clone(),
+            interrupt: Interrupt::default(),
+        }
+    }
+
     fn rows(&self) -> Vec<Row> {
         let mut rows = Vec::new();
         for &workload in self.workloads.iter().filter(|it| !it.writes()) {
@@ -287,48 +328,25 @@ pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Comparis
     let mut bench = Bench::new(program, directory.path(), arguments.clients_max(), given);
     let seed = arguments.chance.seed();
     let mut rows = arguments.rows();
+    warmup::run(arguments, &mut bench, &disk, &mut rows).await;
     for round in 1..=arguments.rounds {
         for (number, row) in rows.iter_mut().enumerate() {
             if row.not_measured.is_some() {
                 continue;
             }
-            let setup = Setup {
-                peer: row.peer,
-                plan: Plan {
-                    workload: row.workload,
-                    shape: arguments.shape,
-                    clients: usize::try_from(row.clients).unwrap_or(usize::MAX),
-                    // A separate prefix for lock names keeps a round from waiting for locks that an
-                    // earlier round left behind.
-                    prefix: row.workload.prefix(&format!("{round}/{number}")),
-                    hold: arguments.hold,
-                    think: arguments.chance.think,
-                    rate: arguments.rate.rate(),
-                    // All lock implementations use the same random seed within a round, and each
-                    // round has a different seed.
-                    seed: seed.of_round(round),
-                },
-                connections: usize::try_from(arguments.connections(row)).unwrap_or(usize::MAX),
-                tickets: row.workload == Workload::FencedWrites,
-                transport: lockd_client::Transport::Quic,
-                ttl: arguments.ttl,
-                phases: Phases {
-                    warmup: arguments.warmup,
-                    duration: arguments.duration,
-                },
-                disk: disk.clone(),
-                surge: None,
-                kill_leader_at: None,
-                keep_histograms: false,
-                route: row.planned_route.clone(),
-                interrupt: Interrupt::default(),
-            };
+            // All lock implementations use the same random seed within a round, and each round has
+            // a different seed.
+            let name = format!("{round}/{number}");
+            let setup = arguments.setup(row, &name, seed.of_round(round), &disk);
             eprintln!("round {round} of {}: {}", arguments.rounds, row.describe());
             match bench.round(&setup).await {
                 Ok(report) => row.rounds.push(report),
                 Err(reason) => row.not_measured = Some(reason),
             }
         }
+    }
+    for row in rows.iter_mut().filter(|row| !row.rounds.is_empty()) {
+        row.peer_version = bench.version(row.peer.service()).await;
     }
     let mut comparison = Comparison::new(rows, disk, arguments.names_peers());
     comparison.left_behind = bench.stop().await.err();
@@ -350,7 +368,7 @@ mod tests {
         arguments: CompareArgs,
     }
 
-    fn arguments(words: &[&str]) -> CompareArgs {
+    pub(super) fn arguments(words: &[&str]) -> CompareArgs {
         Line::parse_from([&["compare"], words].concat()).arguments
     }
 

@@ -3,6 +3,7 @@
 
 pub mod clients;
 pub mod servers;
+pub mod version;
 
 use std::sync::LazyLock;
 
@@ -168,6 +169,12 @@ impl ValueEnum for Chosen {
 }
 
 impl Service {
+    /// Returns whether the servers run on a JVM, which is slow until it has compiled their code.
+    #[must_use]
+    pub fn runs_on_jvm(self) -> bool {
+        self == Service::Kept(Kept::Zookeeper)
+    }
+
     /// Returns the service's name, as used on the command line.
     #[must_use]
     pub fn name(self) -> String {

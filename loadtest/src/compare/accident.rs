@@ -60,7 +60,10 @@ pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Accident
                 Some(why) => Err(why.to_owned()),
                 None => Box::pin(scene.play()).await,
             };
-            rows.push(Row::new(system, accident, played));
+            let version = played.as_ref().ok().and_then(|(it, _)| it.clone());
+            let mut row = Row::new(system, accident, played.map(|(_, trials)| trials));
+            row.peer_version = version;
+            rows.push(row);
         }
     }
     let ttl = arguments.ttl;

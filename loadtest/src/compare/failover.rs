@@ -84,6 +84,7 @@ async fn drive(
     row: &mut Row,
 ) -> Result<(), String> {
     let count = usize::try_from(arguments.clients_max()).unwrap_or(usize::MAX);
+    row.peer_version = servers.version().await;
     let urls = servers.urls();
     let clients = Clients {
         peer: row.peer,

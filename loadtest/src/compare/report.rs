@@ -7,8 +7,10 @@ use std::fmt;
 use lockd_harness::names::Named as _;
 use serde::Serialize;
 
+use super::trend;
+use super::warmup::JvmWarmup;
 use crate::machine::{Machine, SyncLatency};
-use crate::peer::Peer;
+use crate::peer::{Peer, version};
 use crate::run::choice::Needs;
 use crate::run::latency::milliseconds;
 use crate::run::report::{OpenLoop, Report, several};
@@ -45,6 +47,8 @@ pub struct Comparison {
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
     pub peer: Peer,
+    /// The product and version of the lock service, if it reports one.
+    pub peer_version: Option<String>,
     pub workload: Workload,
     /// The number of clients, each with a connection of its own.
     pub clients: u64,
@@ -54,6 +58,10 @@ pub struct Row {
     pub tokens: bool,
     /// The reason why some rounds of this measurement did not run, with a remedy.
     pub not_measured: Option<String>,
+    /// The warm-up before the first round, if the peer runs on JVMs that were started here.
+    pub jvm_warmup: Option<JvmWarmup>,
+    /// The reasons why this measurement may understate the peer's throughput.
+    pub warnings: Vec<String>,
     /// Index of the round with the (lower) median throughput.
     pub median_round: Option<usize>,
     /// The report of every round of the measurement, in the format of `loadtest run`.
@@ -83,11 +91,14 @@ impl Row {
     pub fn new(peer: Peer, workload: Workload, clients: u64) -> Row {
         Row {
             peer,
+            peer_version: None,
             workload,
             clients,
             grant_is_in: peer.grant_is_in(),
             tokens: peer.has_tokens(),
             not_measured: not_here(peer, workload),
+            jvm_warmup: None,
+            warnings: Vec::new(),
             median_round: None,
             rounds: Vec::new(),
             route: None,
@@ -117,6 +128,16 @@ impl Row {
         )
     }
 
+    /// Returns whether the workload's result is a rate of acquire-release cycles.
+    pub(super) fn measures_throughput(&self) -> bool {
+        self.workload.needs() != Needs::Sessions
+    }
+
+    /// Returns each round's cycles a second.
+    pub(super) fn rates(&self) -> Vec<f64> {
+        self.rounds.iter().map(|round| round.cycles_per_s).collect()
+    }
+
     /// Returns whether two measurements belong in the same result table.
     fn is_comparable_with(&self, other: &Row) -> bool {
         let same_work = match (&self.route, &other.route) {
@@ -143,6 +164,27 @@ impl Row {
         self.median_round = order.get(order.len().saturating_sub(1) / 2).copied();
     }
 
+    fn find_warnings(&mut self) {
+        if self.rounds.is_empty() || !self.measures_throughput() {
+            return;
+        }
+        if let Some(warmup) = &self.jvm_warmup
+            && let Some(reason) = &warmup.cut_short
+        {
+            self.warnings.push(format!(
+                "the JVM's warm-up was cut short after {:.1} s, so the rate may be too low: \
+                 {reason}",
+                warmup.duration_s
+            ));
+        }
+        if let Some((early, late)) = trend::clear_rise(&self.rates()) {
+            self.warnings.push(format!(
+                "the rounds rose from {early:.0} to {late:.0} cycles/s, so the median may be too \
+                 low: raise --warmup, and use an idle machine"
+            ));
+        }
+    }
+
     fn median(&self) -> Option<&Report> {
         self.rounds.get(self.median_round?)
     }
@@ -163,6 +205,7 @@ impl Comparison {
     #[must_use]
     pub fn new(mut rows: Vec<Row>, disk: SyncLatency, all_asked_for: bool) -> Comparison {
         rows.iter_mut().for_each(Row::find_median);
+        rows.iter_mut().for_each(Row::find_warnings);
         Comparison {
             schema: SCHEMA,
             version: env!("CARGO_PKG_VERSION"),
@@ -196,6 +239,9 @@ impl fmt::Display for Comparison {
         for rows in self.rows.chunk_by(Row::is_comparable_with) {
             write_table(f, rows)?;
         }
+        let measured = self.rows.iter().filter(|row| !row.rounds.is_empty());
+        let versions = version::line(measured.map(|row| (row.peer.name(), &row.peer_version)));
+        writeln!(f, "{versions}")?;
         let busiest = self.rows.iter().flat_map(|row| &row.rounds);
         let busiest = busiest
             .map(|round| round.other_load_cores)
@@ -345,6 +391,9 @@ fn add_trouble(table: &mut Table, row: &Row) {
     if let Some(reason) = &row.not_measured {
         table.note(&row.peer.name(), format!("not measured: {reason}"));
     }
+    for warning in &row.warnings {
+        table.note("", format!("WARNING: {warning}"));
+    }
     add_load_warnings(table, row);
     for (number, round) in (1..).zip(&row.rounds) {
         let mut note = |text: String| table.note("", format!("round {number}: {text}"));
@@ -366,6 +415,7 @@ fn add_trouble(table: &mut Table, row: &Row) {
 mod tests {
     use super::*;
     use crate::oracle::Violation;
+    use crate::report::page;
     use crate::run::report::Generator;
     use crate::run::report::tests::{late_schedule, report};
     use crate::table::tests::without_padding;
@@ -460,6 +510,28 @@ mod tests {
             "2500 requests were due, 7 began late, 1 never began",
         ] {
             assert!(text.contains(part), "{text}");
+        }
+    }
+
+    #[test]
+    fn table_json_and_page_warn_of_rising_rounds_and_of_a_short_warmup() {
+        let (rising, flat) = ([403.0, 630.0, 1424.0], [2106.0, 2009.0, 1840.0]);
+        for (rates, rises, is_cut) in [(rising, true, false), (flat, false, true)] {
+            let mut row = row(Peer::ZookeeperCurator, &rates);
+            row.peer_version = Some("ZooKeeper 3.8.0".to_owned());
+            row.jvm_warmup = Some(JvmWarmup {
+                duration_s: 60.0,
+                cycles_per_s: Vec::new(),
+                cut_short: is_cut.then(|| "a reason".to_owned()),
+            });
+            let comparison = of(vec![row]);
+            let json = serde_json::to_string(&comparison).unwrap();
+            let page = page::html(&(&comparison).into());
+            for text in [comparison.to_string(), json, page] {
+                assert!(text.contains("ZooKeeper 3.8.0"), "{text}");
+                assert_eq!(text.contains("the rounds rose from"), rises, "{text}");
+                assert_eq!(text.contains("cut short after 60.0 s"), is_cut, "{text}");
+            }
         }
     }
 

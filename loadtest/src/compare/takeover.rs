@@ -101,6 +101,7 @@ pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Takeover
             let mut row = Row::new(peer, holder.name());
             row.not_measured = match &started {
                 Ok(servers) => {
+                    row.peer_version = servers.version().await;
                     let stage = Stage {
                         program,
                         directory: directory.path(),

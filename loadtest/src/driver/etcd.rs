@@ -415,6 +415,12 @@ pub async fn is_whole(urls: &[String]) -> bool {
     matches!(leaders.as_slice(), [Some(leader)] if *leader != 0)
 }
 
+/// Returns the version of each member that answers.
+pub async fn versions(urls: &[String]) -> Vec<String> {
+    let statuses = statuses(urls).await.into_iter().flatten();
+    statuses.map(|status| status.version).collect()
+}
+
 async fn statuses(urls: &[String]) -> Vec<Option<StatusResponse>> {
     let mut statuses = Vec::new();
     for url in urls {

@@ -174,6 +174,16 @@ pub async fn clean(url: &str) -> Result<(), DriverError> {
     connection.disconnect().await.map_err(DriverError::new)
 }
 
+/// Returns the server's version, if it answers.
+pub async fn version(url: &str) -> Option<String> {
+    let mut connection = connect(url).await.ok()?;
+    let row = connection
+        .query_first::<mysql_async::Row, _>("SELECT VERSION()")
+        .await;
+    connection.disconnect().await.ok()?;
+    row.ok()??.take_opt(0)?.ok()
+}
+
 impl Driver for MariadbDriver {
     type Guard = MariadbGuard;
 

@@ -116,6 +116,14 @@ pub async fn clean(url: &str) -> Result<(), DriverError> {
     client.batch_execute(&drop).await.map_err(describe)
 }
 
+/// Returns the server's version, if it answers.
+pub async fn version(url: &str) -> Option<String> {
+    let (client, _connection) = connect(url).await.ok()?;
+    let row = client.query_one("SHOW server_version", &[]).await.ok()?;
+    let version: String = row.try_get(0).ok()?;
+    version.split(' ').next().map(str::to_owned)
+}
+
 impl Driver for PostgresDriver {
     type Guard = PostgresGuard;
 

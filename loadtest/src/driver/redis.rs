@@ -109,6 +109,17 @@ impl RedisDriver {
     }
 }
 
+/// Returns the server's version, if it answers.
+pub async fn version(url: &str) -> Option<String> {
+    let mut connection = connect(url).await.ok()?;
+    let mut info = redis::cmd("INFO");
+    let info: String = info.arg("server").query_async(&mut connection).await.ok()?;
+    let version = info
+        .lines()
+        .find_map(|it| it.strip_prefix("redis_version:"));
+    version.map(str::to_owned)
+}
+
 impl Driver for RedisDriver {
     type Guard = RedisGuard;
 

@@ -387,6 +387,16 @@ pub async fn is_whole(addresses: &[String]) -> bool {
     statuses(addresses).await.iter().all(Option::is_some) && leader(addresses).await.is_some()
 }
 
+/// Returns the version of each server that is serving, without its commit and build date.
+pub async fn versions(addresses: &[String]) -> Vec<String> {
+    let version = |status: String| {
+        let version = status.strip_prefix("Zookeeper version: ")?;
+        version.split(['-', ',', '\n']).next().map(str::to_owned)
+    };
+    let statuses = statuses(addresses).await.into_iter().flatten();
+    statuses.filter_map(version).collect()
+}
+
 /// Returns each server's answer to `srvr`, or `None` if it is not serving.
 async fn statuses(addresses: &[String]) -> Vec<Option<String>> {
     let mut statuses = Vec::new();

@@ -10,7 +10,7 @@ use lockd_protocol::NodeId;
 use lockd_servers::cell::OwnCell;
 use lockd_servers::process::ProcessError;
 
-use super::Service;
+use super::{Service, version};
 use crate::driver::{etcd, zookeeper};
 
 /// Timeout for all nodes of a cluster to become healthy.
@@ -58,6 +58,15 @@ impl Servers {
         match self {
             Servers::Cell(cell) => vec![cell.client_config().display().to_string()],
             Servers::Kept { keeper, .. } => keeper.urls().to_vec(),
+        }
+    }
+
+    /// Returns the servers' product and version, if they report one.
+    pub async fn version(&self) -> Option<String> {
+        match self {
+            // The cell's nodes run this executable.
+            Servers::Cell(_) => version::describe("lockd", [env!("CARGO_PKG_VERSION").to_owned()]),
+            Servers::Kept { kept, keeper } => version::ask(*kept, keeper.urls()).await,
         }
     }
 

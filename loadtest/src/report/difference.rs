@@ -143,7 +143,10 @@ impl fmt::Display for Difference<'_> {
             for metric in Metric::ALL {
                 table.row(cells(metric, metric.of(before), metric.of(after)));
             }
-            writeln!(f, "{table}")?;
+            write!(f, "{table}")?;
+            write_remarks(f, "first: ", before)?;
+            write_remarks(f, "second: ", after)?;
+            writeln!(f)?;
         }
         for (only, key) in &self.single {
             writeln!(f, "only in the {only}: {key}")?;
@@ -154,6 +157,17 @@ impl fmt::Display for Difference<'_> {
              be chance."
         )
     }
+}
+
+/// Writes the version and the warnings that a comparison has recorded for a measurement.
+fn write_remarks(f: &mut fmt::Formatter<'_>, label: &str, measured: &Measured) -> fmt::Result {
+    if let Some(version) = &measured.peer_version {
+        writeln!(f, "  {label}{version}")?;
+    }
+    for warning in &measured.warnings {
+        writeln!(f, "WARNING: {label}{warning}")?;
+    }
+    Ok(())
 }
 
 fn cells(metric: Metric, from: Option<Spread>, to: Option<Spread>) -> [String; 4] {
@@ -214,6 +228,7 @@ impl fmt::Display for Overview<'_> {
                 table.row([metric.describe().to_owned(), text(metric.of(measured))]);
             }
             write!(f, "{table}")?;
+            write_remarks(f, "", measured)?;
             for round in &measured.rounds {
                 for incident in round.incidents() {
                     writeln!(f, "WARNING: {incident}")?;

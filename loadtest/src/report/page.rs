@@ -109,6 +109,7 @@ fn verdict(results: &Results) -> Markup {
             }
         }
         @for measured in &results.measured {
+            @for warning in &measured.warnings { p.warn { (measured.key) ": " (warning) "." } }
             @if let Some(lack) = measured.median_round().and_then(Report::lack_of_clients) {
                 p.warn { (measured.key) ": " (lack) "." }
             }
@@ -209,7 +210,7 @@ fn table_of_metrics(measured: &[&Measured]) -> Markup {
             tbody {
                 @for measured in measured {
                     tr {
-                        th { (measured.key.driver) }
+                        th { (service(measured)) }
                         td { (measured.key.clients) }
                         @for metric in metrics(measured) { td { (metric.value) } }
                         td.text { @for note in notes(measured) { div { (note) } } }
@@ -257,7 +258,7 @@ fn row(measured: &Measured, has_notes: bool) -> Markup {
     html! {
         tr {
             th {
-                (measured.key.driver)
+                (service(measured))
                 @if let Some(rate) = measured.key.rate() { small { "open, " (short(rate)) "/s" } }
                 @if let Some(place) = &measured.grant_is_in { small { (place) } }
             }
@@ -280,6 +281,13 @@ fn row(measured: &Measured, has_notes: bool) -> Markup {
             td { (with_range(wait, milliseconds)) }
             @if has_notes { td.text { @for note in notes(measured) { div { (note) } } } }
         }
+    }
+}
+
+fn service(measured: &Measured) -> Markup {
+    html! {
+        (measured.key.driver)
+        @if let Some(version) = &measured.peer_version { small { (version) } }
     }
 }
 

@@ -109,6 +109,10 @@ pub struct Measured {
     pub key: Key,
     /// Where a grant is stored by the time its holder receives it, if the result records that.
     pub grant_is_in: Option<String>,
+    /// The product and version of the lock service, if a comparison has recorded them.
+    pub peer_version: Option<String>,
+    /// A comparison's reasons why the throughput may be understated.
+    pub warnings: Vec<String>,
     /// The reports of the measurement's rounds, of which there is at least one.
     pub rounds: Vec<Report>,
 }
@@ -166,6 +170,9 @@ struct RowFile {
     workload: String,
     clients: u64,
     grant_is_in: String,
+    peer_version: Option<String>,
+    #[serde(default)]
+    warnings: Vec<String>,
     not_measured: Option<String>,
     rounds: Vec<Report>,
 }
@@ -228,21 +235,18 @@ impl Results {
         Ok(results)
     }
 
-    fn add(
-        &mut self,
-        key: Key,
-        grant_is_in: &str,
-        rounds: Vec<Report>,
-        not_measured: Option<String>,
-    ) {
-        if let Some(why) = not_measured {
+    fn add(&mut self, row: RowFile) {
+        let key = Key::new(&row.peer, &row.workload, row.clients, &row.rounds);
+        if let Some(why) = row.not_measured {
             self.missing.push((key.clone(), why));
         }
-        if !rounds.is_empty() {
+        if !row.rounds.is_empty() {
             self.measured.push(Measured {
                 key,
-                grant_is_in: Some(grant_is_in.to_owned()),
-                rounds,
+                grant_is_in: Some(row.grant_is_in),
+                peer_version: row.peer_version,
+                warnings: row.warnings,
+                rounds: row.rounds,
             });
         }
     }
@@ -269,6 +273,8 @@ impl From<Report> for Results {
                 std::slice::from_ref(&report),
             ),
             grant_is_in: None,
+            peer_version: None,
+            warnings: Vec::new(),
             rounds: vec![report],
         };
         Results {
@@ -282,8 +288,7 @@ impl From<ComparisonFile> for Results {
     fn from(file: ComparisonFile) -> Results {
         let mut results = Results::default();
         for row in file.rows {
-            let key = Key::new(&row.peer, &row.workload, row.clients, &row.rounds);
-            results.add(key, &row.grant_is_in, row.rounds, row.not_measured);
+            results.add(row);
         }
         results
     }
@@ -293,10 +298,16 @@ impl From<&Comparison> for Results {
     fn from(comparison: &Comparison) -> Results {
         let mut results = Results::default();
         for row in &comparison.rows {
-            let (peer, workload) = (row.peer.name(), row.workload.name());
-            let key = Key::new(&peer, &workload, row.clients, &row.rounds);
-            let rounds = row.rounds.clone();
-            results.add(key, row.grant_is_in, rounds, row.not_measured.clone());
+            results.add(RowFile {
+                peer: row.peer.name(),
+                workload: row.workload.name(),
+                clients: row.clients,
+                grant_is_in: row.grant_is_in.to_owned(),
+                peer_version: row.peer_version.clone(),
+                warnings: row.warnings.clone(),
+                not_measured: row.not_measured.clone(),
+                rounds: row.rounds.clone(),
+            });
         }
         results
     }
@@ -394,6 +405,8 @@ pub(crate) mod tests {
         Measured {
             key: Key::new(driver, "uncontended", 64, &[report()]),
             grant_is_in: None,
+            peer_version: None,
+            warnings: Vec::new(),
             rounds: throughputs.iter().map(round).collect(),
         }
     }

@@ -16,9 +16,9 @@ use super::scene::writes::Paper;
 use super::workload::Workload;
 use crate::driver::{Start, etcd, mariadb, postgres, zookeeper};
 use crate::machine::environment;
-use crate::peer::Service;
 use crate::peer::clients::Clients;
 use crate::peer::servers::{Servers, leader_of, reason};
+use crate::peer::{Service, version};
 
 pub struct Bench {
     program: PathBuf,
@@ -100,6 +100,18 @@ impl Bench {
         }
         report.server_versions = self.versions.get(&service).cloned().unwrap_or_default();
         Ok(report)
+    }
+
+    /// Returns the product and version of a service that has been measured, if it reports one.
+    pub async fn version(&self, service: Service) -> Option<String> {
+        let running = self.services.get(&service)?.as_ref().ok()?;
+        match service {
+            Service::Cell => {
+                let nodes = self.cell.as_ref()?.nodes.iter();
+                version::describe("lockd", nodes.filter_map(|node| node.version.clone()))
+            }
+            Service::Kept(kept) => version::ask(kept, &running.urls()).await,
+        }
     }
 
     async fn drive(&mut self, setup: &Setup) -> Result<Report, String> {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::common::{printed, run};
+use crate::common::{assert_has_version, printed, run};
 
 /// A lease that tests can wait out, and that a stall of the machine does not use up.
 const TTL: &str = "--ttl=6s";
@@ -19,6 +19,7 @@ fn rows(arguments: &[&str]) -> Vec<Value> {
     let rows = json["rows"].as_array().unwrap().clone();
     for row in &rows {
         assert_eq!(row["not_tried"], Value::Null, "{row}");
+        assert_has_version(row, &row["system"]);
         assert_eq!(
             row["trials"].as_array().unwrap().len() as u64,
             json["trials"]

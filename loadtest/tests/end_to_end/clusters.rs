@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use lockd_servers::{Server, etcd, zookeeper};
 use serde_json::Value;
 
-use crate::common::{printed, run};
+use crate::common::{assert_has_version, printed, run};
 
 #[test]
 fn lockd_and_etcd_recover_from_leader_loss() {
@@ -38,6 +38,7 @@ fn grants_again(peer: &str) {
     let rows = json["rows"].as_array().unwrap();
     let mut tried = Vec::new();
     for row in rows {
+        assert_has_version(row, &row["peer"]);
         tried.push((row["peer"].as_str().unwrap(), row["loss"].as_str().unwrap()));
         assert_eq!(row["not_measured"], Value::Null, "{row}");
         assert_eq!(row["violations"], 0, "{row:#}");
@@ -58,6 +59,7 @@ fn every_killed_holder_is_replaced() {
     let json: Value = serde_json::from_slice(&output.stdout).unwrap();
     let mut holders = Vec::new();
     for row in json["rows"].as_array().unwrap() {
+        assert_has_version(row, &row["peer"]);
         holders.push(row["holder"].as_str().unwrap());
         assert_eq!(row["violations"], 0, "{row}");
         assert_eq!(row["times_ms"].as_array().unwrap().len(), 1, "{row}");
@@ -134,6 +136,8 @@ fn user_supplied_clusters_are_left_unchanged() {
     assert_eq!(started.collect::<Vec<_>>(), ["starting lockd"]);
     let json: Value = serde_json::from_slice(&output.stdout).unwrap();
     for row in json["rows"].as_array().unwrap() {
+        assert_has_version(row, &row["peer"]);
+        assert_eq!(row["jvm_warmup"], Value::Null, "{row}");
         assert!(row["rounds"][0]["cycles"].as_u64() > Some(0), "{row}");
         assert_eq!(row["rounds"][0]["violations"], 0, "{row}");
         assert_eq!(row["rounds"][0]["errors"], serde_json::json!({}), "{row}");

@@ -66,6 +66,16 @@ pub(crate) fn assert_sabotage_is_found((output, run): (Output, Value)) {
     std::fs::remove_dir_all(run["kept"].as_str().unwrap()).unwrap();
 }
 
+/// Asserts that a row of a comparison names the product of this peer, and a version number.
+pub(crate) fn assert_has_version(row: &Value, peer: &Value) {
+    let version = row["peer_version"].as_str().unwrap_or_default();
+    let (product, number) = version.split_once(' ').unwrap_or_default();
+    // Three letters suffice, and also match `redlock` with Redis.
+    let start = &peer.as_str().unwrap()[..3];
+    assert!(product.to_lowercase().starts_with(start), "{row}");
+    assert!(number.starts_with(char::is_numeric), "{row}");
+}
+
 /// Formats the exit status and output for assertion messages.
 pub(crate) fn printed(output: &Output) -> String {
     format!(

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use lockd_servers::{mariadb, postgres, redis};
 use serde_json::Value;
 
-use crate::common::{assert_gone, descendants, measure, printed, program, run};
+use crate::common::{assert_gone, assert_has_version, descendants, measure, printed, program, run};
 
 const PEERS: [&str; 15] = [
     "lockd",
@@ -28,7 +28,7 @@ const PEERS: [&str; 15] = [
 
 /// Adds default arguments for one short round that is still long enough on a busy machine.
 fn short<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
-    let mut all = vec!["compare", "--warmup=50ms"];
+    let mut all = vec!["compare", "--warmup=50ms", "--jvm-warmup-max=100ms"];
     for option in ["--rounds=1", "--duration=1s"] {
         let name = &option[..=option.find('=').unwrap()];
         if !arguments.iter().any(|argument| argument.starts_with(name)) {
@@ -59,6 +59,12 @@ fn every_peer_is_measured_without_violations() {
     for row in rows {
         assert_eq!(row["workload"], "contended");
         assert_eq!(row["not_measured"], Value::Null, "{row}");
+        assert_has_version(row, &row["peer"]);
+        let is_jvm = row["peer"].as_str().unwrap().starts_with("zookeeper");
+        let steps = row["jvm_warmup"]["cycles_per_s"].as_array().map(Vec::len);
+        assert_eq!(steps, is_jvm.then_some(1), "{row}");
+        let warnings = row["warnings"].to_string();
+        assert_eq!(warnings.contains("raise --jvm-warmup-max"), is_jvm, "{row}");
         let replicated = ["lockd", "etcd", "zookeeper-herd", "zookeeper-curator"];
         assert_eq!(
             row["tokens"],
@@ -79,6 +85,22 @@ fn every_peer_is_measured_without_violations() {
         }
         assert!(round["cpu_us_per_cycle"]["servers"].is_number(), "{row}");
         assert!(round["memory_bytes"]["servers"].as_u64() > Some(0), "{row}");
+    }
+    let progress = String::from_utf8_lossy(&output.stderr);
+    let (before, _) = progress.split_once("round 1 of 1").unwrap();
+    assert_eq!(before.matches("JVM warm-up, ").count(), 2, "{progress}");
+    assert_report_repeats_version_and_warning(&output.stdout);
+}
+
+fn assert_report_repeats_version_and_warning(result: &[u8]) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, result).unwrap();
+    let path = file.path().to_str().unwrap();
+    for arguments in [&["report", path][..], &["report", path, path]] {
+        let text = printed(&run(arguments));
+        for part in ["ZooKeeper 3.", "warm-up was cut short"] {
+            assert!(text.contains(part), "{text}");
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::scene::Trial;
 use super::system::{Accident, System, Way};
 use crate::machine::Machine;
+use crate::peer::version;
 use crate::table::Table;
 
 /// The version of the JSON report's schema. Under the same version, fields may be added but never
@@ -41,6 +42,8 @@ pub struct Row {
     /// The name of the tested system, which says how the lock was taken and how the database row
     /// was reached.
     pub system: String,
+    /// The product and version of the lock service, if it reports one.
+    pub peer_version: Option<String>,
     /// The name of the injected fault.
     pub accident: String,
     /// The number of holders whose lock was granted to the next holder before they had written.
@@ -83,6 +86,7 @@ impl Row {
         let granted = || trials.iter().filter(|trial| trial.granted_meanwhile);
         Row {
             system: system.name(),
+            peer_version: None,
             accident: accident.name(),
             granted_meanwhile: granted().count(),
             lost: trials.iter().map(|trial| trial.lost).sum(),
@@ -136,6 +140,9 @@ impl fmt::Display for Accidents {
         for rows in self.rows.chunk_by(|a, b| a.kind == b.kind) {
             self.write_table(f, rows)?;
         }
+        let measured = self.rows.iter().filter(|row| !row.trials.is_empty());
+        let versions = version::line(measured.map(|row| (row.system.clone(), &row.peer_version)));
+        writeln!(f, "{versions}")?;
         if self.passed() {
             return write!(f, "no write was lost behind the gateway");
         }

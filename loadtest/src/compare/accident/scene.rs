@@ -81,19 +81,20 @@ struct Act {
 }
 
 impl Scene<'_> {
-    /// Injects the fault and returns each trial's outcome.
+    /// Injects the fault and returns the lock service's version and each trial's outcome.
     ///
     /// # Errors
     /// If a process fails or a package is missing.
-    pub(super) async fn play(&self) -> Result<Vec<Trial>, String> {
+    pub(super) async fn play(&self) -> Result<(Option<String>, Vec<Trial>), String> {
         let service = Service::start(self.program, self.directory, self.system, self.accident);
         let service = service.await?;
+        let version = service.servers.version().await;
         let mut stage = self.set(service).await?;
         let played = self.play_on(&mut stage).await;
         if let Some(upstream) = stage.upstream.take() {
             upstream.stop().await.map_err(|error| error.to_string())?;
         }
-        played
+        Ok((version, played?))
     }
 
     /// Creates the rows, and starts a gateway if the system uses one.

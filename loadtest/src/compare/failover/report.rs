@@ -12,7 +12,7 @@ use crate::compare::CompareArgs;
 use crate::compare::times::{in_words, median_min_max, milliseconds};
 use crate::machine::Machine;
 use crate::oracle::Violation;
-use crate::peer::Peer;
+use crate::peer::{Peer, version};
 use crate::table::Table;
 
 /// The version of the JSON report's schema. Under the same version, fields may be added but never
@@ -46,6 +46,8 @@ pub struct Failovers {
 pub struct Row {
     /// The lock service whose cluster was tested.
     pub peer: Peer,
+    /// The product and version of the lock service, if it reports one.
+    pub peer_version: Option<String>,
     /// How the leader was lost.
     pub loss: Fate,
     /// A description of the cluster's timeouts.
@@ -74,6 +76,7 @@ impl Row {
     pub fn new(peer: Peer, loss: Fate, timeouts: Timeouts) -> Row {
         Row {
             peer,
+            peer_version: None,
             loss,
             timeouts: describe(peer, timeouts),
             gaps: Vec::new(),
@@ -165,6 +168,9 @@ impl fmt::Display for Failovers {
                 told.push(&row.peer);
             }
         }
+        let measured = self.rows.iter().filter(|row| !row.gaps.is_empty());
+        let versions = version::line(measured.map(|row| (row.peer.name(), &row.peer_version)));
+        writeln!(f, "{versions}")?;
         self.write_verdict(f)
     }
 }

@@ -3,12 +3,13 @@
 use std::fmt;
 use std::time::Duration;
 
+use lockd_harness::names::Named as _;
 use serde::Serialize;
 
 use crate::compare::CompareArgs;
 use crate::compare::times::{in_words, median_min_max, milliseconds};
 use crate::machine::Machine;
-use crate::peer::Peer;
+use crate::peer::{Peer, version};
 use crate::table::Table;
 
 /// The version of the JSON report's schema. Under the same version, fields may be added but never
@@ -37,6 +38,8 @@ pub struct Takeovers {
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
     pub peer: Peer,
+    /// The product and version of the lock service, if it reports one.
+    pub peer_version: Option<String>,
     /// The killed program: a `lockd` command, or the peer's name for its client library.
     pub holder: String,
     /// Each trial's time from the kill until the successor held the lock, milliseconds.
@@ -52,6 +55,7 @@ impl Row {
     pub(super) fn new(peer: Peer, holder: String) -> Row {
         Row {
             peer,
+            peer_version: None,
             holder,
             times: Vec::new(),
             violations: 0,
@@ -112,6 +116,8 @@ impl fmt::Display for Takeovers {
                 table.note(&row.holder, format!("not measured: {reason}"));
             }
         }
-        write!(f, "{table}")
+        let measured = self.rows.iter().filter(|row| !row.times.is_empty());
+        let versions = version::line(measured.map(|row| (row.peer.name(), &row.peer_version)));
+        write!(f, "{table}\n{versions}")
     }
 }

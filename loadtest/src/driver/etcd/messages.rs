@@ -217,6 +217,8 @@ pub(super) struct Nothing {}
 pub(super) struct StatusResponse {
     #[prost(message, optional, tag = "1")]
     pub(super) header: Option<Header>,
+    #[prost(string, tag = "2")]
+    pub(super) version: String,
     /// The leader's ID, as far as this member knows; 0 if there is none.
     #[prost(uint64, tag = "4")]
     pub(super) leader: u64,
