@@ -58,7 +58,7 @@ pub(crate) struct Legs {
     pub(crate) client: Stream,
     pub(crate) server: Stream,
     /// Whether the server gets its EOF without the closing message of TLS. During a statement,
-    /// MariaDB and MySQL take any unread byte for a sign that their client is still there.
+    /// MariaDB takes any unread byte for a sign that its client is still there.
     pub(crate) omits_close_notify: bool,
     /// The number of bytes that were discarded since [`Legs::leave_client`].
     discarded: Option<usize>,

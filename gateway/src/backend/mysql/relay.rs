@@ -338,7 +338,7 @@ impl Relay {
         self.takes_commands() && self.is_idle() && !self.is_backlogged()
     }
 
-    /// Whether the client's EOF may be passed on, because no command is held back. The server then
+    /// Whether the client's EOF may be passed on, because no command is held back. MariaDB then
     /// drops a statement that waits for a table, as it does without a gateway.
     fn may_close_server(&self) -> bool {
         let is_all_forwarded = self.up.rest().is_empty() && !self.is_within_client_packet();

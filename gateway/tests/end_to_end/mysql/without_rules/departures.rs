@@ -8,12 +8,13 @@ use gateway::config::UpstreamTls;
 use tokio::io::AsyncWriteExt;
 
 use super::{WRITE, job, serve, serve_with, until_gone, writes};
-use crate::common::mysql::{MysqlBed, number, run_all, start_server_with};
+use crate::common::mysql::{MysqlBed, number, require_mariadb, run_all, start_server_with};
 use crate::common::mysql_raw::{RawMysql, query, read_packet};
 use crate::common::{certificate, until};
 
 #[tokio::test]
-async fn a_departed_holders_ddl_stops_waiting_for_its_table() {
+async fn a_departed_holders_ddl_stops_waiting_for_its_table_mariadb_only() {
+    require_mariadb("it keeps such a statement waiting, also without a gateway");
     let dir = tempfile::tempdir().unwrap();
     let tls = certificate(dir.path());
     let files = [("cert.pem", tls.certificate), ("key.pem", tls.key)];
