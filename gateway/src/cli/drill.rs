@@ -482,6 +482,9 @@ impl<'a> Drill<'a> {
         if matches!(end, End::TimedOut) {
             let runs = run.meanwhile(self.scheduled.runs()).await?;
             run.seen.is_cut_short = runs.iter().any(|it| !self.other_runs.contains(it));
+        } else if !end.is_failure() {
+            let runs = run.meanwhile(self.scheduled.bad_runs()).await?;
+            run.seen.hides_bad_run = runs.iter().any(|it| !self.other_runs.contains(it));
         }
         run.stop().await;
         // A stopped job may not release its lock, which the next run or drill needs.

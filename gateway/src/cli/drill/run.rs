@@ -82,6 +82,8 @@ pub(super) struct Seen {
     pub(super) hidden: BTreeSet<String>,
     /// Whether `--timeout` has ended a run of `lockd once`.
     pub(super) is_cut_short: bool,
+    /// Whether the command has succeeded, although a run of `lockd once` in it has not.
+    pub(super) hides_bad_run: bool,
     /// Whether the job had a connection to the database's own port.
     pub(super) is_also_direct: bool,
     /// Whether a statement of the job was still running at the end.
@@ -306,6 +308,7 @@ impl Seen {
         self.has_unread_work |= other.has_unread_work;
         self.hidden.extend(other.hidden);
         self.is_cut_short |= other.is_cut_short;
+        self.hides_bad_run |= other.hides_bad_run;
         self.is_also_direct |= other.is_also_direct;
         self.is_incomplete |= other.is_incomplete;
         add(&mut self.refused, other.refused);

@@ -65,6 +65,16 @@ impl Scheduled {
         Ok(jobs.iter().filter_map(running).map(|it| it.token).collect())
     }
 
+    /// Returns the tokens of the runs that have ended badly, under any name.
+    pub(super) async fn bad_runs(&self) -> Result<Vec<Token>, Failure> {
+        let jobs = self.jobs("").await?;
+        let latest = jobs.iter().filter_map(|job| job.runs.first());
+        Ok(latest
+            .filter(|it| it.result.is_bad())
+            .map(|it| it.token)
+            .collect())
+    }
+
     async fn jobs(&self, prefix: &str) -> Result<Vec<Job>, Failure> {
         if self.operator.is_none() {
             return Ok(Vec::new());

@@ -194,6 +194,13 @@ impl Evidence {
                     .to_owned(),
             );
         }
+        if self.seen.hides_bad_run {
+            reasons.push(
+                "a `lockd once` job failed or timed out, so its later steps were not checked. A \
+                 pipe or a script hides that exit code: mend the job, and repeat the drill"
+                    .to_owned(),
+            );
+        }
         if self.seen.has_unread_work && args.watches_foreign_connections() {
             reasons.push(
                 "the drill has not read the statements of a connection to the gateway that it \

@@ -214,6 +214,15 @@ fn a_line_with_a_calendar_is_drilled_unchanged() {
     let said = trial.expect(&drill, 0, "REFUSED: insert into notes");
     assert!(said.contains("the job gets no standard input"), "{said}");
     expect_rows(&trial, 1);
+
+    let line = format!(r#"{once} sh -c "psql \$LOGIN {INSERT}; exit $1" 2>&1 | cat"#);
+    std::fs::write(trial.directory.path().join("piped.sh"), line).unwrap();
+    trial.expect(
+        "gateway drill job -- sh piped.sh 3",
+        1,
+        "hides that exit code",
+    );
+    trial.expect("gateway drill job -- sh piped.sh 0", 0, "REFUSED");
 }
 
 #[test]

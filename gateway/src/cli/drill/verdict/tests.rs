@@ -14,7 +14,7 @@ use crate::cli::drill::ledger::{Tally, Write, add};
 type Doubt = fn(&mut Seen, &mut Bypasses, &str);
 
 /// The doubts that `--once` and `--skip` heed too.
-const BASIC: [Doubt; 9] = [
+const BASIC: [Doubt; 10] = [
     |it, _, name| commit(it, name, Period::Held, Ticket::Never),
     |it, _, name| commit(it, name, Period::Held, Ticket::OfOtherLock),
     |it, _, name| commit(it, name, Period::Lost, Ticket::Missing),
@@ -23,6 +23,7 @@ const BASIC: [Doubt; 9] = [
     |it, _, _| it.is_also_direct = true,
     |it, _, _| it.is_incomplete = true,
     |it, _, _| it.is_cut_short = true,
+    |it, _, _| it.hides_bad_run = true,
     |_, it, _| it.logins += 1,
 ];
 
