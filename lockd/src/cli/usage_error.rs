@@ -40,6 +40,15 @@ fn remedy(error: &clap::Error, words: &[OsString]) -> Option<String> {
     if of_once && error.kind() == ErrorKind::UnknownArgument && words.windows(2).any(is_unquoted) {
         return Some("put the expression in quotes, as in --cron '0 3 * * *'".to_owned());
     }
+    let is_of_schedule = || {
+        ["'--cron", "'--every"]
+            .iter()
+            .any(|it| error.to_string().contains(it))
+    };
+    if of_once && error.kind() == ErrorKind::ArgumentConflict && is_of_schedule() {
+        let remedy = "give one --cron with --timezone and --late, or --every with --overdue-after";
+        return Some(remedy.to_owned());
+    }
     let meant = [
         ContextKind::SuggestedSubcommand,
         ContextKind::SuggestedArg,

@@ -103,7 +103,7 @@ fn a_wrong_schedule_is_refused_before_the_cell_is_asked() {
         ("--cron @daily --late 0s", "more than 0"),
         ("--cron @daily --late 5M", "`m` for minutes"),
         ("--cron @daily --every 1d", "cannot be used with"),
-        ("--cron @daily --overdue-after 2d", "cannot be used with"),
+        ("--cron @daily --overdue-after 2d", "and --late"),
         ("--every 1d --late 1h", "cannot be used with"),
         ("--every 1d --timezone UTC", "cannot be used with"),
     ] {

@@ -7,6 +7,9 @@ mod loopback;
 
 use std::env;
 use std::ffi::OsStr;
+use std::fs::File;
+use std::io::Read as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use lockd_runtime::status_socket::{self, Answer};
@@ -52,6 +55,7 @@ fn of_program(program: &OsStr, path: &OsStr) -> Option<String> {
         match check_executable(&file) {
             Err(Errno::NOENT | Errno::NOTDIR) => {}
             Err(Errno::ACCESS | Errno::LOOP) => fault = "is not executable",
+            Ok(()) if lacks_interpreter(&file) => fault = "names a missing interpreter after #!",
             Ok(()) | Err(_) => return None,
         }
     }
@@ -67,6 +71,20 @@ fn of_program(program: &OsStr, path: &OsStr) -> Option<String> {
 fn check_executable(file: &Path) -> Result<(), Errno> {
     access(file, Access::EXEC_OK)?;
     file.is_file().then_some(()).ok_or(Errno::ACCESS)
+}
+
+/// Returns whether a script's interpreter is gone, as after the removal of a virtual environment.
+fn lacks_interpreter(script: &Path) -> bool {
+    // Linux reads this much of a script's first line.
+    let mut head = [0; 256];
+    let read = File::open(script).and_then(|mut file| file.read(&mut head));
+    let Some(rest) = read.ok().and(head.strip_prefix(b"#!")) else {
+        return false;
+    };
+    let line = rest.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let mut words = line.split(|byte| b" \t\0".contains(byte));
+    let interpreter = words.find(|word| !word.is_empty()).map(OsStr::from_bytes);
+    interpreter.is_some_and(|it| access(it, Access::EXISTS) == Err(Errno::NOENT))
 }
 
 async fn of_gateway(gateway: Loopback, variable: &str) -> Option<String> {
@@ -117,6 +135,17 @@ mod tests {
         ] {
             let expected = fault.map(|it| format!("the program {} {it}", program.display()));
             assert_eq!(of_program(program.as_os_str(), &path), expected);
+        }
+        for (script, is_doubtful) in [
+            ("#!/bin/sh", false),
+            ("#! /bin/sh -e\n", false),
+            ("#!\nmissing", false),
+            ("#!/removed/venv/bin/python\n", true),
+            ("#!/bin/sh\r\n", true),
+        ] {
+            fs::write(at("b/job"), script).unwrap();
+            let doubt = of_program("job".as_ref(), &path);
+            assert_eq!(doubt.is_some(), is_doubtful, "{script:?}");
         }
         let doubt = of_program("PGPASSWORD=secret".as_ref(), &path).unwrap();
         assert_eq!(doubt, "the program PGPASSWORD.. is not in PATH");

@@ -21,6 +21,15 @@ use lockd_client::protocol::client::runs::Timestamp;
 const FORM: &str = "write a crontab's five fields in quotes (minute, hour, day, month, weekday), \
                     as in '30 3 * * mon-fri', or @hourly, @daily, @weekly, @monthly or @yearly";
 
+/// The name and the values of each field.
+const FIELDS: [(&str, &str); 5] = [
+    ("minute", "0 to 59"),
+    ("hour", "0 to 23"),
+    ("day", "1 to 31"),
+    ("month", "1 to 12 or jan to dec"),
+    ("weekday", "0 to 7 or sun to sat"),
+];
+
 /// An expression that cron and Kubernetes read alike.
 #[derive(Clone, Debug)]
 pub(super) struct Expression {
@@ -45,7 +54,7 @@ impl FromStr for Expression {
             [name] => parser.parse(name).map_err(|_| FORM.to_owned()),
             [_, _, _, _, _] => parser
                 .parse(&fields.join(" "))
-                .map_err(|error| format!("{}; {FORM}", error.to_string().trim_end_matches('.'))),
+                .map_err(|_| blame_field(parser, &fields)),
             _ => Err(format!("it has {} fields; {FORM}", fields.len())),
         }?;
         // croner has replaced all names with numbers.
@@ -75,6 +84,21 @@ impl FromStr for Expression {
             times: Box::new(times),
         })
     }
+}
+
+/// Finds the wrong one of five fields by parsing each alone, because croner's errors name none.
+fn blame_field(parser: CronParser, fields: &[&str]) -> String {
+    for (at, (field, (name, values))) in fields.iter().zip(FIELDS).enumerate() {
+        let mut alone = ["*"; 5];
+        alone[at] = *field;
+        if parser.parse(&alone.join(" ")).is_err() {
+            return format!(
+                "the {name} `{field}` is not valid: write {values}, a list such as 1,5, a rising \
+                 range such as 1-5, or a step such as */2"
+            );
+        }
+    }
+    FORM.to_owned()
 }
 
 /// An expression with its time zone.
