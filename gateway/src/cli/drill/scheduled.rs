@@ -29,7 +29,8 @@ impl Scheduled {
     pub(super) async fn end_lease(&self, lock: &str) -> Result<(), Failure> {
         let jobs = self.jobs(lock).await?;
         let job = jobs.iter().find(|job| job.name.as_str() == lock);
-        let Some(run) = job.and_then(running) else {
+        // A command that was killed after recording its end has not released the lock either.
+        let Some(run) = job.and_then(|job| job.runs.first()) else {
             return Ok(());
         };
         let detail = self.cell.who(lock).await.map_err(failed)?;

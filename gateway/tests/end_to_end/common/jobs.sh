@@ -8,7 +8,7 @@ if [[ $DIRECT == postgres* ]]; then
   ADMIN=postgres
   client() { psql -Xq -v ON_ERROR_STOP=1 -h 127.0.0.1 -p "$1" -U "$2" "$3" >/dev/null; }
   stale() { plain "begin; set local fence.ticket = '$LOCKD_TICKET'; $1; commit"; }
-  ping() { pg_isready -q -h 127.0.0.1 -p "$GATE" -U "$ADMIN" -d shop; }
+  ping() { pg_isready -t 120 -h 127.0.0.1 -p "$GATE" -U "$ADMIN" -d shop; }
   abandon() {
     printf '\0\0\0\45\0\3\0\0user\0postgres\0database\0shop\0\0' >"/dev/tcp/127.0.0.1/$GATE"
   }
