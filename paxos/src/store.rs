@@ -189,7 +189,7 @@ mod tests;
 pub use error::StoreError;
 pub use file_store::{FileStore, StoredNumbers};
 pub use files::{DataFile, Files};
-pub use os_files::OsFiles;
+pub use os_files::{DirectoryLock, OsFiles};
 pub use report::{Damage, Report};
 pub use scrub::{Scrub, Scrubbed};
 pub use snapshot::{IncomingSnapshot, SnapshotReader, SnapshotWriter, Snapshots};

@@ -36,9 +36,21 @@ impl OsFiles {
     }
 }
 
+/// The lock on a store's directory, which is released on drop.
+#[derive(Debug)]
+pub struct DirectoryLock(File);
+
+impl Drop for DirectoryLock {
+    fn drop(&mut self) {
+        // Closing is not enough. A process that another thread is starting has a copy of the
+        // descriptor until its `exec`, and would keep the lock that long.
+        let _ = self.0.unlock();
+    }
+}
+
 impl Files for OsFiles {
     type File = File;
-    type Lock = File;
+    type Lock = DirectoryLock;
 
     fn path(&self, name: &str) -> PathBuf {
         if name.is_empty() {
@@ -64,7 +76,7 @@ impl Files for OsFiles {
         File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
     }
 
-    fn lock(&self) -> io::Result<File> {
+    fn lock(&self) -> io::Result<DirectoryLock> {
         let path = self.path(LOCK_FILE);
         let file = OpenOptions::new()
             .read(true)
@@ -73,7 +85,7 @@ impl Files for OsFiles {
             .truncate(false)
             .open(path)?;
         match file.try_lock() {
-            Ok(()) => Ok(file),
+            Ok(()) => Ok(DirectoryLock(file)),
             Err(TryLockError::WouldBlock) => Err(ErrorKind::WouldBlock.into()),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -168,5 +180,21 @@ impl DataFile for File {
         // they are evicted.
         #[cfg(target_os = "linux")]
         let _ = rustix::fs::fadvise(self, 0, None, rustix::fs::Advice::DontNeed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dropped_lock_is_free_although_its_descriptor_was_inherited() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = OsFiles::new(directory.path());
+        let lock = files.lock().unwrap();
+        let _inherited = lock.0.try_clone().unwrap();
+        assert_eq!(files.lock().unwrap_err().kind(), ErrorKind::WouldBlock);
+        drop(lock);
+        files.lock().unwrap();
     }
 }
