@@ -15,10 +15,18 @@ const VERSION_MIN: [u32; 2] = [1, 26];
 
 const STATICCHECK: &str = "honnef.co/go/tools/cmd/staticcheck@v0.8.2";
 
+/// The build flags of linters and tests. With equal flags, each library is compiled only once.
+const FLAGS: &str = "-race -gcflags=all=-dwarf=false -ldflags=-w";
+
 /// Checks the Go client's module and its test module, with `variables` set for every child process.
 pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
     check_version()?;
-    let workshop = Workshop::new("go", variables)?;
+    let mut workshop = Workshop::new("go", variables)?;
+    let tools = workshop.directory.join("bin");
+    workshop.variables.push(("GOBIN", tools.clone().into()));
+    workshop.run("go", &["install", STATICCHECK], &workshop.package)?;
+    let flags = format!("{} {FLAGS}", setting("GOFLAGS")?);
+    workshop.variables.push(("GOFLAGS", flags.into()));
     // gofmt succeeds even if it lists files that need formatting.
     let format = r#"files=$(gofmt -l .) && echo "$files" && test -z "$files""#;
     // The test module builds and runs the example.
@@ -29,19 +37,23 @@ pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
     for module in [workshop.package.clone(), workshop.package.join("tests")] {
         let go = |arguments: &[&str]| workshop.run("go", arguments, &module);
         go(&["vet", "./..."])?;
-        go(&["run", STATICCHECK, "./..."])?;
+        workshop.run(tools.join("staticcheck"), &["./..."], &module)?;
         // Disable Go's cache of test results, which would not notice that `lockd` or `gateway` has
-        // changed.
-        go(&["test", "-race", "-count=1", "-timeout=30m", "./..."])?;
+        // changed. All of vet's checks have run above.
+        go(&["test", "-vet=off", "-count=1", "-timeout=30m", "./..."])?;
     }
     Ok(())
 }
 
-pub(crate) fn check_version() -> Result<(), Failure> {
-    let output = Command::new("go").args(["env", "GOVERSION"]).output();
+/// Returns a value of `go env`.
+fn setting(name: &str) -> Result<String, Failure> {
+    let output = Command::new("go").args(["env", name]).output();
     let output = output.map_err(|error| Failure(format!("`go` did not start: {error}")))?;
-    let version = String::from_utf8_lossy(&output.stdout);
-    let version = version.trim();
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+pub(crate) fn check_version() -> Result<(), Failure> {
+    let version = setting("GOVERSION")?;
     let numbers = version.split(|c: char| !c.is_ascii_digit());
     let numbers: Vec<u32> = numbers.flat_map(str::parse).collect();
     if numbers[..] < VERSION_MIN[..] {
