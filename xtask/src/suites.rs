@@ -254,6 +254,20 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_native_modules_share_their_dependencies() {
+        let [python, node] = ["python", "node"].map(|language| {
+            let manifest = format!("--manifest-path=lockd/client/{language}/Cargo.toml");
+            tree(&[&manifest, "--locked"]).replace(" (*)", "")
+        });
+        for line in python.lines() {
+            let package = line.split_inclusive('[').next().unwrap();
+            let is_common = node.lines().any(|it| it.starts_with(package));
+            let is_equal = node.lines().any(|it| it == line);
+            assert!(is_equal || !is_common, "Node.js has other features: {line}");
+        }
+    }
+
     /// Returns whether the tree's rustls has the features `ring` and `aws_lc_rs`.
     fn providers(tree: &str) -> [bool; 2] {
         let rustls = tree.lines().find(|line| line.starts_with("rustls v"));
