@@ -23,7 +23,7 @@
 //! * [`scrubbing`]: when the store is read again, and how fast.
 //! * [`replay`]: a state that follows the log.
 //! * [`metrics`]: metrics. `spans`: trace events.
-//! * `work`: the I/O that a turn requests.
+//! * `work`: the I/O that a turn requests. `storage`: the results of disk I/O.
 
 mod abandoned;
 pub mod address_book;
@@ -51,6 +51,7 @@ mod releases;
 pub mod replay;
 pub mod scrubbing;
 mod spans;
+mod storage;
 mod succession;
 #[cfg(test)]
 mod tests;
@@ -62,12 +63,10 @@ mod work;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use lockd_protocol::ticket::Signer;
 use lockd_protocol::{CellId, NodeId};
 use paxos::{
-    Ballot, Entry, Epoch, Input, LoadId, Membership, Message, Output, PersistId, Replica, Slot,
-    SnapshotMeta, Time,
+    Ballot, Entry, Epoch, Input, Membership, Message, Output, Replica, Slot, SnapshotMeta, Time,
 };
 
 use crate::limits::{LEADER_DOUBT, QUERIES_PER_TURN_MAX};
@@ -75,7 +74,7 @@ use crate::state::{Effect, State};
 use address_book::AddressBook;
 use answers::OwnQuestion;
 use clients::{Clients, ConnectionId, Outgoing};
-use compaction::{CompactFailure, Compaction, CompactionBounds};
+use compaction::{Compaction, CompactionBounds};
 use expiries::LogRate;
 use gathering::Gathering;
 use history::HistoryBounds;
@@ -85,6 +84,7 @@ use metrics::Counts;
 use proposals::Proposals;
 use quota::Quotas;
 use replay::{Replay, apply_entry};
+use storage::Damage;
 use watching::Watching;
 pub use work::{Chunk, ChunkLoad, Load, Work};
 
@@ -191,13 +191,6 @@ pub struct Core {
     fatal: Option<Fatal>,
 }
 
-/// Counts the damaged places found and repaired on this node's disk since the node started.
-#[derive(Clone, Copy, Debug, Default)]
-struct Damage {
-    found: u64,
-    repaired: u64,
-}
-
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl Core {
     /// Creates a node from its replica and from `replay`, the state after all log entries that are
@@ -289,97 +282,6 @@ impl Core {
         self.counts.hear(&message);
         let from = paxos::NodeId(from.0);
         self.replica.handle(now, Input::Message { from, message });
-    }
-
-    /// Reports that a write is durable.
-    pub fn persisted(&mut self, now: Time, id: PersistId) {
-        self.replica.handle(now, Input::Persisted(id));
-    }
-
-    /// Delivers entries that were read from the log.
-    pub fn loaded(&mut self, now: Time, id: LoadId, entries: Vec<Entry>) {
-        self.replica.handle(now, Input::Loaded { id, entries });
-    }
-
-    /// Reports that the decided entry of this slot cannot be read from the log.
-    pub fn damaged(&mut self, now: Time, slot: Slot) {
-        self.damage_found(1);
-        self.replica.handle(now, Input::Damaged(slot));
-        // The only member has no peer to fetch the entry from, so it saves its state instead.
-        if self.membership.members.len() == 1 && self.compaction.needs(slot) {
-            self.compaction.snapshot_damaged();
-        }
-    }
-
-    /// Reports that the last snapshot is unreadable and must be replaced.
-    pub fn snapshot_damaged(&mut self) {
-        if self.compaction.snapshot_damaged() {
-            self.damage_found(1);
-        }
-    }
-
-    fn snapshot_replaced(&mut self, damaged: bool) {
-        if damaged {
-            self.damage.repaired += 1;
-            tracing::info!(
-                "the damaged snapshot was replaced with an intact one on this node's disk"
-            );
-        }
-    }
-
-    /// Adds to the count of damaged places on the disk, for damage that no other method of the core
-    /// has reported.
-    pub fn damage_found(&mut self, places: u64) {
-        self.damage.found += places;
-    }
-
-    /// Delivers bytes read from a snapshot; empty if the snapshot is gone or damaged there.
-    pub fn chunk_loaded(&mut self, now: Time, id: LoadId, bytes: Bytes) {
-        self.replica.handle(now, Input::ChunkLoaded { id, bytes });
-    }
-
-    /// Reports that the first `stored` bytes of a peer's snapshot are stored.
-    pub fn chunk_stored(&mut self, now: Time, meta: SnapshotMeta, stored: u64) {
-        self.replica
-            .handle(now, Input::ChunkStored { meta, stored });
-    }
-
-    /// Delivers the state of a peer's snapshot that is complete, durable and verified.
-    pub fn snapshot_ready(&mut self, now: Time, meta: SnapshotMeta, state: Box<State>) {
-        self.ready = Some((meta.clone(), state));
-        self.replica.handle(now, Input::SnapshotReady(meta.clone()));
-        // If the snapshot only replaces a damaged part of the log, the node keeps its lock state
-        // and just records the new snapshot.
-        if self.replica.status().snapshot.as_ref() == Some(&meta) {
-            let mended = self.compaction.replace(meta);
-            self.snapshot_replaced(mended);
-        }
-    }
-
-    /// Reports that the snapshot which the core asked its driver to make is durable and verified.
-    pub fn snapshot_taken(&mut self, now: Time, meta: SnapshotMeta) {
-        tracing::info!(slot = meta.slot.0, bytes = meta.bytes, "took a snapshot");
-        let mended = self.compaction.made(meta.clone());
-        self.snapshot_replaced(mended);
-        self.replica.handle(now, Input::SnapshotTaken(meta));
-    }
-
-    /// Reports that the driver failed to make the snapshot that the core asked for.
-    pub fn compact_failed(&mut self, now: Time, failure: &CompactFailure) {
-        tracing::warn!(
-            ?failure,
-            "could not take a snapshot of the lock state, so the log is not shortened yet and uses \
-             more disk space; retrying later"
-        );
-        if self.compaction.failed(now, failure) {
-            self.damage_found(1);
-        }
-    }
-
-    /// Reports that the lock state on disk and the one in memory differ at this log slot, which is
-    /// fatal.
-    pub fn diverged(&mut self, slot: Slot) {
-        self.fatal = Some(Fatal::Diverged { slot: slot.0 });
     }
 
     /// Takes the bytes that wait to be written to a client; `spare` becomes the connection's next
@@ -546,27 +448,6 @@ impl Core {
             }
         }
         any
-    }
-
-    /// Replaces the node's lock state with a peer's snapshot, and returns the old state.
-    fn install(&mut self, meta: SnapshotMeta) -> Option<Box<State>> {
-        let ready = self.ready.take_if(|(ready, _)| *ready == meta);
-        let Some((meta, state)) = ready else {
-            self.fatal = Some(Fatal::NotAtHand { slot: meta.slot.0 });
-            return None;
-        };
-        tracing::info!(
-            slot = meta.slot.0,
-            bytes = meta.bytes,
-            "installed a peer's snapshot of the lock state on this node to bring it up to date; no \
-             action is needed"
-        );
-        self.applied = meta.slot;
-        self.origin = meta.origin;
-        self.compaction.installed(meta.membership);
-        let old = std::mem::replace(&mut self.state, *state);
-        self.watching.start_fresh(self.state.last_event());
-        Some(Box::new(old))
     }
 
     fn apply(&mut self, now: Time, entry: &Entry) {

@@ -6,6 +6,7 @@ use compaction::Base;
 use paxos::message::{Body, Offer};
 
 use crate::limits::COMPACT_RETRY;
+use crate::node::compaction::CompactFailure;
 
 const NOW: Time = Time(1_000_000);
 
