@@ -3,11 +3,13 @@
 
 mod background;
 pub(super) mod control;
+mod database;
 pub(super) mod directory;
 pub(super) mod handshake;
 mod mysql;
 mod origin;
 mod postgres;
+mod removal;
 pub(super) mod survey;
 
 use std::net::{SocketAddr, TcpListener};
@@ -18,7 +20,7 @@ use lockd_server::dev::DevCell;
 use lockd_server::provision::init::{InitOptions, Predecessor};
 use tempfile::TempDir;
 
-use self::control::Database;
+use self::database::Database;
 use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE, output, uninstall};
 use crate::config::{Config, ConfigError, PostgresUrl, Upstream};
 use crate::process;
@@ -120,7 +122,7 @@ impl DevArgs {
         };
         let highest = match (&upstream, &own) {
             _ if self.uninstall => {
-                origin::require_removable(&upstream, self.mysql.as_deref())?;
+                removal::require_removable(&upstream, self.mysql.as_deref())?;
                 return uninstall::from(own, &file, false, self.mysql.as_deref());
             }
             (Upstream::Postgres(config), _) => postgres::install(config, self.ignore_publications)?,

@@ -10,9 +10,9 @@ use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, lookup_host};
 
-use super::control::{self, Database};
+use super::database::Database;
 use super::directory::{self, DRILL_SOCKET, LOG, Server, State};
-use super::{failed, handshake};
+use super::{control, failed, handshake};
 use crate::cli::{CONFIG, Failure, UNREACHABLE, output, runtime};
 use crate::config::Config;
 use crate::process::{self, Ends};

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
+use super::database::Database;
 use super::{mysql, postgres, survey};
-use crate::config::{MysqlConfig, PostgresConfig};
 
 pub(super) const SOCKET: &str = ".lockd-dev/admit.sock";
 
@@ -17,13 +17,6 @@ const SURVEY: &str = "survey";
 /// The request for the number of direct logins, which 0.5.0 has in place of a survey.
 const LOGINS: &str = "logins";
 const ADMITTED: &str = "admitted";
-
-/// The database behind a background gateway, with the login of its administrator.
-#[derive(Clone)]
-pub(super) enum Database {
-    Postgres(Box<PostgresConfig>),
-    Mysql(Box<MysqlConfig>),
-}
 
 /// Has the gateway present a ticket to the database.
 #[cfg(target_os = "linux")]

@@ -1,8 +1,6 @@
 //! Tells the fence of a trial from one that `gateway install` has made, on which jobs may rely.
 
-use super::{mysql, postgres};
-use crate::cli::{CONFIG, Failure, uninstall};
-use crate::config::Upstream;
+use crate::cli::{CONFIG, Failure};
 
 /// The command that has made a server's fence.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,34 +41,6 @@ impl Origin {
     }
 }
 
-/// Fails unless the fence belongs to a trial that has ended. `upstream` has the administrator's
-/// login.
-pub(super) fn require_removable(
-    upstream: &Upstream,
-    admin_url: Option<&str>,
-) -> Result<(), Failure> {
-    let origin = match upstream {
-        Upstream::Postgres(config) => postgres::existing(config)?.origin,
-        Upstream::Mysql(config) => mysql::existing(config)?.origin,
-        _ => Origin::Other,
-    };
-    if origin == Origin::Other {
-        return Err(refusal(
-            "the schema fence is not from a trial, or `gateway install` has taken it over, so jobs \
-             may rely on it. Nothing was changed. To remove a fence anyway, run `gateway \
-             uninstall` with its configuration"
-                .to_owned(),
-        ));
-    }
-    match uninstall::connected_gateways(upstream, admin_url)? {
-        None => Ok(()),
-        Some(gateways) => Err(refusal(format!(
-            "a gateway is still connected ({gateways}), and needs the fence. Nothing was changed. \
-             Stop that gateway first"
-        ))),
-    }
-}
-
 /// The state of a server before a trial.
 pub(super) struct Existing {
     pub(super) origin: Origin,
@@ -79,7 +49,7 @@ pub(super) struct Existing {
     pub(super) has_guards: bool,
 }
 
-fn refusal(message: String) -> Failure {
+pub(super) fn refusal(message: String) -> Failure {
     Failure {
         code: CONFIG,
         message,

@@ -12,7 +12,7 @@ use mysql_async::{Conn, Row};
 use serde::{Deserialize, Serialize};
 use tokio_postgres::error::SqlState;
 
-use super::control::Database;
+use super::database::Database;
 use super::postgres::describe;
 use crate::backend::mysql::connection;
 use crate::backend::postgres::install::administrator;

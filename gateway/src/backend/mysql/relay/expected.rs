@@ -5,8 +5,7 @@
 
 use std::collections::VecDeque;
 
-use super::lifetime::{Forecast, Results};
-use super::own_commands::Own;
+use super::lifetime::{Forecast, Own, Results};
 use crate::backend::mysql::wire::packet::Header;
 use crate::backend::mysql::wire::response::Response;
 

@@ -2,8 +2,7 @@
 //! commands wait in the buffer until the previous answer is complete.
 
 use super::expected::{Sender, Turn};
-use super::lifetime::{Input, Step};
-use super::own_commands::{BEGIN, Own};
+use super::lifetime::{BEGIN, Input, Own, Step};
 use super::scope::Scope;
 use super::{Event, Phase, Position, Relay};
 use crate::admission::login::UserName;

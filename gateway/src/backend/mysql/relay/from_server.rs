@@ -2,8 +2,7 @@
 //! answer to the session's `lifetime`. A packet that does not fit ends the session.
 
 use super::expected::{Entry, Sender, Turn};
-use super::lifetime::Input;
-use super::own_commands::Own;
+use super::lifetime::{Input, Own};
 use super::scope::Scope;
 use super::{Event, Phase, Relay};
 use crate::backend::mysql::wire::messages::ServerRefusal;

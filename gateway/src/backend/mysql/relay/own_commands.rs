@@ -1,59 +1,11 @@
-//! The gateway's own commands on a client's connection. The client sees neither these nor their
-//! answers.
+//! Sends the gateway's own commands on a client's connection, one at a time.
 
 use super::Relay;
 use super::expected::Sender;
-use super::lifetime::Failure;
+use super::lifetime::Own;
 use crate::backend::mysql::wire::command::{PING, query};
 use crate::backend::mysql::wire::packet::packet;
 use crate::backend::mysql::wire::response::Response;
-use crate::fence::refusal::Refusal;
-
-pub(super) const BEGIN: &str = "start transaction";
-
-#[derive(Clone, Debug)]
-pub(super) enum Own {
-    /// Sends a `BEGIN` that the gateway has answered already.
-    Begin,
-    /// Asks whether the tickets' transaction has survived an error.
-    Recover(Box<Failure>),
-    /// Asks for the status flags, which an earlier error did not have.
-    Refresh,
-    AskIsolation,
-    /// Rolls back for a successor, and opens an empty transaction. The client still believes in its
-    /// transaction, and has to end it itself.
-    Undo,
-    /// Releases the session's `GET_LOCK` locks. Migration tools take one beside their ticket, and
-    /// it would block the successor.
-    ReleaseNamedLocks(Refusal),
-    /// Rolls back a transaction that has lost its tickets.
-    Abandon,
-    SetScope,
-    /// Tells the triggers whether to ignore the session's registration.
-    Disown(bool),
-}
-
-impl Own {
-    /// Returns the command's SQL, or `None` for a ping, which does not clear the last statement's
-    /// warnings. The queries have a `LIMIT` and a cast, so that the session's `sql_select_limit`
-    /// and `character_set_results` cannot change their answers.
-    pub(super) fn sql(&self) -> Option<&'static str> {
-        Some(match self {
-            Own::Recover(_) | Own::Refresh => return None,
-            Own::Begin => BEGIN,
-            Own::AskIsolation => {
-                "select cast(/*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ as binary) \
-                 limit 1"
-            }
-            Own::Undo => "rollback and chain no release",
-            Own::ReleaseNamedLocks(_) => "select cast(release_all_locks() as binary) limit 1",
-            Own::Abandon => "rollback and no chain no release",
-            Own::SetScope => "set @fence_scope = 'transaction'",
-            Own::Disown(true) => "set @fence_released = 1",
-            Own::Disown(false) => "set @fence_released = null",
-        })
-    }
-}
 
 impl Relay {
     /// Sends a command as soon as the server has answered all earlier ones.

@@ -30,7 +30,7 @@ pub(crate) use self::calls::Call;
 use self::links::{Lenders, Link, forsake};
 pub(crate) use self::values::{columns, get, server_error, signed};
 use self::values::{ends_connection, mark};
-use super::incarnation::Incarnation;
+use super::incarnation::{Backend, Incarnation};
 use super::remembered::RememberedPasses;
 use super::roster::{Roster, Stamp};
 use crate::backend::postgres::wire::binding::AsItIs;
@@ -72,15 +72,6 @@ pub(crate) const FIND_PIN: &str = "
                and g.tgenabled in ('A', 'O'))
        and exists (select from pg_proc r where r.pronamespace = f.oid and r.proname = 'is_guarded'
              and substring(r.prosrc from '-- revision ([0-9]{1,6})')::int >= 6)";
-
-/// A backend that serves a client, as the server knows it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Backend {
-    pub(crate) server: Incarnation,
-    pub(crate) pid: i32,
-    pub(crate) started: SystemTime,
-    pub(crate) port: i32,
-}
 
 /// The server's description of a backend.
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,6 @@
 //! Decides whether a client's session can be fenced, and finds its backend.
 
-use super::admin::Backend;
-use super::incarnation::{self, Reached};
+use super::incarnation::{self, Backend, Reached};
 use crate::backend::postgres::Gateway;
 use crate::fence::refusal::Refusal;
 

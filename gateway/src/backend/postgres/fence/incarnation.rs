@@ -1,8 +1,9 @@
-//! Identifies the server that a connection has reached.
+//! Identifies the server and the backend that a connection has reached.
 //!
 //! A name or a load balancer may lead a client's connection to another server than the gateway's
 //! own connections. An admission there would not shut older holders out of the client's server.
 
+use std::time::SystemTime;
 use std::{fmt, io};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -33,6 +34,15 @@ pub(crate) struct Reached {
     pub(crate) server: Incarnation,
     pub(crate) pid: i32,
     /// The client's port; -1 for a Unix socket.
+    pub(crate) port: i32,
+}
+
+/// A backend that serves a client, as the server knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Backend {
+    pub(crate) server: Incarnation,
+    pub(crate) pid: i32,
+    pub(crate) started: SystemTime,
     pub(crate) port: i32,
 }
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use tokio::time::{sleep, timeout};
 
-use super::admin::{Admin, Backend, Call, get};
-use super::incarnation::Incarnation;
+use super::admin::{Admin, Call, get};
+use super::incarnation::{Backend, Incarnation};
 use super::roster::Handle;
 use crate::backend::postgres::Gateway;
 use crate::backend::postgres::wire::startup;

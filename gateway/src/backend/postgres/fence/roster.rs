@@ -17,8 +17,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::admin::Backend;
-use super::incarnation::Incarnation;
+use super::incarnation::{Backend, Incarnation};
 
 /// Identifies the storage of a fence's registrations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,10 +3,9 @@
 
 use std::sync::Arc;
 
-use super::admin::Backend;
 use super::admin::batches::Registration;
 use super::identity::Facts;
-use super::incarnation::Incarnation;
+use super::incarnation::{Backend, Incarnation};
 use super::remembered::Origin;
 use super::roster::Handle;
 use crate::admission::login::FencedLogin;

@@ -9,10 +9,10 @@ use std::time::Instant;
 
 use tokio_postgres::types::ToSql;
 
-use super::{Admin, Backend, Call, ELSEWHERE, get, signed};
+use super::{Admin, Call, ELSEWHERE, get, signed};
 use crate::admission::batch::{Batching, Queue};
 use crate::backend::postgres::Gateway;
-use crate::backend::postgres::fence::incarnation::Incarnation;
+use crate::backend::postgres::fence::incarnation::{Backend, Incarnation};
 use crate::fence::set::VerifiedTicket;
 use crate::limits::BATCH_FAILURE_PAUSE;
 use crate::net::upstream::CallError;
