@@ -164,8 +164,11 @@ async fn forward(
     }
     let mut gateway = TcpStream::connect(gateway).await?;
     gateway.set_nodelay(true)?;
-    if is_drilling && matches!(server, Server::Postgres) {
-        handshake::relay_authentication(&mut client, &mut gateway).await?;
+    if is_drilling
+        && matches!(server, Server::Postgres)
+        && !handshake::relay_authentication(&mut client, &mut gateway).await?
+    {
+        return Err(io::ErrorKind::BrokenPipe.into());
     }
     copy_bidirectional(&mut client, &mut gateway).await
 }

@@ -17,16 +17,18 @@ const UNANSWERED: [u32; 2] = [0, 12];
 
 /// Relays a login, and waits for the gateway's answers even if the client has gone. Otherwise the
 /// server could count a session that the gateway has given up, which would look like a bypass.
-pub(super) async fn relay_authentication(
-    client: &mut TcpStream,
+///
+/// Returns whether the last answer could be written to the client.
+pub(in crate::cli) async fn relay_authentication(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
     gateway: &mut TcpStream,
-) -> io::Result<()> {
+) -> io::Result<bool> {
     relay_startup(client, gateway).await?;
     loop {
         let (kind, body) = read_message(gateway).await?;
         let delivered = client.write_all(&message(kind, &body)).await;
         if kind == backend::READY_FOR_QUERY {
-            return delivered;
+            return Ok(delivered.is_ok());
         } else if is_challenge(kind, &body) {
             let (kind, body) = read_message(client).await?;
             gateway.write_all(&message(kind, &body)).await?;

@@ -16,11 +16,9 @@ use self::dialog::Dialog;
 pub(super) use self::sql::tokens;
 use super::ledger::{Ledger, Lock, Period};
 use super::tap::{Observer, Sent};
-use crate::backend::postgres::wire::messages::{
-    HEADER_BYTES, backend, c_string, frontend, message,
-};
+use crate::backend::postgres::wire::messages::{HEADER_BYTES, c_string, frontend, message};
 use crate::backend::postgres::wire::startup::Startup;
-use crate::cli::dev::handshake::{is_challenge, read_message, relay_startup};
+use crate::cli::dev::handshake::{read_message, relay_authentication, relay_startup};
 
 /// Relays a connection until the gateway closes it.
 pub(super) async fn relay(mut client: UnixStream, observer: Arc<Observer>) -> io::Result<()> {
@@ -86,26 +84,16 @@ pub(super) async fn relay(mut client: UnixStream, observer: Arc<Observer>) -> io
     Ok(())
 }
 
-/// Connects to the gateway, and relays a login. Waits for the gateway's answers even if the client
-/// has gone, or the server's count of sessions would suggest a bypass.
+/// Connects to the gateway, and relays a login. Succeeds even if the client has gone, because it
+/// may have sent statements ahead.
 pub(super) async fn open_untapped(
     client: &mut UnixStream,
     gateway: SocketAddr,
 ) -> io::Result<TcpStream> {
     let mut gateway = TcpStream::connect(gateway).await?;
     gateway.set_nodelay(true)?;
-    relay_startup(client, &mut gateway).await?;
-    loop {
-        let (kind, body) = read_message(&mut gateway).await?;
-        let _ = client.write_all(&message(kind, &body)).await;
-        if kind == backend::READY_FOR_QUERY {
-            return Ok(gateway);
-        } else if is_challenge(kind, &body) {
-            gateway
-                .write_all(&read_untapped(client).await?.bytes)
-                .await?;
-        }
-    }
+    relay_authentication(client, &mut gateway).await?;
+    Ok(gateway)
 }
 
 /// Reads a client's next message, without interpreting its SQL.
