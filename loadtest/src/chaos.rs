@@ -4,7 +4,7 @@
 //! - `plan`: draws a run's faults from its seed. Pure.
 //! - `stage`: the processes and their controls; `clients`: the client processes among them.
 //! - `operator`: runs `lockd` commands; `joining`: node replacement.
-//! - `network`: carries every packet; `disk`: slow, failing or full disks; `backup`: disk
+//! - `network`: carries every packet; `disk`: disks small enough to fill; `backup`: disk
 //!   rollbacks; `freezer`: pauses processes without a signal.
 //! - `director`: executes the plan; `breaking`: an operator task that breaks locks.
 //! - `worker`: a client process; `history`: its record of calls and answers.

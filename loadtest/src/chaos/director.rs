@@ -20,13 +20,13 @@ use std::time::Duration;
 
 use lockd_harness::names::Named as _;
 use lockd_protocol::NodeId;
+use lockd_servers::disk::SyncFault;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, sleep};
 
 use super::backup::Backup;
 use super::breaking::break_locks;
-use super::disk::SyncFault;
 use super::freezer::Frozen;
 use super::joining::Joined;
 use super::judge::Restore;

@@ -1,87 +1,10 @@
-//! Slow, failing and full disks for running nodes.
+//! Gives a node a disk that is small enough to fill.
 
-use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::thread::JoinHandle;
+use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use paxos::store::FileStore;
-use rustix::process::{Pid, Signal, kill_process};
-
-/// The thread of a node that writes its log.
-const DISK_THREAD: &str = "lockd-disk";
-
-/// A fault injected into the syncs of a node's log. Ends on drop.
-pub(super) struct SyncFault {
-    strace: Child,
-    /// The thread that counts the affected syncs until strace exits.
-    counter: Option<JoinHandle<usize>>,
-}
-
-impl SyncFault {
-    /// Attaches strace to the node. `fault` uses strace's injection syntax, like
-    /// `error=EIO:when=3`.
-    ///
-    /// # Errors
-    /// If strace cannot start or attach. The message says how to fix that.
-    pub(super) fn inject(process: u32, fault: &str) -> Result<SyncFault, String> {
-        let thread =
-            thread_of(process).ok_or("cannot find the thread that writes the node's log")?;
-        let inject = format!("inject=fdatasync:{fault}");
-        let strace = Command::new("strace")
-            .args(["-e", "trace=fdatasync", "-e", &inject, "-p", &thread])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn();
-        let mut strace = strace.map_err(|error| {
-            format!("cannot start strace ({error}): run `apt-get install strace`")
-        })?;
-        let mut counter = None;
-        if let Some(said) = strace.stderr.take() {
-            let mut lines = BufReader::new(said).lines().map_while(Result::ok);
-            let first = lines.next().unwrap_or_default();
-            if !first.contains("attached") {
-                // Ignore a failure to kill strace, which has exited or is about to.
-                let _ = strace.kill();
-                let _ = strace.wait();
-                return Err(format!(
-                    "strace cannot attach to the node ({first}): stop any other tracer, and in a \
-                     container add CAP_SYS_PTRACE"
-                ));
-            }
-            let meets = |line: &String| line.contains("(INJECTED)") || line.contains("(DELAYED)");
-            counter = Some(std::thread::spawn(move || lines.filter(meets).count()));
-        }
-        Ok(SyncFault { strace, counter })
-    }
-
-    /// Ends the fault, and returns the number of syncs that it affected.
-    pub(super) fn end(mut self) -> usize {
-        let counter = self.counter.take();
-        drop(self);
-        counter.and_then(|counter| counter.join().ok()).unwrap_or(0)
-    }
-}
-
-impl Drop for SyncFault {
-    fn drop(&mut self) {
-        // SIGTERM makes strace detach. If the node has exited, strace has too.
-        let pid = i32::try_from(self.strace.id()).ok().and_then(Pid::from_raw);
-        let _ = pid.map(|pid| kill_process(pid, Signal::TERM));
-        let _ = self.strace.wait();
-    }
-}
-
-fn thread_of(process: u32) -> Option<String> {
-    let tasks = std::fs::read_dir(format!("/proc/{process}/task")).ok()?;
-    let named = tasks.filter_map(Result::ok).find(|task| {
-        let command = std::fs::read_to_string(task.path().join("comm"));
-        command.is_ok_and(|command| command.trim_end() == DISK_THREAD)
-    });
-    named?.file_name().into_string().ok()
-}
 
 /// A small tmpfs mounted over a node's directory, with the directory's contents. Needs a private
 /// mount namespace, and is unmounted on drop.
@@ -110,28 +33,8 @@ impl SmallDisk {
         Ok(disk)
     }
 
-    /// Fills all free space.
-    ///
-    /// # Errors
-    /// If the filler file cannot be created.
-    pub(super) fn fill(&self) -> std::io::Result<()> {
-        let mut file = std::fs::File::create(self.filler())?;
-        for bytes in [&[1; 4096][..], &[1]] {
-            while file.write_all(bytes).is_ok() {}
-        }
-        Ok(())
-    }
-
-    /// Frees the space that [`SmallDisk::fill`] used.
-    ///
-    /// # Errors
-    /// If the disk was not filled.
-    pub(super) fn make_room(&self) -> std::io::Result<()> {
-        std::fs::remove_file(self.filler())
-    }
-
-    fn filler(&self) -> PathBuf {
-        self.at.join("filler")
+    pub(super) fn path(&self) -> &Path {
+        &self.at
     }
 }
 

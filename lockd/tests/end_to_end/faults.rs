@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
+use lockd_servers::disk::{self, SyncFault};
+
 use crate::cli_support::wait_until;
 use crate::nodes::Nodes;
 use crate::nodes::files;
 use crate::nodes::ledger::{Crowd, Holdings};
-use crate::nodes::trouble::{DISK_THREAD, SyncFault};
 
 const DISK_FULL: i32 = 116;
 const DISK_FAILED: i32 = 119;
@@ -30,7 +31,7 @@ fn leader_exits_on_full_disk_and_rejoins_with_room() {
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 5);
     let crowd = Crowd::start(&nodes.layout.clients[0], 8);
     let leader = nodes.leader();
-    nodes.disk(leader).fill();
+    disk::fill(&nodes.disk(leader).path()).unwrap();
     assert_eq!(
         nodes.wait_for_end(leader),
         DISK_FULL,
@@ -49,7 +50,7 @@ fn leader_exits_on_full_disk_and_rejoins_with_room() {
         "{}",
         nodes.log(leader)
     );
-    nodes.disk(leader).make_room();
+    disk::make_room(&nodes.disk(leader).path()).unwrap();
     nodes.start(leader);
     let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let wanted = nodes.applied(one).max(nodes.applied(other));
@@ -69,7 +70,7 @@ fn leader_with_a_stuck_disk_steps_down() {
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 5);
     let crowd = Crowd::start(&nodes.layout.clients[0], 4);
     let leader = nodes.leader();
-    let fault = SyncFault::inject(nodes.pid(leader), DISK_THREAD, STUCK);
+    let fault = SyncFault::inject(nodes.pid(leader), STUCK).unwrap();
     wait_until("another node leads", || {
         let others = (1..=3).filter(|node| *node != leader);
         let mut statuses = others.filter_map(|node| nodes.status(node));
@@ -95,7 +96,7 @@ fn leader_with_a_stuck_disk_steps_down() {
 fn a_node_whose_disk_is_stuck_ends_when_it_is_told_to() {
     let mut nodes = Nodes::started();
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 5);
-    let fault = SyncFault::inject(nodes.pid(1), DISK_THREAD, STUCK);
+    let fault = SyncFault::inject(nodes.pid(1), STUCK).unwrap();
     // A grant needs only two nodes, so node 1 may not have received it yet.
     holdings.take_one();
     wait_until("node 1 is stuck in a sync", || fault.has_seen_sync());
@@ -137,7 +138,7 @@ fn nothing_is_acknowledged_after_a_failed_sync() {
     // With one of three nodes down, every grant needs the sync that fails.
     nodes.kill(away);
     holdings.all_are_held();
-    let fault = SyncFault::inject(nodes.pid(failing), DISK_THREAD, "error=EIO");
+    let fault = SyncFault::inject(nodes.pid(failing), "error=EIO").unwrap();
     assert!(
         !holdings.try_within("undecided", A_WHILE),
         "one of three decides nothing"
@@ -187,7 +188,7 @@ fn failed_sync_of_the_leader_loses_no_grant() {
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 5);
     let crowd = Crowd::start(&nodes.layout.clients[0], 4);
     let leader = nodes.leader();
-    let _fault = SyncFault::inject(nodes.pid(leader), DISK_THREAD, "error=EIO:when=5");
+    let _fault = SyncFault::inject(nodes.pid(leader), "error=EIO:when=5").unwrap();
     assert_eq!(
         nodes.wait_for_end(leader),
         DISK_FAILED,

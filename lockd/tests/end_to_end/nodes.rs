@@ -217,7 +217,7 @@ impl Nodes {
         self.run_aside(node, self.serve(home, node))
     }
 
-    /// Like [`Nodes::run_to_end`], with a fault in the node's syncs: see [`trouble::SyncFault`].
+    /// Like [`Nodes::run_to_end`], with a fault in the node's syncs, in the syntax of strace.
     pub(crate) fn run_to_end_with(&mut self, home: &Path, node: u64, fault: &str) -> i32 {
         self.run_aside(
             node,

@@ -9,12 +9,14 @@
 //! - [`Frozen`]: stops all processes of a server.
 //! - `forwarder`: a TCP port in front of servers, which delays or cuts their traffic.
 //! - [`cell`]: a lockd cell whose nodes can be paused, killed and restarted.
+//! - [`disk`]: makes a node's disk slow, failing or full.
 //! - [`free_ports`]: ports that no other test takes while their server is down.
 //! - [`process`]: any other program that is to be paused, killed or talked to.
 //!
 //! No published crate depends on this one except for its tests.
 
 pub mod cell;
+pub mod disk;
 pub mod etcd;
 #[cfg(target_os = "linux")]
 pub mod forwarder;

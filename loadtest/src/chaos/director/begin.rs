@@ -3,13 +3,13 @@
 use std::time::{Duration, SystemTime};
 
 use lockd_protocol::NodeId;
+use lockd_servers::disk::{SyncFault, fill};
 use lockd_servers::process::Process;
 
 use super::stalls::Stalls;
 use super::supervisor::Supervisor;
 use super::{Director, Ongoing};
 use crate::chaos::backup::Backup;
-use crate::chaos::disk::SyncFault;
 use crate::chaos::freezer::{Frozen, is_frozen};
 use crate::chaos::network::links::{Effect, Host, Hosts, LinkFault};
 use crate::chaos::plan::{Fault, Kind, Victim};
@@ -128,7 +128,7 @@ impl Director<'_> {
                 let disk = self.stage.disk.as_ref();
                 let disk =
                     disk.ok_or("the node has no separate disk: give --network namespaces")?;
-                disk.fill().map_err(reason)?;
+                fill(disk.path()).map_err(reason)?;
             }
             _ => {}
         }

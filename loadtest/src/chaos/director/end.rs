@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use lockd_protocol::NodeId;
+use lockd_servers::disk::{SyncFault, make_room};
 use lockd_servers::process::Process;
 
 use super::supervisor::{REFUSED_WITHIN, Supervisor};
 use super::{Director, Fired, Ongoing};
 use crate::chaos::backup::Backup;
-use crate::chaos::disk::SyncFault;
 use crate::chaos::plan::{Fault, Kind, Victim};
 use crate::chaos::reason;
 
@@ -144,7 +144,7 @@ impl Director<'_> {
             }
             Kind::DiskFull => {
                 let disk = self.stage.disk.as_ref();
-                disk.map_or(Ok(()), |disk| disk.make_room())
+                disk.map_or(Ok(()), |disk| make_room(disk.path()))
                     .map_err(reason)?;
                 self.stage.start_node(node)?;
                 match self.ran_full {

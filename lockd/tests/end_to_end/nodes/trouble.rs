@@ -1,76 +1,8 @@
-//! Fault injection for real processes: system calls that fail or hang, and a full file system.
+//! Starts processes with failing syncs, in namespaces of their own, or on a small file system.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use rustix::process::{Signal, kill_process};
-
-use crate::cli_support::pid;
-
-/// The name of the thread that writes a node's log.
-pub(crate) const DISK_THREAD: &str = "lockd-disk";
-
-/// A fault in the syncs of one thread of a process, until it is ended or dropped.
-pub(crate) struct SyncFault {
-    strace: Child,
-    has_seen_sync: Arc<AtomicBool>,
-}
-
-impl SyncFault {
-    /// Injects `fault`, given in the syntax of strace, like `error=EIO:when=3`.
-    pub(crate) fn inject(process: u32, thread: &str, fault: &str) -> SyncFault {
-        let thread = thread_of(process, thread);
-        let inject = format!("inject=fdatasync:{fault}");
-        let mut strace = Command::new("strace");
-        strace.args(["-e", "trace=fdatasync", "-e", &inject, "-p", &thread]);
-        strace.stdin(Stdio::null()).stdout(Stdio::null());
-        let started = strace.stderr(Stdio::piped()).spawn();
-        let mut strace = started.expect("strace is installed: `apt-get install strace`");
-        let mut said = BufReader::new(strace.stderr.take().expect("piped"));
-        let mut line = String::new();
-        said.read_line(&mut line).expect("readable");
-        assert!(
-            line.contains("attached"),
-            "strace must be allowed to trace (in a container: CAP_SYS_PTRACE): {line}"
-        );
-        let has_seen_sync = Arc::new(AtomicBool::new(false));
-        let seen = Arc::clone(&has_seen_sync);
-        // strace prints `fdatasync(` when the call begins, and ends the line when it returns. Read
-        // all of its output, so that a full pipe does not block it.
-        std::thread::spawn(move || {
-            for piece in said.split(b'(').map_while(Result::ok) {
-                seen.fetch_or(piece.ends_with(b"fdatasync"), Ordering::Relaxed);
-            }
-        });
-        SyncFault {
-            strace,
-            has_seen_sync,
-        }
-    }
-
-    /// Returns whether the thread has begun a sync since the fault was injected.
-    pub(crate) fn has_seen_sync(&self) -> bool {
-        self.has_seen_sync.load(Ordering::Relaxed)
-    }
-
-    /// Stops injecting the fault into the process's syncs.
-    pub(crate) fn end(mut self) {
-        kill_process(pid(self.strace.id()), Signal::TERM).expect("it runs");
-        self.strace.wait().expect("our child");
-    }
-}
-
-impl Drop for SyncFault {
-    fn drop(&mut self) {
-        // Ignore the error: `kill` fails if strace has already exited together with the traced
-        // process.
-        let _ = self.strace.kill();
-        let _ = self.strace.wait();
-    }
-}
 
 /// Wraps a command so that a sync fault applies to all its threads from the start.
 pub(crate) fn with_sync_fault(command: &Command, fault: &str) -> Command {
@@ -99,16 +31,6 @@ pub(crate) fn wrap(mut outer: Command, inner: &Command) -> Command {
         };
     }
     outer
-}
-
-fn thread_of(process: u32, name: &str) -> String {
-    let tasks = std::fs::read_dir(format!("/proc/{process}/task")).expect("it runs");
-    let named = tasks.filter_map(Result::ok).find(|task| {
-        let command = std::fs::read_to_string(task.path().join("comm"));
-        command.is_ok_and(|command| command.trim_end() == name)
-    });
-    let named = named.unwrap_or_else(|| panic!("there is no thread {name}"));
-    named.file_name().into_string().expect("a number")
 }
 
 /// New namespaces, kept alive by a process. They disappear with their contents on drop.
@@ -193,22 +115,10 @@ impl SmallDisk {
         self.mounted.enter(command)
     }
 
-    /// Fills all free space of the small file system.
-    pub(crate) fn fill(&self) {
-        let mut file = std::fs::File::create(self.filler()).expect("created");
-        for bytes in [&[1; 4096][..], &[1]] {
-            while file.write_all(bytes).is_ok() {}
-        }
-    }
-
-    /// Frees the disk space that `fill` used up.
-    pub(crate) fn make_room(&self) {
-        std::fs::remove_file(self.filler()).expect("removed");
-    }
-
-    fn filler(&self) -> PathBuf {
+    /// Returns the path under which processes outside the namespace reach this disk.
+    pub(crate) fn path(&self) -> PathBuf {
         let root = PathBuf::from(format!("/proc/{}/root", self.mounted.holder.id()));
         let inside = self.at.strip_prefix("/").expect("absolute");
-        root.join(inside).join("filler")
+        root.join(inside)
     }
 }
