@@ -4,7 +4,6 @@
 //! Nothing of the product lives here, and nothing of the product depends on this crate.
 
 mod apt;
-mod bench;
 mod boot;
 mod dist;
 mod go;
@@ -70,9 +69,6 @@ enum Command {
     /// Checks the rules that neither compiler nor formatter enforces: dependencies, sizes, headers,
     /// links.
     Tidy,
-    /// Counts the instructions on the hot paths of nodes and gateways, and compares them with the
-    /// recorded counts.
-    Bench(bench::BenchArgs),
     /// Builds the packages of the programs and of the Python, Node.js and Java clients.
     Dist(dist::DistArgs),
     /// Runs seeds of the consensus simulator, or replays one seed and prints its events.
@@ -93,7 +89,6 @@ fn main() -> ExitCode {
         Command::Servers { sets } => sets.into_iter().try_for_each(servers::provide),
         Command::Macos => macos::check(),
         Command::Tidy => tidy::run(&workspace_root()),
-        Command::Bench(arguments) => bench::run(&arguments),
         Command::Dist(arguments) if arguments.test => {
             within(|variables| long::test_packages(&arguments, variables))
         }

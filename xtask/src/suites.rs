@@ -27,7 +27,6 @@ pub(crate) const SHIPPED: &[&str] = &[
     "--package=demo",
     "--package=lockd-harness",
     "--package=lockd-servers",
-    "--package=instructions",
     "--package=xtask",
     "--package=loadtest",
 ];

@@ -139,10 +139,6 @@ const ALLOWED: &[Allowed] = &[
             "lockd-sim",
         ],
     ),
-    allowed(
-        "instructions",
-        &["paxos", "lockd-protocol", "lockd-core", "gateway"],
-    ),
     Allowed {
         package: "xtask",
         on: &["lockd-features"],
