@@ -12,6 +12,7 @@
 //! - [`disk`]: makes a node's disk slow, failing or full.
 //! - [`free_ports`]: ports that no other test takes while their server is down.
 //! - [`process`]: any other program that is to be paused, killed or talked to.
+//! - [`manual`]: the manual's code blocks, which tests run against these servers.
 //!
 //! No published crate depends on this one except for its tests.
 
@@ -21,6 +22,7 @@ pub mod etcd;
 #[cfg(target_os = "linux")]
 pub mod forwarder;
 mod frozen;
+pub mod manual;
 pub mod mariadb;
 pub mod nginx;
 mod pair;

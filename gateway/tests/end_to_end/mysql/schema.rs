@@ -5,6 +5,7 @@ use gateway::backend::mysql::check::check;
 use gateway::backend::mysql::{install, uninstall};
 use gateway::config::MysqlConfig;
 use gateway::telemetry::findings::{Finding, Severity};
+use lockd_servers::manual::block_with;
 use mysql_async::prelude::Queryable;
 
 use crate::common::mysql::{MysqlBed, code, is_mysql, number, refused, run, run_all};
@@ -336,10 +337,7 @@ async fn a_pattern_guards_every_matching_schema() {
 /// Returns the statements of the manual's first SQL block that contains these words.
 fn recipe(words: &str) -> Vec<&'static str> {
     let manual = include_str!("../../../../docs/gateway/mariadb.md");
-    let mut blocks = manual
-        .split("```")
-        .filter_map(|it| it.strip_prefix("sql\n"));
-    let block = blocks.find(|block| block.contains(words)).expect(words);
+    let block = block_with(manual, "sql", words);
     block.split_terminator(";\n").collect()
 }
 

@@ -12,6 +12,7 @@ use gateway::backend::postgres::uninstall::uninstall;
 use gateway::config::Upstream;
 use gateway::rules::TableLock;
 use gateway::telemetry::findings::Severity;
+use lockd_servers::manual::blocks;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Statement};
 
@@ -19,17 +20,6 @@ use crate::common::until;
 use crate::common::{Bed, connect, refused, show, start_server, start_server_with, try_connect};
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/postgresql.md");
-
-/// Returns the guide's shell blocks under a heading.
-fn documented(heading: &str) -> Vec<String> {
-    let heading = format!("\n### {heading}\n");
-    let (_, section) = GUIDE.split_once(&heading).expect(&heading);
-    let section = section.split("\n## ").next().unwrap();
-    let section = section.split("\n### ").next().unwrap();
-    let blocks = section.split("```sh\n").skip(1);
-    let blocks = blocks.map(|block| block.split("```").next().unwrap().to_owned());
-    blocks.collect()
-}
 
 /// A private server with the guide's database, and a directory to run the guide's commands in.
 struct Shell {
@@ -92,7 +82,7 @@ async fn is_fenced(client: &Client) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_and_its_restoration_are_as_the_guide_says() {
     let shell = Shell::new().await;
-    let blocks = documented("Backups");
+    let blocks = blocks(GUIDE, "### Backups", "sh");
     let [dump, restore] = &blocks[..] else {
         panic!("{blocks:?}")
     };
@@ -110,7 +100,7 @@ async fn a_backup_and_its_restoration_are_as_the_guide_says() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_for_tests_has_no_fence_and_takes_none_away() {
     let shell = Shell::new().await;
-    let blocks = documented("A copy for tests");
+    let blocks = blocks(GUIDE, "### A copy for tests", "sh");
     let [without, uninstall] = &blocks[..] else {
         panic!("{blocks:?}")
     };
@@ -144,7 +134,7 @@ async fn a_copy_for_tests_has_no_fence_and_takes_none_away() {
 #[tokio::test(flavor = "multi_thread")]
 async fn swapped_table_is_guarded_as_documented() {
     let shell = Shell::new().await;
-    let blocks = documented("Tables that are rebuilt");
+    let blocks = blocks(GUIDE, "### Tables that are rebuilt", "sh");
     let [in_one, afterwards] = &blocks[..] else {
         panic!("{blocks:?}")
     };
@@ -187,7 +177,7 @@ async fn a_gateway_survives_a_password_change() {
         let login = format!("fence_gateway:{password}");
         bed.server.url(&login, &bed.database)
     };
-    let blocks = documented("The gateway's own password");
+    let blocks = blocks(GUIDE, "### The gateway's own password", "sh");
     let change = |password: &str| {
         fs::write(dir.join("password"), format!("{password}\n")).unwrap();
         for block in &blocks {
@@ -219,8 +209,8 @@ async fn uninstalling_removes_everything_that_was_installed() {
     let app = shell.bed.app(&gateway).await;
     app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
     shell.bed.guard("free", "free/{id}").await;
-    for block in documented("Taking the fence out") {
-        shell.run(&block, "postgres");
+    for block in blocks(GUIDE, "### Taking the fence out", "sh") {
+        shell.run(block, "postgres");
     }
     let admin = shell.bed.admin().await;
     let left = "select

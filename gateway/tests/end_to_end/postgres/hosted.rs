@@ -6,6 +6,7 @@ use gateway::backend::postgres::check::check;
 use gateway::backend::postgres::install::install;
 use gateway::backend::postgres::uninstall::uninstall;
 use gateway::net::upstream::InstallError;
+use lockd_servers::manual::blocks;
 
 use super::installing::{bare_bed, problems};
 use crate::common::{Bed, connect, refused};
@@ -28,9 +29,7 @@ const RELEASED: [&str; 7] = [
 /// names. Returns that role's URL too.
 pub(super) async fn hosted() -> (Bed, String) {
     let bed = bare_bed().await;
-    let (_, section) = GUIDE.split_once("# The administrator's rights").unwrap();
-    let (_, block) = section.split_once("```sql\n").unwrap();
-    let (rights, _) = block.split_once("```").unwrap();
+    let rights = blocks(GUIDE, "# The administrator's rights", "sql")[0];
     let rights = rights.replace("shop", &bed.database);
     let tables = "alter table orders owner to boss; alter table stock owner to boss";
     let sql = format!("create role boss login; {rights} {tables}");

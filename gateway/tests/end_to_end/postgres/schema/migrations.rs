@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use gateway::config::{Config, LockService, Upstream};
 use gateway::process;
 use lockd::dev::DevCell;
+use lockd_servers::manual::block_with;
 use tokio::task::JoinHandle;
 
 use super::{assert_no_problem, code, installed, rule, run, text_with};
@@ -15,19 +16,12 @@ use crate::common::{Bed, show, until};
 
 const GUIDE: &str = include_str!("../../../../../docs/gateway/migrations.md");
 
-/// Returns the guide's first block in this language that contains these words.
-fn block(language: &str, words: &str) -> &'static str {
-    let blocks = GUIDE.split("```").skip(1).step_by(2);
-    let mut blocks = blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'));
-    blocks.find(|block| block.contains(words)).expect(words)
-}
-
 /// Builds a test database with the migration guide's guard rule, installed for a table that `app`
 /// owns.
 async fn guarded_bed() -> Bed {
     let bed = Bed::new().await;
     run(&bed.admin().await, "alter table orders owner to app").await;
-    installed(&bed, block("toml", "migration_lock")).await;
+    installed(&bed, block_with(GUIDE, "toml", "migration_lock")).await;
     bed
 }
 
@@ -42,7 +36,7 @@ struct Site {
 impl Site {
     async fn new() -> Site {
         let (bed, cell) = (guarded_bed().await, DevCell::start(None).unwrap());
-        let text = text_with(&bed, block("toml", "migration_lock"));
+        let text = text_with(&bed, block_with(GUIDE, "toml", "migration_lock"));
         let mut config = Config::parse(&bed.dir.path().join("gateway.toml"), &text).unwrap();
         config.locks = LockService::Lockd(cell.gateway_config());
         if let Upstream::Postgres(postgres) = &mut config.upstream {
@@ -138,7 +132,7 @@ async fn a_table_lock_keeps_holders_of_rows_waiting() {
     run(&worker, &show(&[("orders/1", 6)])).await;
     run(
         &migration,
-        &format!("begin; {}", block("sql", "lock table")),
+        &format!("begin; {}", block_with(GUIDE, "sql", "lock table")),
     )
     .await;
     let migrating = async {
@@ -162,10 +156,13 @@ async fn workers_that_share_the_lock_wait_for_a_migration() {
     // The migration pauses until its standard input is closed.
     let migration = "\\! touch begun; cat\nupdate orders set v = 'migrated';\n";
     site.write("migration.sql", migration);
-    let mut migration = site.shell(block("sh", "migration.sql"));
+    let mut migration = site.shell(block_with(GUIDE, "sh", "migration.sql"));
     let mut migration = migration.stdin(Stdio::piped()).spawn().unwrap();
     until(async || site.bed.dir.path().join("begun").exists()).await;
-    let mut worker = site.shell(block("sh", "--shared")).spawn().unwrap();
+    let mut worker = site
+        .shell(block_with(GUIDE, "sh", "--shared"))
+        .spawn()
+        .unwrap();
     until(async || {
         site.run("lockd who migrate")
             .is_ok_and(|it| it.contains("shared"))
@@ -202,7 +199,7 @@ async fn a_key_column_changes_its_type_under_open_sessions() {
         "alter table orders alter id type bigint",
     )
     .await;
-    run(&app, block("sql", "alter id type")).await;
+    run(&app, block_with(GUIDE, "sql", "alter id type")).await;
     assert_no_problem(&config).await;
     run(&holder, writes).await;
     assert_eq!(code(&holder, "update events set id = 2").await, "FN002");
@@ -259,7 +256,7 @@ async fn django_and_yoyo_migrate_under_the_lock() {
     site.write("store/migrations/0001_note.py", DJANGO_MIGRATION);
     let refusal = site.run("./manage.py migrate").unwrap_err();
     assert!(refusal.contains("only under a lock"), "{refusal}");
-    site.run(block("sh", "manage.py")).unwrap();
+    site.run(block_with(GUIDE, "sh", "manage.py")).unwrap();
     assert_eq!(site.bed.value("orders").await, "django");
     site.run("lockd lock migrate --login PGUSER -- ./manage.py migrate store zero --fake")
         .unwrap();
