@@ -296,6 +296,13 @@ impl Task {
             self.sessions.send(&frame);
         }
         self.watches.start_all(&mut self.sessions);
+        // A resumed watch gets no reply until its locks change, so only a query shows that the
+        // recorded outage is over.
+        if let Some(scope) = self.watches.any_scope()
+            && self.dialer.dial_history().describe().is_some()
+        {
+            self.sessions.send(&self.queries.probe(scope.clone()));
+        }
         let renewing = self.dialer.clone().renew_tickets(link.address.clone());
         let better = self.dialer.better_than(link);
         let end = tokio::select! {
@@ -440,6 +447,7 @@ impl Task {
                     self.queries.answer(now, id, answer);
                 }
                 Ok(Some(NodeFrame::News { watch, news })) => {
+                    self.dialer.dial_history().served();
                     self.served_by(&link.address);
                     self.watches.take(watch, news, &mut self.sessions);
                 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use lockd_protocol::client::{Answer, ClientFrame, Query, Refusal};
+use lockd_protocol::client::{Answer, ClientFrame, Query, Refusal, Scope};
 use tokio::sync::oneshot;
 
 use crate::core::Time;
@@ -52,6 +52,26 @@ impl Queries {
         self.last_id += 1;
         self.pending.insert(self.last_id, (query.clone(), reply));
         Some(frame(self.last_id, query))
+    }
+
+    /// Builds a small query that only a leader answers, about locks that the client may read. No
+    /// caller waits for the answer.
+    pub(super) fn probe(&mut self, readable: Scope) -> ClientFrame {
+        let query = match readable {
+            Scope::Lock(lock) => Query::Lock {
+                lock,
+                skip_holders: 0,
+                skip_waiters: 0,
+                limit: 1,
+            },
+            Scope::Prefix(prefix) => Query::Locks {
+                prefix,
+                after: None,
+                limit: 1,
+            },
+        };
+        self.last_id += 1;
+        frame(self.last_id, query)
     }
 
     pub(super) fn answer(&mut self, now: Time, id: u64, answer: Answer) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockd_protocol::client::{ClientFrame, News, Refusal};
+use lockd_protocol::client::{ClientFrame, News, Refusal, Scope};
 
 use super::sessions::Sessions;
 use crate::clock;
@@ -80,6 +80,11 @@ impl Watches {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.all.is_empty()
+    }
+
+    /// Returns the scope of one watch, if there is any.
+    pub(crate) fn any_scope(&self) -> Option<&Scope> {
+        self.all.values().next().map(|entry| entry.core.scope())
     }
 
     /// Returns the time at which [`Watches::tick`] must be called next.

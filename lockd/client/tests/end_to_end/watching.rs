@@ -1,9 +1,11 @@
 //! Metadata, watches and elections on a real cell.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockd_client::{
-    AcquireError, Change, EventNumber, Holders, MetadataError, Update, Watch, WatchError,
+    AcquireError, Change, Client, ClientConfig, EventNumber, Holders, MetadataError, Update, Watch,
+    WatchError,
 };
 use lockd_servers::cell::in_process;
 use tokio::task::JoinSet;
@@ -160,6 +162,28 @@ async fn watch_has_no_gap_when_the_leader_dies() {
         }
     }
     assert_eq!(seen, tokens);
+}
+
+#[tokio::test]
+async fn a_client_that_only_watches_reports_trouble_until_the_outage_ends() {
+    let mut cell = in_process(None).expect("a cell");
+    let config = ClientConfig::load(&cell.client_config()).expect("readable");
+    let nodes = config.nodes.clone();
+    let builder = Client::builder().config(config).without_session();
+    let connecting = builder.connect_timeout(Duration::from_secs(60)).connect();
+    let watcher = connecting.await.expect("the cell runs");
+    let mut watch = watcher.watch("job");
+    in_time(watch.next()).await.expect("a snapshot");
+
+    (0..cell.len()).for_each(|node| cell.stop_node(node));
+    let names_all = |trouble: String| nodes.iter().all(|node| trouble.contains(node));
+    until(async || watcher.trouble().is_some_and(names_all)).await;
+
+    // One node stays down, so that new connections alone cannot clear the recorded failures.
+    (1..cell.len()).for_each(|node| cell.start_node(node).expect("starts again"));
+    until(async || watcher.trouble().is_none()).await;
+    let _guard = connect(&cell).await.lock("job").await.expect("free");
+    assert_eq!(event(&mut watch).await, is(Change::Granted, "job", None));
 }
 
 #[tokio::test]
