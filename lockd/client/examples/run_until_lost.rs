@@ -1,5 +1,5 @@
-//! Example of work that stops as soon as its lock is lost, here because an operator breaks the
-//! lock.
+//! Example of work that is cancelled at an `.await` when its lock is lost, here because an
+//! operator breaks the lock.
 
 use std::error::Error;
 use std::path::PathBuf;

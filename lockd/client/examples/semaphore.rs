@@ -22,13 +22,13 @@ pub async fn run(client_toml: PathBuf) -> Result<(), Box<dyn Error>> {
         .await?;
     let workers = client.semaphore("workers", 2);
 
-    let first = workers.acquire().acquire().await?;
-    let second = workers.acquire().acquire().await?;
+    let first = workers.acquire().await?;
+    let second = workers.acquire().await?;
     println!("slots {} and {}", first.slot(), second.slot());
-    assert!(workers.acquire().wait(Wait::Try).acquire().await.is_err());
+    assert!(workers.acquire().wait(Wait::Try).await.is_err());
 
     first.release().await?;
-    let third = workers.acquire().acquire().await?;
+    let third = workers.acquire().await?;
     assert_eq!(third.slot(), 0, "the lowest free one");
     Ok(())
 }

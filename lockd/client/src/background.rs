@@ -17,11 +17,14 @@ use crate::transport::Transport;
 /// Where a client's background task runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Background {
-    /// Runs the client's background task on a dedicated thread. This is the default, because
-    /// sessions are then renewed whatever the program does with its runtime. It costs 1.2 to 1.4
-    /// times the client's CPU time per lock with a runtime of two workers, 1.8 to 2.8 times with
-    /// one (2 to 76 us), and 6 to 28 % of the median time. All sessions over one connection share
-    /// the thread, and each of several [`Cells`](crate::Cells) has one.
+    /// Runs the client's background task on a dedicated thread, one for each cell. This is the
+    /// default, because a program that blocks its runtime then keeps its locks.
+    ///
+    /// Each request costs two thread switches. Compared with [`Background::CallersRuntime`]:
+    ///
+    /// - The client's CPU time per lock is 1.2 to 1.4 times as high if the program's runtime has
+    ///   two workers, and 1.8 to 2.8 times if it has one. That is 2 to 76 µs more.
+    /// - The median latency is 6 to 28 % higher.
     #[default]
     OwnThread,
     /// Runs the client's background task on the runtime in which

@@ -157,6 +157,9 @@ impl From<LockGuard> for Leadership {
 
 /// Follows changes of leader. A caller that polls rarely sees only the present leader, but never an
 /// earlier one after a later one.
+///
+/// While the cell is unavailable, an observer reports nothing, so its last leader may be out of
+/// date. [`Election::leader`] returns a current answer or fails.
 #[derive(Debug)]
 pub struct Observer {
     watch: Watch,

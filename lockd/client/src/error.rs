@@ -132,7 +132,7 @@ pub enum AcquireError {
     )]
     Over,
     /// The session was lost before the cell answered the acquisition.
-    #[error("the session was lost while waiting: {0}")]
+    #[error("the session was lost while waiting: {}{}", .0, renewal_hint(.0))]
     SessionLost(LostReason),
     /// The wait would deadlock: each waiter in the cycle waits for the next one.
     #[error("a deadlock: {}", cycle_text(.0))]
@@ -196,6 +196,17 @@ impl AcquireError {
             AcquireError::Refused(refusal) if refusal.is_momentary() => ErrorKind::Retry,
             _ => ErrorKind::Definite,
         }
+    }
+}
+
+/// Returns the likely causes of a lease that ran out, which users would otherwise blame on the TTL.
+fn renewal_hint(reason: &LostReason) -> &'static str {
+    match reason {
+        LostReason::LeaseRanOut => {
+            "; unless this process was paused, check that a majority of the cell's nodes is \
+             running and reachable"
+        }
+        _ => "",
     }
 }
 

@@ -147,8 +147,14 @@ impl LockGuard {
         async move { grant.lost().await }
     }
 
-    /// Runs `work` as long as the lock is held: drops it at the moment at which the lock must not
-    /// be relied on any more.
+    /// Runs `work`, and cancels it if the lock is lost.
+    ///
+    /// The work can be cancelled only while it waits at an `.await`. Synchronous code, and tasks
+    /// that the work has spawned, continue after a loss.
+    ///
+    /// `Ok` means that the work finished, not that the lock was held until then: the process may
+    /// have been paused during the last step. The output is returned anyway, because the work may
+    /// have committed. Call [`check`](LockGuard::check) afterwards to learn of such a loss.
     ///
     /// # Errors
     /// The reason why the lock was lost. The effects of `work` so far are not undone.

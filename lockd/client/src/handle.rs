@@ -147,7 +147,9 @@ impl Drop for Session {
 /// A held lock.
 ///
 /// Not tied to a thread or a task. Dropping it hands the release to the client's background
-/// task, without waiting; [`LockGuard::release`] waits for the cell to confirm.
+/// task, without waiting; [`LockGuard::release`] waits for the cell to confirm. Await that or
+/// [`Client::close`](crate::Client::close) before the program exits, or the lock may stay held for
+/// the session's TTL.
 ///
 /// A guard alone protects nothing: its holder can be paused past its deadline between a check and a
 /// write. Present the [ticket](LockGuard::ticket) to the gateway in front of the data, or compare

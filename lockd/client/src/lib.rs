@@ -8,7 +8,7 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let cell = lockd::dev::DevCell::start(None)?;
 //! # let client_toml = cell.client_config();
-//! // `client.toml` was written by `lockd init`, or by `lockd dev`.
+//! // `client.toml` was written by `lockd init`, or by `lockd dev --dir cell`.
 //! let client = Client::builder()
 //!     .config_file(client_toml)?
 //!     .ttl(Duration::from_secs(10))
@@ -34,6 +34,19 @@
 //! # }
 //! # async fn work() {}
 //! ```
+//!
+//! # Kinds of locks
+//!
+//! | to | call |
+//! |---|---|
+//! | exclude all other holders | [`Client::lock`] |
+//! | allow many readers or one writer | [`Client::rw_lock`] |
+//! | limit the number of holders | [`Client::semaphore`] |
+//! | take several locks in one step | [`Client::all_of`] |
+//! | take any free one of several | [`Client::any_of`] |
+//! | divide work by key | [`Client::segments`] |
+//! | elect a leader | [`Client::election`] |
+//! | follow the holders of locks | [`Client::watch`], [`Client::watch_prefix`] |
 //!
 //! # Guarantees of a guard
 //!
@@ -80,18 +93,16 @@
 //!
 //! Every error has a `kind()`: [`ErrorKind::Definite`], [`ErrorKind::Retry`] or
 //! [`ErrorKind::Unknown`]. Failing to acquire a lock is always an error, never an `Ok`.
-//!
-//! # Layout
-//!
-//! [`core`] is the protocol without I/O, in a separate crate. The rest is the shell around it:
-//! `dialer` and `link` speak QUIC or TCP, as `transport` allows, `identity` has the client's
-//! certificate, and `node_access` and `node_reader` query one node. `task` runs in the background
-//! (`background` decides where) and owns the `sessions` and the `watches`; guards read their
-//! `lease` without blocking. `dial_history` records failed nodes for error messages, `check`
-//! validates requests, and `trace` has the spans. All timers use the client's `clock`.
-//! `cells` has the
-//! configurations of a client with several cells, `routes` its sessions. `source` finds the
-//! configuration.
+
+// `core` is the protocol without I/O, in a separate crate. This crate is the shell around it:
+//
+// - `source` finds the configuration, and `identity` has the client's certificate. With several
+//   cells, `cells` has their configurations and `routes` their sessions.
+// - `dialer` and `link` speak QUIC or TCP, as `transport` allows. `dial_history` records failed
+//   nodes for error messages. `node_access` and `node_reader` query a single node.
+// - `task` owns the sessions and watches, and runs where `background` puts it. Guards read their
+//   `lease` without blocking. All timers use the client's `clock`.
+// - `check` validates requests, and `trace` has the spans.
 
 #![warn(missing_docs)]
 // Without the test kit, the enums for clock, network and executor have one variant each.

@@ -28,6 +28,10 @@ pub enum Wait {
     Try,
     /// Wait at most this long for the lock, as measured by the cell, or by the client after a
     /// change of leader.
+    ///
+    /// If the cell does not answer, the acquisition can take longer by the
+    /// [request timeout](crate::ClientBuilder::request_timeout). For a strict limit, use
+    /// `tokio::time::timeout`: dropping an acquisition cancels it.
     For(Duration),
     /// Wait until the lock is free.
     #[default]

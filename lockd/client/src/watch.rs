@@ -19,6 +19,9 @@ use crate::name::NameArg;
 /// [`Update::Snapshot`]. If events were missed anyway, the next update is [`Update::Resync`], never
 /// a later event. [`Holders`](crate::Holders) builds the current state from the updates.
 ///
+/// While the cell is unavailable, a watch reports neither updates nor errors.
+/// [`Client::trouble`] names the nodes that the client cannot reach.
+///
 /// A watch needs no session and keeps none open. It lasts until it is dropped, even after its
 /// client.
 #[derive(Debug)]

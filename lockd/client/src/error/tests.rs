@@ -210,3 +210,10 @@ fn guide_lists_the_kinds_of_query_and_admin_errors() {
     all.iter()
         .for_each(|error| check("ReconfigureError", error, error.kind()));
 }
+
+#[test]
+fn a_lease_that_runs_out_during_a_wait_points_to_the_cell() {
+    let text = |reason| AcquireError::SessionLost(reason).to_string();
+    assert!(text(LostReason::LeaseRanOut).contains("majority"));
+    assert!(text(LostReason::Closed).ends_with("waiting: the session was closed"));
+}
