@@ -176,6 +176,24 @@ fn dev_creates_a_cell_in_a_new_directory() {
 }
 
 #[test]
+fn dev_prints_an_export_line_that_works_in_any_directory_and_no_routine_log() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut command = lockd(&["dev", "--dir", "my cell"]);
+    command.current_dir(&dir).env_remove("RUST_LOG");
+    let mut dev = Process::start(command);
+    let [config, _, export, ready] = std::array::from_fn(|_| dev.line());
+    assert!(config.starts_with("client configuration: "), "{config}");
+    assert_eq!(ready, "ready");
+
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-c", &format!("{export}; test -f \"$LOCKD_CONFIG\"")]);
+    assert!(shell.status().expect("a shell").success(), "{export}");
+    dev.signal(Signal::INT);
+    let log = Said::of(dev.wait()).err;
+    assert!(!log.contains("INFO"), "{log}");
+}
+
+#[test]
 fn a_cell_that_is_gone_is_unreachable() {
     let Cell {
         process,
