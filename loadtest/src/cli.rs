@@ -17,7 +17,7 @@ use crate::run::{EXAMPLES, RunArgs};
 use crate::scale::ScaleArgs;
 use crate::trips::TripsArgs;
 
-/// Drives lockd and its gateway, and proves safety while it does.
+/// Puts load on lockd and its gateway, and checks their answers for safety violations.
 #[derive(Parser)]
 #[command(
     version,

@@ -1,4 +1,4 @@
-//! Drives lockd and its gateway, and proves safety while it does.
+//! Puts load on lockd and its gateway, and checks their answers for safety violations.
 //!
 //! - [`cli`]: the command.
 //! - [`run`]: workloads on a cell, judged by an [`oracle`] while they run.
