@@ -112,7 +112,7 @@ pub async fn run(
         Style::for_people()
     };
     let mut timeline = Timeline::begin(style);
-    timeline.say("A holder is paused past its lease, and writes late\n");
+    timeline.say("Client A is paused until its lock expires, and then writes anyway\n");
     let directory = tempfile::Builder::new()
         .prefix("lockd-demo-")
         .tempdir()
@@ -122,7 +122,8 @@ pub async fn run(
     let mut cell = OwnCell::start(program, directory).await?;
     let leader = cell.leader().await?;
     let nodes = cell.pids().len();
-    let up = format!("{nodes} nodes are up, a process each; node {leader} leads");
+    let up =
+        format!("{nodes} nodes are running as separate processes; node {leader} is the leader");
     timeline.tell(Who::Cell, Tone::Plain, None, up);
     let starter = Starter {
         has_rules: false,
@@ -189,13 +190,13 @@ async fn accident(timeline: &mut Timeline, setting: &Setting<'_>) -> Result<Outc
     let mut a = setting.client("A", TTL_OF_A).await?;
     let token_a = take(&mut a).await?;
     let granted = format!(
-        "is granted {LOCK} for {} s, renewed as long as it lives",
+        "acquires {LOCK}, and keeps renewing its lease of {} s",
         TTL_OF_A.as_secs()
     );
     timeline.tell(Who::A, Tone::Plain, Some(token_a), granted);
     write(timeline, Who::A, &mut a, token_a, FIRST_WRITE).await?;
 
-    look(timeline, &mut a, token_a, "looks").await?;
+    check_lock(timeline, &mut a, token_a, "checks its lock").await?;
     a.process().pause()?;
     let paused = Instant::now();
     timeline.tell(
@@ -209,25 +210,20 @@ async fn accident(timeline: &mut Timeline, setting: &Setting<'_>) -> Result<Outc
     a.tell(&Order::Write(LATE_WRITE.to_owned()))?;
 
     let mut b = setting.client("B", TTL_OF_B).await?;
-    timeline.tell(
-        Who::B,
-        Tone::Plain,
-        None,
-        format!("asks for {LOCK}, and waits"),
-    );
+    timeline.tell(Who::B, Tone::Plain, None, format!("waits for {LOCK}"));
     let token_b = take(&mut b).await?;
     let waited = paused.elapsed().as_secs_f64();
     timeline.tell(
         Who::Cell,
         Tone::Plain,
         None,
-        format!("has not heard of A for {waited:.1} s: A's lease has ended"),
+        format!("has had no renewal from A for {waited:.1} s, so A's lease has expired"),
     );
     timeline.tell(
         Who::B,
         Tone::Plain,
         Some(token_b),
-        format!("is granted {LOCK}"),
+        format!("acquires {LOCK}"),
     );
     write(timeline, Who::B, &mut b, token_b, WRITE_OF_B).await?;
 
@@ -236,11 +232,11 @@ async fn accident(timeline: &mut Timeline, setting: &Setting<'_>) -> Result<Outc
         Who::A,
         Tone::Fault,
         None,
-        "wakes (SIGCONT), still believes that it holds the lock, and writes",
+        "resumes (SIGCONT), and still believes that it holds the lock",
     );
     let late = a.hear().await?;
     let refused_with = tell_write(timeline, Who::A, &a, token_a, LATE_WRITE, late)?;
-    look(timeline, &mut a, token_a, "looks again").await?;
+    check_lock(timeline, &mut a, token_a, "checks its lock again").await?;
 
     let read_back = Writer::connect(setting.target).await?.read().await?;
     timeline.tell(Who::Data, Tone::Plain, None, format!("is {read_back:?}"));
@@ -301,7 +297,7 @@ fn tell_write(
     }
 }
 
-async fn look(
+async fn check_lock(
     timeline: &mut Timeline,
     a: &mut Actor,
     token: u64,
@@ -309,8 +305,8 @@ async fn look(
 ) -> Result<(), ProcessError> {
     match a.order(&Order::Look).await? {
         Answer::Looked { held, detail } => {
-            let holds = if held { "it holds" } else { "it does not hold" };
-            let what = format!("{text}: {holds} the lock ({detail})");
+            let state = if held { "held" } else { "lost" };
+            let what = format!("{text}: {state} ({detail})");
             timeline.tell(Who::A, Tone::Plain, Some(token), what);
             Ok(())
         }
@@ -330,7 +326,7 @@ impl Outcome {
             None => "FAILED: A's late write was accepted.".to_owned(),
         };
         let data = if self.read_back == self.written_by_b {
-            format!("What B wrote stands: {:?}.", self.read_back)
+            format!("B's write is intact: {:?}.", self.read_back)
         } else {
             format!(
                 "FAILED: B wrote {:?}, but {:?} is there now.",

@@ -344,7 +344,7 @@ impl Starter {
         match choice {
             UpstreamChoice::Embedded => self.embedded().await,
             UpstreamChoice::PrivatePostgres | UpstreamChoice::Postgres { .. } => {
-                self.postgres(admin_url, "a PostgreSQL server of its own")
+                self.postgres(admin_url, "a temporary PostgreSQL server")
                     .await
             }
             UpstreamChoice::Mariadb => self.mariadb(admin_url).await,
@@ -364,7 +364,7 @@ impl Starter {
             database: None,
             target: Target::Store { address, key },
             plain: None,
-            description: format!("on {address}, guards its embedded store"),
+            description: format!("listens on {address}, in front of its embedded store"),
         })
     }
 
@@ -383,7 +383,7 @@ impl Starter {
                     id: ROW,
                 },
                 plain: None,
-                description: format!("on {address}, in front of {what}"),
+                description: format!("listens on {address}, in front of {what}"),
                 database: Some(database),
             }),
             Err(error) => {
@@ -406,7 +406,7 @@ impl Starter {
             database: None,
             target: database.target(address),
             plain: Some(database.plain_target()),
-            description: format!("on {address}, in front of a MariaDB server of its own"),
+            description: format!("listens on {address}, in front of a temporary MariaDB server"),
         })
     }
 
@@ -422,7 +422,7 @@ impl Starter {
             database: None,
             target: database.target(address),
             plain: Some(database.plain_target()),
-            description: format!("on {address}, guards keys of a Redis server of its own"),
+            description: format!("listens on {address}, in front of a temporary Redis server"),
         })
     }
 

@@ -89,21 +89,34 @@ fn piped_timeline_is_in_order_and_without_colour() {
     assert!(!story.contains('\x1b'), "{story}");
     let mut rest = story.as_str();
     for part in [
-        "3 nodes are up",
-        "is granted orders/42",
+        "3 nodes are running",
+        "acquires orders/42",
         "accepted",
         "SIGSTOP",
-        "is granted orders/42",
+        "acquires orders/42",
         "accepted",
         "SIGCONT",
         "refused, FN001",
         "is \"shipped by B\"",
         "A's late write was refused (FN001)",
-        "What B wrote stands",
+        "B's write is intact",
     ] {
         let at = rest.find(part);
         let at = at.unwrap_or_else(|| panic!("{part:?} is missing or out of order:\n{story}"));
         rest = &rest[at + part.len()..];
+    }
+    assert_readme_quotes(&story);
+}
+
+/// Asserts that the README's excerpt has lines of the demo in their order, apart from the numbers.
+fn assert_readme_quotes(story: &str) {
+    let mut blocks = include_str!("../../../README.md").split("```");
+    let excerpt = blocks.find(|block| block.contains("SIGSTOP")).unwrap();
+    let words = |line: &str| line.replace(|c: char| c.is_numeric() || c == ' ', "");
+    let mut printed = story.lines().map(words);
+    for line in excerpt.lines().skip(1) {
+        let is_printed = printed.any(|it| it == words(line));
+        assert!(is_printed, "{line:?} is missing or out of order:\n{story}");
     }
 }
 

@@ -14,7 +14,7 @@ mod durability;
 mod failover;
 mod installation;
 mod overhead;
-mod readme;
 mod report;
 mod run;
+mod trial;
 mod trips;

@@ -1,7 +1,7 @@
 //! Leader election: two candidates, one leader at a time, and an observer that follows the leader.
 //!
 //! `cargo run -p lockd-client --example leader_election` runs it against a cell of its own, three
-//! nodes in this process. With a cell of yours, give the builder its `client.toml`.
+//! nodes in this process. `leader_loop.rs` is a complete candidate for a cell of yours.
 
 use std::error::Error;
 use std::time::Duration;

@@ -6,8 +6,9 @@ use std::{env, fs, io};
 
 const PAGE: &str = "../../../docs/clients/rust.md";
 
-/// The number of blocks that this package includes.
-const BLOCKS: usize = 3;
+/// The number of the page's Rust blocks. The first and third are examples of `lockd-client`, which
+/// tests them. This package includes the others.
+const BLOCKS: usize = 6;
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed={PAGE}");

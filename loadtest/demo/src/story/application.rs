@@ -82,7 +82,7 @@ impl Application for Careless {
             .ok_or("the client never acquired the lock")?;
         guard.check().map_err(|reason| reason.to_string())?;
         let left = guard.remaining().as_secs_f64();
-        Ok(format!("for {left:.2} s at least"))
+        Ok(format!("{left:.2} s of the lease remain"))
     }
 
     async fn read(&mut self) -> Result<String, TargetError> {

@@ -192,9 +192,9 @@ def test_fastapi_answers_only_after_the_commit(cell: Cell, port: int, is_lost: b
         assert (asyncio.run(post()), is_shipped(port)) == ((503, False) if is_lost else (200, True))
 
 
-def test_the_example_of_the_readme_works(here: Path, port: int) -> None:
-    readme = (GUIDE.parents[2] / "README.md").read_text()
-    example = readme.partition("```python\n")[2].partition("```")[0]
+def test_the_example_of_the_page_on_clients_works(here: Path, port: int) -> None:
+    page = GUIDE.with_name("README.md").read_text()
+    example = page.partition("```python\n")[2].partition("```")[0]
     assert "app:secret@127.0.0.1:6543/shop" in example
     (here / "ship.py").write_text(example.replace("6543/shop", f"{port}/postgres"))
     subprocess.run([sys.executable, "ship.py"], check=True)

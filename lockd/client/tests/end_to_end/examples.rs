@@ -1,4 +1,4 @@
-//! Runs every example against a fresh cell. The last test detects examples that are missing here.
+//! Runs the examples that start their own cell. The last test detects examples that have no test.
 
 #![allow(
     dead_code,
@@ -63,7 +63,7 @@ fn services_are_discovered() {
 
 #[test]
 fn every_example_is_tested_and_documented() {
-    let this = include_str!("examples.rs");
+    let this = concat!(include_str!("examples.rs"), include_str!("manual.rs"));
     let guide = include_str!("../../../../docs/clients/rust.md");
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/examples");
     for entry in std::fs::read_dir(dir).expect("readable") {

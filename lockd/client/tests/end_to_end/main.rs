@@ -9,6 +9,7 @@ mod examples;
 mod failures;
 mod kinds;
 mod locks;
+mod manual;
 mod watching;
 
 use std::path::PathBuf;

@@ -58,7 +58,7 @@ impl Bed {
         );
         std::fs::write(&config, text).expect("writable");
         let gateway = |arguments: &[&str]| {
-            let program = std::path::Path::new(env!("CARGO_BIN_EXE_first-example"));
+            let program = std::path::Path::new(env!("CARGO_BIN_EXE_begin-example"));
             let mut command = Command::new(program.with_file_name("gateway"));
             command.args(arguments).arg("--config").arg(&config);
             command.env("RUST_LOG", "error").stdout(Stdio::piped());

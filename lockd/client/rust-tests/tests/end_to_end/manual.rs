@@ -8,14 +8,14 @@ use lockd_testkit::TestCell;
 use crate::bed::Bed;
 
 #[tokio::test]
-async fn the_first_example_writes_only_through_the_gateway_and_always_releases() {
+async fn the_begin_example_writes_only_through_the_gateway_and_always_releases() {
     let bed = Bed::postgres().await;
     let client = bed.client().await;
     let pool = sqlx::PgPool::connect(&bed.direct).await.expect("a login");
     let insert = sqlx::query("INSERT INTO orders (id) VALUES (42)");
     insert.execute(&pool).await.expect("inserted");
     for (url, is_fenced) in [(&bed.direct, false), (&bed.fenced, true)] {
-        let mut example = Command::new(env!("CARGO_BIN_EXE_first-example"));
+        let mut example = Command::new(env!("CARGO_BIN_EXE_begin-example"));
         example.env("LOCKD_CONFIG", bed.cell.client_config());
         let output = example.env("DATABASE_URL", url).output().expect("it runs");
         assert_eq!(output.status.success(), is_fenced, "{output:?}");
@@ -42,6 +42,46 @@ mod hold_a_lock {
     }
 }
 
+mod log_in_under_the_lock {
+    use std::time::Duration;
+
+    use lockd_client::LockGuard;
+    use sqlx::{Executor as _, PgPool};
+
+    type Error = Box<dyn std::error::Error + Send + Sync>;
+
+    include!(concat!(env!("OUT_DIR"), "/block_4.rs"));
+
+    #[tokio::test]
+    async fn the_leader_writes_until_its_successor_logs_in() -> Result<(), Error> {
+        let bed = super::Bed::postgres().await;
+        let client = bed.client().await;
+        let direct = PgPool::connect(&bed.direct).await?;
+        direct
+            .execute("INSERT INTO orders (id) VALUES (42)")
+            .await?;
+        let guard = client.lock("scheduler").await?;
+        let take_over = async {
+            let shipped = || sqlx::query_scalar::<_, bool>("SELECT shipped FROM orders");
+            while !shipped().fetch_one(&direct).await? {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            client.break_lock("scheduler", "a test", true).await?;
+            let successor = client.lock("scheduler").await?;
+            let pool = PgPool::connect(&successor.login(&bed.fenced)?).await?;
+            pool.execute("UPDATE orders SET shipped = false").await?;
+            Ok::<_, Error>(())
+        };
+        let both = async { tokio::join!(ship_orders(&guard, &bed.fenced), take_over) };
+        let (led, taken_over) = tokio::time::timeout(Duration::from_secs(120), both).await?;
+        taken_over?;
+        assert!(led.is_err());
+        let shipped = direct.fetch_all("SELECT id FROM orders WHERE shipped");
+        assert!(shipped.await?.is_empty());
+        Ok(())
+    }
+}
+
 mod testing {
-    include!(concat!(env!("OUT_DIR"), "/block_3.rs"));
+    include!(concat!(env!("OUT_DIR"), "/block_6.rs"));
 }

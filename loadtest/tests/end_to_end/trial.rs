@@ -1,4 +1,4 @@
-//! Runs the README's commands for PostgreSQL as one script, on a private server.
+//! Runs the commands of `docs/trial.md` as one script, on a private server.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -8,15 +8,11 @@ use lockd_servers::postgres;
 
 use crate::common::{binaries, printed};
 
-const README: &str = include_str!("../../../README.md");
+const PAGE: &str = include_str!("../../../docs/trial.md");
 
-/// The heading of the README section whose commands this test runs.
-const HEADING: &str = "## Try it on your PostgreSQL";
-
-/// Returns the section's code blocks in this language.
+/// Returns the page's code blocks in this language.
 fn blocks(language: &str) -> impl Iterator<Item = &'static str> {
-    let (_, part) = README.split_once(HEADING).unwrap();
-    let parts = part.split("\n## ").next().unwrap().split("```");
+    let parts = PAGE.split("```");
     parts.filter_map(move |block| block.strip_prefix(language)?.strip_prefix('\n'))
 }
 
@@ -47,7 +43,7 @@ fn run(script: &str, directory: &Path) -> Output {
 }
 
 #[test]
-fn the_commands_of_the_readme_lead_to_a_refused_write() {
+fn the_commands_of_the_trial_lead_to_a_refused_write() {
     let server = postgres::start(&Default::default()).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let output = run(&script(server.port()), directory.path());
