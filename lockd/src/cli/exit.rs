@@ -23,7 +23,7 @@ pub(super) const DISK_FULL: u8 = 116;
 pub(super) const NOT_ITSELF: u8 = 117;
 /// Exit code of a node that has been removed from its cell.
 pub(super) const REMOVED: u8 = 118;
-/// Exit code of a node whose disk failed. The node must not be restarted with that disk.
+/// Exit code of a node whose disk failed. The node has to be replaced.
 pub(super) const DISK_FAILED: u8 = 119;
 /// Exit code when the lock was not acquired.
 pub(super) const NOT_ACQUIRED: u8 = 120;
@@ -81,7 +81,7 @@ Exit codes:
   117  `serve`: the node's data was copied, rolled back or emptied, or belongs to another cell, or
        the node is revoked; replace the node
   118  `serve`: the node has been removed from its cell, for good
-  119  `serve`: the node's disk failed; replace the node, do not start it again
+  119  `serve`: the node's disk failed; replace the node
   120  `lock`: not acquired (--try found it taken, or --wait expired); --conflict-exit-code sets
        another code. `once`: this tick's run has ended badly, or the lock stayed held
   121  `lock`, `once`: the lock was lost while the command ran
