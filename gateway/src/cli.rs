@@ -26,9 +26,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use lockd_client::Cells;
 use lockd_runtime::logging::{self, LogFormat, Traced};
+use lockd_runtime::manual::grouped;
 
 use crate::config::{Config, ConfigError, LockService, Parameters};
 use crate::net::upstream::{CallError, InstallError};
@@ -53,6 +54,15 @@ Exit codes:
   2  wrong flags, or a configuration that cannot be used
   3  the server behind the gateway cannot be reached, or refused a request";
 
+/// The headings of `--help`, each with its subcommands.
+const GROUPS: [(&str, &[&str]); 5] = [
+    ("Try a job", &["dev", "drill"]),
+    ("Set up", &["setup", "verify", "install", "uninstall"]),
+    ("Operate a gateway", &["serve", "drain", "settle"]),
+    ("Inspect a fence", &["check", "fences", "refusals"]),
+    ("Shell and manual", &["completions", "man"]),
+];
+
 /// A proxy that makes a database refuse the writes of clients that have lost their lock.
 #[derive(Parser)]
 #[command(name = "gateway", version, after_help = EXIT_CODES)]
@@ -70,18 +80,23 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Runs a gateway for experiments, in front of an embedded store, your PostgreSQL, MariaDB or
-    /// MySQL, or your HTTP server.
+    /// Runs a gateway for experiments.
+    ///
+    /// It serves an embedded store, your PostgreSQL, MariaDB or MySQL, or your HTTP server.
     Dev(dev::DevArgs),
+    /// Tests whether your job's writes are refused once it has lost its lock.
+    ///
     /// Pauses your job until it has lost its lock, and reports whether its late write is refused.
     /// Then runs it again, and lists each write that has no ticket. Run it in the directory of
     /// `gateway dev --background`.
     #[cfg(target_os = "linux")]
     Drill(drill::DrillArgs),
-    /// Sets up a gateway for this machine's jobs, after `lockd setup`: writes its configuration,
-    /// installs and checks the fence in PostgreSQL, MariaDB or MySQL, and starts the unit.
+    /// Sets up a gateway for this machine's jobs, after `lockd setup`.
+    ///
+    /// Writes its configuration, installs and checks the fence in PostgreSQL, MariaDB or MySQL,
+    /// starts or reloads the unit, and asks the running gateway whether it works.
     Setup(setup::SetupArgs),
-    /// Installs the fence in the server, and guards the resources that the guard rules name.
+    /// Installs the fence and the guard rules in the server.
     Install {
         /// The configuration file.
         #[arg(long, value_name = "FILE")]
@@ -100,7 +115,9 @@ enum Command {
         #[arg(long)]
         ignore_publications: bool,
     },
-    /// Removes everything that `install` has put into the server. Writes then need no ticket.
+    /// Removes everything that `install` has put into the server.
+    ///
+    /// Writes then need no ticket.
     Uninstall {
         /// The configuration file.
         #[arg(long, value_name = "FILE")]
@@ -118,10 +135,13 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Checks that a job's URL is fenced: logs in under a scratch lock, lets a successor log in,
+    /// Checks that a job's URL is fenced.
+    ///
+    /// Logs in under a scratch lock, lets a successor log in,
     /// and sees the old connection fail. Changes no data. Run it with the job's account.
     Verify(verify::VerifyArgs),
-    /// Lets newer lock holders write to an HTTP server again after a write got no final answer.
+    /// Lets newer holders write to an HTTP server after a write got no final answer.
+    ///
     /// First make sure that the server can no longer apply that write.
     Settle {
         /// The configuration file.
@@ -132,7 +152,9 @@ enum Command {
         #[arg(long, value_name = "NAME")]
         lock: Option<String>,
     },
-    /// Takes the running gateway out of service: its `/readyz` fails, and after 5 s it refuses new
+    /// Takes the running gateway out of service.
+    ///
+    /// Its `/readyz` fails, and after 5 s it refuses new
     /// clients. The command exits when the last client has gone.
     Drain {
         /// The configuration file.
@@ -154,8 +176,9 @@ enum Command {
         #[arg(long, conflicts_with = "json")]
         highest: bool,
     },
-    /// Lists refusals by client and resource, including those that `policy = "observe"` only
-    /// recorded.
+    /// Lists refusals by client and resource.
+    ///
+    /// The list includes the writes that `policy = "observe"` only recorded.
     Refusals {
         /// The configuration file.
         #[arg(long, value_name = "FILE")]
@@ -186,7 +209,8 @@ struct Failure {
 
 /// Runs the command to completion. `args` starts with the program's name.
 pub fn run(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> ExitCode {
-    let cli = match Cli::try_parse_from(args) {
+    let matches = grouped(Cli::command(), &GROUPS).try_get_matches_from(args);
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
             let code = u8::try_from(error.exit_code()).unwrap_or(CONFIG);
@@ -407,8 +431,22 @@ mod tests {
     }
 
     #[test]
+    fn help_has_exactly_one_line_for_each_subcommand() {
+        let mut command = grouped(Cli::command(), &GROUPS).term_width(100);
+        let help = command.render_long_help().to_string();
+        for listed in Cli::command().get_subcommands() {
+            let line = format!(
+                "  {:<12}  {}",
+                listed.get_name(),
+                listed.get_about().unwrap()
+            );
+            assert_eq!(help.lines().filter(|it| *it == line).count(), 1, "{line}");
+            assert!(line.len() <= 100, "{line}");
+        }
+    }
+
+    #[test]
     fn the_flags_are_consistent() {
-        use clap::CommandFactory;
         Cli::command().debug_assert();
     }
 }

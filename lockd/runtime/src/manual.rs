@@ -8,6 +8,30 @@ use clap::Command;
 use clap_complete::Shell;
 use clap_mangen::Man;
 
+/// Makes `--help` list the subcommands under these headings.
+#[must_use]
+pub fn grouped(command: Command, groups: &[(&str, &[&str])]) -> Command {
+    let header = command.get_styles().get_header();
+    let literal = command.get_styles().get_literal();
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (title, names) in groups {
+        template.push_str(&format!("\n{header}{title}:{header:#}\n"));
+        // Some subcommands exist only on Linux.
+        for listed in names.iter().filter_map(|it| command.find_subcommand(it)) {
+            let about = listed.get_about().map(ToString::to_string);
+            let (name, about) = (listed.get_name(), about.unwrap_or_default());
+            template.push_str(&format!("  {literal}{name:<12}{literal:#}  {about}\n"));
+        }
+    }
+    let program = command.get_name();
+    template.push_str(&format!(
+        "\n`{program} help COMMAND` explains a command and its flags.\n"
+    ));
+    template.push_str(&format!("\n{header}Options:{header:#}\n"));
+    template.push_str("{options}{after-help}");
+    command.help_template(template)
+}
+
 /// Generates the shell completion script for `command`.
 #[must_use]
 pub fn completions(mut command: Command, shell: Shell) -> String {

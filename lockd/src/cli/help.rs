@@ -8,7 +8,7 @@ use lockd_protocol::limits::{
     CLIENT_PROTOCOL_VERSION, CLIENT_PROTOCOL_VERSION_MAX, PEER_PROTOCOL_VERSION,
 };
 use lockd_protocol::ticket;
-use lockd_runtime::version;
+use lockd_runtime::{manual, version};
 use lockd_server::provision::backup;
 
 /// The headings of `--help`, each with its subcommands.
@@ -44,23 +44,7 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
 
 /// Adds the grouped list of subcommands and the detailed version to the command line's definition.
 pub(super) fn complete(command: Command) -> Command {
-    let header = command.get_styles().get_header();
-    let literal = command.get_styles().get_literal();
-    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for (title, names) in GROUPS {
-        template.push_str(&format!("\n{header}{title}:{header:#}\n"));
-        for name in names {
-            let about = command.find_subcommand(name).and_then(Command::get_about);
-            let about = about.map(ToString::to_string).unwrap_or_default();
-            template.push_str(&format!("  {literal}{name:<12}{literal:#}  {about}\n"));
-        }
-    }
-    template.push_str("\n`lockd help COMMAND` explains a command and its flags.\n");
-    template.push_str(&format!("\n{header}Options:{header:#}\n"));
-    template.push_str("{options}{after-help}");
-    command
-        .help_template(template)
-        .long_version(VERSION.as_str())
+    manual::grouped(command, &GROUPS).long_version(VERSION.as_str())
 }
 
 #[cfg(test)]
