@@ -21,6 +21,7 @@ mod verify;
 mod version;
 
 use std::ffi::OsString;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -40,7 +41,7 @@ const CHECK_FAILED: u8 = 1;
 /// Exit code: the flags are wrong, or the configuration cannot be used.
 const CONFIG: u8 = 2;
 /// Exit code: the server behind the gateway, or the lock service, is unreachable or refused a
-/// request.
+/// request; or an address to listen on is not assigned yet.
 const UNREACHABLE: u8 = 3;
 
 /// The log filter, unless `RUST_LOG` is set.
@@ -50,9 +51,11 @@ const EXIT_CODES: &str = "\
 Exit codes:
   0  success
   1  the fence has problems, which `check` lists; `drain` ended with clients still connected;
-     or `drill` or `verify` could not show that the job is fenced
+     or `drill` or `verify` could not show that the job is fenced;
+     or `setup` found that the running gateway needs a restart or cannot read its files
   2  wrong flags, or a configuration that cannot be used
-  3  the server behind the gateway cannot be reached, or refused a request";
+  3  the server behind the gateway cannot be reached, or refused a request;
+     or an address to listen on is not assigned to this machine yet";
 
 /// The headings of `--help`, each with its subcommands.
 const GROUPS: [(&str, &[&str]); 5] = [
@@ -323,6 +326,10 @@ impl From<ServeError> for Failure {
     fn from(error: ServeError) -> Failure {
         let code = match &error {
             ServeError::Unguarded(_) => CHECK_FAILED,
+            // The address may appear later in the boot, and the units never restart after `CONFIG`.
+            ServeError::Listen { source, .. } if source.kind() == ErrorKind::AddrNotAvailable => {
+                UNREACHABLE
+            }
             ServeError::Upstream(error) => call_code(error),
             _ => CONFIG,
         };
