@@ -15,6 +15,7 @@ mod manual;
 mod output;
 mod refusals;
 mod report;
+mod running;
 mod setup;
 mod uninstall;
 mod verify;
@@ -345,8 +346,10 @@ impl From<InstallError> for Failure {
         let code = match &error {
             InstallError::Call(error) => call_code(error),
             InstallError::Authentication { error, .. } => call_code(error),
-            InstallError::Missing(_) => CHECK_FAILED,
-            InstallError::Url(_) | InstallError::NoAdministrator => CONFIG,
+            InstallError::Missing(_) | InstallError::Denied { .. } => CHECK_FAILED,
+            InstallError::Url(_)
+            | InstallError::OtherDatabase { .. }
+            | InstallError::NoAdministrator => CONFIG,
         };
         Failure {
             code,

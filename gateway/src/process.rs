@@ -9,6 +9,7 @@ pub(crate) mod cells;
 mod checking;
 pub(crate) mod error;
 mod following;
+pub(crate) mod in_use;
 pub(crate) mod lock_service;
 mod served;
 mod signals;
@@ -119,9 +120,10 @@ struct Server {
     refusing: Option<Listener>,
     draining: Arc<Draining>,
     metrics: Option<Listener>,
-    /// The status socket, for as long as this process has the TCP port in its name.
-    status: Option<Arc<StatusSocket>>,
-    /// The task that answers on the status socket.
+    settings: in_use::Settings,
+    /// The status sockets, for as long as this process has its address.
+    status: Vec<Arc<StatusSocket>>,
+    /// The tasks that answer on the status sockets.
     reporting: JoinSet<()>,
     gateway: Arc<dyn Served>,
     /// Tracks the current primary. `None` for a kind of server that does not fail over.
@@ -190,6 +192,10 @@ impl Server {
             Listener::Tcp(listener) => Some(forwarder.unwrap_or(listener.local_addr()?)),
             Listener::Unix(_) => None,
         };
+        let status = [
+            port.and_then(StatusSocket::new),
+            config.file.as_deref().and_then(StatusSocket::of_file),
+        ];
         let mut server = Server {
             config: config.clone(),
             locks,
@@ -199,7 +205,8 @@ impl Server {
             refusing: None,
             draining: Arc::default(),
             metrics,
-            status: port.and_then(StatusSocket::new).map(Arc::new),
+            settings: in_use::Settings::new(config, &address),
+            status: status.into_iter().flatten().map(Arc::new).collect(),
             reporting: JoinSet::new(),
             gateway,
             following,
@@ -270,8 +277,11 @@ impl Server {
             self.beside.spawn(pages);
         }
         self.reporting = JoinSet::new();
-        if let Some(socket) = self.status.clone() {
-            let answering = async move { socket.serve(|| readiness.status()).await };
+        let settings = self.settings.serving(&self.config.upstream);
+        for socket in self.status.iter().map(Arc::clone) {
+            let (readiness, settings) = (Arc::clone(&readiness), settings.clone());
+            let status = move || readiness.status(settings.borrow().clone());
+            let answering = async move { socket.serve(status).await };
             self.reporting.spawn(answering);
         }
     }
@@ -289,13 +299,17 @@ impl Server {
                     None => std::future::pending().await,
                 }
             };
+            let mut is_reload = false;
             let is_checked = tokio::select! {
                 () = tokio::time::sleep_until(next_look) => false,
                 () = self.has_to_follow() => {
                     self.follow().await;
                     true
                 }
-                _ = hangup => self.renew().await,
+                _ = hangup => {
+                    is_reload = true;
+                    self.renew().await
+                }
                 () = self.draining.due() => {
                     self.close();
                     false
@@ -311,6 +325,9 @@ impl Server {
                     () = self.look_again() => last_look = Instant::now(),
                     () = changed => {}
                 }
+            }
+            if is_reload {
+                self.settings.record_reload(&self.config, &self.locks);
             }
             self.phases.retain(|phase| !phase.is_closed());
             while self.serving.try_join_next().is_some() {}
@@ -328,7 +345,7 @@ impl Server {
         self.refusing = listener.filter(|_| self.is_inherited);
         if !self.is_inherited {
             // Another gateway may take the port now, and this one must not answer in its name.
-            self.status = None;
+            self.status.clear();
             self.reporting.abort_all();
         }
         let phase = match self.config.upstream {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::running::Running;
 use super::{
     CHECK_FAILED, CONFIG, Failure, UNREACHABLE, foreign_marks, nothing_to_install, output, runtime,
     version,
@@ -17,11 +18,18 @@ use crate::telemetry::{advice, certificates};
 
 /// Checks the server, and prints each finding with its remedy.
 pub(super) fn check(file: &Path) -> Result<(), Failure> {
-    check_loaded(Config::load(file)?, file)
+    let config = Config::load(file)?;
+    let of_process = runtime()?.block_on(Running::find(&config)).notes(&config);
+    check_loaded(config, file, |findings| findings.extend(of_process))
 }
 
-/// Like [`check`], for a configuration that is already loaded from `file`.
-pub(super) fn check_loaded(config: Config, file: &Path) -> Result<(), Failure> {
+/// Like [`check`], for a configuration that is already loaded from `file`. `amend` edits the
+/// findings before they are printed.
+pub(super) fn check_loaded(
+    config: Config,
+    file: &Path,
+    amend: impl FnOnce(&mut Vec<Finding>),
+) -> Result<(), Failure> {
     let mut of_config = [certificates::findings(&config), advice::findings(&config)].concat();
     of_config.extend(runtime()?.block_on(postgres::encryption::channel_binding(&config)));
     let (upstream, policy) = (&config.upstream, config.policy);
@@ -43,6 +51,7 @@ pub(super) fn check_loaded(config: Config, file: &Path) -> Result<(), Failure> {
     findings.extend(foreign_marks::finding(&config));
     findings.extend(runtime()?.block_on(process::cells::finding(&config, None)));
     findings.extend(of_config);
+    amend(&mut findings);
     print_findings(&findings);
     let problems = findings
         .iter()

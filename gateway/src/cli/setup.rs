@@ -1,13 +1,19 @@
 //! `gateway setup`: gives the jobs of this machine a gateway on loopback.
 //!
-//! The command examines the fence, writes the missing files, runs `install` and `check`, and starts
-//! the unit. The role's name and password are on disk before the role exists, so a repetition after
-//! an interruption continues with the same role.
+//! The command examines the fence and the cell, writes the missing files, runs `install` and
+//! `check`, starts or reloads the gateway, and asks that process whether it works. The role's name
+//! and password are on disk before the role exists, so a repetition after an interruption continues
+//! with the same role.
 
 mod database;
 mod files;
+mod identity;
+mod instance;
+mod service;
+mod verdict;
 
 use std::cmp::Ordering;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use lockd_runtime::listen::Address;
@@ -15,17 +21,28 @@ use lockd_runtime::machine::Machine;
 
 use self::database::Database;
 use self::files::Files;
+use self::identity::Identity;
+use self::instance::Instance;
+use self::service::Service;
 use super::{CHECK_FAILED, CONFIG, Failure, foreign_marks, output, report};
 use crate::backend::installed::Installed;
 use crate::config::{Config, Upstream};
+use crate::telemetry::findings::Finding;
 
-const UNIT: &str = "lockd-gateway";
+const LISTEN_PORT_DEFAULT: u16 = 6543;
+const METRICS_PORT_DEFAULT: u16 = 9543;
 
 /// How often the cell is asked for its newest token. Its nodes may have only just started.
 const CELL_ATTEMPTS_MAX: u32 = 4;
 
 const SECOND_WAY: &str = "Use `gateway install` with a gateway.toml of your own, as for the \
     separate gateways in docs/operate/production.md";
+
+const FURTHER_DATABASE: &str = "To add a gateway for a further database, repeat this command with \
+    a new --name NAME, --listen PORT and --metrics PORT";
+
+const SHARED_FENCE: &str = "a MariaDB or MySQL server has one fence for all its databases, so \
+    `gateway uninstall` removes it for every gateway of that server";
 
 const AFTER_TRIAL: &str =
     "to remove the fence of a trial, repeat its `gateway dev` command with --uninstall";
@@ -40,12 +57,16 @@ pub(super) struct SetupArgs {
     /// The authorities of the database's certificate, a PEM file; the system's by default.
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// The port or loopback address to which jobs connect.
-    #[arg(long, value_name = "ADDR", default_value = "6543", value_parser = loopback)]
-    listen: Address,
-    /// The port on loopback, or the address, of the metrics. They have no login.
-    #[arg(long, value_name = "ADDR", default_value = "9543", value_parser = tcp)]
-    metrics: Address,
+    /// Set up a further gateway, with the file gateway-NAME.toml and the unit lockd-gateway@NAME.
+    /// Needs --listen and --metrics; use the same ports on every machine.
+    #[arg(long, value_parser = Instance::named, requires = "listen", requires = "metrics")]
+    name: Option<Instance>,
+    /// The port or loopback address to which jobs connect; 6543 by default.
+    #[arg(long, value_name = "ADDR", value_parser = loopback)]
+    listen: Option<Address>,
+    /// The port on loopback, or the address, of the metrics; 9543 by default. They have no login.
+    #[arg(long, value_name = "ADDR", value_parser = tcp)]
+    metrics: Option<Address>,
     /// Install in PostgreSQL despite a publication FOR ALL TABLES, as with `install`.
     #[arg(long)]
     ignore_publications: bool,
@@ -62,29 +83,41 @@ impl SetupArgs {
         let files = Files::plan(&machine, &self)?;
         let planned = Database::new(&files.config, &self.admin)?;
         require_joinable(&files.config, &planned.installed()?)?;
-        report::print_findings(&planned.side_effects()?);
+        let identity = identity::test(&files.config.locks)?;
+        let mut announced = planned.side_effects()?;
+        if self.name.is_some() && matches!(files.config.upstream, Upstream::Mysql(_)) {
+            announced.push(Finding::note(SHARED_FENCE, None));
+        }
+        report::print_findings(&announced);
 
         files.write(&machine, account).map_err(unusable)?;
+        let service = Service {
+            machine: &machine,
+            account,
+            unit: &files.instance.unit,
+            file: &files.path,
+        };
         let role = planned.role();
         if !machine.step(format_args!(
             "install the fence and the role {role}, if missing"
         )) {
             machine.step("check the fence");
             report::print_other_cells(&files.config, Some(&self.admin))?;
-            machine
-                .start(UNIT, account, &files.path)
-                .map_err(unusable)?;
+            warn(service.apply(&files.config, &identity)?, &identity);
             return Ok(());
         }
         let config = Config::load(&files.path)?;
         let database = Database::new(&config, &self.admin)?;
+        let database = database.with_ca_command(files.ca_command.as_deref());
         database.install(self.ignore_publications)?;
-        check(config.clone(), &files.path).map_err(|failure| database.explain(failure))?;
+        let only_new = |found: &mut Vec<Finding>| found.retain(|it| !announced.contains(it));
+        if let Err(failure) = report::check_loaded(config.clone(), &files.path, only_new) {
+            // If the gateway's login is the cause, its error comes with a remedy.
+            return database.log_in().and(Err(failure));
+        }
         report::print_findings(&database.unusable_replicas()?);
         let job_settings = database.job_settings()?;
-        machine
-            .start(UNIT, account, &files.path)
-            .map_err(unusable)?;
+        warn(service.apply(&config, &identity)?, &identity);
 
         if let Some(metrics) = &config.metrics {
             output::say(format_args!(
@@ -96,6 +129,27 @@ impl SetupArgs {
              gateway verify --login DATABASE_URL"
         ));
         Ok(())
+    }
+
+    fn listen(&self) -> Address {
+        self.listen.clone().unwrap_or(local(LISTEN_PORT_DEFAULT))
+    }
+
+    fn metrics(&self) -> Address {
+        self.metrics.clone().unwrap_or(local(METRICS_PORT_DEFAULT))
+    }
+}
+
+/// Prints a warning about the gateway, and one about a cell that could not be asked.
+fn warn(of_gateway: Option<String>, identity: &Identity) {
+    if let Some(warning) = of_gateway {
+        output::say(format_args!("warning: {warning}"));
+    }
+    if let Identity::Untested(reason) = identity {
+        output::say(format_args!(
+            "warning: cannot test the gateway's identity at the cell: {reason}. Jobs need the \
+             cell, so repeat this command once it has a leader"
+        ));
     }
 }
 
@@ -141,14 +195,8 @@ fn require_joinable(config: &Config, fence: &Installed) -> Result<(), Failure> {
     }
 }
 
-/// Runs `gateway check`, without its advice to encrypt connections that never leave the machine.
-fn check(mut config: Config, file: &Path) -> Result<(), Failure> {
-    match &mut config.upstream {
-        Upstream::Postgres(server) => server.clients_need_tls |= is_loopback(&config.listen),
-        Upstream::Mysql(server) => server.clients_need_tls |= is_loopback(&config.listen),
-        _ => {}
-    }
-    report::check_loaded(config, file)
+fn local(port: u16) -> Address {
+    Address::Tcp(SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into())
 }
 
 fn tcp(text: &str) -> Result<Address, String> {

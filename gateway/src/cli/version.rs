@@ -8,6 +8,7 @@ use lockd_runtime::version;
 
 use crate::backend::{mysql, postgres};
 use crate::config::Upstream;
+use crate::process::in_use;
 
 /// The text of `gateway --version`.
 pub(super) static LONG: LazyLock<String> = LazyLock::new(|| {
@@ -24,7 +25,7 @@ pub(super) static LONG: LazyLock<String> = LazyLock::new(|| {
 
 /// Names this program's build, and its fence for `upstream` if that has a version.
 pub(super) fn for_server(upstream: &Upstream) -> String {
-    let build = version::describe(env!("CARGO_PKG_VERSION"), version::commit());
+    let build = in_use::build();
     let fence = match upstream {
         Upstream::Postgres(_) => postgres::check::fence_version(),
         Upstream::Mysql(_) => mysql::check::fence_version(),

@@ -129,7 +129,8 @@ pub(crate) async fn find(topology: &Arc<dyn Topology>) -> Result<Endpoint, CallE
     {
         return Ok(host.clone());
     }
-    match (Survey::new(Arc::clone(topology)).first().await, only) {
+    let mut survey = Survey::new(Arc::clone(topology));
+    match (survey.first().await, only) {
         (Choice::Primary(found), _) => Ok(found.endpoint),
         (Choice::Standbys(_) | Choice::Refused(_) | Choice::Unreachable(_), Some(host)) => {
             Ok(host.clone())
@@ -140,6 +141,9 @@ pub(crate) async fn find(topology: &Arc<dyn Topology>) -> Result<Endpoint, CallE
             | Choice::Unreachable(reason)
             | Choice::Several(reason),
             _,
-        ) => Err(CallError::Unsupported(reason)),
+        ) => Err(CallError::NoPrimary {
+            reason,
+            causes: survey.into_errors(),
+        }),
     }
 }

@@ -1,6 +1,7 @@
 //! Code shared by all upstream servers: dialling, and the errors of calls and of installing the
 //! fence.
 
+use std::fmt::Display;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
@@ -14,6 +15,9 @@ use crate::limits::{ADMIN_CALL_TIMEOUT, UPSTREAM_CONNECT_TIMEOUT};
 use crate::net::stream::Stream;
 use crate::net::tls::{self, Connector, Outgoing, TlsError};
 use crate::net::wire::{Location, Wire};
+
+/// The end of [`DialError::NoTls`], which suits only a configuration that the operator has written.
+pub(crate) const NO_TLS_ADVICE: &str = "; set postgres.tls = \"disable\"";
 
 /// A server's address and TLS settings.
 #[derive(Clone)]
@@ -41,8 +45,14 @@ pub enum DialError {
         address: String,
     },
     /// The configuration requires TLS, and the server does not offer it.
-    #[error("the PostgreSQL server at {0} does not offer TLS; set postgres.tls = \"disable\"")]
+    #[error("the PostgreSQL server at {0} does not offer TLS{advice}", advice = NO_TLS_ADVICE)]
     NoTls(String),
+    /// Only the administrator's URL requires TLS, and the server does not offer it.
+    #[error(
+        "the PostgreSQL server at {0} does not offer TLS, which the administrator's sslmode \
+         requires"
+    )]
+    NoTlsForAdministrator(String),
 }
 
 /// The error of an admin call that failed, or whose outcome is unknown.
@@ -65,6 +75,13 @@ pub enum CallError {
     /// The server is unsupported, or its fence does not match this gateway.
     #[error("{0}")]
     Unsupported(String),
+    /// The configured servers have no single primary.
+    #[error("{reason}")]
+    NoPrimary {
+        reason: String,
+        /// The errors of the servers whose probes failed.
+        causes: Vec<CallError>,
+    },
     /// The server refused the login or the call.
     #[error("a call to the server failed: {0}")]
     Server(String),
@@ -108,6 +125,19 @@ pub enum InstallError {
     /// A table or privilege is missing, or a different administrator is needed.
     #[error("{0}")]
     Missing(String),
+    /// MariaDB or MySQL refused a statement for lack of a privilege.
+    #[error(
+        "this account lacks the rights to change the fence ({message}); name an administrator in \
+         --admin, as mysql://user:password@host"
+    )]
+    Denied { code: u16, message: String },
+    /// The administrator's URL names another database than the configuration.
+    #[error("--admin: {reason}{alternative}")]
+    OtherDatabase {
+        reason: String,
+        /// Further advice, for the commands whose URL needs no database.
+        alternative: &'static str,
+    },
     /// The administrator's URL cannot be used.
     #[error("--admin: {0}")]
     Url(String),
@@ -123,9 +153,33 @@ impl InstallError {
             sources: sources.to_string(),
         }
     }
+
+    /// Returns the failed calls behind this error, one for each server.
+    pub(crate) fn causes(&self) -> &[CallError] {
+        let error = match self {
+            InstallError::Call(error) => error,
+            InstallError::Authentication { error, .. } => error.as_ref(),
+            _ => return &[],
+        };
+        match error {
+            CallError::NoPrimary { causes, .. } => causes,
+            _ => std::slice::from_ref(error),
+        }
+    }
 }
 
 impl CallError {
+    /// Builds the error for a SQL server's refusal, with its SQLSTATE or error number.
+    pub(crate) fn coded(message: &str, code: impl Display, hint: Option<&str>) -> CallError {
+        let hint = hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
+        CallError::Server(format!("{message} [{code}]{hint}"))
+    }
+
+    /// Returns whether [`CallError::coded`] has built this error with this code.
+    pub(crate) fn has_code(&self, code: impl Display) -> bool {
+        matches!(self, CallError::Server(text) if text.contains(&format!(" [{code}]")))
+    }
+
     /// Adds the address to the error of a login that timed out or broke. That happens if the port
     /// belongs to another kind of server.
     pub(crate) fn of_login_at(self, servers: &[Endpoint]) -> CallError {
@@ -158,6 +212,7 @@ impl CallError {
             CallError::Server(_)
                 | CallError::NotInstalled { .. }
                 | CallError::Unsupported(_)
+                | CallError::NoPrimary { .. }
                 | CallError::Tls(_)
         )
     }
@@ -166,7 +221,8 @@ impl CallError {
     pub(crate) fn is_tls_failure(&self) -> bool {
         match self {
             CallError::Dial(DialError::Connect { source, .. }) => tls::is_cause_of(source),
-            CallError::Dial(DialError::NoTls(_)) | CallError::Handshake { .. } => true,
+            CallError::Dial(DialError::NoTls(_) | DialError::NoTlsForAdministrator(_))
+            | CallError::Handshake { .. } => true,
             _ => false,
         }
     }

@@ -52,6 +52,11 @@ impl FenceHealth {
         ticket_objection(&self.findings.borrow())
     }
 
+    /// Returns whether the last periodic check could not run.
+    pub(crate) fn is_unchecked(&self) -> bool {
+        self.is_unchecked.load(Ordering::SeqCst)
+    }
+
     /// Returns the pause between the last check and the next one.
     pub(crate) fn recheck_pause(&self) -> Duration {
         match self.findings.borrow().iter().any(|finding| finding.opens) {

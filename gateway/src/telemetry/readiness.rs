@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lockd_protocol::types::{LockName, Token};
 use lockd_runtime::monitoring::Page;
-use lockd_runtime::status_socket::Status;
+use lockd_runtime::status_socket::{InUse, Status};
 use tokio::time::{sleep, timeout};
 
 use super::endpoint::Watched;
@@ -13,6 +13,9 @@ use crate::config::Policy;
 use crate::limits::{PROBE_CELL_RETRY, PROBE_PAUSE, PROBE_TIMEOUT};
 use crate::lock_service::Cell;
 use crate::net::draining::Draining;
+
+/// The lock that a probe of the lock service asks about. A gateway needs access to it anyway.
+pub(crate) const PROBED_LOCK: &str = "lockd/gateway/era";
 
 /// A gateway with the results of its last probes.
 pub(crate) struct Readiness {
@@ -73,7 +76,7 @@ impl Readiness {
 
     /// Reports whether a fenced login could succeed, which needs the cell too. Any local user can
     /// read the reason, so it quotes no error. A pending first probe is no reason.
-    pub(crate) fn status(&self) -> Status {
+    pub(crate) fn status(&self, settings: InUse) -> Status {
         let health = self.watched.health();
         let objection = health.and_then(|it| it.objection().or_else(|| it.ticket_objection()));
         let reason = if !self.draining.is_serving() {
@@ -87,9 +90,18 @@ impl Readiness {
         } else {
             ""
         };
+        let is_checked = objection.is_none() && !health.is_some_and(|it| it.is_unchecked());
+        let in_use = InUse {
+            server_works: is_checked && self.server() == Probe::Passed,
+            cell_works: *locked(&self.cell) == Probe::Passed,
+            is_draining: !self.draining.is_serving(),
+            ..settings
+        };
         Status {
             ready: reason.is_empty(),
             reason: reason.to_owned(),
+            in_use: Some(Box::new(in_use)),
+            peer: None,
         }
     }
 
@@ -160,10 +172,9 @@ impl Probe {
     }
 }
 
-/// Probes the lock service with a read-only query, on a name that the gateway needs access to
-/// anyway.
+/// Probes the lock service with a read-only query.
 async fn look_at(cell: &dyn Cell) -> Result<(), String> {
-    let lock = LockName::new("lockd/gateway/era").map_err(|error| error.to_string())?;
+    let lock = LockName::new(PROBED_LOCK).map_err(|error| error.to_string())?;
     let asked = cell.grants(&lock, Token(0)).await;
     asked.map(drop).map_err(|error| error.to_string())
 }

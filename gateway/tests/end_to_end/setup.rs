@@ -1,6 +1,8 @@
 //! `gateway setup` on several machines, with a hosted server's administrator. Each kind of server
 //! goes through one story, because every step needs the state that the earlier ones leave.
 
+#[cfg(target_os = "linux")]
+mod growth;
 mod site;
 
 use std::fs;
@@ -27,6 +29,8 @@ fn machines_share_a_fence_in_postgres() {
     other_fences_are_left_alone(&site, &machines[0]);
     site.sql("drop schema fence, fence_api cascade");
     one_machine_installs_and_uninstalls_for_all(&site, &machines);
+    #[cfg(target_os = "linux")]
+    growth::a_machine_is_maintained_and_grows(site);
 }
 
 #[test]
@@ -50,6 +54,8 @@ fn machines_share_a_fence_in_mysql() {
         site.sql(&format!("drop procedure fence.{name}"));
     }
     one_machine_installs_and_uninstalls_for_all(&site, &machines);
+    #[cfg(target_os = "linux")]
+    growth::a_machine_is_maintained_and_grows(site);
 }
 
 fn wrong_flags_and_dry_runs_change_nothing(site: &Site, machine: &Machine) {
@@ -60,6 +66,8 @@ fn wrong_flags_and_dry_runs_change_nothing(site: &Site, machine: &Machine) {
     // Only the exact name `localhost` counts as local, so this server is taken for a remote one.
     let remote = site.admin_url().replace("127.0.0.1", "LOCALHOST");
     assert_says(&machine.setup_at(3, &remote, &[]), "--ca FILE");
+    let several = remote.replace('@', "@127.0.0.1:1,");
+    assert_says(&machine.setup_at(3, &several, &[]), "--ca FILE");
     let weaker = site.kind.choose(
         ["sslmode=require", "sslmode=prefer"],
         ["verify_ca=false", "require_ssl=false"],

@@ -39,7 +39,7 @@ pub const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of the answer that is read from a status socket, bytes.
 pub const STATUS_BYTES_MAX: u64 = 16 * 1024;
 
-/// Maximum length of the reason that is taken from a status socket.
+/// Maximum length of each text that is taken from a status socket.
 pub const STATUS_REASON_CHARS_MAX: usize = 200;
 
 /// Pause before a gateway retries to bind its status socket, or to accept a client there.

@@ -7,6 +7,7 @@ use std::fmt::Display;
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -45,6 +46,17 @@ impl Account {
             uid: geteuid().as_raw(),
             gid: getegid().as_raw(),
         }
+    }
+
+    /// Returns whether this account can read a file without supplementary groups. Only root can ask
+    /// that about another account.
+    pub fn can_read(self, file: &Path) -> io::Result<bool> {
+        let mut test = Command::new("/bin/sh");
+        test.args(["-c", r#"test -r "$0""#]).arg(file).env_clear();
+        let status = test.uid(self.uid).gid(self.gid).status();
+        Ok(status
+            .map_err(cannot("test the access to", file))?
+            .success())
     }
 }
 
@@ -193,16 +205,32 @@ impl Machine {
             ));
             return Ok(false);
         }
-        if !self.step(format_args!("run systemctl enable --now {unit}")) {
+        self.systemctl("start", &["enable", "--now"], unit)
+    }
+
+    /// Returns whether systemd has started a unit, and its process still runs.
+    #[must_use]
+    pub fn is_active(&self, unit: &str) -> bool {
+        let ask = || Command::new("systemctl").args(["is-active", unit]).output();
+        self.has_systemd() && ask().is_ok_and(|output| output.stdout.trim_ascii() == b"active")
+    }
+
+    /// Tells an active unit to read its files again. Does not wait for the result.
+    pub fn reload(&self, unit: &str) -> io::Result<()> {
+        self.systemctl("reload", &["reload"], unit).map(drop)
+    }
+
+    /// Runs `systemctl` as a step, and returns `false` in a dry run.
+    fn systemctl(&self, action: &str, arguments: &[&str], unit: &str) -> io::Result<bool> {
+        if !self.step(format_args!("run systemctl {} {unit}", arguments.join(" "))) {
             return Ok(false);
         }
-        let mut systemctl = Command::new("systemctl");
-        let output = systemctl.args(["enable", "--now", unit]).output();
+        let output = Command::new("systemctl").args(arguments).arg(unit).output();
         let output = output.map_err(cannot("run", Path::new("systemctl")))?;
         match output.status.success() {
             true => Ok(true),
             false => Err(io::Error::other(format!(
-                "systemd did not start {unit}: {}\nCheck that the unit is installed, read \
+                "systemd did not {action} {unit}: {}\nCheck that the unit is installed, read \
                  `journalctl -u {unit}`, and then repeat this command",
                 String::from_utf8_lossy(&output.stderr).trim()
             ))),

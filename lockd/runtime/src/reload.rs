@@ -137,7 +137,8 @@ fn digests(paths: &Paths) -> Digests {
 }
 
 /// Lists a client configuration and the files that it names.
-fn client_files(config: &Path, with_prefixes: bool) -> Vec<PathBuf> {
+#[must_use]
+pub fn client_files(config: &Path, with_prefixes: bool) -> Vec<PathBuf> {
     let text = files::read(config).unwrap_or_default();
     let fields: toml::Table = files::parse(&text).unwrap_or_default();
     let directory = config.parent().unwrap_or(Path::new("."));

@@ -2,25 +2,36 @@
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{SECOND_WAY, unusable};
+use super::{FURTHER_DATABASE, SECOND_WAY, unusable};
 use crate::backend::installed::Installed;
 use crate::backend::mysql::{self, survey::JobTls};
 use crate::backend::postgres::{self, sql::Options};
 use crate::cli::{CHECK_FAILED, Failure, runtime};
 use crate::config::{Config, MysqlConfig, PostgresConfig, Upstream};
 use crate::limits::ADMIN_CALL_TIMEOUT;
-use crate::net::topology::Topology;
-use crate::net::upstream::{CallError, InstallError};
+use crate::net::topology::{self, Topology};
+use crate::net::upstream::{CallError, InstallError, NO_TLS_ADVICE};
 use crate::telemetry::findings::Finding;
 
 /// The characters of a database's name that a URL encodes.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
+
+/// The error numbers with which MariaDB and MySQL deny a grant, a column or a global operation.
+const DENIED: [u16; 3] = [1045, 1143, 1227];
+
+/// The error numbers for a routine that needs `log_bin_trust_function_creators`.
+const UNTRUSTED_CREATOR: [u16; 2] = [1418, 1419];
+
+/// The error number for a login without TLS under `require_secure_transport`.
+const INSECURE_TRANSPORT: u16 = 3159;
 
 /// The database of a configuration, with its administrator's URL.
 pub(super) struct Database<'a> {
     config: &'a Config,
     server: Server<'a>,
     admin: &'a str,
+    /// The command that applies `--ca`, if the configuration has other authorities.
+    ca_command: Option<&'a str>,
 }
 
 #[derive(Clone, Copy)]
@@ -43,7 +54,12 @@ impl<'a> Database<'a> {
             config,
             server,
             admin,
+            ca_command: None,
         })
+    }
+
+    pub(super) fn with_ca_command(self, ca_command: Option<&'a str>) -> Database<'a> {
+        Database { ca_command, ..self }
     }
 
     pub(super) fn role(&self) -> &'a str {
@@ -104,7 +120,7 @@ impl<'a> Database<'a> {
             });
             if let Err(error) = connected {
                 let what = format!("the gateway could not follow a failover to {server}: {error}");
-                let remedy = self.missing_access(&what).unwrap_or_else(|| {
+                let remedy = self.missing_access(&error).unwrap_or_else(|| {
                     "repeat this command once that server is up and has replicated the role".into()
                 });
                 notes.push(Finding::note(what, Some(remedy)));
@@ -159,27 +175,42 @@ impl<'a> Database<'a> {
         })
     }
 
-    /// Adds the remedy to a failure. It goes by the text, because the errors of several servers
-    /// arrive as one message.
-    pub(super) fn explain(&self, Failure { code, message }: Failure) -> Failure {
-        let missing = self.missing_access(&message);
-        let (code, remedy) = match missing.or_else(|| self.missing_rights(&message)) {
+    /// Tries the gateway's login at the primary.
+    pub(super) fn log_in(&self) -> Result<(), Failure> {
+        self.call(async {
+            if let Some(servers) = topology::of(&self.config.upstream) {
+                let primary = topology::find(&servers).await?;
+                let connected = tokio::time::timeout(ADMIN_CALL_TIMEOUT, servers.connect(&primary));
+                connected.await.unwrap_or(Err(CallError::Timeout))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Adds the remedy to an error, and leaves out the advice that suits only `install`.
+    fn explain(&self, error: InstallError) -> Failure {
+        if let InstallError::OtherDatabase { reason, .. } = &error {
+            return unusable(format!("--admin: {reason}\n{FURTHER_DATABASE}"));
+        }
+        let missing = error.causes().iter().find_map(|it| self.missing_access(it));
+        let missing = missing.or_else(|| self.missing_rights(&error));
+        let of_tls = self.tls_remedy(&error);
+        let Failure { code, message } = error.into();
+        let (code, remedy) = match missing {
             Some(remedy) => (CHECK_FAILED, remedy),
-            None => (code, self.tls_remedy(&message).unwrap_or_default()),
+            None => (code, of_tls.unwrap_or_default()),
         };
-        // Leave out the advice that suits only `install`.
-        let message = message.replace(", or leave the database out of the URL", "");
-        let message = message.replace("; set postgres.tls = \"disable\"", "");
+        let message = message.replace(NO_TLS_ADVICE, "");
         let message = format!("{message}\n{remedy}").trim_end().to_owned();
         Failure { code, message }
     }
 
     fn call<T>(&self, call: impl Future<Output = Result<T, InstallError>>) -> Result<T, Failure> {
         let result = runtime()?.block_on(Box::pin(call));
-        result.map_err(|error| self.explain(error.into()))
+        result.map_err(|error| self.explain(error))
     }
 
-    fn missing_access(&self, error: &str) -> Option<String> {
+    fn missing_access(&self, error: &CallError) -> Option<String> {
         match self.server {
             Server::Postgres(server) => postgres::survey::missing_access(server, error),
             Server::Mysql(_) => None,
@@ -187,14 +218,18 @@ impl<'a> Database<'a> {
     }
 
     /// PostgreSQL's installation names a missing right itself.
-    fn missing_rights(&self, error: &str) -> Option<String> {
+    fn missing_rights(&self, error: &InstallError) -> Option<String> {
         let Server::Mysql(server) = self.server else {
             return None;
         };
-        if error.contains("log_bin_trust_function_creators") {
+        let is_denied = matches!(
+            error,
+            InstallError::Denied { .. } | InstallError::Call(CallError::NotInstalled { .. })
+        );
+        if has_number(error, &UNTRUSTED_CREATOR) {
             let setting = "set global log_bin_trust_function_creators = on;";
             return Some(format!("As root, or through your provider:\n{setting}"));
-        } else if !error.contains("denied") && !error.contains("lacks the rights") {
+        } else if !is_denied && !has_number(error, &DENIED) {
             return None;
         }
         let missing = Box::pin(mysql::survey::missing_rights(server, self.admin));
@@ -202,18 +237,37 @@ impl<'a> Database<'a> {
         Some(format!("The administrator lacks rights. As root:\n{grant}"))
     }
 
-    fn tls_remedy(&self, error: &str) -> Option<String> {
+    fn tls_remedy(&self, error: &InstallError) -> Option<String> {
         let (unverified, plain) = match self.server {
             Server::Postgres(_) => ("sslmode=require", "sslmode=disable"),
             Server::Mysql(_) => ("verify_ca=false", "require_ssl=false"),
         };
-        let signs = ["TLS", "certificate", "secure_transport"];
-        signs.iter().any(|sign| error.contains(sign)).then(|| {
-            format!(
+        let is_of_tls = |it: &CallError| {
+            it.is_tls_failure()
+                || matches!(it, CallError::Tls(_))
+                || it.has_code(INSECURE_TRANSPORT)
+        };
+        if !error.causes().iter().any(is_of_tls) {
+            return None;
+        }
+        Some(match self.ca_command {
+            Some(command) => {
+                format!("--ca is NOT applied: see the note above, and run:\n{command}")
+            }
+            None => format!(
                 "Name the server's authorities with --ca FILE, and a host that its certificate \
                  lists. Or ask for less in the URL: ?{unverified} encrypts without verifying the \
                  server, and ?{plain} does neither"
-            )
+            ),
         })
+    }
+}
+
+/// Returns whether MariaDB or MySQL has answered with one of these error numbers.
+fn has_number(error: &InstallError, numbers: &[u16]) -> bool {
+    let is_listed = |cause: &CallError| numbers.iter().any(|number| cause.has_code(number));
+    match error {
+        InstallError::Denied { code, .. } => numbers.contains(code),
+        _ => error.causes().iter().any(is_listed),
     }
 }

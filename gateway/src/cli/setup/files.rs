@@ -6,18 +6,16 @@ use std::path::{Path, PathBuf};
 
 use lockd_client::Cells;
 use lockd_runtime::files;
-use lockd_runtime::machine::{Account, CONFIG_DIR, GATEWAY_CLIENT_CONFIG, Machine, cannot};
+use lockd_runtime::machine::{Account, CONFIG_DIR, GATEWAY_CLIENT_CONFIG, Machine, cannot, quoted};
 
 use super::database::Database;
-use super::{SECOND_WAY, SetupArgs, unusable};
+use super::instance::{self, Instance};
+use super::{FURTHER_DATABASE, SECOND_WAY, SetupArgs, unusable};
 use crate::cli::report::print_findings;
 use crate::cli::{Failure, admin_url};
-use crate::config::{Config, Destination, Policy, machine_role};
+use crate::config::{Config, Destination, Policy, Upstream, machine_role};
 use crate::net::tls::credentials;
 use crate::telemetry::findings::Finding;
-
-const PASSWORD: &str = "gateway-password";
-const AUTHORITIES: &str = "database-ca.pem";
 
 /// The files as they will be.
 pub(super) struct Files {
@@ -25,6 +23,9 @@ pub(super) struct Files {
     pub(super) path: PathBuf,
     /// The configuration, in a form that works for the administrator before any file is written.
     pub(super) config: Config,
+    pub(super) instance: Instance,
+    /// The command that applies `--ca`, if existing files keep that flag from taking effect.
+    pub(super) ca_command: Option<String>,
     text: String,
     needs_password: bool,
     authorities: Option<Vec<u8>>,
@@ -34,7 +35,8 @@ impl Files {
     /// Reads the existing files, and prepares the missing ones.
     pub(super) fn plan(machine: &Machine, args: &SetupArgs) -> Result<Files, Failure> {
         let directory = machine.path(CONFIG_DIR);
-        let path = directory.join("gateway.toml");
+        let instance = args.name.clone().unwrap_or_default();
+        let path = directory.join(&instance.config);
         let destination = Destination::parse(&args.admin, args.ca.as_deref())
             .map_err(|reason| unusable(format!("--admin: {reason}")))?;
         let existing = match files::read(&path) {
@@ -42,29 +44,42 @@ impl Files {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(unusable(cannot("read", &path)(error))),
         };
-        let wanted = render(
-            args,
-            &destination,
-            &machine_role::generate(node(&directory)),
-        );
+        let role = machine_role::generate(node(&directory));
+        let wanted = render(args, &instance, &destination, &role);
         let text = existing.clone().unwrap_or_else(|| wanted.clone());
 
         let mut draft = text.clone();
-        let password_line = line("password_file", PASSWORD);
-        let needs_password = text.contains(&password_line) && !directory.join(PASSWORD).exists();
+        let password_line = line("password_file", &instance.password);
+        let password = directory.join(&instance.password);
+        let needs_password = text.contains(&password_line) && !password.exists();
         if needs_password {
             draft = draft.replace(&password_line, "");
         }
-        let (ca_line, mut authorities) = (line("ca", AUTHORITIES), None);
-        if let Some(source) = destination.private_ca().filter(|_| text.contains(&ca_line)) {
+        let (mut authorities, mut ca_command) = (None, None);
+        if let Some(source) = destination.private_ca() {
             let source = std::path::absolute(source).map_err(unusable)?;
             let (_, [pem]) = credentials::authorities(&source).map_err(unusable)?;
-            authorities = Some(pem);
+            let ca_line = line("ca", &instance.authorities);
+            let is_named = text.contains(&ca_line);
+            let copy = directory.join(&instance.authorities);
+            if files::read_bytes(&copy).map_or(!is_named, |kept| kept != pem) {
+                ca_command = Some(format!(
+                    "install -m 644 {} {}",
+                    quoted(&source),
+                    quoted(&copy)
+                ));
+            }
+            authorities = is_named.then_some(pem);
             draft = draft.replace(&ca_line, &line("ca", &source.to_string_lossy()));
         }
         let files = Files {
-            config: Config::parse(&path, &draft)?,
+            config: Config {
+                file: Some(path.clone()),
+                ..Config::parse(&path, &draft)?
+            },
             path,
+            instance,
+            ca_command,
             text,
             needs_password,
             authorities,
@@ -72,13 +87,19 @@ impl Files {
         if Database::new(&files.config, &args.admin)?.password() == Some("") {
             return Err(unusable(format!(
                 "the gateway's password is empty: remove {}, and this command generates one",
-                directory.join(PASSWORD).display()
+                password.display()
             )));
         }
+        let mut unapplied = Vec::new();
         match existing {
-            Some(_) => files.accept_existing(&args.admin, &wanted)?,
+            Some(_) => unapplied = files.accept_existing(args, &wanted)?,
             None => require_identity(machine).and_then(|()| require_free_ports(args))?,
         }
+        for neighbour in files.instance.neighbours(&directory) {
+            files.require_own_addresses(&neighbour, existing.is_none())?;
+            files.require_own_role(&neighbour, &args.admin)?;
+        }
+        print_findings(&files.notes(&unapplied));
         Ok(files)
     }
 
@@ -87,19 +108,25 @@ impl Files {
         if self.needs_password {
             // The fixed part satisfies the servers' plugins that check passwords.
             let password = format!("Gw-1{:032x}\n", rand::random::<u128>());
-            let path = self.path.with_file_name(PASSWORD);
+            let path = self.path.with_file_name(&self.instance.password);
             machine.write(&path, password.as_bytes(), owner, 0o600)?;
         }
         if let Some(pem) = &self.authorities {
-            machine.write(&self.path.with_file_name(AUTHORITIES), pem, owner, 0o644)?;
+            let path = self.path.with_file_name(&self.instance.authorities);
+            machine.write(&path, pem, owner, 0o644)?;
         }
         machine.write(&self.path, self.text.as_bytes(), owner, 0o640)?;
         Ok(())
     }
 
-    /// Fails unless this command can continue with the existing `gateway.toml`. Reports the lines
+    /// Fails unless this command can continue with the existing `gateway.toml`. Returns the lines
     /// of `wanted` that therefore have no effect.
-    fn accept_existing(&self, admin: &str, wanted: &str) -> Result<(), Failure> {
+    fn accept_existing<'a>(
+        &self,
+        args: &SetupArgs,
+        wanted: &'a str,
+    ) -> Result<Vec<&'a str>, Failure> {
+        let admin = args.admin.as_str();
         let (config, path) = (&self.config, self.path.display());
         // Other machines may share a role of the operator's, and need its present password.
         let has_own_role = machine_role::matches(Database::new(config, admin)?.role());
@@ -111,35 +138,98 @@ impl Files {
             )));
         }
         let is_missing = |line: &&str| {
-            let is_setting = line.contains(" = ") && !line.starts_with("user = ");
-            is_setting && !self.text.lines().any(|own| own == *line)
+            let is_requested = match line.split_once(" = ") {
+                None | Some(("user", _)) => false,
+                Some(("listen", _)) => args.listen.is_some(),
+                Some(("metrics", _)) => args.metrics.is_some(),
+                Some(_) => true,
+            };
+            is_requested && !self.text.lines().any(|own| own == *line)
         };
+        let refuse =
+            |reason: &str| unusable(format!("{path} exists. {reason}\n{FURTHER_DATABASE}"));
         let missing: Vec<_> = wanted.lines().filter(is_missing).collect();
         if missing.iter().any(|line| line.starts_with("host = ")) {
             admin_url::require_configured(Some(admin), &config.upstream)
-                .map_err(|error| unusable(format!("{path} exists. {error}")))?;
+                .map_err(|error| refuse(&error.to_string()))?;
         }
-        if !missing.is_empty() {
-            let what = format!(
-                "{path} is kept, so these settings are NOT applied; for that, edit the file and \
-                 restart the gateway"
-            );
-            print_findings(&[Finding::note(what, Some(missing.join("\n")))]);
+        if wanted.contains("\n[mysql]\n") != matches!(config.upstream, Upstream::Mysql(_)) {
+            return Err(refuse("It is for another kind of server than --admin"));
+        }
+        Ok(missing)
+    }
+
+    /// Refuses a new gateway that would take an address from a stopped one. An existing file gets
+    /// only a note, because its neighbour may be a backup copy.
+    fn require_own_addresses(&self, neighbour: &Path, is_new: bool) -> Result<(), Failure> {
+        let mut addresses = self.config.metrics.iter().chain([&self.config.listen]);
+        let Some(address) = addresses.find(|it| instance::claims(neighbour, it)) else {
+            return Ok(());
+        };
+        let what = format!(
+            "{} also has the address {address}, so only one of the two gateways could run",
+            neighbour.display()
+        );
+        if is_new {
+            let remedy = "Choose other ports with --listen and --metrics";
+            return Err(unusable(format!("{what}. Nothing was changed. {remedy}")));
+        }
+        let remedy = "change `listen` or `metrics` in one of the files";
+        print_findings(&[Finding::note(what, Some(remedy.into()))]);
+        Ok(())
+    }
+
+    /// Refuses a copied file with which the installation would change another gateway's password.
+    fn require_own_role(&self, neighbour: &Path, admin: &str) -> Result<(), Failure> {
+        let own = Database::new(&self.config, admin)?;
+        if let Ok(config) = Config::load(neighbour)
+            && let Ok(other) = Database::new(&config, admin)
+            && other.role() == own.role()
+            && other.password() != own.password()
+        {
+            return Err(unusable(format!(
+                "{} has the same user as {}, with another password, and would be locked out. \
+                 Nothing was changed.\nRemove the copied file; `gateway setup --name` then writes \
+                 one with a new user",
+                neighbour.display(),
+                self.path.display()
+            )));
         }
         Ok(())
     }
+
+    /// Returns the notes on the flags that have no effect, given their lines for `gateway.toml`.
+    fn notes(&self, unapplied: &[&str]) -> Vec<Finding> {
+        let mut notes = Vec::new();
+        if !unapplied.is_empty() {
+            let what = format!(
+                "{} is kept, so these settings are NOT applied; for that, edit the file and \
+                 restart the gateway",
+                self.path.display()
+            );
+            notes.push(Finding::note(what, Some(unapplied.join("\n"))));
+        }
+        if self.ca_command.is_some() {
+            let what = "the gateway's authorities are kept, so --ca is NOT applied; for that, copy \
+                        the file, which a running gateway then reads by itself";
+            notes.push(Finding::note(what, self.ca_command.clone()));
+        }
+        notes
+    }
 }
 
-fn render(args: &SetupArgs, destination: &Destination, role: &str) -> String {
-    let copy = destination.private_ca().map(|_| Path::new(AUTHORITIES));
+fn render(args: &SetupArgs, instance: &Instance, destination: &Destination, role: &str) -> String {
+    let copy = destination
+        .private_ca()
+        .map(|_| Path::new(&instance.authorities));
     [
-        "# Written by `gateway setup`, which keeps your edits. Each machine has its own user.\n",
-        &line("listen", &args.listen.to_string()),
-        &line("metrics", &args.metrics.to_string()),
+        "# Written by `gateway setup`, which keeps your edits. Each gateway has its own user.\n",
+        &line("listen", &args.listen().to_string()),
+        &line("metrics", &args.metrics().to_string()),
         "\n",
         &destination.to_toml(copy.or(destination.ca.as_deref())),
         &line("user", role),
-        &line("password_file", PASSWORD),
+        &line("password_file", &instance.password),
         "\n[cell]\n",
         &line("client_config", "gateway/client.toml"),
     ]
@@ -175,7 +265,7 @@ fn require_identity(machine: &Machine) -> Result<(), Failure> {
 /// Fails before an address that the gateway cannot use gets into a file that is never replaced.
 fn require_free_ports(args: &SetupArgs) -> Result<(), Failure> {
     let mut listeners = Vec::new();
-    for (flag, address) in [("--listen", &args.listen), ("--metrics", &args.metrics)] {
+    for (flag, address) in [("--listen", args.listen()), ("--metrics", args.metrics())] {
         listeners.push(TcpListener::bind(address.to_string()).map_err(|error| {
             unusable(format!(
                 "cannot listen on {address}: {error}. Stop the program that uses it, such as a \

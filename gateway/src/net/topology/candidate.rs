@@ -18,6 +18,8 @@ pub(super) struct Candidate {
     pub(super) endpoint: Endpoint,
     link: Option<Link>,
     pub(super) report: Report,
+    /// The error of the last probe.
+    pub(super) error: Option<CallError>,
     /// The ID of the server process that last answered here, unless the address has failed since.
     pub(super) server: Option<String>,
     /// The start of the probe in flight.
@@ -55,6 +57,7 @@ impl Candidate {
                 was_primary: false,
                 is_overdue: false,
             },
+            error: None,
             server: None,
             started: None,
             is_silent: false,
@@ -117,13 +120,14 @@ impl Candidate {
         self.was_down_at = is_down.then_some(probed.asked);
         (self.link, self.started) = (probed.link, None);
         self.is_silent = probed.result.as_ref().is_err_and(CallError::is_timeout);
-        self.report = match probed.result {
-            Ok(probe) if probed.is_closed => Report::Lingering(probe),
-            Ok(probe) => Report::Answered(probe),
+        self.report = match &probed.result {
+            Ok(probe) if probed.is_closed => Report::Lingering(probe.clone()),
+            Ok(probe) => Report::Answered(probe.clone()),
             Err(CallError::Timeout) => Report::Unreachable("it does not answer".into()),
             Err(error) if error.is_refusal() => Report::Refused(error.to_string()),
             Err(error) => Report::Unreachable(error.to_string()),
         };
+        self.error = probed.result.err();
         match &self.report {
             Report::Answered(probe) | Report::Lingering(probe) => {
                 self.server = Some(probe.incarnation.clone());

@@ -73,6 +73,11 @@ impl Survey {
         self.round(false).await
     }
 
+    /// Returns the errors of the addresses whose last probe failed.
+    pub(super) fn into_errors(self) -> Vec<CallError> {
+        Vec::from_iter(self.candidates.into_iter().filter_map(|it| it.error))
+    }
+
     /// Probes the servers repeatedly until the future is dropped, and publishes each new choice of
     /// primary.
     pub(crate) fn follow(

@@ -38,7 +38,7 @@ pub(super) struct Site {
     pub(super) server: Server,
     client: Client,
     runtime: Runtime,
-    cell: DevCell,
+    pub(super) cell: DevCell,
     certificates: TempDir,
 }
 
@@ -63,8 +63,14 @@ impl Site {
             cell,
             certificates,
         };
-        site.sql_in(kind.choose("postgres", "mysql"), "create database shop");
-        site.sql("create table orders (id int)");
+        site.fill();
+        site
+    }
+
+    fn fill(&self) {
+        let kind = self.kind;
+        self.sql_in(kind.choose("postgres", "mysql"), "create database shop");
+        self.sql("create table orders (id int)");
         let users = kind.choose(
             "create user boss createrole password '{}'; alter table orders owner to boss;
              grant pg_signal_backend, pg_read_all_stats to boss with admin option;
@@ -75,10 +81,9 @@ impl Site {
              create user job identified by 'job'",
         );
         for statement in users.replace("{}", ADMIN_PASSWORD).split(';') {
-            site.sql(statement);
+            self.sql(statement);
         }
-        site.sql("grant insert on orders to job");
-        site
+        self.sql("grant insert on orders to job");
     }
 
     /// Returns a machine as `lockd setup` leaves it.
@@ -90,8 +95,7 @@ impl Site {
         fs::create_dir_all(machine.file(&format!("node-{node}"))).unwrap();
         let identity = self.cell.gateway_config().with_file_name("");
         symlink(identity, machine.file("gateway")).unwrap();
-        let ca = self.certificates.path().join("cert.pem");
-        fs::copy(ca, machine.root.path().join("ca.pem")).unwrap();
+        fs::copy(self.authority(), machine.root.path().join("ca.pem")).unwrap();
         machine
     }
 
@@ -106,6 +110,29 @@ impl Site {
             .kind
             .choose(("postgres", "?sslmode=disable"), ("mysql", of_mysql));
         format!("\nDATABASE_URL={scheme}://USER:PASSWORD@127.0.0.1:0/shop{tls}\n")
+    }
+
+    /// Logs in to a database under a lock, and returns the port of the server that answers.
+    pub(super) fn port_behind(&self, gateway: &GatewayProcess, database: &str) -> String {
+        let (guard, mut job) = self.start_job_in(gateway, database, database);
+        let port = self.query(
+            &mut job,
+            self.kind.choose("show port", "select concat(@@port)"),
+        );
+        self.release(guard);
+        port.unwrap().concat()
+    }
+
+    /// Starts a further server with the same users and database, and returns the previous one.
+    pub(super) fn move_database(&mut self) -> Server {
+        let next = start_server(self.kind, &self.certificates);
+        let previous = std::mem::replace(&mut self.server, next);
+        self.fill();
+        previous
+    }
+
+    pub(super) fn authority(&self) -> PathBuf {
+        self.certificates.path().join("cert.pem")
     }
 
     /// Puts a line at the top of `pg_hba.conf`.
@@ -133,12 +160,21 @@ impl Site {
 
     /// Acquires the job's lock, and logs in under it.
     pub(super) fn start_job(&self, gateway: &GatewayProcess) -> (LockGuard, Connection) {
+        self.start_job_in(gateway, "shop", "nightly")
+    }
+
+    fn start_job_in(
+        &self,
+        gateway: &GatewayProcess,
+        database: &str,
+        name: &str,
+    ) -> (LockGuard, Connection) {
         let guard = self.runtime.block_on(async {
-            let lock = self.client.lock("nightly");
+            let lock = self.client.lock(name);
             lock.acquire().await.unwrap()
         });
-        let user = common::login(&[("nightly", guard.token().0)], "job");
-        let place = format!("{user}:job@{}/shop", gateway.address);
+        let user = common::login(&[(name, guard.token().0)], "job");
+        let place = format!("{user}:job@{}/{database}", gateway.address);
         let unverified = "require_ssl=true&verify_ca=false&verify_identity=false";
         let url = match self.kind {
             Kind::Postgres => format!("postgres://{place}"),
@@ -242,6 +278,14 @@ impl Machine {
         symlink("/bin/sh", root.join("systemctl")).unwrap();
         fs::write(root.join("enable"), "echo enable \"$@\" >>calls").unwrap();
         root.join("calls")
+    }
+
+    /// Makes that `systemctl` report an active unit, and reload this gateway.
+    pub(super) fn activate(&self, gateway: &GatewayProcess) {
+        let (root, pid) = (self.root.path(), gateway.pid().as_raw_nonzero());
+        fs::write(root.join("is-active"), "echo active").unwrap();
+        let reload = format!("echo reload \"$@\" >>calls; kill -HUP {pid}");
+        fs::write(root.join("reload"), reload).unwrap();
     }
 
     pub(super) fn serve(&self) -> GatewayProcess {

@@ -180,7 +180,11 @@ mod tests {
         for (host, ready) in [(1, true), (2, false)] {
             let socket = StatusSocket::new(SocketAddr::from(([127, 0, 0, host], port))).unwrap();
             let reason = "it is draining".to_owned();
-            let status = Status { ready, reason };
+            let status = Status {
+                ready,
+                reason,
+                ..Status::default()
+            };
             tokio::spawn(async move { socket.serve(|| status.clone()).await });
         }
         assert_eq!(doubt_about("127.0.0.1", port).await, None);

@@ -240,11 +240,10 @@ impl Administrator {
 /// connections the same error means that the fence is missing.
 fn refused(error: &Error) -> InstallError {
     match error {
-        Error::Server(reason) if DENIED.contains(&reason.code) => InstallError::Missing(format!(
-            "this account lacks the rights to change the fence ({}); name an administrator in \
-             --admin, as mysql://user:password@host",
-            reason.message
-        )),
+        Error::Server(reason) if DENIED.contains(&reason.code) => InstallError::Denied {
+            code: reason.code,
+            message: reason.message.clone(),
+        },
         other => server_error(other).into(),
     }
 }
@@ -321,9 +320,11 @@ fn require_configured_database(url: &MysqlUrl, config: &MysqlConfig) -> Result<(
     if is_guarded || is_own_schema(named) || config.database.as_deref() == Some(named) {
         return Ok(());
     }
-    Err(InstallError::Url(
-        "the URL names another database than the configuration. Nothing was changed. One fence \
-         serves the whole server: leave the database out, or use the configuration that you mean"
-            .into(),
-    ))
+    let reason = "the URL names another database than the configuration. Nothing was changed. One \
+                  fence serves the whole server: leave the database out, or use the configuration \
+                  that you mean";
+    Err(InstallError::OtherDatabase {
+        reason: reason.into(),
+        alternative: "",
+    })
 }

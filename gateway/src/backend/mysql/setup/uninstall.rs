@@ -101,7 +101,7 @@ pub async fn uninstall(
     let others = format!("select u.user from {} and u.user <> ?", machine_accounts());
     let others: Vec<String> = match admin.rows(&others, (&config.user,)).await {
         // Removing a fence of `gateway install` needs no right to list the accounts.
-        Err(InstallError::Missing(_)) if !machine_role::matches(&config.user) => Vec::new(),
+        Err(InstallError::Denied { .. }) if !machine_role::matches(&config.user) => Vec::new(),
         others => others?,
     };
     for user in others.iter().chain([&config.user]) {

@@ -197,7 +197,7 @@ pub(crate) fn server_error(error: &Error) -> CallError {
                 reason: reason.message.clone(),
             }
         }
-        Error::Server(reason) => CallError::Server(format!("{} [{}]", reason.message, reason.code)),
+        Error::Server(reason) => CallError::coded(&reason.message, reason.code, None),
         other => CallError::Server(other.to_string()),
     }
 }

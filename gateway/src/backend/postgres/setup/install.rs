@@ -73,12 +73,14 @@ pub(crate) async fn administrator(
     let named = url.and_then(|url| Parameters::parse(url).ok());
     let named = named.as_ref().and_then(|url| url.get("dbname"));
     if named.is_some_and(|database| database != config.database) {
-        return Err(InstallError::Url(format!(
-            "the URL names another database than the configuration, which has {:?}. Nothing was \
-             changed. Use the configuration of the database that you mean, or leave the database \
-             out of the URL",
-            config.database
-        )));
+        return Err(InstallError::OtherDatabase {
+            reason: format!(
+                "the URL names another database than the configuration, which has {:?}. Nothing \
+                 was changed. Use the configuration of the database that you mean",
+                config.database
+            ),
+            alternative: ", or leave the database out of the URL",
+        });
     }
     // Restrict the search path, so that statements printed for use elsewhere name each table with
     // its schema.
@@ -116,10 +118,7 @@ async fn connect_by_url(config: &PostgresConfig, url: &str) -> Result<Client, In
         Ok(client) => return Ok(client),
         // The usual advice, to change the configuration, would not help.
         Err(CallError::Dial(DialError::NoTls(address))) if config.tls < UpstreamTls::Require => {
-            CallError::Unsupported(format!(
-                "the PostgreSQL server at {address} does not offer TLS, which the administrator's \
-                 sslmode requires"
-            ))
+            DialError::NoTlsForAdministrator(address).into()
         }
         Err(error) => error.of_login_at(&config.endpoints()),
     };

@@ -32,9 +32,11 @@ pub(crate) async fn installed(
 
 /// Returns the remedy if `error` is a refusal by `pg_hba.conf`. In each of the server's languages,
 /// that message names the client's address, as the server sees it, and then the user.
-pub(crate) fn missing_access(config: &PostgresConfig, error: &str) -> Option<String> {
-    let mut servers = error.split("; ");
-    let refusal = servers.find(|it| it.contains("pg_hba.conf") && it.contains("[28000]"))?;
+pub(crate) fn missing_access(config: &PostgresConfig, error: &CallError) -> Option<String> {
+    let refusal = error.to_string();
+    if !error.has_code("28000") || !refusal.contains("pg_hba.conf") {
+        return None;
+    }
     let mut parts = refusal.split(['"', '«', '»']).map(str::trim);
     let address: IpAddr = parts.find_map(|part| part.parse().ok())?;
     let user = match parts.nth(1)? {

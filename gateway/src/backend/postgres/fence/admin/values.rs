@@ -35,14 +35,7 @@ pub(crate) fn server_error(error: &tokio_postgres::Error) -> CallError {
         Some(reason) if *reason.code() == SqlState::CANNOT_CONNECT_NOW => {
             CallError::Broken(reason.message().to_owned())
         }
-        Some(reason) => {
-            let hint = reason
-                .hint()
-                .map(|hint| format!(" ({hint})"))
-                .unwrap_or_default();
-            let code = reason.code().code();
-            CallError::Server(format!("{} [{code}]{hint}", reason.message()))
-        }
+        Some(reason) => CallError::coded(reason.message(), reason.code().code(), reason.hint()),
         None => CallError::Broken(with_sources(error)),
     }
 }

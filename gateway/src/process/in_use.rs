@@ -1,0 +1,109 @@
+//! Describes the settings that the process really uses, for its status sockets.
+//!
+//! A reload can fail, and it stores settings that it cannot apply, such as `listen`. So neither the
+//! file nor the stored configuration describes the process.
+
+use std::mem::discriminant;
+use std::path::PathBuf;
+
+use lockd_runtime::status_socket::{InUse, sanitise};
+use lockd_runtime::{reload, version};
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
+use tokio::sync::watch;
+
+use super::lock_service::Locks;
+use crate::config::{Config, Endpoint, LockService, Upstream};
+use crate::net::listen::Address;
+
+/// Tracks the differences between the process and its configuration file.
+pub(super) struct Settings {
+    at_start: Box<Config>,
+    in_use: watch::Sender<InUse>,
+}
+
+impl Settings {
+    pub(super) fn new(config: &Config, bound: &Address) -> Settings {
+        Settings {
+            at_start: Box::new(config.clone()),
+            in_use: watch::Sender::new(InUse {
+                build: build(),
+                listen: bound.to_string(),
+                unreadable: unreadable(config),
+                ..InUse::default()
+            }),
+        }
+    }
+
+    /// Records the server of the newest gateway, and subscribes to the description.
+    pub(super) fn serving(&self, upstream: &Upstream) -> watch::Receiver<InUse> {
+        self.in_use.send_modify(|it| it.server = server(upstream));
+        self.in_use.subscribe()
+    }
+
+    /// Compares the file with the configuration that a reload has left in place.
+    pub(super) fn record_reload(&self, current: &Config, locks: &Locks) {
+        let on_disk = current.file.as_ref().and_then(|it| Config::load(it).ok());
+        let wanted = on_disk.as_ref().unwrap_or(current);
+        let mut lasting = self.at_start.lasting_changes(wanted);
+        lasting.extend(current.blocking_change(wanted));
+        if discriminant(&current.upstream) != discriminant(&wanted.upstream) {
+            lasting.push("the kind of server");
+        }
+        if locks
+            .followed
+            .as_ref()
+            .is_some_and(|it| it.has_other_cells())
+        {
+            lasting.push("the cell");
+        }
+        let unreadable = unreadable(wanted);
+        self.in_use.send_modify(|it| {
+            it.reloads += 1;
+            it.reload_failed = on_disk.is_none() || !current.is_equivalent(wanted);
+            it.needs_restart = lasting.into_iter().map(str::to_owned).collect();
+            it.unreadable = unreadable;
+        });
+    }
+}
+
+/// Names this program's version and commit.
+pub(crate) fn build() -> String {
+    version::describe(env!("CARGO_PKG_VERSION"), version::commit())
+}
+
+/// Names the SQL servers and the database of a configuration, as a reader of the status sees them.
+pub(crate) fn server(upstream: &Upstream) -> String {
+    let (endpoints, database) = match upstream {
+        Upstream::Postgres(it) => (it.endpoints(), Some(&it.database)),
+        Upstream::Mysql(it) => (it.endpoints(), it.database.as_ref()),
+        _ => return String::new(),
+    };
+    let mut text = Vec::from_iter(endpoints.iter().map(Endpoint::to_string)).join(",");
+    text.extend(database.map(|name| format!("/{name}")));
+    sanitise(&mut text);
+    text
+}
+
+/// Lists the files that a gateway reads for its clients, its SQL server and its cell.
+pub(crate) fn files(config: &Config) -> Vec<PathBuf> {
+    let (password, ca, identity) = match &config.upstream {
+        Upstream::Postgres(it) => (&it.password_file, &it.ca, &it.identity),
+        Upstream::Mysql(it) => (&it.password_file, &it.ca, &it.identity),
+        _ => (&None, &None, &None),
+    };
+    let mut files = Vec::from_iter([&config.file, password, ca].into_iter().flatten().cloned());
+    for pair in identity.iter().chain(&config.tls) {
+        files.extend([pair.certificate.clone(), pair.key.clone()]);
+    }
+    if let LockService::Lockd(client) = &config.locks {
+        files.extend(reload::client_files(client, true));
+    }
+    files
+}
+
+fn unreadable(config: &Config) -> Option<String> {
+    let is_denied = |file: &PathBuf| access(file, Access::READ_OK) == Err(Errno::ACCESS);
+    let file = files(config).into_iter().find(is_denied)?;
+    Some(file.display().to_string())
+}
