@@ -52,7 +52,11 @@ const PACKAGES: [Package; 2] = [
         name: "lockd-gateway",
         program: "gateway",
         summary: "makes databases refuse the writes of clients that have lost their lock",
-        units: &["lockd-gateway.service", "lockd-gateway.socket"],
+        units: &[
+            "lockd-gateway.service",
+            "lockd-gateway@.service",
+            "lockd-gateway.socket",
+        ],
     },
 ];
 
@@ -244,7 +248,7 @@ impl Package {
         copy_documents(root, &tree.join("usr/share/doc").join(self.name))
     }
 
-    /// Writes the control file and the `postinst` script for `dpkg`.
+    /// Writes the control file and the maintainer scripts for `dpkg`.
     fn describe(&self, tree: &Path, architecture: &str, libc: &str) -> Result<(), Failure> {
         let Package { name, summary, .. } = self;
         let control = format!(
@@ -254,11 +258,14 @@ impl Package {
              Description: {summary}\n"
         );
         write(&tree.join("DEBIAN/control"), &control)?;
-        let script = read(&workspace_root().join("deploy/postinst.sh"))?;
-        let installed = tree.join("DEBIAN/postinst");
-        write(&installed, &script.replace("@PACKAGE@", name))?;
-        let mode = fs::Permissions::from_mode(0o755);
-        fs::set_permissions(&installed, mode).map_err(|error| failed(&installed, &error))
+        for script in ["postinst", "prerm", "postrm"] {
+            let text = read(&workspace_root().join(format!("deploy/{script}.sh")))?;
+            let installed = tree.join("DEBIAN").join(script);
+            write(&installed, &text.replace("@PACKAGE@", name))?;
+            let mode = fs::Permissions::from_mode(0o755);
+            fs::set_permissions(&installed, mode).map_err(|error| failed(&installed, &error))?;
+        }
+        Ok(())
     }
 }
 
