@@ -84,8 +84,41 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let layout = init::init_at_random_token(&args.dir, &options).map_err(failure)?;
     add_machine_identities(&args.dir, layout.cell, &layout.nodes);
     audit::note(&args.dir);
+    if let Some((host, count)) = host_with_majority(&options.addresses) {
+        say(format_args!(
+            "warning: {count} of the {} nodes are on {host}, so the cell grants no locks while \
+             that host is down: give each node a machine of its own",
+            options.addresses.len()
+        ));
+    }
     output::print(&describe(&layout, args.longest_ttl))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the host that has a majority of several nodes, and its number of nodes. A cell that is
+/// entirely on loopback is a trial, and has none. Names are compared without being resolved.
+fn host_with_majority(addresses: &[HostPort]) -> Option<(String, usize)> {
+    if addresses.len() < 2 || addresses.iter().all(HostPort::is_local) {
+        return None;
+    }
+    let hosts: Vec<_> = addresses.iter().map(host).collect();
+    hosts.iter().find_map(|host| {
+        let count = hosts.iter().filter(|other| *other == host).count();
+        (count > hosts.len() / 2).then(|| (host.clone(), count))
+    })
+}
+
+/// Returns the host of an address, in one form for all of its spellings.
+fn host(address: &HostPort) -> String {
+    match address.ip() {
+        _ if address.is_local() => "localhost".to_owned(),
+        Some(socket) => socket.ip().to_canonical().to_string(),
+        None => {
+            let text = address.to_string();
+            let name = text.split(':').next().unwrap_or_default();
+            name.trim_end_matches('.').to_lowercase()
+        }
+    }
 }
 
 /// Adds the identities that `lockd setup` installs to new nodes' directories. A failure is only

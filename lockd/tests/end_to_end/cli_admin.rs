@@ -14,6 +14,34 @@ fn json(said: &Said) -> Value {
 }
 
 #[test]
+fn init_warns_if_one_host_has_a_majority() {
+    for (addresses, expected) in [
+        (
+            "10.0.0.1:1 10.0.0.2:1 10.0.0.2:2",
+            Some("2 of the 3 nodes are on 10.0.0.2"),
+        ),
+        (
+            "[fd00::1]:1 [fd00:0::1]:2 [fd00::2]:1",
+            Some("2 of the 3 nodes are on fd00::1"),
+        ),
+        ("a:1 b:1 A:2 c:1 a:3", Some("3 of the 5 nodes are on a")),
+        ("a:1 a:2 b:1 b:2 c:1", None),
+        ("127.0.0.1:1 127.0.0.1:2 localhost:3", None),
+        ("10.0.0.1:1", None),
+    ] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut init = lockd(&["init"]);
+        init.arg(dir.path().join("cell"));
+        init.args(addresses.split(' ').flat_map(|it| ["--address", it]));
+        let said = Said::of(Process::start(init).wait());
+        assert_eq!(said.code, 0, "{}", said.err);
+        let warning = said.err.split_once("warning: ");
+        let subject = warning.and_then(|(_, text)| text.split(',').next());
+        assert_eq!(subject, expected, "{addresses}");
+    }
+}
+
+#[test]
 fn cell_survives_the_death_of_its_leader() {
     let mut nodes = Nodes::made_by(env!("CARGO_BIN_EXE_lockd").as_ref(), &[]);
     let root = nodes.root();
