@@ -123,7 +123,7 @@ impl DevArgs {
         let highest = match (&upstream, &own) {
             _ if self.uninstall => {
                 removal::require_removable(&upstream, self.mysql.as_deref())?;
-                return uninstall::from(own, &file, false, self.mysql.as_deref());
+                return uninstall::from(own, &file, false, self.mysql.as_deref(), None);
             }
             (Upstream::Postgres(config), _) => postgres::install(config, self.ignore_publications)?,
             (Upstream::Mysql(administrator), Upstream::Mysql(own)) => {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lockd_protocol::types::Token;
 
-use super::{fences, runtime};
+use super::{fences, runtime, uninstall};
 use crate::config::{Config, LockService, Upstream};
 use crate::process::lock_service::Locks;
 use crate::telemetry::findings::Finding;
@@ -59,6 +59,7 @@ fn remedy(config: &Config, highest: Token) -> String {
                 .to_owned(),
         );
     }
+    steps.extend(uninstall::setup_reminder(&config.upstream).map(str::to_owned));
     if matches!(config.locks, LockService::Lockd(_)) {
         steps.push(format!(
             "to replace a lost cell, create the new one with `lockd init --tokens-above {highest}`"

@@ -18,15 +18,28 @@ const LOOK_PAUSE: Duration = Duration::from_millis(200);
 
 /// Removes the fence from the configured server, or prints the commands that would.
 pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), Failure> {
-    from(Config::load(file)?.upstream, file, print, admin)
+    let upstream = Config::load(file)?.upstream;
+    let reminder = setup_reminder(&upstream);
+    from(upstream, file, print, admin, reminder)
 }
 
-/// Like [`run`], for the server of a configuration that is already loaded from `file`.
+/// Returns the step that a reinstallation needs besides `install`, if `gateway setup` supports this
+/// kind of server. Other machines may have used that command even if this one has not.
+pub(super) fn setup_reminder(upstream: &Upstream) -> Option<&'static str> {
+    matches!(upstream, Upstream::Postgres(_) | Upstream::Mysql(_)).then_some(
+        "to use the fence again, repeat `gateway setup` on each machine that was set up with it: \
+         `uninstall` removes the roles of all machines, and `install` restores only one",
+    )
+}
+
+/// Like [`run`], for the server of a configuration that is already loaded from `file`. Prints
+/// `reminder` after a removal.
 pub(super) fn from(
     upstream: Upstream,
     file: &Path,
     print: bool,
     admin: Option<&str>,
+    reminder: Option<&str>,
 ) -> Result<(), Failure> {
     admin_url::require_configured(admin, &upstream)?;
     let connected = match print {
@@ -63,6 +76,7 @@ pub(super) fn from(
             Some("stop them, or run `gateway install` to put the fence back".to_owned()),
         )
     }));
+    left.extend(reminder.map(|text| Finding::note(text.to_owned(), None)));
     report(&left);
     Ok(())
 }

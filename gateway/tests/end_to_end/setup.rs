@@ -205,7 +205,8 @@ fn one_machine_installs_and_uninstalls_for_all(site: &Site, machines: &[Machine]
         "grant fence_gateways_shop to fence_gateway_mine",
         "grant execute on procedure fence.admit to fence_gateway_mine",
     ));
-    machines[1].administer("uninstall");
+    let said = machines[1].administer("uninstall");
+    assert_says(&said, "repeat `gateway setup` on each machine");
     assert_eq!(site.roles(), ["fence_gateway_mine"]);
 }
 

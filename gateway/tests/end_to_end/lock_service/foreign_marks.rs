@@ -32,6 +32,8 @@ async fn check_notes_marks_above_the_newest_token_on_each_server() {
         assert!(!said.contains("cannot compare"), "{said}");
         let is_noted = said.contains(NOTE) && said.contains("`gateway uninstall`");
         assert_eq!(is_noted, token == FOREIGN, "{said}");
+        let names_setup = said.contains("repeat `gateway setup` on each machine");
+        assert_eq!(names_setup, is_noted && !text.contains("[redis]"), "{said}");
     };
     let (postgres, sql, redis) = (
         Bed::new().await,

@@ -309,9 +309,9 @@ impl Machine {
 
     /// Runs `install` or `uninstall`.
     #[track_caller]
-    pub(super) fn administer(&self, command: &str) {
+    pub(super) fn administer(&self, command: &str) -> String {
         let config = "--config=etc/lockd/gateway.toml";
-        self.run(0, &[command, config, "--admin", &self.admin_url]);
+        self.run(0, &[command, config, "--admin", &self.admin_url])
     }
 
     /// Runs `gateway`, asserts its exit code, and returns its output.
