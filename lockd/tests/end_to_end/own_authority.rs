@@ -84,6 +84,22 @@ fn the_documented_commands_issue_and_revoke() {
 }
 
 #[test]
+fn the_documented_commands_certify_each_machines_identities() {
+    let nodes = Nodes::made_by(env!("CARGO_BIN_EXE_lockd").as_ref(), &[]);
+    shell(&nodes, &format!("{AUTHORITIES}\n{}", documented()[0]));
+    (1..=3).for_each(|node| assert_trusts_its_machine(&nodes, node));
+}
+
+fn assert_trusts_its_machine(nodes: &Nodes, node: u16) {
+    for kind in ["client", "gateway"] {
+        let home = format!("cell/node-{node}");
+        let line = format!("check-config {home}/{kind}/client.toml --nodes-ca {home}/ca.pem");
+        let said = nodes.run_line(&line);
+        assert!(said.out.contains("can be used"), "{}", said.err);
+    }
+}
+
+#[test]
 fn check_config_says_what_a_certificate_lacks() {
     let nodes = cell(1);
     let both = "DNS:node.lockd.internal,DNS:1.node.lockd.internal";
@@ -184,6 +200,7 @@ fn the_documented_commands_add_a_node() {
     assert!(!nodes.home(4).join("cert.pem").exists());
     with_functions(&nodes, documented()[2]);
     assert_eq!(check(&nodes, "node-4/node.toml").code, 0);
+    assert_trusts_its_machine(&nodes, 4);
     nodes.start(4);
     let (_, address) = said.out.trim().rsplit_once(' ').unwrap();
     nodes.succeed(&["member", "add", "4", "--address", address]);
