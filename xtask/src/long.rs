@@ -107,16 +107,19 @@ fn test_ignored(root: &Path, variables: &Variables) -> Result<(), Failure> {
     }))
 }
 
-/// Repeats the production page's test on three hosts, which [`test_ignored`] runs on MariaDB.
+/// Repeats the manual's tests on three hosts, which [`test_ignored`] runs on MariaDB.
 fn set_up_on_mysql(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
-    const TEST: &str = "ten_commands_fence_a_job_in_mariadb_or_mysql";
+    const TESTS: [&str; 2] = [
+        "three_hosts_fence_a_job_in_mariadb_or_mysql",
+        "recipes_grow_and_remove_an_installation_in_mariadb_or_mysql",
+    ];
     if !rustix::process::geteuid().is_root() {
-        println!("xtask: not run: {TEST}: needs root");
+        println!("xtask: not run: {}: needs root", TESTS.join(", "));
         return Ok(());
     }
     servers::provide(Set::Mysql)?;
     let variables = [variables, &Set::Mysql.variables()].concat();
-    shipped.run(&of_gateway(&[TEST]), &["--ignored"], &variables)
+    shipped.run(&of_gateway(&TESTS), &["--ignored"], &variables)
 }
 
 /// Checks licences, sources and duplicates of all dependencies, as `deny.toml` says.

@@ -1,8 +1,10 @@
-//! Runs the ten commands of `docs/operate/production.md` on test hosts, with the page's addresses,
+//! Runs the first part of `docs/operate/production.md` on test hosts, with the page's addresses,
 //! paths and accounts. Each test repeats itself in new namespaces, where it is the database's host.
 //!
-//! The hosts have neither systemd nor cron. The test runs the commands that `setup` prints, and
-//! gives the crontab's line cron's environment.
+//! On hosts without systemd, the test runs the commands that `setup` prints. No host has cron, so
+//! the test gives the crontab's line cron's environment.
+
+mod grow;
 
 use std::path::Path;
 use std::process::Command;
@@ -29,41 +31,65 @@ const NETWORK: &str = "ip link set lo up
 
 const UPDATE: &str = "echo 'update orders set shipped = true'";
 
+/// The first process of a host.
+#[derive(Clone, Copy, PartialEq)]
+enum Init {
+    Shell,
+    Systemd,
+}
+
+/// The result of the production page.
+struct Installation {
+    /// The machine with the cell's directory.
+    own: Host,
+    hosts: Vec<Host>,
+    /// The job's URL.
+    url: String,
+}
+
 #[test]
 #[ignore = "needs root, for namespaces"]
-fn ten_commands_fence_a_job_in_postgresql() {
-    in_namespaces(|| {
+fn three_hosts_fence_a_job_in_postgresql() {
+    in_namespaces(Init::Shell, || {
         let site = Site::on_test_hosts(Kind::Postgres);
         let (primary, replica) = postgres::production::start_pair(&site);
         let writes = || postgres::production::writes(&site, &primary);
-        follow_page(&site, [&primary, &replica], writes, || {});
+        follow_page(&site, Init::Shell, &[&primary, &replica], writes, || {});
     });
 }
 
 /// Runs on MySQL if `LOCKD_MYSQLD` is set.
 #[test]
 #[ignore = "needs root, for namespaces"]
-fn ten_commands_fence_a_job_in_mariadb_or_mysql() {
-    in_namespaces(|| {
+fn three_hosts_fence_a_job_in_mariadb_or_mysql() {
+    in_namespaces(Init::Shell, || {
         let site = Site::on_test_hosts(Kind::Mysql);
         let (primary, replica) = mysql::production::start_pair(&site);
         let writes = || mysql::production::writes(&site, &primary);
         let empty_cache = || {
             mysql::production::query(&site, &primary, "flush privileges");
         };
-        follow_page(&site, [&primary, &replica], writes, empty_cache);
+        follow_page(
+            &site,
+            Init::Shell,
+            &[&primary, &replica],
+            writes,
+            empty_cache,
+        );
     });
 }
 
 fn follow_page(
     site: &Site,
-    [primary, replica]: [&Server; 2],
+    first_process: Init,
+    servers: &[&Server],
     writes: impl Fn() -> [u32; 3],
     empty_cache: impl Fn(),
-) {
+) -> Installation {
     let [init, node_setup, status, gateway_setup, verify] = first_way();
-    let own = Host::start("own", "10.0.3.1");
-    let hosts = [1, 2, 3].map(|n| Host::start(&format!("node-{n}"), &format!("10.0.0.{n}")));
+    let own = Host::start("own", "10.0.3.1", Init::Shell);
+    let hosts =
+        [1, 2, 3].map(|n| Host::start(&format!("node-{n}"), &format!("10.0.0.{n}"), first_process));
     let variables = crontab_variables();
     let documented_url = printed(variables, "DATABASE_URL=");
 
@@ -80,15 +106,16 @@ fn follow_page(
     retry(|| own.try_run("root", status));
     assert_eq!(own.run("root", "find cell -name data"), "");
 
-    let servers = format!("10.0.1.1:{},10.0.1.2:{}", primary.port(), replica.port());
-    let gateway_setup = gateway_setup
-        .replace("10.0.1.1,10.0.1.2", &servers)
-        .replace("PGPASSWORD", site.choose("PGPASSWORD", "MYSQL_PWD"))
-        .replace("postgres:", site.choose("postgres:", "mysql:"));
+    let servers = servers.iter().zip(1..);
+    let servers = Vec::from_iter(servers.map(|(it, n)| format!("10.0.1.{n}:{}", it.port())));
+    let gateway_setup = gateway_setup.replace("10.0.1.1,10.0.1.2", &servers.join(","));
+    let gateway_setup = for_server(site, &gateway_setup);
     let [url, ..] = hosts.each_ref().map(|host| {
         host.receive(&site.home("own").join("ca.pem"), "/root");
         let said = host.set_up(&gateway_setup);
-        retry(|| host.try_run("root", "cat log; grep -q '^listening on .*:6543' log"));
+        if host.init == Init::Shell {
+            retry(|| host.try_run("root", "cat log; grep -q '^listening on .*:6543' log"));
+        }
         printed(&said, "DATABASE_URL=").replace("USER:PASSWORD", "nightly:job-password")
     });
     assert_eq!(url, site.choose(documented_url, &url));
@@ -113,14 +140,36 @@ fn follow_page(
         }
     });
     assert_eq!(writes(), [1; 3]);
+    let hosts = hosts.into();
+    Installation { own, hosts, url }
+}
+
+/// Rewrites a block for PostgreSQL as the manual tells the users of MariaDB and MySQL to.
+fn for_server(site: &Site, block: &str) -> String {
+    block
+        .replace("PGPASSWORD", site.choose("PGPASSWORD", "MYSQL_PWD"))
+        .replace("postgres", site.choose("postgres", "mysql"))
+}
+
+fn script(name: &str) -> String {
+    read(&format!("tests/end_to_end/three_hosts/{name}"))
+}
+
+/// Reads a file whose path is relative to this package.
+fn read(path: &str) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect(path)
 }
 
 /// Repeats the calling test in a network of its own. All processes in there end with it.
-fn in_namespaces(test: impl FnOnce()) {
+fn in_namespaces(init: Init, test: impl FnOnce()) {
     if env::var_os(INSIDE).is_some() {
         return test();
     }
     let mut command = Command::new("unshare");
+    if init == Init::Systemd {
+        command.args(["--mount", "--cgroup", "bash", "-c", &script("cgroup.sh")]);
+        command.args(["cgroup.sh", "unshare"]);
+    }
     command.args(["--net", "--pid", "--mount-proc", "--kill-child"]);
     command.args(["sh", "-ec", &format!("{NETWORK}\n\"$@\"; exit"), "sh"]);
     command.arg(env::current_exe().unwrap()).env(INSIDE, "1");
@@ -132,6 +181,7 @@ fn in_namespaces(test: impl FnOnce()) {
 /// A machine with both programs, the packages' account, and the ordinary account `jobs`.
 struct Host {
     name: String,
+    init: Init,
     /// The ID of the host's first process.
     pid: String,
     _process: Process,
@@ -139,10 +189,14 @@ struct Host {
 }
 
 impl Host {
-    fn start(name: &str, address: &str) -> Host {
+    fn start(name: &str, address: &str, init: Init) -> Host {
         let (directory, package) = (TempDir::new().unwrap(), env!("CARGO_MANIFEST_DIR"));
-        let script = format!("{package}/tests/end_to_end/three_hosts/host.sh");
-        let arguments = [&script, name, address, directory.path().to_str().unwrap()];
+        let (boot, path) = (script("systemd.sh"), directory.path().to_str().unwrap());
+        let start = format!("{package}/tests/end_to_end/three_hosts/host.sh");
+        let mut arguments = vec![start.as_str(), name, address, path];
+        if init == Init::Systemd {
+            arguments.extend(["bash", "-c", boot.as_str()]);
+        }
         let log = directory.path().join("log");
         let mut process = Process::start(name, Path::new("bash"), &arguments, &log).unwrap();
         assert_eq!(process.read_line(PATIENCE).unwrap(), "ready");
@@ -150,12 +204,18 @@ impl Host {
         let pid = output(Command::new("pgrep").args(["-P", &parent])).unwrap();
         let host = Host {
             name: name.to_owned(),
+            init,
             pid: pid.trim().to_owned(),
             _process: process,
             _directory: directory,
         };
         for program in ["lockd", "gateway"] {
             host.receive(&programs().join(program), "/usr/local/bin");
+        }
+        if init == Init::Systemd {
+            retry(|| host.try_run("root", "systemctl is-active multi-user.target"));
+            host.receive(&Path::new(package).join("../deploy"), "/root");
+            host.run("root", &script("packages.sh"));
         }
         let accounts = "id lockd || useradd --system --user-group lockd
             install -d -o lockd -g lockd -m 0750 /etc/lockd
@@ -166,11 +226,13 @@ impl Host {
         host
     }
 
-    /// Runs a `setup` command, and starts the program as its output says.
+    /// Runs a `setup` command. Without systemd, starts the program as its output says.
     fn set_up(&self, command: &str) -> String {
         let said = self.run("root", command);
-        let start = printed(&said, "Start it with: ");
-        self.run("root", &format!("{start} >>log 2>&1 &"));
+        if self.init == Init::Shell {
+            let start = printed(&said, "Start it with: ");
+            self.run("root", &format!("{start} >>log 2>&1 &"));
+        }
         said
     }
 

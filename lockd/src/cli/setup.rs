@@ -228,7 +228,8 @@ fn check_readable(key: &Path, reader: Account) -> Result<(), Failure> {
     let is_closed = |it: std::fs::Metadata| it.uid() != reader.uid && it.mode() & 0o044 == 0;
     match reader.uid != 0 && key.metadata().is_ok_and(is_closed) {
         true => Err(Failure::usage(format!(
-            "{0} belongs to another account: share it through a group, or run `chown {1} {0}`",
+            "{0} belongs to another account: share it through a group (docs/operate/grow.md), or \
+             run `chown {1} {0}`",
             quoted(key),
             reader.uid
         ))),

@@ -51,13 +51,11 @@ fn start(site: &Site, id: u32) -> Server {
 
 /// Starts a primary with the page's users, and its replica.
 pub(crate) fn start_pair(site: &Site) -> (Server, Server) {
-    let (primary, replica) = (start(site, 1), start(site, 2));
-    let [users, in_mariadb, in_mysql] = site.database_blocks("sql", "");
-    let (grants, follow, source) = match is_mysql() {
-        true => (in_mysql, "change replication source to", "source"),
-        false => (in_mariadb, "change master to", "master"),
+    let (primary, replica) = (start_primary(site), start(site, 2));
+    let (follow, source) = match is_mysql() {
+        true => ("change replication source to", "source"),
+        false => ("change master to", "master"),
     };
-    query(site, &primary, &format!("{ORDERS}\n{users}{grants}"));
     let follow = format!(
         "set global read_only = on; {follow} {source}_host = '127.0.0.1', {source}_port = {}, \
          {source}_user = 'root', {source}_ssl = 1 \
@@ -66,6 +64,14 @@ pub(crate) fn start_pair(site: &Site) -> (Server, Server) {
     );
     query(site, &replica, &follow);
     (primary, replica)
+}
+
+pub(crate) fn start_primary(site: &Site) -> Server {
+    let primary = start(site, 1);
+    let [users, in_mariadb, in_mysql] = site.database_blocks("sql", "");
+    let grants = if is_mysql() { in_mysql } else { in_mariadb };
+    query(site, &primary, &format!("{ORDERS}\n{users}{grants}"));
+    primary
 }
 
 pub(crate) fn writes(site: &Site, server: &Server) -> [u32; 3] {

@@ -20,6 +20,7 @@ use crate::common::until;
 use crate::common::{Bed, connect, refused, show, start_server, start_server_with, try_connect};
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/postgresql.md");
+const RECIPES: &str = include_str!("../../../../docs/operate/grow.md");
 
 /// A private server with the guide's database, and a directory to run the guide's commands in.
 struct Shell {
@@ -47,6 +48,9 @@ impl Shell {
         let server = self.bed.server.url("postgres", "");
         let block = block
             .replace("postgres://postgres@127.0.0.1/", &server)
+            .replace("postgres://fence_admin@10.0.1.1", &server)
+            .replace("postgres://fence_admin@10.0.1.3", &server)
+            .replace("/etc/lockd/", "")
             .replace("shop", &self.bed.database);
         let output = Command::new("bash")
             .args(["-e", "-u", "-o", "pipefail", "-c", &block])
@@ -100,10 +104,8 @@ async fn a_backup_and_its_restoration_are_as_the_guide_says() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_for_tests_has_no_fence_and_takes_none_away() {
     let shell = Shell::new().await;
-    let blocks = blocks(GUIDE, "### A copy for tests", "sh");
-    let [without, uninstall] = &blocks[..] else {
-        panic!("{blocks:?}")
-    };
+    let without = blocks(RECIPES, "### From a dump", "sh")[0];
+    let uninstall = blocks(RECIPES, "### From a snapshot", "sh")[0];
     shell.run(without, "postgres");
     let copy = shell.database("staging").await;
     assert!(!is_fenced(&copy).await);
@@ -209,9 +211,7 @@ async fn uninstalling_removes_everything_that_was_installed() {
     let app = shell.bed.app(&gateway).await;
     app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
     shell.bed.guard("free", "free/{id}").await;
-    for block in blocks(GUIDE, "### Taking the fence out", "sh") {
-        shell.run(block, "postgres");
-    }
+    shell.run(blocks(RECIPES, "## Remove everything", "sh")[1], "postgres");
     let admin = shell.bed.admin().await;
     let left = "select
         (select count(*) from pg_namespace where nspname = 'fence')

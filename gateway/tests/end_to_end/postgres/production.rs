@@ -45,6 +45,12 @@ fn production_page_fences_a_cron_job_before_and_after_a_switchover() {
 
 /// Starts a primary with the page's users, and its replica.
 pub(crate) fn start_pair(site: &Site) -> (Server, Server) {
+    let primary = start_primary(site);
+    let replica = postgres::replica(&primary).unwrap();
+    (primary, replica)
+}
+
+pub(crate) fn start_primary(site: &Site) -> Server {
     let [settings] = site.database_blocks("ini", ".");
     let [access] = site.database_blocks("text", ".");
     let [users] = site.database_blocks("sql", ".");
@@ -57,8 +63,7 @@ pub(crate) fn start_pair(site: &Site) -> (Server, Server) {
     })
     .unwrap();
     query(site, &primary, "postgres", &format!("{ORDERS}\n{users}"));
-    let replica = postgres::replica(&primary).unwrap();
-    (primary, replica)
+    primary
 }
 
 pub(crate) fn writes(site: &Site, server: &Server) -> [u32; 3] {
@@ -67,7 +72,7 @@ pub(crate) fn writes(site: &Site, server: &Server) -> [u32; 3] {
 }
 
 /// Runs statements as the superuser.
-fn query(site: &Site, server: &Server, database: &str, sql: &str) -> String {
+pub(crate) fn query(site: &Site, server: &Server, database: &str, sql: &str) -> String {
     let url = server.url("postgres", database);
     let psql = format!("psql -qAt -v ON_ERROR_STOP=1 {url} <<'END'\n{sql}\nEND");
     site.run("own", &psql)

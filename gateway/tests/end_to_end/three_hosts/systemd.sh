@@ -1,0 +1,14 @@
+# Boots systemd as the first process of a test host, without any of the machine's services.
+set -eu
+[ $$ = 1 ]
+rm -rf /etc/{fstab,machine-id} /etc/systemd/system/* /lib/systemd/{system/*.wants,system-generators}
+tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
+
+# systemd takes the root of its cgroup namespace for itself.
+mount -t cgroup2 none /sys/fs/cgroup
+mkdir "/sys/fs/cgroup/$HOSTNAME"
+echo 0 >"/sys/fs/cgroup/$HOSTNAME/cgroup.procs"
+umount /sys/fs/cgroup
+exec unshare --cgroup setpriv --bounding-set -sys_time,-sys_module,-sys_boot sh -ec '
+    mount -t cgroup2 none /sys/fs/cgroup
+    exec env -i container=test /lib/systemd/systemd --unit=multi-user.target'
