@@ -150,8 +150,13 @@ pub(super) fn choose(
         _ => format!("{endpoint}: {}", report.in_words()),
     };
     let all: Vec<_> = reports.iter().map(describe).collect();
-    let reason = format!("there is no primary: {}", all.join("; "));
     let is_refused = reports.iter().any(|it| matches!(it.1, Report::Refused(_)));
+    // A server that refuses the login may well be the primary.
+    let summary = match is_refused {
+        true => "a server refuses the login or the query for its role",
+        false => "there is no primary",
+    };
+    let reason = format!("{summary}: {}", all.join("; "));
     match standbys.is_empty() && read_only.is_empty() {
         true if is_refused => Choice::Refused(reason),
         true => Choice::Unreachable(reason),

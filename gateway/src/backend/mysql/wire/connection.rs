@@ -11,7 +11,7 @@ use mysql_async::{
     Value,
 };
 
-use crate::config::{MysqlConfig, UpstreamTls, current_password};
+use crate::config::{MysqlConfig, UpstreamTls, current_password, machine_role};
 use crate::limits::{
     ADMIN_CALL_TIMEOUT, ADMIN_REPLY_BYTES_MAX, KEEPALIVE_IDLE, MARIADB_VERSION_MIN,
     MYSQL_VERSION_MIN,
@@ -33,6 +33,10 @@ const SETTINGS: [&str; 2] = [
 /// rustls's error contains this word, which it no longer does by itself; but the error quotes the
 /// expected name.
 const ANY_NAME: &str = "NotValidForName";
+
+/// The errors that a missing account can get: access denied, no account for the host, a disabled
+/// method of authentication, and access denied without a password.
+const UNKNOWN_ACCOUNT: [u16; 4] = [1045, 1130, 1524, 1698];
 
 /// Builds the login settings of the gateway's own account, with its current certificates. If a file
 /// has never been usable, the driver gets its path instead of its contents, and reports the error.
@@ -96,15 +100,23 @@ pub(crate) fn tls_options(mode: UpstreamTls, ca: Option<&Path>) -> Option<SslOpt
 pub(crate) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
     let opts = opts.into();
     let address = format!("{}:{}", opts.ip_or_hostname(), opts.tcp_port());
+    let user = opts.user().unwrap_or_default().to_owned();
+    let denied = |mut reason| {
+        machine_role::explain_refusal(&user, &mut reason);
+        CallError::Server(reason)
+    };
     crate::net::authentications::record();
     let connecting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, Conn::new(opts));
     match connecting.await {
         Ok(Ok(conn)) => Ok(conn),
+        Ok(Err(Error::Server(it))) if UNKNOWN_ACCOUNT.contains(&it.code) => {
+            Err(denied(format!("{} [{}]", it.message, it.code)))
+        }
         Ok(Err(error @ Error::Server(_))) => Err(server_error(&error)),
         // MySQL hides that an account is missing by asking for a random method of authentication.
-        Ok(Err(Error::Driver(DriverError::UnknownAuthPlugin { name }))) => Err(CallError::Server(
-            format!("the account does not exist, or uses the unsupported method {name}"),
-        )),
+        Ok(Err(Error::Driver(DriverError::UnknownAuthPlugin { name }))) => Err(denied(format!(
+            "the account does not exist, or uses the unsupported method {name}"
+        ))),
         Ok(Err(error))
             if tls::is_cause_of(&error)
                 || matches!(error, Error::Driver(DriverError::NoClientSslFlagFromServer)) =>

@@ -36,7 +36,7 @@ use super::roster::{Roster, Stamp};
 use crate::backend::postgres::wire::binding::AsItIs;
 use crate::backend::postgres::wire::bounded_stream::Bounded;
 use crate::backend::postgres::wire::upstream;
-use crate::config::{PostgresConfig, current_password};
+use crate::config::{PostgresConfig, current_password, machine_role};
 use crate::fence::admission::Era;
 use crate::fence::set::VerifiedTicket;
 use crate::limits::ADMIN_CALL_TIMEOUT;
@@ -496,6 +496,13 @@ pub(crate) async fn connect(
         CallError::Broken(reason) if crate::net::tls::is_cause_of(&error) => {
             let address = target.address();
             CallError::Handshake { address, reason }
+        }
+        // The class 28 of error codes is "invalid authorization".
+        CallError::Server(mut reason)
+            if error.code().is_some_and(|it| it.code().starts_with("28")) =>
+        {
+            machine_role::explain_refusal(config.get_user().unwrap_or_default(), &mut reason);
+            CallError::Server(reason)
         }
         // The driver has no error kind for this, and its text does not say what to do.
         CallError::Broken(reason) if reason.ends_with("password missing") => {
