@@ -89,7 +89,7 @@ async fn a_non_superuser_is_told_each_missing_privilege() {
     let over_the_fence = if version >= 16 {
         "boss has made fence_owner"
     } else {
-        "alter role boss nocreaterole; -- unless it installs the fence"
+        "-- unless it installs the fence: alter role boss nocreaterole;"
     };
     assert!(rights.contains(over_the_fence), "{rights}");
     // A second install works, and leaves the fence's owner without extra members.

@@ -46,7 +46,7 @@ const RIGHTS_OVER_GUARDS: &str = "
     union all
     select format('%I may create roles: before PostgreSQL 16 it can join fence_owner, and take the '
              'fence away', r.rolname),
-           format('alter role %I nocreaterole; -- unless it installs the fence', r.rolname)
+           format('-- unless it installs the fence: alter role %I nocreaterole;', r.rolname)
       from pg_roles r
      where r.rolcreaterole and not r.rolsuper
        and current_setting('server_version_num')::int < 160000
