@@ -418,3 +418,19 @@ groups:
             The {{ $labels.certificate }} certificate at {{ $labels.instance }} expires in {{ $value
             | humanizeDuration }}
           description: New connections will be refused from then on. Renew it now.
+      # A short-lived certificate is usually renewed before the last twentieth of its lifetime.
+      - alert: LockdServerCertificateExpires
+        expr: >-
+          lockd_gateway_upstream_certificate_expiry_timestamp_seconds - time() < clamp_max(
+          (lockd_gateway_upstream_certificate_expiry_timestamp_seconds
+          - lockd_gateway_upstream_certificate_start_timestamp_seconds) / 20, 14 * 86400)
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: docs/operate/monitoring.md#certificates
+          summary: >-
+            A certificate in the chain of {{ $labels.server }} expires in {{ $value |
+            humanizeDuration }}
+          description: >-
+            The gateway at {{ $labels.instance }} verifies that chain. `gateway check` there names
+            the certificate.

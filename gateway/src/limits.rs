@@ -56,6 +56,9 @@ pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(120);
 /// Pause between two warnings about a certificate that expires soon.
 pub const EXPIRY_REPORT_PAUSE: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// Pause between two readings of the servers' certificates.
+pub(crate) const SERVER_CERTIFICATE_PAUSE: Duration = Duration::from_secs(5 * 60);
+
 /// Most hosts in one configuration.
 pub const HOSTS_MAX: usize = 16;
 
@@ -582,6 +585,13 @@ pub(crate) const VERIFY_STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Pause before `gateway verify` repeats a login that has met a connection limit.
 pub(crate) const VERIFY_RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Timeout for each question of `gateway verify` to a single node.
+pub(crate) const VERIFY_NODE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The silence towards its leader after which `gateway verify` reports a node. `lockd once` retries
+/// through a shorter one.
+pub(crate) const VERIFY_NODE_SILENCE: Duration = Duration::from_secs(3);
 
 /// How long a killed `gateway verify` keeps its lock.
 pub(crate) const VERIFY_TTL: Duration = Duration::from_secs(30);

@@ -12,6 +12,7 @@ mod following;
 pub(crate) mod in_use;
 pub(crate) mod lock_service;
 mod served;
+pub(crate) mod server_certificates;
 mod signals;
 
 use std::net::SocketAddr;
@@ -250,10 +251,10 @@ impl Server {
                 .spawn(Arc::clone(&self.cells).run(upstream, health));
         }
         let presented = Arc::clone(self.gateway.telemetry());
-        self.beside.spawn(certificates::watch(
-            self.config.clone(),
-            Arc::clone(&presented),
-        ));
+        let own = certificates::watch(self.config.clone(), Arc::clone(&presented));
+        self.beside.spawn(own);
+        let of_servers = server_certificates::watch(self.config.clone(), Arc::clone(&presented));
+        self.beside.spawn(of_servers);
         self.beside
             .spawn(async move { presented.keep_logging().await });
         self.begin_monitoring();

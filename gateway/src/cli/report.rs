@@ -11,6 +11,7 @@ use crate::backend::http;
 use crate::backend::http::control::{Question, Reply};
 use crate::backend::postgres;
 use crate::config::{Config, HttpConfig, Policy, Upstream};
+use crate::net::listen::Address;
 use crate::net::topology;
 use crate::process::{self, ServeError};
 use crate::telemetry::findings::{Finding, Severity};
@@ -26,10 +27,11 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
 /// Like [`check`], for a configuration that is already loaded from `file`. `amend` edits the
 /// findings before they are printed.
 pub(super) fn check_loaded(
-    config: Config,
+    mut config: Config,
     file: &Path,
     amend: impl FnOnce(&mut Vec<Finding>),
 ) -> Result<(), Failure> {
+    exempt_local_clients(&mut config);
     let mut of_config = [certificates::findings(&config), advice::findings(&config)].concat();
     of_config.extend(runtime()?.block_on(postgres::encryption::channel_binding(&config)));
     let (upstream, policy) = (&config.upstream, config.policy);
@@ -50,6 +52,7 @@ pub(super) fn check_loaded(
     let mut findings = runtime()?.block_on(findings(upstream))?;
     findings.extend(foreign_marks::finding(&config));
     findings.extend(runtime()?.block_on(process::cells::finding(&config, None)));
+    findings.extend(runtime()?.block_on(process::server_certificates::findings(&config)));
     findings.extend(of_config);
     amend(&mut findings);
     print_findings(&findings);
@@ -80,6 +83,20 @@ pub(super) fn check_loaded(
                 message,
             })
         }
+    }
+}
+
+/// Omits the advice to require TLS of connections that never leave the machine. It would lock out
+/// the jobs that use the URL from `gateway setup`.
+fn exempt_local_clients(config: &mut Config) {
+    let is_local = match &config.listen {
+        Address::Tcp(address) => address.is_local() && config.proxy_protocol_from.is_empty(),
+        Address::Unix(_) => true,
+    };
+    match &mut config.upstream {
+        Upstream::Postgres(server) => server.clients_need_tls |= is_local,
+        Upstream::Mysql(server) => server.clients_need_tls |= is_local,
+        _ => {}
     }
 }
 

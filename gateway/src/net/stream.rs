@@ -5,12 +5,14 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use rustls::pki_types::CertificateDer;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio_rustls::{client, server};
 
 use super::buffer::Buffer;
 use super::phase::Phases;
 use super::wire::Wire;
+use crate::limits::UPSTREAM_CONNECT_TIMEOUT;
 
 /// A session's connection to its client or its server, plain or encrypted.
 pub(crate) enum Stream {
@@ -36,6 +38,22 @@ impl Stream {
         };
         let (_, session) = stream.get_ref();
         session.peer_certificates()?.first().map(AsRef::as_ref)
+    }
+
+    /// Closes a connection to a server, and returns the certificates that the server presented.
+    pub(crate) async fn into_server_chain(self) -> Vec<CertificateDer<'static>> {
+        let Stream::Server(mut stream) = self else {
+            return Vec::new();
+        };
+        // Wait for the server's end too. Unread session tickets would reset the connection, which
+        // the server logs as an error.
+        let closing = async {
+            stream.shutdown().await?;
+            tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+        };
+        drop(tokio::time::timeout(UPSTREAM_CONNECT_TIMEOUT, closing).await);
+        let (_, session) = stream.get_ref();
+        session.peer_certificates().unwrap_or_default().to_vec()
     }
 
     /// Returns the TLS error that has ended a connection to a server, if any.

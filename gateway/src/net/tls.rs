@@ -1,6 +1,7 @@
 //! TLS towards clients and servers: loads certificates and keys from PEM files into rustls. The
 //! crypto provider is passed explicitly, so that no process-wide default matters.
 
+pub(crate) mod chain;
 pub(crate) mod credentials;
 
 use std::error::Error;

@@ -18,6 +18,7 @@ use prometheus_client::registry::{Registry, Unit};
 use super::Side;
 use super::stale_locks::StaleLocks;
 use crate::config::Policy;
+use crate::net::tls::chain::Certificate;
 use crate::net::wire::Traffic;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -40,6 +41,12 @@ struct HolderLabels {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CertificateLabel {
     certificate: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ChainLabels {
+    server: String,
+    depth: usize,
 }
 
 /// The outcome of presenting tickets.
@@ -89,6 +96,9 @@ pub(crate) struct Metrics {
     pub(crate) swept_marks: Counter,
     sweeps: Family<OutcomeLabel, Histogram>,
     expiries: Family<CertificateLabel, Gauge>,
+    /// The validity periods of the certificates in the servers' chains.
+    upstream_starts: Family<ChainLabels, Gauge>,
+    upstream_expiries: Family<ChainLabels, Gauge>,
     /// Whether the server, and the lock service, could be reached when they were last tried.
     pub(crate) server_up: Gauge,
     pub(crate) cell_up: Gauge,
@@ -149,6 +159,8 @@ impl Metrics {
             swept_marks: Counter::default(),
             sweeps: Family::new_with_constructor(sweep_times),
             expiries: Family::default(),
+            upstream_starts: Family::default(),
+            upstream_expiries: Family::default(),
             server_up: Gauge::default(),
             cell_up: Gauge::default(),
             primary_changes: Counter::default(),
@@ -226,6 +238,14 @@ impl Metrics {
             "Unix time of a certificate's expiry",
         );
         all.register_with_unit(name, help, Unit::Seconds, self.expiries.clone());
+        for (end, times) in [
+            ("start", &self.upstream_starts),
+            ("expiry", &self.upstream_expiries),
+        ] {
+            let name = format!("upstream_certificate_{end}_timestamp");
+            let help = format!("Unix time of the {end} of a certificate in a server's chain");
+            all.register_with_unit(name, help, Unit::Seconds, times.clone());
+        }
         let help = "Problems that `gateway check` would report now";
         all.register("problems", help, self.problems.clone());
         let help = "Whether the last periodic check of the fence failed to finish";
@@ -295,6 +315,21 @@ impl Metrics {
         for (&certificate, &until) in expiries {
             let label = CertificateLabel { certificate };
             self.expiries.get_or_create(&label).set(until);
+        }
+    }
+
+    /// Replaces the validity periods of the chains in use, by server.
+    pub(crate) fn set_server_chains(&self, chains: &BTreeMap<String, Vec<Certificate>>) {
+        self.upstream_starts.clear();
+        self.upstream_expiries.clear();
+        for (server, chain) in chains {
+            for certificate in chain {
+                let (server, depth) = (server.clone(), certificate.depth);
+                let labels = ChainLabels { server, depth };
+                let (start, expiry) = (certificate.start, certificate.validity.timestamp());
+                self.upstream_starts.get_or_create(&labels).set(start);
+                self.upstream_expiries.get_or_create(&labels).set(expiry);
+            }
         }
     }
 
@@ -389,6 +424,9 @@ mod tests {
         metrics.sweep(true, Duration::ZERO);
         metrics.expect_refusals("other");
         metrics.set_expiries(&BTreeMap::from([("cell", 1)]));
+        let made = rcgen::generate_simple_self_signed(["db".to_owned()]).unwrap();
+        let chain = Vec::from_iter(Certificate::parse(0, made.cert.der()));
+        metrics.set_server_chains(&BTreeMap::from([("db:5432".to_owned(), chain)]));
         let mut text = String::new();
         prometheus_text::encode(&mut text, metrics.registry()).unwrap();
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));

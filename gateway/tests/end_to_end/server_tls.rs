@@ -17,8 +17,8 @@ use crate::common::http::{HttpBed, Raw, request};
 use crate::common::mysql::{self, MysqlBed};
 use crate::common::redis::RedisBed;
 use crate::common::{
-    Bed, GatewayProcess, certificate, connect, in_time, show, start_gateway, start_server_with,
-    until,
+    Bed, GatewayProcess, certificate, connect, in_time, run_gateway, show, start_gateway,
+    start_server_with, until,
 };
 use crate::monitoring::{get, metric};
 
@@ -72,6 +72,11 @@ impl Generations {
         fs::write(&file, format!("metrics = 'unix:metrics'\n{config}")).unwrap();
         let gateway = start_gateway(&file);
         until_readiness(dir, &["200 OK"]).await;
+        // The certificate lasts two days.
+        let expiry = "upstream_certificate_expiry_timestamp_seconds{";
+        until(async || get(dir, "/metrics").await.contains(expiry)).await;
+        let (_, said) = run_gateway(&["check"], &file);
+        assert!(said.contains("\"CN=localhost\" of the server at"), "{said}");
         gateway
     }
 

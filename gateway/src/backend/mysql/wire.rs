@@ -2,10 +2,11 @@
 
 pub(crate) mod attributes;
 pub(super) mod authentication;
+pub(crate) mod certificates;
 pub(crate) mod command;
 pub mod connection;
 pub(crate) mod handshake;
-pub(super) mod messages;
+pub(crate) mod messages;
 pub(crate) mod packet;
 pub(super) mod probe;
 pub(crate) mod response;

@@ -172,6 +172,31 @@ tests:
         eval_time: 21m
         exp_samples: [{ labels: '{alertname="LockdCertificateExpiresSoon"}', value: 3 }]
 
+  # In minute 20, a day's certificate has 72 minutes left, and a decade's has 14 days.
+  - name: a server's certificate alerts in the last twentieth of its lifetime, or 14 days
+    interval: 1m
+    input_series:
+      - { series: 'up{job="lockd", instance="n1"}', values: "1+0x60" }
+      - series: 'lockd_gateway_upstream_certificate_start_timestamp_seconds{server="day"}'
+        values: "-80880+0x60"
+      - series: 'lockd_gateway_upstream_certificate_expiry_timestamp_seconds{server="day"}'
+        values: "5520+0x60"
+      - series: 'lockd_gateway_upstream_certificate_start_timestamp_seconds{server="decade"}'
+        values: "-314149200+0x60"
+      - series: 'lockd_gateway_upstream_certificate_expiry_timestamp_seconds{server="decade"}'
+        values: "1210800+0x60"
+      - series: 'lockd_gateway_upstream_certificate_start_timestamp_seconds{server="fresh"}'
+        values: "0+0x60"
+      - series: 'lockd_gateway_upstream_certificate_expiry_timestamp_seconds{server="fresh"}'
+        values: "86400+0x60"
+    promql_expr_test:
+      - { expr: 'ALERTS{server!=""}', eval_time: 19m, exp_samples: [] }
+      - expr: 'count by (alertname, server) (ALERTS{alertstate="firing", server!=""})'
+        eval_time: 21m
+        exp_samples:
+          - { labels: '{alertname="LockdServerCertificateExpires", server="day"}', value: 1 }
+          - { labels: '{alertname="LockdServerCertificateExpires", server="decade"}', value: 1 }
+
   - name: each trouble names its job, until a good run in minute 30
     interval: 1m
     input_series:

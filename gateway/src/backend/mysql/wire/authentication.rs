@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::TlsAcceptor;
 
 use super::handshake::{Answer, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
-use super::messages::Unwelcome;
+use super::messages::{CLIENT_UNSAFE, Unwelcome};
 use super::packet::{self, ERR, Fields, HEADER_BYTES, Header, OK};
 use super::response::{Dialect, KNOWN_PASSWORD};
 use crate::admission::login::UserName;
@@ -125,7 +125,7 @@ pub(crate) async fn greeting(server: &mut Wire) -> Result<Greeted, String> {
 }
 
 /// First byte of the server's request to switch the authentication method.
-const SWITCH: u8 = 0xfe;
+pub(super) const SWITCH: u8 = 0xfe;
 
 /// The errors for `max_user_connections` and for an account's own limits, which servers report only
 /// after they have verified the password. A full server's error 1040 can come before that.
@@ -134,9 +134,7 @@ const ACCOUNT_LIMITS: [u16; 2] = [1203, 1226];
 /// The packet in which `caching_sha2_password` requests the full password. It is sent in clear text
 /// on a secure connection and encrypted otherwise; client and server each decide by their own
 /// connection to the gateway.
-const WHOLE_PASSWORD: [u8; 2] = [1, 4];
-const CLIENT_UNSAFE: &str = "the server takes this account's password over a protected connection \
-    only (caching_sha2_password): connect to the gateway with TLS";
+pub(super) const WHOLE_PASSWORD: [u8; 2] = [1, 4];
 const SERVER_UNSAFE: &str = "the gateway will not forward this account's password \
                              (caching_sha2_password) from an encrypted connection to a plain one: \
                              set mysql.tls = \"require\" in the gateway's configuration";
@@ -310,7 +308,11 @@ pub(crate) async fn dial(target: &Target) -> Result<(Wire, Option<u16>), DialErr
 }
 
 /// Sends the client's handshake response, after negotiating TLS if it is configured.
-async fn hand_over(mut server: Wire, target: &Target, answer: &[u8]) -> io::Result<Stream> {
+pub(super) async fn hand_over(
+    mut server: Wire,
+    target: &Target,
+    answer: &[u8],
+) -> io::Result<Stream> {
     let mut sequence = 1;
     if target.wants_tls() {
         let request = answer.get(..SSL_REQUEST_BYTES).unwrap_or_default();
@@ -322,7 +324,7 @@ async fn hand_over(mut server: Wire, target: &Target, answer: &[u8]) -> io::Resu
     Ok(server)
 }
 
-async fn send(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+pub(super) async fn send(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
     to.write_all(bytes).await?;
     to.flush().await
 }

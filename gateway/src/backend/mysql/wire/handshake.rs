@@ -68,7 +68,7 @@ pub(crate) struct Greeting {
 }
 
 /// Length of the greeting's scramble, which is sent as eight bytes and a later remainder.
-const SCRAMBLE_BYTES: usize = 20;
+pub(super) const SCRAMBLE_BYTES: usize = 20;
 
 impl Greeting {
     pub(crate) fn parse(payload: &[u8]) -> Result<Greeting, Malformed> {
@@ -155,6 +155,29 @@ pub(crate) struct Answer {
 pub(crate) fn is_ssl_request(payload: &[u8]) -> bool {
     let capabilities = Fields(payload).u32().unwrap_or(0);
     payload.len() == SSL_REQUEST_BYTES && capabilities & SSL != 0
+}
+
+/// Encodes the handshake response for a login over TLS that sends no statement.
+pub(super) fn own_answer(user: &str, method: &[u8], proof: &[u8]) -> Vec<u8> {
+    const PACKET_BYTES_MAX: u32 = 1 << 24;
+    const UTF8MB4: u8 = 45;
+    let capabilities = MYSQL | PROTOCOL_41 | SSL | SECURE_CONNECTION | PLUGIN_AUTH;
+    let mut head = [capabilities, PACKET_BYTES_MAX]
+        .map(u32::to_le_bytes)
+        .concat();
+    head.push(UTF8MB4);
+    head.resize(SSL_REQUEST_BYTES, 0);
+    let length = [proof.len() as u8];
+    [
+        &head[..],
+        user.as_bytes(),
+        b"\0",
+        &length,
+        proof,
+        method,
+        b"\0",
+    ]
+    .concat()
 }
 
 impl Answer {

@@ -14,6 +14,13 @@ const DENIED: u16 = 1045;
 const HANDSHAKE: u16 = 1043;
 const INSECURE: u16 = 3159;
 
+// `gateway verify` of any release recognises these two refusals by their texts, because other
+// causes have the same codes.
+pub(crate) const TLS_REQUIRED: &str =
+    "this gateway takes encrypted connections only; connect with TLS";
+pub(crate) const CLIENT_UNSAFE: &str = "the server takes this account's password over a protected \
+    connection only (caching_sha2_password): connect to the gateway with TLS";
+
 /// Why the gateway refuses a command instead of forwarding it to the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
@@ -227,11 +234,8 @@ pub(crate) fn unwelcome(sequence: u8, why: &Unwelcome) -> (Vec<u8>, String) {
             (packet::error(sequence, DENIED, "28000", text), text.into())
         }
         Unwelcome::Unencrypted => {
-            let text = "this gateway takes encrypted connections only; connect with TLS";
-            (
-                packet::error(sequence, INSECURE, "HY000", text),
-                text.into(),
-            )
+            let error = packet::error(sequence, INSECURE, "HY000", TLS_REQUIRED);
+            (error, TLS_REQUIRED.into())
         }
         Unwelcome::Refusal(why) => (refusal(sequence, why), why.to_string()),
         Unwelcome::Login(why) => {

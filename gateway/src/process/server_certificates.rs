@@ -1,0 +1,247 @@
+//! Reports when the certificates of the gateway's servers expire: in the metrics, in the log, and
+//! to `gateway check`.
+//!
+//! Each server gets a connection of its own, because a replica has no sessions, and an open
+//! connection does not show a renewal. A server that the gateway does not verify is left out,
+//! because its expiry stops nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use lockd_runtime::reload::Reloads;
+use rustls::pki_types::CertificateDer;
+use tokio::task::JoinSet;
+use webpki::KeyUsage;
+
+use crate::backend::postgres::wire::upstream as postgres;
+use crate::backend::{mysql, redis};
+use crate::config::{
+    Config, Endpoint, LockService, MysqlConfig, TlsFiles, Upstream, UpstreamTls, ZookeeperConfig,
+    current_password,
+};
+use crate::limits::{ADDRESSES_PER_HOST_MAX, HOSTS_MAX, SERVER_CERTIFICATE_PAUSE};
+use crate::net::tls::chain::{self, Certificate};
+use crate::net::tls::credentials;
+use crate::net::topology;
+use crate::net::upstream::{CallError, Target};
+use crate::net::wire::Location;
+use crate::telemetry::Telemetry;
+use crate::telemetry::findings::Finding;
+
+/// A server's name, and the way to its certificates.
+#[derive(Clone)]
+struct Host {
+    endpoint: Endpoint,
+    tls: UpstreamTls,
+    ca: Option<PathBuf>,
+    protocol: Protocol,
+}
+
+/// The exchange that leads to a TLS handshake.
+#[derive(Clone)]
+enum Protocol {
+    Postgres {
+        is_direct: bool,
+    },
+    Mysql(Box<MysqlConfig>),
+    /// TLS from the first byte, with this client certificate.
+    Tls(Option<TlsFiles>),
+}
+
+/// The chain in use at one address.
+struct Reading {
+    server: String,
+    chain: Result<Vec<Certificate>, CallError>,
+}
+
+/// Returns a note for each certificate that expires soon, and for each server that cannot be asked.
+pub(crate) async fn findings(config: &Config) -> Vec<Finding> {
+    let readings = read_all(config).await;
+    readings.iter().flat_map(Reading::notes).collect()
+}
+
+/// Keeps the metrics current, and logs each note once. A note's number of days changes daily.
+pub(super) async fn watch(config: Config, telemetry: Arc<Telemetry>) {
+    let authorities = BTreeSet::from_iter(hosts(&config).await.into_iter().filter_map(|it| it.ca));
+    let mut reloads = Reloads::of_files(Vec::from_iter(authorities));
+    let (mut chains, mut logged) = (BTreeMap::new(), Vec::new());
+    loop {
+        let readings = read_all(&config).await;
+        let notes = Vec::from_iter(readings.iter().flat_map(Reading::notes));
+        for note in notes.iter().filter(|note| !logged.contains(*note)) {
+            tracing::warn!(remedy = note.remedy, "{}", note.what);
+        }
+        logged = notes;
+        // Keep the last chain of a server that fails, or its alert would end at the expiry.
+        let mut last = std::mem::take(&mut chains);
+        for Reading { server, chain } in readings {
+            let chain = chain.ok().or_else(|| last.remove(&server));
+            chains.insert(server, chain.unwrap_or_default());
+        }
+        telemetry.metrics.set_server_chains(&chains);
+        drop(tokio::time::timeout(SERVER_CERTIFICATE_PAUSE, reloads.next()).await);
+    }
+}
+
+async fn read_all(config: &Config) -> Vec<Reading> {
+    let reading = JoinSet::from_iter(hosts(config).await.into_iter().map(Host::read));
+    let mut all = Vec::from_iter(reading.join_all().await.into_iter().flatten());
+    all.sort_by(|one, other| one.server.cmp(&other.server));
+    all
+}
+
+/// Lists the servers whose certificates the gateway verifies.
+async fn hosts(config: &Config) -> Vec<Host> {
+    let mut all = Vec::new();
+    let mut add = |endpoints: Vec<Endpoint>, tls, ca: &Option<PathBuf>, protocol: Protocol| {
+        all.extend(endpoints.into_iter().map(|endpoint| Host {
+            endpoint,
+            tls,
+            ca: ca.clone(),
+            protocol: protocol.clone(),
+        }));
+    };
+    match &config.upstream {
+        Upstream::Postgres(it) => {
+            let is_direct = it.direct_tls;
+            add(
+                it.endpoints(),
+                it.tls,
+                &it.ca,
+                Protocol::Postgres { is_direct },
+            );
+            if let Some(it) = &it.pooler {
+                let pooler = vec![Endpoint::new(&it.host, it.port)];
+                add(
+                    pooler,
+                    it.tls,
+                    &it.ca,
+                    Protocol::Postgres { is_direct: false },
+                );
+            }
+        }
+        Upstream::Mysql(it) => {
+            let protocol = Protocol::Mysql(Box::new(it.clone()));
+            add(it.endpoints(), it.tls, &it.ca, protocol);
+        }
+        Upstream::Redis(it) if it.tls >= UpstreamTls::VerifyCa => {
+            let mut nodes = Box::pin(redis::nodes::listed(it)).await.unwrap_or_default();
+            nodes.truncate(HOSTS_MAX);
+            nodes.extend(it.sentinel.iter().flat_map(|it| it.endpoints.clone()));
+            add(nodes, it.tls, &it.ca, Protocol::Tls(it.identity.clone()));
+        }
+        Upstream::Http(it) => {
+            let server = vec![Endpoint::new(&it.host, it.port)];
+            add(server, it.tls, &it.ca, Protocol::Tls(None));
+        }
+        Upstream::Redis(_) | Upstream::Store(_) => {}
+    }
+    if let LockService::Etcd(it) | LockService::Zookeeper(ZookeeperConfig { servers: it, .. }) =
+        &config.locks
+    {
+        let urls = it.endpoints.iter().filter(|url| url.encrypted);
+        let members = urls.map(|url| Endpoint::new(&url.host, url.port)).collect();
+        let protocol = Protocol::Tls(it.certificate.clone());
+        add(members, UpstreamTls::VerifyFull, &it.ca, protocol);
+    }
+    all.retain(|it| it.tls >= UpstreamTls::VerifyCa && !it.endpoint.host.starts_with('/'));
+    all
+}
+
+impl Host {
+    /// Reads the chain of the host, and of an SQL server at each of its addresses.
+    async fn read(self) -> Vec<Reading> {
+        let addresses = match self.protocol {
+            // The addresses of a service such as S3 change all the time, and each would be a label.
+            Protocol::Tls(_) => None,
+            _ => topology::addresses(&self.endpoint).await,
+        };
+        let addresses = addresses.unwrap_or_else(|| vec![self.endpoint.clone()]);
+        let mut reading = JoinSet::new();
+        for endpoint in addresses.into_iter().take(ADDRESSES_PER_HOST_MAX) {
+            let server = endpoint.to_string();
+            let host = Host {
+                endpoint,
+                ..self.clone()
+            };
+            reading.spawn(async move {
+                let chain = Box::pin(host.chain()).await;
+                Reading { server, chain }
+            });
+        }
+        let mut all = reading.join_all().await;
+        // A name often has an address that is not in use, such as one for IPv6.
+        if all.iter().any(|it| it.chain.is_ok()) {
+            all.retain(|it| {
+                it.chain
+                    .as_ref()
+                    .err()
+                    .is_none_or(CallError::is_tls_failure)
+            });
+        }
+        all
+    }
+
+    async fn chain(&self) -> Result<Vec<Certificate>, CallError> {
+        let presented = Box::pin(self.presented()).await?;
+        let authorities = self.ca.as_deref().map(credentials::authorities);
+        let pem = authorities.transpose()?.map(|(_, [pem])| pem);
+        let usage = KeyUsage::server_auth();
+        Ok(chain::in_use(&presented, &pem.unwrap_or_default(), usage))
+    }
+
+    async fn presented(&self) -> Result<Vec<CertificateDer<'static>>, CallError> {
+        let Endpoint {
+            host,
+            port,
+            address,
+        } = &self.endpoint;
+        let target = |kind| {
+            let place = Location::Tcp(host.clone(), *port);
+            Target::new(kind, place, host, self.tls, self.ca.as_deref()).map(|it| it.at(*address))
+        };
+        let stream = match &self.protocol {
+            Protocol::Postgres { is_direct } => {
+                let alpn = is_direct.then_some(postgres::ALPN);
+                postgres::dial(&target("PostgreSQL")?.with_alpn(alpn)?).await?
+            }
+            Protocol::Mysql(config) => {
+                let target = target("MariaDB")?.with_identity(config.identity.as_ref())?;
+                let file = config.password_file.as_deref();
+                let password = current_password(file, config.password.as_deref());
+                let password = password.unwrap_or_default();
+                return mysql::wire::certificates::presented(&target, &config.user, &password)
+                    .await;
+            }
+            Protocol::Tls(own) => target("TLS")?.with_identity(own.as_ref())?.dial().await?,
+        };
+        Ok(stream.into_server_chain().await)
+    }
+}
+
+impl Reading {
+    fn notes(&self) -> Vec<Finding> {
+        let owner = format!("the server at {}", self.server);
+        let note = |certificate: &Certificate| {
+            let remedy = match certificate.depth {
+                0 => "renew it on that server: the gateway refuses an expired certificate",
+                _ => {
+                    "add the new authority to the file in `ca` of each gateway first, and then \
+                      renew the server's chain"
+                }
+            };
+            Some(Finding::note(
+                certificate.warning(&owner)?,
+                Some(remedy.to_owned()),
+            ))
+        };
+        match &self.chain {
+            Ok(chain) => chain.iter().filter_map(note).collect(),
+            Err(error) => {
+                let what = format!("cannot tell when the certificate of {owner} expires: {error}");
+                vec![Finding::note(what, None)]
+            }
+        }
+    }
+}
