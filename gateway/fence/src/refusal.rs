@@ -7,6 +7,10 @@ use lockd_protocol::types::{LockName, Token};
 
 use crate::verified::VerifiedTicket;
 
+/// The words before the fence's mark in an `FN001` message. Installed fences have them in their
+/// SQL, and other processes recognise them, so they must not change.
+pub const FENCE_NEEDS: &str = "the fence needs";
+
 /// The number of presented locks that an `FN002` message names.
 const LOCKS_NAMED_MAX: usize = 4;
 
@@ -241,7 +245,7 @@ impl Refusal {
 
 fn needs(needed: Option<Token>) -> String {
     match needed {
-        Some(token) => format!("the fence needs {token} or higher"),
+        Some(token) => format!("{FENCE_NEEDS} {token} or higher"),
         None => "which the lock service does not grant any more".to_owned(),
     }
 }

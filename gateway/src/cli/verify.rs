@@ -10,8 +10,12 @@
 //! A driver may choose any of the URL's addresses. So each one has the holder once, with the
 //! successor at the next, which also finds gateways that lead to different databases. An
 //! address that does not answer prevents a pass, unless it is an unused one on loopback.
+//!
+//! An obstacle to a later run, such as a certificate that expires, is only a warning.
 
+mod cell;
 mod connection;
+mod expiry;
 mod mysql;
 mod postgres;
 mod scratch;
@@ -25,7 +29,7 @@ use lockd_client::{Cells, Client, ConfigSource, LockGuard, Mode, Wait, login};
 use lockd_protocol::types::LockName;
 use lockd_runtime::machine::{JOB_CLIENT_CONFIG, Machine};
 
-use self::connection::{Connection, Error, ErrorKind};
+use self::connection::{Connection, Error, ErrorKind, Server};
 use self::url::JobUrl;
 use super::output::say;
 use super::{CONFIG, Failure, UNREACHABLE, runtime};
@@ -50,6 +54,7 @@ pub(super) struct VerifyArgs {
 
 /// The job's means of access to the cell and the database.
 struct Job {
+    cells: Cells,
     client: Client,
     lock: LockName,
     url: JobUrl,
@@ -84,13 +89,18 @@ impl VerifyArgs {
         login::check(&value, locks, Mode::Exclusive).map_err(|error| wrong(&error))?;
         runtime()?.block_on(Box::pin(async {
             let builder = Client::builder()
-                .cells(cells)
+                .cells(cells.clone())
                 .ttl(VERIFY_TTL)
                 .connect_timeout(VERIFY_STEP_TIMEOUT)
                 .request_timeout(VERIFY_STEP_TIMEOUT);
             let connecting = builder.description("gateway verify").connect();
             let client = Box::pin(connecting).await.map_err(unavailable)?;
-            let job = Job { client, lock, url };
+            let job = Job {
+                cells,
+                client,
+                lock,
+                url,
+            };
             let outcome = Box::pin(job.verify()).await;
             job.client.close().await;
             outcome
@@ -162,6 +172,13 @@ impl Job {
             "note: only `gateway drill` checks that a job's own writes use this login; run it \
              on a test database.",
         );
+        let mut warnings = Box::pin(cell::warnings(&self.client, &self.cells)).await;
+        for address in &addresses {
+            warnings.extend(connection::expiries(&self.url, &address.endpoint).await);
+        }
+        for warning in warnings {
+            say(format_args!("warning: {warning}"));
+        }
         say("verified: a login with this URL is fenced");
         Ok(())
     }
@@ -204,6 +221,7 @@ impl Job {
         let guard = self.acquire().await?;
         let stale = prefix(&guard);
         let mut holder = self.log_in("a holder", first, &guard).await?;
+        print_server(&first.endpoint, holder.server().await);
         let advice = holder.advice(&self.url).await;
         let advice = advice.map_err(|error| verdict::disturbed(first, &error))?;
         guard.release().await.map_err(unavailable)?;
@@ -260,6 +278,22 @@ impl Job {
             "ok: {role} logged in at {endpoint} with token {token}, and its connection works"
         ));
         Ok(connection)
+    }
+}
+
+/// Prints a line to compare between machines. The address has a line of its own, because two
+/// gateways may reach one server at different addresses.
+fn print_server(gateway: &Endpoint, server: Result<Server, Error>) {
+    match server {
+        Ok(Server { identity, address }) => {
+            say(format_args!("server: {identity}"));
+            if let Some(address) = address {
+                say(format_args!("    reached at {address}"));
+            }
+        }
+        Err(error) => say(format_args!(
+            "warning: cannot tell which server is behind {gateway}: {error}"
+        )),
     }
 }
 

@@ -1,6 +1,8 @@
 //! `gateway verify` against real cells, gateways and servers: each broken set-up must fail with its
 //! remedy. The tests of the production page cover TLS and `fenced_users`.
 
+mod warnings;
+
 use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -64,6 +66,7 @@ fn only_a_working_fence_passes_in_postgresql() {
     let second = start_gateway(&bed.config("", ""));
     let both = bed.url(format!("{},{}", gateway.address, second.address));
     bed.expect(&both, 1, "must lead to the same database");
+    assert_ne!(bed.server_behind(&gateway), bed.server_behind(&second));
 
     let observing = bed.config("policy = 'observe'", "");
     bed.install(&observing);
@@ -159,8 +162,16 @@ impl Bed {
         let other = "--config other/client/client.toml";
         self.expect_with(other, &url, 1, "belongs to another cell");
         let eager = start_gateway(&self.config("", "eager = true"));
-        self.expect(&self.url(eager.address), 0, PASSED);
+        assert!(said.contains(&self.server_behind(&eager)), "{said}");
         gateway
+    }
+
+    /// Verifies a gateway, and returns the line that describes its server.
+    fn server_behind(&self, gateway: &GatewayProcess) -> String {
+        let said = self.expect(&self.url(gateway.address), 0, PASSED);
+        let line = said.lines().find(|line| line.starts_with("server: "));
+        let line = line.filter(|line| line.contains("database shop, started 2"));
+        line.expect(&said).to_owned()
     }
 
     #[track_caller]
@@ -208,23 +219,33 @@ impl Bed {
     }
 
     fn sql(&self, sql: &str) {
-        let home = self.server.directory().display();
-        let client = match self.scheme {
-            "postgres" => format!("psql {} -c", self.server.url("postgres", "postgres")),
-            _ => format!("mariadb --no-defaults --skip-ssl -u root -S {home}/socket -e"),
-        };
+        let client = sql_client(self.scheme, &self.server);
         self.shell(&format!("{client} \"{sql}\""));
     }
 
     #[track_caller]
     fn shell(&self, script: &str) -> String {
-        let home = self.directory.path();
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("exec 2>&1\n{script}")]);
-        shell.env_clear().env("PATH", search_path());
-        let output = shell.env("HOME", home).current_dir(home).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "{script}\n{said}");
-        said
+        shell(self.directory.path(), script)
     }
+}
+
+/// Returns a command that runs its next argument as the superuser.
+fn sql_client(scheme: &str, server: &Server) -> String {
+    let home = server.directory().display();
+    match scheme {
+        "postgres" => format!("psql {} -c", server.url("postgres", "postgres")),
+        _ => format!("mariadb --no-defaults --skip-ssl -u root -S {home}/socket -e"),
+    }
+}
+
+/// Runs a script that must succeed, and returns its output.
+#[track_caller]
+fn shell(home: &Path, script: &str) -> String {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("exec 2>&1\n{script}")]);
+    shell.env_clear().env("PATH", search_path());
+    let output = shell.env("HOME", home).current_dir(home).output().unwrap();
+    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{script}\n{said}");
+    said
 }

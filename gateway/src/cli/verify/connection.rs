@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::url::{Dialect, JobUrl};
 use super::{mysql, postgres};
 use crate::config::Endpoint;
+use crate::fence::refusal::FENCE_NEEDS;
 use crate::limits::{VERIFY_RETRY_PAUSE, VERIFY_STEP_TIMEOUT};
 
 pub(super) enum Connection {
@@ -27,7 +28,7 @@ pub(super) struct Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ErrorKind {
     /// `FN001`.
-    Stale,
+    Stale(Staleness),
     /// `FN002`.
     NeedsLock,
     /// `FN004`.
@@ -45,6 +46,23 @@ pub(super) enum ErrorKind {
     Unreachable,
     /// Any other error, including a timeout.
     Other,
+}
+
+/// The cause of an `FN001`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Staleness {
+    /// The fence has admitted a higher token.
+    BelowMark,
+    /// The gateway's cell does not confirm the grant.
+    NotGranted,
+}
+
+/// The database server at the end of a connection, in its own words.
+pub(super) struct Server {
+    /// A description that is the same for all clients. Its start time tells a server from a copy.
+    pub(super) identity: String,
+    /// The address at which the gateway has reached the server, if the server knows it.
+    pub(super) address: Option<String>,
 }
 
 impl Connection {
@@ -82,6 +100,13 @@ impl Connection {
         }
     }
 
+    pub(super) async fn server(&mut self) -> Result<Server, Error> {
+        match self {
+            Connection::Postgres(connection) => in_time(connection.server()).await,
+            Connection::Mysql(connection) => in_time(connection.server()).await,
+        }
+    }
+
     /// Returns the needs of the job's driver that a successful login does not reveal.
     pub(super) async fn advice(&mut self, url: &JobUrl) -> Result<Option<String>, Error> {
         match self {
@@ -112,9 +137,10 @@ impl Error {
 
 impl ErrorKind {
     /// Classifies an SQLSTATE that has the same meaning for all servers.
-    pub(super) fn of_state(state: &str) -> ErrorKind {
+    pub(super) fn of_state(state: &str, message: &str) -> ErrorKind {
         match state {
-            "FN001" => ErrorKind::Stale,
+            "FN001" if message.contains(FENCE_NEEDS) => ErrorKind::Stale(Staleness::BelowMark),
+            "FN001" => ErrorKind::Stale(Staleness::NotGranted),
             "FN002" => ErrorKind::NeedsLock,
             "FN004" => ErrorKind::NoFence,
             "FN003" | "FN005" => ErrorKind::Unfenceable,
@@ -122,6 +148,21 @@ impl ErrorKind {
             _ => ErrorKind::Other,
         }
     }
+}
+
+/// Returns the warnings on a gateway's certificates, if the URL verifies them.
+pub(super) async fn expiries(url: &JobUrl, at: &Endpoint) -> Vec<String> {
+    let warnings = match url.dialect {
+        _ if at.host.starts_with('/') => return Vec::new(),
+        Dialect::Postgres => Box::pin(postgres::expiries(url, at)).await,
+        Dialect::Mysql => Box::pin(mysql::expiries(url, at)).await,
+    };
+    let unknown = |error| {
+        vec![format!(
+            "cannot tell when the certificate at {at} expires: {error}"
+        )]
+    };
+    warnings.unwrap_or_else(unknown)
 }
 
 /// Returns an endpoint for each address of a host that has several, and otherwise the host itself.

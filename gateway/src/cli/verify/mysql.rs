@@ -6,11 +6,16 @@ use lockd_protocol::login::PREFIX;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, DriverError, OptsBuilder, Row};
 
-use super::connection::{Error, ErrorKind};
+use super::connection::{Error, ErrorKind, Server};
+use super::expiry;
 use super::url::JobUrl;
 use crate::backend::mysql::connection;
+use crate::backend::mysql::wire::certificates;
+use crate::backend::mysql::wire::messages::{CLIENT_UNSAFE, TLS_REQUIRED};
 use crate::config::{Endpoint, UpstreamTls, mysql_client_password, system_authorities};
 use crate::net::tls;
+use crate::net::upstream::Target;
+use crate::net::wire::Location;
 
 const MODES: [&str; 5] = ["ssl-mode", "ssl_mode", "sslMode", "sslmode", "tls"];
 const SWITCHES: [&str; 4] = ["require_ssl", "useSSL", "useSsl", "ssl"];
@@ -24,13 +29,7 @@ pub(super) struct Connection(Conn);
 pub(super) async fn open(url: &JobUrl, at: &Endpoint, user: &str) -> Result<Connection, Error> {
     let is_socket = at.host.starts_with('/');
     let mode = tls_mode(url)?;
-    let ca = match url.get(&AUTHORITIES) {
-        None if mode >= UpstreamTls::VerifyCa => {
-            Some(system_authorities().map_err(Error::settings)?)
-        }
-        named => named.map(PathBuf::from),
-    };
-    let password = url.get(&["password"]).map(str::to_owned);
+    let ca = authorities(url, mode)?;
     let plain = OptsBuilder::default()
         .ip_or_hostname(at.host.as_str())
         .tcp_port(at.port)
@@ -39,7 +38,7 @@ pub(super) async fn open(url: &JobUrl, at: &Endpoint, user: &str) -> Result<Conn
         // Otherwise the driver would move to the server's own socket, past the gateway.
         .prefer_socket(false)
         .user(Some(user))
-        .pass(password.or_else(mysql_client_password))
+        .pass(password(url))
         .db_name(url.get(&["dbname"]));
     let tls = connection::tls_options(mode, ca.as_deref()).filter(|_| !is_socket);
     let opened = match Conn::new(plain.clone().ssl_opts(tls)).await {
@@ -60,7 +59,41 @@ pub(super) async fn open(url: &JobUrl, at: &Endpoint, user: &str) -> Result<Conn
     Ok(opened)
 }
 
+pub(super) async fn expiries(url: &JobUrl, at: &Endpoint) -> Result<Vec<String>, Error> {
+    let mode = tls_mode(url)?;
+    let Some(ca) = authorities(url, mode)? else {
+        return Ok(Vec::new());
+    };
+    let place = Location::Tcp(at.host.clone(), at.port);
+    let target = Target::new("MariaDB", place, &at.host, mode, Some(&ca));
+    let target = target.map_err(Error::settings)?.at(at.address);
+    let password = password(url).unwrap_or_default();
+    let presented = certificates::presented(&target, &url.user, &password).await;
+    let presented = presented.map_err(|error| Error::new(ErrorKind::Other, error))?;
+    Ok(expiry::of_gateway(at, &presented, &ca))
+}
+
 impl Connection {
+    pub(super) async fn server(&mut self) -> Result<Server, Error> {
+        let (product, schema) = match self.is_mariadb().await? {
+            true => ("MariaDB", "information_schema"),
+            false => ("MySQL", "performance_schema"),
+        };
+        // The time and the uptime refer to the statement's start, so their difference is exact.
+        let query = format!(
+            "select concat('{product} ', substring_index(version(), '-', 1), ' on ', @@hostname,
+               ', port ', @@port, ', server_id ', @@global.server_id,
+               ', database ', coalesce(database(), '(none)'), ', started ',
+               utc_timestamp() - interval cast(variable_value as signed) second, ' UTC')
+             from {schema}.global_status where variable_name = 'Uptime' limit 1"
+        );
+        let identity = Some(self.text(&query, 0).await?).filter(|it| !it.is_empty());
+        Ok(Server {
+            identity: identity.ok_or_else(|| Error::new(ErrorKind::Other, "no row"))?,
+            address: None,
+        })
+    }
+
     pub(super) async fn query(&mut self) -> Result<(), Error> {
         let query = "select 1 from information_schema.schemata limit 1";
         Ok(self.0.query_drop(query).await?)
@@ -69,7 +102,7 @@ impl Connection {
     /// MySQL asks for the whole password only while its cache lacks the account. Any login fills
     /// the cache, so a driver that cannot send the password works until the next restart.
     pub(super) async fn advice(&mut self, url: &JobUrl) -> Result<Option<String>, Error> {
-        if self.text("select version()", 0).await?.contains("MariaDB") {
+        if self.is_mariadb().await? {
             return Ok(None);
         }
         let cipher = "show session status like 'Ssl_cipher'";
@@ -92,11 +125,29 @@ impl Connection {
         connection::disconnect(self.0).await;
     }
 
+    async fn is_mariadb(&mut self) -> Result<bool, Error> {
+        Ok(self.text("select version()", 0).await?.contains("MariaDB"))
+    }
+
     /// Returns a column of a query's first row, or an empty text.
     async fn text(&mut self, query: &str, column: usize) -> Result<String, Error> {
         let row: Option<Row> = self.0.query_first(query).await?;
         let text = row.and_then(|row| connection::field(&row, column).ok());
         Ok(text.unwrap_or_default())
+    }
+}
+
+fn password(url: &JobUrl) -> Option<String> {
+    let own = url.get(&["password"]).map(str::to_owned);
+    own.or_else(mysql_client_password)
+}
+
+/// Returns the file against which the gateway is verified, if this mode verifies it.
+fn authorities(url: &JobUrl, mode: UpstreamTls) -> Result<Option<PathBuf>, Error> {
+    match url.get(&AUTHORITIES) {
+        _ if mode < UpstreamTls::VerifyCa => Ok(None),
+        Some(file) => Ok(Some(file.into())),
+        None => system_authorities().map(Some).map_err(Error::settings),
     }
 }
 
@@ -131,7 +182,7 @@ fn login_error(error: mysql_async::Error) -> Error {
     match &error {
         // An error in place of the greeting has no SQLSTATE.
         Server(it) if it.message.contains("FN004") => Error::new(ErrorKind::NoFence, &it.message),
-        Server(it) if it.message.contains("with TLS") => {
+        Server(it) if it.message.contains(TLS_REQUIRED) || it.message.contains(CLIENT_UNSAFE) => {
             Error::settings(format!("{}. {HOW_TO_ENCRYPT}", it.message))
         }
         Driver(DriverError::NoClientSslFlagFromServer) => Error::settings(
@@ -161,7 +212,7 @@ impl From<mysql_async::Error> for Error {
                     // The account may not use the database, the user name is too long, or MySQL
                     // has chosen a disabled method of authentication for an unknown user.
                     1044 | 1470 | 1524 => ErrorKind::Denied,
-                    _ => ErrorKind::of_state(&reason.state),
+                    _ => ErrorKind::of_state(&reason.state, &reason.message),
                 };
                 Error::new(kind, &reason.message)
             }

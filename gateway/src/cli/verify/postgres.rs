@@ -4,15 +4,16 @@
 use std::error::Error as _;
 
 use tokio::task::JoinHandle;
-use tokio_postgres::Client;
 use tokio_postgres::config::{SslMode, SslNegotiation};
+use tokio_postgres::{Client, SimpleQueryMessage};
 
-use super::connection::{Error, ErrorKind};
+use super::connection::{Error, ErrorKind, Server};
+use super::expiry;
 use super::url::JobUrl;
 use crate::backend::postgres::wire::binding::AsItIs;
 use crate::backend::postgres::wire::bounded_stream::Bounded;
 use crate::backend::postgres::wire::upstream::{self, ALPN};
-use crate::config::{Endpoint, PostgresUrl, variable};
+use crate::config::{Endpoint, PostgresUrl, UpstreamTls, variable};
 use crate::net::stream::Stream;
 use crate::net::tls;
 use crate::net::upstream::DialError;
@@ -29,6 +30,14 @@ const PARAMETERS: [&str; 9] = [
     "sslkey",
     "sslnegotiation",
 ];
+
+/// Queries the fields of [`Server`]. No session setting changes their format.
+const SERVER: &str = "
+    select format('PostgreSQL %s, port %s, database %s, started %s UTC',
+             split_part(current_setting('server_version'), ' ', 1), current_setting('port'),
+             current_database(),
+             to_char(pg_postmaster_start_time() at time zone 'UTC', 'YYYY-MM-DD HH24:MI:SS.US')),
+           host(inet_server_addr())";
 
 pub(super) struct Connection {
     client: Client,
@@ -48,7 +57,31 @@ pub(super) async fn open(url: &JobUrl, at: &Endpoint, user: &str) -> Result<Conn
     Ok(Connection { client, task })
 }
 
+pub(super) async fn expiries(url: &JobUrl, at: &Endpoint) -> Result<Vec<String>, Error> {
+    let settings = settings(url, at, &url.user).map_err(Error::settings)?;
+    let verifies = settings.tls >= Some(UpstreamTls::VerifyCa);
+    let Some(ca) = settings.ca.as_deref().filter(|_| verifies) else {
+        return Ok(Vec::new());
+    };
+    let presented = dial(&settings, at).await?.into_server_chain().await;
+    Ok(expiry::of_gateway(at, &presented, ca))
+}
+
 impl Connection {
+    pub(super) async fn server(&self) -> Result<Server, Error> {
+        let answer = self.client.simple_query(SERVER).await?;
+        let column = |at: usize| {
+            answer.iter().find_map(|message| match message {
+                SimpleQueryMessage::Row(row) => row.try_get(at).ok()?.map(str::to_owned),
+                _ => None,
+            })
+        };
+        Ok(Server {
+            identity: column(0).ok_or_else(|| Error::new(ErrorKind::Other, "no row"))?,
+            address: column(1),
+        })
+    }
+
     pub(super) async fn query(&mut self) -> Result<(), Error> {
         let query = "select 1 from pg_catalog.pg_namespace limit 1";
         let outcome = self.client.batch_execute(query).await;
@@ -115,7 +148,7 @@ impl From<tokio_postgres::Error> for Error {
                 "53300" => ErrorKind::AtLimit,
                 // PgBouncer reports an unknown user as a violation of the protocol.
                 "28P01" | "08P01" => ErrorKind::Denied,
-                state => ErrorKind::of_state(state),
+                state => ErrorKind::of_state(state, reason.message()),
             };
             let parts = [Some(reason.message()), reason.hint()];
             return Error::new(kind, Vec::from_iter(parts.into_iter().flatten()).join(". "));

@@ -2,7 +2,7 @@
 
 use lockd_protocol::login::PREFIX;
 
-use super::connection::{Error, ErrorKind};
+use super::connection::{Error, ErrorKind, Staleness};
 use super::{Absent, Address, unavailable, unusable};
 use crate::cli::{CHECK_FAILED, Failure, UNREACHABLE};
 
@@ -26,9 +26,9 @@ pub(super) fn of_handover(
              \"observe\". Run `gateway check` for each"
         ))),
         (Err(query), Err(login)) => match (query.kind, login.kind) {
-            (ErrorKind::Stale, ErrorKind::Stale) => Ok("refused (FN001)"),
-            (ErrorKind::Ended, ErrorKind::Stale) => Ok("ended"),
-            (_, ErrorKind::Stale) => Err(disturbed(first, &query)),
+            (ErrorKind::Stale(_), ErrorKind::Stale(_)) => Ok("refused (FN001)"),
+            (ErrorKind::Ended, ErrorKind::Stale(_)) => Ok("ended"),
+            (_, ErrorKind::Stale(_)) => Err(disturbed(first, &query)),
             _ => Err(disturbed(first, &login)),
         },
     }
@@ -61,11 +61,11 @@ pub(super) fn of_failed_login(address: &Address, error: &Error) -> Failure {
     // A gateway removes the prefix, so a server behind one can neither see it nor object to it.
     let is_direct = error.message.contains(PREFIX) || address.without_lock.is_ok();
     match error.kind {
-        ErrorKind::Stale if error.message.contains("the fence needs") => with_cause(format!(
+        ErrorKind::Stale(Staleness::BelowMark) => with_cause(format!(
             "the fence behind {at} remembers the higher tokens of another cell. Run `gateway \
              check`, which names the remedy"
         )),
-        ErrorKind::Stale => with_cause(format!(
+        ErrorKind::Stale(Staleness::NotGranted) => with_cause(format!(
             "the gateway at {at} belongs to another cell: it does not know the lock that this \
              client holds. Give the job's and the gateway's client.toml the same `cell` and \
              `[[prefix]]` tables"
@@ -144,7 +144,8 @@ mod tests {
             endpoint: Endpoint::new("db", 6543),
             without_lock: Ok(()),
         };
-        let errors = [Stale, Ended, NoFence, Denied, Unreachable, Other].map(Err);
+        let stale = Stale(Staleness::BelowMark);
+        let errors = [stale, Ended, NoFence, Denied, Unreachable, Other].map(Err);
         let outcomes = [&errors[..], &[Ok(())]].concat();
         let error = |kind| Error::new(kind, "");
         let mut passes = Vec::new();
@@ -154,6 +155,6 @@ mod tests {
                 passes.extend(verdict.is_ok().then_some((query, login)));
             }
         }
-        assert_eq!(passes, [(Err(Stale), Err(Stale)), (Err(Ended), Err(Stale))]);
+        assert_eq!(passes, [(Err(stale), Err(stale)), (Err(Ended), Err(stale))]);
     }
 }

@@ -1,0 +1,269 @@
+//! A machine that works today and would fail later: the warnings of `verify` and `check`,
+//! and the manual's cron line. Each kind of server goes through one story.
+
+use std::fs;
+
+use lockd::dev::DevCell;
+use lockd_servers::{Server, cell, mariadb, postgres};
+use tempfile::TempDir;
+
+use super::{PASSED, shell};
+use crate::common::mysql::is_mysql;
+use crate::common::production::retry;
+use crate::common::{GatewayProcess, manual, start_gateway};
+
+const PAGE: &str = include_str!("../../../../docs/operate/monitoring.md");
+const CONFIG: &str = "etc/lockd/gateway.toml";
+const BUNDLE: &str = "etc/lockd/database-ca.pem";
+
+/// Makes the server's certificate and its authority, each for ten years and for two days with one
+/// key, and a bundle with an unused member that expires.
+const CERTIFICATES: &str = "
+    for it in ca db unused; do openssl ecparam -genkey -name prime256v1 -noout -out $it.key; done
+    for days in 3650 2; do
+      new=\"openssl req -x509 -days $days\"
+      $new -key ca.key -subj /CN=authority -out ca-$days.pem
+      $new -key db.key -subj /CN=database -out db-$days.pem -CA ca-3650.pem -CAkey ca.key \
+        -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1
+    done
+    $new -key unused.key -subj /CN=unused | cat - ca-3650.pem >bundle.pem";
+
+#[test]
+fn later_failures_are_announced_in_postgresql() {
+    let mut site = Site::new(true);
+    let gateway = site.a_healthy_machine_is_silent();
+    site.a_missing_node_stops_only_the_first_run(&gateway);
+    site.certificates_in_use_are_announced(&gateway);
+    drop(gateway);
+    site.a_refused_role_names_setup();
+}
+
+#[test]
+fn later_failures_are_announced_in_mariadb_and_in_mysql() {
+    let site = Site::new(false);
+    let gateway = site.a_healthy_machine_is_silent();
+    // A server blocks a host that abandons too many logins.
+    let aborted = || site.sql("show global status like 'Aborted_connects'");
+    let before = aborted();
+    site.certificates_in_use_are_announced(&gateway);
+    assert_eq!(aborted(), before);
+    drop(gateway);
+    site.a_refused_role_names_setup();
+}
+
+/// A cell, a server that demands TLS, and a machine whose root is `home`.
+struct Site {
+    is_postgres: bool,
+    server: Server,
+    cell: DevCell,
+    home: TempDir,
+}
+
+impl Site {
+    fn new(is_postgres: bool) -> Site {
+        let home = TempDir::new().unwrap();
+        shell(home.path(), CERTIFICATES);
+        let files = [("server.crt", "db-3650.pem"), ("server.key", "db.key")];
+        let files = files.map(|(name, it)| (name, fs::read(home.path().join(it)).unwrap()));
+        let server = match is_postgres {
+            true => postgres::start(&postgres::Options {
+                settings: vec!["ssl = on".into()],
+                files: files.into(),
+                access: vec![
+                    "host all postgres all trust".into(),
+                    "hostssl shop app,+fence_gateways_shop all scram-sha-256".into(),
+                    "host all all all reject".into(),
+                ],
+                ..postgres::Options::default()
+            }),
+            false => {
+                let flags = ["--ssl-cert={dir}/server.crt", "--ssl-key={dir}/server.key"];
+                mariadb::start(&flags, &files)
+            }
+        };
+        let site = Site {
+            is_postgres,
+            server: server.unwrap(),
+            cell: cell::in_process(Some(home.path().join("cell"))).unwrap(),
+            home,
+        };
+        site.sql("create database shop");
+        site.sql(site.choose(
+            "create user app password 'pw'",
+            "create user app@localhost identified by 'pw' require ssl;
+             grant select on shop.* to app@localhost; set global require_secure_transport = on",
+        ));
+        site.run(
+            "mkdir -p etc/lockd; cp -r cell/gateway etc/lockd; cp -r cell/client etc/lockd-client",
+        );
+        site.setup();
+        site
+    }
+
+    fn a_healthy_machine_is_silent(&self) -> GatewayProcess {
+        let gateway = start_gateway(&self.home.path().join(CONFIG));
+        // An overloaded node may be slow to answer for a moment.
+        retry(|| accept(self.verify(&gateway, ""), |it| !it.contains("warning")));
+        retry(|| accept(self.cron(), str::is_empty));
+        let advice = "required = true";
+        assert!(!self.check_edited("").contains(advice));
+        assert_says(&self.check_edited("/^listen/s/127.0.0.1/0.0.0.0/"), advice);
+        gateway
+    }
+
+    fn a_missing_node_stops_only_the_first_run(&mut self, gateway: &GatewayProcess) {
+        let lockd = "LOCKD_CONFIG=cell/client/client.toml lockd";
+        assert_eq!(self.run(&format!("{lockd} runs --json")).trim(), "[]");
+        for is_first in [true, false] {
+            self.cell.stop_node(2);
+            let said = self.verify(gateway, "");
+            assert_says(&said, "warning: node 3 does not answer");
+            assert_eq!(said.contains("first `lockd once` fails"), is_first);
+            self.cell.start_node(2).unwrap();
+            self.run(&format!("{lockd} once job --every 1d -- true"));
+        }
+    }
+
+    fn certificates_in_use_are_announced(&self, gateway: &GatewayProcess) {
+        let of_server = format!("of the server at {} expires in", self.server.address());
+        self.run(&format!("cp ca-2.pem {BUNDLE}"));
+        self.await_cron(&format!("\"CN=authority\" {of_server}"));
+
+        let file = self.choose("data/server.crt", "server.crt");
+        let file = self.server.directory().join(file);
+        self.run(&format!(
+            "cp bundle.pem {BUNDLE}; cp db-2.pem {}",
+            file.display()
+        ));
+        self.sql(match self.is_postgres {
+            true => "select pg_reload_conf()",
+            false if is_mysql() => "alter instance reload tls",
+            false => "flush ssl",
+        });
+        self.await_cron(&format!("\"CN=database\" {of_server}"));
+        assert_says(&self.check_edited(""), "exit 0");
+        let unverified = self.check_edited("s/verify-full/require/");
+        assert!(!unverified.contains("expires"), "{unverified}");
+
+        self.run("lockd cert renew cell etc/lockd-client/cert.pem --valid-for 2d");
+        assert_says(&self.verify(gateway, ""), "the job's identity expires in");
+        assert_says(&self.cron(), "this client expires in");
+        self.run("lockd cert renew cell cell/node-1/cert.pem --valid-for 2d");
+        retry(|| {
+            accept(self.verify(gateway, ""), |it| {
+                it.contains("node 1 expires in")
+            })
+        });
+
+        let tls = "[tls]\ncertificate = '../../db-3650.pem'\nkey = '../../db.key'";
+        self.run(&format!(
+            "echo \"{tls}\" | cat {CONFIG} - >etc/lockd/tls.toml"
+        ));
+        let encrypting = start_gateway(&self.home.path().join("etc/lockd/tls.toml"));
+        let query = self.choose(
+            "?sslmode=verify-full&sslrootcert=ca-2.pem&channel_binding=disable",
+            "?ssl-mode=VERIFY_IDENTITY&ssl-ca=ca-2.pem",
+        );
+        let said = self.verify(&encrypting, query);
+        assert_says(&said, "\"CN=authority\" of the gateway at");
+    }
+
+    fn a_refused_role_names_setup(&self) {
+        // A socket that does not listen stands for a replica that is down.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let replica = socket.local_addr().unwrap();
+        let hosts = format!("{},{replica}", self.server.address());
+        let with_replica = format!("s/^host = .*/host = \"{hosts}\"/");
+        let uninstall = format!(
+            "gateway uninstall --config {CONFIG} --admin {}",
+            self.admin()
+        );
+        for accident in ["echo Other-1 >etc/lockd/gateway-password", &uninstall] {
+            self.run(accident);
+            for said in [
+                self.check_edited(""),
+                self.check_edited(&with_replica),
+                self.cron(),
+            ] {
+                assert_says(&said, "repeat `gateway setup`");
+                assert!(!said.contains("no primary"), "{said}");
+            }
+            self.setup();
+        }
+        let said = self.check_edited(&with_replica);
+        assert_says(
+            &said,
+            &format!("when the certificate of the server at {replica}"),
+        );
+    }
+
+    fn setup(&self) {
+        let flags = "--ca bundle.pem --listen 0 --metrics 0";
+        let admin = self.admin();
+        self.run(&format!(
+            "LOCKD_ROOT=$PWD gateway setup {flags} --admin {admin}"
+        ));
+    }
+
+    /// Returns the output of a verification that passes. An election can disturb an attempt.
+    fn verify(&self, gateway: &GatewayProcess, query: &str) -> String {
+        let (scheme, address) = (self.choose("postgres", "mysql"), gateway.address);
+        let script = format!(
+            "URL='{scheme}://app:pw@{address}/shop{query}' \
+             gateway verify --login URL --config etc/lockd-client/client.toml; echo exit $?"
+        );
+        let end = format!("{PASSED}\nexit 0\n");
+        retry(|| accept(self.run(&script), |it| it.ends_with(&end)))
+    }
+
+    /// Runs `gateway check` on a copy of the configuration that `sed` has edited.
+    fn check_edited(&self, edit: &str) -> String {
+        self.run(&format!(
+            "sed '{edit}' {CONFIG} >etc/lockd/edited.toml
+             gateway check --config etc/lockd/edited.toml; echo exit $?"
+        ))
+    }
+
+    fn cron(&self) -> String {
+        let crontab = manual::blocks(PAGE, "## Certificates", "crontab")[0];
+        let (_, command) = crontab.split_once("* * * ").unwrap();
+        self.run(&command.replace("/etc/", "etc/"))
+    }
+
+    /// Waits until the cron line prints a single line, which has these words.
+    fn await_cron(&self, words: &str) {
+        retry(|| {
+            accept(self.cron(), |it| {
+                it.lines().count() == 1 && it.contains(words)
+            })
+        });
+    }
+
+    fn admin(&self) -> String {
+        self.server.url(self.choose("postgres", "root:"), "shop")
+    }
+
+    fn sql(&self, sql: &str) -> String {
+        let client = super::sql_client(self.choose("postgres", "mysql"), &self.server);
+        self.run(&format!("{client} \"{sql}\""))
+    }
+
+    fn choose<T>(&self, postgres: T, mysql: T) -> T {
+        if self.is_postgres { postgres } else { mysql }
+    }
+
+    #[track_caller]
+    fn run(&self, script: &str) -> String {
+        shell(self.home.path(), script)
+    }
+}
+
+fn accept(said: String, is_right: impl Fn(&str) -> bool) -> Result<String, String> {
+    if is_right(&said) { Ok(said) } else { Err(said) }
+}
+
+#[track_caller]
+fn assert_says(said: &str, words: &str) {
+    assert!(said.contains(words), "no {words:?} in {said}");
+}
