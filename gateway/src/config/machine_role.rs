@@ -25,15 +25,13 @@ pub(crate) fn matches(name: &str) -> bool {
     })
 }
 
-/// Adds the likely cause to a server's refusal of a login, if the user is a machine's role. Servers
-/// hide that a role is missing, and blame the password or `pg_hba.conf`.
-pub(crate) fn explain_refusal(user: &str, reason: &mut String) {
-    if matches(user) {
-        reason.push_str(
-            " (if the role is gone, as after `gateway uninstall`, or has another password, repeat \
-             `gateway setup` on the gateway's machine)",
-        );
-    }
+/// Returns the hint for a refused login, if the user is a machine's role. Servers hide that a role
+/// is missing, and blame the password or `pg_hba.conf`.
+pub(crate) fn refusal_hint(user: &str) -> Option<&'static str> {
+    matches(user).then_some(
+        "if the role is gone, as after `gateway uninstall`, or has another password, repeat \
+         `gateway setup` on the gateway's machine",
+    )
 }
 
 /// Returns the PostgreSQL group of one database's roles, as `machine_roles.sql` names it.

@@ -100,23 +100,22 @@ pub(crate) fn tls_options(mode: UpstreamTls, ca: Option<&Path>) -> Option<SslOpt
 pub(crate) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
     let opts = opts.into();
     let address = format!("{}:{}", opts.ip_or_hostname(), opts.tcp_port());
-    let user = opts.user().unwrap_or_default().to_owned();
-    let denied = |mut reason| {
-        machine_role::explain_refusal(&user, &mut reason);
-        CallError::Server(reason)
-    };
+    let hint = opts.user().and_then(machine_role::refusal_hint);
     crate::net::authentications::record();
     let connecting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, Conn::new(opts));
     match connecting.await {
         Ok(Ok(conn)) => Ok(conn),
         Ok(Err(Error::Server(it))) if UNKNOWN_ACCOUNT.contains(&it.code) => {
-            Err(denied(format!("{} [{}]", it.message, it.code)))
+            Err(CallError::coded(&it.message, it.code, hint))
         }
         Ok(Err(error @ Error::Server(_))) => Err(server_error(&error)),
         // MySQL hides that an account is missing by asking for a random method of authentication.
-        Ok(Err(Error::Driver(DriverError::UnknownAuthPlugin { name }))) => Err(denied(format!(
-            "the account does not exist, or uses the unsupported method {name}"
-        ))),
+        Ok(Err(Error::Driver(DriverError::UnknownAuthPlugin { name }))) => {
+            let hint = hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
+            Err(CallError::Server(format!(
+                "the account does not exist, or uses the unsupported method {name}{hint}"
+            )))
+        }
         Ok(Err(error))
             if tls::is_cause_of(&error)
                 || matches!(error, Error::Driver(DriverError::NoClientSslFlagFromServer)) =>

@@ -498,11 +498,11 @@ pub(crate) async fn connect(
             CallError::Handshake { address, reason }
         }
         // The class 28 of error codes is "invalid authorization".
-        CallError::Server(mut reason)
-            if error.code().is_some_and(|it| it.code().starts_with("28")) =>
-        {
-            machine_role::explain_refusal(config.get_user().unwrap_or_default(), &mut reason);
-            CallError::Server(reason)
+        CallError::Server(reason) if error.code().is_some_and(|it| it.code().starts_with("28")) => {
+            match config.get_user().and_then(machine_role::refusal_hint) {
+                Some(hint) => CallError::Server(format!("{reason} ({hint})")),
+                None => CallError::Server(reason),
+            }
         }
         // The driver has no error kind for this, and its text does not say what to do.
         CallError::Broken(reason) if reason.ends_with("password missing") => {
