@@ -10,13 +10,14 @@ use quinn::crypto::rustls::QuicClientConfig;
 use rustls::crypto::CryptoProvider;
 // `ring` is a default feature, so a program that has both has asked for aws-lc-rs.
 #[cfg(feature = "aws-lc-rs")]
-use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::crypto::aws_lc_rs as library;
 #[cfg(not(feature = "aws-lc-rs"))]
-use rustls::crypto::ring::default_provider;
+use rustls::crypto::ring as library;
 use rustls::{CipherSuite, NamedGroup};
 
 pub(crate) fn provider() -> io::Result<CryptoProvider> {
-    let mut provider = default_provider();
+    #[allow(deprecated, reason = "nodes have no post-quantum algorithms either")]
+    let mut provider = library::default_provider();
     // Prefer the cipher suite with SHA-256, for which CPUs have instructions; SHA-384 would be a
     // tenth of a handshake's work.
     let preferred = CipherSuite::TLS13_AES_128_GCM_SHA256;

@@ -4,6 +4,7 @@
 //! * [`provision`]: creates cells, clients, certificates and backups.
 //! * [`dev`]: a whole cell in this process.
 
+pub mod crypto;
 pub mod dev;
 pub mod limits;
 pub mod node;

@@ -45,6 +45,7 @@ async fn connect_to_a_node_that_says(bytes: impl Fn(CellId) -> Vec<u8>) -> Conne
 
 /// Listens with the certificate of the cell's first node.
 fn listen(root: &std::path::Path) -> (quinn::Endpoint, SocketAddr) {
+    #[allow(deprecated, reason = "real nodes use ring too")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = rustls::RootCertStore::empty();
     let authority = CertificateDer::from_pem_file(root.join("ca.pem")).expect("the CA");

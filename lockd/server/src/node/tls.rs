@@ -106,7 +106,7 @@ impl Trust {
 
     /// Builds the TLS configuration for incoming connections.
     fn server(&self, config: &NodeConfig) -> Result<ServerConfig, TlsError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::crypto::provider());
         let roots = self.roots.clone();
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .with_crls(self.lists.clone())
@@ -150,7 +150,7 @@ impl Trust {
 
     /// Builds the TLS configuration for connections to other nodes.
     fn peer(&self, config: &NodeConfig) -> Result<ClientConfig, TlsError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::crypto::provider());
         let roots = self.roots.clone();
         let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
             .with_crls(self.lists.clone())
@@ -175,7 +175,7 @@ pub fn verify_own(config: &NodeConfig) -> Result<(), TlsError> {
     let Some((own, chain)) = trust.chain.split_first() else {
         return Ok(());
     };
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crate::crypto::provider());
     let no_verifier = |error: VerifierBuilderError| TlsError::Unusable(error.to_string());
     let of_servers =
         WebPkiServerVerifier::builder_with_provider(trust.roots.clone(), provider.clone());
@@ -220,7 +220,7 @@ pub fn verify_client<'a>(
         .ok_or(rustls::Error::NoCertificatesPresented)?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities);
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crate::crypto::provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
     let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
     verifier.verify_client_cert(own, intermediates, at)?;
@@ -350,7 +350,7 @@ mod tests {
         let [ca, own, key] =
             ["ca.pem", "cert.pem", "key.pem"].map(|file| config.with_file_name(file));
         let authorities = certificates(&ca).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::crypto::provider());
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .unwrap()
