@@ -12,7 +12,9 @@ const WORK: &[&str] = &[
     "insert into items (k) values (?) on duplicate key update id = last_insert_id(id)",
     "insert ignore into items (k, v) values (?, 'too long')",
     "replace into items (k, v) values (?, 'r')",
-    "update items set v = 'u' where k >= ?",
+    // A status flag shows the plan. Without the hint, that depends on InnoDB's estimates, which
+    // background threads change.
+    "update items force index (k) set v = 'u' where k >= ?",
     "update items set v = 'too long'",
     "delete from items where k = ?",
     "select sql_calc_found_rows id from items order by id limit 1",
