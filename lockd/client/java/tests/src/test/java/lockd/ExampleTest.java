@@ -4,14 +4,29 @@ import static lockd.Interpreter.numbers;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.sql.Connection;
 import java.util.List;
 import java.util.Map;
+import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.postgresql.PGConnection;
 
 /** Runs examples/java. */
 class ExampleTest {
+  private static final Path DIRECTORY = Programs.directory();
+
+  /** A new JVM on a busy machine may need more than the default timeout for its first handshake. */
+  @BeforeAll
+  static void copyExampleWithLongerTimeout() throws Exception {
+    String source = Files.readString(Programs.REPOSITORY.resolve("examples/java/Mailer.java"));
+    String timeout = "java.time.Duration.ofSeconds(" + Programs.PATIENCE.toSeconds() + ")";
+    String patient = "Lockd.builder().timeout(" + timeout + ").connect()";
+    assertTrue(source.contains("Lockd.connect()"));
+    Files.writeString(DIRECTORY.resolve("Mailer.java"), source.replace("Lockd.connect()", patient));
+  }
+
   @Test
   void pausedJobCannotMarkASentMailAsFailed() throws Exception {
     mailer("enqueue", "ada").finish();
@@ -31,7 +46,7 @@ class ExampleTest {
 
   private static Programs.Running mailer(String... arguments) throws Exception {
     return Programs.start(
-        Programs.REPOSITORY.resolve("examples/java"),
+        DIRECTORY,
         Map.of("LOCKD_CONFIG", "" + Cell.shared().config, "JDBC_URL", Database.POSTGRESQL.url()),
         Programs.java(ManualTest.origin(Lockd.class) + ":" + ManualTest.origin(PGConnection.class)),
         "Mailer.java",
