@@ -4,6 +4,8 @@
 //! merely free may meanwhile go to another test. So each process claims blocks of ports, and hands
 //! out each port of a block once. The claim is a socket on the block's first port: other processes
 //! respect it, whichever account runs them, and it ends with its process.
+//!
+//! The suites of the Go, Java, Node.js and Python clients claim the same blocks in the same way.
 
 use std::collections::VecDeque;
 use std::io;

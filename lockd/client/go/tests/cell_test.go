@@ -32,7 +32,8 @@ var sharedCell = sync.OnceValue(func() *cell { return startCell() })
 // startCell starts a cell, with these lines at the end of each node.toml.
 func startCell(settings ...string) *cell {
 	c := &cell{directory: directory() + "/cell"}
-	run(command("lockd", "init", c.directory))
+	address := func() string { return "--address=127.0.0.1:" + freePort() }
+	run(command("lockd", "init", c.directory, address(), address(), address()))
 	for _, node := range []string{"1", "2", "3"} {
 		config := c.directory + "/node-" + node + "/node.toml"
 		text := string(must(os.ReadFile(config))) + strings.Join(settings, "\n")

@@ -1,11 +1,10 @@
 /** Databases of the tests' own on loopback, each behind a gateway with orders under guard. */
 
 import { execFile } from 'node:child_process';
-import { once } from 'node:events';
 import { readdirSync, writeFileSync } from 'node:fs';
-import { type AddressInfo, createServer } from 'node:net';
 import { promisify } from 'node:util';
 import { cell } from './cell.js';
+import { freePort } from './ports.js';
 import { makeDirectory, program, start } from './programs.js';
 
 const run = promisify(execFile);
@@ -156,13 +155,5 @@ async function gateway(directory: string, upstream: string, admin: string): Prom
   const { said } = await start([program('gateway'), 'serve', `--config=${file}`], listening);
   const port = Number(listening.exec(said)?.[1]);
   behind.set(port, Number(new URL(admin).port));
-  return port;
-}
-
-export async function freePort(): Promise<number> {
-  const server = createServer().listen(0, '127.0.0.1');
-  await once(server, 'listening');
-  const { port } = server.address() as AddressInfo;
-  server.close();
   return port;
 }

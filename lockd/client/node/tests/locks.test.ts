@@ -12,6 +12,7 @@ import { setFlagsFromString } from 'node:v8';
 import { runInNewContext } from 'node:vm';
 import { connect, Deadlock, InvalidArgument, NotAvailable, RetryError, TimedOut } from 'lockd';
 import { client, config, directory, operate } from './cell.js';
+import { freePort } from './ports.js';
 
 const own = await client();
 const other = await client({ description: 'nightly import', labels: { team: 'billing' } });
@@ -166,7 +167,7 @@ test('operators see what a client says of itself', async () => {
 });
 
 test('a cell out of reach is worth another try', async () => {
-  const silent = createSocket('udp4').bind(0, '127.0.0.1');
+  const silent = createSocket('udp4').bind(await freePort(), '127.0.0.1');
   await once(silent, 'listening');
   const copy = await copyOfConfig('silent');
   const nodes = `nodes = ["127.0.0.1:${silent.address().port}"]`;

@@ -9,8 +9,9 @@ import { test } from 'node:test';
 import { promisify } from 'node:util';
 import { Queue } from 'bullmq';
 import { breakLock, config } from './cell.js';
-import { freePort, postgres } from './databases.js';
+import { postgres } from './databases.js';
 import { pgPool } from './libraries.js';
+import { freePort } from './ports.js';
 import { start } from './programs.js';
 
 const guide = process.env.GUIDE ?? '../../../docs/clients/node.md';

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import time
@@ -13,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from ports import free_port
 from programs import program
 
 if TYPE_CHECKING:
@@ -239,9 +239,3 @@ def _directory() -> Iterator[Path]:
         if USER is not None:
             shutil.chown(directory, USER)
         yield Path(directory)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port: int = server.getsockname()[1]
-        return port

@@ -17,7 +17,8 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from databases import empty_mariadb, empty_postgres, free_port
+from databases import empty_mariadb, empty_postgres
+from ports import free_port
 from programs import program
 
 DOCS = Path(__file__).parents[4] / "docs"

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from ports import free_port
 
 import lockd
 
@@ -175,7 +176,7 @@ def test_operators_see_what_a_client_says_of_itself(
 def test_a_cell_out_of_reach_is_worth_another_try(cell: Cell, tmp_path: Path) -> None:
     shutil.copytree(cell.config.parent, tmp_path, dirs_exist_ok=True)
     with socket.socket(type=socket.SOCK_DGRAM) as silent:
-        silent.bind(("127.0.0.1", 0))
+        silent.bind(("127.0.0.1", free_port()))
         nodes = f'nodes = ["127.0.0.1:{silent.getsockname()[1]}"]'
         config = tmp_path / "client.toml"
         config.write_text(re.sub(r"nodes = \[[^]]*\]", nodes, config.read_text()))

@@ -20,18 +20,11 @@ final class Cell implements AutoCloseable {
 
   final Path directory = Programs.directory().resolve("cell");
   final Path config = directory.resolve("client/client.toml");
-  final List<Integer> ports = new ArrayList<>();
+  final List<Integer> ports = List.of(Ports.free(), Ports.free(), Ports.free());
   final List<Programs.Running> nodes = new ArrayList<>();
 
   /** Starts a cell, with these lines at the end of each node.toml. */
   Cell(String... settings) throws Exception {
-    Path draft = directory.resolveSibling("draft");
-    // `lockd init` chooses ports that are free for both UDP and TCP.
-    run(program("lockd"), "init", draft);
-    Matcher port =
-        Pattern.compile("127.0.0.1:(\\d+)")
-            .matcher(Files.readString(draft.resolve("client/client.toml")));
-    port.results().forEach(found -> ports.add(Integer.parseInt(found.group(1))));
     // Address the cell's members by a host name, which a test can make unusable for one client.
     run(
         program("lockd"),

@@ -218,7 +218,7 @@ enum Database {
     if (!AS_USER.isEmpty()) {
       run("chown", "65534", directory);
     }
-    direct = Programs.freePort();
+    direct = Ports.free();
     String admin = serve(directory);
     String text =
         """

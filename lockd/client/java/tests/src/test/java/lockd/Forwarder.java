@@ -13,7 +13,7 @@ import java.util.function.IntSupplier;
 /** Forwards one TCP port on loopback to another, as {@code kubectl port-forward} does. */
 final class Forwarder implements AutoCloseable {
   private final InetAddress loopback = InetAddress.getByName("127.0.0.1");
-  private final ServerSocket server = new ServerSocket(0, 50, loopback);
+  private final ServerSocket server = new ServerSocket(Ports.free(), 50, loopback);
   private final Set<Socket> sockets = ConcurrentHashMap.newKeySet();
   private final AtomicBoolean isAnswered = new AtomicBoolean(true);
 

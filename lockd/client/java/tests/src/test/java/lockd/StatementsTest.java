@@ -198,7 +198,7 @@ class StatementsTest {
     if (!AS_USER.isEmpty()) {
       Programs.run("chown", "65534", directory);
     }
-    int port = Programs.freePort();
+    int port = Ports.free();
     var files = List.of("--no-defaults", "--datadir=" + directory + "/data");
     Programs.run(AS_USER, MYSQLD, files, "--initialize-insecure");
     Programs.start(
