@@ -109,6 +109,16 @@ pub(crate) const JAVA: &[&str] = &["default-jdk-headless", "maven"];
 pub(crate) const NODE: &[&str] = &["nodejs", "npm"];
 pub(crate) const PYTHON: &[&str] = &["python3-venv"];
 
+/// The packages with which pip compiles mysqlclient, which has no wheels for Linux.
+pub(crate) const MYSQLCLIENT: &[&str] = &[MYSQL_HEADERS, "pkg-config", "python3-dev"];
+
+/// Selects the distribution's own client library: MariaDB's on Debian, and MySQL's on Ubuntu.
+const MYSQL_HEADERS: &str = "default-libmysqlclient-dev";
+
+/// A Python program that fails unless its interpreter's headers are installed.
+const FIND_PYTHON_HEADERS: &str =
+    "import os, sysconfig; os.stat(sysconfig.get_path('include') + '/Python.h')";
+
 /// Debian keeps PostgreSQL's programs out of `PATH`, one directory per major version.
 const DEBIAN_VERSIONS: &str = "/usr/lib/postgresql";
 
@@ -235,6 +245,11 @@ fn is_there(package: &'static str) -> bool {
         None if package == "python3-venv" => {
             succeeds(Command::new("python3").args(["-c", "import ensurepip"]))
         }
+        None if package == "python3-dev" => {
+            succeeds(Command::new("python3").args(["-c", FIND_PYTHON_HEADERS]))
+        }
+        // The headers of MariaDB and MySQL conflict with each other, and either will do.
+        None if package == MYSQL_HEADERS => has("mariadb_config") || has("mysql_config"),
         None => has(package) || is_installed(package),
     }
 }

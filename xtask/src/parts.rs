@@ -288,7 +288,7 @@ impl Part {
             Part::Peers => &[SERVERS, MORE_SERVERS, GO, packages::ZOOKEEPER],
             Part::Tools => &[SERVERS, MORE_SERVERS, PYTHON, NODE, packages::TOOLS],
             // A Python script generates the random programs of all clients.
-            Part::Python => &[SERVERS, MORE_SERVERS, PYTHON],
+            Part::Python => &[SERVERS, MORE_SERVERS, PYTHON, packages::MYSQLCLIENT],
             Part::Node => &[SERVERS, MORE_SERVERS, PYTHON, NODE],
             Part::Java => &[SERVERS, MORE_SERVERS, PYTHON, JAVA],
             Part::Go => &[SERVERS, MORE_SERVERS, PYTHON, GO],

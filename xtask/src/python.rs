@@ -21,6 +21,9 @@ const LOWEST: &str = "tests/requirements-lowest.txt";
 /// The pytest marker of the tests that run again with the lowest versions.
 const LOWEST_TESTS: &str = "lowest_versions";
 
+/// Django uses PyMySQL only in place of mysqlclient, so these tests need a process of their own.
+const DJANGO_WITH_PYMYSQL: &[&str] = &["--pymysql-as-mysqldb", "-k", "DjangoMariaDb"];
+
 /// The example application.
 const EXAMPLE: &str = "../../../examples/python";
 
@@ -74,7 +77,7 @@ pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
     run("mypy", &[PROGRAMS, EXAMPLE])?;
     // Checks that the type stub matches the Rust code.
     run("stubtest", &["lockd._lockd", "--ignore-disjoint-bases"])?;
-    run("pytest", &["--quiet"])?;
+    test(&workshop, &environment.join("bin"), &[])?;
     check_lowest_versions(&workshop, &environment.join("bin"))
 }
 
@@ -93,8 +96,16 @@ fn check_lowest_versions(newest: &Workshop, tools: &Path) -> Result<(), Failure>
     })?;
     let path = workshop.directory.clone().into();
     workshop.variables.push(("PYTHONPATH", path));
-    let tests = ["--quiet", "-m", LOWEST_TESTS];
-    workshop.run(tools.join("pytest"), &tests, &workshop.package)
+    test(&workshop, tools, &["-m", LOWEST_TESTS])
+}
+
+/// Runs the selected tests, and repeats those of Django on MariaDB with its other driver.
+fn test(workshop: &Workshop, tools: &Path, selection: &[&str]) -> Result<(), Failure> {
+    for driver in [&[][..], DJANGO_WITH_PYMYSQL] {
+        let arguments = [&["--quiet"][..], selection, driver].concat();
+        workshop.run(tools.join("pytest"), &arguments, &workshop.package)?;
+    }
+    Ok(())
 }
 
 pub(crate) fn make_environment(environment: &Path) -> Result<(), Failure> {

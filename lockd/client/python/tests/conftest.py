@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import databases
+import pymysql
 import pytest
 from programs import program
 
@@ -19,6 +20,21 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 from subprocess import PIPE, STDOUT, Popen
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--pymysql-as-mysqldb",
+        action="store_true",
+        help="replace mysqlclient in the whole process, as Django needs in order to use PyMySQL",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--pymysql-as-mysqldb"):
+        pymysql.install_as_MySQLdb()
+        # PyMySQL 1.0 imitates a mysqlclient that is too old for Django.
+        pymysql.version_info = max(pymysql.version_info, (1, 4, 3))
 
 
 @dataclass

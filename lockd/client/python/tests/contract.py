@@ -26,7 +26,7 @@ FIRST_UNRELATED_ROW = 100
 ROWS_PER_RUN = 1000
 
 _RUNS = itertools.count(1)
-_LIBRARIES = ("asyncpg", "django", "psycopg", "psycopg2", "pymysql", "sqlalchemy")
+_LIBRARIES = ("asyncpg", "django", "MySQLdb", "psycopg", "psycopg2", "pymysql", "sqlalchemy")
 
 
 class Step(NamedTuple):
@@ -243,7 +243,14 @@ class DirectRun:
         await self.steps(step.inner)
 
     async def step_fail(self, step: Step) -> None:
-        await self.step_undo(step)
+        try:
+            await self.step_undo(step)
+        except Exception as error:
+            # After a deadlock the savepoint is gone, and the error of its rollback replaces the
+            # program's own. An inner `fenced` block keeps the program's error, so continue too.
+            is_replaced = is_database_error(error) and isinstance(error.__context__, Undo)
+            if not (self.result.is_excused and is_replaced):
+                raise
 
     async def step_commit(self, _: Step) -> None:
         await self.library.commit(self.handle)

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 import django.db
 import django.db.transaction
 import libraries
-import pymysql
 import sqlalchemy
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -161,8 +160,12 @@ class PyMySql(Steps, libraries.PyMySql):
                 async with self.committing(connection):
                     yield connection
             finally:
-                with suppress(pymysql.Error):
+                with suppress(connection.Error):
                     connection.autocommit(True)
+
+
+class Mysqlclient(PyMySql, libraries.Mysqlclient):
+    pass
 
 
 class SqlAlchemySteps(Steps):
@@ -290,6 +293,7 @@ ALL = [
     Psycopg2,
     Asyncpg,
     PyMySql,
+    Mysqlclient,
     SqlAlchemy,
     SqlAlchemyConnection,
     SqlAlchemyMariaDb,

@@ -22,6 +22,7 @@ import django.conf
 import django.core.signals
 import django.db
 import django.db.transaction
+import MySQLdb
 import psycopg
 import psycopg2.pool
 import psycopg_pool
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 POOL_SIZE = 2
 PATIENCE = 100
+READ_COMMITTED = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
 
 # Numbers of orders that no other test has used.
 ORDERS = itertools.count(1000)
@@ -299,13 +301,12 @@ class DjangoMaxAge(DjangoPool):
 
 
 class DjangoMariaDb(DjangoMaxAge, DjangoAtomicRequests):
+    """Uses mysqlclient, or PyMySQL with the option `--pymysql-as-mysqldb`."""
+
     kind = "mariadb"
 
     def database(self) -> dict[str, Any]:
-        pymysql.install_as_MySQLdb()
-        # PyMySQL 1.0 imitates a mysqlclient that is too old for Django.
-        pymysql.version_info = max(pymysql.version_info, (1, 4, 3))
-        options = {"ssl_disabled": True}
+        options = {"ssl_disabled": True} if MySQLdb is pymysql else {}
         return {"ENGINE": "django.db.backends.mysql", "NAME": "shop", "OPTIONS": options}
 
 
@@ -379,8 +380,7 @@ class PyMySql(Sync):
         self.closing.callback(lambda: [it.close() for it in self.idle.queue])
 
     def connect(self) -> Any:
-        isolation = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
-        return connect_mariadb(self.port, autocommit=True, init_command=isolation)
+        return connect_mariadb(self.port, autocommit=True, init_command=READ_COMMITTED)
 
     @contextmanager
     def autocommit(self) -> Iterator[Any]:
@@ -388,10 +388,27 @@ class PyMySql(Sync):
         try:
             yield connection
         finally:
-            self.idle.put(connection if connection.open else self.connect())
+            self.idle.put(connection if self.is_usable(connection) else self.connect())
+
+    def is_usable(self, connection: Any) -> bool:
+        return connection.open
 
     def source(self) -> Any:
         return self.autocommit()
+
+
+class Mysqlclient(PyMySql):
+    def connect(self) -> Any:
+        login = {"host": "127.0.0.1", "port": self.port, "user": "app", "database": "shop"}
+        return MySQLdb.connect(**login, autocommit=True, init_command=READ_COMMITTED)
+
+    def is_usable(self, connection: Any) -> bool:
+        """Ask the server, because `open` stays true after a connection has broken."""
+        try:
+            connection.ping()
+        except MySQLdb.Error:
+            return False
+        return True
 
 
 class RedisCommands(Library):
@@ -447,6 +464,7 @@ ALL = [
     Psycopg2,
     Asyncpg,
     PyMySql,
+    Mysqlclient,
     Redis,
     RedisAsync,
 ]

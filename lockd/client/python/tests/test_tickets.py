@@ -13,6 +13,7 @@ import asyncpg
 import django
 import django.conf
 import django.db.utils
+import MySQLdb
 import psycopg
 import psycopg2
 import pymysql
@@ -118,21 +119,8 @@ def of_pymysql(port: int) -> Opened:
     return dbapi(pymysql.connect(host="127.0.0.1", port=port, user="app", database="shop"))
 
 
-class OfMysqlclient:
-    """Has the place of mysqlclient's connection: that package would have to be compiled."""
-
-    __module__ = "MySQLdb.connections"
-
-    def __init__(self, port: int) -> None:
-        self._connection, _ = of_pymysql(port)
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._connection, name)
-
-
 def of_mysqlclient(port: int) -> Opened:
-    pymysql.install_as_MySQLdb()
-    return dbapi(OfMysqlclient(port))
+    return dbapi(MySQLdb.connect(host="127.0.0.1", port=port, user="app", database="shop"))
 
 
 def of_redis(port: int) -> Opened:

@@ -68,7 +68,7 @@ def test_an_interruption_inside_the_driver_never_loses_a_write_silently(
 ) -> None:
     monkeypatch.setattr("lockd._wrapper.psycopg.ANSWER_SECONDS_MAX", PATIENCE)
     library, order = kind(server.port), next(ORDERS)
-    run, packages = DirectRun(library, administrator), ("psycopg", "pymysql")
+    run, packages = DirectRun(library, administrator), ("MySQLdb", "psycopg", "pymysql")
 
     async def scenario() -> None:
         for row, moment in enumerate(itertools.count(0, STRIDE)):
@@ -84,7 +84,7 @@ def test_an_interruption_inside_the_driver_never_loses_a_write_silently(
                         handle, f"insert into {run.table} values ({run.base + row})"
                     )
                 except Exception as error:
-                    # Only PyMySQL cannot skip the answer to an interrupted statement.
+                    # Only MySQL's drivers cannot skip the answer to an interrupted statement.
                     if server.kind == "postgres" or not is_database_error(error):
                         raise
                     handle.close()

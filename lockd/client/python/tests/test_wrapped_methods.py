@@ -13,6 +13,7 @@ from functools import cached_property
 import aiomysql
 import asyncmy
 import asyncpg
+import MySQLdb.connections
 import psycopg
 import psycopg2.extras
 import psycopg2.sql
@@ -281,6 +282,22 @@ def test_methods_of_psycopg_subclasses(client, server, order):
                     cursor.store(token)
             assert client.who(lock.name) is None
     assert written(server, order) == [1, 2]
+
+
+def test_methods_of_a_mysqlclient_subclass_are_refused_under_a_lock(client, servers, order):
+    class Own(MySQLdb.connections.Connection):
+        def write(self, statement):
+            self.query(statement)
+
+    server = servers("mariadb")
+    login = {"host": "127.0.0.1", "port": server.port, "user": "app", "database": "shop"}
+    with driver("mysql+mysqldb://", creator=lambda: Own(**login)) as raw:
+        with client.lock(f"orders/{order}"):
+            with pytest.raises(lockd.InvalidArgument, match=r"cannot fence `Own\.write`"):
+                raw.write(insert(order, 1))
+            raw.query(insert(order, 2))
+            raw.commit()
+    assert written(server, order) == [2]
 
 
 @pytest.mark.lowest_versions

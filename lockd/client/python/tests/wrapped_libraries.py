@@ -89,6 +89,10 @@ class SqlAlchemyMariaDb(SqlAlchemy):
     kind, url = "mariadb", libraries.SqlAlchemyMariaDb.url
 
 
+class SqlAlchemyMysqlclient(SqlAlchemy):
+    kind, url = "mariadb", "mysql+mysqldb://app@127.0.0.1:{}/shop"
+
+
 class SqlAlchemyAsyncpg(Wrapped, bare.SqlAlchemyAsync):
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[Any]:
@@ -149,6 +153,7 @@ ALL = [
     SqlAlchemy,
     SqlAlchemyPsycopg2,
     SqlAlchemyMariaDb,
+    SqlAlchemyMysqlclient,
     SqlAlchemyAsyncpg,
     SqlAlchemyAsyncPsycopg,
     SqlAlchemyAsyncMariaDb,
