@@ -14,6 +14,8 @@ use crate::common::{self, GatewayProcess};
 const CONFIG: &str = "--config=etc/lockd/gateway.toml";
 
 pub(super) fn a_machine_is_maintained_and_grows(mut site: Site) {
+    // The job can now read every table, as a role for backups does.
+    site.sql("grant select on orders to job");
     let machine = site.machine(1);
     let ports = Vec::from_iter(free_ports(4).unwrap().iter().map(u16::to_string));
     let flags = ["--ca=ca.pem", "--listen", &ports[0], "--metrics", &ports[1]];
