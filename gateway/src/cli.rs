@@ -384,6 +384,8 @@ fn traced(config: &Config) -> Option<Traced> {
 
 #[cfg(test)]
 mod tests {
+    use lockd_servers::manual::all_blocks;
+
     use super::*;
 
     const GUIDES: [&str; 7] = [
@@ -396,19 +398,9 @@ mod tests {
         include_str!("../../docs/gateway/zookeeper.md"),
     ];
 
-    /// Returns a guide's code blocks in this language.
-    fn blocks<'a>(guide: &'a str, language: &str) -> impl Iterator<Item = &'a str> {
-        let opening = format!("```{language}\n");
-        let parts = guide.split("```").collect::<Vec<_>>();
-        let wanted = opening.trim_start_matches('`').to_owned();
-        parts
-            .into_iter()
-            .filter_map(move |part| part.strip_prefix(wanted.as_str()))
-    }
-
     #[test]
     fn every_command_in_the_guides_parses() {
-        let lines = GUIDES.iter().flat_map(|guide| blocks(guide, "sh"));
+        let lines = GUIDES.iter().flat_map(|guide| all_blocks(guide, "sh"));
         let lines = lines.flat_map(str::lines);
         let commands: Vec<_> = lines.filter(|line| line.starts_with("gateway ")).collect();
         assert!(!commands.is_empty());
@@ -420,7 +412,7 @@ mod tests {
 
     #[test]
     fn the_configurations_of_the_guides_can_be_used() {
-        let whole = GUIDES.iter().flat_map(|guide| blocks(guide, "toml"));
+        let whole = GUIDES.iter().flat_map(|guide| all_blocks(guide, "toml"));
         let whole: Vec<_> = whole.filter(|text| text.contains("[cell]")).collect();
         assert_eq!(
             whole.len(),
@@ -432,7 +424,7 @@ mod tests {
             // The section for etcd or ZooKeeper replaces `[cell]`, which comes last.
             let (others, _) = text.split_once("[cell]").unwrap();
             for guide in &GUIDES[5..] {
-                let example = blocks(guide, "toml").next().unwrap();
+                let example = all_blocks(guide, "toml")[0];
                 Config::parse(Path::new("gateway.toml"), example).unwrap();
                 let locks = &example[example.find("[locks]").unwrap()..];
                 Config::parse(Path::new("gateway.toml"), &format!("{others}{locks}")).unwrap();

@@ -36,7 +36,6 @@ use gateway::rules::{TableLock, TableRule};
 use lockd_protocol::ticket::{Signer, Verifier};
 use lockd_protocol::types::{CellId, LockName, Mode, SessionId, Token};
 use lockd_servers::Server;
-pub use lockd_servers::manual;
 use lockd_servers::postgres::{self, Options};
 use lockd_servers::process::Process;
 use tempfile::TempDir;

@@ -4,17 +4,12 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use lockd_servers::manual::all_blocks;
 use lockd_servers::postgres;
 
 use crate::common::{binaries, printed};
 
 const PAGE: &str = include_str!("../../../docs/trial.md");
-
-/// Returns the page's code blocks in this language.
-fn blocks(language: &str) -> impl Iterator<Item = &'static str> {
-    let parts = PAGE.split("```");
-    parts.filter_map(move |block| block.strip_prefix(language)?.strip_prefix('\n'))
-}
 
 /// Returns the commands with this test's addresses. The programs are already built.
 fn script(server_port: u16) -> String {
@@ -23,7 +18,10 @@ fn script(server_port: u16) -> String {
         .unwrap()
         .local_addr()
         .unwrap();
-    let commands: String = blocks("sh").filter(|it| !it.starts_with("cargo")).collect();
+    let commands: String = all_blocks(PAGE, "sh")
+        .into_iter()
+        .filter(|it| !it.starts_with("cargo"))
+        .collect();
     commands
         .replace("127.0.0.1:5432", &format!("127.0.0.1:{server_port}"))
         .replace("127.0.0.1:6543", &gateway.to_string())
@@ -54,7 +52,7 @@ fn the_commands_of_the_trial_lead_to_a_refused_write() {
     assert!(shown.contains("(2 rows)"), "{shown}");
     // The gateway takes tokens too, so their numbers may differ.
     let without_digits = |text: &str| text.replace(char::is_numeric, "");
-    let promised = blocks("text").flat_map(str::lines);
+    let promised = all_blocks(PAGE, "text").into_iter().flat_map(str::lines);
     for expected in promised.chain(["REFUSED", "uninstalled"]) {
         assert!(
             without_digits(&shown).contains(&without_digits(expected)),

@@ -8,6 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use lockd_servers::manual::all_blocks;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use yaml_rust2::{Yaml, YamlLoader};
@@ -17,15 +18,15 @@ use crate::nodes::trouble::{Namespaces, wrap};
 
 /// Returns the Kubernetes page's code blocks in this language.
 pub(crate) fn documented(language: &str) -> impl Iterator<Item = &'static str> {
-    let parts = include_str!("../../../docs/operate/kubernetes.md").split("```");
-    parts.filter_map(move |part| part.strip_prefix(language))
+    let page = include_str!("../../../docs/operate/kubernetes.md");
+    all_blocks(page, language).into_iter()
 }
 
 /// Returns a script with the page's commands for the installation and the CronJob.
 pub(crate) fn documented_commands() -> String {
     let commands: String = documented("console").take(2).collect();
     let link = concat!("ln -s '", env!("CARGO_MANIFEST_DIR"), "/../deploy' deploy");
-    format!("{link}{}", commands.replace("\n$ ", "\n"))
+    format!("{link}\n{commands}").replace("\n$ ", "\n")
 }
 
 /// Returns a `PATH` that begins with the programs under test.

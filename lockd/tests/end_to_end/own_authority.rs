@@ -5,6 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use lockd::init::{InitOptions, any_port};
+use lockd_servers::manual::all_blocks;
 use serde_json::Value;
 
 use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
@@ -28,8 +29,7 @@ const AUTHORITIES: &str = "
 /// Returns the shell blocks of `docs/operate/credentials.md`, which issue certificates, revoke a
 /// certificate, and certify a new node.
 fn documented() -> Vec<&'static str> {
-    let blocks = PAGE.split("```sh\n").skip(1);
-    blocks.filter_map(|rest| rest.split("```").next()).collect()
+    all_blocks(PAGE, "sh")
 }
 
 fn shell(nodes: &Nodes, script: &str) {

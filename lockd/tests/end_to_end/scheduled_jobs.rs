@@ -6,6 +6,8 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
+use lockd_servers::manual::all_blocks;
+
 use crate::cli_support::{Cell, Process, Said};
 
 const PAGE: &str = include_str!("../../../docs/scheduled-jobs.md");
@@ -18,10 +20,7 @@ static NOON: LazyLock<String> = LazyLock::new(|| {
 
 /// Returns the page's code blocks in this language.
 pub(crate) fn blocks(language: &str) -> Vec<&'static str> {
-    let parts = PAGE.split("```");
-    parts
-        .filter_map(|it| it.strip_prefix(language)?.strip_prefix('\n'))
-        .collect()
+    all_blocks(PAGE, language)
 }
 
 /// Returns the crontab's variables and its command.

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use lockd_servers::manual::blocks;
 use lockd_servers::process::Process;
 use lockd_servers::{free_ports, postgres};
 use tempfile::TempDir;
 
 use super::PATIENCE;
-use super::manual::blocks;
 
 const PAGE: &str = include_str!("../../../../docs/operate/production.md");
 const NODE_UNIT: &str = include_str!("../../../../deploy/lockd@.service");

@@ -4,8 +4,9 @@
 use std::process::Command;
 use std::sync::Arc;
 
+use lockd_servers::manual::blocks;
+
 use crate::common::etcd::Etcd;
-use crate::common::manual::blocks;
 use crate::common::suite::outputs;
 use crate::common::{Bed, GatewayProcess, connect, refused, start_gateway, start_server};
 

@@ -4,7 +4,8 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
-use crate::common::manual::blocks;
+use lockd_servers::manual::blocks;
+
 use crate::common::zookeeper::Zookeeper;
 use crate::common::{Bed, connect};
 use crate::lock_service::etcd::{Postgres, Writer as _, assert_refused};

@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
+use lockd_servers::manual::blocks;
 use lockd_servers::mariadb::replication::{catch_up, follow};
 
-use crate::common::manual::blocks;
 use crate::common::mysql::{connect, number, require_mariadb, run_all, start_server};
 use crate::common::{run_gateway, until};
 

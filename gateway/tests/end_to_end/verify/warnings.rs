@@ -4,13 +4,13 @@
 use std::fs;
 
 use lockd::dev::DevCell;
-use lockd_servers::{Server, cell, mariadb, postgres};
+use lockd_servers::{Server, cell, manual, mariadb, postgres};
 use tempfile::TempDir;
 
 use super::{PASSED, shell};
 use crate::common::mysql::is_mysql;
 use crate::common::production::retry;
-use crate::common::{GatewayProcess, manual, start_gateway};
+use crate::common::{GatewayProcess, start_gateway};
 
 const PAGE: &str = include_str!("../../../../docs/operate/monitoring.md");
 const CONFIG: &str = "etc/lockd/gateway.toml";

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use lockd_client::protocol::limits::{JOBS_MAX, RUNS_KEPT};
+use lockd_servers::manual::all_blocks;
 use lockd_servers::{Server, prometheus};
 use serde_json::{Value, json};
 
@@ -16,8 +17,7 @@ const DASHBOARD: &str = include_str!("../../../../deploy/monitoring/dashboard.js
 
 /// Returns the Prometheus configuration that the documentation shows.
 fn configuration() -> &'static str {
-    let (_, part) = PAGE.split_once("```yaml\n").expect("a block");
-    part.split("```").next().expect("its end")
+    all_blocks(PAGE, "yaml")[0]
 }
 
 fn deployed(file: &str) -> PathBuf {
