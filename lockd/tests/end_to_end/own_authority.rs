@@ -218,7 +218,7 @@ fn the_documented_commands_add_a_node() {
     let said = nodes.run_line("member prepare cell");
     assert!(said.out.contains("node-5/cert.csr"), "{}", said.err);
 
-    shell(&nodes, "rm -r cell/gateway");
+    shell(&nodes, "rm -r cell/gateway cell/*/client cell/*/gateway");
     let alone = nodes.run_line("member prepare cell");
     assert!(alone.one_line(2).contains("copy the directory"));
 }
