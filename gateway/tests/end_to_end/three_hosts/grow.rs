@@ -261,6 +261,7 @@ impl Reader {
     /// Replaces each of the page's database addresses by that of `server`.
     fn localise(&self, text: &str, server: &Server) -> String {
         let text = text
+            .replace(":5432", "")
             .replace(",10.0.1.2", "")
             .replace("10.0.1.3", "10.0.1.1");
         let address = format!("10.0.1.1:{}", server.port());

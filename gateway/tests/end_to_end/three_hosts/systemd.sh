@@ -4,6 +4,11 @@ set -eu
 rm -rf /etc/{fstab,machine-id} /etc/systemd/system/* /lib/systemd/{system/*.wants,system-generators}
 tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
 
+# Units with PrivateDevices need /dev/ptmx.
+mkdir /dev/pts
+mount -t devpts -o newinstance none /dev/pts
+ln -s pts/ptmx /dev/ptmx
+
 # systemd takes the root of its cgroup namespace for itself.
 mount -t cgroup2 none /sys/fs/cgroup
 mkdir "/sys/fs/cgroup/$HOSTNAME"
