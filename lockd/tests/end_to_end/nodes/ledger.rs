@@ -26,6 +26,7 @@ async fn connect(config: &Path, label: &str) -> Client {
     let builder = Client::builder().config_file(config);
     let builder = builder.expect("a configuration").description(label);
     let builder = builder.ttl(TTL).request_timeout(PATIENCE);
+    let builder = builder.connect_timeout(PATIENCE);
     builder.connect().await.expect("connected")
 }
 
