@@ -15,6 +15,7 @@ mod manual;
 mod output;
 mod refusals;
 mod report;
+mod rights;
 mod running;
 mod setup;
 mod uninstall;

@@ -39,7 +39,8 @@ const SECOND_WAY: &str = "Use `gateway install` with a gateway.toml of your own,
     separate gateways in docs/operate/production.md";
 
 const FURTHER_DATABASE: &str = "To add a gateway for a further database, repeat this command with \
-    a new --name NAME, --listen PORT and --metrics PORT";
+    a new --name NAME, --listen PORT and --metrics PORT. If the database has moved, see \
+    docs/operate/grow.md";
 
 const SHARED_FENCE: &str = "a MariaDB or MySQL server has one fence for all its databases, so \
     `gateway uninstall` removes it for every gateway of that server";
@@ -82,7 +83,10 @@ impl SetupArgs {
         let account = machine.service_account().map_err(unusable)?;
         let files = Files::plan(&machine, &self)?;
         let planned = Database::new(&files.config, &self.admin)?;
-        require_joinable(&files.config, &planned.installed()?)?;
+        let installed = planned.installed()?;
+        // The notes advise copying `--ca`, which has only now verified the server.
+        report::print_findings(&files.notes());
+        require_joinable(&files.config, &installed)?;
         let identity = identity::test(&files.config.locks)?;
         let mut announced = planned.side_effects()?;
         if self.name.is_some() && matches!(files.config.upstream, Upstream::Mysql(_)) {
@@ -140,16 +144,10 @@ impl SetupArgs {
     }
 }
 
-/// Prints a warning about the gateway, and one about a cell that could not be asked.
+/// Prints the warnings about the gateway and its identity.
 fn warn(of_gateway: Option<String>, identity: &Identity) {
-    if let Some(warning) = of_gateway {
+    for warning in of_gateway.into_iter().chain(identity.warnings()) {
         output::say(format_args!("warning: {warning}"));
-    }
-    if let Identity::Untested(reason) = identity {
-        output::say(format_args!(
-            "warning: cannot test the gateway's identity at the cell: {reason}. Jobs need the \
-             cell, so repeat this command once it has a leader"
-        ));
     }
 }
 

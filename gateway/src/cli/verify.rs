@@ -176,6 +176,7 @@ impl Job {
         for address in &addresses {
             warnings.extend(connection::expiries(&self.url, &address.endpoint).await);
         }
+        warnings.extend(super::rights::of_job(&self.cells));
         for warning in warnings {
             say(format_args!("warning: {warning}"));
         }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
 use super::server::{self, SYSTEM_AUTHORITIES, variable};
-use super::{Endpoint, MysqlUrl, Parameters, PostgresUrl, UpstreamTls, mysql, mysql_url};
+use super::{Endpoint, MysqlUrl, Parameters, PostgresUrl, Upstream, UpstreamTls, mysql, mysql_url};
 
 const FORM: &str = "write postgres://user@host:port/database or mysql://user@host:port/database";
 
@@ -24,6 +24,15 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
+    /// Returns whether a configuration has exactly these servers, however its file spells them.
+    pub(crate) fn has_servers_of(&self, upstream: &Upstream) -> bool {
+        match upstream {
+            Upstream::Postgres(it) => it.endpoints() == self.servers,
+            Upstream::Mysql(it) => it.endpoints() == self.servers,
+            _ => false,
+        }
+    }
+
     /// Parses the URL. A server is verified if it is remote or has a `ca`, unless the URL itself
     /// names a weaker mode.
     pub(crate) fn parse(url: &str, ca: Option<&Path>) -> Result<Destination, String> {

@@ -26,6 +26,8 @@ pub(super) struct Files {
     pub(super) instance: Instance,
     /// The command that applies `--ca`, if existing files keep that flag from taking effect.
     pub(super) ca_command: Option<String>,
+    /// The lines that the flags ask for, and that an existing `gateway.toml` lacks.
+    unapplied: Vec<String>,
     text: String,
     needs_password: bool,
     authorities: Option<Vec<u8>>,
@@ -72,7 +74,7 @@ impl Files {
             authorities = is_named.then_some(pem);
             draft = draft.replace(&ca_line, &line("ca", &source.to_string_lossy()));
         }
-        let files = Files {
+        let mut files = Files {
             config: Config {
                 file: Some(path.clone()),
                 ..Config::parse(&path, &draft)?
@@ -80,6 +82,7 @@ impl Files {
             path,
             instance,
             ca_command,
+            unapplied: Vec::new(),
             text,
             needs_password,
             authorities,
@@ -90,16 +93,17 @@ impl Files {
                 password.display()
             )));
         }
-        let mut unapplied = Vec::new();
         match existing {
-            Some(_) => unapplied = files.accept_existing(args, &wanted)?,
-            None => require_identity(machine).and_then(|()| require_free_ports(args))?,
+            Some(_) => files.unapplied = files.accept_existing(args, &destination, &wanted)?,
+            None => require_identity(machine)?,
         }
         for neighbour in files.instance.neighbours(&directory) {
             files.require_own_addresses(&neighbour, existing.is_none())?;
             files.require_own_role(&neighbour, &args.admin)?;
         }
-        print_findings(&files.notes(&unapplied));
+        if existing.is_none() {
+            require_free_ports(args)?;
+        }
         Ok(files)
     }
 
@@ -121,11 +125,12 @@ impl Files {
 
     /// Fails unless this command can continue with the existing `gateway.toml`. Returns the lines
     /// of `wanted` that therefore have no effect.
-    fn accept_existing<'a>(
+    fn accept_existing(
         &self,
         args: &SetupArgs,
-        wanted: &'a str,
-    ) -> Result<Vec<&'a str>, Failure> {
+        destination: &Destination,
+        wanted: &str,
+    ) -> Result<Vec<String>, Failure> {
         let admin = args.admin.as_str();
         let (config, path) = (&self.config, self.path.display());
         // Other machines may share a role of the operator's, and need its present password.
@@ -140,6 +145,7 @@ impl Files {
         let is_missing = |line: &&str| {
             let is_requested = match line.split_once(" = ") {
                 None | Some(("user", _)) => false,
+                Some(("host", _)) => !destination.has_servers_of(&config.upstream),
                 Some(("listen", _)) => args.listen.is_some(),
                 Some(("metrics", _)) => args.metrics.is_some(),
                 Some(_) => true,
@@ -148,7 +154,11 @@ impl Files {
         };
         let refuse =
             |reason: &str| unusable(format!("{path} exists. {reason}\n{FURTHER_DATABASE}"));
-        let missing: Vec<_> = wanted.lines().filter(is_missing).collect();
+        let missing: Vec<_> = wanted
+            .lines()
+            .filter(is_missing)
+            .map(str::to_owned)
+            .collect();
         if missing.iter().any(|line| line.starts_with("host = ")) {
             admin_url::require_configured(Some(admin), &config.upstream)
                 .map_err(|error| refuse(&error.to_string()))?;
@@ -159,7 +169,7 @@ impl Files {
         Ok(missing)
     }
 
-    /// Refuses a new gateway that would take an address from a stopped one. An existing file gets
+    /// Refuses a new gateway that would take an address from another one. An existing file gets
     /// only a note, because its neighbour may be a backup copy.
     fn require_own_addresses(&self, neighbour: &Path, is_new: bool) -> Result<(), Failure> {
         let mut addresses = self.config.metrics.iter().chain([&self.config.listen]);
@@ -198,16 +208,16 @@ impl Files {
         Ok(())
     }
 
-    /// Returns the notes on the flags that have no effect, given their lines for `gateway.toml`.
-    fn notes(&self, unapplied: &[&str]) -> Vec<Finding> {
+    /// Returns the notes on the flags that have no effect.
+    pub(super) fn notes(&self) -> Vec<Finding> {
         let mut notes = Vec::new();
-        if !unapplied.is_empty() {
+        if !self.unapplied.is_empty() {
             let what = format!(
                 "{} is kept, so these settings are NOT applied; for that, edit the file and \
                  restart the gateway",
                 self.path.display()
             );
-            notes.push(Finding::note(what, Some(unapplied.join("\n"))));
+            notes.push(Finding::note(what, Some(self.unapplied.join("\n"))));
         }
         if self.ca_command.is_some() {
             let what = "the gateway's authorities are kept, so --ca is NOT applied; for that, copy \

@@ -6,15 +6,28 @@ use std::path::Path;
 use lockd_client::{Cells, Client, ErrorKind, QueryError};
 
 use super::unusable;
-use crate::cli::{Failure, report, runtime};
+use crate::cli::{Failure, report, rights, runtime};
 use crate::config::LockService;
 use crate::telemetry::readiness::PROBED_LOCK;
 
 /// The outcome of an attempt that the cell has not refused.
 pub(super) enum Identity {
-    Accepted,
+    /// The cell has accepted the identity, whose limits deserve these warnings.
+    Accepted(Vec<String>),
     /// The cell could not be asked, for this reason. Its other machines may not be set up yet.
     Untested(String),
+}
+
+impl Identity {
+    pub(super) fn warnings(&self) -> Vec<String> {
+        match self {
+            Identity::Accepted(limits) => limits.clone(),
+            Identity::Untested(reason) => vec![format!(
+                "cannot test the gateway's identity at the cell: {reason}. Jobs need the cell, so \
+                 repeat this command once it has a leader"
+            )],
+        }
+    }
 }
 
 pub(super) fn test(service: &LockService) -> Result<Identity, Failure> {
@@ -27,11 +40,13 @@ pub(super) fn test(service: &LockService) -> Result<Identity, Failure> {
 }
 
 async fn ask(file: &Path) -> Result<Identity, Failure> {
-    let builder = Client::builder().cells(Cells::load(file).map_err(unusable)?);
+    let cells = Cells::load(file).map_err(unusable)?;
+    let limits = rights::of_gateway(&cells);
+    let builder = Client::builder().cells(cells);
     let (kind, reason) = match builder.without_session().connect().await {
         Err(error) => (error.kind(), error.to_string()),
         Ok(client) => match client.who(PROBED_LOCK).await {
-            Ok(_) => return Ok(Identity::Accepted),
+            Ok(_) => return Ok(Identity::Accepted(limits)),
             Err(QueryError::CertificateRefused(reason)) => (ErrorKind::Definite, reason),
             Err(error) => (error.kind(), error.to_string()),
         },

@@ -56,7 +56,7 @@ impl Service<'_> {
             unit: machine.has_systemd().then_some(self.unit),
             was_active,
             reload,
-            needs_cell: matches!(cell, Identity::Accepted),
+            needs_cell: matches!(cell, Identity::Accepted(_)),
         };
         let deadline = Instant::now() + REPORT_TIMEOUT;
         loop {

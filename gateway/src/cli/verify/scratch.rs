@@ -4,15 +4,15 @@ use lockd_client::Cells;
 use lockd_protocol::pattern::LockPattern;
 use lockd_protocol::rights::LockRights;
 use lockd_protocol::types::LockName;
-use x509_parser::extensions::GeneralName;
-use x509_parser::pem::Pem;
+
+use crate::cli::rights;
 
 /// Returns a lock with a random name, which no other cell can have granted by coincidence.
 pub(super) fn lock(cells: &Cells) -> Result<LockName, String> {
     let suffix = format!("verify-{:08x}", rand::random::<u32>());
     let mut example = "NAME".to_owned();
     for config in cells.configs() {
-        let rights = rights(&config.certificate).unwrap_or_default();
+        let rights = rights::of(&config.certificate).unwrap_or_default().take;
         let mut prefixes = vec![""];
         prefixes.extend(cells.map().prefixes().map(|(prefix, _)| prefix));
         if let LockRights::Only(patterns) = &rights {
@@ -37,16 +37,4 @@ pub(super) fn lock(cells: &Cells) -> Result<LockName, String> {
         "this client's certificate allows no scratch lock. Add `--lock {example}` at a time when \
          that job is not due: the check holds its lock for a few seconds"
     ))
-}
-
-fn rights(chain: &[u8]) -> Option<LockRights> {
-    let mut blocks = Pem::iter_from_buffer(chain).map_while(Result::ok);
-    let first = blocks.find(|block| block.label == "CERTIFICATE")?;
-    let certificate = first.parse_x509().ok()?;
-    let names = certificate.subject_alternative_name().ok()??;
-    let uris = names.value.general_names.iter().filter_map(|it| match it {
-        GeneralName::URI(uri) => Some(*uri),
-        _ => None,
-    });
-    Some(LockRights::from_uris(uris))
 }

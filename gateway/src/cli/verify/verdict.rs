@@ -102,7 +102,7 @@ pub(super) fn without_lock(user: &str, address: &Address) -> String {
         Ok(()) => format!(
             "{user} can also log in without a lock at {at}, and is then not fenced. If only jobs \
              have this user, list it in `fenced_users` under [postgres] or [mysql] in each \
-             gateway.toml, and restart the gateways. The server's own port still admits it."
+             gateway.toml, and reload the gateways. The server's own port still admits it."
         ),
         Err(error) if error.kind == ErrorKind::NeedsLock => format!(
             "{user} cannot log in without a lock at {at} (FN002). Other gateways and the server's \

@@ -23,15 +23,17 @@ pub(super) fn a_machine_is_maintained_and_grows(mut site: Site) {
     assert_says(&said, "warning: no gateway runs yet");
     let dumps = said.matches("note: pg_dump of the whole database").count();
     assert_eq!(dumps, site.kind.choose(1, 0));
-    a_stopped_gateway_keeps_its_ports(&site, &machine, &ports[1]);
+    a_gateway_keeps_its_ports(&site, &machine, &ports[1]);
     a_listener_without_a_status_draws_a_warning(&site, &machine, &ports[0]);
     only_an_unassigned_address_is_worth_a_restart(&site, &machine, &ports[..2]);
 
     let gateway = machine.serve();
     let (guard, mut job) = site.start_job(&gateway);
+    a_gateway_keeps_its_ports(&site, &machine, &ports[1]);
+    an_authority_that_fails_is_not_recommended(&site, &machine);
     let said = setup(&machine, 0, &site.admin_url(), &["--ca=ca.pem"]);
     assert_says(&said, &format!("and uses {}/shop", site.server.address()));
-    for needless in ["warning", "NOT applied", "Start it"] {
+    for needless in ["warning", "NOT applied", "Start it", "mysql.session"] {
         assert!(!said.contains(needless), "{needless}");
     }
     let calls = machine.add_systemd();
@@ -55,7 +57,17 @@ pub(super) fn a_machine_is_maintained_and_grows(mut site: Site) {
     only_a_cell_that_answers_can_fail_the_identity(&mut site, &machine);
 }
 
-fn a_stopped_gateway_keeps_its_ports(site: &Site, machine: &Machine, port: &str) {
+fn an_authority_that_fails_is_not_recommended(site: &Site, machine: &Machine) {
+    let said = setup(
+        machine,
+        3,
+        &site.admin_url(),
+        &["--ca=etc/lockd/gateway/ca.pem"],
+    );
+    assert!(!said.contains("install -m"), "{said}");
+}
+
+fn a_gateway_keeps_its_ports(site: &Site, machine: &Machine, port: &str) {
     let (url, before) = (site.admin_url(), machine.files());
     let flags = ["--name=crm", "--listen", port, "--metrics=0"];
     assert_says(&setup(machine, 2, &url, &flags), "gateway.toml also has");
@@ -160,6 +172,7 @@ fn a_moved_database_is_served_after_its_new_authority_is_copied(
     let (url, address) = (site.admin_url(), site.server.address());
     assert_says(&setup(machine, 2, &url, &[]), "--name NAME");
     let moved = machine.config().replace(&previous.address(), &address);
+    let moved = moved.replace("host = ", "host=");
     fs::write(machine.file("gateway.toml"), moved).unwrap();
 
     let (new, kept) = (site.authority(), machine.file("database-ca.pem"));
@@ -172,6 +185,7 @@ fn a_moved_database_is_served_after_its_new_authority_is_copied(
 
     let said = setup(machine, 0, &url, &flags);
     assert_says(&said, "its sessions end");
+    assert!(!said.contains("NOT applied"), "{said}");
     assert_says(&said, &format!("and uses {address}/shop"));
     assert!(address.ends_with(&site.port_behind(gateway, "shop")));
 }

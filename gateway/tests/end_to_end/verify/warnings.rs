@@ -34,6 +34,7 @@ fn later_failures_are_announced_in_postgresql() {
     let gateway = site.a_healthy_machine_is_silent();
     site.a_missing_node_stops_only_the_first_run(&gateway);
     site.certificates_in_use_are_announced(&gateway);
+    site.limited_identities_are_announced(&gateway);
     drop(gateway);
     site.a_refused_role_names_setup();
 }
@@ -124,6 +125,23 @@ impl Site {
         }
     }
 
+    fn limited_identities_are_announced(&self, gateway: &GatewayProcess) {
+        self.run(
+            "lockd client add cell job --lock 'reports/%'
+             lockd client add cell narrow --read 'reports/%' --read 'lockd/gateway/%'
+             cp cell/job/*.pem etc/lockd-client; cp cell/narrow/*.pem etc/lockd/gateway",
+        );
+        let of_job = r#"warning: the job's identity may take only the locks ["reports/%"]"#;
+        assert_says(&self.verify(gateway, ""), of_job);
+        assert_says(
+            &self.setup(),
+            "warning: the gateway's identity may see only",
+        );
+        self.run("cp db-3650.pem etc/lockd/gateway/cert.pem; cp db.key etc/lockd/gateway/key.pem");
+        assert_says(&self.cron(), "cannot compare");
+        self.run("cp cell/gateway/*.pem etc/lockd/gateway");
+    }
+
     fn certificates_in_use_are_announced(&self, gateway: &GatewayProcess) {
         let of_server = format!("of the server at {} expires in", self.server.address());
         self.run(&format!("cp ca-2.pem {BUNDLE}"));
@@ -198,12 +216,12 @@ impl Site {
         );
     }
 
-    fn setup(&self) {
+    fn setup(&self) -> String {
         let flags = "--ca bundle.pem --listen 0 --metrics 0";
         let admin = self.admin();
         self.run(&format!(
             "LOCKD_ROOT=$PWD gateway setup {flags} --admin {admin}"
-        ));
+        ))
     }
 
     /// Returns the output of a verification that passes. An election can disturb an attempt.

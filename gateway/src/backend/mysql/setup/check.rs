@@ -312,6 +312,10 @@ impl Checked {
             if grantee.starts_with(&format!("'{}'@", config.user)) && rights == "EXECUTE" {
                 continue;
             }
+            // The server's plugins need this account's rights, and it is locked for logins.
+            if grantee == "'mysql.session'@'localhost'" && scope == "*.*" {
+                continue;
+            }
             let remedy = revocation(&rights, &scope, &grantee);
             let what = format!("{grantee} can switch the fence off: {rights} on {scope}");
             if scope == "*.*" {
