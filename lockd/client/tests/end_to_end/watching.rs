@@ -167,7 +167,7 @@ async fn watch_has_no_gap_when_the_leader_dies() {
 #[tokio::test]
 async fn a_client_that_only_watches_reports_trouble_until_the_outage_ends() {
     let mut cell = in_process(None).expect("a cell");
-    let config = ClientConfig::load(&cell.client_config()).expect("readable");
+    let config = ClientConfig::load(cell.client_config()).expect("readable");
     let nodes = config.nodes.clone();
     let builder = Client::builder().config(config).without_session();
     let connecting = builder.connect_timeout(Duration::from_secs(60)).connect();

@@ -303,7 +303,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 mod tests {
     use rustls::HandshakeKind;
     use rustls::client::TicketRequest;
-    use rustls::quic::{ClientConnection, Connection, ServerConnection, Version};
+    use rustls::quic::{ClientConnection, Connection, KeyChange, ServerConnection, Space, Version};
 
     use lockd_protocol::roles::NODE_SERVER_NAME;
 
@@ -371,24 +371,27 @@ mod tests {
         let mut client = Connection::Client(client.unwrap());
         let node = ServerConnection::new(node, Version::V1, Vec::new());
         let mut node = Connection::Server(node.unwrap());
+        let (mut of_client, mut of_node) = (Space::Initial, Space::Initial);
         // Exchange handshake messages twice, because the last flight carries the TLS session
         // tickets.
         for _ in 0..2 {
-            carry(&mut client, &mut node);
-            carry(&mut node, &mut client);
+            carry(&mut client, &mut of_client, &mut node);
+            carry(&mut node, &mut of_node, &mut client);
         }
         assert!(!client.is_handshaking() && !node.is_handshaking());
         client.handshake_kind().unwrap()
     }
 
-    fn carry(from: &mut Connection, to: &mut Connection) {
+    fn carry(from: &mut Connection, space: &mut Space, to: &mut Connection) {
         loop {
             let mut bytes = Vec::new();
             let keys = from.write_hs(&mut bytes);
-            to.read_hs(&bytes).unwrap();
-            if keys.is_none() {
-                return;
-            }
+            to.read_hs_in_space(&bytes, *space).unwrap();
+            *space = match keys {
+                Some(KeyChange::Handshake { .. }) => Space::Handshake,
+                Some(KeyChange::OneRtt { .. }) => Space::ApplicationData,
+                None => return,
+            };
         }
     }
 }
