@@ -225,7 +225,7 @@ impl Reading {
         let owner = format!("the server at {}", self.server);
         let note = |certificate: &Certificate| {
             let remedy = match certificate.depth {
-                0 => "renew it on that server: the gateway refuses an expired certificate",
+                0 => "renew it on that server, or the gateway will refuse to connect",
                 _ => {
                     "add the new authority to the file in `ca` of each gateway first, and then \
                       renew the server's chain"

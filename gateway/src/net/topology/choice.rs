@@ -153,7 +153,7 @@ pub(super) fn choose(
     let is_refused = reports.iter().any(|it| matches!(it.1, Report::Refused(_)));
     // A server that refuses the login may well be the primary.
     let summary = match is_refused {
-        true => "a server refuses the login or the query for its role",
+        true => "a server refuses the login or the probe",
         false => "there is no primary",
     };
     let reason = format!("{summary}: {}", all.join("; "));
