@@ -64,7 +64,11 @@ impl Site {
     fn new(is_postgres: bool) -> Site {
         let home = TempDir::new().unwrap();
         shell(home.path(), CERTIFICATES);
-        let files = [("server.crt", "db-3650.pem"), ("server.key", "db.key")];
+        let files = [
+            ("server.crt", "db-3650.pem"),
+            ("server.key", "db.key"),
+            ("ca.crt", "ca-3650.pem"),
+        ];
         let files = files.map(|(name, it)| (name, fs::read(home.path().join(it)).unwrap()));
         let server = match is_postgres {
             true => postgres::start(&postgres::Options {
@@ -78,7 +82,11 @@ impl Site {
                 ..postgres::Options::default()
             }),
             false => {
-                let flags = ["--ssl-cert={dir}/server.crt", "--ssl-key={dir}/server.key"];
+                let flags = [
+                    "--ssl-cert={dir}/server.crt",
+                    "--ssl-key={dir}/server.key",
+                    "--ssl-ca={dir}/ca.crt",
+                ];
                 mariadb::start(&flags, &files)
             }
         };
