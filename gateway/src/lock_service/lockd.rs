@@ -48,13 +48,6 @@ impl LockdCell {
         }
     }
 
-    /// Returns whether the file now names other cells than the client has, which no reload changes.
-    pub(crate) fn has_other_cells(&self) -> bool {
-        self.client.get().is_some_and(|(client, _)| {
-            Cells::load(&self.config).is_ok_and(|cells| *cells.map() != client.cell_map())
-        })
-    }
-
     /// Returns the client, connecting on first use.
     pub(crate) async fn client(&self) -> Result<&Client, CellError> {
         let connected = self

@@ -73,6 +73,14 @@ impl Tickets {
         matches!(self, Tickets::Signed(keys) if keys.borrow().verified.contains_key(text))
     }
 
+    /// Returns whether this file names other cells than the keys in use, which no reload changes.
+    pub(crate) fn has_other_cells(&self, client_config: &Path) -> bool {
+        match (self, verifiers(client_config)) {
+            (Tickets::Signed(keys), Ok(read)) => read.map() != keys.borrow().verifiers.map(),
+            _ => false,
+        }
+    }
+
     /// Like [`Tickets::read`], but refuses more than `most` tickets.
     pub(crate) async fn read_at_most(&self, text: &str, most: usize) -> Result<TicketSet, Refusal> {
         tickets::words(text, most)?;

@@ -50,11 +50,7 @@ impl Settings {
         if discriminant(&current.upstream) != discriminant(&wanted.upstream) {
             lasting.push("the kind of server");
         }
-        if locks
-            .followed
-            .as_ref()
-            .is_some_and(|it| it.has_other_cells())
-        {
+        if matches!(&wanted.locks, LockService::Lockd(it) if locks.tickets.has_other_cells(it)) {
             lasting.push("the cell");
         }
         let unreadable = unreadable(wanted);
