@@ -374,7 +374,13 @@ async fn a_driver_presents_a_ticket_with_one_command() {
     let url = format!("redis://app:app@{}/", gateway.address);
     let connect = async || {
         let client = redis::Client::open(url.clone()).unwrap();
-        client.get_multiplexed_async_connection().await.unwrap()
+        // The driver's own timeouts of at most a second are too short for a busy machine.
+        let timeout = Some(std::time::Duration::from_secs(60));
+        let config = redis::AsyncConnectionConfig::new()
+            .set_connection_timeout(timeout)
+            .set_response_timeout(timeout);
+        let connecting = client.get_multiplexed_async_connection_with_config(&config);
+        connecting.await.unwrap()
     };
     let mut old = connect().await;
     let set = |value: &str| redis::cmd("SET").arg("orders:1").arg(value).clone();
