@@ -45,6 +45,9 @@ const TTL_MIN: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, clap::Args)]
 pub struct CompareArgs {
     /// The lock implementations to compare lockd with [default: all].
+    ///
+    /// Two are measured only if named. `lockd-tickets` requests a ticket with each grant.
+    /// `lockd-defaults` also has a thread for each connection, like a program that sets no option.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub peers: Vec<Chosen>,
     /// Numbers of clients, each with a session of its own, each doing one thing at a time.
@@ -178,6 +181,9 @@ pub enum CompareError {
     /// Locks would expire before they are released.
     #[error("--ttl is too short: at least {} s, and more than twice --hold", TTL_MIN.as_secs())]
     TtlTooShort,
+    /// A variant of lockd was chosen for a comparison that measures no throughput.
+    #[error("lockd-tickets and lockd-defaults only measure throughput: omit them from --peers")]
+    VariantWithoutThroughput,
     /// The database for the `--accident` comparison did not start.
     #[error("cannot start PostgreSQL for the rows that holders write: {0}")]
     NoDatabase(String),
@@ -198,15 +204,20 @@ impl CompareArgs {
         if self.ttl < TTL_MIN || self.ttl <= self.hold.saturating_mul(2) {
             return Err(CompareError::TtlTooShort);
         }
+        let injects_faults = self.accident || self.failover || self.takeover;
+        if injects_faults && self.peers().into_iter().any(Peer::is_variant_of_lockd) {
+            return Err(CompareError::VariantWithoutThroughput);
+        }
         Ok(())
     }
 
     /// Returns the lock implementations to compare, lockd first.
     fn peers(&self) -> Vec<Peer> {
         let everyone = Peer::value_variants().iter().copied();
-        let chosen = |peer: &Peer| match self.names_peers() {
-            false => Peer::all().contains(peer),
-            true => *peer == Peer::Lockd || self.peers.contains(&Chosen::One(*peer)),
+        let chosen = |peer: &Peer| {
+            let is_named = self.peers.contains(&Chosen::One(*peer));
+            let is_implied = !self.names_peers() && Peer::all().contains(peer);
+            *peer == Peer::Lockd || is_named || is_implied
         };
         everyone.filter(chosen).collect()
     }
@@ -252,7 +263,7 @@ impl CompareArgs {
                 seed,
             },
             connections: usize::try_from(self.connections(row)).unwrap_or(usize::MAX),
-            tickets: row.workload == Workload::FencedWrites,
+            tickets: row.workload == Workload::FencedWrites || row.peer.is_variant_of_lockd(),
             transport: lockd_client::Transport::Quic,
             ttl: self.ttl,
             phases: Phases {
@@ -292,7 +303,7 @@ impl CompareArgs {
             let mut peers = self.peers();
             // The other lock services have no fence, so they take part with their unfenced writes.
             if workload == Workload::FencedWrites && has_unfenced {
-                peers.truncate(1);
+                peers.retain(|peer| peer.service() == Service::Cell);
             }
             for route in self.gateway.routes(workload) {
                 let row = |&peer| Row::new(peer, workload, clients).along(route.clone());
@@ -386,6 +397,26 @@ mod tests {
         assert_eq!(rows.len(), 2 * 2 * 3);
         let lockd = rows.iter().step_by(3);
         assert!(lockd.into_iter().all(|row| row.peer == Peer::Lockd));
+    }
+
+    #[test]
+    fn variants_of_lockd_are_measured_only_by_name_and_for_throughput() {
+        let variants = |words: &[&str]| {
+            let peers = arguments(words).peers().into_iter();
+            Vec::from_iter(peers.filter(|peer| peer.is_variant_of_lockd()))
+        };
+        assert_eq!(variants(&[]), []);
+        assert_eq!(
+            variants(&["--peers=all,lockd-tickets"]),
+            [Peer::LockdTickets]
+        );
+        for mode in ["--accident", "--failover", "--takeover"] {
+            let checked = arguments(&["--peers=lockd-defaults", mode]).check();
+            assert!(matches!(
+                checked,
+                Err(CompareError::VariantWithoutThroughput)
+            ));
+        }
     }
 
     #[test]

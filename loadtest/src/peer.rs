@@ -19,6 +19,11 @@ use serde::Serialize;
 pub enum Peer {
     /// A lockd cell of three nodes.
     Lockd,
+    /// The same cell, with a signed ticket for each grant.
+    LockdTickets,
+    /// The same cell, with the client library's defaults: tickets, and a thread for each
+    /// connection.
+    LockdDefaults,
     /// Locks built from a lease, a transaction and watches, in three nodes of etcd.
     Etcd,
     /// A lock as one ephemeral node that all clients watch, in three servers of ZooKeeper.
@@ -71,19 +76,28 @@ pub enum Service {
 }
 
 impl Peer {
-    /// Returns all lock implementations except the deliberately faulty one, lockd first.
+    /// Returns all lock implementations except the deliberately faulty one and lockd's variants,
+    /// lockd first.
     #[must_use]
     pub fn all() -> &'static [Peer] {
-        Peer::value_variants()
-            .split_last()
-            .map_or(&[], |(_, all)| all)
+        static ALL: LazyLock<Vec<Peer>> = LazyLock::new(|| {
+            let peers = Peer::value_variants().iter().copied();
+            (peers.filter(|&it| it != Peer::Liar && !it.is_variant_of_lockd())).collect()
+        });
+        &ALL
+    }
+
+    /// Returns whether this is lockd with other client settings, which only change its cost.
+    #[must_use]
+    pub fn is_variant_of_lockd(self) -> bool {
+        matches!(self, Peer::LockdTickets | Peer::LockdDefaults)
     }
 
     /// Returns the service in which this lock implementation stores its locks.
     #[must_use]
     pub fn service(self) -> Service {
         match self {
-            Peer::Lockd => Service::Cell,
+            Peer::Lockd | Peer::LockdTickets | Peer::LockdDefaults => Service::Cell,
             Peer::Redis | Peer::RedisSetnxExpire | Peer::RedisGetset | Peer::Liar => {
                 Service::Kept(Kept::Redis)
             }
@@ -103,9 +117,12 @@ impl Peer {
     #[must_use]
     pub fn grant_is_in(self) -> &'static str {
         match self {
-            Peer::Lockd | Peer::Etcd | Peer::ZookeeperHerd | Peer::ZookeeperCurator => {
-                "2 of 3 disks"
-            }
+            Peer::Lockd
+            | Peer::LockdTickets
+            | Peer::LockdDefaults
+            | Peer::Etcd
+            | Peer::ZookeeperHerd
+            | Peer::ZookeeperCurator => "2 of 3 disks",
             Peer::RedisAlways | Peer::MariadbInsert => "1 disk",
             Peer::RedisEverysec => "memory, in 1 s 1 disk",
             Peer::Redlock => "3 of 5 memories",
@@ -119,8 +136,8 @@ impl Peer {
     #[must_use]
     pub fn has_tokens(self) -> bool {
         matches!(
-            self,
-            Peer::Lockd | Peer::Etcd | Peer::ZookeeperHerd | Peer::ZookeeperCurator
+            self.service(),
+            Service::Cell | Service::Kept(Kept::Etcd | Kept::Zookeeper)
         )
     }
 
@@ -195,7 +212,7 @@ mod tests {
         for peer in Peer::value_variants() {
             let value = peer.to_possible_value().unwrap();
             assert_eq!(Peer::from_str(value.get_name(), false), Ok(*peer));
-            if !value.is_hide_set() {
+            if !value.is_hide_set() && !peer.is_variant_of_lockd() {
                 offered.push(*peer);
             }
         }

@@ -316,6 +316,7 @@ async fn connect(arguments: &WorkerArgs) -> LockdDriver {
         ttl: arguments.ttl,
         tickets: true,
         transport: None,
+        background: lockd_client::Background::CallersRuntime,
     };
     loop {
         let drivers = LockdDriver::connect_all(&arguments.config, options).await;

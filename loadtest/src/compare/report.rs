@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::trend;
 use super::warmup::JvmWarmup;
 use crate::machine::{Machine, SyncLatency};
-use crate::peer::{Peer, version};
+use crate::peer::{Peer, Service, version};
 use crate::run::choice::Needs;
 use crate::run::latency::milliseconds;
 use crate::run::report::{OpenLoop, Report, several};
@@ -79,7 +79,7 @@ fn not_here(peer: Peer, workload: Workload) -> Option<String> {
         Needs::Sessions if !peer.has_sessions() => Some(format!(
             "{name} needs sessions that are renewed, which this service lacks"
         )),
-        Needs::Lockd if peer != Peer::Lockd => {
+        Needs::Lockd if peer.service() != Service::Cell => {
             Some(format!("{name} is implemented only for lockd"))
         }
         _ => None,

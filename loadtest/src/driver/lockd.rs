@@ -38,6 +38,8 @@ pub struct LockdOptions {
     /// The transport (QUIC or TCP) of the lockd clients. `None` leaves the choice to
     /// `$LOCKD_TRANSPORT` and the configuration.
     pub transport: Option<Transport>,
+    /// Where each connection's background task runs.
+    pub background: Background,
 }
 
 impl LockdDriver {
@@ -99,9 +101,7 @@ async fn connect(config: &Path, options: LockdOptions) -> Result<Client, Connect
     builder
         .ttl(options.ttl)
         .request_timeout(REQUEST_TIMEOUT)
-        // Run the client's background tasks on the caller's runtime: the load test never blocks it,
-        // and extra threads would distort the measurement.
-        .background(Background::CallersRuntime)
+        .background(options.background)
         .description("loadtest")
         .connect()
         .await

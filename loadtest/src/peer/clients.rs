@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use lockd_client::Transport;
+use lockd_client::{Background, Transport};
 
 use super::Peer;
 use crate::driver::etcd::EtcdDriver;
@@ -52,13 +52,18 @@ impl Clients<'_> {
         } = self;
         let first = urls.first().map_or("", String::as_str);
         match peer {
-            Peer::Lockd => {
+            Peer::Lockd | Peer::LockdTickets | Peer::LockdDefaults => {
                 let options = LockdOptions {
                     clients: count,
                     connections,
                     ttl,
                     tickets: self.tickets,
                     transport: Some(self.transport),
+                    background: match peer {
+                        Peer::LockdDefaults => Background::default(),
+                        // The clients share one thread, as those of the other services do.
+                        _ => Background::CallersRuntime,
+                    },
                 };
                 let clients = LockdDriver::connect_all(Path::new(first), options).await;
                 any(clients

@@ -31,7 +31,7 @@ use super::surge::{self, Span};
 use super::workload::{Phases, Plan, Shared, Workload};
 use crate::driver::{AnyDriver, Driver as _, DriverError};
 use crate::machine::{Machine, SyncLatency};
-use crate::peer::Peer;
+use crate::peer::{Peer, Service};
 
 /// The parameters of one round of measurement, which are also copied into its report.
 #[derive(Clone, Debug)]
@@ -310,7 +310,7 @@ fn report(setup: &Setup, shared: &Shared, outcome: &Outcome) -> Report {
         clients: plan.clients as u64,
         connections: setup.connections as u64,
         tickets: setup.tickets,
-        transport: (setup.peer == Peer::Lockd).then(|| setup.transport.to_string()),
+        transport: (setup.peer.service() == Service::Cell).then(|| setup.transport.to_string()),
         ttl_ms: milliseconds(setup.ttl),
         hold_ms: milliseconds(plan.hold),
         think_ms: milliseconds(plan.think),

@@ -105,6 +105,31 @@ fn assert_report_repeats_version_and_warning(result: &[u8]) {
 }
 
 #[test]
+fn variants_of_lockd_request_tickets() {
+    let peers = "--peers=lockd-tickets,lockd-defaults";
+    let output = measure(&short(&[
+        peers,
+        "--workloads=semaphore",
+        "--clients=2",
+        "--json=-",
+    ]));
+    assert!(output.status.success(), "{}", printed(&output));
+    let json = json(&output);
+    let rounds = json["rows"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|row| &row["rounds"][0]);
+    let found = rounds.map(|it| (it["driver"].as_str().unwrap(), it["tickets"] == true));
+    let expected = [
+        ("lockd", false),
+        ("lockd-tickets", true),
+        ("lockd-defaults", true),
+    ];
+    assert_eq!(Vec::from_iter(found), expected);
+}
+
+#[test]
 fn rounds_alternate_between_peers() {
     let output = measure(&short(&[
         "--rounds=2",

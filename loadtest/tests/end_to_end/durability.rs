@@ -167,6 +167,7 @@ async fn kills_under_load(cell: &mut OwnCell, workload: Workload) {
         ttl: TTL,
         tickets: true,
         transport: None,
+        background: lockd_client::Background::CallersRuntime,
     };
     let drivers = LockdDriver::connect_all(cell.client_config(), options).await;
     let shared = Shared::new(Plan {
