@@ -1,7 +1,8 @@
 //! The plumbing that nodes, clients, agents and gateways share. Not a stable interface.
 //!
-//! Clients need only configuration files and a few system calls. The feature `service` adds the
-//! parts of a long-running program: listening, logging, monitoring, reloading and manual pages.
+//! Clients need only configuration files, the QUIC socket and a few system calls. The feature
+//! `service` adds the parts of a long-running program: listening, logging, monitoring, reloading
+//! and manual pages.
 
 pub mod dates;
 pub mod durations;
@@ -23,6 +24,7 @@ pub mod open_files;
 pub mod os;
 #[cfg(all(feature = "service", target_os = "linux"))]
 pub mod processes;
+pub mod quic;
 pub mod reach;
 #[cfg(feature = "service")]
 pub mod reload;

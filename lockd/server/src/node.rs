@@ -264,7 +264,7 @@ impl Default for Edges {
     fn default() -> Edges {
         Edges {
             renews: false,
-            driver: Arc::new(quinn::TokioRuntime),
+            driver: Arc::new(lockd_runtime::quic::QuicRuntime),
             console: None,
         }
     }

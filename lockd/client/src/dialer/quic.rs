@@ -34,7 +34,7 @@ pub(super) fn endpoint() -> io::Result<quinn::Endpoint> {
         crate::crypto::endpoint()?,
         None,
         socket,
-        Arc::new(quinn::TokioRuntime),
+        Arc::new(lockd_runtime::quic::QuicRuntime),
     )
 }
 
