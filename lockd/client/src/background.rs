@@ -20,11 +20,8 @@ pub enum Background {
     /// Runs the client's background task on a dedicated thread, one for each cell. This is the
     /// default, because a program that blocks its runtime then keeps its locks.
     ///
-    /// Each request costs two thread switches. Compared with [`Background::CallersRuntime`]:
-    ///
-    /// - The client's CPU time per lock is 1.2 to 1.4 times as high if the program's runtime has
-    ///   two workers, and 1.8 to 2.8 times if it has one. That is 2 to 76 µs more.
-    /// - The median latency is 6 to 28 % higher.
+    /// Each request costs two thread switches, which can more than double the client's CPU time
+    /// compared with [`Background::CallersRuntime`]. `docs/reference/performance.md` has figures.
     #[default]
     OwnThread,
     /// Runs the client's background task on the runtime in which

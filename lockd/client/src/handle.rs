@@ -21,7 +21,9 @@ use command::{Command, ReleaseReply, SlotId};
 /// The handle through which a client's methods send commands to its background task.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    commands: UnboundedSender<Command>,
+    /// Commands are boxed, because the channel cycles through blocks of 32 slots. With large slots,
+    /// each command would miss the processor's cache.
+    commands: UnboundedSender<Box<Command>>,
     last_id: AtomicU64,
     pub(crate) cell: CellId,
     /// How long a request may go unanswered.
@@ -44,7 +46,7 @@ pub(crate) struct Gone;
 
 impl Shared {
     pub(crate) fn new(
-        commands: UnboundedSender<Command>,
+        commands: UnboundedSender<Box<Command>>,
         cell: CellId,
         (request_timeout, open_timeout): (Duration, Duration),
         clock: Clock,
@@ -75,7 +77,7 @@ impl Shared {
     }
 
     pub(crate) fn send(&self, command: Command) -> Result<(), Gone> {
-        self.commands.send(command).map_err(|_| Gone)?;
+        self.commands.send(Box::new(command)).map_err(|_| Gone)?;
         #[cfg(feature = "test-kit")]
         if let Some(on_request) = &self.on_request {
             on_request.0();

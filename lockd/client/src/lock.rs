@@ -7,14 +7,14 @@ use lockd_protocol::client::{
     self as protocol, Acquire, EndReason, MetadataTooLong, Operation, Owner, Value, Want, Wants,
 };
 use lockd_protocol::{InvalidName, LockName, Millis, Mode};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tracing::{Instrument as _, field};
 
 use crate::check::{self, check};
 use crate::clock::Clock;
 use crate::core::RequestId;
 use crate::error::{AcquireError, LostReason};
-use crate::handle::command::{Command, Queued, Waiter};
+use crate::handle::command::{Command, Queued, Queueing, Waiter};
 use crate::handle::{LockGuard, Session};
 use crate::name::NameArg;
 use crate::pause::await_grant;
@@ -286,23 +286,21 @@ async fn submit(
     queued: Option<Queued>,
 ) -> Result<LockGuard, AcquireError> {
     check(&acquire)?;
-    let (queued, times) = counting(queued);
-    let once = || {
-        let queued = (queued.clone(), times.clone());
-        attempt(Arc::clone(&session), acquire.clone(), wait, queued)
-    };
+    let queueing = Arc::new(Queueing::new(queued));
+    let once = || attempt(&session, &acquire, wait, &queueing);
     let clock = &session.shared.clock;
     let begun = clock.now();
     let first = once().await;
     // An acquisition that was queued has lost its place, which the caller must learn.
-    if !first.as_ref().is_err_and(is_expiry) || *times.borrow() > 0 {
+    if !first.as_ref().is_err_and(is_expiry) || queueing.has_begun() {
         return first;
     }
     let Some(limit) = time_limit(wait, session.shared.request_timeout) else {
         return once().await;
     };
     let left = limit.saturating_sub(clock.now().since(begun));
-    clock.timeout(left, once()).await.unwrap_or(first)
+    // Boxed, so that this rare case does not enlarge every acquisition's future.
+    Box::pin(clock.timeout(left, once())).await.unwrap_or(first)
 }
 
 fn is_expiry(error: &AcquireError) -> bool {
@@ -325,41 +323,36 @@ fn time_limit(wait: Wait, request_timeout: Duration) -> Option<Duration> {
 }
 
 async fn attempt(
-    session: Arc<Session>,
-    acquire: Acquire,
+    session: &Arc<Session>,
+    acquire: &Acquire,
     wait: Wait,
-    (queued, times): (Queued, watch::Receiver<u64>),
+    queueing: &Arc<Queueing>,
 ) -> Result<LockGuard, AcquireError> {
     let (reply, mut answer) = oneshot::channel();
-    let limited = match wait {
-        Wait::For(span) => Some((span, times)),
-        Wait::Try | Wait::Forever => None,
-    };
     let request = session.shared.next_request();
     let command = Command::Submit {
         slot: session.slot(),
         request,
         waiter: Waiter::Acquire {
             wants: acquire.wants.clone(),
-            session: Arc::clone(&session),
-            queued: Some(queued),
+            session: Arc::clone(session),
+            queueing: Arc::clone(queueing),
             reply,
         },
-        operation: Operation::Acquire(acquire),
+        operation: Operation::Acquire(acquire.clone()),
     };
     session.send(command).map_err(|_| AcquireError::Closed)?;
     let pending = Pending { session, request };
-    let shared = &pending.session.shared;
-    let dial_history = shared.dial_history.clone();
-    let explain = |error| dial_history.explain_acquire(error);
+    let shared = &session.shared;
+    let explain = |error| shared.dial_history.explain_acquire(error);
     let answered = match time_limit(wait, shared.request_timeout) {
         None => (&mut answer).await,
         Some(within) => tokio::select! {
             biased;
-            answered = await_grant(&pending.session, within, &mut answer) => {
+            answered = await_grant(session, within, &mut answer) => {
                 answered.map_err(explain)?
             }
-            () = overdue(&shared.clock, limited) => return Err(AcquireError::TimedOut),
+            () = overdue(&shared.clock, wait, queueing) => return Err(AcquireError::TimedOut),
         },
     };
     pending.answered();
@@ -368,28 +361,14 @@ async fn attempt(
         .map_err(explain)
 }
 
-/// Wraps `queued` to also count how often the cell has reported the acquisition as queued.
-fn counting(queued: Option<Queued>) -> (Queued, watch::Receiver<u64>) {
-    let (count, times) = watch::channel(0);
-    let tell = move |ahead| {
-        count.send_modify(|times| *times += 1);
-        if let Some(Queued(tell)) = &queued {
-            tell(ahead);
-        }
-    };
-    (Queued(Arc::new(tell)), times)
-}
-
 /// Resolves when the wait's time limit has passed and the cell has queued the acquisition a second
 /// time. The client must enforce the limit then, because a new leader restarts the timer.
-async fn overdue(clock: &Clock, limited: Option<(Duration, watch::Receiver<u64>)>) {
-    if let Some((span, mut times)) = limited {
-        clock.sleep(span).await;
-        if times.wait_for(|times| *times > 1).await.is_ok() {
-            return;
-        }
-    }
-    std::future::pending().await
+async fn overdue(clock: &Clock, wait: Wait, queueing: &Queueing) {
+    let Wait::For(span) = wait else {
+        return std::future::pending().await;
+    };
+    clock.sleep(span).await;
+    queueing.repeated().await;
 }
 
 fn millis(span: Duration) -> Millis {
@@ -397,12 +376,12 @@ fn millis(span: Duration) -> Millis {
 }
 
 /// An acquisition in flight, which is cancelled if this is dropped before the answer.
-struct Pending {
-    session: Arc<Session>,
+struct Pending<'a> {
+    session: &'a Session,
     request: RequestId,
 }
 
-impl Pending {
+impl Pending<'_> {
     fn answered(mut self) {
         self.request = ANSWERED;
     }
@@ -412,7 +391,7 @@ impl Pending {
 /// nothing. No request has this id.
 const ANSWERED: RequestId = RequestId(0);
 
-impl Drop for Pending {
+impl Drop for Pending<'_> {
     fn drop(&mut self) {
         if self.request != ANSWERED {
             let take_back = Command::TakeBack {

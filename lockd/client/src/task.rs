@@ -58,8 +58,8 @@ const PULSE: ClientFrame = ClientFrame::Unwatch { watch: 0 };
 const PING_WHEN_IDLE: Duration = Duration::from_secs(4);
 
 pub(crate) struct Task {
-    commands: UnboundedReceiver<Command>,
-    inbox: Vec<Command>,
+    commands: UnboundedReceiver<Box<Command>>,
+    inbox: Vec<Box<Command>>,
     /// True once all handles that could send commands to the background task have been dropped.
     orphaned: bool,
     clock: Clock,
@@ -87,7 +87,7 @@ enum LinkEnd {
 
 impl Task {
     pub(crate) fn new(
-        commands: UnboundedReceiver<Command>,
+        commands: UnboundedReceiver<Box<Command>>,
         clock: Clock,
         dialer: Dialer,
         endpoints: EndpointCore,
@@ -478,7 +478,7 @@ impl Task {
         }
         let mut inbox = std::mem::take(&mut self.inbox);
         for command in inbox.drain(..) {
-            match command {
+            match *command {
                 Command::Query { query, reply } => {
                     let frame = self.queries.ask(now, query, reply);
                     if let Some(frame) = frame.filter(|_| self.sessions.is_up()) {

@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lockd_protocol::client::{
     About, Answer, Operation, Outcome, Query, Refusal, Scope, Value, Wants,
 };
 use lockd_protocol::{EventNumber, Millis, SessionId, Token};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::{Current, LockGuard, Session};
 use crate::config::ClientConfig;
@@ -155,13 +156,49 @@ impl std::fmt::Debug for Queued {
     }
 }
 
+/// Tracks the cell's reports that an acquisition is queued. A new leader repeats the report.
+#[derive(Debug, Default)]
+pub(crate) struct Queueing {
+    callback: Option<Queued>,
+    has_begun: AtomicBool,
+    repeated: Notify,
+}
+
+impl Queueing {
+    pub(crate) fn new(callback: Option<Queued>) -> Queueing {
+        Queueing {
+            callback,
+            ..Queueing::default()
+        }
+    }
+
+    /// Records a report of the cell, and passes it on to the user's callback.
+    pub(crate) fn report(&self, ahead: u32) {
+        if self.has_begun.swap(true, Ordering::AcqRel) {
+            self.repeated.notify_one();
+        }
+        if let Some(Queued(tell)) = &self.callback {
+            tell(ahead);
+        }
+    }
+
+    pub(crate) fn has_begun(&self) -> bool {
+        self.has_begun.load(Ordering::Acquire)
+    }
+
+    /// Resolves after the second report, even if that came before this call.
+    pub(crate) async fn repeated(&self) {
+        self.repeated.notified().await;
+    }
+}
+
 /// Identifies the caller that waits for the outcome of a request, with the channel for the reply.
 #[derive(Debug)]
 pub(crate) enum Waiter {
     Acquire {
         wants: Wants,
         session: Arc<Session>,
-        queued: Option<Queued>,
+        queueing: Arc<Queueing>,
         reply: oneshot::Sender<Result<LockGuard, AcquireError>>,
     },
     Downgrade {

@@ -17,7 +17,7 @@ use crate::error::{
     AcquireError, BreakError, ConnectError, DowngradeProblem, LostReason, MetadataError,
     ReleaseError, ReleaseOutcome,
 };
-use crate::handle::command::{Broken, Opener, Queued, SessionSettings, Waiter};
+use crate::handle::command::{Broken, Opener, SessionSettings, Waiter};
 use crate::handle::{Current, LockGuard};
 use crate::lease::{Grant, GuardState, HeldLock, Lease};
 
@@ -137,15 +137,11 @@ impl Slot {
         }
     }
 
-    /// Reports the number of waiters ahead to an acquisition's callback, if it has one.
+    /// Reports the number of waiters ahead to an acquisition.
     pub(crate) fn queued(&self, sequence: Sequence, ahead: u32) {
         let waiter = self.core.as_ref().and_then(|core| core.waiter(sequence));
-        if let Some(Waiter::Acquire {
-            queued: Some(Queued(tell)),
-            ..
-        }) = waiter
-        {
-            tell(ahead);
+        if let Some(Waiter::Acquire { queueing, .. }) = waiter {
+            queueing.report(ahead);
         }
     }
 

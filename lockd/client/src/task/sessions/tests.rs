@@ -22,7 +22,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 struct Opened {
     sessions: Sessions,
     session: Arc<Session>,
-    commands: UnboundedReceiver<Command>,
+    commands: UnboundedReceiver<Box<Command>>,
     sent: Decoder,
 }
 
@@ -101,7 +101,7 @@ impl Opened {
     fn sent(&mut self) -> Vec<ClientFrame> {
         while let Ok(command) = self.commands.try_recv() {
             let now = self.sessions.clock.now();
-            self.sessions.take_command(now, command);
+            self.sessions.take_command(now, *command);
         }
         self.sent.feed(&self.sessions.out);
         self.sessions.out.clear();
@@ -130,7 +130,7 @@ impl Opened {
             waiter: Waiter::Acquire {
                 wants,
                 session: Arc::clone(&self.session),
-                queued: None,
+                queueing: Arc::default(),
                 reply,
             },
         };
@@ -197,7 +197,7 @@ async fn a_request_after_a_freeze_opens_a_new_session() {
     let _acquiring = opened.begin().await;
     let command = opened.commands.try_recv().expect("submitted");
     let thawed = opened.sessions.clock.now().after(2 * HOUR);
-    opened.sessions.take_command(thawed, command);
+    opened.sessions.take_command(thawed, *command);
     let is_open = |frame: &ClientFrame| matches!(frame, ClientFrame::Open { .. });
     assert!(opened.sent().iter().any(is_open));
 }
@@ -219,7 +219,7 @@ async fn a_lease_that_ends_before_the_answer_is_retried_in_a_new_session() {
     let lease = opened.sessions.slots[&SLOT].lease.as_ref().expect("open");
     let deadline = lease.last_deadline();
     let thawed = deadline.before(Duration::from_micros(1));
-    opened.sessions.take_command(thawed, command);
+    opened.sessions.take_command(thawed, *command);
     assert_eq!(opened.operations().len(), 1);
     opened.sessions.drive(deadline, SLOT, Input::Tick);
     grant_in_a_new_session(opened, acquiring).await;
