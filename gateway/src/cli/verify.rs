@@ -152,6 +152,10 @@ impl Job {
         for (first, next) in addresses.iter().zip(addresses.iter().cycle().skip(1)) {
             notes.extend(Box::pin(self.hand_over(first, next)).await?);
         }
+        // A machine whose job and gateway both use another cell passes every step above.
+        for config in self.cells.configs() {
+            say(format_args!("cell: {}", config.cell));
+        }
         notes.dedup();
         let user = &self.url.user;
         notes.extend(addresses.iter().map(|it| verdict::without_lock(user, it)));

@@ -154,6 +154,9 @@ impl Bed {
         for words in ["alert", "app can also log in without a lock", "drill"] {
             assert!(said.contains(words), "{said}");
         }
+        let own = self.directory.path().join("own/client/client.toml");
+        let cell = lockd_client::Cells::load_own(own).unwrap().cell;
+        assert!(said.contains(&format!("\ncell: {cell}\n")), "{said}");
         let direct = self.server.address();
         self.expect(&self.url(&direct), 1, "the server's own port");
         let with_fallback = self.url(format!("{},{direct}", gateway.address));

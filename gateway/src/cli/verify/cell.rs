@@ -21,7 +21,7 @@ struct Node {
     certificate: Vec<u8>,
 }
 
-/// A member's ability to take part in the cell's first record of a run.
+/// Whether a member can record runs. The first `lockd once` in a cell needs all members.
 #[derive(Clone, Copy)]
 enum Member {
     Ready,
