@@ -46,7 +46,7 @@ const TTL_MIN: Duration = Duration::from_secs(1);
 pub struct CompareArgs {
     /// The lock implementations to compare lockd with [default: all].
     ///
-    /// Two are measured only if named. `lockd-tickets` requests a ticket with each grant.
+    /// Two peers are measured only if named. `lockd-tickets` requests a ticket with each grant.
     /// `lockd-defaults` also has a thread for each connection, like a program that sets no option.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub peers: Vec<Chosen>,
@@ -181,9 +181,12 @@ pub enum CompareError {
     /// Locks would expire before they are released.
     #[error("--ttl is too short: at least {} s, and more than twice --hold", TTL_MIN.as_secs())]
     TtlTooShort,
-    /// A variant of lockd was chosen for a comparison that measures no throughput.
-    #[error("lockd-tickets and lockd-defaults only measure throughput: omit them from --peers")]
-    VariantWithoutThroughput,
+    /// A variant of lockd was chosen for a comparison that injects faults.
+    #[error(
+        "lockd-tickets and lockd-defaults do not go with --accident, --failover or --takeover: \
+         omit them from --peers"
+    )]
+    VariantWithFaults,
     /// The database for the `--accident` comparison did not start.
     #[error("cannot start PostgreSQL for the rows that holders write: {0}")]
     NoDatabase(String),
@@ -206,7 +209,7 @@ impl CompareArgs {
         }
         let injects_faults = self.accident || self.failover || self.takeover;
         if injects_faults && self.peers().into_iter().any(Peer::is_variant_of_lockd) {
-            return Err(CompareError::VariantWithoutThroughput);
+            return Err(CompareError::VariantWithFaults);
         }
         Ok(())
     }
@@ -303,7 +306,8 @@ impl CompareArgs {
             let mut peers = self.peers();
             // The other lock services have no fence, so they take part with their unfenced writes.
             if workload == Workload::FencedWrites && has_unfenced {
-                peers.retain(|peer| peer.service() == Service::Cell);
+                // `lockd-tickets` would repeat `lockd`, whose fenced writes have tickets too.
+                peers.retain(|peer| matches!(peer, Peer::Lockd | Peer::LockdDefaults));
             }
             for route in self.gateway.routes(workload) {
                 let row = |&peer| Row::new(peer, workload, clients).along(route.clone());
@@ -400,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn variants_of_lockd_are_measured_only_by_name_and_for_throughput() {
+    fn variants_of_lockd_are_measured_only_by_name_and_without_faults() {
         let variants = |words: &[&str]| {
             let peers = arguments(words).peers().into_iter();
             Vec::from_iter(peers.filter(|peer| peer.is_variant_of_lockd()))
@@ -412,10 +416,7 @@ mod tests {
         );
         for mode in ["--accident", "--failover", "--takeover"] {
             let checked = arguments(&["--peers=lockd-defaults", mode]).check();
-            assert!(matches!(
-                checked,
-                Err(CompareError::VariantWithoutThroughput)
-            ));
+            assert!(matches!(checked, Err(CompareError::VariantWithFaults)));
         }
     }
 
@@ -458,7 +459,10 @@ mod tests {
 
     #[test]
     fn every_peer_is_in_the_guide() {
-        for peer in Peer::all() {
+        for peer in Peer::value_variants()
+            .iter()
+            .filter(|it| **it != Peer::Liar)
+        {
             let name = peer.name();
             assert!(GUIDE.contains(&format!("| `{name}` |")), "{name}");
         }

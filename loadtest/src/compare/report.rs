@@ -228,7 +228,7 @@ impl Comparison {
     /// nothing was left behind on user-supplied servers.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        let needed = |row: &&Row| self.all_asked_for || row.peer == Peer::Lockd;
+        let needed = |row: &&Row| self.all_asked_for || row.peer.service() == Service::Cell;
         let mut needed = self.rows.iter().filter(needed);
         needed.all(Row::is_measured) && self.left_behind.is_none()
     }
@@ -494,6 +494,7 @@ mod tests {
         assert!(text.contains("round 1: no cycle completed"), "{text}");
         let asked_for = Comparison::new(of_a_peer(), disk(), true);
         assert!(asked_for.passed() && !asked_for.is_complete());
+        assert!(!of(vec![still(Peer::LockdDefaults)]).passed());
         let of_lockd = of(vec![still(Peer::Lockd)]);
         assert!(!of_lockd.passed());
         assert!(of_lockd.to_string().contains("FAILED: no cycle completed"));

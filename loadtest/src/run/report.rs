@@ -5,7 +5,6 @@ mod text;
 use std::collections::BTreeMap;
 
 use clap::ValueEnum as _;
-use lockd_harness::names::Named as _;
 use serde::{Deserialize, Serialize};
 
 use super::activity::Outage;
@@ -22,7 +21,7 @@ use super::spending::{Cpu, ServerCpu};
 use super::surge::Surge;
 use crate::machine::{Machine, SyncLatency};
 use crate::oracle::Violation;
-use crate::peer::Peer;
+use crate::peer::{Peer, Service};
 
 pub(crate) use text::several;
 
@@ -275,7 +274,8 @@ impl Report {
     /// service's failure to complete it is a valid result.
     #[must_use]
     pub fn passed(&self) -> bool {
-        let had_to_work = self.driver == Peer::Lockd.name();
+        let peer = Peer::from_str(&self.driver, false);
+        let had_to_work = peer.is_ok_and(|peer| peer.service() == Service::Cell);
         self.violations == 0 && !(had_to_work && self.failure().is_some())
     }
 

@@ -21,7 +21,7 @@ pub enum Background {
     /// default, because a program that blocks its runtime then keeps its locks.
     ///
     /// Each request costs two thread switches, which can more than double the client's CPU time
-    /// compared with [`Background::CallersRuntime`]. `docs/reference/performance.md` has figures.
+    /// compared with [`Background::CallersRuntime`]. The manual's page on performance has figures.
     #[default]
     OwnThread,
     /// Runs the client's background task on the runtime in which

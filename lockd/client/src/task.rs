@@ -59,6 +59,7 @@ const PING_WHEN_IDLE: Duration = Duration::from_secs(4);
 
 pub(crate) struct Task {
     commands: UnboundedReceiver<Box<Command>>,
+    #[allow(clippy::vec_box, reason = "the channel delivers boxes")]
     inbox: Vec<Box<Command>>,
     /// True once all handles that could send commands to the background task have been dropped.
     orphaned: bool,

@@ -87,7 +87,7 @@ impl Socket {
 
 #[allow(
     deprecated,
-    reason = "its successor is `unsafe`, and asks for what `UdpSocket` does: to keep its descriptor"
+    reason = "its successor is `unsafe`; a `UdpSocket` keeps its descriptor open, as required"
 )]
 fn watch(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
     AsyncFd::with_interest(socket, interest)

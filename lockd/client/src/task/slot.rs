@@ -137,7 +137,7 @@ impl Slot {
         }
     }
 
-    /// Reports the number of waiters ahead to an acquisition.
+    /// Tells an acquisition how many waiters are ahead of it.
     pub(crate) fn queued(&self, sequence: Sequence, ahead: u32) {
         let waiter = self.core.as_ref().and_then(|core| core.waiter(sequence));
         if let Some(Waiter::Acquire { queueing, .. }) = waiter {
