@@ -1,3 +1,5 @@
+//! Checks that the socket misses no wake-up, for reading or for writing.
+
 use std::future::poll_fn;
 use std::time::Duration;
 
