@@ -26,7 +26,7 @@ pub(crate) struct Authority {
 
 impl Authority {
     pub(crate) fn new(cell: CellId) -> Result<Authority, rcgen::Error> {
-        let (params, key) = (params(cell)?, crate::crypto::new_key()?);
+        let (params, key) = (params(cell)?, KeyPair::generate()?);
         let pem = params.self_signed(&key)?.pem();
         Ok(Authority {
             cell,

@@ -19,6 +19,7 @@ use lockd_protocol::roles::Role;
 use lockd_protocol::ticket::Signer;
 use lockd_protocol::{CellId, HostPort, Millis, NodeId, Token};
 use paxos::{Epoch, Membership, MembershipError, Quorums};
+use rcgen::KeyPair;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Serialize;
 
@@ -331,7 +332,7 @@ impl NewNode<'_> {
                 })
             }
             Issuer::Own { trusted, revoked } => {
-                make_home(&home, trusted, &crate::crypto::new_key()?)?;
+                make_home(&home, trusted, &KeyPair::generate()?)?;
                 request_certificate(&path, &role)?;
                 revoked.clone()
             }

@@ -21,6 +21,7 @@ use lockd_protocol::roles::Role;
 use lockd_protocol::{CellId, HostPort, Millis, NodeId};
 use lockd_runtime::files;
 use paxos::Epoch;
+use rcgen::KeyPair;
 
 use crate::node::config::{MemberConfig, NodeConfig};
 use crate::provision::backup::{Backup, BackupError, Loss, cell_copy_in};
@@ -229,7 +230,7 @@ impl Restore {
         }
         let (role, key) = (
             Role::Client("lockd-restore".to_owned()),
-            crate::crypto::new_key()?,
+            KeyPair::generate()?,
         );
         let authority = &self.credentials.authority;
         let certificate = authority.certify(&role, &Rights::default(), &key, None)?;
