@@ -12,18 +12,19 @@ use super::*;
 const HUNG: Duration = Duration::from_secs(30);
 
 fn socket() -> Arc<Socket> {
-    Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap())
+    let socket = UdpSocket::bind("127.0.0.1:0").and_then(Socket::new);
+    Arc::new(socket.expect("a free port"))
 }
 
 fn send(from: &Socket, to: &Socket, byte: u8) {
     let transmit = Transmit {
-        destination: to.local_addr().unwrap(),
+        destination: to.local_addr().expect("bound"),
         ecn: None,
         contents: &[byte],
         segment_size: None,
         src_ip: None,
     };
-    from.try_send(&transmit).unwrap();
+    from.try_send(&transmit).expect("sent");
 }
 
 /// Receives `count` datagrams of one byte, in batches of at most `batch`.
@@ -35,7 +36,7 @@ async fn receive(socket: &Socket, count: usize, batch: usize) -> Vec<u8> {
         let mut meta = vec![RecvMeta::default(); batch];
         let read = poll_fn(|cx| socket.poll_recv(cx, &mut buffers, &mut meta));
         let read = timeout(HUNG, read).await.expect("a datagram is left over");
-        received.extend(&bytes[..read.unwrap()]);
+        received.extend(&bytes[..read.expect("received")]);
     }
     received
 }
