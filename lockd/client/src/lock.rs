@@ -299,7 +299,7 @@ async fn submit(
         return once().await;
     };
     let left = limit.saturating_sub(clock.now().since(begun));
-    // Boxed, so that this rare case does not enlarge every acquisition's future.
+    // The retry is rare, and is boxed so that it does not enlarge every acquisition's future.
     Box::pin(clock.timeout(left, once())).await.unwrap_or(first)
 }
 

@@ -34,7 +34,7 @@ impl Runtime for QuicRuntime {
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        // On some other systems, quinn reads one datagram at a time however many are waiting.
+        // Only on Linux do we know that a partly filled batch has emptied the socket.
         if !cfg!(target_os = "linux") {
             return TokioRuntime.wrap_udp_socket(socket);
         }
@@ -63,7 +63,7 @@ impl Socket {
         })
     }
 
-    /// Calls `send`. If that would block, the socket's pollers wait until it is writable.
+    /// Sends a datagram with `send`. If the send buffer is full, starts watching for writability.
     fn send_with(&self, send: impl FnOnce(&UdpSocket) -> io::Result<()>) -> io::Result<()> {
         if let Some(writer) = self.writer.get() {
             return writer.try_io(Interest::WRITABLE, send);
@@ -116,7 +116,7 @@ impl AsyncUdpSocket for Socket {
             // Like quinn's own socket, read again after an error, which concerns one datagram.
             if let Ok(Ok(count)) = event.try_io(|it| self.state.recv(it.into(), buffers, meta)) {
                 if count < buffers.len().min(BATCH_SIZE) {
-                    // This clears only the event above, so a later datagram still wakes the task.
+                    // Tokio keeps the socket readable if another datagram has arrived meanwhile.
                     event.clear_ready();
                 }
                 return Poll::Ready(Ok(count));

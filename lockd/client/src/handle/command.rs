@@ -186,7 +186,7 @@ impl Queueing {
         self.has_begun.load(Ordering::Acquire)
     }
 
-    /// Resolves after the second report, even if that came before this call.
+    /// Waits until the cell has reported the acquisition as queued at least twice.
     pub(crate) async fn repeated(&self) {
         self.repeated.notified().await;
     }
