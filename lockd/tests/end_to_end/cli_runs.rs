@@ -1,18 +1,31 @@
 //! `lockd runs`, on histories that the tests write through the client.
 
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use lockd_client::{Client, LockGuard};
 use lockd_protocol::Millis;
-use lockd_protocol::client::Outcome;
 use lockd_protocol::client::runs::LoginUse::{self, Excused, NotGiven, Unknown, Unused, Used};
 use lockd_protocol::client::runs::RunResult::{self, Failed, Signalled, Succeeded, TimedOut};
 use lockd_protocol::client::runs::{JobChange, Schedule, Timestamp};
+use lockd_protocol::client::{Outcome, Refusal};
 use serde_json::{Value, json};
 
-use crate::cli_support::{Cell, Said, once_reachable};
+use crate::cli_support::{Cell, PATIENCE, Said, once_reachable};
 
 const HOUR_MS: u64 = 3_600_000;
+
+/// Records a change. A cell refuses its first record until the leader has heard every member.
+pub(crate) async fn record(guard: &LockGuard, change: JobChange) {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match guard.record(change.clone()).await {
+            Some(Outcome::Refused(Refusal::NotUpgraded { .. })) if Instant::now() < deadline => {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            outcome => return assert_eq!(outcome, Some(Outcome::Recorded)),
+        }
+    }
+}
 
 /// Records the runs of daily jobs.
 pub(crate) struct Recorder(Client);
@@ -20,7 +33,7 @@ pub(crate) struct Recorder(Client);
 impl Recorder {
     pub(crate) async fn connect(cell: &Cell) -> Recorder {
         let client = Client::builder().config_file(&cell.config).unwrap();
-        let client = client.ttl(crate::cli_support::PATIENCE);
+        let client = client.ttl(PATIENCE);
         Recorder(client.connect().await.unwrap())
     }
 
@@ -35,7 +48,7 @@ impl Recorder {
             at,
             has_login,
         };
-        assert_eq!(guard.record(start).await, Some(Outcome::Recorded));
+        record(&guard, start).await;
         guard
     }
 
@@ -48,7 +61,7 @@ impl Recorder {
             result,
             login,
         };
-        assert_eq!(guard.record(end).await, Some(Outcome::Recorded));
+        record(&guard, end).await;
         guard.release().await.unwrap();
     }
 }

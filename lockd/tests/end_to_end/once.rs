@@ -6,7 +6,6 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use lockd_client::Client;
-use lockd_client::protocol::client::Outcome;
 use lockd_client::protocol::client::runs::{
     JobChange, LoginUse, Run, RunResult, Schedule, Timestamp,
 };
@@ -14,6 +13,7 @@ use lockd_client::protocol::{LockName, Millis, Token};
 use rustix::process::Signal;
 use serde_json::json;
 
+use crate::cli_runs::record;
 use crate::cli_support::{
     Cell, PATIENCE, Process, SHORT_TTL, Said, is_alive, pid, wait_until, with_config,
 };
@@ -118,7 +118,7 @@ fn a_run_of_another_minute_serves_only_a_nearby_tick_and_is_named() {
                 login,
             },
         ] {
-            assert_eq!(guard.record(change).await, Some(Outcome::Recorded));
+            record(&guard, change).await;
         }
         guard.release().await.unwrap();
     });

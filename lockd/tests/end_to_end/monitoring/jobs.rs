@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use lockd_client::Client;
 use lockd_client::protocol::Millis;
-use lockd_client::protocol::client::Outcome;
 use lockd_client::protocol::client::runs::{JobChange, LoginUse, RunResult, Schedule, Timestamp};
 use lockd_client::protocol::limits::{JOBS_MAX, RUNS_KEPT};
 use tokio::task::JoinSet;
 
 use super::{get, nodes_with, value};
+use crate::cli_runs::record;
 use crate::cli_support::wait_until;
 use crate::nodes::Nodes;
 
@@ -37,7 +37,7 @@ async fn run(client: Client, name: String, end: Option<(RunResult, LoginUse)>) {
         login,
     });
     for change in [start].into_iter().chain(end) {
-        assert_eq!(guard.record(change).await, Some(Outcome::Recorded));
+        record(&guard, change).await;
     }
     guard.release().await.expect("released");
 }
