@@ -27,7 +27,8 @@ pub fn block_with<'a>(page: &'a str, language: &str, words: &str) -> &'a str {
     blocks.find(|block| block.contains(words)).expect(words)
 }
 
-/// Collects blocks for as long as `continues` accepts the prose in front of each.
+/// Returns the code blocks in `language`. Stops at the first block for whose preceding text
+/// `continues` returns false.
 fn blocks_while<'a>(text: &'a str, language: &str, continues: fn(&str) -> bool) -> Vec<&'a str> {
     let parts: Vec<_> = text.split("```").collect();
     let pairs = parts.chunks_exact(2).take_while(|pair| continues(pair[0]));

@@ -173,9 +173,22 @@ async fn a_registration_outlasts_its_range_of_serials() {
 
 /// Logs in at this URL, presents the ticket and writes to a guarded table.
 async fn write(url: &str, ticket: &str) -> Result<(), Error> {
+    run_with_ticket(url, ticket, WRITE).await
+}
+
+async fn run_with_ticket(url: &str, ticket: &str, statement: &str) -> Result<(), Error> {
     let mut session = try_connect(url).await?;
     run(&mut session, &format!("set @fence_ticket = '{ticket}'")).await?;
-    run(&mut session, WRITE).await
+    run(&mut session, statement).await
+}
+
+/// Repeats a write until it is refused as stale. No attempt may succeed.
+async fn assert_is_stale(url: &str, ticket: &str) {
+    until(async || match write(url, ticket).await {
+        Ok(()) => panic!("a stale ticket has written"),
+        Err(error) => matches!(error, Error::Server(it) if it.state == "FN001"),
+    })
+    .await;
 }
 
 /// Starts a real cell and a gateway that follows the primary among `hosts`. The gateway's
@@ -229,12 +242,21 @@ async fn change_primary(mut pair: Pair, hosts: &str, crashes: bool) {
     let second = locks.lock(&lock).acquire().await.unwrap();
     pair.promote();
     let promoted = Instant::now();
-    until(async || write(&url, &ticket_of(&second)).await.is_ok()).await;
+    // A balancer can lead to the new primary before the gateway notices the change and ends all
+    // sessions. So a write may lose its reply, and must be safe to repeat.
+    let (current, add_once) = (
+        ticket_of(&second),
+        "update orders set n = n | 1024 where id = 1",
+    );
+    until(async || run_with_ticket(&url, &current, add_once).await.is_ok()).await;
     println!("first fenced write after {:?}", promoted.elapsed());
-    assert_eq!(refused(write(&url, &stale).await).0, "FN001");
+    assert_is_stale(&url, &stale).await;
     assert!(run(&mut paused, WRITE).await.is_err());
     let writes = format!("select n from {}.orders where id = 1", pair.bed.database);
-    assert_eq!(number(&mut pair.at_replica().await, &writes).await, 2);
+    assert_eq!(
+        number(&mut pair.at_replica().await, &writes).await,
+        1 + 1024
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -278,16 +300,8 @@ async fn a_rolled_back_switchover_readmits_no_stale_holder_mariadb_only() {
     pair.replica.crash();
     run(&mut old, "set global read_only = off").await.unwrap();
 
-    let commit = run(&mut paused, "commit").await;
-    let mut late = Ok(());
-    until(async || {
-        late = write(&url, &stale).await;
-        late.as_ref()
-            .err()
-            .is_none_or(|it| it.to_string().contains("FN001"))
-    })
-    .await;
-    assert!(commit.is_err() && late.is_err(), "{commit:?} {late:?}");
+    assert!(run(&mut paused, "commit").await.is_err());
+    assert_is_stale(&url, &stale).await;
     write(&url, &ticket_of(&second)).await.unwrap();
 }
 
