@@ -99,7 +99,8 @@ pub fn machine_cpu() -> Duration {
     ticks(busy_ticks(&stat).unwrap_or_default())
 }
 
-/// Busy ticks out of the first line of `/proc/stat`: user, nice, system, irq and softirq.
+/// Busy ticks out of the first line of `/proc/stat`: user, nice, system, irq, softirq and steal.
+/// Steal is the time that the host of a virtual machine has given to other guests.
 fn busy_ticks(stat: &str) -> Option<u64> {
     let fields: Vec<u64> = stat
         .lines()
@@ -108,7 +109,7 @@ fn busy_ticks(stat: &str) -> Option<u64> {
         .skip(1)
         .map_while(|field| field.parse().ok())
         .collect();
-    let busy = [0, 1, 2, 5, 6].iter().filter_map(|&at| fields.get(at));
+    let busy = [0, 1, 2, 5, 6, 7].iter().filter_map(|&at| fields.get(at));
     (fields.len() > 6).then(|| busy.sum())
 }
 
@@ -341,8 +342,8 @@ mod tests {
     #[test]
     fn busy_time_leaves_out_idle_and_waiting() {
         assert_eq!(
-            busy_ticks("cpu  1 2 4 100 100 8 16 0 0 0\ncpu0 1 1"),
-            Some(31)
+            busy_ticks("cpu  1 2 4 100 100 8 16 32 0 0\ncpu0 1 1"),
+            Some(63)
         );
         assert_eq!(busy_ticks("cpu  1 2"), None);
     }
