@@ -1,8 +1,19 @@
-//! Every bound of the gateway, as a named constant with its unit.
+//! Every bound of the gateway, as a named constant with its unit. Each backend's own bounds are in
+//! a submodule.
+
+mod http;
+mod mysql;
+mod postgres;
+mod redis;
 
 use std::time::Duration;
 
 use lockd_fence::limits::TICKETS_PER_SESSION_MAX;
+
+pub use self::http::*;
+pub use self::mysql::*;
+pub use self::postgres::*;
+pub use self::redis::*;
 
 /// Most guard rules in one configuration.
 pub const GUARD_RULES_MAX: usize = 1000;
@@ -12,12 +23,6 @@ pub const TICKETS_WITHOUT_SQL_MAX: usize = 16;
 
 /// Most client connections served at once; further ones wait.
 pub const CONNECTIONS_DEFAULT: usize = 2000;
-
-/// Most PostgreSQL logins that wait at the connection limit; further ones are refused.
-pub const CLIENTS_WAITING_MAX: usize = 512;
-
-/// Connections beyond all sessions and waiting logins, on which cancel requests can still arrive.
-pub const CANCEL_REQUESTS_MAX: usize = 64;
 
 /// File descriptors that a gateway needs besides those of its clients: for its own connections to
 /// servers and the lock service, for monitoring, and for files.
@@ -122,10 +127,6 @@ pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client's login waits for a primary server to become available.
 pub const PRIMARY_WAIT: Duration = Duration::from_secs(3);
 
-/// How long a login waits for the fence if there is no guard rule. After that, only the session's
-/// first ticket does.
-pub const IDENTIFY_PATIENCE: Duration = Duration::from_millis(500);
-
 /// Authentications no longer wait once there has been no primary for this long.
 pub const PRIMARY_WAIT_OUTAGE_MAX: Duration = Duration::from_secs(60);
 
@@ -141,132 +142,8 @@ pub const FIRST_BUFFER_BYTES: usize = 1024;
 /// How much of a statement's text is inspected, bytes. A longer statement cannot present a ticket.
 pub const STATEMENT_LOOK_BYTES: usize = 42 * 1024;
 
-/// Longest start-up packet of a PostgreSQL client without its tickets, bytes (the server's own
-/// limit).
-pub const STARTUP_PACKET_BYTES_MAX: usize = 10_000;
-
-/// Room for tickets in a start-up packet, bytes. Each may have a `-c fence.ticket=` of its own.
-pub const STARTUP_TICKETS_BYTES_MAX: usize =
-    TICKETS_PER_SESSION_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 32);
-
-/// Longest message relayed whole during a login, bytes.
-pub const AUTHENTICATION_MESSAGE_BYTES_MAX: usize = 64 * 1024;
-
-/// Longest PostgreSQL cancel request, bytes: protocol 3.2 allows a key of 256 bytes.
-pub const CANCEL_REQUEST_BYTES_MAX: usize = 12 + 256;
-
-/// Most messages that a session may have sent and the server not yet answered. A session that is
-/// further ahead is not read from until the server has caught up.
-pub const UNANSWERED_MESSAGES_MAX: usize = 64 * 1024;
-
-/// Most prepared statements of one session that may contain a ticket. All of them are remembered,
-/// because each execution presents its ticket again.
-pub const TICKET_STATEMENTS_MAX: usize = 256;
-
 /// How long one admission waits for writers in flight before it ends them.
 pub const DRAIN_LOCK_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// How long a holder's statement may go unanswered before the gateway has PostgreSQL end the stale
-/// holders that may block it. The pause doubles while the statement runs, up to the maximum.
-pub const UNBLOCK_PAUSE_MIN: Duration = Duration::from_millis(500);
-pub const UNBLOCK_PAUSE_MAX: Duration = Duration::from_secs(8);
-
-/// Longest PostgreSQL message that is read whole because tickets or pins depend on it, bytes.
-pub const HOLDER_MESSAGE_BYTES_MAX: usize = 16 << 20;
-
-/// Most statements of one PostgreSQL Query that the gateway reads.
-pub const QUERY_STATEMENTS_MAX: usize = 64 * 1024;
-
-/// Most presentations of one PostgreSQL transaction whose pin waits for its first work. The last of
-/// them takes the transaction's snapshot.
-pub const DEFERRED_PINS_MAX: usize = 64;
-
-/// Longest prepared statement that presents tickets, bytes.
-pub const TICKET_STATEMENT_BYTES_MAX: usize = 42 * 1024;
-
-/// Most prepared statements, and most portals, of one session that are remembered because they are
-/// not ordinary queries.
-pub const REMEMBERED_NAMES_MAX: usize = 4096;
-
-/// Most unanswered messages of one session that change remembered statements or portals.
-pub const PENDING_NAMES_MAX: usize = 256;
-
-/// How long one attempt to terminate stale writers waits for the server to report that they have
-/// ended.
-pub const EVICT_WAIT: Duration = Duration::from_millis(1000);
-
-/// How long one attempt to wait for stale writers in flight lasts in MariaDB, in seconds.
-pub const EVICT_WAIT_SECONDS: u32 = 5;
-
-/// Least time between two polls for blocking connections in MariaDB and MySQL. InnoDB repeats its
-/// last answer unless it was left alone for 100 ms, so a poll every 50 ms would never see a change.
-pub const EVICT_PAUSE: Duration = Duration::from_millis(110);
-
-/// Longest time between two polls for the connections that block one admission. Gateways must back
-/// off, because InnoDB refreshes its answer only after a pause in which nobody polls.
-pub const EVICT_PAUSE_MAX: Duration = Duration::from_secs(1);
-
-/// Longest time between two polls for the connections that block one statement of a holder.
-pub const CLEAR_PAUSE_MAX: Duration = Duration::from_secs(5);
-
-/// The oldest MariaDB that the fence was tested on.
-pub const MARIADB_VERSION_MIN: (u32, u32) = (10, 11);
-/// The oldest MySQL whose manual documents all behaviour that the fence needs.
-pub const MYSQL_VERSION_MIN: (u32, u32) = (8, 0);
-
-/// How long the gateway admits tickets to MariaDB one at a time after a batch of admissions has
-/// failed.
-pub const MYSQL_BATCH_PAUSE: Duration = Duration::from_secs(5);
-
-/// The locks of one MariaDB connection that the gateway remembers, to check its own bookkeeping.
-pub const MYSQL_BOUND_LOCKS_MAX: usize = 256;
-
-/// Most closed connections that a gateway remembers, to end them if their server returns.
-pub const MYSQL_ABANDONED_MAX: usize = 4096;
-
-/// Pause between two polls for the successors of a gateway's holders in MariaDB.
-pub const MYSQL_POLL_PAUSE: Duration = Duration::from_millis(20);
-
-/// Pause after a failed poll or release in MariaDB. Each failed call costs a connection.
-pub const MYSQL_RETRY_PAUSE: Duration = Duration::from_millis(250);
-
-/// How long a successor in MariaDB waits for the gateways of older holders to release them, before
-/// it ends their connections. A session waits equally long for its own release.
-pub const MYSQL_RELEASE_GRACE: Duration = Duration::from_secs(1);
-
-/// How long a MariaDB connection keeps only repeated tickets, after a successor has waited for it.
-pub const MYSQL_CONTENTION_TIME: Duration = Duration::from_secs(10);
-
-/// Least time between a MariaDB session's checks whether an old fence has been upgraded.
-pub const MYSQL_UPGRADE_PAUSE: Duration = Duration::from_secs(1);
-
-/// How long a MariaDB connection keeps the registration of its last transaction for the next one.
-pub const MYSQL_KEEP_TIME: Duration = Duration::from_secs(1);
-
-/// How long the release of a closed MariaDB login waits to share the next admission's commit.
-pub const MYSQL_DEFER_TIME: Duration = Duration::from_millis(100);
-
-/// Most releases of closed MariaDB logins that wait for an admission, which each of them delays.
-pub const MYSQL_DEFERRED_MAX: usize = 8;
-
-/// How long a MariaDB login waits before it is refused, if its own job holds the global read lock.
-pub const MYSQL_READ_LOCK_WAIT: Duration = Duration::from_secs(2);
-
-/// Maximum number of old marks that a sweep removes in one MariaDB transaction.
-pub const MYSQL_REMOVALS_MAX: usize = 200;
-
-/// Most prepared statements of one MariaDB session whose effects are remembered. By default a
-/// server allows fewer for all its sessions together.
-pub const MYSQL_PREPARED_MAX: usize = 16 * 1024;
-
-/// Most schemas that are remembered as a MariaDB session's possible default, after failed changes.
-pub const MYSQL_SCHEMAS_MAX: usize = 16;
-
-/// Longest packet of a MariaDB login, bytes.
-pub const MYSQL_AUTHENTICATION_PACKET_BYTES_MAX: usize = 64 * 1024;
-
-/// Longest response to a statement that presents tickets or resets a session, bytes.
-pub const MYSQL_SHORT_ANSWER_BYTES_MAX: usize = 16 * 1024;
 
 /// Default timeout of a whole admission, after which the ticket is refused as unavailable.
 pub const ADMISSION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
@@ -283,21 +160,6 @@ pub const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the gateway shares its open admin connections after the server has refused a new one,
 /// before it tries again.
 pub const RECONNECT_PAUSE: Duration = Duration::from_secs(2);
-
-/// The first pause before the gateway tries again to remove the tickets of an ended PostgreSQL
-/// session, whose rows in the fence were locked. Each further pause is twice as long.
-pub const FORGET_PAUSE_FIRST: Duration = Duration::from_millis(20);
-
-/// The pause at which those attempts stop. The rows then stay until an admission or a sweep removes
-/// them. They admit no other session.
-pub const FORGET_PAUSE_MAX: Duration = Duration::from_secs(60);
-
-/// The pause in which a PostgreSQL backend that was told to end usually exits.
-pub const BACKEND_EXIT_PAUSE: Duration = Duration::from_millis(50);
-
-/// How often the gateway repeats a holder's PostgreSQL login that has met a connection limit. An
-/// ended backend counts towards the limit until its process has exited.
-pub const AUTHENTICATION_REPEATS_MAX: u32 = 3;
 
 /// Most servers of etcd or ZooKeeper in a configuration.
 pub const LOCK_MEMBERS_MAX: usize = 7;
@@ -341,65 +203,18 @@ pub const ZOOKEEPER_ANSWER_BYTES_MAX: usize = 1024 * 1024;
 /// Most requests in flight to ZooKeeper; further ones wait.
 pub const ZOOKEEPER_QUESTIONS_MAX: usize = 64;
 
-/// Most rounds of SCRAM that a server may ask of the gateway's own login. PostgreSQL's default is
-/// 4096; this many take some tens of milliseconds, in which a thread does nothing else.
-pub const SCRAM_ITERATIONS_MAX: u64 = 100_000;
-
 /// Longest reply on an admin connection, bytes.
 pub const ADMIN_REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Maximum nesting depth of a Redis reply on the gateway's admin connection.
-pub const ADMIN_REPLY_DEPTH_MAX: u32 = 8;
-
-/// The maximum number of connections to a Redis server that may use tickets of one lock at once.
-pub const REGISTRATIONS_PER_LOCK_MAX: usize = 4096;
-
-/// Pause after a successful check of a server's fence, until the next check.
-pub const FENCE_LOOK_PAUSE: Duration = Duration::from_secs(60);
-
 /// Timeout of a fence check that clients are waiting for.
 pub const FENCE_LOOK_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Pause after a failed check of a server's fence, until the next check.
-pub const FENCE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The maximum number of patterns for keys that need no ticket. Redis tries them one by one for
 /// each written key.
 pub const FREE_GLOBS_MAX: usize = 2000;
 
-/// The number of admissions between two cleanups of the holders' Redis users that other gateways
-/// left behind.
-pub const SWEEP_AFTER_ADMISSIONS: u32 = 1000;
-
 /// How much of a server's error is inspected, bytes. Refusals of the fence are shorter.
 pub const ERROR_LOOK_BYTES: usize = 4 * 1024;
-
-/// How much of one line from a Redis server is inspected, bytes. Refusals are shorter.
-pub const REPLY_LOOK_BYTES: usize = 1024;
-
-/// How much of one command to a Redis server is inspected, bytes: room for a set of tickets.
-pub const COMMAND_LOOK_BYTES: usize = 16 * 1024;
-
-/// The longest Redis command, in bytes, if the fence uses watch keys. The gateway then reads each
-/// command whole.
-pub const REQUEST_BYTES_MAX: usize = 32 * 1024 * 1024;
-
-/// The maximum number of words in one Redis command, if the fence uses watch keys.
-pub const REQUEST_WORDS_MAX: usize = 1024 * 1024;
-
-/// The longest command, in bytes, that the data fence reads from a client without a login. Redis
-/// takes arguments of 16 KiB from such a client, and an access token can be nearly that long.
-pub const ANONYMOUS_REQUEST_BYTES_MAX: usize = 17 * 1024;
-
-/// Most words in a command that the data fence reads from a client without a login.
-pub const ANONYMOUS_REQUEST_WORDS_MAX: usize = 64;
-
-/// Most bytes that the gateway reads ahead from a Redis client that does not read its replies.
-pub const BACKLOG_BYTES_MAX: usize = 256 * 1024 * 1024;
-
-/// How long to wait for the reply to the `ECHO` that proves a Redis connection idle. After that, a
-/// second command is sent, which a connection answers in any state.
-pub const ECHO_PATIENCE: Duration = Duration::from_millis(500);
 
 /// Admin connections per gateway, unless configured.
 pub const ADMIN_CONNECTIONS_DEFAULT: usize = 4;
@@ -407,18 +222,8 @@ pub const ADMIN_CONNECTIONS_DEFAULT: usize = 4;
 /// Most admissions in one call to the server.
 pub const BATCH_REQUESTS_MAX: usize = 64;
 
-/// Longest message of a `BEGIN` that the gateway answers itself, bytes.
-pub const EARLY_BEGIN_BYTES_MAX: usize = 2048;
-
 /// The maximum number of admissions that wait for a batch. Further ones make separate calls.
 pub const BATCH_QUEUE_MAX: usize = 1024;
-
-/// How long the gateway admits tickets to PostgreSQL one at a time after a batch of admissions has
-/// failed.
-pub const BATCH_FAILURE_PAUSE: Duration = Duration::from_secs(10);
-
-/// How long compacting one of the fence's PostgreSQL tables may block other users of that table.
-pub const COMPACTION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Pause between two cleanups of the fence's old marks, unless configured.
 pub const SWEEP_INTERVAL_DEFAULT: Duration = Duration::from_secs(300);
@@ -510,75 +315,6 @@ pub const RECHECK_TLS_PAUSE: Duration = Duration::from_secs(5);
 
 /// Timeout of one periodic check of the fence.
 pub const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Pause between two aggregations of the writes that a database has recorded instead of refusing,
-/// under `policy = "observe"`.
-pub const OBSERVED_FOLD_PAUSE: Duration = Duration::from_secs(10);
-
-/// Longest key of the embedded store, bytes of UTF-8.
-pub const KEY_BYTES_MAX: usize = 512;
-
-/// Longest value of the embedded store, bytes.
-pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
-
-/// How long an HTTP client may take to send its headers.
-pub const HTTP_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long an HTTP client may take to send a request's body.
-pub const HTTP_BODY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Bytes of headers that an HTTP client may send: room for the longest header of tickets.
-pub const HTTP_BUFFER_BYTES: usize = 32 * 1024;
-
-/// Most headers in one HTTP request.
-pub const HTTP_HEADERS_MAX: usize = 64;
-
-/// Most writes of the embedded store that share one transaction.
-pub const STORE_BATCH_MAX: usize = 256;
-
-/// Most bytes of values that the embedded store writes in one transaction.
-pub const STORE_BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
-
-/// Most writes that wait for the store's writer; further ones wait in their connections.
-pub const STORE_QUEUE_MAX: usize = 1024;
-
-/// Pause between two attempts to reopen the store after a disk failure, and before the first write
-/// afterwards. Opening the database reads all of it.
-pub const STORE_REOPEN_PAUSE: Duration = Duration::from_secs(1);
-
-/// Longest path of a request to an HTTP upstream that rules are matched with, bytes as sent.
-pub const PATH_BYTES_MAX: usize = 8 * 1024;
-
-/// Most rounds of percent-decoding that a server is assumed to apply. A path with more layers of
-/// encoding is refused.
-pub const PATH_DECODINGS_MAX: usize = 5;
-
-/// How long a protected write may take from being sent to the end of its answer, unless configured.
-pub const ANSWER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
-
-/// Most chunks of a response that are buffered for a client that does not read.
-pub const ANSWER_PIECES_AHEAD: usize = 16;
-
-/// Unsent bytes of an admitted HTTP write at which Linux accepts no more (`TCP_NOTSENT_LOWAT`). By
-/// default it takes megabytes, which would hide a slow upload's progress, and still be sent while
-/// the gateway is paused.
-pub const HTTP_UNSENT_BYTES_MAX: u32 = 128 * 1024;
-
-/// TTL of the active gateway's session. If that gateway is killed, another one takes over within
-/// this time, and then waits until its predecessor's writes can no longer take effect.
-pub const ACTIVE_TTL: Duration = Duration::from_secs(5);
-
-/// Pause before retrying to acquire the active gateway's lock after an error.
-pub const ACTIVE_PAUSE: Duration = Duration::from_secs(1);
-
-/// Retry delay that a standby gateway gives to clients, seconds.
-pub const STANDBY_RETRY_SECONDS: u64 = 2;
-
-/// Longest line on a control socket, bytes.
-pub const CONTROL_LINE_BYTES_MAX: usize = 64 * 1024;
-
-/// How long one conversation on a control socket may take.
-pub const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for each acquisition, login and query of `gateway verify`.
 pub(crate) const VERIFY_STEP_TIMEOUT: Duration = Duration::from_secs(30);

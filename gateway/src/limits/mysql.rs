@@ -1,0 +1,76 @@
+//! The bounds of the MariaDB and MySQL backend.
+
+use std::time::Duration;
+
+/// How long one attempt to wait for stale writers in flight lasts in MariaDB, in seconds.
+pub const EVICT_WAIT_SECONDS: u32 = 5;
+
+/// Least time between two polls for blocking connections in MariaDB and MySQL. InnoDB repeats its
+/// last answer unless it was left alone for 100 ms, so a poll every 50 ms would never see a change.
+pub const EVICT_PAUSE: Duration = Duration::from_millis(110);
+
+/// Longest time between two polls for the connections that block one admission. Gateways must back
+/// off, because InnoDB refreshes its answer only after a pause in which nobody polls.
+pub const EVICT_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Longest time between two polls for the connections that block one statement of a holder.
+pub const CLEAR_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// The oldest MariaDB that the fence was tested on.
+pub const MARIADB_VERSION_MIN: (u32, u32) = (10, 11);
+/// The oldest MySQL whose manual documents all behaviour that the fence needs.
+pub const MYSQL_VERSION_MIN: (u32, u32) = (8, 0);
+
+/// How long the gateway admits tickets to MariaDB one at a time after a batch of admissions has
+/// failed.
+pub const MYSQL_BATCH_PAUSE: Duration = Duration::from_secs(5);
+
+/// The locks of one MariaDB connection that the gateway remembers, to check its own bookkeeping.
+pub const MYSQL_BOUND_LOCKS_MAX: usize = 256;
+
+/// Most closed connections that a gateway remembers, to end them if their server returns.
+pub const MYSQL_ABANDONED_MAX: usize = 4096;
+
+/// Pause between two polls for the successors of a gateway's holders in MariaDB.
+pub const MYSQL_POLL_PAUSE: Duration = Duration::from_millis(20);
+
+/// Pause after a failed poll or release in MariaDB. Each failed call costs a connection.
+pub const MYSQL_RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// How long a successor in MariaDB waits for the gateways of older holders to release them, before
+/// it ends their connections. A session waits equally long for its own release.
+pub const MYSQL_RELEASE_GRACE: Duration = Duration::from_secs(1);
+
+/// How long a MariaDB connection keeps only repeated tickets, after a successor has waited for it.
+pub const MYSQL_CONTENTION_TIME: Duration = Duration::from_secs(10);
+
+/// Least time between a MariaDB session's checks whether an old fence has been upgraded.
+pub const MYSQL_UPGRADE_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a MariaDB connection keeps the registration of its last transaction for the next one.
+pub const MYSQL_KEEP_TIME: Duration = Duration::from_secs(1);
+
+/// How long the release of a closed MariaDB login waits to share the next admission's commit.
+pub const MYSQL_DEFER_TIME: Duration = Duration::from_millis(100);
+
+/// Most releases of closed MariaDB logins that wait for an admission, which each of them delays.
+pub const MYSQL_DEFERRED_MAX: usize = 8;
+
+/// How long a MariaDB login waits before it is refused, if its own job holds the global read lock.
+pub const MYSQL_READ_LOCK_WAIT: Duration = Duration::from_secs(2);
+
+/// Maximum number of old marks that a sweep removes in one MariaDB transaction.
+pub const MYSQL_REMOVALS_MAX: usize = 200;
+
+/// Most prepared statements of one MariaDB session whose effects are remembered. By default a
+/// server allows fewer for all its sessions together.
+pub const MYSQL_PREPARED_MAX: usize = 16 * 1024;
+
+/// Most schemas that are remembered as a MariaDB session's possible default, after failed changes.
+pub const MYSQL_SCHEMAS_MAX: usize = 16;
+
+/// Longest packet of a MariaDB login, bytes.
+pub const MYSQL_AUTHENTICATION_PACKET_BYTES_MAX: usize = 64 * 1024;
+
+/// Longest response to a statement that presents tickets or resets a session, bytes.
+pub const MYSQL_SHORT_ANSWER_BYTES_MAX: usize = 16 * 1024;

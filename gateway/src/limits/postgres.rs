@@ -1,0 +1,99 @@
+//! The bounds of the PostgreSQL backend.
+
+use std::time::Duration;
+
+use lockd_fence::limits::TICKETS_PER_SESSION_MAX;
+
+/// Most PostgreSQL logins that wait at the connection limit; further ones are refused.
+pub const CLIENTS_WAITING_MAX: usize = 512;
+
+/// Connections beyond all sessions and waiting logins, on which cancel requests can still arrive.
+pub const CANCEL_REQUESTS_MAX: usize = 64;
+
+/// How long a login waits for the fence if there is no guard rule. After that, only the session's
+/// first ticket does.
+pub const IDENTIFY_PATIENCE: Duration = Duration::from_millis(500);
+
+/// Longest start-up packet of a PostgreSQL client without its tickets, bytes (the server's own
+/// limit).
+pub const STARTUP_PACKET_BYTES_MAX: usize = 10_000;
+
+/// Room for tickets in a start-up packet, bytes. Each may have a `-c fence.ticket=` of its own.
+pub const STARTUP_TICKETS_BYTES_MAX: usize =
+    TICKETS_PER_SESSION_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 32);
+
+/// Longest message relayed whole during a login, bytes.
+pub const AUTHENTICATION_MESSAGE_BYTES_MAX: usize = 64 * 1024;
+
+/// Longest PostgreSQL cancel request, bytes: protocol 3.2 allows a key of 256 bytes.
+pub const CANCEL_REQUEST_BYTES_MAX: usize = 12 + 256;
+
+/// Most messages that a session may have sent and the server not yet answered. A session that is
+/// further ahead is not read from until the server has caught up.
+pub const UNANSWERED_MESSAGES_MAX: usize = 64 * 1024;
+
+/// Most prepared statements of one session that may contain a ticket. All of them are remembered,
+/// because each execution presents its ticket again.
+pub const TICKET_STATEMENTS_MAX: usize = 256;
+
+/// How long a holder's statement may go unanswered before the gateway has PostgreSQL end the stale
+/// holders that may block it. The pause doubles while the statement runs, up to the maximum.
+pub const UNBLOCK_PAUSE_MIN: Duration = Duration::from_millis(500);
+pub const UNBLOCK_PAUSE_MAX: Duration = Duration::from_secs(8);
+
+/// Longest PostgreSQL message that is read whole because tickets or pins depend on it, bytes.
+pub const HOLDER_MESSAGE_BYTES_MAX: usize = 16 << 20;
+
+/// Most statements of one PostgreSQL Query that the gateway reads.
+pub const QUERY_STATEMENTS_MAX: usize = 64 * 1024;
+
+/// Most presentations of one PostgreSQL transaction whose pin waits for its first work. The last of
+/// them takes the transaction's snapshot.
+pub const DEFERRED_PINS_MAX: usize = 64;
+
+/// Longest prepared statement that presents tickets, bytes.
+pub const TICKET_STATEMENT_BYTES_MAX: usize = 42 * 1024;
+
+/// Most prepared statements, and most portals, of one session that are remembered because they are
+/// not ordinary queries.
+pub const REMEMBERED_NAMES_MAX: usize = 4096;
+
+/// Most unanswered messages of one session that change remembered statements or portals.
+pub const PENDING_NAMES_MAX: usize = 256;
+
+/// How long one attempt to terminate stale writers waits for the server to report that they have
+/// ended.
+pub const EVICT_WAIT: Duration = Duration::from_millis(1000);
+
+/// The first pause before the gateway tries again to remove the tickets of an ended PostgreSQL
+/// session, whose rows in the fence were locked. Each further pause is twice as long.
+pub const FORGET_PAUSE_FIRST: Duration = Duration::from_millis(20);
+
+/// The pause at which those attempts stop. The rows then stay until an admission or a sweep removes
+/// them. They admit no other session.
+pub const FORGET_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// The pause in which a PostgreSQL backend that was told to end usually exits.
+pub const BACKEND_EXIT_PAUSE: Duration = Duration::from_millis(50);
+
+/// How often the gateway repeats a holder's PostgreSQL login that has met a connection limit. An
+/// ended backend counts towards the limit until its process has exited.
+pub const AUTHENTICATION_REPEATS_MAX: u32 = 3;
+
+/// Most rounds of SCRAM that a server may ask of the gateway's own login. PostgreSQL's default is
+/// 4096; this many take some tens of milliseconds, in which a thread does nothing else.
+pub const SCRAM_ITERATIONS_MAX: u64 = 100_000;
+
+/// Longest message of a `BEGIN` that the gateway answers itself, bytes.
+pub const EARLY_BEGIN_BYTES_MAX: usize = 2048;
+
+/// How long the gateway admits tickets to PostgreSQL one at a time after a batch of admissions has
+/// failed.
+pub const BATCH_FAILURE_PAUSE: Duration = Duration::from_secs(10);
+
+/// How long compacting one of the fence's PostgreSQL tables may block other users of that table.
+pub const COMPACTION_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Pause between two aggregations of the writes that a database has recorded instead of refusing,
+/// under `policy = "observe"`.
+pub const OBSERVED_FOLD_PAUSE: Duration = Duration::from_secs(10);
