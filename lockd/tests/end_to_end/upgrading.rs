@@ -47,7 +47,7 @@ fn rolling_upgrade_and_downgrade_lose_no_lock() {
 
 #[test]
 #[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask test --long` builds it"]
-fn no_released_node_meets_the_record_of_a_run() {
+fn a_released_node_gets_only_records_that_it_can_read() {
     let released = std::env::var_os(RELEASED).expect("LOCKD_RELEASED is set");
     let released = PathBuf::from(released).join("lockd");
     let mut nodes = Nodes::made_by(&released, &[]);
@@ -55,6 +55,48 @@ fn no_released_node_meets_the_record_of_a_run() {
         nodes.snapshot_after(node, 4);
         nodes.start_as(&released, node);
     }
+    let help = Command::new(&released).args(["help", "once"]).output();
+    match help.expect("it starts").status.success() {
+        true => share_runs(nodes, &released),
+        false => withhold_runs(nodes, &released),
+    }
+}
+
+/// Upgrades and downgrades each node. After each step, either program runs a job that the other
+/// then skips, and both list all runs so far.
+fn share_runs(mut nodes: Nodes, released: &Path) {
+    let today = Path::new(env!("CARGO_BIN_EXE_lockd"));
+    let config = nodes.layout.clients[0].clone();
+    let succeed = |program: &Path, line: &str| {
+        let mut command = Command::new(program);
+        command.env("LOCKD_CONFIG", &config).args(line.split(' '));
+        let said = command.output().expect("it starts");
+        assert!(said.status.success(), "{program:?} {line}: {said:?}");
+        String::from_utf8_lossy(&said.stdout).into_owned()
+    };
+    let mut jobs = Vec::new();
+    for program in [today, released] {
+        for node in 1..=3 {
+            nodes.wait_for_leader();
+            nodes.ask_to_end(node);
+            assert_eq!(nodes.wait_for_end(node), 0, "{}", nodes.log(node));
+            nodes.start_as(program, node);
+            nodes.wait_for_leader();
+            for (first, second) in [(today, released), (released, today)] {
+                let job = format!("job-{:02}", jobs.len());
+                let once = format!("once {job} --every 1d -- echo ran");
+                assert_eq!(succeed(first, &once), "ran\n");
+                assert_eq!(succeed(second, &once), "");
+                jobs.push(job);
+                let listed = succeed(second, "runs");
+                assert!(jobs.iter().all(|job| listed.contains(job)), "{listed}");
+            }
+        }
+    }
+}
+
+/// Checks that no run is recorded while a member has a release without `lockd once`.
+fn withhold_runs(mut nodes: Nodes, released: &Path) {
     let once = ["once", "job", "--every", "1d", "--", "true"];
     // Node 1 also goes back once, to read the data that a refused command has left.
     for (node, is_upgrade) in [(1, true), (2, true), (1, false), (1, true), (3, true)] {
@@ -65,22 +107,22 @@ fn no_released_node_meets_the_record_of_a_run() {
             "{}",
             said.err
         );
-        takes_a_lock(&released, &nodes.layout.clients[0]);
+        takes_a_lock(released, &nodes.layout.clients[0]);
         nodes.ask_to_end(node);
         assert_eq!(nodes.wait_for_end(node), 0, "{}", nodes.log(node));
         match is_upgrade {
             true => nodes.start(node),
-            false => nodes.start_as(&released, node),
+            false => nodes.start_as(released, node),
         }
     }
     let (joining, address) = nodes.prepare();
     nodes.kill(joining);
-    nodes.start_as(&released, joining);
+    nodes.start_as(released, joining);
     wait_until("the old node follows the log", || {
         nodes.applied(joining) > 0
     });
     nodes.succeed(&once);
-    takes_a_lock(&released, &nodes.layout.clients[0]);
+    takes_a_lock(released, &nodes.layout.clients[0]);
     let add = ["member", "add", &joining.to_string(), "--address", &address];
     let said = once_reachable(|| nodes.operate(&add));
     assert!(said.err.contains("runs an earlier release"), "{}", said.err);
@@ -90,7 +132,7 @@ fn no_released_node_meets_the_record_of_a_run() {
     nodes.kill(3);
     nodes.wait_for_leader();
     nodes.succeed(&["once", "other", "--every", "1d", "--", "true"]);
-    takes_a_lock(&released, &nodes.layout.clients[0]);
+    takes_a_lock(released, &nodes.layout.clients[0]);
 }
 
 fn takes_a_lock(program: &Path, config: &Path) {
