@@ -23,9 +23,10 @@ pub(crate) fn provider() -> io::Result<CryptoProvider> {
     let preferred = CipherSuite::TLS13_AES_128_GCM_SHA256;
     let suites = &mut provider.cipher_suites;
     suites.sort_by_key(|suite| suite.suite() != preferred);
-    // Nodes have no post-quantum key exchange, so its large key share would only add a packet.
+    // Nodes choose P-384, and have no post-quantum key exchange. The first group gets the key share,
+    // so any other would cost a round trip.
     let groups = &mut provider.kx_groups;
-    groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
+    groups.sort_by_key(|group| group.name() != NamedGroup::secp384r1);
     Ok(provider)
 }
 
