@@ -39,9 +39,9 @@ use crate::transport::Transport;
 /// starting again costs both sides more than waiting. Other nodes are tried meanwhile.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Limits how many clients of this process dial at once. If thousands dialled together after a
-/// failover, no handshake would finish in time.
-static TURNS: Semaphore = Semaphore::const_new(64);
+/// Limits how many clients of this process dial at once. Concurrent handshakes share the CPU and
+/// finish together, so with more of them the first grant after a failover comes later.
+static TURNS: Semaphore = Semaphore::const_new(8);
 
 /// Each cell's last known leader, shared by the clients of this process. After a failover, the
 /// first client to find the new leader saves the others from dialling nodes that would refuse them.
@@ -49,7 +49,7 @@ static LEADERS: Mutex<BTreeMap<CellId, String>> = Mutex::new(BTreeMap::new());
 
 /// How long one connection attempt counts against this process's limit on concurrent attempts. If
 /// it takes longer, its node is far away or gone.
-const TURN: Duration = Duration::from_millis(100);
+const TURN: Duration = Duration::from_millis(25);
 
 /// The range of hours after which a client gets new TLS session tickets.
 const TICKETS_RENEWED_HOURS: RangeInclusive<u64> = 24..=120;
