@@ -4,11 +4,11 @@
 //! Neither is run by default. The drivers of `docs/clients/drivers.md`:
 //!
 //! ```sh
-//! cargo test -p gateway --test end_to_end -- --ignored --nocapture drivers_show
+//! cargo test -p gateway --test end_to_end -- --ignored --nocapture drivers_report
 //! ```
 //!
 //! Each printed line has a driver, its version, and how it reports the refusal. With `python_`,
-//! `node_`, `java_`, `go_`, `rust_` or `redis_` in front of `drivers_show`, only that group runs.
+//! `node_`, `java_`, `go_`, `rust_` or `redis_` in front of `drivers_report`, only that group runs.
 //! Packages of Python and node are installed below `target/tmp`; `--ignored` names the required
 //! Debian packages. The suites are in `postgres::transparency`, `mysql::transparency` and
 //! `redis::transparency`.

@@ -7,7 +7,8 @@
 //!
 //! ```sh
 //! MTR_TESTS="alias func_in metadata" \
-//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture suite_passes
+//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture \
+//!   mysql::transparency::server_suite
 //! SUITE='cd PyMySQL &&
 //!   mariadb -h 127.0.0.1 -P $MYSQL_PORT -u root \
 //!     -e "create database test1; create database test2" &&

@@ -8,7 +8,8 @@
 //! ```sh
 //! ln -s /usr/bin/redis-* redis-7.0.15/src/
 //! REDIS_SOURCE=$PWD/redis-7.0.15 \
-//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture own_suite_says
+//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture \
+//!   redis::transparency::server_suite
 //! ```
 //!
 //! Some tests of that suite expect that a command on one connection is done before the next one on
@@ -25,7 +26,8 @@
 //!     --redis-url=redis://$REDIS_HOST:$REDIS_PORT/0 \
 //!     test_commands.py test_pipeline.py test_pubsub.py test_connection_pool.py \
 //!     test_scripting.py test_lock.py test_encoding.py test_monitor.py' \
-//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture drivers_suite_says
+//!   cargo test -p gateway --test end_to_end -- --ignored --nocapture \
+//!   redis::transparency::driver_suite
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
