@@ -64,6 +64,10 @@ use crate::common::{
 /// Tests of PostgreSQL's regression suite whose output differs through the gateway, and why.
 const REGRESSION_DIFFERENCES: &[(&str, &str)] = &[
     (
+        "event_trigger",
+        "lists event triggers, and finds those of the fence",
+    ),
+    (
         "opr_sanity",
         "lists functions, and finds those of the fence",
     ),
