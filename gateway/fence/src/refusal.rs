@@ -217,7 +217,8 @@ impl Refusal {
                  operator: the cell's tokens are below those of an earlier cell."
             }
             Refusal::UnreachedToken { .. } => {
-                "Give the job and the gateway the same `cell` and `[[prefix]]` tables."
+                "Give the job and the gateway the same `cell` and `[[prefix]]` tables. With \
+                 `gateway dev`, set LOCKD_CONFIG to the client.toml in its directory."
             }
             Refusal::NoTicket { .. } => {
                 "Acquire the lock and present its ticket first, on this same session."

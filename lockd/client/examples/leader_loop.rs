@@ -3,13 +3,22 @@
 //! Start `lockd dev --dir cell` first, and set `LOCKD_CONFIG` to the path that it prints.
 
 use lockd_client::{Client, ErrorKind, LockGuard};
+use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 #[tokio::main]
-async fn main() -> Result<(), Error> {
+async fn main() -> ExitCode {
+    if let Err(error) = run().await {
+        eprintln!("{error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+async fn run() -> Result<(), Error> {
     let name = std::env::args().nth(1).ok_or("name this candidate")?;
     let client = Client::builder().config_from_env()?.connect().await?;
     let mut ctrl_c = signal(SignalKind::interrupt())?;
@@ -28,7 +37,7 @@ async fn keep_campaigning(client: &Client, name: &str) -> Result<(), Error> {
         match client.election("scheduler").campaign(name).await {
             Ok(term) => match term.guard().run(lead(term.guard())).await {
                 Ok(Ok(())) => return Ok(()),
-                Ok(Err(error)) => eprintln!("stepping down: {error}"),
+                Ok(Err(error)) => eprintln!("stepping down: {error:?}"), // with its cause
                 Err(reason) => eprintln!("no longer the leader: {reason}"),
             }, // dropping `term` lets the next candidate lead
             Err(error) if error.kind() == ErrorKind::Retry => eprintln!("retrying: {error}"),

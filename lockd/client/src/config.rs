@@ -247,6 +247,10 @@ fn with_origin(error: io::Error) -> io::Error {
                 its path to the program, or set LOCKD_CONFIG";
     match error.kind() {
         io::ErrorKind::NotFound => io::Error::new(error.kind(), format!("{error}; {hint}")),
+        io::ErrorKind::IsADirectory => io::Error::new(
+            error.kind(),
+            format!("{error}; give the path of a client.toml"),
+        ),
         _ => error,
     }
 }
