@@ -9,24 +9,22 @@ use quinn::EndpointConfig;
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::crypto::CryptoProvider;
 // `ring` is a default feature, so a program that has both has asked for aws-lc-rs.
+use rustls::CipherSuite;
 #[cfg(feature = "aws-lc-rs")]
 use rustls::crypto::aws_lc_rs as library;
 #[cfg(not(feature = "aws-lc-rs"))]
 use rustls::crypto::ring as library;
-use rustls::{CipherSuite, NamedGroup};
 
 pub(crate) fn provider() -> io::Result<CryptoProvider> {
-    #[allow(deprecated, reason = "nodes have no post-quantum algorithms either")]
+    #[allow(deprecated, reason = "a post-quantum key exchange is added below")]
     let mut provider = library::default_provider();
     // Prefer the cipher suite with SHA-256, for which CPUs have instructions; SHA-384 would be a
     // tenth of a handshake's work.
     let preferred = CipherSuite::TLS13_AES_128_GCM_SHA256;
     let suites = &mut provider.cipher_suites;
     suites.sort_by_key(|suite| suite.suite() != preferred);
-    // Nodes choose P-384, and have no post-quantum key exchange. The first group gets the key share,
-    // so any other would cost a round trip.
-    let groups = &mut provider.kx_groups;
-    groups.sort_by_key(|group| group.name() != NamedGroup::secp384r1);
+    #[cfg(not(feature = "aws-lc-rs"))]
+    let provider = lockd_runtime::key_exchange::with_fast_groups(provider);
     Ok(provider)
 }
 

@@ -7,6 +7,8 @@
 pub mod dates;
 pub mod durations;
 pub mod files;
+#[cfg(feature = "key-exchange")]
+pub mod key_exchange;
 #[cfg(feature = "service")]
 pub mod limits;
 #[cfg(feature = "service")]

@@ -9,6 +9,7 @@ use lockd_protocol::limits::{
     CLIENT_ALPN, PEER_ALPN, PEER_ALPN_WITH_ADDRESSES, PEER_ALPN_WITH_RUNS, SESSION_TICKETS,
 };
 use lockd_protocol::roles::Role;
+use lockd_runtime::key_exchange::with_fast_groups;
 use lockd_runtime::{dates, files};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::ServerCertVerifier as _;
@@ -106,7 +107,7 @@ impl Trust {
 
     /// Builds the TLS configuration for incoming connections.
     fn server(&self, config: &NodeConfig) -> Result<ServerConfig, TlsError> {
-        let provider = Arc::new(crate::crypto::provider());
+        let provider = Arc::new(with_fast_groups(crate::crypto::provider()));
         let roots = self.roots.clone();
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .with_crls(self.lists.clone())
@@ -303,6 +304,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 mod tests {
     use rustls::HandshakeKind;
     use rustls::client::TicketRequest;
+    use rustls::crypto::CryptoProvider;
     use rustls::quic::{ClientConnection, Connection, KeyChange, ServerConnection, Space, Version};
 
     use lockd_protocol::roles::NODE_SERVER_NAME;
@@ -346,12 +348,35 @@ mod tests {
         assert!(!resumes());
     }
 
+    #[test]
+    fn a_node_accepts_each_group_and_prefers_the_first_without_a_retry() {
+        let directory = tempfile::tempdir().unwrap();
+        let cell = init(directory.path(), &InitOptions::default()).unwrap();
+        let config = NodeConfig::load(&cell.nodes[0]).unwrap();
+        let node = Arc::new(Trust::load(&config).unwrap().server(&config).unwrap());
+        let ring = crate::crypto::provider();
+        let fast = with_fast_groups(ring.clone()).kx_groups;
+        let alone = fast.iter().chain(&ring.kx_groups).map(|it| vec![*it]);
+        for kx_groups in alone.chain([fast.clone()]) {
+            let provider = CryptoProvider {
+                kx_groups,
+                ..ring.clone()
+            };
+            let client = client_with(&cell.clients[0], provider);
+            assert_eq!(handshake(&client, node.clone()), HandshakeKind::Full);
+            assert_eq!(handshake(&client, node.clone()), HandshakeKind::Resumed);
+        }
+    }
+
     fn client(config: &Path) -> Arc<ClientConfig> {
+        client_with(config, crate::crypto::provider())
+    }
+
+    fn client_with(config: &Path, provider: CryptoProvider) -> Arc<ClientConfig> {
         let [ca, own, key] =
             ["ca.pem", "cert.pem", "key.pem"].map(|file| config.with_file_name(file));
         let authorities = certificates(&ca).unwrap();
-        let provider = Arc::new(crate::crypto::provider());
-        let mut client = ClientConfig::builder_with_provider(provider)
+        let mut client = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&[&TLS13])
             .unwrap()
             .with_root_certificates(roots(&ca, &authorities).unwrap())
