@@ -468,6 +468,7 @@ async fn etcd_works_with_tls_a_login_and_a_dead_member() {
         format!("--key-file={key}"),
         format!("--trusted-ca-file={}", trusted.display()),
         "--client-cert-auth".to_owned(),
+        "--bcrypt-cost=4".to_owned(),
     ];
     let client = [
         ("ETCDCTL_CACERT", cert.to_string()),
@@ -500,7 +501,7 @@ async fn etcd_works_with_tls_a_login_and_a_dead_member() {
     let gateway = start_gateway(&file);
     let mut app = Postgres(connect(&bed.url("app", gateway.address)).await);
     let holder = etcd.lock("orders/1");
-    app.show(&holder.ticket()).await.unwrap();
+    show_until_answered(&mut app, &holder).await.unwrap();
     app.write().await.unwrap();
     // A change of permissions invalidates the auth tokens of all etcd users.
     etcd.ask(&[
@@ -510,7 +511,7 @@ async fn etcd_works_with_tls_a_login_and_a_dead_member() {
         "orders/",
         "--prefix=true",
     ]);
-    let presented = app.show(&holder.ticket()).await;
+    let presented = show_until_answered(&mut app, &holder).await;
     assert_refused(presented, "FN004", "permission denied");
     etcd.ask(&[
         "role",
@@ -520,7 +521,7 @@ async fn etcd_works_with_tls_a_login_and_a_dead_member() {
         "read",
         "orders/",
     ]);
-    app.show(&holder.ticket()).await.unwrap();
+    show_until_answered(&mut app, &holder).await.unwrap();
     // A certificate with a common name is refused with etcd's own message.
     let named = config.replace("own-cert", "cert").replace("own-key", "key");
     for (config, words) in [
@@ -530,6 +531,17 @@ async fn etcd_works_with_tls_a_login_and_a_dead_member() {
         std::fs::write(&file, config).unwrap();
         let gateway = start_gateway(&file);
         let mut app = Postgres(connect(&bed.url("app", gateway.address)).await);
-        assert_refused(app.show(&holder.ticket()).await, "FN004", words);
+        assert_refused(show_until_answered(&mut app, &holder).await, "FN004", words);
     }
+}
+
+/// Presents a ticket again if etcd timed out, as its handshake and login can on a busy machine.
+async fn show_until_answered(app: &mut Postgres, holder: &Holder) -> Outcome {
+    let mut outcome = Ok(());
+    until(async || {
+        outcome = app.show(&holder.ticket()).await;
+        !matches!(&outcome, Err(text) if text.contains("no answer within"))
+    })
+    .await;
+    outcome
 }
