@@ -1,11 +1,11 @@
-//! The bounds of the HTTP proxy and the embedded store.
+//! Size limits and timeouts of the HTTP proxy and the embedded store.
 
 use std::time::Duration;
 
-/// Longest key of the embedded store, bytes of UTF-8.
+/// Longest key of the embedded store, in bytes of UTF-8.
 pub const KEY_BYTES_MAX: usize = 512;
 
-/// Longest value of the embedded store, bytes.
+/// Longest value of the embedded store, in bytes.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
 /// How long an HTTP client may take to send its headers.
@@ -14,36 +14,37 @@ pub const HTTP_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an HTTP client may take to send a request's body.
 pub const HTTP_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes of headers that an HTTP client may send: room for the longest header of tickets.
+/// Maximum size in bytes of an HTTP request's headers. The largest set of tickets must fit.
 pub const HTTP_BUFFER_BYTES: usize = 32 * 1024;
 
-/// Most headers in one HTTP request.
+/// Maximum number of headers in one HTTP request.
 pub const HTTP_HEADERS_MAX: usize = 64;
 
-/// Most writes of the embedded store that share one transaction.
+/// Maximum number of writes of the embedded store that share one transaction.
 pub const STORE_BATCH_MAX: usize = 256;
 
-/// Most bytes of values that the embedded store writes in one transaction.
+/// Maximum number of bytes of values that the embedded store writes in one transaction.
 pub const STORE_BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Most writes that wait for the store's writer; further ones wait in their connections.
+/// Maximum number of writes that wait for the store's writer; further ones wait in their
+/// connections.
 pub const STORE_QUEUE_MAX: usize = 1024;
 
 /// Pause between two attempts to reopen the store after a disk failure, and before the first write
 /// afterwards. Opening the database reads all of it.
 pub const STORE_REOPEN_PAUSE: Duration = Duration::from_secs(1);
 
-/// Longest path of a request to an HTTP upstream that rules are matched with, bytes as sent.
+/// Longest path of a request to an HTTP upstream that rules are matched with, in bytes as sent.
 pub const PATH_BYTES_MAX: usize = 8 * 1024;
 
-/// Most rounds of percent-decoding that a server is assumed to apply. A path with more layers of
-/// encoding is refused.
+/// Maximum number of rounds of percent-decoding that a server is assumed to apply. A path with more
+/// layers of encoding is refused.
 pub const PATH_DECODINGS_MAX: usize = 5;
 
 /// How long a protected write may take from being sent to the end of its answer, unless configured.
 pub const ANSWER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 
-/// Most chunks of a response that are buffered for a client that does not read.
+/// Maximum number of chunks of a response that are buffered for a client that does not read.
 pub const ANSWER_PIECES_AHEAD: usize = 16;
 
 /// Unsent bytes of an admitted HTTP write at which Linux accepts no more (`TCP_NOTSENT_LOWAT`). By
@@ -58,10 +59,10 @@ pub const ACTIVE_TTL: Duration = Duration::from_secs(5);
 /// Pause before retrying to acquire the active gateway's lock after an error.
 pub const ACTIVE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Retry delay that a standby gateway gives to clients, seconds.
+/// Retry delay that a standby gateway gives to clients, in seconds.
 pub const STANDBY_RETRY_SECONDS: u64 = 2;
 
-/// Longest line on a control socket, bytes.
+/// Longest line on a control socket, in bytes.
 pub const CONTROL_LINE_BYTES_MAX: usize = 64 * 1024;
 
 /// How long one conversation on a control socket may take.

@@ -1,11 +1,11 @@
-//! The bounds of the MariaDB and MySQL backend.
+//! Size limits and timeouts of the MariaDB and MySQL backend.
 
 use std::time::Duration;
 
 /// How long one attempt to wait for stale writers in flight lasts in MariaDB, in seconds.
 pub const EVICT_WAIT_SECONDS: u32 = 5;
 
-/// Least time between two polls for blocking connections in MariaDB and MySQL. InnoDB repeats its
+/// Minimum time between two polls for blocking connections in MariaDB and MySQL. InnoDB repeats its
 /// last answer unless it was left alone for 100 ms, so a poll every 50 ms would never see a change.
 pub const EVICT_PAUSE: Duration = Duration::from_millis(110);
 
@@ -28,7 +28,8 @@ pub const MYSQL_BATCH_PAUSE: Duration = Duration::from_secs(5);
 /// The locks of one MariaDB connection that the gateway remembers, to check its own bookkeeping.
 pub const MYSQL_BOUND_LOCKS_MAX: usize = 256;
 
-/// Most closed connections that a gateway remembers, to end them if their server returns.
+/// Maximum number of closed connections that a gateway remembers, to end them if their server
+/// returns.
 pub const MYSQL_ABANDONED_MAX: usize = 4096;
 
 /// Pause between two polls for the successors of a gateway's holders in MariaDB.
@@ -44,7 +45,7 @@ pub const MYSQL_RELEASE_GRACE: Duration = Duration::from_secs(1);
 /// How long a MariaDB connection keeps only repeated tickets, after a successor has waited for it.
 pub const MYSQL_CONTENTION_TIME: Duration = Duration::from_secs(10);
 
-/// Least time between a MariaDB session's checks whether an old fence has been upgraded.
+/// Minimum time between a MariaDB session's checks whether an old fence has been upgraded.
 pub const MYSQL_UPGRADE_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long a MariaDB connection keeps the registration of its last transaction for the next one.
@@ -53,7 +54,8 @@ pub const MYSQL_KEEP_TIME: Duration = Duration::from_secs(1);
 /// How long the release of a closed MariaDB login waits to share the next admission's commit.
 pub const MYSQL_DEFER_TIME: Duration = Duration::from_millis(100);
 
-/// Most releases of closed MariaDB logins that wait for an admission, which each of them delays.
+/// Maximum number of releases of closed MariaDB logins that wait for an admission, which each of
+/// them delays.
 pub const MYSQL_DEFERRED_MAX: usize = 8;
 
 /// How long a MariaDB login waits before it is refused, if its own job holds the global read lock.
@@ -62,15 +64,16 @@ pub const MYSQL_READ_LOCK_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of old marks that a sweep removes in one MariaDB transaction.
 pub const MYSQL_REMOVALS_MAX: usize = 200;
 
-/// Most prepared statements of one MariaDB session whose effects are remembered. By default a
-/// server allows fewer for all its sessions together.
+/// Maximum number of prepared statements of one MariaDB session whose effects are remembered. By
+/// default a server allows fewer for all its sessions together.
 pub const MYSQL_PREPARED_MAX: usize = 16 * 1024;
 
-/// Most schemas that are remembered as a MariaDB session's possible default, after failed changes.
+/// Maximum number of schemas that are remembered as a MariaDB session's possible default, after
+/// failed changes.
 pub const MYSQL_SCHEMAS_MAX: usize = 16;
 
-/// Longest packet of a MariaDB login, bytes.
+/// Maximum size in bytes of a packet during MariaDB's authentication.
 pub const MYSQL_AUTHENTICATION_PACKET_BYTES_MAX: usize = 64 * 1024;
 
-/// Longest response to a statement that presents tickets or resets a session, bytes.
+/// Longest response to a statement that presents tickets or resets a session, in bytes.
 pub const MYSQL_SHORT_ANSWER_BYTES_MAX: usize = 16 * 1024;

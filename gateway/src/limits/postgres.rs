@@ -1,39 +1,39 @@
-//! The bounds of the PostgreSQL backend.
+//! Size limits and timeouts of the PostgreSQL backend.
 
 use std::time::Duration;
 
 use lockd_fence::limits::TICKETS_PER_SESSION_MAX;
 
-/// Most PostgreSQL logins that wait at the connection limit; further ones are refused.
+/// Maximum number of PostgreSQL logins that wait at the connection limit; further ones are refused.
 pub const CLIENTS_WAITING_MAX: usize = 512;
 
 /// Connections beyond all sessions and waiting logins, on which cancel requests can still arrive.
 pub const CANCEL_REQUESTS_MAX: usize = 64;
 
-/// How long a login waits for the fence if there is no guard rule. After that, only the session's
-/// first ticket does.
+/// Without guard rules, how long a login waits for the gateway to identify its server process. The
+/// login then proceeds, and only the session's first ticket waits for the result.
 pub const IDENTIFY_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Longest start-up packet of a PostgreSQL client without its tickets, bytes (the server's own
+/// Longest start-up packet of a PostgreSQL client without its tickets, in bytes (the server's own
 /// limit).
 pub const STARTUP_PACKET_BYTES_MAX: usize = 10_000;
 
-/// Room for tickets in a start-up packet, bytes. Each may have a `-c fence.ticket=` of its own.
+/// Room for tickets in a start-up packet, in bytes. Each may have a `-c fence.ticket=` of its own.
 pub const STARTUP_TICKETS_BYTES_MAX: usize =
     TICKETS_PER_SESSION_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 32);
 
-/// Longest message relayed whole during a login, bytes.
+/// Longest message relayed whole during a login, in bytes.
 pub const AUTHENTICATION_MESSAGE_BYTES_MAX: usize = 64 * 1024;
 
-/// Longest PostgreSQL cancel request, bytes: protocol 3.2 allows a key of 256 bytes.
+/// Longest PostgreSQL cancel request, in bytes: protocol 3.2 allows a key of 256 bytes.
 pub const CANCEL_REQUEST_BYTES_MAX: usize = 12 + 256;
 
-/// Most messages that a session may have sent and the server not yet answered. A session that is
-/// further ahead is not read from until the server has caught up.
+/// Maximum number of messages that a session may have sent and the server not yet answered. A
+/// session that is further ahead is not read from until the server has caught up.
 pub const UNANSWERED_MESSAGES_MAX: usize = 64 * 1024;
 
-/// Most prepared statements of one session that may contain a ticket. All of them are remembered,
-/// because each execution presents its ticket again.
+/// Maximum number of prepared statements of one session that may contain a ticket. All of them are
+/// remembered, because each execution presents its ticket again.
 pub const TICKET_STATEMENTS_MAX: usize = 256;
 
 /// How long a holder's statement may go unanswered before the gateway has PostgreSQL end the stale
@@ -41,24 +41,25 @@ pub const TICKET_STATEMENTS_MAX: usize = 256;
 pub const UNBLOCK_PAUSE_MIN: Duration = Duration::from_millis(500);
 pub const UNBLOCK_PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// Longest PostgreSQL message that is read whole because tickets or pins depend on it, bytes.
+/// Longest PostgreSQL message that is read whole because tickets or pins depend on it, in bytes.
 pub const HOLDER_MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// Most statements of one PostgreSQL Query that the gateway reads.
+/// Maximum number of statements of one PostgreSQL Query that the gateway reads.
 pub const QUERY_STATEMENTS_MAX: usize = 64 * 1024;
 
-/// Most presentations of one PostgreSQL transaction whose pin waits for its first work. The last of
-/// them takes the transaction's snapshot.
+/// Maximum number of `SET LOCAL` statements with tickets before a transaction's first query. At
+/// this limit the gateway locks the tickets' rows at once, which takes the transaction's snapshot.
 pub const DEFERRED_PINS_MAX: usize = 64;
 
-/// Longest prepared statement that presents tickets, bytes.
+/// Longest prepared statement that presents tickets, in bytes.
 pub const TICKET_STATEMENT_BYTES_MAX: usize = 42 * 1024;
 
-/// Most prepared statements, and most portals, of one session that are remembered because they are
-/// not ordinary queries.
+/// Maximum number of prepared statements, and most portals, of one session that are remembered
+/// because they are not ordinary queries.
 pub const REMEMBERED_NAMES_MAX: usize = 4096;
 
-/// Most unanswered messages of one session that change remembered statements or portals.
+/// Maximum number of unanswered messages of one session that change remembered statements or
+/// portals.
 pub const PENDING_NAMES_MAX: usize = 256;
 
 /// How long one attempt to terminate stale writers waits for the server to report that they have
@@ -76,15 +77,16 @@ pub const FORGET_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The pause in which a PostgreSQL backend that was told to end usually exits.
 pub const BACKEND_EXIT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How often the gateway repeats a holder's PostgreSQL login that has met a connection limit. An
-/// ended backend counts towards the limit until its process has exited.
+/// Maximum number of retries of a lock holder's login that failed at a connection limit. A
+/// terminated backend counts towards that limit until its process has exited.
 pub const AUTHENTICATION_REPEATS_MAX: u32 = 3;
 
-/// Most rounds of SCRAM that a server may ask of the gateway's own login. PostgreSQL's default is
-/// 4096; this many take some tens of milliseconds, in which a thread does nothing else.
+/// Maximum number of rounds of SCRAM that a server may ask of the gateway's own login. PostgreSQL's
+/// default is 4096; this many take some tens of milliseconds, in which a thread does nothing else.
 pub const SCRAM_ITERATIONS_MAX: u64 = 100_000;
 
-/// Longest message of a `BEGIN` that the gateway answers itself, bytes.
+/// Maximum size in bytes of a `BEGIN` message that the gateway answers without waiting for the
+/// server.
 pub const EARLY_BEGIN_BYTES_MAX: usize = 2048;
 
 /// How long the gateway admits tickets to PostgreSQL one at a time after a batch of admissions has

@@ -1,4 +1,4 @@
-//! The bounds of the Redis backend.
+//! Size limits and timeouts of the Redis backend.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ pub const FENCE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// left behind.
 pub const SWEEP_AFTER_ADMISSIONS: u32 = 1000;
 
-/// How much of one line from a Redis server is inspected, bytes. Refusals are shorter.
+/// How much of one line from a Redis server is inspected, in bytes. Refusals are shorter.
 pub const REPLY_LOOK_BYTES: usize = 1024;
 
-/// How much of one command to a Redis server is inspected, bytes: room for a set of tickets.
+/// How much of one command to a Redis server is inspected, in bytes: room for a set of tickets.
 pub const COMMAND_LOOK_BYTES: usize = 16 * 1024;
 
 /// The longest Redis command, in bytes, if the fence uses watch keys. The gateway then reads each
@@ -31,14 +31,15 @@ pub const REQUEST_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The maximum number of words in one Redis command, if the fence uses watch keys.
 pub const REQUEST_WORDS_MAX: usize = 1024 * 1024;
 
-/// The longest command, in bytes, that the data fence reads from a client without a login. Redis
-/// takes arguments of 16 KiB from such a client, and an access token can be nearly that long.
+/// Maximum size in bytes of an unauthenticated client's command, with `fence = "data"`. Redis takes
+/// arguments of 16 KiB from such a client, and an access token can be nearly that long.
 pub const ANONYMOUS_REQUEST_BYTES_MAX: usize = 17 * 1024;
 
-/// Most words in a command that the data fence reads from a client without a login.
+/// Maximum number of words in an unauthenticated client's command, with `fence = "data"`.
 pub const ANONYMOUS_REQUEST_WORDS_MAX: usize = 64;
 
-/// Most bytes that the gateway reads ahead from a Redis client that does not read its replies.
+/// Maximum number of bytes that the gateway reads ahead from a Redis client that does not read its
+/// replies.
 pub const BACKLOG_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// How long to wait for the reply to the `ECHO` that proves a Redis connection idle. After that, a
