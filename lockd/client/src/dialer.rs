@@ -5,9 +5,11 @@
 //!
 //! * `network`: connects to one address, over QUIC or TCP. `quic` has the QUIC settings.
 //! * `redial`: overlaps attempts to an address that may be a load balancer's.
+//! * `handshakes`: delays further attempts while a node answers one.
 //! * `greeting`: exchanges the initial Hello and Welcome messages.
 
 mod greeting;
+mod handshakes;
 mod network;
 mod quic;
 mod redial;

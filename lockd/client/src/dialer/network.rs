@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::greeting::greet;
+use super::handshakes::Handshakes;
 use super::{ATTEMPT_TIMEOUT, Route, quic};
 use crate::config::ClientConfig;
 use crate::dial_error::{DialError, REFUSED, classify, classify_tcp};
@@ -30,7 +31,7 @@ const FIRST_HEAD_START: Duration = Duration::from_millis(250);
 
 /// How long the transport that worked last is tried alone before the other one is tried too. After
 /// a failover the leader has a queue of handshakes, and a second attempt by each client would
-/// double it.
+/// double it. It is also the longest time that an attempt waits for an answered handshake.
 const HEAD_START: Duration = Duration::from_secs(2);
 
 /// Pause before a failed TCP connection attempt is retried while the QUIC attempt is still pending.
@@ -51,6 +52,7 @@ pub(super) struct Network {
     /// The client's QUIC endpoint; `None` with [`Transport::Tcp`].
     pub(super) endpoint: Option<quinn::Endpoint>,
     pub(super) identity: Identity,
+    handshakes: Handshakes,
     memory: Mutex<Memory>,
 }
 
@@ -73,6 +75,7 @@ impl Network {
             transport,
             endpoint: endpoint.transpose().map_err(ConnectError::Socket)?,
             identity,
+            handshakes: Handshakes::default(),
             memory: Mutex::new(Memory {
                 used_tcp: None,
                 look_again: LOOK_AGAIN_MIN,
@@ -96,6 +99,7 @@ impl Network {
         address: &str,
         route: Route,
     ) -> Result<Link, DialError> {
+        Box::pin(self.give_way(route, Instant::now())).await;
         Box::pin(self.identity.refresh(self.cell)).await;
         let attempt = |remote| async move {
             match transport {
@@ -115,6 +119,13 @@ impl Network {
             self.memory().used_tcp = Some(link.is_tcp());
         }
         Ok(link)
+    }
+
+    /// Waits for this client's answered handshakes, unless the caller needs a particular node.
+    async fn give_way(&self, route: Route, since: Instant) {
+        if route != Route::Node {
+            self.handshakes.give_way((since + HEAD_START).into()).await;
+        }
     }
 
     /// Redials the connected node at growing intervals until it gets a better connection than the
@@ -153,6 +164,7 @@ impl Network {
         remote: SocketAddr,
         route: Route,
     ) -> Result<Link, DialError> {
+        let begun = Instant::now();
         let used_tcp = self.memory().used_tcp;
         let (quic_delay, tcp_delay) = match (route, used_tcp) {
             (Route::Relay, _) | (_, Some(true)) => (HEAD_START, Duration::ZERO),
@@ -170,6 +182,7 @@ impl Network {
             let mut delay = tcp_delay;
             loop {
                 let is_last = wait_at_most(delay, &quic_failed).await;
+                Box::pin(self.give_way(route, begun)).await;
                 match Box::pin(self.over_tcp(address, remote, route)).await {
                     Err(error) if error.is_of_network() && !is_last => tcp_failed.notify_one(),
                     dialled => return dialled,
@@ -203,11 +216,13 @@ impl Network {
         let endpoint = self.endpoint.as_ref().ok_or_else(no_socket)?;
         let begun = Instant::now();
         let attempt = async {
-            let connection = endpoint
+            let _started = self.handshakes.started.enter();
+            let mut connecting = endpoint
                 .connect_with(self.identity.for_quic(), remote, roles::NODE_SERVER_NAME)
-                .map_err(|error| DialError::Unreachable(error.to_string()))?
-                .await
-                .map_err(classify)?;
+                .map_err(|error| DialError::Unreachable(error.to_string()))?;
+            connecting.handshake_data().await.map_err(classify)?;
+            let _answered = self.handshakes.answered.enter();
+            let connection = connecting.await.map_err(classify)?;
             let streams = connection.open_bi().await.map_err(classify)?;
             let mut link = Link::over_quic(address, connection, streams);
             greet(&mut link, self.cell).await?;
@@ -267,4 +282,57 @@ impl Network {
 /// failed. Returns `true` in the latter case.
 async fn wait_at_most(delay: Duration, failed: &Notify) -> bool {
     !delay.is_zero() && timeout(delay, failed.notified()).await.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use lockd::init::{InitOptions, init};
+    use lockd_protocol::limits::CLIENT_ALPN;
+    use lockd_runtime::files;
+    use quinn::crypto::rustls::QuicServerConfig;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_that_stalls_after_its_handshake_delays_the_next_but_does_not_block_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let cell = init(directory.path(), &InitOptions::default()).unwrap();
+        let config = ClientConfig::load(&cell.clients[0]).unwrap();
+        let network = Arc::new(Network::new(&config, Transport::Auto).unwrap());
+        let dial = |transport, address: SocketAddr| {
+            let (network, address) = (Arc::clone(&network), address.to_string());
+            tokio::spawn(async move { network.dial_over(transport, &address, Route::Leader).await })
+        };
+        let stalling = listen_as(&cell.nodes[0]);
+        let first = dial(Transport::Quic, stalling.local_addr().unwrap());
+        let connection = stalling.accept().await.unwrap().await.unwrap();
+        let _unanswered_hello = connection.accept_bi().await.unwrap();
+
+        let next = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        dial(Transport::Tcp, next.local_addr().unwrap());
+        assert!(timeout(FIRST_HEAD_START, next.accept()).await.is_err());
+        next.accept().await.unwrap();
+        assert!(!first.is_finished());
+    }
+
+    /// Listens for QUIC with the certificate of the node that has this configuration file.
+    fn listen_as(node: &Path) -> quinn::Endpoint {
+        let read = |name| std::fs::read(node.with_file_name(name)).unwrap();
+        let chain = files::certificates(&read("cert.pem")).unwrap();
+        let provider = Arc::new(crate::crypto::provider().unwrap());
+        let mut tls = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(chain, files::private_key(&read("key.pem")).unwrap())
+            .unwrap();
+        tls.alpn_protocols = vec![CLIENT_ALPN.to_vec()];
+        let tls = Arc::new(QuicServerConfig::try_from(tls).unwrap());
+        let any = SocketAddr::from(([127, 0, 0, 1], 0));
+        quinn::Endpoint::server(quinn::ServerConfig::with_crypto(tls), any).unwrap()
+    }
 }
