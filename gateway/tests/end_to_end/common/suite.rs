@@ -78,6 +78,9 @@ pub fn failures_of(command: &str, side: &str, server: &[(&str, &str)]) -> BTreeS
     fs::write(&file, text.as_bytes()).unwrap();
     let last = text.trim_end().lines().last().unwrap_or_default();
     println!("{side}: {last} ({})", file.display());
+    // A suite that does not start has the same failures both ways.
+    let has_passes = last.contains(" passed") || text.contains("--- PASS: ");
+    assert!(has_passes, "no test passed; use pytest or `go test -v`");
     failed_tests(&text)
 }
 

@@ -7,6 +7,8 @@
 //!
 //! ```sh
 //! ln -s /usr/bin/redis-* redis-7.0.15/src/
+//! sed -i '/^ *if {!$deferred} {/i if {[regexp -nocase {xread|subscribe} $method]} {after 100}' \
+//!   redis-7.0.15/tests/support/redis.tcl
 //! REDIS_SOURCE=$PWD/redis-7.0.15 \
 //!   cargo test -p gateway --test end_to_end -- --ignored --nocapture \
 //!   redis::transparency::server_suite
@@ -14,7 +16,7 @@
 //!
 //! Some tests of that suite expect that a command on one connection is done before the next one on
 //! another connection (`Blocking XREADGROUP: key deleted`, `PUBLISH/SUBSCRIBE after UNSUBSCRIBE
-//! without arguments`). With a gateway in between that is luck: now and then two of them fail.
+//! without arguments`). No proxy keeps that order, so `sed` adds a pause after such commands.
 //!
 //! A driver's suite is a command that finds its server by `REDIS_HOST` and `REDIS_PORT`, and whose
 //! last lines report each test's result:
