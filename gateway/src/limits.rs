@@ -15,13 +15,13 @@ pub use self::mysql::*;
 pub use self::postgres::*;
 pub use self::redis::*;
 
-/// Most guard rules in one configuration.
+/// Maximum number of guard rules in one configuration.
 pub const GUARD_RULES_MAX: usize = 1000;
 
-/// Most tickets of one Redis connection or HTTP request.
+/// Maximum number of tickets of one Redis connection or HTTP request.
 pub const TICKETS_WITHOUT_SQL_MAX: usize = 16;
 
-/// Most client connections served at once; further ones wait.
+/// Maximum number of client connections served at once; further ones wait.
 pub const CONNECTIONS_DEFAULT: usize = 2000;
 
 /// File descriptors that a gateway needs besides those of its clients: for its own connections to
@@ -64,13 +64,13 @@ pub const EXPIRY_REPORT_PAUSE: Duration = Duration::from_secs(24 * 60 * 60);
 /// Pause between two readings of the servers' certificates.
 pub(crate) const SERVER_CERTIFICATE_PAUSE: Duration = Duration::from_secs(5 * 60);
 
-/// Most hosts in one configuration.
+/// Maximum number of hosts in one configuration.
 pub const HOSTS_MAX: usize = 16;
 
-/// Most addresses of one name that are probed.
+/// Maximum number of addresses of one name that are probed.
 pub const ADDRESSES_PER_HOST_MAX: usize = 16;
 
-/// Most host names whose addresses are remembered.
+/// Maximum number of host names whose addresses are remembered.
 pub const NAMES_MAX: usize = 256;
 
 /// How long the answer of the name service is used without another lookup.
@@ -161,7 +161,7 @@ pub const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// before it tries again.
 pub const RECONNECT_PAUSE: Duration = Duration::from_secs(2);
 
-/// Most servers of etcd or ZooKeeper in a configuration.
+/// Maximum number of servers of etcd or ZooKeeper in a configuration.
 pub const LOCK_MEMBERS_MAX: usize = 7;
 
 /// Timeout of one request to an etcd or ZooKeeper server, including the connection.
@@ -200,7 +200,7 @@ pub const ZOOKEEPER_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// are long if thousands of clients wait for one lock.
 pub const ZOOKEEPER_ANSWER_BYTES_MAX: usize = 1024 * 1024;
 
-/// Most requests in flight to ZooKeeper; further ones wait.
+/// Maximum number of requests in flight to ZooKeeper; further ones wait.
 pub const ZOOKEEPER_QUESTIONS_MAX: usize = 64;
 
 /// Longest reply on an admin connection, bytes.
@@ -219,7 +219,7 @@ pub const ERROR_LOOK_BYTES: usize = 4 * 1024;
 /// Admin connections per gateway, unless configured.
 pub const ADMIN_CONNECTIONS_DEFAULT: usize = 4;
 
-/// Most admissions in one call to the server.
+/// Maximum number of admissions in one call to the server.
 pub const BATCH_REQUESTS_MAX: usize = 64;
 
 /// The maximum number of admissions that wait for a batch. Further ones make separate calls.
@@ -251,7 +251,7 @@ pub const EAGER_RETRY: Duration = Duration::from_secs(1);
 /// Permissions of a Unix socket's file, unless configured: its user and its group may connect.
 pub const SOCKET_MODE_DEFAULT: u32 = 0o660;
 
-/// Most guard rules with their own refusal counters; further rules share one.
+/// Maximum number of guard rules with their own refusal counters; further rules share one.
 pub const RULES_COUNTED_MAX: usize = 100;
 
 /// The most locks of stale holders that the metrics name.
@@ -260,7 +260,7 @@ pub const STALE_LOCKS_EXPORTED_MAX: usize = 20;
 /// How long the metrics name the lock of a stale holder.
 pub const STALE_LOCK_EXPORT_TIME: Duration = Duration::from_secs(2 * 60);
 
-/// Most causes of refusals that are remembered, each with user, application, resource and lock.
+/// Maximum number of remembered causes of refusals, each with user, application, resource and lock.
 pub const REFUSALS_KEPT_MAX: usize = 1000;
 
 /// The maximum number of refusals with the same code and guard rule that are logged in one
@@ -270,19 +270,19 @@ pub const REFUSALS_LOGGED_PER_WINDOW: u32 = 5;
 /// Length of the window that rate-limits logged refusals.
 pub const REFUSALS_LOG_WINDOW: Duration = Duration::from_secs(10);
 
-/// Most records of holders that were fenced out that are remembered.
+/// Maximum number of records of holders that were fenced out that are remembered.
 pub const FENCED_OUT_KEPT_MAX: usize = 1000;
 
-/// Most holders that were fenced out that are logged in one rate-limit window.
+/// Maximum number of holders that were fenced out that are logged in one rate-limit window.
 pub const FENCED_OUT_LOGGED_PER_WINDOW: u32 = 200;
 
 /// How long the log line of an ended session waits for the session's relay to name the client.
 pub const FENCED_OUT_LOG_DELAY: Duration = Duration::from_secs(1);
 
-/// Most locks whose presented token a gateway with eager fencing remembers.
+/// Maximum number of locks whose presented token a gateway with eager fencing remembers.
 pub const PRESENTED_KEPT_MAX: usize = 100_000;
 
-/// Most locks that one request to `/marks` may name.
+/// Maximum number of locks that one request to `/marks` may name.
 pub const MARKS_NAMED_MAX: usize = 200;
 
 /// The length, in bytes, to which a name that a client reports for itself is truncated.

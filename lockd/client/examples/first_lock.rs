@@ -5,7 +5,7 @@
 use lockd_client::Client;
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> anyhow::Result<()> {
     let client = Client::builder().config_from_env()?.connect().await?;
 
     let guard = client.lock("orders/42").await?; // waits until the lock is free

@@ -80,8 +80,8 @@ pub enum LoginError {
     Unreadable,
     /// The string names no user, or an empty one.
     #[error(
-        "the value names no user, or an empty one: add the user, or use the setting from which \
-         the driver takes it"
+        "the connection string names no user, or an empty one: add the database user, as in \
+         postgres://USER@HOST/DB, or use the setting from which the driver takes it"
     )]
     NoUser,
     /// The user name with its locks is so long that some drivers would truncate it.

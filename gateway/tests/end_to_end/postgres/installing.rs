@@ -64,6 +64,7 @@ async fn a_non_superuser_is_told_each_missing_privilege() {
         match install(&config, Some(&url)).await {
             Ok(found) => break found,
             Err(InstallError::Missing(message)) => {
+                assert!(message.contains("lists all rights"), "{message}");
                 let statement = advice(&message);
                 assert!(!advised.contains(&statement), "{message}");
                 superuser.batch_execute(&statement).await.unwrap();

@@ -216,7 +216,14 @@ fn refused(error: &tokio_postgres::Error) -> InstallError {
     match error.as_db_error() {
         Some(reason) if missing.contains(reason.code()) => {
             let hint = reason.hint().map(|hint| format!(". {hint}"));
-            InstallError::Missing(format!("{}{}", reason.message(), hint.unwrap_or_default()))
+            let page = match reason.code() == &SqlState::INSUFFICIENT_PRIVILEGE {
+                true => {
+                    " (docs/gateway/postgresql.md lists all rights that an administrator needs)"
+                }
+                false => "",
+            };
+            let hint = hint.unwrap_or_default();
+            InstallError::Missing(format!("{}{page}{hint}", reason.message()))
         }
         _ => server_error(error).into(),
     }
