@@ -40,6 +40,9 @@ use crate::common::{Running, verifier};
 /// Where Debian puts MariaDB's suite.
 const SUITE: &str = "/usr/share/mysql/mysql-test";
 
+/// The exit code of `mysqltest` for a test that needs another build or configuration.
+const SKIPPED: i32 = 62;
+
 /// The flags of the suite's own servers that many of its tests depend on.
 const SUITE_FLAGS: [&str; 13] = [
     "--character-set-server=latin1",
@@ -57,9 +60,22 @@ const SUITE_FLAGS: [&str; 13] = [
     "--secure-file-priv=",
 ];
 
+const USES_XA: &str = "a gateway with guard rules refuses XA";
+const REMOVES_ACCOUNTS: &str = "it removes the fence's accounts, or the table of all accounts";
+const COUNTS_QUERIES: &str = "the gateway's own queries show in counters and profiles";
+
 /// The tests of MariaDB's suite whose result differs through the gateway, each with the reason.
 const SUITE_DIFFERENCES: &[(&str, &str)] = &[
-    ("binary_to_hex", "XA is refused"),
+    ("assign_key_cache", USES_XA),
+    ("binary_to_hex", USES_XA),
+    ("commit", USES_XA),
+    ("bad_user_table", REMOVES_ACCOUNTS),
+    ("grant2", REMOVES_ACCOUNTS),
+    ("sp_notembedded", REMOVES_ACCOUNTS),
+    ("system_mysql_db_507", REMOVES_ACCOUNTS),
+    ("change_user", COUNTS_QUERIES),
+    ("grant_cache_no_prot", COUNTS_QUERIES),
+    ("nested_profiling", COUNTS_QUERIES),
     (
         "dirty_close",
         "the server hears of a lost client behind its answer",
@@ -143,13 +159,20 @@ fn serve(bed: &MysqlBed, listener: Listener) -> Running {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "wants Debian's mariadb-test and mariadb-test-data"]
 async fn server_suite_has_equal_results_via_the_gateway() {
-    let sides = [
-        Side::direct(&SUITE_FLAGS).await,
-        Side::guarded(&SUITE_FLAGS).await,
-    ];
+    let start = async || tokio::join!(Side::direct(&SUITE_FLAGS), Side::guarded(&SUITE_FLAGS));
+    let mut sides = start().await;
     let (mut passed, mut unfit, mut different) = (0, 0, BTreeSet::new());
     for test in suite_tests() {
-        match tokio::join!(outcome(&sides[0], &test), outcome(&sides[1], &test)) {
+        if restarts_the_server(&test) {
+            unfit += 1;
+            continue;
+        }
+        let outcomes = tokio::join!(outcome(&sides.0, &test), outcome(&sides.1, &test));
+        // A failed test does not clean up, and may have stopped its server or locked root out.
+        if !matches!(outcomes, (Some(0 | SKIPPED), Some(0 | SKIPPED))) {
+            sides = start().await;
+        }
+        match outcomes {
             (Some(0), Some(0)) => passed += 1,
             // A test that fails the same way on both routes needs a server that MariaDB's suite
             // starts itself.
@@ -179,6 +202,13 @@ fn suite_tests() -> Vec<String> {
     let mut tests: Vec<_> = tests.collect();
     tests.sort();
     tests
+}
+
+/// Whether a test would wait for the suite's own runner to start the server again.
+fn restarts_the_server(test: &str) -> bool {
+    let text = fs::read(format!("{SUITE}/main/{test}.test")).expect(test);
+    let text = String::from_utf8_lossy(&text);
+    text.contains("start_mysqld.inc") || text.contains("wait_until_connected_again.inc")
 }
 
 /// Runs one test in a fresh database, and returns its exit code: 0 if the output was as expected.

@@ -17,12 +17,14 @@
 //!
 //! A driver's own suite is a command that finds its server by `PGHOST`, `PGPORT`, `PGUSER` and
 //! `PGDATABASE`. The tests of asyncpg name the database `postgres`, and have to name this one (with
-//! `asyncpg`, `pytest` and `distro` from PyPI):
+//! `asyncpg`, `pytest` and `distro` from PyPI). Three more need another database, which this
+//! gateway refuses because it has a guard rule:
 //!
 //! ```sh
 //! mkdir suite && cp -r asyncpg-0.32.0/tests suite
 //! sed -i "s/database='postgres'/database='regression'/" suite/tests/*.py
-//! SUITE="cd $PWD/suite && python -m pytest -q -rfE tests" \
+//! others='type_cache_invalidation_in_pool or basetypes_of_domains or on_large_db'
+//! SUITE="cd $PWD/suite && python -m pytest -q -rfE tests -k 'not ($others)'" \
 //!   cargo test -p gateway --test end_to_end -- --ignored --nocapture --exact \
 //!   postgres::transparency::driver_suite_has_equal_results_via_the_gateway
 //! ```

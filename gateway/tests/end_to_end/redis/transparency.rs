@@ -7,7 +7,7 @@
 //!
 //! ```sh
 //! ln -s /usr/bin/redis-* redis-7.0.15/src/
-//! sed -i '/^ *if {!$deferred} {/i if {[regexp -nocase {xread|subscribe} $method]} {after 100}' \
+//! sed -i '/^ *if {!$deferred} {/i if {[regexp -nocase {xread|subscr|exec} $method]} {after 50}' \
 //!   redis-7.0.15/tests/support/redis.tcl
 //! REDIS_SOURCE=$PWD/redis-7.0.15 \
 //!   cargo test -p gateway --test end_to_end -- --ignored --nocapture \
