@@ -80,8 +80,8 @@ pub(super) fn install(
     };
     let runtime = runtime()?;
     let notes = runtime.block_on(before_install(config, None))?;
-    into_postgres(config, None, options)?;
     report::lines(&notes).into_iter().for_each(output::warn);
+    into_postgres(config, None, options)?;
     let client = runtime.block_on(administrator(config, None))?;
     let installed = runtime.block_on(client.query_one(INSTALLED, &[]));
     let installed = installed.map_err(failed)?;
