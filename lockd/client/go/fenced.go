@@ -73,7 +73,7 @@ func endingOfCommit(err error) ending {
 // endingOfCheck interprets an error which proves that the transaction has not committed.
 func endingOfCheck(err error) ending {
 	switch code := errorCode(err); {
-	case code == inFailedTransaction || rolledBack.MatchString(err.Error()):
+	case followsFailure(err):
 		const text = "your function ignored a statement's error; return it, or use a savepoint: %w"
 		return ending{err: errorf(ErrRolledBack, text, err)}
 	case code == "":
@@ -81,6 +81,11 @@ func endingOfCheck(err error) ending {
 		return ending{err: errorf(ErrRolledBack, text, err), disconnected: true}
 	}
 	return ending{err: err}
+}
+
+// followsFailure reports whether an error only says that the transaction had already failed.
+func followsFailure(err error) bool {
+	return errorCode(err) == inFailedTransaction || rolledBack.MatchString(err.Error())
 }
 
 // fenced runs work in the transaction that begin returns, or in the one that ctx belongs to.

@@ -73,6 +73,9 @@ func (s *scope) perform(ctx context.Context, run func(context.Context, *scope) e
 	defer func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
+		if s.doom != nil && err != nil && followsFailure(err) {
+			err = fmt.Errorf("%w: %w", s.doom, err)
+		}
 		s.open, err = false, cmp.Or(err, s.doom)
 		if err == nil && s.nested > 0 {
 			err = errorf(ErrInvalid, "a nested Fenced outlives the one around it: wait for the inner "+
@@ -103,6 +106,9 @@ func (s *scope) join(
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.nested, s.doom = s.nested-1, cmp.Or(s.doom, err)
+		if tx, ok := s.tx.(interface{ abort(context.Context) }); ok && err != nil && s.open {
+			tx.abort(ctx)
+		}
 	}()
 	if hasOptions {
 		return errorf(ErrInvalid, "a nested Fenced joins a transaction, and takes no options: "+

@@ -155,7 +155,7 @@ func (t *pgxTransaction[Tx, Row]) end(ctx context.Context, commit bool) (ended e
 	}
 	if commit && errorCode(failed) == inFailedTransaction {
 		// Callers test for pgx.ErrTxCommitRollback, so the check's empty transaction has to fail too.
-		pgxExec(ctx, t.tx, "SHOW lockd.transaction_has_failed")
+		t.abort(ctx)
 		return endingOfCheck(cmp.Or(t.tx.Commit(ctx), failed))
 	}
 	err := t.tx.Rollback(ctx)
@@ -163,6 +163,13 @@ func (t *pgxTransaction[Tx, Row]) end(ctx context.Context, commit bool) (ended e
 		return endingOfCheck(failed)
 	}
 	return ending{err: err, disconnected: err != nil}
+}
+
+// abort makes the server refuse the commit, because pgx has no hook for the work's own Commit.
+func (t *pgxTransaction[Tx, Row]) abort(ctx context.Context) {
+	ctx, cancel := forCleanup(ctx)
+	defer cancel()
+	pgxExec(ctx, t.tx, "SHOW lockd.transaction_has_failed")
 }
 
 // endingByWork asks the server how the work has ended the transaction.
