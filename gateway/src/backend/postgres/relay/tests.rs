@@ -328,6 +328,35 @@ fn two_phase_commit_is_refused_behind_a_pipelined_commit_that_was_skipped() {
 }
 
 #[test]
+fn a_failed_transaction_refuses_a_ticket_whatever_the_number_of_parameters() {
+    for values in [&[][..], &["secret"], &["secret", "secret"]] {
+        let mut world = world();
+        let failing = query(&format!("begin; {FAILS_TO_RUN}"));
+        let sent = [
+            parse(b"p", PRESENT),
+            sync(),
+            failing,
+            run(b"p", values),
+            sync(),
+        ];
+        assert_eq!(errors(&mut world, &sent), "22012 25P02");
+        assert!(!String::from_utf8_lossy(&world.forwarded).contains("secret"));
+    }
+}
+
+#[test]
+fn reset_all_takes_the_snapshot_only_for_a_ticket_that_follows_a_savepoint() {
+    let ticket = "set local fence.ticket = 'a'";
+    for (first, second, expected) in [
+        (ticket, "savepoint s", ""),
+        ("savepoint s", ticket, "25001"),
+    ] {
+        let sent = ["begin", first, second, "reset all", "release s", ISOLATION];
+        assert_eq!(errors(&mut world(), &sent.map(query)), expected, "{sent:?}");
+    }
+}
+
+#[test]
 fn a_pipelined_reset_is_pinned_only_if_its_transaction_still_has_tickets() {
     for (statements, expected) in [
         (&["rollback to s"][..], "25P01"),

@@ -78,6 +78,8 @@ pub(crate) struct Transaction {
     pub(crate) has_snapshot: bool,
     pub(crate) has_executed: bool,
     has_presented: bool,
+    /// Whether a gateway would pin in front of `RESET ALL`, and so take the snapshot.
+    pins_at_reset: bool,
     has_reset: bool,
     /// Whether the snapshot precedes the handover, so that only a row lock reveals it.
     pub(crate) sees_stale_pass: bool,
@@ -212,7 +214,10 @@ impl Model {
 
     fn bind(&mut self, portal: &str, name: &str, values: &[u8]) -> Outcome {
         let mut sql = self.statement(name)?;
-        require((values[3] > 0) == sql.contains("$1"), "08P01")?;
+        let fits = (values[3] > 0) == sql.contains("$1");
+        // Two errors apply here. The gateway withholds the Bind, and so reports the other, 25P02.
+        self.gateway_differs |= !fits && self.has_failed() && sql.contains("fence.ticket");
+        require(fits, "08P01")?;
         self.start(&sql)?;
         self.is_wrapped |= is_routine(&sql) && self.is_fenced_outside_block();
         let mut rest = &values[4..];
@@ -386,6 +391,7 @@ impl Model {
             "reset all" => {
                 self.transaction.level.settings.clear();
                 self.transaction.has_reset = true;
+                self.transaction.has_snapshot |= self.transaction.pins_at_reset;
             }
             LOCK => {
                 require(is_atomic, "25P01")?;
@@ -471,6 +477,8 @@ impl Model {
             "a ticket has reached the server"
         );
         self.transaction.has_presented = true;
+        self.transaction.pins_at_reset |=
+            !self.is_relayed && !value.is_empty() && !self.transaction.savepoints.is_empty();
         let level = &mut self.transaction.level;
         level.settings.insert("fence.ticket".into(), value.into());
         match tickets_in(value).next() {
