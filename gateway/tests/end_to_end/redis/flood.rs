@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use lockd_protocol::types::{LockName, Token};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::OwnedReadHalf;
 
@@ -119,16 +120,18 @@ async fn read(mut from_server: OwnedReadHalf, answered: Arc<AtomicU64>) -> (u64,
 
 /// Runs rounds until `attempts` writes have been tried, or a stale one has taken effect. `breaking`
 /// is the configuration of the newer holders' gateway.
-async fn flood(bed: &RedisBed, attempts: u64, rounds: u64, breaking: Option<&str>) -> Tally {
+async fn flood(mut bed: RedisBed, attempts: u64, rounds: u64, breaking: Option<&str>) -> Tally {
+    let grant = (LockName::new(OTHER.0).unwrap(), Token(OTHER.1));
+    bed.cell.granted.insert(grant);
     if !bed.is_in_data {
-        return race(bed, &bed.config_text(), attempts, rounds, breaking).await;
+        return race(&bed, &bed.config_text(), attempts, rounds, breaking).await;
     }
     // Delay writes on their way to Redis. The gateway reads the watch keys before each write, so
     // only a delayed write tests the server's own refusal.
     let stall = Stall::start(bed.direct()).await;
     let text = stall.in_front(&bed.config_text(), bed.direct());
     tokio::select! {
-        tally = race(bed, &text, attempts, rounds, breaking) => tally,
+        tally = race(&bed, &text, attempts, rounds, breaking) => tally,
         () = stall.stutter("orders:w", Duration::from_millis(15)) => unreachable!(),
     }
 }
@@ -141,7 +144,9 @@ async fn race(
     rounds: u64,
     breaking: Option<&str>,
 ) -> Tally {
-    let one = bed.gateway_of(text, |_| {}).await;
+    // A long run meets the sweep of old marks, so let a short run meet it too.
+    let sweep = Some(Duration::from_millis(500));
+    let one = bed.gateway_of(text, |it| it.sweep_interval = sweep).await;
     let other = match breaking {
         Some(text) => bed.gateway_of(text, |_| {}).await,
         None => bed.gateway().await,
@@ -222,12 +227,12 @@ fn number(said: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_below_a_token_takes_effect_once_it_is_admitted() {
-    assert_sound(&RedisBed::new().await).await;
+    assert_sound(RedisBed::new().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_fence_refuses_every_stale_write_of_a_flood() {
-    assert_sound(&RedisBed::hosted(&[]).await).await;
+    assert_sound(RedisBed::hosted(&[]).await).await;
 }
 
 /// Breaks the fence on purpose: the server's `WATCH` is replaced by a command that has no effect.
@@ -235,12 +240,13 @@ async fn data_fence_refuses_every_stale_write_of_a_flood() {
 async fn flood_finds_stale_writes_without_watch() {
     let renamed = "--rename-command WATCH UNUSED --rename-command TOUCH WATCH";
     let bed = RedisBed::hosted(&renamed.split(' ').collect::<Vec<_>>()).await;
-    let tally = flood(&bed, u64::MAX, BROKEN_ROUNDS, Some(&bed.config_text())).await;
+    let text = bed.config_text();
+    let tally = flood(bed, u64::MAX, BROKEN_ROUNDS, Some(&text)).await;
     eprintln!("{tally:?}");
     assert!(tally.stale > 0);
 }
 
-async fn assert_sound(bed: &RedisBed) {
+async fn assert_sound(bed: RedisBed) {
     let attempts = length(ATTEMPTS);
     let tally = flood(bed, attempts, u64::MAX, None).await;
     eprintln!("{tally:?}");
@@ -264,7 +270,7 @@ async fn without_taking_rights_away_the_flood_finds_stale_writes() {
     // changed rules would admit no holder.
     let mut root = bed.root().await;
     assert_eq!(root.ask(&["ACL", "DELUSER", "lockd:fence"]).await, ":1");
-    let tally = flood(&bed, u64::MAX, BROKEN_ROUNDS, Some(&text)).await;
+    let tally = flood(bed, u64::MAX, BROKEN_ROUNDS, Some(&text)).await;
     eprintln!("{tally:?}");
     assert!(tally.stale > 0);
 }
