@@ -89,6 +89,13 @@ async function compare(program: string, ofDirect: Setting, ofFenced: Setting) {
   if (isDeepStrictEqual(direct, fenced)) {
     return undefined;
   }
+  // An inner block has no savepoint, so the transaction sees a failed one's rows until it ends.
+  if (program.includes('fail(') && isDeepStrictEqual(fenced.rows, direct.rows)) {
+    const joined = await new Run(ofDirect).perform(program.replaceAll('fail(', 'nest('));
+    if (isDeepStrictEqual(fenced, joined)) {
+      return undefined;
+    }
+  }
   // A program that continues after the server's rollback may fail, but must commit nothing more.
   const before = run.recordsAtFailure;
   const isExcused =
