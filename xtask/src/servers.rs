@@ -37,8 +37,7 @@ struct Release {
 const NEWEST: Release = Release {
     suite: "testing",
     directory: "testing",
-    packages: "postgresql-18,mariadb-server-core,mariadb-client-core,redis-server,valkey-server,\
-               pgbouncer",
+    packages: "postgresql-18,mariadb-server,redis-server,valkey-server,pgbouncer",
     programs: &[
         ("usr/lib/postgresql/18/bin", &[""]),
         (

@@ -52,6 +52,7 @@ pub fn start(flags: &[&str], files: &[(&str, Vec<u8>)]) -> Result<Server, Server
         let mut command = home.command(&program);
         command
             .args(places(&home))
+            .args(own_plugins(&program))
             .arg(format!("--socket={directory}/socket"))
             .arg(format!("--pid-file={directory}/pid"))
             .arg(format!("--port={}", ports[0]))
@@ -73,6 +74,14 @@ pub fn start(flags: &[&str], files: &[(&str, Vec<u8>)]) -> Result<Server, Server
         };
         Server::new("mysql", home, ports[0], command, sign).started()
     })
+}
+
+/// Returns the flag with which an unpacked MariaDB finds its own plugins, instead of the installed
+/// server's.
+fn own_plugins(program: &Path) -> Option<String> {
+    let plugins = program.parent()?.with_file_name("lib/mysql/plugin");
+    let is_needed = program.ends_with("mariadbd") && plugins.is_dir();
+    is_needed.then(|| format!("--plugin-dir={}", plugins.display()))
 }
 
 fn make_data(home: &Home) -> Result<(), ServerError> {

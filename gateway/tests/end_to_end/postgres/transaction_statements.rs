@@ -188,8 +188,12 @@ async fn no_ticket_stays_on_a_pooled_connection() {
         ),
     ] {
         holder.outcome(&sent, ready).await;
+        // A current PgBouncer caches statements under its own names. These must contain neither
+        // a ticket nor a list of passes.
         let left = "select name || ': ' || statement from pg_prepared_statements
-             where statement ~ 'fence' union all select name from pg_cursors
+             where statement ~ 'fence' and name !~ '^PGBOUNCER_'
+               or statement ~ 'lk1[.][[:alnum:]_-]|[{].+[}]'
+             union all select name from pg_cursors
              union all select current_setting('fence.told', true) where
                current_setting('fence.told', true) <> ''";
         let said = other.ask(left).await;
