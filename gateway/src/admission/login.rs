@@ -111,8 +111,8 @@ pub(crate) fn explain(refusal: &Refusal) -> (String, &'static str) {
         // Another cell's token can also be below this cell's latest.
         Refusal::Stale { needed: None, .. } => {
             "The lock in the user name is no longer held. Stop, acquire it again, and log in with \
-             the new user name. If that fails too, run `gateway check`, and compare the job's \
-             `cell` and `[[prefix]]` tables with the gateway's."
+             the new user name. If that fails too, compare `cell` and the `[[prefix]]` tables in \
+             the job's client.toml (LOCKD_CONFIG) with the gateway's, and run `gateway check`."
         }
         Refusal::Stale { .. } => {
             "The lock in the user name is no longer held. Stop, acquire it again, and log in with \
