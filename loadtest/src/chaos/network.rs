@@ -15,7 +15,7 @@ mod tunnels;
 use std::cell::Cell;
 use std::fs::{File, OpenOptions, Permissions};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -174,9 +174,7 @@ impl Network {
                         Ok(())
                     });
                 });
-                // Pick a free port for the gateway and release it at once. The gateway binds it
-                // shortly, and again after restarts.
-                let gateway = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+                let gateway = lockd_servers::free_address()?;
                 (thread, Places::Loopback { nodes, owners }, gateway)
             }
         };

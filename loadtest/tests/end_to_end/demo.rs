@@ -110,11 +110,11 @@ fn piped_timeline_is_in_order_and_without_colour() {
 
 /// Asserts that the README's excerpt has lines of the demo in their order, apart from the numbers.
 fn assert_readme_quotes(story: &str) {
-    let mut blocks = include_str!("../../../README.md").split("```");
-    let excerpt = blocks.find(|block| block.contains("SIGSTOP")).unwrap();
+    let readme = include_str!("../../../README.md");
+    let excerpt = lockd_servers::manual::block_with(readme, "text", "SIGSTOP");
     let words = |line: &str| line.replace(|c: char| c.is_numeric() || c == ' ', "");
     let mut printed = story.lines().map(words);
-    for line in excerpt.lines().skip(1) {
+    for line in excerpt.lines() {
         let is_printed = printed.any(|it| it == words(line));
         assert!(is_printed, "{line:?} is missing or out of order:\n{story}");
     }

@@ -52,7 +52,7 @@ impl Site {
     /// gateway.
     pub(super) fn new(kind: Kind) -> Site {
         let (certificates, runtime) = (TempDir::new().unwrap(), Runtime::new().unwrap());
-        let cell = DevCell::start(None).unwrap();
+        let cell = lockd_servers::cell::in_process(None).unwrap();
         let client = Client::builder().cells(Cells::load(cell.client_config()).unwrap());
         let client = client.ttl(PATIENCE).connect_timeout(PATIENCE);
         let site = Site {
