@@ -9,11 +9,17 @@ permissions:
 
 jobs:
   packages:
-    # The packages need the C library of the system that builds them, or a newer one.
-    runs-on: ubuntu-22.04
+    runs-on: ubuntu-24.04
+    container:
+      # The packages need the C library of the system that builds them, or a newer one.
+      image: rust:1.95-bookworm
+      # The test of the static program creates namespaces.
+      options: --privileged
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
+      # The checkout belongs to the runner's account, and the container runs as root.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v5
         with:
           node-version: "20"
@@ -21,7 +27,6 @@ jobs:
         with:
           distribution: temurin
           java-version: "17"
-      - run: rustup default 1.95
       - run: cargo xtask dist --test
       - uses: actions/upload-artifact@v4
         with:

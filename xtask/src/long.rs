@@ -50,7 +50,7 @@ pub(crate) fn check(shipped: &Suite, variables: &Variables) -> Result<(), Failur
 pub(crate) fn test_packages(arguments: &DistArgs, variables: &Variables) -> Result<(), Failure> {
     times::step("build the packages", || dist::run(arguments))?;
     times::step("test the packages", || {
-        packages::provide(&["postgresql"])?;
+        packages::provide(&["iproute2", "postgresql"])?;
         let step = [
             "test",
             "--package=xtask",
