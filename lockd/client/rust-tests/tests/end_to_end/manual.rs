@@ -19,6 +19,8 @@ async fn the_begin_example_writes_only_through_the_gateway_and_always_releases()
         example.env("LOCKD_CONFIG", bed.cell.client_config());
         let output = example.env("DATABASE_URL", url).output().expect("it runs");
         assert_eq!(output.status.success(), is_fenced, "{output:?}");
+        let has_remedy = String::from_utf8_lossy(&output.stderr).contains("the gateway's port");
+        assert_eq!(has_remedy, !is_fenced, "{output:?}");
         let shipped = sqlx::query_scalar::<_, bool>("SELECT shipped FROM orders");
         assert_eq!(shipped.fetch_one(&pool).await.expect("a row"), is_fenced);
         let guard = client.lock("orders/42").wait(Wait::Try).await;
