@@ -23,7 +23,7 @@ pub(crate) enum Part {
     Versions,
     /// Tests the gateway with Redis, HTTP and etcd, and through failovers and load balancers.
     Backends,
-    /// Tests the gateway's commands, such as `drill`, `dev` and `verify`, and its upgrades.
+    /// Tests the gateway's commands, such as `drill`, `setup` and `verify`, and its upgrades.
     Operations,
     /// Runs the model checks of the replica, of leases and of the fence, and all link topologies.
     Models,
@@ -74,10 +74,12 @@ const OPERATIONS: &[Tests] = &[Tests {
         "::production::",
         "::upgrade::",
         "admin_logins::",
+        "doubts::",
         "life_cycle::",
         "lock_service::listed_cells::",
         "postgres::installing::",
         "processes::",
+        "setup::machines_",
         "verify::",
     ],
 }];
