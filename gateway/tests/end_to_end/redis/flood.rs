@@ -144,7 +144,7 @@ async fn race(
     rounds: u64,
     breaking: Option<&str>,
 ) -> Tally {
-    // A long run meets the sweep of old marks, so let a short run meet it too.
+    // The gateway sweeps old marks during a long run. This interval makes it sweep in short runs.
     let sweep = Some(Duration::from_millis(500));
     let one = bed.gateway_of(text, |it| it.sweep_interval = sweep).await;
     let other = match breaking {

@@ -78,7 +78,8 @@ pub(crate) struct Transaction {
     pub(crate) has_snapshot: bool,
     pub(crate) has_executed: bool,
     has_presented: bool,
-    /// Whether a gateway would pin in front of `RESET ALL`, and so take the snapshot.
+    /// Whether a ticket was presented inside a savepoint, on a direct connection. A gateway would
+    /// then send its pin before `RESET ALL`, and that query takes the transaction's snapshot.
     pins_at_reset: bool,
     has_reset: bool,
     /// Whether the snapshot precedes the handover, so that only a row lock reveals it.
@@ -215,7 +216,8 @@ impl Model {
     fn bind(&mut self, portal: &str, name: &str, values: &[u8]) -> Outcome {
         let mut sql = self.statement(name)?;
         let fits = (values[3] > 0) == sql.contains("$1");
-        // Two errors apply here. The gateway withholds the Bind, and so reports the other, 25P02.
+        // In a failed transaction, the server reports a wrong number of parameters (08P01). The
+        // gateway does not forward a ticket's Bind, and reports the failed transaction (25P02).
         self.gateway_differs |= !fits && self.has_failed() && sql.contains("fence.ticket");
         require(fits, "08P01")?;
         self.start(&sql)?;
