@@ -63,6 +63,7 @@ pub(super) struct DevArgs {
     #[arg(long, value_name = "WHAT=LOCK")]
     guard: Vec<String>,
     /// The client.toml of a running lock service, to use instead of starting one in this process.
+    /// It cannot be combined with --background.
     #[arg(long, value_name = "FILE")]
     cell: Option<PathBuf>,
     /// The address on which the gateway listens for clients.

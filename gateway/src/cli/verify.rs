@@ -213,8 +213,8 @@ impl Job {
         }
         if addresses.is_empty() {
             return Err(unavailable(format!(
-                "cannot reach {}. Start that gateway, as with `gateway setup`, or correct the URL. \
-                 If the gateway does not start, run `gateway check --config FILE`",
+                "cannot reach {}. Start that gateway, as with `gateway setup` or `gateway dev`, or \
+                 correct the URL. If the gateway does not start, run `gateway check --config FILE`",
                 Vec::from_iter(absent.into_iter().map(|it| it.description)).join(", ")
             )));
         }

@@ -37,7 +37,7 @@ async fn keep_campaigning(client: &Client, name: &str) -> Result<(), Error> {
         match client.election("scheduler").campaign(name).await {
             Ok(term) => match term.guard().run(lead(term.guard())).await {
                 Ok(Ok(())) => return Ok(()),
-                Ok(Err(error)) => eprintln!("stepping down: {:#}", anyhow::anyhow!(error)),
+                Ok(Err(error)) => eprintln!("stepping down: {error}"),
                 Err(reason) => eprintln!("no longer the leader: {reason}"),
             }, // dropping `term` lets the next candidate lead
             Err(error) if error.kind() == ErrorKind::Retry => eprintln!("retrying: {error}"),

@@ -75,7 +75,10 @@ pub(super) fn stop() -> Result<(), Failure> {
                 Server::Postgres => "--postgres",
                 Server::Mysql => "--mysql",
             };
-            format!("stopped; `gateway dev {flag} URL --uninstall` cleans up the database")
+            format!(
+                "stopped; `gateway dev {flag} URL --uninstall` cleans up the database\n\
+                 without --data, the next start creates a new cell, so restart your programs too"
+            )
         }
         None if directory::is_in_use() => {
             return Err(failed(format!(

@@ -81,7 +81,7 @@ pub(super) fn install(
         has_guards,
     } = existing(administrator)?;
     if own.guards.is_empty() && (has_other_gateways || has_guards) {
-        return Err(origin.refuse_to_replace("the server"));
+        return Err(origin.refuse_to_replace("the server", has_guards));
     }
     let runtime = runtime()?;
     let notes = runtime.block_on(Box::pin(survey::before_install(own, url)))?;

@@ -21,14 +21,24 @@ impl Origin {
     }
 
     /// Builds the refusal of a trial without rules on a server that already has a fence.
-    pub(super) fn refuse_to_replace(self, place: &str) -> Failure {
-        let remedy = match self {
-            Origin::Trial => "Repeat the earlier trial's command, or run this one with --uninstall",
-            Origin::Other => "Use `gateway serve` with that fence's configuration",
+    pub(super) fn refuse_to_replace(self, place: &str, has_guards: bool) -> Failure {
+        let (kind, remedy) = match self {
+            Origin::Trial if has_guards => (
+                "with guard rules",
+                "Repeat the earlier trial's command, or add --uninstall to it",
+            ),
+            Origin::Trial => (
+                "from a trial that ran as another user",
+                "Put that trial's administrator into the URL, not your application's user",
+            ),
+            Origin::Other => (
+                "for another gateway",
+                "Use `gateway serve` with that fence's configuration",
+            ),
         };
         refusal(format!(
-            "{place} already has a fence with guard rules or for another gateway, which this \
-             command would replace. Nothing was changed. {remedy}"
+            "{place} already has a fence {kind}, which this command would replace. Nothing was \
+             changed. {remedy}"
         ))
     }
 

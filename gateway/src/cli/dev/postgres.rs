@@ -72,7 +72,8 @@ pub(super) fn install(
         has_guards,
     } = existing(config)?;
     if config.guards.is_empty() && (has_other_gateways || has_guards) {
-        return Err(origin.refuse_to_replace(&format!("the database {}", config.database)));
+        let place = format!("the database {}", config.database);
+        return Err(origin.refuse_to_replace(&place, has_guards));
     }
     let options = Options {
         ignores_publications,

@@ -67,8 +67,8 @@ pub(super) fn of_failed_login(address: &Address, error: &Error) -> Failure {
         )),
         ErrorKind::Stale(Staleness::NotGranted) => with_cause(format!(
             "the gateway at {at} belongs to another cell: it does not know the lock that this \
-             client holds. Give the job's and the gateway's client.toml the same `cell` and \
-             `[[prefix]]` tables"
+             client holds. Set LOCKD_CONFIG to a client.toml of the gateway's cell, with the same \
+             `cell` and `[[prefix]]` tables as the gateway's"
         )),
         ErrorKind::NoFence => with_cause(format!(
             "the gateway at {at} cannot use its fence or its cell. Run `gateway check` there, and \

@@ -23,7 +23,11 @@ struct Dev {
 
 impl Dev {
     fn start(server: &Server) -> Dev {
-        let mut process = spawn(&mut dev(&server.url("postgres", "postgres")));
+        Dev::start_with(server, &[])
+    }
+
+    fn start_with(server: &Server, flags: &[&str]) -> Dev {
+        let mut process = spawn(dev(&server.url("postgres", "postgres")).args(flags));
         let first = process.read_line(PATIENCE).unwrap();
         let cell = first.split(' ').find(|it| it.ends_with("client.toml"));
         let second = process.read_line(PATIENCE).unwrap();
@@ -133,6 +137,26 @@ async fn dev_without_rules_leaves_an_installed_fence_alone() {
         .batch_execute("update orders set v = 'x'")
         .await;
     assert_eq!(crate::common::refused(written).0, "FN002");
+}
+
+#[tokio::test]
+async fn dev_names_the_reason_for_keeping_an_earlier_trials_fence() {
+    let server = postgres::start(&Default::default()).unwrap();
+    column(&server, "create role app login").await;
+    column(&server, "create table notes (note text)").await;
+    let refusal_for = |user| {
+        let refused = spawn(&mut dev(&server.url(user, "postgres")));
+        let refused = refused.output(PATIENCE).unwrap();
+        assert_eq!(refused.status.code(), Some(2), "{refused:?}");
+        String::from_utf8(refused.stderr).unwrap()
+    };
+    Dev::start(&server).stop();
+    let said = refusal_for("app");
+    assert!(said.contains("a trial that ran as another user"), "{said}");
+
+    Dev::start_with(&server, &["--guard=public.notes=notes"]).stop();
+    let said = refusal_for("postgres");
+    assert!(said.contains("a fence with guard rules, which"), "{said}");
 }
 
 /// Runs `gateway dev --uninstall`, and returns its exit code and error message.
