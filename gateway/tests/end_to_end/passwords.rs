@@ -5,7 +5,6 @@ use std::fs;
 use std::sync::Arc;
 
 use gateway::config::{Config, Upstream};
-use mysql_async::prelude::Queryable;
 
 use crate::common::mysql::{MysqlBed, run, start_server};
 use crate::common::redis::RedisBed;
@@ -32,12 +31,8 @@ async fn a_mariadb_gateway_survives_a_password_change() {
     run(&mut app, &bed.show(&[("orders/1", 5)])).await.unwrap();
     change("next\n").await;
     let mut admin = bed.admin().await;
-    let own = "select id from information_schema.processlist where user = 'fence_gateway'";
-    let own: Vec<u64> = admin.query(own).await.unwrap();
-    assert!(!own.is_empty());
-    for id in own {
-        run(&mut admin, &format!("kill {id}")).await.unwrap();
-    }
+    run(&mut admin, "kill user fence_gateway").await.unwrap();
+    assert!(admin.affected_rows() > 0);
     run(&mut app, &bed.show(&[("orders/1", 6)])).await.unwrap();
     run(&mut app, "update orders set v = 'x'").await.unwrap();
 }
