@@ -23,7 +23,8 @@ pub(crate) enum Part {
     Versions,
     /// Tests the gateway with Redis, HTTP and etcd, and through failovers and load balancers.
     Backends,
-    /// Tests the gateway's commands, such as `drill`, `setup` and `verify`, and its upgrades.
+    /// Tests what operators do: `gateway drill`, `setup` and `verify`, upgrades and migrations, and
+    /// changes of a cell's members, addresses and certificates.
     Operations,
     /// Runs the model checks of the replica, of leases and of the fence, and all link topologies.
     Models,
@@ -63,26 +64,44 @@ const BACKENDS: &[Tests] = &[Tests {
     ],
 }];
 
-const OPERATIONS: &[Tests] = &[Tests {
-    package: "gateway",
-    filters: &[
-        "::dev::",
-        "::drill::",
-        "::filtered_replicas::",
-        "::hosted::",
-        "::live_install::",
-        "::production::",
-        "::upgrade::",
-        "admin_logins::",
-        "doubts::",
-        "life_cycle::",
-        "lock_service::listed_cells::",
-        "postgres::installing::",
-        "processes::",
-        "setup::machines_",
-        "verify::",
-    ],
-}];
+const OPERATIONS: &[Tests] = &[
+    Tests {
+        package: "gateway",
+        filters: &[
+            "::administration::",
+            "::dev::",
+            "::drill::",
+            "::filtered_replicas::",
+            "::hosted::",
+            "::live_install::",
+            "::production::",
+            "::schema::",
+            "::upgrade::",
+            "admin_logins::",
+            "doubts::",
+            "life_cycle::",
+            "lock_service::listed_cells::",
+            "postgres::installing::",
+            "processes::",
+            "server_tls::",
+            "setup::machines_",
+            "verify::",
+        ],
+    },
+    Tests {
+        package: "lockd",
+        filters: &[
+            "addresses::",
+            "certificates::",
+            "credentials::",
+            "identities::",
+            "members::",
+            "own_authority::",
+            "restore_inputs::",
+            "revocation::",
+        ],
+    },
+];
 
 const FLOODS: &[Tests] = &[Tests {
     package: "gateway",
@@ -111,6 +130,9 @@ const OUTAGES: &[Tests] = &[Tests {
         // These tests wait for up to a minute.
         "cli_slow_stops::",
         "once::a_held_lock_or_an_absent_cell_",
+        // These tests damage and replace the data of nodes, which takes much CPU time.
+        "disks::",
+        "survival::",
     ],
 }];
 
@@ -314,7 +336,7 @@ impl Part {
             Part::Lint => lint::check(variables),
             Part::Versions => versions::check(Servers::Fences, shipped, variables),
             Part::Backends => times::step("other backends and failovers", || run(BACKENDS)),
-            Part::Operations => times::step("the gateway's commands", || run(OPERATIONS)),
+            Part::Operations => times::step("operating gateways and cells", || run(OPERATIONS)),
             Part::Models => {
                 let all = build_simulated(&[], variables)?;
                 let long = all.only(|program| !SHORT_SEARCHES.contains(&&*program.selector));
