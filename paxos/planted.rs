@@ -160,7 +160,7 @@ CampaignUnanswered in Election::evaluate {
 } => { true }
 
 CampaignAgainstHappy in Election::evaluate {
-    self.pongs.values().all(|pong| !pong.happy)
+    self.answers().all(|pong| !pong.happy)
 } => { true }
 
 ConfirmAfterStop in Leader::confirm { core.acceptor.log().stop().is_some() } => { false }

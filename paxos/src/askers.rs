@@ -59,6 +59,13 @@ impl Learners {
         }
     }
 
+    /// Does not count `micros` of a process stall as the learners' silence.
+    pub(crate) fn forgive_stall(&mut self, micros: u64) {
+        for (_, heard) in self.0.values_mut() {
+            *heard = heard.plus_micros(micros);
+        }
+    }
+
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.0.remove(&node);
     }

@@ -35,7 +35,7 @@ use std::collections::BTreeMap;
 
 use crate::core::Core;
 use crate::leader::Leader;
-use crate::message::{Body, Entries, Fetch, Learn, Learned, Prepare, Promise};
+use crate::message::{Body, Entries, Fetch, Learn, Learned, Pong, Prepare, Promise};
 use crate::types::{Ballot, NodeId, Slot, Time};
 
 /// The state of a replica that is running Paxos phase 1 to become the leader.
@@ -106,9 +106,22 @@ impl Candidate {
         if !counts || promise.accepted >= self.ballot || promise.decided > promise.end {
             return None;
         }
+        // A repeated promise is no progress: a candidate that reaches only a minority must give up,
+        // because that minority refuses other campaigns meanwhile.
+        if !self.promises.contains_key(&from) {
+            self.last_progress = core.now;
+        }
         self.promises.insert(from, promise);
-        self.last_progress = core.now;
         self.choose(core)
+    }
+
+    /// Keeps waiting while a peer reports that it is writing its promise. The peer's disk timeout
+    /// bounds that.
+    pub(crate) fn on_pong(&mut self, core: &Core, from: NodeId, pong: Pong) {
+        let is_awaited = self.fetching.is_none() && !self.promises.contains_key(&from);
+        if is_awaited && pong.promised == self.ballot && pong.can_vote {
+            self.last_progress = core.now;
+        }
     }
 
     pub(crate) fn on_entries(
@@ -182,6 +195,7 @@ impl Candidate {
                 ballot: self.ballot,
             }));
             self.send_fetch(core);
+            core.wants_ping = true;
         }
         true
     }
@@ -192,7 +206,7 @@ impl Candidate {
     fn is_patient(&self, core: &Core) -> bool {
         let silent = core.now.micros_since(self.last_progress);
         let own_write = !self.prepared && core.acceptor.durable().is_writing();
-        own_write || silent <= 2 * core.timing.leader_timeout_micros
+        own_write || silent <= 2 * core.patience()
     }
 
     fn choose(&mut self, core: &mut Core) -> Option<Leader> {

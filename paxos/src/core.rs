@@ -7,8 +7,9 @@ use crate::askers::{Learners, Loads};
 use crate::interface::{Config, Output, Role, Timing};
 use crate::limits::APPLY_ENTRIES_MAX;
 use crate::membership::Membership;
-use crate::message::{Body, Message};
+use crate::message::{Body, Message, Ping, Pong};
 use crate::quorum::Quorum;
+use crate::round_trips::RoundTrips;
 use crate::stored::Recovered;
 use crate::types::{Epoch, NodeId, Time};
 
@@ -30,6 +31,11 @@ pub(crate) struct Core {
     /// Whether this node must let its peers elect a leader without its promise, because it cannot
     /// read a decided entry: see `Learning::leaves_the_lead`.
     pub(crate) leaves_the_lead: bool,
+    pub(crate) trips: RoundTrips,
+    /// When the last ping was sent.
+    pub(crate) pinged: Time,
+    /// Whether a new measurement is needed, for example because a request is overdue.
+    pub(crate) wants_ping: bool,
     outputs: VecDeque<Output>,
     announced: Role,
 }
@@ -50,6 +56,9 @@ impl Core {
             loads: Loads::default(),
             learners: Learners::default(),
             leaves_the_lead: false,
+            trips: RoundTrips::default(),
+            pinged: now,
+            wants_ping: false,
             outputs: VecDeque::new(),
             announced: Role::Follower { leader: None },
         }
@@ -78,6 +87,7 @@ impl Core {
     pub(crate) fn set_membership(&mut self, membership: Membership) {
         self.quorum = Quorum::of(&membership);
         self.peers = others(&membership, self.node);
+        self.trips.keep(&self.peers);
         for member in &membership.members {
             self.learners.forget(*member);
         }
@@ -104,6 +114,40 @@ impl Core {
         for index in 0..self.peers.len() {
             self.send(self.peers[index], body.clone());
         }
+    }
+
+    /// Returns how long to wait for a quorum, in microseconds.
+    pub(crate) fn patience(&self) -> u64 {
+        self.trips.patience(&self.timing)
+    }
+
+    /// Returns how long to wait for an answer from `node`, in microseconds.
+    pub(crate) fn patience_with(&self, node: NodeId) -> u64 {
+        self.trips.patience_with(&self.timing, self.now, node)
+    }
+
+    pub(crate) fn ping(&mut self) {
+        (self.pinged, self.wants_ping) = (self.now, false);
+        for node in Vec::from_iter(self.measured()) {
+            self.send(node, Body::Ping(Ping { round: self.now.0 }));
+        }
+    }
+
+    pub(crate) fn ping_answered(&mut self, from: NodeId, pong: Pong) {
+        if self.measured().any(|node| node == from) {
+            let needed = self.quorum.peers_needed();
+            self.trips
+                .answered(&self.timing, self.now, (from, pong), needed);
+        }
+    }
+
+    /// Returns the nodes to ping: the peers, and also the seeds while this node is not a member.
+    fn measured(&self) -> impl Iterator<Item = NodeId> {
+        let is_extra = |seed: &&NodeId| !self.is_member() && !self.peers.contains(seed);
+        self.peers
+            .iter()
+            .chain(self.seeds.iter().filter(is_extra))
+            .copied()
     }
 
     /// Sends a message once the current in-memory state is durable.

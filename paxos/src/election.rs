@@ -7,6 +7,7 @@
 //!
 //! The timeout for a leader adapts. By default it is 0.5 s, and shrinks to 0.25 s over a minute in
 //! which no gap between the leader's messages exceeds 0.125 s. One longer gap restores all of it.
+//! While the quorum answers late, its round trip sets the timeout: see `round_trips.rs`.
 //!
 //! A replica skips the timeout in two cases: its driver reports that the leader's process has
 //! ended, or a leader that is shutting down asks the replica to campaign.
@@ -17,7 +18,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::Core;
-use crate::message::{Body, Ping, Pong};
+use crate::message::Pong;
 use crate::types::{Ballot, NodeId, Time};
 
 /// A replica's knowledge of the leader, and its progress towards a campaign.
@@ -31,16 +32,11 @@ pub(crate) struct Election {
     calm_since: Time,
     /// The highest round number of any ballot that this replica has seen.
     highest_round: u64,
-    round: u64,
-    /// How long to wait for the answers to a round of election pings. Grows if answers have arrived
-    /// too late.
-    round_micros: u64,
-    /// Whether an answer to an election ping arrived after its round had ended.
-    late: bool,
-    /// Whether a round of election pings is in flight, so that the collected answers are current.
-    asking: bool,
+    /// When this replica began to ask for an election. Answers to earlier pings are outdated.
+    asking_since: Option<Time>,
     round_ends: Time,
-    pongs: BTreeMap<NodeId, Pong>,
+    /// Each peer's latest answer, and when it arrived.
+    pongs: BTreeMap<NodeId, (Pong, Time)>,
     /// Peers whose processes have ended since a leader was heard: they will not answer.
     ended: BTreeSet<NodeId>,
     campaign_at: Option<Time>,
@@ -55,10 +51,7 @@ impl Election {
             heard: None,
             calm_since: now,
             highest_round: 0,
-            round: 0,
-            round_micros: 0,
-            late: false,
-            asking: false,
+            asking_since: None,
             round_ends: now,
             pongs: BTreeMap::new(),
             ended: BTreeSet::new(),
@@ -84,6 +77,9 @@ impl Election {
     /// Returns how long a leader that was last heard at `heard` may stay silent, in microseconds.
     fn timeout(&self, core: &Core, heard: Time) -> u64 {
         let (longest, enough) = (core.timing.leader_timeout_micros, core.timing.calm_micros);
+        if core.patience() > longest {
+            return core.patience();
+        }
         let calm = heard.micros_since(self.calm_since).min(enough);
         let earned = calm.saturating_mul(longest / 2).checked_div(enough);
         (longest - earned.unwrap_or(0)).max(shortest_timeout(core).min(longest))
@@ -95,7 +91,6 @@ impl Election {
         if !self.heard.replace(core.now).is_some_and(is_calm) {
             self.calm_since = core.now;
         }
-        self.round_micros = 0;
         self.ended.clear();
         self.leader = leader.or(self.leader);
         self.stop_asking();
@@ -122,7 +117,7 @@ impl Election {
     }
 
     fn stop_asking(&mut self) {
-        self.asking = false;
+        self.asking_since = None;
         self.pongs.clear();
         self.campaign_at = None;
     }
@@ -152,12 +147,16 @@ impl Election {
 
     pub(crate) fn on_pong(&mut self, core: &Core, from: NodeId, pong: Pong) {
         self.saw_ballot(pong.promised);
-        self.late |= pong.round < self.round;
-        if pong.round != self.round || !self.asking {
+        let sent = Time(pong.round);
+        let trip = core.now.micros_since(sent);
+        let previous = self.pongs.get(&from).map(|(pong, _)| Time(pong.round));
+        let earliest = previous.or(self.asking_since);
+        let is_current = earliest.is_some_and(|earliest| (earliest..=core.now).contains(&sent));
+        if !is_current || trip > core.timing.longest_patience() {
             return;
         }
         self.ended.remove(&from);
-        self.pongs.insert(from, pong);
+        self.pongs.insert(from, (pong, core.now));
         let is_known = |peer| self.pongs.contains_key(peer) || self.ended.contains(peer);
         if core.peers.iter().all(is_known) {
             self.evaluate(core);
@@ -192,38 +191,41 @@ impl Election {
     }
 
     fn begin_round(&mut self, core: &mut Core) {
-        let timing = &core.timing;
-        // Between distant nodes, a ping's answer may take longer than a round of pings lasts.
-        // Lengthen the rounds then, or no leader would ever be elected.
-        let longer = self.round_micros << u32::from(std::mem::take(&mut self.late));
-        self.round_micros = longer.min(timing.leader_timeout_micros);
-        self.round_micros = self.round_micros.max(timing.round_micros);
-        self.round += 1;
-        self.asking = true;
-        self.pongs.clear();
-        self.round_ends = core.now.plus_micros(self.round_micros);
-        core.send_to_all(&Body::Ping(Ping { round: self.round }));
+        self.asking_since.get_or_insert(core.now);
+        // Slow peers answer in different rounds, so an answer must wait for the others.
+        let is_slow = core.patience() > core.timing.leader_timeout_micros;
+        self.pongs.retain(|_, (pong, arrived)| {
+            let age = core.now.micros_since(*arrived);
+            age < core.patience() && (is_slow || age < 2 * arrived.micros_since(Time(pong.round)))
+        });
+        self.round_ends = core.now.plus_micros(core.timing.round_micros);
+        core.ping();
+    }
+
+    fn answers(&self) -> impl Iterator<Item = &Pong> {
+        self.pongs.values().map(|(pong, _)| pong)
     }
 
     fn somebody_has_a_better_log(&self, core: &Core) -> bool {
         let own = (core.acceptor.accepted(), core.acceptor.log().end());
-        let mut logs = self.pongs.values().map(|pong| (pong.accepted, pong.end));
+        let mut logs = self.answers().map(|pong| (pong.accepted, pong.end));
         logs.any(|log| log > own)
     }
 
     /// Schedules a campaign for leadership if the answers to the current pings allow one, and
     /// cancels it if not.
     fn evaluate(&mut self, core: &Core) {
-        let able = 1 + self.pongs.values().filter(|pong| pong.can_vote).count();
-        let unhappy = self.pongs.values().all(|pong| !pong.happy);
+        let able = 1 + self.answers().filter(|pong| pong.can_vote).count();
+        let unhappy = self.answers().all(|pong| !pong.happy);
         // Election needs a prepare quorum, and leading needs an accept quorum.
         let enough = core.quorum.is_prepared_by(able) && core.quorum.is_accepted_by(able);
-        if self.asking && unhappy && core.can_vote() && enough {
+        if self.asking_since.is_some() && unhappy && core.can_vote() && enough {
             let mut delay = self.jitter.below(core.timing.jitter_micros);
             if self.somebody_has_a_better_log(core) {
                 // Delay the campaign in favour of the peer with the better log: it could lead at
                 // once, while this replica would have to fetch entries.
                 delay += core.timing.round_micros + core.timing.jitter_micros;
+                delay += (core.patience() - core.timing.leader_timeout_micros) / 2;
             }
             self.campaign_at.get_or_insert(core.now.plus_micros(delay));
         } else {

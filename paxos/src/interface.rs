@@ -6,11 +6,11 @@ use thiserror::Error;
 
 use bytes::Bytes;
 
-use crate::limits::{LEARNER_LAG_MAX, PAYLOAD_BYTES_MAX};
+use crate::limits::{LEARNER_LAG_MAX, PATIENCE_TIMEOUTS_MAX, PAYLOAD_BYTES_MAX};
 use crate::membership::{Membership, MembershipError};
 use crate::message::Message;
 use crate::stored::{Recovered, SnapshotMeta, WriteBatch};
-use crate::types::{Ballot, ConfirmNumber, Entry, Epoch, LoadId, NodeId, PersistId, Slot};
+use crate::types::{Ballot, ConfirmNumber, Entry, Epoch, LoadId, NodeId, PersistId, Slot, Time};
 use crate::validate::is_whole;
 
 /// The configuration of a Paxos replica.
@@ -32,12 +32,12 @@ pub struct Timing {
     pub heartbeat_micros: u64,
     /// A follower that has not heard its leader for this long starts an election, or after as
     /// little as half of it if the leader has long been punctual. A leader that has not heard a
-    /// quorum for this long steps down.
+    /// quorum for this long steps down. Both wait longer while the quorum answers late.
     pub leader_timeout_micros: u64,
     /// A follower's leader timeout shrinks to half after the leader's messages have had no long gap
     /// for this long; 0 keeps the timeout fixed.
     pub calm_micros: u64,
-    /// How long a replica without a leader waits for the answers to its pings.
+    /// The interval between the pings of a replica that has no leader, or a slow quorum.
     pub round_micros: u64,
     /// The longest random delay before a replica campaigns for leadership.
     pub jitter_micros: u64,
@@ -273,6 +273,18 @@ pub struct PeerStatus {
     pub silent_micros: u64,
 }
 
+/// A peer's answer to a ping.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerAnswer {
+    /// When the answer arrived.
+    pub at: Time,
+    pub round_trip_micros: u64,
+    /// Whether the peer was a leader or a candidate, or heard one.
+    pub happy: bool,
+    /// Whether the peer's disk was responsive and intact.
+    pub can_vote: bool,
+}
+
 /// Why a proposal was refused. A refused proposal never takes effect.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum ProposeError {
@@ -357,6 +369,13 @@ impl Config {
 }
 
 impl Timing {
+    /// Returns the longest wait for a slow quorum, in microseconds.
+    #[must_use]
+    pub fn longest_patience(&self) -> u64 {
+        self.leader_timeout_micros
+            .saturating_mul(PATIENCE_TIMEOUTS_MAX)
+    }
+
     fn validate(&self) -> Result<(), ConfigError> {
         let positive =
             self.heartbeat_micros > 0 && self.round_micros > 0 && self.disk_timeout_micros > 0;

@@ -7,6 +7,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -145,11 +146,7 @@ impl Leader {
             return Err(ReconfigureError::Unchanged);
         }
         let decided = core.acceptor.log().decided();
-        let earliest = Time(
-            core.now
-                .0
-                .saturating_sub(core.timing.leader_timeout_micros * 2),
-        );
+        let earliest = Time(core.now.0.saturating_sub(core.patience() * 2));
         for node in &next.members {
             if present.contains(*node) {
                 continue;
@@ -203,12 +200,29 @@ impl Leader {
             .min()
     }
 
-    /// Returns the best successor to this leader: the reachable follower that lacks the fewest
-    /// entries, and of several, the one heard last.
-    pub(crate) fn successor(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    /// Returns the best successor to this leader: of the live followers that lack the fewest
+    /// decided entries, the one with the shortest round trip.
+    pub(crate) fn successor(
+        &self,
+        core: &Core,
+        is_reachable: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
         let can_lead = |(node, peer): &(&NodeId, &Progress)| peer.synced && is_reachable(**node);
-        let synced = self.peers.iter().filter(can_lead);
-        let best = synced.max_by_key(|(_, peer)| (peer.persisted, peer.last_heard));
+        let decided = core.acceptor.log().decided();
+        let best = self
+            .peers
+            .iter()
+            .filter(can_lead)
+            .max_by_key(|(node, peer)| {
+                let trip = core.trips.usual(**node).unwrap_or(core.patience());
+                let delay = Reverse(trip.saturating_add(overdue_micros(core, peer)));
+                (
+                    self.may_be_live(core, peer),
+                    peer.persisted.min(decided),
+                    delay,
+                    peer.persisted,
+                )
+            });
         best.map(|(node, _)| *node)
     }
 
@@ -240,7 +254,8 @@ impl Leader {
             };
             progress.retry();
             let far_behind = progress.next < core.acceptor.log().first();
-            if !std::mem::take(&mut progress.sent_lately) {
+            // A follower with a slow disk answers entries late, but a heartbeat at once.
+            if !std::mem::take(&mut progress.sent_lately) || overdue_micros(core, progress) > 0 {
                 self.send_heartbeat(core, peer);
             }
             if far_behind {
@@ -257,7 +272,7 @@ impl Leader {
 
     fn may_be_live(&self, core: &Core, peer: &Progress) -> bool {
         let silent = core.now.micros_since(peer.last_heard.max(self.forgiven_at));
-        silent <= core.timing.leader_timeout_micros
+        silent <= core.patience()
     }
 
     pub(crate) fn on_accepted(&mut self, core: &mut Core, from: NodeId, accepted: Accepted) {
@@ -304,6 +319,8 @@ impl Leader {
                 }
                 if !progress.synced {
                     progress.came_under(received);
+                    // In a rolling restart, this follower may soon be needed as the successor.
+                    core.wants_ping = true;
                 }
                 progress.heard(received, settled, accepted.gap);
             }
@@ -436,4 +453,10 @@ impl Leader {
         }
         any
     }
+}
+
+/// Returns by how much a follower's silence exceeds the two heartbeats that are normal.
+fn overdue_micros(core: &Core, follower: &Progress) -> u64 {
+    let silent = core.now.micros_since(follower.last_heard);
+    silent.saturating_sub(2 * core.timing.heartbeat_micros)
 }

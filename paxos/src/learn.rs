@@ -10,7 +10,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::Core;
 use crate::limits::{OPEN_SLOTS_MAX, REPAIRS_MAX};
@@ -25,6 +25,8 @@ use crate::types::{Entry, NodeId, Slot, Time};
 #[cfg_attr(not(feature = "model"), derive(Hash))]
 pub(crate) struct Learning {
     asked: Option<Asked>,
+    /// The peers whose last request has timed out, each with the time of that request.
+    overdue: BTreeMap<NodeId, Time>,
     /// The peer to ask for missing entries next, if one has announced that it has them.
     helper: Option<NodeId>,
     /// When this non-voting node last switched to another peer for fetching the log.
@@ -56,8 +58,8 @@ struct Asked {
     at: Time,
 }
 
-/// A record of a peer's failure to supply data, for which the peer is avoided during one leader
-/// timeout.
+/// A record of a peer's failure to supply data, for which the peer is avoided as long as a
+/// quorum is awaited.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Mark<T> {
     against: T,
@@ -66,7 +68,7 @@ struct Mark<T> {
 
 impl<T> Mark<T> {
     fn new(core: &Core, against: T) -> Mark<T> {
-        let expires = core.now.plus_micros(core.timing.leader_timeout_micros);
+        let expires = core.now.plus_micros(core.patience());
         Mark { against, expires }
     }
 
@@ -83,6 +85,7 @@ impl Learning {
     pub(crate) fn new(now: Time, end: Slot) -> Learning {
         Learning {
             asked: None,
+            overdue: BTreeMap::new(),
             helper: None,
             turned_at: now,
             unhelpful: None,
@@ -144,6 +147,7 @@ impl Learning {
     }
 
     pub(crate) fn on_learned(&mut self, core: &mut Core, from: NodeId, learned: Learned) {
+        self.measure_if_overdue(core, from);
         let Some(asked) = self.asked.filter(|asked| asked.node == from) else {
             return;
         };
@@ -177,6 +181,7 @@ impl Learning {
     }
 
     pub(crate) fn on_offer(&mut self, core: &mut Core, from: NodeId, offer: Offer) {
+        self.measure_if_overdue(core, from);
         let asked = self.asked.take_if(|asked| asked.node == from);
         let decided = core.acceptor.log().decided();
         let newer = offer.meta.slot > decided;
@@ -267,7 +272,7 @@ impl Learning {
 
     pub(crate) fn next_timer(&self, core: &Core) -> Option<Time> {
         if let Some(asked) = self.asked {
-            return Some(asked.at.plus_micros(core.timing.leader_timeout_micros));
+            return Some(asked.at.plus_micros(core.patience_with(asked.node)));
         }
         if let Some(transfer) = &self.transfer {
             return Some(transfer.next_timer(core));
@@ -278,10 +283,11 @@ impl Learning {
     /// Asks another peer for missing entries if a request has timed out. A non-voting node also
     /// polls for new entries periodically.
     pub(crate) fn tick(&mut self, core: &mut Core) {
-        let patience = core.timing.leader_timeout_micros;
         if let Some(asked) = self.asked
-            && core.now.micros_since(asked.at) >= patience
+            && core.now.micros_since(asked.at) >= core.patience_with(asked.node)
         {
+            core.wants_ping = true;
+            self.overdue.insert(asked.node, asked.at);
             self.asked = None;
             // Forget the peer that timed out, but keep another one that has offered entries
             // meanwhile.
@@ -298,6 +304,12 @@ impl Learning {
         let idle = self.asked.is_none() && self.transfer.is_none();
         if idle && self.needs_help(core) && core.now >= self.next_question {
             self.ask_for_more(core);
+        }
+    }
+
+    fn measure_if_overdue(&mut self, core: &mut Core, from: NodeId) {
+        if let Some(sent) = self.overdue.remove(&from) {
+            core.trips.answered_too_late(sent, core.now);
         }
     }
 
@@ -388,6 +400,7 @@ impl Learning {
             Some(range) => range,
             None => (next, Slot(next.0.saturating_add(OPEN_SLOTS_MAX))),
         };
+        self.overdue.remove(&node);
         self.asked = Some(Asked {
             node,
             first,

@@ -82,6 +82,7 @@ mod quorum;
 mod random;
 mod removal;
 mod replica;
+mod round_trips;
 mod serve;
 #[cfg(feature = "sim")]
 pub mod sim;
@@ -96,8 +97,8 @@ mod types;
 mod validate;
 
 pub use interface::{
-    Config, ConfigError, Input, NotLeader, Output, PeerStatus, ProposeError, ReconfigureError,
-    Role, Status, Timing,
+    Config, ConfigError, Input, NotLeader, Output, PeerAnswer, PeerStatus, ProposeError,
+    ReconfigureError, Role, Status, Timing,
 };
 pub use membership::{Membership, MembershipError, Quorums};
 pub use message::Message;

@@ -72,6 +72,16 @@ pub const MEMBERSHIP_CONTEXT_BYTES_MAX: usize = 4 * 1024;
 /// Most members of a cell.
 pub const MEMBERS_MAX: usize = 9;
 
+/// The longest wait for a slow quorum, in leader timeouts: 5 s by default. A later answer to a ping
+/// does not count towards a campaign.
+pub const PATIENCE_TIMEOUTS_MAX: u64 = 10;
+
+/// How long a measured round trip counts from its ping, in leader timeouts: 8 s by default.
+pub const MEASURED_TIMEOUTS: u64 = 16;
+
+/// Most late round trips that a replica remembers.
+pub const LATE_TRIPS_MAX: usize = 128;
+
 /// Limits that a simulation may lower, so that it reaches them with little work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Bounds {
@@ -107,3 +117,4 @@ const _: () = assert!(MEMBERSHIP_CONTEXT_BYTES_MAX + 1024 <= PAYLOAD_BYTES_MAX);
 const _: () = assert!(WINDOW_SLOTS_MAX < OPEN_SLOTS_MAX);
 const _: () = assert!(INFLIGHT_MESSAGES_MAX > 0 && INFLIGHT_CONFIRMS_MAX > 0);
 const _: () = assert!(MESSAGE_ENTRIES_MAX > 0 && APPLY_ENTRIES_MAX > 0);
+const _: () = assert!(PATIENCE_TIMEOUTS_MAX < MEASURED_TIMEOUTS);

@@ -215,14 +215,14 @@ pub struct Reject {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ping {
-    /// The number of this round of pings. The answer repeats it, so that a late answer is not
-    /// mistaken for a new one.
+    /// The time at which the ping was sent, by its sender's clock. The receiver only repeats it:
+    /// nodes up to version 0.7.0 send a counter.
     pub round: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Pong {
-    /// The round number of the [`Ping`] that this message answers.
+    /// The `round` of the [`Ping`] that this message answers.
     pub round: u64,
     /// The sender's promise, so that a candidate can begin above it.
     pub promised: Ballot,

@@ -32,6 +32,11 @@ impl Quorum {
         nodes >= self.accept
     }
 
+    /// Returns how many peers a member needs for both quorums.
+    pub(crate) fn peers_needed(self) -> usize {
+        self.prepare.max(self.accept).saturating_sub(1)
+    }
+
     /// The highest value that an accept quorum has reached, given one value of every member.
     pub(crate) fn accepted<T: Ord + Copy>(self, mut values: Vec<T>) -> T {
         assert_eq!(values.len(), self.members, "one value of each member");

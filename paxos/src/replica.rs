@@ -14,7 +14,7 @@ use crate::interface::{
 };
 use crate::leader::Leader;
 use crate::learn::Learning;
-use crate::message::{Body, Entries, Fetch, Message, Ping, Pong, Prepare, Reject};
+use crate::message::{Body, Entries, Fetch, Message, Prepare, Reject};
 use crate::removal::Removal;
 use crate::serve;
 use crate::stored::{Recovered, SnapshotMeta};
@@ -23,6 +23,7 @@ use crate::validate::{epoch_of, is_sound};
 
 #[cfg(feature = "model")]
 mod model;
+mod pings;
 #[cfg(test)]
 mod tests;
 
@@ -83,6 +84,7 @@ impl Replica {
             Input::Tick => {}
             Input::Message { from, message } => {
                 let sound = is_sound(self.core.node, from, &message);
+                self.measure(from, &message);
                 if sound && self.is_for_this_epoch(from, &message) {
                     self.on_message(from, message);
                 }
@@ -171,7 +173,10 @@ impl Replica {
             State::Leader(leader) => leader.next_timer(),
         };
         let learning = self.learning.next_timer(&self.core);
-        learning.map_or(role, |learning| learning.min(role))
+        learning
+            .into_iter()
+            .chain(self.next_ping())
+            .fold(role, Time::min)
     }
 
     /// Returns this replica's current role.
@@ -196,12 +201,12 @@ impl Replica {
         }
     }
 
-    /// On a leader that is about to stop, the reachable follower that can lead soonest: see
+    /// On a leader that is about to stop, the nearest follower that is up to date: see
     /// [`Input::TakeOver`].
     #[must_use]
     pub fn successor(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         match &self.state {
-            State::Leader(leader) => leader.successor(is_reachable),
+            State::Leader(leader) => leader.successor(&self.core, is_reachable),
             State::Follower | State::Candidate(_) => None,
         }
     }
@@ -249,12 +254,17 @@ impl Replica {
     }
 
     pub(crate) fn pass_time(&mut self, now: Time) {
-        let stalled = now.micros_since(self.core.now) > self.core.timing.leader_timeout_micros / 2;
+        let passed = now.micros_since(self.core.now);
+        let stalled = passed > self.core.timing.leader_timeout_micros / 2;
         self.core.now = self.core.now.max(now);
+        self.core.trips.pass_time(&self.core.timing, now);
         if stalled {
             self.core.acceptor.durable_mut().forgive_stall(now);
             if let State::Leader(leader) = &mut self.state {
                 leader.forgive_stall(now);
+                self.core
+                    .learners
+                    .forgive_stall(passed.min(self.core.timing.longest_patience()));
             }
         }
     }
@@ -276,6 +286,9 @@ impl Replica {
             self.step_down();
         }
         self.learning.tick(&mut self.core);
+        if self.next_ping().is_some_and(|due| due <= self.core.now) {
+            self.core.ping();
+        }
     }
 
     /// Reports the repair once all damaged entries are replaced and durable.
@@ -393,8 +406,9 @@ impl Replica {
             }
             Body::Fetch(fetch) => self.on_fetch(from, fetch),
             Body::Reject(reject) => self.on_reject(reject),
-            Body::Ping(ping) => self.on_ping(from, ping),
-            Body::Pong(pong) => self.election.on_pong(&self.core, from, pong),
+            // `measure` has answered the ping.
+            Body::Ping(_) => {}
+            Body::Pong(pong) => self.on_pong(from, pong),
         }
     }
 
@@ -502,22 +516,6 @@ impl Replica {
         if rejected {
             self.step_down();
         }
-    }
-
-    fn on_ping(&mut self, from: NodeId, ping: Ping) {
-        let happy = match &self.state {
-            State::Follower => self.election.is_happy(&self.core),
-            State::Candidate(_) | State::Leader(_) => true,
-        };
-        let pong = Pong {
-            round: ping.round,
-            promised: self.core.acceptor.promised(),
-            accepted: self.core.acceptor.accepted(),
-            end: self.core.acceptor.log().end(),
-            happy,
-            can_vote: self.core.can_vote(),
-        };
-        self.core.send(from, Body::Pong(pong));
     }
 
     fn on_persisted(&mut self, id: PersistId) {

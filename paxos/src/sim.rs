@@ -2,7 +2,8 @@
 //!
 //! One seed always gives the same run. First, faults of many kinds occur, as often as the seed
 //! says, while clients propose commands and request leadership checks; then all faults end, and the
-//! cell must elect a leader, decide and bring every node up to date within a bound. The
+//! cell must elect a leader, decide and bring every node up to date within a bound. In some runs it
+//! must then also serve through a long period of slow links, disks or processors. The
 //! [`invariants`] are checked with every step. [`run`] replays a failing seed to log its events.
 //!
 //! The generic parts are public, and the simulation of the whole lock service uses them: [`Dice`],
@@ -34,6 +35,7 @@ mod queue;
 pub mod scenario;
 mod seeded;
 mod shadow;
+mod slow;
 mod starting;
 mod storage;
 mod story;

@@ -99,18 +99,19 @@ impl Transfer {
     }
 
     pub(crate) fn next_timer(&self, core: &Core) -> Time {
-        self.asked_at.plus_micros(core.timing.leader_timeout_micros)
+        self.asked_at.plus_micros(core.patience_with(self.from))
     }
 
     /// Repeats a request for a snapshot chunk after a timeout. Returns whether the transfer should
     /// continue.
     #[must_use]
     pub(crate) fn tick(&mut self, core: &mut Core) -> bool {
-        let timeout = core.timing.leader_timeout_micros;
+        let timeout = core.patience_with(self.from);
         if core.now.micros_since(self.asked_at) < timeout {
             return true;
         }
         self.asked_at = core.now;
+        core.wants_ping = true;
         let complete = self.fetched == Some(self.meta.bytes);
         let stands_still = core.now.micros_since(self.progress_at) > 4 * timeout;
         if self.asked && stands_still {

@@ -276,6 +276,38 @@ fn candidate_gives_up_after_two_idle_timeouts() {
 }
 
 #[test]
+fn repeated_promises_of_a_minority_do_not_extend_a_campaign() {
+    let five = crate::Membership::first((1..=5).map(NodeId)).unwrap();
+    let mut it = Campaign::begin(Recovered::fresh(five));
+    assert!(!it.promised(2, promise(0, 0, 0)));
+    assert!(it.tick_after(2 * timing().leader_timeout_micros));
+    assert!(!it.promised(2, promise(0, 0, 0)));
+    assert!(!it.tick_after(timing().heartbeat_micros));
+}
+
+#[test]
+fn candidate_waits_only_for_a_working_disk_that_writes_its_promise() {
+    for (promised, can_vote, waits) in [
+        (own(), true, true),
+        (own(), false, false),
+        (ballot(1), true, false),
+    ] {
+        let mut it = Campaign::begin(recovered(Vec::new(), 1));
+        assert!(it.tick_after(2 * timing().leader_timeout_micros));
+        let pong = Pong {
+            round: it.core.now.0,
+            promised,
+            accepted: ballot(1),
+            end: Slot::NONE,
+            happy: true,
+            can_vote,
+        };
+        it.candidate.on_pong(&it.core, NodeId(2), pong);
+        assert_eq!(it.tick_after(timing().heartbeat_micros), waits);
+    }
+}
+
+#[test]
 fn candidate_waits_for_its_own_slow_disk() {
     let mut core = core(recovered(Vec::new(), 1));
     let mut candidate = Candidate::begin(&mut core, own());

@@ -2,16 +2,19 @@
 
 use super::*;
 use crate::membership::{Membership, Quorums};
+use crate::message::{Body, Ping};
 use crate::stored::Recovered;
 use crate::testing::{OWN, ballot, ballot_of, commands, core, recovered, sent, timing};
 use crate::types::Slot;
 
 const SEED: u64 = 7;
 
+/// The clock starts far from 0, where timers of all kinds would be due at once.
+const START: Time = Time(1_000_000);
+
 fn start(recovered: Recovered) -> (Core, Election) {
     let mut core = core(recovered);
-    // Start the clock far from 0, where timers of all kinds would be due at once.
-    core.now = Time(1_000_000);
+    core.now = START;
     let election = Election::new(core.now, SEED);
     (core, election)
 }
@@ -28,7 +31,7 @@ fn asking() -> (Core, Election) {
 /// ahead of this node's.
 fn answer() -> Pong {
     Pong {
-        round: 1,
+        round: START.0,
         promised: ballot(1),
         accepted: ballot(1),
         end: Slot(3),
@@ -89,7 +92,7 @@ fn follower_sends_no_pings_before_the_timeout() {
     later(&mut core, 1);
     assert!(!election.is_happy(&core) && !election.tick(&mut core));
     assert_eq!(election.leader(), None);
-    let ping = Body::Ping(Ping { round: 1 });
+    let ping = Body::Ping(Ping { round: core.now.0 });
     assert_eq!(sent(&mut core), [(2, ping.clone()), (3, ping)]);
     let ends = core.now.plus_micros(timing().round_micros);
     assert_eq!(election.next_timer(&core), ends);
@@ -137,7 +140,7 @@ fn ended_leader_is_neither_awaited_nor_pinged() {
     election.heard(&core, Some(NodeId(2)));
     election.peer_ended(core.now, NodeId(2));
     assert!(!election.is_happy(&core) && !election.tick(&mut core));
-    let ping = Body::Ping(Ping { round: 1 });
+    let ping = Body::Ping(Ping { round: core.now.0 });
     assert_eq!(sent(&mut core), [(2, ping.clone()), (3, ping)]);
     election.on_pong(&core, NodeId(3), answer());
     assert!(election.campaign_at.is_some(), "all have answered who can");
@@ -181,7 +184,7 @@ fn no_campaign_without_answers_or_with_a_happy_peer() {
 #[test]
 fn leader_is_elected_despite_slow_answers() {
     let (mut core, mut election) = start(recovered(commands(1..=3, 1), 1));
-    let distance = timing().leader_timeout_micros / 2;
+    let distance = timing().leader_timeout_micros * 4;
     assert!(distance > timing().round_micros);
     let begin = core.now;
     let mut answers = std::collections::VecDeque::new();
@@ -241,7 +244,7 @@ fn later_round_can_cancel_a_planned_campaign() {
     later(&mut core, timing().round_micros);
     assert!(!election.tick(&mut core), "the second round begins");
     let happy = Pong {
-        round: 2,
+        round: core.now.0,
         happy: true,
         ..answer()
     };

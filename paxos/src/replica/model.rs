@@ -51,8 +51,8 @@ impl Replica {
 }
 
 /// Hashes the state that determines the replica's behaviour while time stands still and the checker
-/// triggers campaigns. Omits the election and the last report to the driver. Outputs must be
-/// drained.
+/// triggers campaigns. Omits the election, the round trips and the last report to the driver.
+/// Outputs must be drained.
 impl Hash for Replica {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let core = &self.core;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::*;
 use crate::interface::Timing;
 use crate::membership::Membership;
-use crate::message::{Accept, Accepted, Behind, Learned, Offer, Promise, SyncState};
+use crate::message::{Accept, Accepted, Behind, Learned, Offer, Ping, Promise, SyncState};
 use crate::testing::{
     OWN, ballot, ballot_of, commands, membership, recovered, snapshot, stop, timing,
 };
@@ -397,7 +397,7 @@ fn only_followers_without_a_vote_are_learners() {
 }
 
 #[test]
-fn non_member_only_learns() {
+fn non_member_only_learns_and_measures() {
     let others = Membership::first((2..=4).map(NodeId)).expect("three nodes");
     let mut replica = replica(Recovered::fresh(others));
     let mut questions = 0;
@@ -406,8 +406,10 @@ fn non_member_only_learns() {
         replica.handle(later, Input::Tick);
         while let Some(output) = replica.poll_output() {
             if let Output::Send { message, .. } = output {
-                assert!(matches!(message.body, Body::Learn(_)), "{message:?}");
-                questions += 1;
+                match message.body {
+                    Body::Learn(_) => questions += 1,
+                    body => assert!(matches!(body, Body::Ping(_)), "{body:?}"),
+                }
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The simulated cell: its nodes and network, and a run's two phases, faults and then recovery.
+//! The simulated cell: its nodes and network, and a run's phases of faults and recovery.
 
 use crate::membership::{Membership, Quorums};
 use crate::sim::coverage::Check;
@@ -11,12 +11,16 @@ use crate::sim::node::Node;
 use crate::sim::observe::Seen;
 use crate::sim::plan::Plan;
 use crate::sim::queue::Queue;
+use crate::sim::slow::Slowness;
 use crate::sim::story::{Story, TraceHash};
 use crate::sim::{Options, Report};
-use crate::types::{Epoch, NodeId, Slot};
+use crate::types::{Ballot, Epoch, NodeId, Slot};
 
 /// Commands that are proposed after all faults, to see that the cell serves.
 const LAST_COMMANDS: u64 = 20;
+
+/// The share of the runs that end with a slow period.
+const SLOW_SHARE: f64 = 0.2;
 
 /// A limit on the events of one simulation run, higher than any correct run reaches.
 const EVENTS_MAX: u32 = 5_000_000;
@@ -42,6 +46,7 @@ pub(super) struct Cluster {
     pub(super) seen: Seen,
     /// Faults have ended, and [`Cluster::recover`] controls the load.
     pub(super) healed: bool,
+    pub(super) slowness: Slowness,
     queue: Queue<Event>,
 }
 
@@ -82,6 +87,7 @@ impl Cluster {
             sole_candidate: None,
             seen: Seen::default(),
             healed: false,
+            slowness: Slowness::default(),
             queue: Queue::default(),
         }
     }
@@ -96,6 +102,9 @@ impl Cluster {
         self.healed = true;
         self.heal()?;
         self.recover()?;
+        if self.dice.chance(SLOW_SHARE) {
+            self.run_slow_period()?;
+        }
         self.report.decided = self.invariants.one_value.count();
         self.report.simulated_micros = self.now;
         self.report.trace_hash = self.trace.value();
@@ -155,9 +164,7 @@ impl Cluster {
             if served(self) {
                 pause = pause.max(recovery::entry_micros(&self.plan));
             }
-            let pause = self.now + pause;
-            self.run_until(pause, |_| false)?;
-            self.now = self.now.max(pause);
+            self.run_for(pause)?;
         }
         self.report.recovery_micros = self.now - healed;
         self.invariants.coverage.check(Check::Recovery);
@@ -194,7 +201,7 @@ impl Cluster {
     }
 
     /// Describes the state of each node, for error messages.
-    fn how_it_is(&self) -> String {
+    pub(super) fn how_it_is(&self) -> String {
         let present = self.invariants.epochs.newest();
         let mut how = format!("{:?} of {}", present.members, present.epoch);
         for node in self
@@ -242,6 +249,20 @@ impl Cluster {
             self.happen(event)?;
         }
         Ok(true)
+    }
+
+    pub(super) fn run_for(&mut self, micros: u64) -> Result<(), Violation> {
+        let end = self.now + micros;
+        self.run_until(end, |_| false)?;
+        self.now = end;
+        Ok(())
+    }
+
+    /// Returns the established leader with the highest ballot.
+    pub(super) fn leader(&self) -> Option<(usize, Ballot)> {
+        let nodes = self.nodes.iter().enumerate();
+        let leaders = nodes.filter_map(|(index, node)| Some((index, node.established()?)));
+        leaders.max_by_key(|(_, ballot)| *ballot)
     }
 
     pub(super) fn schedule(&mut self, at: u64, event: Event) {

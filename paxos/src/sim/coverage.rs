@@ -35,6 +35,9 @@ counted! {
     Encoding = "messages survive their encoding",
     Recovery = "after faults stop a leader exists within a bound and serves",
     UpToDate = "after faults stop every node gets up to date within a bound",
+    SlowCell = "a slow cell keeps one leader that serves",
+    SlowJoin = "a slow cell replaces a member",
+    FastFailover = "a failover is fast after a slow period or an outage",
 }
 
 counted! {

@@ -32,7 +32,8 @@ impl Cluster {
         self.invariants
             .on_batch(id, &self.nodes[node].shadow, &batch)?;
         let (storage, mean) = (&mut self.nodes[node].storage, self.plan.disk_micros);
-        let delay = storage.write_delay(&mut self.dice, self.now, mean);
+        let delay =
+            storage.write_delay(&mut self.dice, self.now, mean) + self.slowness.of(node).sync;
         let written = Event::Written {
             node,
             boot,

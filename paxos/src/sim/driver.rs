@@ -234,15 +234,21 @@ impl Cluster {
         if self.sole_candidate.is_some_and(|sole| sole != node) && observe::is_ping(&message) {
             return Ok(());
         }
+        let delay = self
+            .slowness
+            .of(node)
+            .link
+            .max(self.slowness.of(receiver).link);
         let coverage = &mut self.report.coverage;
         let arrivals = self.network.arrivals(
             &mut self.dice,
             &self.plan.links,
-            self.now,
+            self.now + delay,
             (node, receiver),
             |fault| coverage.fault(fault),
         );
-        let times = arrivals.times();
+        let is_lost = self.dice.chance(self.slowness.loss);
+        let times = if is_lost { &[] } else { arrivals.times() };
         self.report.lost += u64::from(times.is_empty());
         self.story.step(self.now, || {
             let fate = if times.is_empty() { " (lost)" } else { "" };

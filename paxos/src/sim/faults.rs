@@ -272,7 +272,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn pause(&mut self, node: usize, until: u64) {
+    pub(super) fn pause(&mut self, node: usize, until: u64) {
         self.nodes[node].paused_until = until;
         self.schedule(until, Event::Wake { node });
     }

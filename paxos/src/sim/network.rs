@@ -174,7 +174,8 @@ impl Network {
             return arrivals;
         }
         if healed {
-            link.last_arrival = link.last_arrival.max(now + HEALTHY_DELAY_MICROS);
+            let earliest = link.last_arrival.max(link.congested_until);
+            link.last_arrival = earliest.max(now + HEALTHY_DELAY_MICROS);
             arrivals.add(link.last_arrival);
             return arrivals;
         }

@@ -10,7 +10,7 @@ use crate::sim::machine::Machine;
 use crate::sim::shadow::Shadow;
 use crate::sim::storage::Storage;
 use crate::stored::WriteBatch;
-use crate::types::{NodeId, PersistId, Time};
+use crate::types::{Ballot, NodeId, PersistId, Time};
 
 /// A simulated node, whether running or down.
 pub(super) struct Node {
@@ -152,6 +152,17 @@ impl Node {
 
     pub(super) fn leads(&self) -> bool {
         matches!(self.role, Role::Leader { .. })
+    }
+
+    /// Returns the ballot of this node's leadership, if that is established.
+    pub(super) fn established(&self) -> Option<Ballot> {
+        match self.role {
+            Role::Leader {
+                leadership,
+                established: true,
+            } => Some(leadership),
+            _ => None,
+        }
     }
 
     pub(super) fn is_writing(&self, id: PersistId) -> bool {

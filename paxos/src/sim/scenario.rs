@@ -196,10 +196,7 @@ impl Scenario {
     ///
     /// If an invariant was broken.
     pub fn run_for(&mut self, micros: u64) -> Outcome<()> {
-        let end = self.cluster.now + micros;
-        self.cluster.run_until(end, |_| false)?;
-        self.cluster.now = end;
-        Ok(())
+        self.cluster.run_for(micros)
     }
 
     /// Runs until `node` reaches `moment`, for at most `micros`. Returns whether it did.
@@ -221,7 +218,7 @@ impl Scenario {
     pub fn run_to_leader(&mut self, leader: usize, micros: u64) -> Outcome<bool> {
         let end = self.cluster.now + micros;
         self.cluster
-            .run_until(end, |cluster| established(cluster, leader).is_some())
+            .run_until(end, |cluster| cluster.nodes[leader].established().is_some())
     }
 
     /// Returns how many log slots the simulated cell has decided.
@@ -240,19 +237,7 @@ impl Scenario {
     /// The leader with the highest ballot, if that leadership is established.
     #[must_use]
     pub fn leader(&self) -> Option<(usize, Ballot)> {
-        let nodes = 0..self.cluster.nodes.len();
-        let leaders = nodes.filter_map(|node| Some((node, established(&self.cluster, node)?)));
-        leaders.max_by_key(|(_, ballot)| *ballot)
-    }
-}
-
-fn established(cluster: &Cluster, node: usize) -> Option<Ballot> {
-    match cluster.nodes[node].role {
-        Role::Leader {
-            leadership,
-            established: true,
-        } => Some(leadership),
-        _ => None,
+        self.cluster.leader()
     }
 }
 
@@ -275,13 +260,13 @@ fn is_at(cluster: &Cluster, node: usize, moment: Moment) -> bool {
             role == Role::Candidate && promised
         }
         Moment::Fetching => sent(Kind::Fetch),
-        Moment::Leads => leads && established(cluster, node).is_none(),
+        Moment::Leads => leads && cluster.nodes[node].established().is_none(),
         Moment::Syncing => sent(Kind::Sync),
-        Moment::Established => established(cluster, node).is_some(),
-        Moment::Replicating => established(cluster, node).is_some() && sent(Kind::Entries),
-        Moment::Writing => established(cluster, node).is_some() && writes,
+        Moment::Established => cluster.nodes[node].established().is_some(),
+        Moment::Replicating => cluster.nodes[node].established().is_some() && sent(Kind::Entries),
+        Moment::Writing => cluster.nodes[node].established().is_some() && writes,
         Moment::Confirming => {
-            established(cluster, node).is_some() && !cluster.nodes[node].questions.is_empty()
+            cluster.nodes[node].established().is_some() && !cluster.nodes[node].questions.is_empty()
         }
         Moment::Stopping => sent(Kind::Stop),
         Moment::StopDecided => {
