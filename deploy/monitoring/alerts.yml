@@ -10,11 +10,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/operate/cell.md#loss-of-a-majority
+          runbook_url: docs/operate/cell.md#the-cell-has-no-leader
           summary: Cell {{ $labels.cell }} has no leader, so it grants and renews nothing
           description: >-
-            Fewer than a majority of its nodes run and reach each other. `lockd status` asks each of
-            them.
+            Too few of its nodes run and answer each other in time. `lockd status` and the nodes'
+            logs say why.
       - alert: LockdCellDown
         expr: >-
           max without (instance, pod) (up{job="lockd"}) == 0

@@ -52,7 +52,7 @@ type redirect string
 
 func (r redirect) Error() string {
 	if r == "" {
-		return "the node knows no leader: an election is running, or it cannot reach a majority"
+		return "the node knows no leader (`lockd status` shows why)"
 	}
 	return "the node redirects to " + string(r)
 }

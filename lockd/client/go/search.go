@@ -133,8 +133,11 @@ func (c *Client) unavailable() error {
 	if refusal, conclusive := c.refusal(); conclusive {
 		return refusal
 	}
-	const text = "no answer within %v; check that a majority of the nodes runs, and that `nodes` " +
-		"leads to their TCP ports%s"
+	if c.link != nil {
+		const text = "no answer within %v, although the leader is connected; the cell may be slow"
+		return errorf(ErrUnavailable, text, c.config.Timeout)
+	}
+	const text = "no answer over TCP within %v; `lockd status` shows the state of the nodes%s"
 	return errorf(ErrUnavailable, text, c.config.Timeout, c.describeFailures())
 }
 

@@ -21,6 +21,8 @@ struct Seen {
     failed: BTreeMap<String, String>,
     /// The leader's address, as reported by a follower.
     leader: Option<String>,
+    /// Whether the node that spoke last said that it knows no leader.
+    is_leaderless: bool,
     /// The last refusal of this client's certificate, unless a node has accepted it since.
     refusal: Option<CertificateRefusal>,
 }
@@ -119,7 +121,15 @@ impl DialHistory {
 
     /// Records the leader's address from a redirect, or that the redirect named none.
     pub(crate) fn redirected(&self, leader: Option<&str>) {
-        self.seen().leader = leader.map(str::to_owned);
+        let mut seen = self.seen();
+        seen.leader = leader.map(str::to_owned);
+        seen.is_leaderless = leader.is_none();
+    }
+
+    /// Forgets the last redirect, because the client now talks to a node that may lead.
+    pub(crate) fn not_redirected(&self) {
+        let mut seen = self.seen();
+        (seen.leader, seen.is_leaderless) = (None, false);
     }
 
     /// Clears the recorded node failures, because the cell has served this client.
@@ -151,7 +161,8 @@ impl DialHistory {
                 leader: leader.clone(),
                 reason: reason.clone(),
             },
-            None => ConnectError::NoLeader { within },
+            None if seen.is_leaderless => ConnectError::NoLeader { within },
+            None => ConnectError::Unanswered { within },
         }
     }
 
@@ -206,12 +217,12 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_leader_differs_from_no_leader() {
+    fn slow_or_unreachable_leader_differs_from_no_leader() {
         let seen = DialHistory::default();
         seen.redirected(Some("inside:1"));
         assert!(matches!(
             seen.no_leader(WITHIN),
-            ConnectError::NoLeader { .. }
+            ConnectError::Unanswered { .. }
         ));
         seen.trying("inside:1", NO_ANSWER);
         let error = seen.no_leader(WITHIN).to_string();
@@ -224,5 +235,11 @@ mod tests {
             seen.no_leader(WITHIN),
             ConnectError::NoLeader { .. }
         ));
+        seen.not_redirected();
+        let error = seen.no_leader(WITHIN).to_string();
+        assert!(
+            error.contains("slow") && !error.contains("no leader"),
+            "{error}"
+        );
     }
 }

@@ -147,8 +147,8 @@ pub enum AcquireError {
     /// The cell did not answer in time. The acquisition is cancelled as soon as the cell can be
     /// reached, or ends with its session.
     #[error(
-        "the cell gave no answer within {within:?}: check that a majority of its nodes is running \
-         and reachable"
+        "the cell gave no answer within {within:?}: `lockd status` shows whether its nodes run \
+         and have a leader; if they do, they may be slow"
     )]
     Unavailable {
         /// How long the client waited for the cell's answer.
@@ -203,8 +203,8 @@ impl AcquireError {
 fn renewal_hint(reason: &LostReason) -> &'static str {
     match reason {
         LostReason::LeaseRanOut => {
-            "; unless this process was paused, check that a majority of the cell's nodes is \
-             running and reachable"
+            "; unless this process was paused, a majority of the cell's nodes was too slow or \
+             unavailable: see `lockd status` and the nodes' logs"
         }
         _ => "",
     }
@@ -378,8 +378,8 @@ pub enum QueryError {
     CertificateRefused(String),
     /// The cell gave no answer in time.
     #[error(
-        "the cell gave no answer within {within:?}: check that a majority of its nodes is running \
-         and reachable"
+        "the cell gave no answer within {within:?}: `lockd status` shows whether its nodes run \
+         and have a leader; if they do, they may be slow"
     )]
     Unavailable {
         /// How long the client waited for the cell's answer.

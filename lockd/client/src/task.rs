@@ -168,6 +168,8 @@ impl Task {
             self.endpoints.met(node, &link.address);
         }
         self.endpoints.connected(&link.address);
+        // A node that does not lead sends its redirect together with its Welcome.
+        self.dialer.dial_history().not_redirected();
         for _ in 0..NO_LEADER_TRIES {
             match self.serve(link).await {
                 LinkEnd::Redirected(None) => {}
@@ -189,6 +191,7 @@ impl Task {
                 Some(Some(Err(reason))) => return LinkEnd::Lost(reason),
             };
             let leader = self.endpoints.find(node, told);
+            self.dialer.dial_history().redirected(Some(&leader));
             if !self.endpoints.is_dead(&leader) {
                 return LinkEnd::Redirected(Some(leader));
             }
@@ -407,6 +410,10 @@ impl Task {
     /// Sends a frame that shows whether the node is alive, if one is needed.
     fn pulse(&mut self, link: &Link, now: Time, last_sent: Time) {
         let is_waiting = self.needs_connection_at() <= now;
+        // The node would have redirected a waiting client by now, unless it has become the leader.
+        if is_waiting {
+            self.dialer.dial_history().not_redirected();
+        }
         if link.is_tcp() && (is_waiting || now.since(last_sent) >= PING_WHEN_IDLE) {
             self.sessions.send(&ClientFrame::Ping);
         } else if is_waiting {

@@ -202,8 +202,11 @@ pub const SCRUB_AGAIN: Duration = Duration::from_secs(60);
 /// says otherwise.
 pub const SCRUB_BYTES_PER_SECOND: u64 = 4 << 20;
 
-/// A node heard within this time counts as reachable: several heartbeats.
-pub const REACHABLE_WITHIN: Duration = Duration::from_millis(500);
+/// A node warns when it has had no leader for this long.
+pub const LEADERLESS_WARNING_AFTER: Duration = Duration::from_secs(5);
+
+/// The interval at which a node without a leader repeats its warning.
+pub const LEADERLESS_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Timeout for the leader to reach a joining node at the address that the operator gave, if the
 /// node announced a different one. After the timeout, the operator's address is refused as

@@ -12,7 +12,7 @@
 //! * `ages`: for how long locks have been held and waited for.
 //! * `answers`: renewals and queries that wait for a confirmation.
 //! * `pause`: the pause of a restored cell. `audit`: the log of operators' requests.
-//! * `succession`: the successor of a leader that stops.
+//! * `succession`: the successor of a leader that stops. `leaderless`: why no node leads.
 //! * `leases`: session timers and renewals. `expiries`: the log of expired holders.
 //! * `timers`: ends of waits and breaks. `abandoned`: the early expiry of a dead client's session.
 //! * `proposals`: commands on their way into the log. `gathering` and `wave`: how long they wait.
@@ -37,6 +37,7 @@ mod expiries;
 mod frames;
 mod gathering;
 pub mod history;
+mod leaderless;
 mod leading;
 mod leases;
 pub mod members;
@@ -78,6 +79,7 @@ use compaction::{Compaction, CompactionBounds};
 use expiries::LogRate;
 use gathering::Gathering;
 use history::HistoryBounds;
+use leaderless::Leaderless;
 use leading::Leading;
 use members::Members;
 use metrics::Counts;
@@ -185,6 +187,7 @@ pub struct Core {
     /// Facts that only the node's I/O layer knows, for the report that operators can query.
     facts: BTreeMap<String, String>,
     leading: Option<Leading>,
+    leaderless: Option<Leaderless>,
     watching: Watching,
     effects: Vec<Effect>,
     removed: Option<Epoch>,
@@ -227,6 +230,7 @@ impl Core {
             own_questions: VecDeque::new(),
             facts: BTreeMap::new(),
             leading: None,
+            leaderless: None,
             watching,
             effects: Vec::new(),
             removed: None,
@@ -321,6 +325,7 @@ impl Core {
             }
             self.answer_questions(now, &mut left);
         }
+        self.watch_for_leader(now);
         self.answer_own_questions(now);
         self.note_ages(now);
         self.watching.catch_up(&self.state, &mut self.clients);

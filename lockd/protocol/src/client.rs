@@ -46,8 +46,8 @@ pub use operation::{Acquire, Operation, Owner, Wait, Want, Wants};
 pub use outcome::{EndReason, Grant, InCircle, Outcome, Quota, Refusal};
 pub use query::{
     Age, Answer, HolderSummary, LOST_PREFIX, LockDetail, LockSummary, MemberChange, NodeStanding,
-    Query, REPORT_PAUSE_MS, ReconfigureRefusal, Report, SessionSummary, Stale, Status,
-    WaiterSummary,
+    Query, REPORT_NO_LEADER, REPORT_PAUSE_MS, ReconfigureRefusal, Report, SessionSummary, Stale,
+    Status, WaiterSummary,
 };
 pub use unknown::refusal_of_unknown;
 pub use watch::{Change, Event, Holder, Metadata, MetadataTooLong, News, Scope, Value};

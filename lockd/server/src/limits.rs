@@ -122,6 +122,7 @@ pub const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 
 /// How long a stopping leader waits at most for a successor to lead. An election needs syncs, which
 /// can take a second on a busy machine, and a leader that has exited cannot redirect its clients.
+/// In a slow cell, the leader waits for four round trips, up to 10 s.
 pub const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 
 /// Interval at which a stopping leader repeats its handover request, which is lost if the

@@ -29,7 +29,7 @@ pub(super) const DISK_FAILED: u8 = 119;
 pub(super) const NOT_ACQUIRED: u8 = 120;
 /// Exit code when the lock was lost while the command ran.
 pub(super) const LOST: u8 = 121;
-/// Exit code when the cell cannot be reached, or has no leader.
+/// Exit code when the cell cannot be reached, is too slow, or has no leader.
 pub(super) const UNREACHABLE: u8 = 122;
 /// Exit code when the cell refused this client.
 pub(super) const REFUSED: u8 = 123;
@@ -136,6 +136,7 @@ impl From<ConnectError> for Failure {
         let code = match &error {
             ConnectError::Invalid { .. } | ConnectError::Config(_) => USAGE,
             ConnectError::Unreachable { .. }
+            | ConnectError::Unanswered { .. }
             | ConnectError::NoLeader { .. }
             | ConnectError::LeaderUnreachable { .. } => UNREACHABLE,
             ConnectError::Socket(_) | ConnectError::Thread(_) => OTHER,

@@ -6,7 +6,7 @@ mod unreached;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lockd_client::protocol::client::{REPORT_PAUSE_MS, Status};
+use lockd_client::protocol::client::{REPORT_NO_LEADER, REPORT_PAUSE_MS, Status};
 use lockd_client::{ClientConfig, ConnectError, NodeAccess};
 use lockd_protocol::Millis;
 use lockd_runtime::files;
@@ -225,20 +225,36 @@ fn verdict(nodes: Vec<Node>) -> Result<ExitCode, Failure> {
     let answers = || nodes.iter().filter_map(|node| node.status.as_ref().ok());
     let has_answer = answers().next().is_some();
     let has_leader = answers().any(|status| status.leader.is_some());
+    let explanation = explain_absent_leader(&nodes);
     let failure = most_telling(nodes.into_iter().filter_map(|node| node.status.err()));
     Err(match failure {
         // The leader may refuse a certificate that a follower does not know to be revoked yet.
         Some(failure) if has_leader && failure.code == exit::REFUSED => failure,
-        _ if has_answer => {
-            let message =
-                "no node leads: a majority of the nodes must be up and connected to each other";
-            Failure::new(exit::UNREACHABLE, message)
-        }
+        _ if has_answer => Failure::new(exit::UNREACHABLE, explanation),
         Some(failure) => failure,
         None => {
             Failure::usage("the configuration names no nodes: list their addresses under `nodes`")
         }
     })
+}
+
+/// Says why no leader has answered, although other nodes have.
+fn explain_absent_leader(nodes: &[Node]) -> String {
+    let answers = || nodes.iter().filter_map(|node| node.status.as_ref().ok());
+    let is_silent = |leader: &_| answers().all(|status| status.node != *leader);
+    if let Some(leader) = answers().filter_map(|status| status.leader).find(is_silent) {
+        return format!(
+            "node {leader} leads according to its followers, but did not answer this command in \
+             time: try again, and check that node"
+        );
+    }
+    let among = match answers().count() == nodes.len() {
+        true => "",
+        false => " among those that answered",
+    };
+    let why = nodes.iter().find_map(|node| node.fact(REPORT_NO_LEADER));
+    let why = why.unwrap_or("try again, and check the nodes' logs");
+    format!("no node leads{among}; {why}")
 }
 
 /// Returns the most informative failure. A node's refusal, for example of a revoked certificate,
@@ -353,6 +369,7 @@ fn silent(node: &Node, failure: &Failure, nodes: &[Node], silences: &Silences) -
 
 fn to_json(node: &Node, silences: &Silences, of_cell: &[String]) -> Value {
     let mut warnings = Vec::from_iter(expiry_warning(node));
+    warnings.extend(node.fact(REPORT_NO_LEADER).map(str::to_owned));
     warnings.extend_from_slice(of_cell);
     match &node.status {
         Ok(status) => json!({

@@ -146,6 +146,10 @@ fn a_node_without_a_majority_is_healthy_and_not_ready() {
     let (_, why) = get(&socket, "/readyz");
     assert!(why.contains("leader: none is known"), "{why}");
     assert_eq!(get(&socket, "/healthz"), (200, "ok\n".to_owned()));
+    let why = "node 2 does not answer; node 3 does not answer; too few nodes answer";
+    wait_until("the node warns", || nodes.log(1).contains(why));
+    let said = nodes.operate(&["status"]);
+    assert!(said.err.contains(why), "{}", said.err);
 }
 
 #[test]

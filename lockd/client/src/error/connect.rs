@@ -133,19 +133,25 @@ pub enum ConnectError {
         reason: String,
     },
     /// Nodes answer, but none of them leads.
-    #[error(
-        "the cell had no leader within {within:?}: a majority of its nodes must be up and \
-         connected"
-    )]
+    #[error("the nodes that answered had no leader within {within:?}: `lockd status` shows why")]
     NoLeader {
+        /// How long the client tried to reach the cell.
+        within: Duration,
+    },
+    /// A node has accepted the connection, but the cell did not open the session in time.
+    #[error(
+        "the cell was reached, but did not open a session within {within:?}: its nodes may be \
+         slow, so allow more time, or check their load and disks"
+    )]
+    Unanswered {
         /// How long the client tried to reach the cell.
         within: Duration,
     },
     /// Nodes answer and name the leader, which cannot be reached from here.
     #[error(
         "the cell's leader is at {leader}, which this client could not reach within {within:?} \
-         ({reason}): give the nodes addresses that clients reach as well, or open the firewall to \
-         this address"
+         ({reason}): if that node is slow, allow more time; otherwise give the nodes addresses \
+         that clients reach as well, or open the firewall to this address"
     )]
     LeaderUnreachable {
         /// How long the client tried to reach the cell.
@@ -180,6 +186,7 @@ impl ConnectError {
     pub fn kind(&self) -> ErrorKind {
         match self {
             ConnectError::Unreachable { .. }
+            | ConnectError::Unanswered { .. }
             | ConnectError::NoLeader { .. }
             | ConnectError::LeaderUnreachable { .. }
             | ConnectError::Socket(_)

@@ -88,6 +88,7 @@ fn guide_lists_the_kinds_of_connection_errors() {
             reason: problem(),
         },
         ConnectError::NoLeader { within: WITHIN },
+        ConnectError::Unanswered { within: WITHIN },
         ConnectError::Refused(Refusal::NoSession),
         ConnectError::Refused(Refusal::Busy),
         ConnectError::CannotBlock(CannotBlock::InsideRuntime),

@@ -150,7 +150,7 @@ async fn unsolicited_answers_open_no_session() {
         ])
     };
     let error = connect_to_a_node_that_says(says).await;
-    assert!(matches!(error, ConnectError::NoLeader { .. }), "{error}");
+    assert!(matches!(error, ConnectError::Unanswered { .. }), "{error}");
 }
 
 #[tokio::test]
@@ -204,5 +204,5 @@ async fn garbage_after_the_welcome_does_not_hang_connect() {
         bytes
     };
     let error = connect_to_a_node_that_says(says).await;
-    assert!(matches!(error, ConnectError::NoLeader { .. }), "{error}");
+    assert!(matches!(error, ConnectError::Unanswered { .. }), "{error}");
 }

@@ -3,7 +3,8 @@
 
 use lockd_protocol::client::runs::{LoginUse, REPORT_JOBS};
 use lockd_protocol::client::{
-    Age, Answer, EndReason, NodeFrame, NodeStanding, Query, REPORT_PAUSE_MS, Report, Stale, Status,
+    Age, Answer, EndReason, NodeFrame, NodeStanding, Query, REPORT_NO_LEADER, REPORT_PAUSE_MS,
+    Report, Stale, Status,
 };
 use lockd_protocol::{Millis, NodeId, SessionId, Token};
 use paxos::{Ballot, ConfirmNumber, Time};
@@ -275,6 +276,8 @@ impl Core {
         report.insert(REPORT_JOBS.to_owned(), self.state.job_count().to_string());
         let pause = self.pause_left(now);
         report.extend(pause.map(|left| (REPORT_PAUSE_MS.to_owned(), left.0.to_string())));
+        let why = self.why_no_leader(now);
+        report.extend(why.map(|why| (REPORT_NO_LEADER.to_owned(), why)));
         report
     }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Core;
 use super::clients::ConnectionId;
-use crate::limits::{REACHABLE_WITHIN, SEEN_NODES_MAX};
+use crate::limits::SEEN_NODES_MAX;
 
 /// A member's address and disk, as recorded in the membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -219,7 +219,7 @@ impl Core {
 
     /// Returns this leader, and the members that it has heard just now.
     pub(super) fn heard_members(&self) -> Vec<NodeId> {
-        let within = REACHABLE_WITHIN.as_micros() as u64;
+        let within = self.replica.patience_micros();
         // A new leader counts each peer's silence only from its election, so only `synced` shows
         // that a peer has answered.
         let peers = self.replica.status().peers.into_iter();

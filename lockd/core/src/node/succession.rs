@@ -1,9 +1,11 @@
 //! Chooses the successor of a leader that is shutting down or has died.
 //!
 //! Neither case has to wait for the election timeout. A leader that is told to stop asks the
-//! follower with the longest log to campaign at once. And after 0.1 s without a message from its
+//! nearest up-to-date follower to campaign at once. And after 0.1 s without a message from its
 //! leader, a follower asks the leader's machine whether the port is still open, which detects a
 //! process that has died.
+
+use std::time::Duration;
 
 use lockd_protocol::NodeId;
 use paxos::{Input, PeerStatus, Time};
@@ -12,11 +14,17 @@ use super::{Core, DOUBT_MICROS};
 use crate::limits::SPARE_ENTRIES_MAX;
 
 impl Core {
-    /// Returns the reachable node that can take over soonest, for a leader that is about to stop.
+    /// Returns the nearest node that is up to date, for a leader that is about to stop.
     #[must_use]
     pub fn successor(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let successor = self.replica.successor(|node| is_reachable(NodeId(node.0)));
         successor.map(|node| NodeId(node.0))
+    }
+
+    /// Returns how long this node now waits for a quorum, which is longer in a slow cell.
+    #[must_use]
+    pub fn patience(&self) -> Duration {
+        Duration::from_micros(self.replica.patience_micros())
     }
 
     /// Whether the cell would lose its quorum without this leader until one more node, perhaps just

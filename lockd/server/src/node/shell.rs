@@ -260,7 +260,7 @@ impl Shell {
     /// Hands the leadership over to another node, if this node leads.
     async fn hand_over(self: &Rc<Shell>) -> Result<(), ServeError> {
         let is_reachable = |node| self.links.remote(node).is_some();
-        let end = Instant::now() + HAND_OVER_MAX;
+        let end = Instant::now() + HAND_OVER_MAX.max(2 * self.core().patience());
         let mut asked = None;
         while Instant::now() < end && !self.follows() {
             // Ask only one successor at a time to take over the leadership: two would split the

@@ -186,7 +186,7 @@ async fn look_again_and_again(client: &Client, cell_up: &Gauge, seen: &Seen) -> 
     }
 }
 
-/// Waits until a leader answers. A leader has heard from a majority within half a second, so the
+/// Waits until a leader answers. A leader has heard from a majority just now, so the
 /// cell can commit. Every client may ask for the status, whatever locks its certificate names.
 async fn leader_answers(client: &Client) -> Result<(), QueryError> {
     while !client.status().await?.leading {

@@ -18,6 +18,9 @@ use crate::cli::{output, run_async};
 /// The pause before a request to change the membership is retried.
 const AGAIN: Duration = Duration::from_millis(200);
 
+/// The timeout for the status of a slow cell doubles up to this.
+const PATIENCE_MAX: Duration = Duration::from_secs(10);
+
 /// Makes a prepared and running node a voting member, once it has caught up
 #[derive(Debug, clap::Args)]
 pub(super) struct AddArgs {
@@ -147,8 +150,10 @@ async fn perform(
         // configuration names.
         access.config.nodes.push(address.clone());
     }
+    let mut patience = PATIENCE;
     loop {
-        let Ok(status) = ask_leader(&access, PATIENCE).await else {
+        let Ok(status) = ask_leader(&access, patience).await else {
+            patience = PATIENCE_MAX.min(2 * patience);
             progress.say("no node answers; asking again");
             tokio::time::sleep(AGAIN).await;
             continue;
@@ -178,7 +183,7 @@ async fn perform(
                     too_few_since = Some(since);
                 }
                 // The refusal may be due to our earlier request having succeeded.
-                _ if asked && is_done(&ask_leader(&access, PATIENCE).await?, change) => {}
+                _ if asked && is_done(&ask_leader(&access, patience).await?, change) => {}
                 refusal => return Err(Failure::new(exit::REFUSED, refusal)),
             },
             Err(ReconfigureError::Query(QueryError::Unavailable { .. })) => asked = true,

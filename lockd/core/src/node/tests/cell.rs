@@ -3,12 +3,15 @@
 use super::*;
 
 /// A cell whose disks are instant and whose network delivers at once, except to nodes that are cut
-/// off.
+/// off or distant.
 pub(super) struct Cell {
     pub(super) now: Time,
     pub(super) cores: BTreeMap<NodeId, Core>,
     pub(super) paused: Vec<NodeId>,
     pub(super) inbox: VecDeque<(NodeId, NodeId, Message)>,
+    /// The milliseconds that a message to or from each distant node takes.
+    pub(super) distances: BTreeMap<NodeId, u64>,
+    in_flight: BTreeMap<Time, Vec<(NodeId, NodeId, Message)>>,
 }
 
 /// A simulated client that is connected to one node of the test cell.
@@ -85,6 +88,8 @@ impl Cell {
             cores,
             paused: Vec::new(),
             inbox: VecDeque::new(),
+            distances: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
         }
     }
 
@@ -135,8 +140,18 @@ impl Cell {
         for id in live.collect::<Vec<_>>() {
             moved |= self.turn(id);
         }
-        moved |= !self.inbox.is_empty();
         for (from, to, message) in std::mem::take(&mut self.inbox) {
+            let millis = self.distances.get(&from).max(self.distances.get(&to));
+            let arrival = self.now.plus_micros(1000 * millis.unwrap_or(&0));
+            self.in_flight
+                .entry(arrival)
+                .or_default()
+                .push((from, to, message));
+        }
+        let later = self.in_flight.split_off(&self.now.plus_micros(1));
+        let arrived = std::mem::replace(&mut self.in_flight, later);
+        moved |= !arrived.is_empty();
+        for (from, to, message) in arrived.into_values().flatten() {
             if !self.paused.contains(&to) {
                 let core = self.cores.get_mut(&to).expect("a member");
                 core.peer_message(self.now, from, message);

@@ -330,8 +330,7 @@ final class Dialer {
         if (redirect == null) {
           return true;
         } else if (redirect.leader() == null) {
-          throw new IOException(
-              "the node knows no leader: an election is running, or it cannot reach a majority");
+          throw new IOException("the node knows no leader (`lockd status` shows why)");
         }
         // A firewall may keep this attempt waiting until it is dropped.
         relays.add(address);

@@ -224,9 +224,13 @@ final class Engine {
     } else if (dialer.isRejected() || left <= 0 && dialer.isRejectedWhereReachable()) {
       throw new LockdException(Code.REFUSED, "cannot " + action + dialer.describeFailures());
     } else if (left <= 0) {
-      String text = "cannot " + action + ": no leader answered over TCP within " + timeout + " ms";
-      String remedy = "; check that a majority of the nodes runs, and that `nodes` leads to them";
-      throw new LockdException(Code.UNAVAILABLE, text + remedy + dialer.describeFailures());
+      String text = "cannot " + action + ": no answer over TCP within " + timeout + " ms";
+      if (link != null) {
+        text += ", although the leader is connected; the cell may be slow";
+      } else {
+        text += "; `lockd status` shows the state of the nodes" + dialer.describeFailures();
+      }
+      throw new LockdException(Code.UNAVAILABLE, text);
     }
     return left;
   }
