@@ -10,8 +10,8 @@ use std::process::Command;
 use crate::{Failure, step};
 
 /// The commits of the releases, oldest first.
-pub(crate) const COMMITS: [&str; 7] = [
-    "8254c1e", "a261fdc", "95df9fbf", "39728f5d", "3994a3c8", "447f93e3", "a9efdd46",
+pub(crate) const COMMITS: [&str; 8] = [
+    "8254c1e", "a261fdc", "95df9fbf", "39728f5d", "3994a3c8", "447f93e3", "a9efdd46", "c24a1649",
 ];
 
 /// Builds the programs of one release below the target directory, and returns their directory.
