@@ -83,7 +83,7 @@ pub fn main() -> ExitCode {
     }
     let result = match Arguments::parse().command {
         Command::Demo(arguments) => command::show_demo(&arguments),
-        Command::Shared(role) => role.play(),
+        Command::Shared(role) => role.play(lockd::cli::exit_code),
         Command::Measured(role) => measuring::play(role),
         Command::Measure(measurement) => measuring::run(*measurement),
     };
@@ -106,6 +106,7 @@ mod tests {
         let lines = documents.iter().flat_map(|document| document.lines());
         let commands = lines.filter_map(|line| {
             line.strip_prefix("cargo run --release -p loadtest -- ")
+                .or_else(|| line.strip_prefix("$ cargo run -p loadtest -- "))
                 .or_else(|| line.strip_prefix("loadtest "))
         });
         let commands: Vec<&str> = commands

@@ -13,8 +13,10 @@ mod lint;
 mod long;
 mod macos;
 mod node;
+mod only;
 mod packages;
 mod parts;
+mod passed;
 mod python;
 mod released;
 mod rights;
@@ -51,8 +53,14 @@ struct Arguments {
 enum Command {
     /// Installs the databases, and runs the tests that need only Rust and a C compiler.
     Test(test::TestArgs),
+    /// Runs some tests of one package, without compiling its dependencies again.
+    Only(only::OnlyArgs),
     /// Runs the rest of the check: the commands from `lint` to `site`, three at a time.
-    Rest,
+    Rest {
+        /// Skip the parts whose latest run has passed, even if the sources have changed since.
+        #[arg(long)]
+        failed: bool,
+    },
     #[command(flatten)]
     Part(Part),
     /// Runs the client suites of earlier releases against today's clients. LOCKD and GATEWAY may
@@ -83,7 +91,9 @@ enum Command {
 fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         Command::Test(arguments) => test::run(&arguments),
-        Command::Rest => within(|variables| parts::check(&Part::ALL, variables)),
+        Command::Only(arguments) => arguments.run(),
+        Command::Rest { failed: true } => parts::check_failed(),
+        Command::Rest { failed: false } => within(|variables| parts::check(&Part::ALL, variables)),
         Command::Part(part) => within(|variables| parts::check(&[part], variables)),
         Command::Released(arguments) => arguments.run(),
         Command::Servers { sets } => sets.into_iter().try_for_each(servers::provide),

@@ -1,16 +1,19 @@
 //! The parts of the check that `cargo xtask test` leaves out, each with a command of its own.
 //!
 //! `cargo xtask rest` runs them all. A part's end-to-end tests are skipped by `cargo xtask test`
-//! through the same filters that select them here, so each test runs exactly once.
+//! through the same filters that select them here, so each test runs exactly once. A test that
+//! the filters of two parts select belongs to the one that `tests()` lists first.
 
 use std::sync::{Mutex, PoisonError};
 
+use crate::passed::Passed;
 use crate::rights::Right;
 use crate::step::{self, Variables};
 use crate::suites::{CLIENT_FEATURES, SHIPPED, SIMULATED, Suite, Tests};
 use crate::versions::{self, Servers};
 use crate::{
-    Failure, go, java, lint, node, packages, python, site, times, workshop, workspace_root,
+    Failure, go, java, lint, node, packages, python, site, surroundings, times, workshop,
+    workspace_root,
 };
 
 /// A part of the check.
@@ -208,8 +211,33 @@ pub(crate) fn tests() -> Vec<&'static Tests> {
     all.into_iter().flatten().collect()
 }
 
+/// Returns the harness options that skip the tests which an earlier part runs.
+fn skips_for(own: &Tests) -> Vec<&'static str> {
+    let earlier = tests().into_iter().take_while(|it| *it != own);
+    let earlier = earlier.filter(|it| it.package == own.package);
+    earlier.flat_map(Tests::skips).collect()
+}
+
+/// Runs the parts that have failed, were interrupted or have never run.
+pub(crate) fn check_failed() -> Result<(), Failure> {
+    let passed = Passed::of_workspace(&workspace_root());
+    let (skipped, due): (Vec<_>, Vec<_>) =
+        Part::ALL.into_iter().partition(|it| passed.contains(*it));
+    let result = match due.is_empty() {
+        true => Ok(()),
+        false => surroundings::within(|variables| check(&due, variables)),
+    };
+    if !skipped.is_empty() {
+        let names = Vec::from_iter(skipped.into_iter().map(Part::name)).join(", ");
+        println!("xtask: not run, because they passed earlier, perhaps on other sources: {names}");
+    }
+    result
+}
+
 /// Installs and builds the prerequisites of `parts`, and runs these three at a time.
 pub(crate) fn check(parts: &[Part], variables: &Variables) -> Result<(), Failure> {
+    let passed = Passed::of_workspace(&workspace_root());
+    passed.forget(parts)?;
     times::step("install packages", || prepare(parts))?;
     let shipped = match parts {
         [Part::Models | Part::Site] => Suite::default(),
@@ -222,7 +250,11 @@ pub(crate) fn check(parts: &[Part], variables: &Variables) -> Result<(), Failure
     };
     let queue = Mutex::new(parts.iter());
     let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let work = || step::all(std::iter::from_fn(next).map(|part| part.run(&shipped, variables)));
+    let run = |part: &Part| {
+        part.run(&shipped, variables)?;
+        passed.insert(*part)
+    };
+    let work = || step::all(std::iter::from_fn(next).map(run));
     let two = || step::all(<[_; 2]>::from(step::side_by_side(work, work)));
     match parts.len() {
         1 => work(),
@@ -263,7 +295,7 @@ fn require_rights(
     let mut missing = Vec::new();
     for right in Right::ALL {
         let needing = parts.iter().filter(|part| part.rights().contains(&right));
-        let names = Vec::from_iter(needing.map(|part| format!("`{part:?}`").to_lowercase()));
+        let names = Vec::from_iter(needing.map(|part| format!("`{}`", part.name())));
         if !names.is_empty()
             && let Err(refusal) = probe(right)
         {
@@ -302,6 +334,11 @@ impl Part {
         Part::Models,
     ];
 
+    /// Returns the name of the part's command.
+    pub(crate) fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
     fn packages(self) -> &'static [&'static [&'static str]] {
         use packages::{GO, JAVA, MORE_SERVERS, NODE, PYTHON, SERVERS};
         match self {
@@ -330,8 +367,8 @@ impl Part {
     }
 
     fn run(self, shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
-        let run =
-            |tests: &[Tests]| step::all(tests.iter().map(|it| shipped.run(it, &[], variables)));
+        let run_own = |tests: &Tests| shipped.run(tests, &skips_for(tests), variables);
+        let run = |tests: &[Tests]| step::all(tests.iter().map(run_own));
         match self {
             Part::Lint => lint::check(variables),
             Part::Versions => versions::check(Servers::Fences, shipped, variables),
@@ -376,6 +413,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_test_that_two_filters_select_runs_in_exactly_one_part() {
+        for package in ["gateway", "lockd", "loadtest"] {
+            let all = Vec::from_iter(tests().into_iter().filter(|it| it.package == package));
+            let filters = || all.iter().flat_map(|it| it.filters);
+            for name in filters().flat_map(|a| filters().map(move |b| format!("{a}{b}"))) {
+                let selects = |words: &[&str]| words.iter().any(|it| name.contains(it));
+                let selecting = all.iter().filter(|it| selects(it.filters));
+                let running = selecting.filter(|it| !selects(&skips_for(it)));
+                assert_eq!(running.count(), 1, "{package}: {name}");
+            }
+        }
+    }
+
+    #[test]
     fn a_missing_right_stops_only_the_parts_that_need_it() {
         let refuse = |right| Err(format!("have {right:?}"));
         require_rights(&Part::ALL, |_| Ok(())).unwrap();
@@ -389,7 +440,7 @@ mod tests {
     fn every_part_is_in_the_rest_and_in_the_hosted_workflow() {
         let commands = Part::augment_subcommands(clap::Command::new("xtask"));
         let names = Vec::from_iter(commands.get_subcommands().map(clap::Command::get_name));
-        let rest = Part::ALL.map(|part| format!("{part:?}").to_lowercase());
+        let rest = Part::ALL.map(Part::name);
         assert!(
             names.iter().all(|name| rest.iter().any(|it| it == name)),
             "{rest:?}"

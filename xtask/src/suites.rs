@@ -60,12 +60,54 @@ pub(crate) const SIMULATED: &[&str] = &[
     "--package=lockd-sim",
 ];
 
+/// Gives a selection of a few packages the features that their dependencies have in [`SHIPPED`].
+const SHARED_FEATURES: [&str; 2] = [
+    "--package=lockd-features",
+    "--features=lockd-features/programs",
+];
+
+/// Builds `lockd` and `gateway` as [`SHIPPED`] does.
+pub(crate) const PROGRAMS: &[&str] = &[
+    "build",
+    "--package=lockd",
+    "--package=gateway",
+    SHARED_FEATURES[0],
+    SHARED_FEATURES[1],
+];
+
+/// Returns a cargo command that builds the tests of `package` as the whole check does.
+pub(crate) fn selection_for(package: &str) -> Result<Vec<&'static str>, Failure> {
+    let name = |word: &&'static str| word.strip_prefix("--package=");
+    let is_wanted = |word: &&'static str| name(word) == Some(package);
+    if let Some(own) = SHIPPED.iter().copied().find(is_wanted) {
+        return Ok([["test", own], SHARED_FEATURES].concat());
+    }
+    for suite in [CLIENT_FEATURES, SIMULATED] {
+        if suite.iter().any(is_wanted) {
+            return Ok(suite.to_vec());
+        }
+    }
+    let all = [SHIPPED, CLIENT_FEATURES, SIMULATED].concat();
+    let names = Vec::from_iter(all.iter().filter_map(name)).join(", ");
+    Err(Failure(format!(
+        "there is no package `{package}`: choose one of {names}"
+    )))
+}
+
 /// Some end-to-end tests of one package.
+#[derive(PartialEq)]
 pub(crate) struct Tests {
     /// The package's directory, relative to the workspace.
     pub(crate) package: &'static str,
     /// Filters for the test harness, each of which selects the tests whose names contain it.
     pub(crate) filters: &'static [&'static str],
+}
+
+impl Tests {
+    /// Returns the harness options that skip these tests.
+    pub(crate) fn skips(&self) -> impl Iterator<Item = &'static str> {
+        self.filters.iter().flat_map(|filter| ["--skip", filter])
+    }
 }
 
 /// The test programs of [`SHIPPED`] or [`SIMULATED`].
@@ -77,6 +119,7 @@ pub(crate) struct Suite(Vec<Program>);
 pub(crate) struct Program {
     /// The package's directory, relative to the workspace.
     pub(crate) package: String,
+    pub(crate) package_name: String,
     /// The option with which cargo selects the program's target, such as `--test=end_to_end`.
     pub(crate) selector: String,
     executable: PathBuf,
@@ -113,8 +156,7 @@ impl Suite {
     ) -> Result<(), Failure> {
         step::all(self.0.iter().map(|program| {
             let own = others.iter().filter(|tests| program.has(tests.package));
-            let filters = own.flat_map(|tests| tests.filters);
-            let skips = Vec::from_iter(filters.flat_map(|filter| ["--skip", filter]));
+            let skips = Vec::from_iter(own.flat_map(|tests| tests.skips()));
             let directory = program.package.split('/').next().unwrap_or_default();
             times::step(&format!("{row} in {directory}/"), || {
                 step::run_tests(&mut program.command(&skips, variables))
@@ -142,12 +184,30 @@ impl Suite {
         step::run_tests(&mut self.end_to_end(tests)?.command(&arguments, variables))
     }
 
+    /// Runs the tests that these harness `arguments` select, and fails if there is none.
+    pub(crate) fn run_matching(
+        &self,
+        arguments: &[&str],
+        variables: &Variables,
+    ) -> Result<(), Failure> {
+        let mut results = Vec::new();
+        for program in &self.0 {
+            if program.would_run_a_test(arguments)? {
+                results.push(step::run_tests(&mut program.command(arguments, variables)));
+            }
+        }
+        match results.is_empty() {
+            true => Err(Failure(format!(
+                "no test matches `{}`: correct the filter, or add `-- --ignored` for ignored tests",
+                arguments.join(" ")
+            ))),
+            false => step::all(results),
+        }
+    }
+
     /// Returns the full names of `tests`, including ignored ones.
     pub(crate) fn names(&self, tests: &Tests) -> Result<Vec<String>, Failure> {
-        let arguments = [tests.filters, &["--list"]].concat();
-        let listed = step::output(&mut self.end_to_end(tests)?.command(&arguments, &[]))?;
-        let names = listed.lines().filter_map(|it| it.strip_suffix(": test"));
-        Ok(names.map(str::to_owned).collect())
+        self.end_to_end(tests)?.names(tests.filters)
     }
 
     fn end_to_end(&self, tests: &Tests) -> Result<&Program, Failure> {
@@ -162,7 +222,13 @@ impl Program {
         let message: serde_json::Value = serde_json::from_str(message).ok()?;
         let directory = Path::new(message["manifest_path"].as_str()?).parent()?;
         let target = &message["target"];
+        // The id ends with `#name@version`, or with `#version` if the directory has that name.
+        let (_, id) = message["package_id"].as_str()?.rsplit_once('#')?;
         let program = Program {
+            package_name: match id.split_once('@') {
+                Some((name, _)) => name.to_owned(),
+                None => directory.file_name()?.to_str()?.to_owned(),
+            },
             package: directory.strip_prefix(root).ok()?.to_str()?.to_owned(),
             selector: match target["kind"][0].as_str()? {
                 "lib" => "--lib".to_owned(),
@@ -180,6 +246,29 @@ impl Program {
             && self.package == package
     }
 
+    fn would_run_a_test(&self, arguments: &[&str]) -> Result<bool, Failure> {
+        let ignored = match arguments.iter().any(|it| it.ends_with("-ignored")) {
+            true => Vec::new(),
+            false => self.names(&["--ignored"])?,
+        };
+        Ok(self
+            .names(arguments)?
+            .iter()
+            .any(|it| !ignored.contains(it)))
+    }
+
+    /// Returns the full names of the tests that `arguments` select, including ignored ones.
+    fn names(&self, arguments: &[&str]) -> Result<Vec<String>, Failure> {
+        let mut command = self.command(arguments, &[]);
+        // The harness refuses a repeated option.
+        if !arguments.contains(&"--list") {
+            command.arg("--list");
+        }
+        let listed = step::output(&mut command)?;
+        let names = listed.lines().filter_map(|it| it.strip_suffix(": test"));
+        Ok(names.map(str::to_owned).collect())
+    }
+
     /// Builds a command that starts the program in its package's directory, as cargo does.
     fn command(&self, arguments: &[&str], variables: &Variables) -> Command {
         let mut command = Command::new(&self.executable);
@@ -190,118 +279,4 @@ impl Program {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn packages(step: &[&'static str]) -> Vec<&'static str> {
-        let named = step.iter().filter(|word| word.starts_with("--package="));
-        named.copied().collect()
-    }
-
-    /// Returns a line for each package that cargo builds, with its features.
-    fn tree(arguments: &[&str]) -> String {
-        let tree = ["tree", "--prefix=none", "--format={p} [{f}]"];
-        step::cargo_output(&workspace_root(), &[&tree, arguments].concat(), &[]).unwrap()
-    }
-
-    #[test]
-    fn a_filter_that_selects_no_test_is_an_error() {
-        let own = Suite(vec![Program {
-            package: "xtask".into(),
-            selector: "--test=end_to_end".into(),
-            executable: std::env::current_exe().unwrap(),
-        }]);
-        let run = |filters| {
-            let package = "xtask";
-            own.run(&Tests { package, filters }, &["--list"], &[])
-        };
-        run(&["suites::"]).unwrap();
-        let Failure(error) = run(&["suites::", "renamed::"]).unwrap_err();
-        assert!(error.contains("matches `renamed::`"), "{error}");
-    }
-
-    #[test]
-    fn every_package_is_tested_once() {
-        let members = tree(&["--workspace", "--depth=0"]);
-        let names = members.lines().filter_map(|line| line.split_once(' '));
-        let mut members: Vec<_> = names.map(|(name, _)| format!("--package={name}")).collect();
-        let mut tested = [SHIPPED, CLIENT_FEATURES, SIMULATED].map(packages).concat();
-        members.sort();
-        tested.sort_unstable();
-        assert_eq!(tested, members);
-    }
-
-    #[test]
-    fn smaller_selections_share_their_dependencies_with_all_tests() {
-        assert_eq!(SHIPPED.last(), Some(&"--package=loadtest"));
-        let all = tree(&packages(SHIPPED));
-        for selection in [
-            packages(WITHOUT_LOADTEST),
-            vec!["--package=demo", "--edges=no-dev"],
-            vec!["--package=xtask", "--edges=no-dev"],
-        ] {
-            let own = tree(&selection);
-            // Our own packages are shown with their directory, and repetitions with a star.
-            let crates = own
-                .lines()
-                .filter(|it| !it.contains("(/") && !it.ends_with("(*)"));
-            let differing = Vec::from_iter(crates.filter(|line| !all.contains(line)));
-            assert!(
-                differing.is_empty(),
-                "{selection:?} lacks features of {differing:?}: add them in testing/features"
-            );
-        }
-    }
-
-    #[test]
-    fn the_native_modules_share_their_dependencies() {
-        let [python, node] = ["python", "node"].map(|language| {
-            let manifest = format!("--manifest-path=lockd/client/{language}/Cargo.toml");
-            tree(&[&manifest, "--locked"]).replace(" (*)", "")
-        });
-        for line in python.lines() {
-            let package = line.split_inclusive('[').next().unwrap();
-            let is_common = node.lines().any(|it| it.starts_with(package));
-            let is_equal = node.lines().any(|it| it == line);
-            assert!(is_equal || !is_common, "Node.js has other features: {line}");
-        }
-    }
-
-    /// Returns whether the tree's rustls has the features `ring` and `aws_lc_rs`.
-    fn providers(tree: &str) -> [bool; 2] {
-        let rustls = tree.lines().find(|line| line.starts_with("rustls v"));
-        let features = Vec::from_iter(rustls.unwrap().split(['[', ',', ']']));
-        ["ring", "aws_lc_rs"].map(|provider| features.contains(&provider))
-    }
-
-    #[test]
-    fn programs_and_native_modules_use_only_ring() {
-        assert_eq!(providers(&tree(&packages(SHIPPED))), [true, false]);
-        for selection in [
-            "--package=lockd",
-            "--package=gateway",
-            "--package=lockd-client",
-            "--manifest-path=lockd/client/python/Cargo.toml",
-            "--manifest-path=lockd/client/node/Cargo.toml",
-        ] {
-            let tree = tree(&[selection, "--edges=normal", "--locked"]);
-            assert_eq!(providers(&tree), [true, false], "{selection}");
-            assert!(!tree.contains("sqlx"), "{selection}");
-        }
-    }
-
-    #[test]
-    fn the_test_kit_leaves_the_choice_of_cryptography_to_the_program() {
-        let tree = tree(&["--package=lockd-testkit", "--edges=normal"]);
-        assert_eq!(providers(&tree), [false, false]);
-    }
-
-    #[test]
-    fn shipped_programs_have_no_planted_bugs() {
-        let has_bugs = |tree: String| tree.lines().any(|line| line.starts_with("planted v"));
-        assert!(!has_bugs(tree(&packages(SHIPPED))));
-        assert!(has_bugs(tree(&["--package=paxos"])));
-        let all = ["--workspace", "--exclude=planted", "--edges=normal"];
-        assert!(!has_bugs(tree(&all)));
-    }
-}
+mod tests;

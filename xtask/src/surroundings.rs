@@ -13,7 +13,8 @@ use crate::{Failure, times};
 
 /// Compiler settings for code that is built once. A package that is compiled in one unit takes less
 /// than half the CPU time of one in sixteen, and a tenth less without line numbers for backtraces.
-/// The user's environment overrides them.
+/// The root manifest has the same settings; these variables extend them to the native modules and
+/// to the projects that tests build. The user's environment overrides them.
 const BUILT_ONCE: [(&str, &str); 3] = [
     ("CARGO_INCREMENTAL", "0"),
     ("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1"),
@@ -111,6 +112,20 @@ fn remove_left_behind(parent: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn plain_cargo_compiles_with_the_settings_of_xtask() {
+        let manifest = std::fs::read_to_string(crate::workspace_root().join("Cargo.toml")).unwrap();
+        let (_, profile) = manifest.split_once("\n[profile.dev]\n").unwrap();
+        let settings = Vec::from_iter(profile.lines().take_while(|it| !it.starts_with('[')));
+        for (variable, value) in BUILT_ONCE {
+            let setting = match variable.strip_prefix("CARGO_PROFILE_DEV_") {
+                Some(key) => format!("{} = {value}", key.to_lowercase().replace('_', "-")),
+                None => format!("incremental = {}", value == "1"),
+            };
+            assert!(settings.contains(&&*setting), "Cargo.toml lacks {setting}");
+        }
+    }
 
     #[test]
     fn only_directories_of_dead_processes_are_removed() {

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::step::{Variable, Variables};
+use crate::suites::PROGRAMS;
 use crate::{Failure, step, workspace_root};
 
 /// Builds `lockd` and `gateway`, which the clients' tests start.
 pub(crate) fn build_programs(variables: &Variables) -> Result<(), Failure> {
-    let programs = &["build", "--package=lockd", "--package=gateway"];
-    step::run_cargo(&workspace_root(), programs, variables)
+    step::run_cargo(&workspace_root(), PROGRAMS, variables)
 }
 
 /// The directories and the environment for building and testing a client package.

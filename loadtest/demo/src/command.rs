@@ -8,6 +8,7 @@ use gateway::ServeError;
 use lockd_harness::keeper::{self, Kept, Timeouts};
 use lockd_harness::program::{INTERRUPTED, exit_code, in_runtime, interrupted, this_program};
 use lockd_harness::terminal::print_line;
+use lockd_server::node;
 use lockd_servers::process;
 
 use crate::story::application::{self, ActorArgs};
@@ -49,9 +50,10 @@ pub enum Role {
 
 impl Role {
     /// Runs this hidden subcommand until its work is done or the parent process ends.
-    pub fn play(self) -> Result<ExitCode, String> {
+    /// `node_exit_code` chooses the exit code of a node that has failed.
+    pub fn play(self, node_exit_code: fn(&node::ServeError) -> u8) -> Result<ExitCode, String> {
         match self {
-            Role::Node { config } => Ok(serve_node(&config)),
+            Role::Node { config } => Ok(serve_node(&config, node_exit_code)),
             Role::Gateway { config } => {
                 begin_to_serve();
                 let config = gateway::config::Config::load(&config).map_err(ServeError::from);
@@ -72,15 +74,14 @@ impl Role {
     }
 }
 
-/// Runs a node until it is asked to stop or its parent exits. The exit code is that of `lockd
-/// serve`.
-fn serve_node(config: &Path) -> ExitCode {
+/// Runs a node until it is asked to stop or its parent exits.
+fn serve_node(config: &Path, node_exit_code: fn(&node::ServeError) -> u8) -> ExitCode {
     begin_to_serve();
-    match lockd::server::serve(config, |_| ()) {
+    match node::serve(config, |_| ()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("lockd: {error}");
-            ExitCode::from(lockd::cli::exit_code(&error))
+            ExitCode::from(node_exit_code(&error))
         }
     }
 }

@@ -23,7 +23,8 @@ struct Arguments {
 fn main() -> ExitCode {
     let Arguments { demo, role } = Arguments::parse();
     let result = match role {
-        Some(role) => role.play(),
+        // The demo does not read the exit codes of its nodes.
+        Some(role) => role.play(|_| 1),
         None => command::show_demo(&demo),
     };
     result.unwrap_or_else(|error| lockd_harness::program::fail("demo", &error))

@@ -1,7 +1,7 @@
-//! Lets xtask, the demo and the test suites share their compiled dependencies.
+//! Lets xtask, the demo, the examples and the test suites share their compiled dependencies.
 //!
 //! Cargo compiles a crate again, with everything that depends on it, if a command selects other
 //! features of it. This crate has no code. Its manifest enables the features that the largest
-//! selection has, and a test in xtask's `suites.rs` names any crate that still differs.
+//! selection has, and a test in xtask's `suites/tests.rs` names any crate that still differs.
 //!
 //! Nothing that ships may depend on this crate.

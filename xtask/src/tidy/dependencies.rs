@@ -33,7 +33,7 @@ const ALLOWED: &[Allowed] = &[
         package: "lockd-client",
         on: &["lockd-protocol", "lockd-runtime", "lockd-session"],
         // The client's examples need a cell to talk to.
-        tests_on: &["lockd", "lockd-servers"],
+        tests_on: &["lockd", "lockd-features", "lockd-servers"],
     },
     Allowed {
         package: "lockd-client-tests",
@@ -97,7 +97,10 @@ const ALLOWED: &[Allowed] = &[
         // The gateway's tests need these packages to start cells and databases.
         tests_on: &["lockd", "lockd-servers"],
     },
-    allowed("lockd-features", &[]),
+    allowed(
+        "lockd-features",
+        &["lockd-client", "lockd-runtime", "lockd-session"],
+    ),
     allowed("lockd-models", &["paxos"]),
     allowed("lockd-servers", &["lockd-client", "lockd-server"]),
     allowed(
@@ -116,7 +119,7 @@ const ALLOWED: &[Allowed] = &[
         "demo",
         &[
             "lockd-client",
-            "lockd",
+            "lockd-server",
             "gateway",
             "lockd-features",
             "lockd-harness",

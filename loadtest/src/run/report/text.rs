@@ -272,8 +272,8 @@ pub(super) fn mib(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Generator;
     use super::super::tests::{late_schedule, report};
+    use super::super::{Generator, LeaderKill};
     use super::*;
 
     #[test]
@@ -285,6 +285,23 @@ mod tests {
             "0 violations",
         ] {
             assert!(text.contains(part), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_readme_quotes_the_text_apart_from_its_numbers() {
+        let readme = include_str!("../../../../README.md");
+        let excerpt = lockd_servers::manual::block_with(readme, "console", "-p loadtest");
+        let mut report = report();
+        report.leader_killed = Some(LeaderKill {
+            node: 1,
+            at_s: 2.0,
+            longest_gap_after_ms: 1.0,
+        });
+        let words = |text: &str| text.replace(|c: char| c.is_numeric() || c == '.', "");
+        let printed = words(&report.to_string());
+        for line in excerpt.lines().skip(1) {
+            assert!(printed.contains(&words(line)), "{line:?}:\n{report}");
         }
     }
 
