@@ -10,8 +10,10 @@
 //! Only the holder writes the record, so no run can start between the read and the write of step 3.
 //! A held lock decides nothing, because its holder may die before it records a run.
 //!
-//! A *doubtful* machine, on which the job would probably fail, repeats step 1 for [`HEAD_START`].
-//! Then it competes too, so that a failure of all machines is still recorded.
+//! A *doubtful* machine, on which the job would probably fail, repeats step 1: for [`HEAD_START`]
+//! after a bad run, and for [`FAULT_HEAD_START`] if it has a fault now. Then it competes too, so
+//! that a failure of all machines is still recorded. Nobody can use a head start while the lock is
+//! held, so a machine with a fault watches the lock, and counts from its release.
 //!
 //! The driver carries out each [`Action`], and passes the result to [`Once::handle`].
 
@@ -28,8 +30,15 @@ use crate::{Backoff, Time};
 /// Start times are rounded down to this unit, which is also the shortest interval of a schedule.
 pub const TICK: Millis = Millis(60_000);
 
-/// The longest time for which a doubtful machine lets the others go first.
+/// The time for which a machine whose latest run has ended badly lets the others go first.
 pub const HEAD_START: Duration = Duration::from_secs(10);
+
+/// The time for which a machine with a fault leaves the free lock to the others. It exceeds
+/// [`HEAD_START`], because a machine that has failed once has the better chance.
+pub const FAULT_HEAD_START: Duration = Duration::from_secs(20);
+
+/// The last part of a command's patience, in which even a doubtful machine competes.
+const COMPETE_MIN: Duration = Duration::from_secs(10);
 
 /// The longest time for which a command tries to serve its tick.
 const PATIENCE_MAX: Duration = Duration::from_secs(5 * 60);
@@ -99,9 +108,12 @@ pub struct Machine {
 }
 
 impl Machine {
-    fn is_doubtful(&self, job: Option<&Job>) -> bool {
+    fn head_start(&self, job: Option<&Job>) -> Option<Duration> {
+        if self.has_fault {
+            return Some(FAULT_HEAD_START);
+        }
         let own = job.and_then(|job| job.runs.iter().find(|run| run.host == self.host));
-        self.has_fault || own.is_some_and(|run| run.result.is_bad())
+        own?.result.is_bad().then_some(HEAD_START)
     }
 }
 
@@ -112,6 +124,9 @@ pub struct Once {
     again: bool,
     /// The machine that may have to wait, until the first read has decided that.
     machine: Option<Machine>,
+    has_fault: bool,
+    /// Whether another session had the lock at the last look or attempt.
+    was_lock_held: bool,
     compete_at: Time,
     give_up_at: Time,
     pauses: Backoff,
@@ -138,6 +153,8 @@ impl Once {
             tick,
             again,
             machine: None,
+            has_fault: false,
+            was_lock_held: false,
             compete_at: Time::default(),
             pauses: Backoff::new(PAUSE_MIN, PAUSE_MAX, seed),
             action: Action::Read,
@@ -148,7 +165,23 @@ impl Once {
 
     /// Lets other machines go first if this one is doubtful. Call it before the first action.
     pub fn yield_if_doubtful(&mut self, machine: Machine) {
+        self.has_fault = machine.has_fault;
         self.machine = Some(machine);
+    }
+
+    /// Returns whether the driver should also look at the lock during [`Action::Read`], and call
+    /// [`Once::observe_lock`]. Otherwise only the command's own attempts reveal a holder.
+    #[must_use]
+    pub fn watches_lock(&self) -> bool {
+        self.has_fault && !self.is_holder
+    }
+
+    /// Notes whether another session holds the lock.
+    pub fn observe_lock(&mut self, now: Time, is_held: bool) {
+        let was_held = std::mem::replace(&mut self.was_lock_held, is_held);
+        if self.has_fault && (is_held || was_held) {
+            self.yield_for(now, FAULT_HEAD_START);
+        }
     }
 
     /// Returns the minute that the command's run records as its tick.
@@ -169,7 +202,16 @@ impl Once {
             (Action::Read, Event::Read(job)) => self.judge(now, job.as_deref()),
             (Action::Acquire, Event::Done) => {
                 self.is_holder = true;
-                Action::Read
+                // This grant may be the first sign of a release.
+                self.observe_lock(now, false);
+                match now < self.compete_at {
+                    true => Action::Release,
+                    false => Action::Read,
+                }
+            }
+            (Action::Acquire, Event::Declined) => {
+                self.was_lock_held = true;
+                self.retry(now)
             }
             (Action::Read | Action::Acquire, _) => self.retry(now),
             (Action::Pause(_), _) => Action::Read,
@@ -190,28 +232,35 @@ impl Once {
     }
 
     fn judge(&mut self, now: Time, job: Option<&Job>) -> Action {
-        if self.machine.take().is_some_and(|it| it.is_doubtful(job)) {
-            // If the cell has answered late, the wait must leave time to compete.
-            let latest = self.give_up_at.before(HEAD_START);
-            self.compete_at = now.after(HEAD_START).min(latest);
+        if let Some(head_start) = self.machine.take().and_then(|it| it.head_start(job)) {
+            self.yield_for(now, head_start);
         }
         match job.and_then(|job| self.tick.serving(job)) {
             Some(run) if !self.again => self.end(Verdict::Served(run.clone())),
             // After a long freeze of this process, the record may have dropped this tick's run.
             _ if now >= self.give_up_at => self.end(Verdict::GaveUp),
             _ if self.is_holder => Action::RecordStart,
-            _ if now < self.compete_at => self.pause(now, self.compete_at),
+            _ if now < self.compete_at => self.pause(now),
             _ => Action::Acquire,
         }
     }
 
-    fn pause(&mut self, now: Time, limit: Time) -> Action {
+    fn yield_for(&mut self, now: Time, head_start: Duration) {
+        let latest = self.give_up_at.before(COMPETE_MIN);
+        self.compete_at = now.after(head_start).min(latest);
+    }
+
+    fn pause(&mut self, now: Time) -> Action {
+        let limit = match now < self.compete_at {
+            true => self.compete_at,
+            false => self.give_up_at,
+        };
         Action::Pause(now.after(self.pauses.next_delay()).min(limit))
     }
 
     fn retry(&mut self, now: Time) -> Action {
         match now < self.give_up_at {
-            true => self.pause(now, self.give_up_at),
+            true => self.pause(now),
             false => self.end(Verdict::GaveUp),
         }
     }

@@ -55,6 +55,10 @@ impl Cell {
         self.state.job(&lock())
     }
 
+    pub(crate) fn is_held(&self) -> bool {
+        self.state.hold_count() > 0
+    }
+
     pub(crate) fn fail_until(&mut self, until: u64) {
         self.down_until = self.down_until.max(until);
         for end in self.lease_ends.values_mut() {

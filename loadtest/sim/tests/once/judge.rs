@@ -8,7 +8,7 @@ use lockd_protocol::client::runs::{Run, RunResult};
 use lockd_session::once::{Action, Verdict};
 use paxos::sim::Violation;
 
-use crate::plan::{Fault, MILD_MAX, SECOND, TTL};
+use crate::plan::{Fault, MILD_MAX, SECOND, TTL, patience};
 use crate::process::{Exit, Process, Step};
 
 pub(crate) const AT_MOST_ONCE: &str = "no tick runs twice";
@@ -16,7 +16,9 @@ pub(crate) const NO_SILENT_MISS: &str =
     "a tick without a successful job has a bad result on record, or no command exits with 0";
 pub(crate) const NO_OWN_RIVAL: &str = "no command takes its own record for another command's run";
 pub(crate) const NO_FALSE_ALARM: &str = "a tick with at most one short fault gives no error";
-pub(crate) const HEALTHY_FIRST: &str = "a faulty host leaves a calm tick to a punctual healthy one";
+pub(crate) const HEALTHY_FIRST: &str =
+    "until its last 10 s, a faulty host leaves the tick to a punctual one without a fault";
+const COMPETES_IN_TIME: &str = "a host that gives up has tried the lock throughout its last 10 s";
 pub(crate) const HEALTHY_AT_ONCE: &str = "a healthy host does not wait before it tries the lock";
 const TRUE_RECORD: &str = "a run's final result is its job's result, or lost";
 
@@ -34,6 +36,9 @@ pub(crate) enum Seen {
     RanAfterDeclinedRecord,
     RanDespiteFault,
     WaitedAfterBadRun,
+    FaultYieldedToBadRun,
+    FaultYieldedAfterHeldLock,
+    FaultRanInLastSeconds,
 }
 
 impl Seen {
@@ -52,6 +57,9 @@ impl Seen {
                 Seen::RanAfterDeclinedRecord,
                 Seen::RanDespiteFault,
                 Seen::WaitedAfterBadRun,
+                Seen::FaultYieldedToBadRun,
+                Seen::FaultYieldedAfterHeldLock,
+                Seen::FaultRanInLastSeconds,
             ])
     }
 }
@@ -64,6 +72,8 @@ struct Disturbance {
 #[derive(Default)]
 pub(crate) struct Judge {
     disturbances: Vec<Disturbance>,
+    /// The times of the faults that keep a command from competing, which a held lock does not.
+    handicaps: Vec<Range<u64>>,
     /// The hosts that have recorded a bad run at any time.
     failed_hosts: BTreeSet<&'static str>,
     seen: BTreeSet<Seen>,
@@ -73,6 +83,14 @@ impl Judge {
     pub(crate) fn note_fault(&mut self, fault: Fault, step: Step, time: Range<u64>) {
         self.seen.insert(Seen::Fault(fault, step));
         let is_mild = fault != Fault::Crash && time.end - time.start <= MILD_MAX;
+        if fault != Fault::PlainHolder {
+            self.handicaps.push(time.clone());
+        }
+        self.disturbances.push(Disturbance { time, is_mild });
+    }
+
+    pub(crate) fn note_deploy(&mut self, time: Range<u64>) {
+        let is_mild = time.end - time.start <= MILD_MAX;
         self.disturbances.push(Disturbance { time, is_mild });
     }
 
@@ -119,6 +137,7 @@ impl Judge {
             jobs == [RunResult::Succeeded] || is_reported,
             NO_SILENT_MISS,
         )?;
+        self.check_faulty_hosts(commands)?;
         if let Some(calm) = self.calm(commands) {
             self.seen.insert(calm);
             let is_clean = successes == commands.len() && results == [RunResult::Succeeded];
@@ -142,23 +161,57 @@ impl Judge {
 
     /// Checks which hosts of an undisturbed tick have let the others go first.
     fn check_order(&mut self, commands: &[Process]) -> Result<(), &'static str> {
-        let runner = commands.iter().find(|it| it.job.is_some());
-        let faulty_runner = runner.filter(|it| it.launch.host.has_fault);
-        self.note(faulty_runner.is_some(), Seen::RanDespiteFault);
         for command in commands.iter().filter(|it| !it.launch.host.has_fault) {
-            let has_waited = command.steps.starts_with(&[Step::Read, Step::Pause]);
             if self.failed_hosts.contains(command.launch.host.name) {
-                self.note(has_waited, Seen::WaitedAfterBadRun);
+                self.note(has_waited(command), Seen::WaitedAfterBadRun);
                 continue;
             }
-            require(!has_waited, HEALTHY_AT_ONCE)?;
-            // A command that has tried the lock may have found it held for another tick.
-            let was_overtaken = |runner: &Process| {
-                command.steps == [Step::Read] && command.launch.at < runner.launch.at + 9 * SECOND
-            };
-            require(!faulty_runner.is_some_and(was_overtaken), HEALTHY_FIRST)?;
+            require(!has_waited(command), HEALTHY_AT_ONCE)?;
         }
         Ok(())
+    }
+
+    /// Checks that faulty hosts go last but lose no tick, also after bad runs and a held lock.
+    fn check_faulty_hosts(&mut self, commands: &[Process]) -> Result<(), &'static str> {
+        let able = commands.iter().filter(|it| !self.is_handicapped(it));
+        let (faulty, healthy): (Vec<_>, Vec<_>) = able.partition(|it| it.launch.host.has_fault);
+        for command in faulty {
+            let last_seconds = command.launch.at + patience(command.launch.every.0) - 10 * SECOND;
+            let last_attempts = command
+                .attempts
+                .iter()
+                .filter(|at| **at >= last_seconds)
+                .count();
+            // A pause between two attempts takes up to a second.
+            require(
+                exit(command).1 != Exit::GaveUp || last_attempts >= 9,
+                COMPETES_IN_TIME,
+            )?;
+            let has_run = command.job.is_some();
+            self.note(has_run, Seen::RanDespiteFault);
+            self.note(has_run && last_attempts > 0, Seen::FaultRanInLastSeconds);
+            for rival in &healthy {
+                let margin = if has_waited(rival) { 9 } else { 19 } * SECOND;
+                // A host whose clock is far ahead may have given up before the lock was free.
+                let has_left = exit(rival).1 == Exit::GaveUp
+                    && rival.launch.at + 9 * SECOND < command.launch.at;
+                if rival.launch.at >= command.launch.at + margin || has_left {
+                    continue;
+                }
+                require(!has_run || last_attempts > 0, HEALTHY_FIRST)?;
+                if rival.job.is_some() && command.launch.at <= rival.launch.at {
+                    self.note(has_waited(rival), Seen::FaultYieldedToBadRun);
+                    let is_delayed = rival.attempts.last() > Some(&(rival.launch.at + 20 * SECOND));
+                    self.note(is_delayed, Seen::FaultYieldedAfterHeldLock);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn is_handicapped(&self, command: &Process) -> bool {
+        let overlaps = |it: &Range<u64>| it.start <= exit(command).0 && command.launch.at <= it.end;
+        self.handicaps.iter().any(overlaps)
     }
 
     fn check_command(
@@ -200,6 +253,10 @@ impl Judge {
     fn note(&mut self, has_occurred: bool, case: Seen) {
         self.seen.extend(has_occurred.then_some(case));
     }
+}
+
+fn has_waited(command: &Process) -> bool {
+    command.steps.starts_with(&[Step::Read, Step::Pause])
 }
 
 fn exit(command: &Process) -> (u64, Exit) {

@@ -68,6 +68,7 @@ fn planted_bugs_of_once_are_found() {
         (Bug::RetriesUnansweredRecord, judge::NO_OWN_RIVAL),
         (Bug::AbandonsEndRecord, judge::NO_FALSE_ALARM),
         (Bug::IgnoresLocalFault, judge::HEALTHY_FIRST),
+        (Bug::NeverWatchesLock, judge::HEALTHY_FIRST),
         (Bug::HostsShareOneName, judge::HEALTHY_AT_ONCE),
         (Bug::IgnoresCalendar, judge::AT_MOST_ONCE),
     ] {

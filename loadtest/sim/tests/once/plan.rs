@@ -1,5 +1,7 @@
 //! The schedule and the faults of one seed. They stay within the limits that the manual states.
 
+use std::ops::Range;
+
 use lockd_protocol::Millis;
 use lockd_protocol::client::runs::Timestamp;
 use lockd_session::once::Calendar;
@@ -82,6 +84,8 @@ pub(crate) struct Plan {
     pub(crate) lateness: u64,
     /// The probability of a fault at each step, and of a job that fails or overruns.
     pub(crate) faults_per_mille: u64,
+    /// The probability that a deploy takes the lock around a tick.
+    pub(crate) deploys_per_mille: u64,
     /// The time until which the cell refuses its first record, because a node is away.
     pub(crate) unready_until: u64,
 }
@@ -109,7 +113,16 @@ impl Plan {
             lateness: dice.pick(&[0, 100, tolerated.min().unwrap_or_default()]),
             faults_per_mille: dice.pick(&[0, 10, 30, 100]),
             unready_until: dice.pick(&[0, 0, 0, 10 * SECOND]),
+            deploys_per_mille: dice.pick(&[0, 0, 300]),
         }
+    }
+
+    /// Draws the time of a deploy. Many end just as a head start or the commands' patience does.
+    pub(crate) fn deploy_at(&self, tick: u64, dice: &mut Dice) -> Range<u64> {
+        let (due, patience) = (tick * self.every, patience(self.every));
+        let any = dice.between(10 * SECOND, patience);
+        let end = dice.pick(&[20 * SECOND, patience - 5 * SECOND, any]) - dice.below(100);
+        due + dice.pick(&[0, 5 * SECOND])..due + end
     }
 
     pub(crate) fn length_of(&self, fault: Fault, dice: &mut Dice) -> u64 {
@@ -120,4 +133,9 @@ impl Plan {
         let bound = dice.pick(&[MILD_MAX, TTL.0 + MILD_MAX, longest]);
         dice.between(bound / 2, bound)
     }
+}
+
+/// Returns how long a command tries to serve its tick, according to the manual.
+pub(crate) fn patience(every: u64) -> u64 {
+    every.min(5 * MINUTE)
 }

@@ -28,6 +28,7 @@ pub(crate) enum Bug {
     RetriesUnansweredRecord,
     AbandonsEndRecord,
     IgnoresLocalFault,
+    NeverWatchesLock,
     HostsShareOneName,
     IgnoresCalendar,
 }
@@ -97,7 +98,8 @@ pub(crate) enum Wake {
     Start,
     Timer,
     Reconnected,
-    Read(u64, Option<Box<Job>>),
+    /// The action's number, the job's record, and whether the lock is held.
+    Read(u64, Option<Box<Job>>, bool),
     Frame(Nonce, Input<u64>),
 }
 
@@ -151,6 +153,8 @@ pub(crate) struct Process {
     action_ends: Option<u64>,
     /// The true result of the job, from its start on.
     pub(crate) job: Option<RunResult>,
+    /// The times at which this command has tried the lock.
+    pub(crate) attempts: Vec<u64>,
     /// The tokens under which this command has tried to record a run.
     pub(crate) tokens: Vec<Token>,
     pub(crate) exit: Option<(u64, Exit)>,
@@ -175,6 +179,7 @@ impl Process {
             action: 0,
             action_ends: None,
             job: None,
+            attempts: Vec::new(),
             tokens: Vec::new(),
             exit: None,
             steps: Vec::new(),
@@ -203,7 +208,12 @@ impl Process {
                     self.outbox.push(Request::Read(self.action));
                 }
             }
-            Wake::Read(action, job) if action == self.action => self.finish(now, Event::Read(job)),
+            Wake::Read(action, job, is_held) if action == self.action => {
+                if self.once.watches_lock() && self.launch.bug != Some(Bug::NeverWatchesLock) {
+                    self.once.observe_lock(time(now), is_held);
+                }
+                self.finish(now, Event::Read(job));
+            }
             Wake::Frame(nonce, input) if Some(nonce) == own => self.tell_session(now, input),
             Wake::Read(..) | Wake::Frame(..) => {}
         }
@@ -288,6 +298,7 @@ impl Process {
                 (step, Some(now + REQUEST_TIMEOUT))
             }
             Action::Acquire => {
+                self.attempts.push(now);
                 self.ensure_session(now);
                 self.submit(now, acquire(Wait::Try));
                 (Step::Acquire, Some(now + REQUEST_TIMEOUT))

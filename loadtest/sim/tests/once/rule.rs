@@ -1,5 +1,7 @@
 //! The boundaries of the rules that decide whether a tick is served, and which machine waits.
 
+use std::ops::Range;
+
 use lockd_protocol::client::runs::{Job, LoginUse, Run, RunResult, Schedule, Timestamp};
 use lockd_protocol::{Millis, Token};
 use lockd_session::Time;
@@ -144,12 +146,61 @@ fn competes_at(has_fault: bool, first_read_s: u64, reads: [Event; 2]) -> u64 {
 }
 
 #[test]
-fn a_faulty_machine_waits_ten_seconds_but_keeps_time_to_compete() {
-    for (first_read, expected) in [(0, 10), (30, 40), (45, 50), (55, 55)] {
+fn a_faulty_machine_waits_twenty_seconds_but_keeps_time_to_compete() {
+    for (first_read, expected) in [(0, 20), (25, 45), (45, 50), (55, 55)] {
         let reads = || [Event::Read(None), Event::Read(None)];
         assert_eq!(competes_at(true, first_read, reads()), expected);
         assert_eq!(competes_at(false, first_read, reads()), first_read);
     }
+}
+
+/// Returns the seconds in which a faulty machine's minutely command gets the lock, up to its run.
+fn grants_beside(held_s: &Range<u64>, may_read_lock: bool) -> Vec<u64> {
+    let (mut once, host, has_fault) = (once(NOON, MINUTE, false), String::new(), true);
+    once.yield_if_doubtful(Machine { host, has_fault });
+    let (mut now, mut grants, mut is_holder) = (START, Vec::new(), false);
+    loop {
+        let second = now.as_micros() / 1_000_000;
+        let mut event = Event::Done;
+        match *once.action() {
+            Action::Read => {
+                if may_read_lock && once.watches_lock() {
+                    once.observe_lock(now, held_s.contains(&second));
+                }
+                event = Event::Read(None);
+            }
+            Action::Acquire if held_s.contains(&second) => event = Event::Declined,
+            Action::Acquire => {
+                grants.push(second);
+                is_holder = true;
+            }
+            Action::Release => is_holder = false,
+            Action::Pause(until) if !is_holder => now = until,
+            Action::RecordStart => return grants,
+            ref other => panic!("{other:?} after {second} s"),
+        }
+        once.handle(now, event);
+    }
+}
+
+#[test]
+fn a_faulty_machine_waits_again_from_a_release_but_not_into_its_last_ten_seconds() {
+    for (held, run) in [
+        (0..5, 25),
+        (5..19, 39),
+        (0..25, 45),
+        (0..45, 50),
+        (0..57, 57),
+    ] {
+        assert_eq!(grants_beside(&held, true), [run], "{held:?}");
+    }
+}
+
+#[test]
+fn a_faulty_machine_that_may_not_read_the_lock_returns_its_first_grant_after_a_holder() {
+    assert_eq!(grants_beside(&(0..0), false), [20]);
+    assert_eq!(grants_beside(&(0..25), false), [25, 45]);
+    assert_eq!(grants_beside(&(0..57), false), [57]);
 }
 
 #[test]

@@ -26,6 +26,8 @@ enum Event {
     AtCell(Request),
     AtProcess(Wake),
     Fault(Fault, Step),
+    /// `lockd lock` pauses the job until this time. The event belongs to no process.
+    Deploy(u64),
 }
 
 /// The surroundings of one process.
@@ -69,6 +71,10 @@ impl World {
             story,
         };
         for tick in 0..TICKS {
+            if world.dice.per_mille(world.plan.deploys_per_mille) {
+                let time = world.plan.deploy_at(tick, &mut world.dice);
+                world.queue.push(time.start, (0, Event::Deploy(time.end)));
+            }
             for host in world.plan.hosts {
                 world.schedule(tick, host, options.bug);
             }
@@ -83,6 +89,7 @@ impl World {
             self.cell.expire_sessions(now);
             match event {
                 Event::AtCell(request) => self.serve(id, request),
+                Event::Deploy(until) => self.deploy(until),
                 _ if self.processes[id].exit.is_some() => {}
                 Event::AtProcess(wake) => self.wake(id, wake),
                 Event::Fault(fault, step) => self.strike(id, fault, step),
@@ -129,7 +136,9 @@ impl World {
         let (now, link) = (self.now, &mut self.links[id]);
         let arrives = now >= self.cell.down_until.max(link.loses_requests_until);
         let answer = arrives.then(|| match request {
-            Request::Read(action) => Wake::Read(action, self.cell.job().map(Box::new)),
+            Request::Read(action) => {
+                Wake::Read(action, self.cell.job().map(Box::new), self.cell.is_held())
+            }
             Request::Frame(nonce, frame) => Wake::Frame(nonce, self.cell.answer(now, frame)),
         });
         let (at, wake) = match answer {
@@ -168,6 +177,15 @@ impl World {
         {
             link.timer = Some(at);
             push(at.max(now), Event::AtProcess(Wake::Timer));
+        }
+    }
+
+    fn deploy(&mut self, until: u64) {
+        if self.now >= self.cell.down_until {
+            self.story
+                .landmark(self.now * 1_000, || format!("a deploy until {until} ms"));
+            self.cell.hold_plainly(Nonce(self.dice.any().into()), until);
+            self.judge.note_deploy(self.now..until);
         }
     }
 

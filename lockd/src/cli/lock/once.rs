@@ -11,7 +11,9 @@ use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use lockd_client::core::once::{Action, Event, HEAD_START, Machine, Once, Tick, Verdict, patience};
+use lockd_client::core::once::{
+    Action, Event, FAULT_HEAD_START, Machine, Once, Tick, Verdict, patience,
+};
 use lockd_client::protocol::LockName;
 use lockd_client::protocol::client::runs::{
     Job, JobChange, LoginUse, REPORT_JOBS, Run, RunResult, Timestamp,
@@ -99,6 +101,7 @@ pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
                     client,
                     once,
                     guard: None,
+                    may_read_lock: true,
                     record: None,
                     obstacle: None,
                     finished: None,
@@ -120,9 +123,9 @@ async fn examine_machine(args: &Args) -> Machine {
     let fault = doubts::of_this_machine(&args.job).await;
     if let Some(fault) = &fault {
         say(format_args!(
-            "warning: {} lets other machines go first, for up to {}: {fault}",
+            "warning: {} lets other machines go first, for up to {} once the lock is free: {fault}",
             args.name,
-            humantime::format_duration(HEAD_START)
+            humantime::format_duration(FAULT_HEAD_START)
         ));
     }
     Machine {
@@ -140,6 +143,8 @@ struct Driver<'a> {
     client: &'a Client,
     once: Once,
     guard: Option<LockGuard>,
+    /// False after a refusal: an identity's `--read` need not cover the locks that it may take.
+    may_read_lock: bool,
     /// The job's record at the last read, which lacks this command's run.
     record: Option<Job>,
     /// The reason why the last attempt has failed.
@@ -215,7 +220,9 @@ impl Driver<'_> {
     }
 
     async fn read(&mut self) -> Result<Event, Failure> {
-        match self.client.job(&self.args.name).await {
+        let (client, name) = (self.client, &self.args.name);
+        let (job, ()) = tokio::join!(client.job(name), Box::pin(self.watch_lock()));
+        match job {
             Ok(job) => {
                 self.record.clone_from(&job);
                 Ok(Event::Read(job.map(Box::new)))
@@ -227,6 +234,18 @@ impl Driver<'_> {
                 self.unanswered(Failure::new(exit::UNREACHABLE, refusal))
             }
             Err(error) => self.unanswered(error.into()),
+        }
+    }
+
+    /// Looks at the lock without taking it. A failure is ignored, since it must not cost the tick.
+    async fn watch_lock(&mut self) {
+        if !self.once.watches_lock() || !self.may_read_lock {
+            return;
+        }
+        match self.client.who_page(&self.args.name, 0, 0, 1).await {
+            Ok(detail) => self.once.observe_lock(now(), detail.is_some()),
+            Err(QueryError::Refused(refusal)) => self.may_read_lock = refusal.is_momentary(),
+            Err(_) => {}
         }
     }
 
