@@ -89,6 +89,9 @@ pub const STOP_NOTICE_AFTER: Duration = Duration::from_secs(3);
 /// Maximum number of processes that `lockd lock` names while it waits for them.
 pub const STOP_NOTICE_PROCESSES_MAX: usize = 10;
 
+/// Maximum number of processes that `lockd lock` names when it leaves them running.
+pub const LEFT_NOTICE_PROCESSES_MAX: usize = 100;
+
 /// Maximum number of locks, sessions, holders or waiters that a page of `lockd console` shows.
 pub const CONSOLE_ITEMS_MAX: u32 = 200;
 

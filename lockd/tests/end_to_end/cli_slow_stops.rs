@@ -61,7 +61,9 @@ fn a_time_limit_kills_an_earlier_daemon_but_not_one_that_the_clean_up_restarts()
     job.expect_alive("child", "runs");
     let line = job.lockd.error_line();
     assert!(
-        line.contains("local processes") && line.contains("remote work"),
+        line.contains("local processes still run")
+            && line.matches(" (sh)").count() >= 2
+            && line.contains("remote work"),
         "{line}"
     );
     assert_eq!(job.finish(), 115);

@@ -212,6 +212,45 @@ fn background_processes_do_not_keep_the_lock_after_a_failure_or_sigpipe() {
 }
 
 #[test]
+fn one_line_names_the_survivors_of_a_failed_or_stopped_job_but_not_of_a_successful_one() {
+    let cell = Cell::start();
+    let start = "start() { setsid sh -c 'sh worker a & echo $$ $!; wait' & await a; }";
+    for words in [LOCK, ONCE] {
+        for (end, code, lines) in [
+            ("start; exit 125", 125, 1),
+            ("start; kill -9 $$", 137, 1),
+            (
+                "trap 'rm a; start; exit 0' TERM; echo runs >a; await never",
+                0,
+                1,
+            ),
+            ("start", 0, 0),
+        ] {
+            let script = format!("{start}; {end}");
+            let mut job = Job::under(&cell, words, "job", &script);
+            if end.starts_with("trap") {
+                job.lockd.signal(Signal::TERM);
+            }
+            let survivors = job.lockd.line();
+            job.expect_released();
+            job.expect_alive("a", "runs");
+            drop(job.directory);
+            let said = Said::of(job.lockd.wait());
+            assert_eq!(
+                (said.code, said.err.lines().count()),
+                (code, lines),
+                "{end}: {}",
+                said.err
+            );
+            for pid in survivors.split(' ') {
+                let named = said.err.matches(&format!(" {pid} (sh)")).count();
+                assert_eq!(named, lines, "{end}: {}", said.err);
+            }
+        }
+    }
+}
+
+#[test]
 fn a_daemon_survives_a_script_that_kills_its_own_group() {
     let cell = Cell::start();
     let job = Job::under(

@@ -176,11 +176,18 @@ impl Prepared<'_> {
                 let typed = typed.filter(|typed| how == HowEnded::Killed(typed.as_raw()));
                 (result, Ok(typed.map_or(End::Code(how.code()), End::Signal)))
             }
-            Outcome::TimedOut => {
+            Outcome::TimedOut { left } => {
                 let limit = humantime::format_duration(self.args.at_most.unwrap_or_default());
+                let ended = match left {
+                    None => "its local processes were ended".to_owned(),
+                    Some(left) => format!(
+                        "it was ended, but these local processes still run: {left}; end them if \
+                         they are workers"
+                    ),
+                };
                 let message = format!(
-                    "{held} timed out: the command ran for longer than --at-most {limit}, so its \
-                     local processes were ended; remote work, as behind ssh or docker, may continue"
+                    "{held} timed out: the command ran for longer than --at-most {limit}, so \
+                     {ended}; remote work, as behind ssh or docker, may continue"
                 );
                 let failure = Failure::new(exit::TIMED_OUT, message);
                 (RunResult::TimedOut, Err(failure))

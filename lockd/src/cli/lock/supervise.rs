@@ -44,8 +44,8 @@ pub(super) enum Outcome {
     },
     /// The lock was lost, or about to be lost, while the command ran.
     Lost(String),
-    /// The command was ended for exceeding its time limit.
-    TimedOut,
+    /// The command was ended for exceeding its time limit. `left` lists the surviving processes.
+    TimedOut { left: Option<String> },
 }
 
 /// The conditions under which a command has to end.
@@ -208,6 +208,7 @@ pub(super) async fn supervise(
         let next = watch.act(job, guard, lease, on_lost);
         let next = next.min(watch.enforce_limit(job, terms.at_most_grace));
         if watch.is_hopeless(guard) {
+            watch.left = watch.out_of_reach.take();
             break;
         }
         // The lease may have been renewed after the command had ended.
@@ -250,6 +251,12 @@ pub(super) async fn supervise(
                      wait for them",
                     held(guard)
                 )),
+                Some(Report::Spared(left)) if watch.is_timed_out => watch.left = Some(left),
+                Some(Report::Spared(processes)) => say(format_args!(
+                    "warning: releasing {} although the command's processes still run: \
+                     {processes}; end them if they are workers",
+                    held(guard)
+                )),
                 Some(Report::JobOver) => {
                     job.leave();
                     break;
@@ -261,7 +268,7 @@ pub(super) async fn supervise(
                 }
                 Some(Report::OutOfReach { pid, name }) => {
                     processes::warn_out_of_reach(pid, &name);
-                    watch.out_of_reach = true;
+                    watch.out_of_reach = Some(format!("{pid} ({})", name.escape_debug()));
                 }
                 None => {
                     job.end_without_keeper().await;
@@ -286,8 +293,10 @@ struct Watch {
     killed: bool,
     /// The command's exit status, kept while its descendants are still being terminated.
     ended: Option<HowEnded>,
-    /// Whether a descendant cannot be killed, for lack of permission.
-    out_of_reach: bool,
+    /// A descendant that cannot be killed, for lack of permission.
+    out_of_reach: Option<String>,
+    /// The processes that have survived `--at-most`.
+    left: Option<String>,
     why: Option<String>,
     /// Whether a signal has arrived that may have stopped the command.
     is_signalled: bool,
@@ -361,7 +370,7 @@ impl Watch {
     }
 
     /// Gives the keeper its last order, once the command has ended. Returns whether the job is
-    /// over; if its other processes are awaited, the keeper reports that instead.
+    /// over; if its other processes are awaited or named, the keeper reports that instead.
     fn finish(&mut self, job: &mut Job) -> bool {
         let Some(how) = self
             .ended
@@ -370,7 +379,7 @@ impl Watch {
             return false;
         };
         self.is_finishing = true;
-        let waits = self.is_signalled || how.is_abrupt() || self.leftovers.background.is_some();
+        let waits = self.is_signalled || how.code() != 0 || self.leftovers.background.is_some();
         match waits {
             true => job.finish(self.leftovers),
             false => job.leave(),
@@ -389,7 +398,7 @@ impl Watch {
             self.ended == Some(HowEnded::Exited(0)) && self.is_finishing && !self.is_cut_short;
         let typed = self.typed;
         match self.ended {
-            _ if self.is_timed_out => Outcome::TimedOut,
+            _ if self.is_timed_out => Outcome::TimedOut { left: self.left },
             Some(how) if self.is_undisturbed(on_lost) || has_recovered => {
                 Outcome::Ended { how, typed }
             }
@@ -400,7 +409,7 @@ impl Watch {
     /// Whether to stop waiting for an unkillable process: the command has ended and the deadline
     /// passed.
     fn is_hopeless(&self, guard: &LockGuard) -> bool {
-        self.ended.is_some() && self.out_of_reach && now() >= guard.deadline()
+        self.ended.is_some() && self.out_of_reach.is_some() && now() >= guard.deadline()
     }
 
     /// Records and reports the loss of the lock, only once.

@@ -22,8 +22,9 @@ use rustix::process::Signal;
 use super::messages::{HowEnded, Leftovers, Order, Report};
 use crate::cli::lock::stop::{Arrivals, Received};
 use crate::limits::{
-    KEEPER_POLL_MAX, KEEPER_POLL_MIN, KEEPER_UNKILLABLE_AFTER, ORPHANS_TERMINATE_AFTER,
-    ORPHANS_WAIT_MAX, STOP_NOTICE_AFTER, STOP_NOTICE_PROCESSES_MAX, STOP_TYPED_DELAY_MAX,
+    KEEPER_POLL_MAX, KEEPER_POLL_MIN, KEEPER_UNKILLABLE_AFTER, LEFT_NOTICE_PROCESSES_MAX,
+    ORPHANS_TERMINATE_AFTER, ORPHANS_WAIT_MAX, STOP_NOTICE_AFTER, STOP_NOTICE_PROCESSES_MAX,
+    STOP_TYPED_DELAY_MAX,
 };
 
 /// The command's place among the processes at its start.
@@ -81,6 +82,8 @@ pub(super) struct Machine {
     end_at: Option<Duration>,
     /// The manner and the time of the command's end.
     ended: Option<(HowEnded, Duration)>,
+    /// Whether the job was stopped or has timed out, so that even exit code 0 is no success.
+    is_interrupted: bool,
     /// The sessions that belong to the job beside the command's; all of them if `None`.
     sessions: Option<BTreeSet<i32>>,
     arrivals: Arrivals,
@@ -128,6 +131,7 @@ impl Machine {
             hold: Hold::Held,
             end_at: None,
             ended: None,
+            is_interrupted: false,
             sessions: None,
             arrivals: Arrivals::default(),
         }
@@ -174,6 +178,7 @@ impl Machine {
     pub(super) fn needs_listing(&self, now: Duration, event: &Event) -> bool {
         match event {
             Event::Order(Order::Signal { .. } | Order::Terminate | Order::TimeOut) => true,
+            Event::Order(Order::Finish(_)) => self.phase == Phase::Running && self.has_failed(),
             Event::Poll if self.is_overdue(now) => true,
             Event::Poll => !matches!(self.phase, Phase::Running | Phase::Over),
             _ => false,
@@ -217,7 +222,7 @@ impl Machine {
                     return self.receive(Received { signal, typed, at }, listing);
                 }
             }
-            Order::Finish(leftovers) => return self.finish(now, leftovers),
+            Order::Finish(leftovers) => return self.finish(now, leftovers, listing),
             Order::TimeOut => return self.time_out(now, listing),
             Order::KillTimedOut => self.enter(now, Phase::Killing),
             Order::Terminate => {
@@ -286,7 +291,7 @@ impl Machine {
     }
 
     /// Chooses the phase that follows the command's end.
-    fn finish(&mut self, now: Duration, leftovers: Leftovers) -> Vec<Action> {
+    fn finish(&mut self, now: Duration, leftovers: Leftovers, listing: &[Process]) -> Vec<Action> {
         let (Phase::Running, Some((how, at))) = (self.phase, self.ended) else {
             return Vec::new();
         };
@@ -295,9 +300,10 @@ impl Machine {
         let background_until = leftovers.background.map(|wait| now + wait);
         if let Some(stop) = self.arrivals.cause(how, at) {
             // A slow `trap` looks like a survived Ctrl-C, so the command's session is awaited.
-            self.sessions = Some(match how == HowEnded::Exited(0) && stop.has_lapsed(at) {
-                true => BTreeSet::new(),
-                false => stop.sessions.clone(),
+            self.is_interrupted = how != HowEnded::Exited(0) || !stop.has_lapsed(at);
+            self.sessions = Some(match self.is_interrupted {
+                true => stop.sessions.clone(),
+                false => BTreeSet::new(),
             });
             self.enter(now, Phase::Stopped(stop.signal));
         } else if how.is_abrupt() {
@@ -315,14 +321,19 @@ impl Machine {
                 },
             );
         } else {
-            return self.await_background(now, background_until);
+            return self.await_background(now, background_until, listing);
         }
         Vec::new()
     }
 
-    fn await_background(&mut self, now: Duration, until: Option<Duration>) -> Vec<Action> {
+    fn await_background(
+        &mut self,
+        now: Duration,
+        until: Option<Duration>,
+        listing: &[Process],
+    ) -> Vec<Action> {
         let Some(until) = until else {
-            return self.conclude(now, None);
+            return self.conclude(now, self.spared(listing));
         };
         self.sessions = None;
         self.enter(now, Phase::Background { until });
@@ -330,6 +341,7 @@ impl Machine {
     }
 
     fn time_out(&mut self, now: Duration, listing: &[Process]) -> Vec<Action> {
+        self.is_interrupted = true;
         self.sessions
             .get_or_insert_with(|| match self.arrivals.stop_in_progress(now) {
                 Some(stop) => stop.sessions.clone(),
@@ -358,13 +370,13 @@ impl Machine {
             Phase::Running | Phase::Over => Vec::new(),
             Phase::Orphaned {
                 background_until, ..
-            } if is_gone => self.await_background(now, background_until),
-            _ if is_gone => self.conclude(now, None),
+            } if is_gone => self.await_background(now, background_until, listing),
+            _ if is_gone => self.conclude(now, self.spared(listing)),
             Phase::Orphaned { .. } if is_time_to_leave => {
-                self.conclude(now, Some(Report::LeftOrphans(describe(&work))))
+                self.conclude(now, Some(Report::LeftOrphans(describe_left(listing))))
             }
             Phase::Background { .. } if is_time_to_leave => {
-                self.conclude(now, Some(Report::Left(describe(&work))))
+                self.conclude(now, Some(Report::Left(describe_left(listing))))
             }
             Phase::Stopped(signal) => self.poll_stopped(now, signal, work),
             Phase::Orphaned { .. } => self.poll_orphaned(now, work),
@@ -383,7 +395,8 @@ impl Machine {
     ) -> Vec<Action> {
         let mut actions = Vec::new();
         if self.take_notice(now, STOP_NOTICE_AFTER) {
-            actions.push(Action::Report(Report::Waiting(describe(&work))));
+            let names = describe(&work, STOP_NOTICE_PROCESSES_MAX);
+            actions.push(Action::Report(Report::Waiting(names)));
         }
         let stop = self.arrivals.of(signal);
         work.retain(|it| self.is_child(it) && stop.is_some_and(|stop| stop.is_missed_by(it)));
@@ -396,7 +409,8 @@ impl Machine {
     fn poll_orphaned(&mut self, now: Duration, mut work: Vec<Process>) -> Vec<Action> {
         let mut actions = Vec::new();
         if self.take_notice(now, STOP_NOTICE_AFTER) {
-            actions.push(Action::Report(Report::WaitingForOrphans(describe(&work))));
+            let names = describe(&work, STOP_NOTICE_PROCESSES_MAX);
+            actions.push(Action::Report(Report::WaitingForOrphans(names)));
         }
         if let Phase::Orphaned { is_sigterm_due, .. } = &mut self.phase
             && now >= self.since + ORPHANS_TERMINATE_AFTER
@@ -444,6 +458,16 @@ impl Machine {
     /// Returns true once in a phase that has lasted for `delay`.
     fn take_notice(&mut self, now: Duration, delay: Duration) -> bool {
         now >= self.since + delay && !std::mem::replace(&mut self.has_notified, true)
+    }
+
+    /// Names the processes that outlive a failed job, because a worker can look like a daemon.
+    fn spared(&self, listing: &[Process]) -> Option<Report> {
+        let is_any_left = listing.iter().any(|it| !it.has_ended());
+        (self.has_failed() && is_any_left).then(|| Report::Spared(describe_left(listing)))
+    }
+
+    fn has_failed(&self) -> bool {
+        self.is_interrupted || self.ended.is_some_and(|(how, _)| how.code() != 0)
     }
 
     fn is_overdue(&self, now: Duration) -> bool {
@@ -497,10 +521,16 @@ impl Machine {
     }
 }
 
+/// Lists the living processes of all sessions for a message.
+fn describe_left(listing: &[Process]) -> String {
+    let living = Vec::from_iter(listing.iter().filter(|it| !it.has_ended()).cloned());
+    describe(&living, LEFT_NOTICE_PROCESSES_MAX)
+}
+
 /// Lists the ids and names of processes for a message, and abbreviates a long list.
-fn describe(all: &[Process]) -> String {
+fn describe(all: &[Process], named_max: usize) -> String {
     let describe = |it: &Process| format!("{} ({})", it.pid.as_raw_pid(), it.name.escape_debug());
-    let mut names = Vec::from_iter(all.iter().take(STOP_NOTICE_PROCESSES_MAX).map(describe));
+    let mut names = Vec::from_iter(all.iter().take(named_max).map(describe));
     if all.len() > names.len() {
         names.push(format!("and {} more", all.len() - names.len()));
     }

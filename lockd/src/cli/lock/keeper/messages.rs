@@ -69,10 +69,13 @@ pub(in crate::cli::lock) enum Report {
     Waiting(String),
     /// The killed command's orphans are slow to end. The text lists them.
     WaitingForOrphans(String),
-    /// These orphans of a killed command have outlasted the wait for them, and keep running.
+    /// The wait for a killed command's orphans has ended, and these processes keep running.
     LeftOrphans(String),
     /// These background processes have outlasted the wait for them, and keep running.
     Left(String),
+    /// The job has failed, was stopped or has timed out. These processes were not awaited, and keep
+    /// running.
+    Spared(String),
     /// The deadline from the last `EndAt` order has passed, so the supervising process is killing
     /// all of the command's processes.
     Overdue,

@@ -28,6 +28,7 @@ fn the_lock_is_held_as_long_as_the_work_runs_and_clean_ups_are_not_signalled() {
             }
         }
         assert!(story.world.is_over(), "seed {seed}: the job never ends");
+        story.check_last_warning();
         rules.push(story.rule);
     }
     for rule in [
@@ -292,6 +293,22 @@ impl Story {
                 "seed {seed}: no SIGTERM for {it:?}"
             );
         }
+    }
+
+    /// Checks that one warning names all remaining processes, unless the job has succeeded.
+    fn check_last_warning(&self) {
+        let warnings = self.world.reports.iter().filter_map(|it| match it {
+            Report::Left(names) | Report::LeftOrphans(names) | Report::Spared(names) => Some(names),
+            _ => None,
+        });
+        let is_silent = match (self.rule, self.ended) {
+            (Rule::Normal, Some((Exited(0), _))) => self.leftovers.background.is_none(),
+            (rule, _) => rule == Rule::Survived,
+        };
+        let name = |it: &Process| format!("{} (job)", it.pid.as_raw_pid());
+        let left = Vec::from_iter(self.world.processes.iter().map(name)).join(", ");
+        let expected = Vec::from_iter((!is_silent && !left.is_empty()).then_some(&left));
+        assert_eq!(Vec::from_iter(warnings), expected, "seed {}", self.seed);
     }
 
     /// Checks the signals since the last check. `are_ordered` means that `lockd` asked for them.

@@ -120,3 +120,15 @@ fn the_session_of_a_lockd_that_dies_before_its_release_expires_after_the_last_da
     world.wait(SECOND);
     assert!(world.machine.may_expire_session() && world.processes.is_empty());
 }
+
+#[test]
+fn a_long_list_of_spared_processes_is_abbreviated_and_counts_no_zombie() {
+    let mut world = World::new(false);
+    let zombie = world.fork(COMMAND);
+    world.process(zombie).state = 'Z';
+    for _ in 0..LEFT_NOTICE_PROCESSES_MAX + 2 {
+        world.fork(COMMAND);
+    }
+    end(&mut world, Exited(1));
+    assert!(matches!(&world.reports[1], Report::Spared(it) if it.ends_with(", and 2 more")));
+}
