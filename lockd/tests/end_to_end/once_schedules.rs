@@ -78,6 +78,41 @@ fn a_calendar_runs_each_tick_once_and_names_late_and_missed_ones() {
 }
 
 #[test]
+fn a_skipped_start_far_from_its_tick_names_the_time_zone() {
+    let nodes = &Nodes::started_with(1);
+    // The scheduler follows UTC, as Debian's cron does in spite of the crontab's TZ.
+    let once = "env TZ=America/New_York $L once job --cron '0 9-17 * * *'";
+    let starts = [
+        ("01 17:00", true, ""),
+        ("01 17:05", false, "has succeeded; to repeat"),
+        ("02 09:00", true, "has missed"),
+        ("02 10:00", false, "the time zone"),
+    ];
+    check_starts(nodes, &format!("{once} --late 1d"), &starts);
+    check_starts(nodes, once, &[("02 11:00", false, "the time zone")]);
+    let mended = once.replace("job", "mended --timezone UTC");
+    check_starts(
+        nodes,
+        &mended,
+        &[("02 09:00", true, ""), ("02 10:00", true, "")],
+    );
+}
+
+#[test]
+fn a_line_with_its_own_name_is_overdue_although_the_other_line_has_run() {
+    let nodes = &Nodes::started_with(1);
+    let lines = crate::scheduled_jobs::blocks("crontab")[2].lines();
+    for (line, time) in lines.zip(["05 08:30", "07 10:00"]) {
+        let (_, words) = line.split_once("lockd").unwrap();
+        let (flags, _) = words.split_once(" -- ").unwrap();
+        check_starts(nodes, &format!("$L {flags}"), &[(time, true, "")]);
+    }
+    assert_eq!(at(nodes, "08 08:00", "$L runs --check").code, 0);
+    let Said { code, out, .. } = at(nodes, "08 09:00", "$L runs --check");
+    assert!(code == 1 && out.contains("digest-weekdays"), "{out}");
+}
+
+#[test]
 fn an_interval_warns_of_a_run_close_to_a_success() {
     let nodes = &Nodes::started_with(1);
     let once = "$L once job --every 1d";

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
-use lockd_servers::manual::all_blocks;
+use lockd_servers::manual::{all_blocks, block_with};
 
 use crate::cli_support::{Cell, Process, Said};
 
@@ -62,12 +62,13 @@ fn the_crontab_line_runs_its_job_on_one_of_three_machines() {
     assert!(table.contains("unfenced (login unused)"), "{table}");
     let columns = |table: &str| table.lines().next().unwrap().replace(' ', "");
     assert_eq!(columns(&table), columns(blocks("text")[0]));
-    assert_eq!(run(blocks("sh")[1]).code, 1);
+    let check = block_with(PAGE, "sh", "--check");
+    assert_eq!(run(check).code, 1);
 
     let again = run(&line.replace(" -- ", " --again --login-optional --late 1h -- "));
     assert_eq!((again.code, again.err.as_str()), (0, ""));
     assert_eq!(log().lines().count(), 2);
-    assert_eq!(run(blocks("sh")[1]).code, 0);
+    assert_eq!(run(check).code, 0);
 }
 
 #[test]
@@ -97,6 +98,35 @@ fn the_script_runs_once_with_its_password_from_a_file_and_its_output_in_the_log(
     assert!(run("zcat backup.gz").out.contains("~nightly~app:a&b@"));
     assert_eq!(run("grep -c purged nightly.log").out, "1\n");
     assert!(run(blocks("sh")[0]).out.contains("deploy"));
+}
+
+#[test]
+fn a_copy_of_the_unit_repeats_a_failed_run() {
+    const SYSTEMCTL: &str = r#"systemctl() {
+        case $1 in
+        cat) cat "$2" ;;
+        start) eval "$(sed -n 's/^ExecStart=//p' "$2.service")" ;;
+        esac
+    }"#;
+    let (cell, home) = (Cell::start(), tempfile::tempdir().unwrap());
+    let run = |script: &str| {
+        let script = format!("{SYSTEMCTL}\n{script}");
+        Said::of(cron(&cell, home.path(), "DATABASE_URL=app", &script).wait())
+    };
+    let unit = blocks("ini")[0].replace("/srv/shop/nightly", "cat input");
+    let unit = unit.replace("--timezone Etc/UTC", "");
+    fs::write(home.path().join("nightly.service"), unit).unwrap();
+    assert_eq!(run("systemctl start nightly").code, 1);
+    assert_eq!(run("echo mended >input; systemctl start nightly").code, 120);
+
+    let recipe = block_with(PAGE, "sh", "--again").replace("/run/systemd/system/", "");
+    for (script, out) in [
+        (recipe.as_str(), "mended\n"),
+        ("systemctl start nightly", ""),
+    ] {
+        let said = run(script);
+        assert_eq!((said.code, said.out.as_str()), (0, out), "{}", said.err);
+    }
 }
 
 #[test]

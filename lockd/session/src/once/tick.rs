@@ -27,6 +27,9 @@ const EARLY_DIVISOR: u64 = 12;
 /// Two starts on one host that lie further apart come from different minutes of its scheduler.
 const SAME_START_MAX: Millis = Millis(50_000);
 
+/// A longer delay may come from a wrong time zone, however late the job's runs are allowed to be.
+const NEAR_MAX: Millis = Millis(10 * TICK.0);
+
 /// Bounds a search among scheduled times. A clock change affects at most two days' minutes.
 const SEARCH_STEPS_MAX: usize = 3 * 24 * 60;
 
@@ -160,6 +163,16 @@ impl Tick {
         };
         let apart = since(self.started, serving.start);
         apart > period.late || (serving.host == host && apart > SAME_START_MAX)
+    }
+
+    /// Returns whether the start is so far from its scheduled time that the scheduler may follow
+    /// another calendar.
+    #[must_use]
+    pub fn is_off_schedule(&self) -> bool {
+        match &self.rule {
+            Rule::Interval(_) => false,
+            Rule::Calendar(it) => since(self.started, it.scheduled) > it.late.min(NEAR_MAX),
+        }
     }
 
     /// Returns the notices of a run that starts `at` this time. `job` is the record before it.

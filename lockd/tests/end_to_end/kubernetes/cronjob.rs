@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use lockd_servers::{Server, postgres};
+use serde_json::{Value, json};
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::{CLIENT, Cluster, GATEWAY, NETWORK, command, documented, documented_commands};
@@ -19,6 +20,8 @@ const KUBECTL: &str = r#"
         case "$*" in
         'apply -f -') cat >>secrets.yaml ;;
         'apply -f '*) { echo ---; cat "$3"; } >>objects.yaml ;;
+        'create job '*' --from=cronjob/nightly --dry-run=client -o json') cat job.json ;;
+        'create -f -') cat ;;
         'create secret generic '*)
             mkdir -p "secrets/$4"
             for source in "${@:5}"; do
@@ -102,7 +105,7 @@ fn follow_page(render: &str) {
     assert_fenced(&cluster, pod);
     assert_eq!(
         query(dir, &database, "shop", "select token > 0 from runs"),
-        "t\n"
+        "t\nt\n"
     );
 }
 
@@ -136,7 +139,8 @@ fn start_gateway(cluster: &Cluster, deployment: &Yaml) -> Process {
     gateway
 }
 
-/// Runs the CronJob's pod twice, and then its program with the ended login and without a lock.
+/// Runs the CronJob's pod twice, and repeats its run. Then runs its program with an ended login and
+/// without a lock.
 fn assert_fenced(cluster: &Cluster, pod: &Yaml) {
     let dir = cluster.dir.path();
     let program = dir.join("program");
@@ -149,12 +153,18 @@ fn assert_fenced(cluster: &Cluster, pod: &Yaml) {
     let mut paths = mount(dir, "nightly", pod);
     paths.push(("/app/nightly".into(), program.display().to_string()));
     paths.push((source.into(), env!("CARGO_BIN_EXE_lockd").into()));
+    // No tick may begin between the starts below.
+    let far_hour = (jiff::Timestamp::now().as_second() / 3600 + 12) % 24;
+    paths.push(("0 3 * * *".into(), format!("0 {far_hour} * * *")));
 
+    let repeated = repeated(dir, pod);
     let run = |container| succeed(contained(cluster, CLIENT, container, &paths));
     run(init);
     let first = run(container);
     assert!(first.out.starts_with("postgres://lk~"), "{}", first.out);
     assert_eq!(run(container).out, "", "the tick is served");
+    let again = run(&repeated["containers"][0]);
+    assert!(again.out.starts_with("postgres://lk~"), "{}", again.err);
 
     let plain = variable(dir, &container["env"][1], &paths);
     for (url, refusal) in [(first.out, "FN001"), (plain, "FN002")] {
@@ -162,6 +172,29 @@ fn assert_fenced(cluster: &Cluster, pod: &Yaml) {
         job.env("DATABASE_URL", url).env("PATH", path_with_psql());
         let said = Said::of(Process::start(cluster.within(CLIENT, &job)).wait());
         assert!(said.err.contains(refusal), "{}", said.err);
+    }
+}
+
+/// Returns the pod that the page's recipe for repeating a run creates.
+fn repeated(dir: &Path, pod: &Yaml) -> Yaml {
+    let job = json!({ "spec": { "template": { "spec": to_json(pod) } } });
+    fs::write(dir.join("job.json"), format!("{job:#}")).unwrap();
+    let recipe = documented("console").find(|it| it.contains("--again"));
+    let recipe = recipe.unwrap().trim_start_matches("$ ");
+    let created = shell(dir, &format!("{KUBECTL}{recipe}"));
+    YamlLoader::load_from_str(&created).unwrap()[0]["spec"]["template"]["spec"].clone()
+}
+
+fn to_json(yaml: &Yaml) -> Value {
+    match yaml {
+        Yaml::Hash(map) => map
+            .iter()
+            .map(|(key, it)| (text(key), to_json(it)))
+            .collect(),
+        Yaml::Array(items) => items.iter().map(to_json).collect(),
+        Yaml::Integer(number) => json!(number),
+        Yaml::Boolean(flag) => json!(flag),
+        other => json!(text(other)),
     }
 }
 

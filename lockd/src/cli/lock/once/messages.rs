@@ -36,6 +36,11 @@ impl Messages<'_> {
         // Another machine's start may just be delayed, but one scheduler starts a tick only once.
         let is_second_start = run.host == own_host && self.tick.is_apart_from(run, own_host);
         let (tick, hint) = match self.zone {
+            Some(_) if self.tick.is_off_schedule() => (
+                self.tick.scheduled(),
+                "; this start is far from that time, so check that --cron and the time zone \
+                 (--timezone, or else TZ) match the scheduler's",
+            ),
             Some(_) => (self.tick.scheduled(), ""),
             None if is_second_start && !run.result.is_bad() => {
                 (run.tick, "; by --every, both starts are one tick")

@@ -22,7 +22,7 @@ pub(super) struct ScheduleArgs {
     #[arg(long, value_name = "EXPRESSION", conflicts_with_all = ["every", "overdue_after"])]
     cron: Option<Expression>,
     /// The time zone in which the scheduler reads --cron, such as Europe/Berlin; by default this
-    /// machine's, or the one in TZ
+    /// machine's, or the one in TZ. Debian's cron uses the machine's, even if the crontab sets TZ
     #[arg(long, value_name = "ZONE", value_parser = named_zone, conflicts_with = "every")]
     timezone: Option<TimeZone>,
     /// Report the job as overdue if no run has started this long after a time of --cron; by default
