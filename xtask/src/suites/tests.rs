@@ -108,7 +108,7 @@ fn the_commands_of_the_first_pages_share_the_build_of_the_tests() {
         let text = std::fs::read_to_string(workspace_root().join(page)).unwrap();
         let text = text.replace(" -p ", " --package=");
         let spans = text
-            .split(['\n', '`'])
+            .split(['\n', '`', '#'])
             .filter_map(|it| it.split_once("cargo "));
         let commands = spans.map(|(_, words)| Vec::from_iter(words.split(' ')));
         let builds = Vec::from_iter(commands.filter(|it| matches!(it[0], "build" | "run")));
