@@ -16,6 +16,7 @@ mod lifetimes;
 pub(crate) mod production;
 mod read_only;
 mod relay;
+mod restarts;
 mod schema;
 mod snapshots;
 mod sweep;

@@ -102,6 +102,11 @@ async fn an_older_fence_kills_nothing_and_still_admits_on_the_returned_server_ma
     assert!(procedure_survives(&["drop procedure fence.end_abandoned"]).await);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fence_that_cannot_list_connections_still_ends_the_procedure_mariadb_only() {
+    assert!(!procedure_survives(&["drop procedure fence.list_connections"]).await);
+}
+
 #[tokio::test]
 async fn only_a_connection_of_the_same_server_and_run_is_killed_in_mysql_and_mariadb() {
     let mut bed = MysqlBed::alone().await;

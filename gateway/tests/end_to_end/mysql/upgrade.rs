@@ -19,6 +19,7 @@ const VERSION_5: &str = include_str!("../released/mysql_fence_39728f5d.sql");
 const VERSION_6: &str = include_str!("../released/mysql_fence_3994a3c8.sql");
 const VERSION_7: &str = include_str!("../released/mysql_fence_447f93e3.sql");
 pub(super) const VERSION_8: &str = include_str!("../released/mysql_fence_a9efdd46.sql");
+pub(super) const REVISION_2: &str = include_str!("../released/mysql_fence_c24a1649.sql");
 
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
     where table_schema = 'fence' and engine <> 'InnoDB'";
@@ -102,6 +103,11 @@ async fn version_7_is_upgraded_under_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revision_1_of_version_8_is_upgraded_under_load() {
     upgrade_under_load(VERSION_8).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revision_2_of_version_8_is_upgraded_under_load() {
+    upgrade_under_load(REVISION_2).await;
 }
 
 #[tokio::test]

@@ -46,7 +46,7 @@ const ADMIT: &str = "call fence.admit(?, ?, ?, ?, ?, ?, ?)";
 const ADMIT_MORE: &str = "call fence.admit_more(?, ?, ?, ?, ?, ?, ?)";
 
 /// A connection that serves a client, as the server knows it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Thread {
     pub(crate) connection: u64,
     /// Identifies the run of the server, because connection numbers repeat after a restart.
@@ -98,6 +98,8 @@ pub struct Admin {
     releaser: Mutex<Link>,
     deferred: Deferred,
     pub(crate) abandoned: Abandoned,
+    /// Held by the one admission that looks for abandoned connections and kills them.
+    abandoned_turn: Mutex<()>,
     /// The sequences of calls on behalf of sessions, chosen by the session's connection number.
     sessions: Vec<Mutex<Link>>,
     batches: Arc<Batches>,
@@ -130,6 +132,7 @@ impl Admin {
             releaser: Mutex::default(),
             deferred: Deferred::default(),
             abandoned: Abandoned::default(),
+            abandoned_turn: Mutex::default(),
             links,
             sessions: places().collect(),
             drains: places().collect(),

@@ -156,7 +156,7 @@ impl Writer {
         let thread = self.thread.clone()?;
         if gateway.admin.abandoned.blocks(&self.origin, set) {
             gateway.require_fence()?;
-            let ending = Box::pin(gateway.admin.end_abandoned(&self.origin, set));
+            let ending = Box::pin(gateway.admin.end_abandoned(thread, &self.origin, set));
             let ended = lingering::timeout(gateway.admission_timeout, ending).await;
             let reason = "a holder's connection from before the switchover has not ended yet";
             ended.map_err(|_| Refusal::Unavailable(reason.into()))??;

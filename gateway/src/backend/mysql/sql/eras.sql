@@ -34,6 +34,17 @@ begin
 end
 //
 
+-- Lists the numbers of all connections, including killed ones, or none if this is not the server
+-- p_server. A gateway's own account would see only its own connections.
+create or replace definer = fence_owner@localhost procedure fence.list_connections(
+    p_server varbinary(300))
+  reads sql data sql security definer
+begin
+  declare is_here boolean default p_server = fence.here();
+  select pr.id from information_schema.processlist pr where is_here;
+end
+//
+
 -- Writes the row that describes the table of marks, for a new era.
 create or replace definer = fence_owner@localhost procedure fence.describe_marks(p_era bigint)
   modifies sql data sql security definer

@@ -6,8 +6,11 @@
 //! the gateway remembers each connection that it has closed without a release. An admission on the
 //! returned server kills them all, and waits for those that share one of its locks.
 //! `fence.end_abandoned` proves that a number still names the same connection.
+//!
+//! Most listed connections ended long ago, so one reading of the process list drops those first.
+//! Age proves nothing, because a procedure can run for days.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -16,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Admin, Thread};
 use crate::admission::lingering;
-use crate::backend::mysql::wire::connection::first;
+use crate::backend::mysql::wire::connection::{field, first};
 use crate::fence::set::TicketSet;
 use crate::limits::{
     MYSQL_ABANDONED_MAX, MYSQL_BOUND_LOCKS_MAX, MYSQL_POLL_PAUSE, MYSQL_RELEASE_GRACE,
@@ -76,6 +79,24 @@ impl Abandoned {
             .cloned()
     }
 
+    /// Returns the connections that were left on this origin's server before a change of the
+    /// primary.
+    fn preceding(&self, origin: &Origin) -> HashSet<Thread> {
+        let list = self.list();
+        let earlier = list.iter().filter(|it| it.origin.precedes(origin));
+        earlier.map(|it| it.thread).collect()
+    }
+
+    /// Removes the connections that were `listed` before a reading of the process list on this
+    /// origin's server, and are not `present` in it.
+    fn remove_absent(&self, origin: &Origin, listed: &HashSet<Thread>, present: &HashSet<u64>) {
+        self.remove(|it| {
+            it.origin.precedes(origin)
+                && listed.contains(&it.thread)
+                && !present.contains(&it.thread.connection)
+        });
+    }
+
     /// Removes connections, and returns their numbers.
     fn remove(&self, is_meant: impl Fn(&Connection) -> bool) -> Vec<u64> {
         let mut list = self.list();
@@ -111,11 +132,20 @@ impl Admin {
     /// Ends connections until [`Abandoned::blocks`] is false. The caller bounds the wait.
     pub(crate) async fn end_abandoned(
         &self,
+        applicant: Thread,
         origin: &Origin,
         set: &TicketSet,
     ) -> Result<(), CallError> {
         let (list, begun) = (&self.abandoned, Instant::now());
+        let mut turn = Some(self.abandoned_turn.lock().await);
+        if list.blocks(origin, set) {
+            self.forget_absent(applicant, origin).await?;
+        }
         while let Some(old) = list.next(origin, set) {
+            if old.is_killed.load(Ordering::SeqCst) {
+                // Other locks must not wait for this connection's rollback.
+                drop(turn.take());
+            }
             let Thread { connection, boot } = old.thread;
             let (sql, parameters) = (
                 "call fence.end_abandoned(?, ?, ?)",
@@ -159,6 +189,32 @@ impl Admin {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Reads the process list, and forgets the connections that have ended. Does nothing on a fence
+    /// that lacks the procedure.
+    async fn forget_absent(&self, applicant: Thread, origin: &Origin) -> Result<(), CallError> {
+        let listed = self.abandoned.preceding(origin);
+        let sql = "call fence.list_connections(?)";
+        let rows = match self
+            .call(applicant.connection, sql, (&origin.server,))
+            .await
+        {
+            Err(CallError::NotInstalled { .. }) => return Ok(()),
+            answer => answer?,
+        };
+        let numbers = rows.iter().map(|row| field(row, 0));
+        let present: HashSet<u64> = numbers.collect::<Result<_, _>>()?;
+        // A definer without PROCESS silently gets only its own connections. The applicant belongs
+        // to another user, so its presence proves that the list is complete.
+        if !present.contains(&applicant.connection) {
+            let reason = "the fence does not see this session on the server that the gateway's own \
+                          connections reach; connect again, and if this persists, run `gateway \
+                          install`";
+            return Err(CallError::Unsupported(reason.into()));
+        }
+        self.abandoned.remove_absent(origin, &listed, &present);
         Ok(())
     }
 }
@@ -213,6 +269,17 @@ mod tests {
         let (list, returned) = (list_of(1), origin("a", 3));
         list.list()[0].is_killed.store(true, Ordering::SeqCst);
         assert!(list.blocks(&returned, &set("job")) && !list.blocks(&returned, &set("other")));
+    }
+
+    #[test]
+    fn a_reading_drops_only_absent_connections_of_its_server_that_were_listed_before_it() {
+        let (list, returned, boot) = (list_of(2), origin("a", 3), 1);
+        let add = |connection, origin| list.add(Thread { connection, boot }, origin, Vec::new());
+        add(2, origin("b", 2));
+        let listed = list.preceding(&returned);
+        add(3, origin("a", 1));
+        list.remove_absent(&returned, &listed, &HashSet::from([1]));
+        assert_eq!(list.remove(|_| true), [1, 2, 3]);
     }
 
     #[test]

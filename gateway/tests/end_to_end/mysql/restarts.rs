@@ -1,0 +1,128 @@
+//! The first admissions after a restart, when the gateway remembers many closed connections.
+
+use std::sync::Arc;
+
+use lockd::dev::DevCell;
+use mysql_async::Conn;
+use mysql_async::prelude::Queryable;
+use tokio::task::JoinSet;
+
+use super::upgrade::{REVISION_2, install_released};
+use crate::common::mysql::{MysqlBed, connect, number, refused, run, run_all, try_connect};
+use crate::common::{start_gateway, until};
+use crate::monitoring::{get, metric};
+
+const ABANDONED: i64 = 12;
+
+/// Counts the calls of one of the fence's procedures in the general log.
+async fn calls(admin: &mut Conn, procedure: &str) -> i64 {
+    let sql = format!(
+        "select count(*) from mysql.general_log \
+         where command_type = 'Execute' and argument like 'call fence.{procedure}(%'"
+    );
+    number(admin, &sql).await
+}
+
+/// Abandons connections, restarts the server, and admits several sessions at once. Before that,
+/// `meanwhile` gets a further session and the statement that presents a ticket. Returns the numbers
+/// of readings of the process list and of calls for single connections.
+async fn calls_after_restart(
+    bed: &mut MysqlBed,
+    meanwhile: impl AsyncFnOnce(&MysqlBed, &mut Conn, &str),
+) -> (i64, i64) {
+    let cell = DevCell::start(None).unwrap();
+    let locks = lockd_client::Client::builder().config_file(cell.client_config());
+    let locks = locks.unwrap().connect().await.unwrap();
+    let (file, cell_config) = (bed.dir.path().join("gateway.toml"), cell.gateway_config());
+    let text = bed
+        .config_text()
+        .replace("client.toml", cell_config.to_str().unwrap());
+    std::fs::write(&file, format!("metrics = 'unix:metrics'\n{text}")).unwrap();
+    let gateway = start_gateway(&file);
+    let url = bed.url("app", gateway.address);
+    let held = locks.lock("job").acquire().await.unwrap();
+    let present = format!(
+        "set @fence_transaction_ticket = '{}'",
+        held.ticket().unwrap()
+    );
+
+    // Use up the low numbers, which other connections get after the restart.
+    while bed.admin().await.id() < 200 {}
+    for _ in 0..ABANDONED {
+        let mut app = connect(&url).await;
+        run_all(&mut app, &["begin", &present, "select * from free"]).await;
+        app.disconnect().await.unwrap();
+    }
+    let server = Arc::get_mut(&mut bed.server).unwrap();
+    server.stop();
+    server.run().unwrap();
+    until(async || {
+        let metrics = get(bed.dir.path(), "/metrics").await;
+        metric(&metrics, "lockd_gateway_primary_changes", "") > 0.0
+            && try_connect(&url).await.is_ok()
+    })
+    .await;
+    meanwhile(bed, &mut connect(&url).await, &present).await;
+
+    let mut admin = bed.admin().await;
+    let log = "set global log_output = 'TABLE', global general_log = on";
+    run_all(&mut admin, &[log]).await;
+    let mut admissions = JoinSet::new();
+    for _ in 0..3 {
+        let (url, present) = (url.clone(), present.clone());
+        admissions.spawn(async move {
+            let work = ["begin", &present, "select * from free", "commit"];
+            run_all(&mut connect(&url).await, &work).await;
+        });
+    }
+    admissions.join_all().await;
+    let readings = calls(&mut admin, "list_connections").await;
+    (readings, calls(&mut admin, "end_abandoned").await)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_earlier_fence_is_asked_once_about_each_connection() {
+    let mut bed = MysqlBed::alone().await;
+    install_released(&bed, REVISION_2).await;
+    let (_, single) = Box::pin(calls_after_restart(&mut bed, async |_, _, _| {})).await;
+    assert_eq!(single, ABANDONED);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_reading_serves_all_admissions_once_the_fence_is_upgraded() {
+    let mut bed = MysqlBed::alone().await;
+    install_released(&bed, REVISION_2).await;
+    let upgrade = async |bed: &MysqlBed, _: &mut Conn, _: &str| bed.install().await;
+    let calls = Box::pin(calls_after_restart(&mut bed, upgrade)).await;
+    assert_eq!(calls, (1, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_definer_that_cannot_see_all_connections_admits_and_forgets_nothing() {
+    let mut bed = MysqlBed::alone().await;
+    let revoke = async |bed: &MysqlBed, app: &mut Conn, present: &str| {
+        let revoke = "revoke process on *.* from fence_owner@localhost";
+        run_all(&mut bed.admin().await, &[revoke]).await;
+        let (code, message) = refused(run(app, present).await);
+        assert!(
+            code == "FN004" && message.contains("does not see"),
+            "{message}"
+        );
+        bed.install().await;
+    };
+    let calls = Box::pin(calls_after_restart(&mut bed, revoke)).await;
+    assert_eq!(calls, (1, 0));
+}
+
+#[tokio::test]
+async fn the_gateway_reads_other_users_connections_only_on_the_named_server() {
+    let bed = MysqlBed::new().await;
+    let mut admin = bed.admin().await;
+    let here: Option<String> = admin.query_first("select fence.here()").await.unwrap();
+    let mut own = connect(&bed.server.url("fence_gateway", "")).await;
+    let sql = "call fence.list_connections(?)";
+    let listed: Vec<u32> = own.exec(sql, (here,)).await.unwrap();
+    assert!(listed.contains(&admin.id()), "{listed:?}");
+    let listed: Vec<u32> = own.exec(sql, ("another:3306/2",)).await.unwrap();
+    assert!(listed.is_empty(), "{listed:?}");
+}
