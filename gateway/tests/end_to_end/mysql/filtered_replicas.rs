@@ -40,6 +40,11 @@ async fn the_announced_remedy_resumes_a_filtered_replica_mariadb_only() {
     let remedy = blocks(GUIDE, "### Filtered replicas", "sql")[0].trim();
     let said = administer("install");
     assert!(said.contains(FILTER) && said.contains(remedy), "{said}");
+    let setting = "schema.history.internal.skip.unparseable.ddl=true";
+    assert!(
+        said.contains("Debezium") && said.contains(setting),
+        "{said}"
+    );
     run_all(&mut admin, &Vec::from_iter(remedy.split_terminator(';'))).await;
     let cells = ["call fence.record_cell('a')", "call fence.forget_cell('a')"];
     run_all(&mut connect(&url).await, &cells).await;

@@ -160,6 +160,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn no_comment_hides_a_grant_from_debeziums_filter() {
+        for statement in statements(&(FENCE.concat() + GATEWAY_USER)).map(str::trim) {
+            let code = statement.lines().find(|line| !line.starts_with("--"));
+            let is_grant = code.is_some_and(|line| line.starts_with("grant "));
+            assert!(!is_grant || statement.starts_with("grant "), "{statement}");
+        }
+    }
+
+    #[test]
     fn every_routine_can_be_installed_again() {
         let fence = FENCE.concat();
         let (sql, routines) = (for_both_servers(&fence), fence.matches(ROUTINE).count());

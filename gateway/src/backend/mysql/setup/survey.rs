@@ -32,8 +32,8 @@ const TABLES: &str =
 const LOG_READERS: &str =
     "select count(*) from information_schema.processlist pr where pr.command like 'Binlog Dump%'";
 
-/// Returns a note if the server may have replicas, whose filters it does not know. Only a failed
-/// login is an error.
+/// Returns a note if the server may have readers of its binary log, whose settings it does not
+/// know. Only a failed login is an error.
 pub(crate) async fn before_install(
     config: &MysqlConfig,
     admin_url: Option<&str>,
@@ -50,12 +50,15 @@ pub(crate) async fn before_install(
     };
     let what = format!(
         "{readers}. The installation stops each replica that filters out the schema fence with \
-         replicate-wild-do-table, replicate-wild-ignore-table or replicate-ignore-db"
+         replicate-wild-do-table, replicate-wild-ignore-table or replicate-ignore-db. It can also \
+         stop an older Debezium, such as 3.0, which cannot parse the fence's routines"
     );
     let remedy = "on such a replica, run this beforehand, or to resume it:\n\
                   set sql_log_bin = 0; create database if not exists fence; start replica;\n\
                   a replica that may be promoted must instead replicate the schema fence and the \
-                  accounts: see docs/gateway/mariadb.md";
+                  accounts: see docs/gateway/mariadb.md\n\
+                  upgrade such a Debezium, or set \
+                  schema.history.internal.skip.unparseable.ddl=true";
     Ok(vec![Finding::note(what, Some(remedy.to_owned()))])
 }
 

@@ -1,4 +1,6 @@
--- The account that the gateway logs in as.
+-- The account that the gateway logs in as. MySQL revokes the grants of the procedures that an
+-- upgrade replaces. The grant of fence.identify comes last, so that no session is identified
+-- meanwhile, and takes the fence for one without binding registrations.
 create user if not exists {user}@'%'{identified}
 //
 grant execute on procedure fence.admit to {user}@'%'
@@ -120,7 +122,5 @@ call fence.upgrade()
 //
 drop procedure fence.upgrade
 //
--- MySQL revokes the grants of the procedures that an upgrade replaces. This one comes last, so that
--- no session is identified meanwhile, and takes the fence for one without binding registrations.
 grant execute on procedure fence.identify to {user}@'%'
 //

@@ -15,6 +15,8 @@ end if */ /*!80000 do 0 */
 create database if not exists fence character set utf8mb4 collate utf8mb4_bin
 //
 -- Give fence_owner a strong random password, which some servers require even for a locked account.
+-- The grants below let it list connections, lock waits and privileges, and end stale writers. Put no
+-- comment before a GRANT: Debezium would parse that statement instead of skipping it, and may stop.
 set @fence_owner = concat('create user if not exists fence_owner@localhost identified by ''Aa1!',
   sha2(concat(uuid(), rand()), 256), ''' account lock')
 //
@@ -33,10 +35,8 @@ execute fence_owner
 //
 deallocate prepare fence_owner
 //
--- Lets fence_owner list connections, lock waits and privileges. The account cannot log in.
 grant process on *.* to fence_owner@localhost
 //
--- The right to end the connections of stale writers.
 grant /*M! connection admin */ /*!80000 connection_admin */ on *.* to {terminator}
 //
 grant select on mysql.* to fence_owner@localhost
