@@ -32,6 +32,10 @@ pub const MYSQL_BOUND_LOCKS_MAX: usize = 256;
 /// returns.
 pub const MYSQL_ABANDONED_MAX: usize = 4096;
 
+/// The lowest `max_connect_errors` without a note. No client breaks off that many logins between
+/// two periodic checks, whose logins reset the server's count.
+pub(crate) const MYSQL_CONNECT_ERRORS_MIN: u64 = 1_000_000;
+
 /// Pause between two polls for the successors of a gateway's holders in MariaDB.
 pub const MYSQL_POLL_PAUSE: Duration = Duration::from_millis(20);
 

@@ -3,6 +3,7 @@
 //! sees little; changes nothing.
 
 mod bypasses;
+mod host_cache;
 
 use std::collections::HashSet;
 
@@ -77,6 +78,7 @@ pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
         checked.revision(is_mariadb).await?;
         checked.fence_rights(config).await?;
         checked.probe_authentication(config).await?;
+        checked.host_cache().await?;
         for row in &checked.rows("call fence.look_at_guarded()", ()).await? {
             checked.ever_guarded.push((field(row, 0)?, field(row, 1)?));
         }
