@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use self::checking::check;
-use self::checking::{first_check, insist, recheck};
+use self::checking::{first_check, insist, recheck, watch_replicas};
 pub use self::error::ServeError;
 use self::following::{Following, pinned};
 use self::served::{Served, make};
@@ -246,6 +246,9 @@ impl Server {
             self.beside.spawn(cell.watch_addresses());
         }
         if let Some(health) = self.gateway.health().cloned() {
+            let (all, telemetry) = (self.config.upstream.clone(), self.gateway.telemetry());
+            let replicas = watch_replicas(all, Arc::clone(&health), Arc::clone(telemetry));
+            self.beside.spawn(replicas);
             let upstream = pinned(&self.config, self.following.as_ref()).upstream;
             self.beside
                 .spawn(Arc::clone(&self.cells).run(upstream, health));

@@ -112,6 +112,11 @@ impl RedisConfig {
         self.uses_sentinel() || !self.other_hosts.is_empty()
     }
 
+    /// Whether there are replicas that each need an installation: Redis does not replicate users.
+    pub(crate) fn needs_fence_on_replicas(&self) -> bool {
+        self.has_several_nodes() && !self.is_in_data()
+    }
+
     /// Returns this configuration with one node as its only server.
     pub(crate) fn of_node(&self, node: &Endpoint) -> RedisConfig {
         let mut config = RedisConfig {

@@ -1,10 +1,15 @@
 //! Checks the fence of any kind of server, and decides whether a gateway may start with it.
 
+use std::sync::Arc;
+
 use super::ServeError;
 use crate::backend::{http, mysql, postgres, redis};
 use crate::config::{Config, Upstream};
+use crate::limits::RECHECK_PAUSE;
 use crate::net::topology;
+use crate::telemetry::Telemetry;
 use crate::telemetry::findings::{Finding, Severity};
+use crate::telemetry::health::FenceHealth;
 
 /// Runs the checks of `gateway check` on a server, and returns the findings, problems first.
 ///
@@ -34,6 +39,27 @@ pub(super) async fn recheck(upstream: &Upstream) -> Result<Vec<Finding>, ServeEr
     match upstream {
         Upstream::Redis(config) => Ok(Box::pin(redis::check::recheck(config)).await?),
         _ => Box::pin(check(upstream)).await,
+    }
+}
+
+/// Checks the fence on Redis's replicas periodically. This is a task of its own, so that a slow
+/// replica delays neither clients nor the check of the primary.
+pub(super) async fn watch_replicas(
+    upstream: Upstream,
+    health: Arc<FenceHealth>,
+    telemetry: Arc<Telemetry>,
+) {
+    let config = match upstream {
+        Upstream::Redis(config) if config.needs_fence_on_replicas() => config,
+        // A reload may have removed the replicas.
+        _ => return health.update_replicas(&[], &telemetry),
+    };
+    loop {
+        match Box::pin(redis::check::reachable_replicas(&config)).await {
+            Ok(found) => health.update_replicas(&found, &telemetry),
+            Err(error) => tracing::debug!(%error, "cannot check the replicas' fences; retrying"),
+        }
+        tokio::time::sleep(RECHECK_PAUSE).await;
     }
 }
 

@@ -20,6 +20,8 @@ use crate::telemetry::findings::{Finding, Severity};
 #[derive(Debug)]
 pub(crate) struct FenceHealth {
     findings: watch::Sender<Vec<Finding>>,
+    /// The problems of replicas, which are counted and logged, but stop nothing.
+    of_replicas: watch::Sender<Vec<Finding>>,
     /// Whether the last periodic check could not run.
     is_unchecked: AtomicBool,
     /// The reason why new connections to the server fail in TLS. The gateway's open connections
@@ -34,6 +36,7 @@ impl Default for FenceHealth {
         let (findings, _) = watch::channel(Vec::new());
         FenceHealth {
             findings,
+            of_replicas: watch::Sender::new(Vec::new()),
             is_unchecked: AtomicBool::new(false),
             tls_failure: watch::Sender::new(None),
             admitted: Notify::new(),
@@ -138,9 +141,18 @@ impl FenceHealth {
         });
     }
 
+    /// Records the problems of the replicas, and logs the new ones.
+    pub(crate) fn update_replicas(&self, found: &[Finding], telemetry: &Telemetry) {
+        let last = self.of_replicas.send_replace(found.to_vec());
+        found.iter().filter(|it| !last.contains(it)).for_each(log);
+        self.count_problems(&self.findings.borrow(), telemetry);
+    }
+
     fn count_problems(&self, found: &[Finding], telemetry: &Telemetry) {
         let problems = found.iter().filter(|f| f.severity == Severity::Problem);
-        let problems = problems.count() + usize::from(self.is_unchecked.load(Ordering::SeqCst));
+        let problems = problems.count()
+            + self.of_replicas.borrow().len()
+            + usize::from(self.is_unchecked.load(Ordering::SeqCst));
         let problems = i64::try_from(problems).unwrap_or(i64::MAX);
         telemetry.metrics.problems.set(problems);
     }
@@ -221,6 +233,17 @@ mod tests {
 
     fn telemetry() -> Arc<Telemetry> {
         Telemetry::new("postgres", Policy::Require, [])
+    }
+
+    #[test]
+    fn a_replicas_problem_outlasts_a_check_of_the_primary() {
+        let (health, telemetry) = (FenceHealth::default(), telemetry());
+        health.update_replicas(&[Finding::problem("no user", "install")], &telemetry);
+        health.update(Vec::new(), &telemetry);
+        assert_eq!(telemetry.metrics.problems.get(), 1);
+        assert_eq!(health.objection(), None);
+        health.update_replicas(&[], &telemetry);
+        assert_eq!(telemetry.metrics.problems.get(), 0);
     }
 
     #[test]

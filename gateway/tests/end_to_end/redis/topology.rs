@@ -2,6 +2,7 @@
 //! `install`, `check` and `uninstall` cover every node.
 
 use std::net::SocketAddr;
+use std::process::Command;
 
 use gateway::backend::redis::check::check;
 use gateway::backend::redis::install::install;
@@ -10,7 +11,8 @@ use lockd_servers::Server;
 
 use crate::common::etcd::Etcd;
 use crate::common::redis::{Client, REPLICATING, ROOT, RedisBed, assert_code, command};
-use crate::common::{GatewayProcess, run_gateway, start_gateway, until};
+use crate::common::{GatewayProcess, run_gateway, start_gateway, start_with, until};
+use crate::monitoring::{get, metric};
 
 /// A private Sentinel that monitors the primary `shop`, and requires the password `watch`.
 struct Sentinel {
@@ -250,6 +252,57 @@ async fn install_check_and_uninstall_cover_every_node() {
         let users = bed.root().await.ask(&["ACL", "USERS"]).await;
         assert_eq!(users, "[$default $root]");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_gateway_reports_a_replica_without_the_fence_and_keeps_serving() {
+    let (one, two) = pair(REPLICATING).await;
+    let sentinel = Sentinel::start(&one, AS_ROOT).await;
+    let by_sentinel = sentinel.config_text(&one);
+    let config = one.redis_of(&by_sentinel);
+    install(&config, ROOT).await.unwrap();
+    // A node that is down is no problem, and hides none.
+    let (down, primary, replica) = (closed_port(), one.direct(), two.server.address());
+    let hosts = format!("host = '{primary},127.0.0.1:{down},{replica}'");
+    let problems = async |bed: &RedisBed| {
+        let metrics = get(bed.dir.path(), "/metrics").await;
+        metric(&metrics, "lockd_gateway_problems", "")
+    };
+    let mut gateways = Vec::new();
+    for (bed, text, change) in [
+        (
+            &one,
+            by_sentinel,
+            &["ACL", "SETUSER", "app", "+flushall"][..],
+        ),
+        (
+            &two,
+            with_servers(&one, &hosts),
+            &["ACL", "DELUSER", "lockd-gateway"],
+        ),
+    ] {
+        two.root().await.ask(change).await;
+        let [file, log] = ["gateway.toml", "log"].map(|name| bed.dir.path().join(name));
+        std::fs::write(&file, format!("metrics = 'unix:metrics'\n{text}")).unwrap();
+        let mut serve = Command::new(env!("CARGO_BIN_EXE_gateway"));
+        serve.args(["serve", "--config"]).arg(file);
+        serve.stderr(std::fs::File::create(&log).unwrap());
+        let gateway = start_with(serve);
+        until(async || problems(bed).await > 0.0).await;
+        let named = format!("the node {replica}");
+        until(async || std::fs::read_to_string(&log).unwrap().contains(&named)).await;
+        let mut app = one.app(gateway.address).await;
+        assert_eq!(app.ask(&["SET", "free:1", "served"]).await, "+OK");
+        gateways.push(gateway);
+    }
+    install(&config, ROOT).await.unwrap();
+    until(async || {
+        // The next check is many seconds away, so poll slowly.
+        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        problems(&one).await + problems(&two).await < 1.0
+    })
+    .await;
+    drop(gateways);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,7 @@ use super::report::Report;
 use super::{install, replay, support};
 use crate::backend::redis::fence::acl::{self, REGISTRATION};
 use crate::backend::redis::fence::data;
-use crate::backend::redis::fence::nodes::{self, Nodes};
+use crate::backend::redis::fence::nodes::{self, Node, Nodes};
 use crate::backend::redis::fence::profile::{self, Profile};
 use crate::backend::redis::fence::seal_user::{SEAL_USER, installed_rules};
 use crate::backend::redis::fence::state::{OTHER_RULES, OTHER_RULES_REMEDY};
@@ -16,7 +16,8 @@ use crate::backend::redis::wire::commands::{self, Command};
 use crate::backend::redis::wire::link::{self, Batch, Link, fact, field, refused};
 use crate::backend::redis::wire::resp::Value;
 use crate::config::RedisConfig;
-use crate::net::upstream::CallError;
+use crate::limits::FENCE_LOOK_TIMEOUT;
+use crate::net::upstream::{CallError, InstallError};
 use crate::rules::redis::{FENCE_KEY, KeyPattern};
 use crate::telemetry::findings::{Finding, Severity};
 
@@ -31,7 +32,7 @@ const INSTALL: &str = "run `gateway install`";
 pub async fn check(config: &RedisConfig) -> Result<Vec<Finding>, CallError> {
     let primary = one_server(&nodes::primary(config).await?).await?;
     let mut findings = primary.findings;
-    if config.has_several_nodes() && !config.is_in_data() {
+    if config.needs_fence_on_replicas() {
         findings.extend(other_nodes(config, &primary.run_id).await?);
     }
     findings.sort_by_key(|finding| finding.severity == Severity::Note);
@@ -60,17 +61,56 @@ async fn other_nodes(config: &RedisConfig, primary: &str) -> Outcome<Vec<Finding
         ));
     }
     for node in nodes.reached {
-        if node.link.run_id == primary {
-            continue;
-        }
-        let found = one_server(&node.config).await?.findings.into_iter();
-        let problems = found.filter(|it| it.severity == Severity::Problem);
-        for problem in problems.filter(|it| it.what != support::IS_REPLICA) {
-            let what = format!("on the node {}, {}", node.endpoint, problem.what);
-            findings.push(Finding { what, ..problem });
+        if node.link.run_id != primary {
+            findings.extend(after_promotion(node).await?);
         }
     }
     Ok(findings.into_iter().map(Finding::harmless).collect())
+}
+
+/// Like [`other_nodes`], for a running gateway. Skips a replica that is down or busy, which says
+/// nothing about its fence.
+///
+/// # Errors
+/// [`CallError`] without a login on the primary, because a refusing node could then be the primary.
+pub(crate) async fn reachable_replicas(config: &RedisConfig) -> Outcome<Vec<Finding>> {
+    let nodes = Nodes::reach(config, None).await?;
+    if !nodes.reached.iter().any(|node| node.is_primary) {
+        return Err(CallError::Unsupported("cannot log in to a primary".into()));
+    }
+    let mut findings = Vec::new();
+    for (endpoint, error) in nodes.failed {
+        let reason = match error {
+            InstallError::Call(CallError::NotInstalled { reason, .. }) => reason,
+            // A server without any users is in protected mode by default.
+            InstallError::Call(CallError::Server(reason)) if reason.starts_with("DENIED") => reason,
+            _ => continue,
+        };
+        let what = format!(
+            "the node {endpoint} refuses the gateway's user ({reason}), so no client would be \
+             served after its promotion"
+        );
+        findings.push(Finding::problem(what, INSTALL));
+    }
+    for node in nodes.reached.into_iter().filter(|node| !node.is_primary) {
+        let endpoint = node.endpoint.clone();
+        let found = tokio::time::timeout(FENCE_LOOK_TIMEOUT, after_promotion(node)).await;
+        match found.unwrap_or(Err(CallError::Timeout)) {
+            Ok(found) => findings.extend(found),
+            Err(error) => tracing::debug!(%endpoint, %error, "cannot check a replica's fence"),
+        }
+    }
+    Ok(findings.into_iter().map(Finding::harmless).collect())
+}
+
+/// Returns the problems that a node would have as the primary.
+async fn after_promotion(node: Node) -> Outcome<Vec<Finding>> {
+    let mut found = one_server(&node.config).await?.findings;
+    found.retain(|it| it.severity == Severity::Problem && it.what != support::IS_REPLICA);
+    for problem in &mut found {
+        problem.what = format!("on the node {}, {}", node.endpoint, problem.what);
+    }
+    Ok(found)
 }
 
 /// Checks the fence on the first Redis host in the configuration.
