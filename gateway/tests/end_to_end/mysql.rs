@@ -1,6 +1,7 @@
 //! The gateway in front of MariaDB and MySQL.
 
 mod administration;
+mod backups;
 mod batches;
 mod check;
 mod conditions;
