@@ -72,6 +72,7 @@ const OPERATIONS: &[Tests] = &[
         package: "gateway",
         filters: &[
             "::administration::",
+            "::backups::",
             "::dev::",
             "::drill::",
             "::filtered_replicas::",

@@ -51,6 +51,7 @@ const FENCES: &[(Set, Tests)] = &[
             "mysql::drill::",
             "mysql::fence::",
             "mysql::production::",
+            "mysql::restarts::",
             "mysql::topology::",
             "mysql::transaction_tickets::",
             "mysql::without_rules::",
