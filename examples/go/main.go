@@ -35,7 +35,16 @@ func run(ctx context.Context, arguments []string) error {
 		return err
 	}
 	defer client.Close()
-	return client.WithLock(ctx, "outbox", func(ctx context.Context, _ *lockd.Lock) error {
-		return drain(ctx, db)
+	isDrained := false
+	err = client.WithLock(ctx, "outbox", func(ctx context.Context, _ *lockd.Lock) error {
+		err := drain(ctx, db)
+		isDrained = err == nil
+		return err
 	})
+	if isDrained && err != nil {
+		// The fenced commits stand, so the job has succeeded.
+		log.Print("drained, but the release failed: ", err)
+		return nil
+	}
+	return err
 }

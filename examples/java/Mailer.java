@@ -3,6 +3,7 @@ import java.sql.SQLException;
 import java.util.ArrayList;
 import java.util.List;
 import javax.sql.DataSource;
+import lockd.LockLostException;
 import lockd.Lockd;
 import org.postgresql.ds.PGSimpleDataSource;
 
@@ -22,8 +23,16 @@ public class Mailer {
       if (args[0].equals("enqueue")) {
         enqueue(database, rest);
       } else {
+        boolean isDrained = false;
         try (var guard = client.exclusive("send-mail").acquire()) {
           drain(database, rest);
+          isDrained = true;
+        } catch (LockLostException e) {
+          if (!isDrained) {
+            throw e;
+          }
+          // The fenced commits stand, so the job has succeeded.
+          System.err.println("drained, but the release failed: " + e.getMessage());
         }
       }
     }

@@ -12,7 +12,19 @@ const commands = {
   enqueue: (address) => pool.query('INSERT INTO mails (address) VALUES ($1)', [address]),
   async drain() {
     const locks = await connect();
-    await locks.withLock('send-mail', {}, sendQueuedMail);
+    let isSent = false;
+    try {
+      await locks.withLock('send-mail', {}, async () => {
+        await sendQueuedMail();
+        isSent = true;
+      });
+    } catch (error) {
+      if (!(isSent && error instanceof LockLost)) {
+        throw error;
+      }
+      // The fenced commits stand, so the job has succeeded.
+      console.warn(`sent, but the release failed: ${error.message}`);
+    }
   },
 };
 

@@ -48,11 +48,16 @@ def main() -> None:
     elif arguments.command == "enqueue":
         enqueue(arguments.name)
     else:
+        is_sent = False
         try:
             with locks.lock("send-mail"):
                 send_queued(arguments.name, asks=arguments.ask)
+                is_sent = True
         except lockd.LockLost as error:
-            sys.exit(f"stopped: {error}")
+            if not is_sent:
+                sys.exit(f"stopped: {error}")
+            # The fenced commits stand, so the job has succeeded.
+            print(f"sent, but the release failed: {error}", file=sys.stderr)
 
 
 if __name__ == "__main__":

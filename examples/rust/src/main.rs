@@ -53,10 +53,11 @@ async fn send(pool: &PgPool, confirms: bool) -> Result<(), Box<dyn Error>> {
     {
         eprintln!("the lock was lost; its next holder sends the remaining mails");
     }
-    let released = guard.release().await;
-    drained?;
-    released?;
-    Ok(())
+    if let Err(error) = guard.release().await {
+        // A fenced commit stands. Returning this error would make the caller repeat the work.
+        eprintln!("the release failed: {error}");
+    }
+    drained
 }
 
 /// Handles each mail in a transaction of its own, which commits while the guard is borrowed.

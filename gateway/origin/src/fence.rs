@@ -187,6 +187,9 @@ pub trait Marks {
 
     /// Returns the highest admitted token. No other transaction may change it until this one ends.
     ///
+    /// That also applies to a lock without a mark. `SELECT .. FOR UPDATE` is not enough, because it
+    /// finds no row to lock at the first write. `README.md` has a statement that is safe.
+    ///
     /// # Errors
     /// If the database fails.
     fn mark(&mut self, lock: &LockName) -> Result<Option<Token>, Self::Error>;

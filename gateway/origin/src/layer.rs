@@ -15,6 +15,9 @@ use crate::fence::{Fence, FenceError};
 
 /// Adds a [`Fence`] to the extensions of each request with valid tickets, and rejects requests with
 /// invalid ones. It compares no tokens, because only the write's transaction can do that safely.
+///
+/// The layer never reloads its verifier's keys. Before the cell signs with a new key, restart the
+/// service with both keys, as from `lockd_client::ClientConfig::verifier`.
 #[derive(Clone, Debug)]
 pub struct FenceLayer {
     verifier: Arc<Verifier>,

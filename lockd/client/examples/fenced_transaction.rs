@@ -23,9 +23,11 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     {
         eprintln!("the lock was lost: acquire it again, and read the order before you retry");
     }
-    let released = guard.release().await;
+    if let Err(error) = guard.release().await {
+        // A fenced commit stands. Returning this error would make the caller repeat the work.
+        eprintln!("the release failed: {error}");
+    }
     shipped?;
-    released?;
     println!("shipped");
     Ok(())
 }

@@ -32,6 +32,9 @@ const (
 // the lock as from [Lock.Lend], so a wrapped pool refuses work that outlives the term. Start a
 // shared goroutine with [WithoutLocks].
 //
+// One error of lead, as at a gateway's restart, therefore ends this instance's candidacy. A service
+// calls RunAsLeader in a loop, as docs/clients/go.md shows.
+//
 // The delay before the next campaign doubles from 100 ms to 10 s, until a term lasts a minute.
 // Repeated failures are logged as errors, to [Config.Logger] or else to [slog.Default].
 func (c *Client) RunAsLeader(

@@ -8,7 +8,7 @@ const PAGE: &str = "../../../docs/clients/rust.md";
 
 /// The number of the page's Rust blocks. The first and third are examples of `lockd-client`, which
 /// tests them. This package includes the others.
-const BLOCKS: usize = 6;
+const BLOCKS: usize = 7;
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed={PAGE}");

@@ -9,14 +9,17 @@ use lockd_protocol::{EventNumber, InvalidName, LockName, SessionId};
 
 pub use connect::{ConfigError, ConnectError};
 
-/// Whether a failed operation took effect, and whether a retry can help.
+/// Whether a failed call to lockd took effect, and whether a retry of that call can help.
+///
+/// The kind says nothing about the work under a lock. A lost lock is [`ErrorKind::Definite`], but
+/// earlier commits remain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The operation had no effect, and a retry would fail the same way.
+    /// The call had no effect, and a retry would fail the same way.
     Definite,
-    /// The operation had no effect, and may be retried.
+    /// The call had no effect, and may be retried.
     Retry,
-    /// The operation may or may not have taken effect.
+    /// The call may or may not have taken effect.
     Unknown,
 }
 

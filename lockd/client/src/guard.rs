@@ -266,7 +266,9 @@ impl LockGuard {
     /// is dropped.
     ///
     /// # Errors
-    /// [`ReleaseError`] if the session was lost before, or the client is closed.
+    /// [`ReleaseError`] if the session was lost before, or the client is closed. After a fenced
+    /// commit, only log the error: the commit stands, and a retry would apply the work twice.
+    /// After unfenced work, report it, because another holder may have run at the same time.
     pub async fn release(mut self) -> Result<ReleaseOutcome, ReleaseError> {
         let (reply, outcome) = oneshot::channel();
         let span = trace::span!(

@@ -81,6 +81,45 @@ func playLaptop() {
 	run(command(os.Args[2]))
 }
 
+const failsInItsFirstTerm = `package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"time"
+
+	"lockd.invalid/lockd"
+)
+
+func main() {
+	log.SetOutput(io.Discard)
+	ctx, terms := context.Background(), 0
+	client, err := lockd.Config{Timeout: time.Minute}.Connect(ctx)
+	if err != nil {
+		panic(err)
+	}
+	work := func(context.Context, *lockd.Lock) error {
+		if terms++; terms == 1 {
+			return io.ErrUnexpectedEOF
+		}
+		return nil
+	}
+	err = keepCampaigning(ctx, client, work)
+	client.Close()
+	fmt.Print(err, terms > 1, errors.Is(keepCampaigning(ctx, client, work), lockd.ErrClosed))
+}
+`
+
+func TestElectionOfTheManualOutlastsFailedWorkButNotItsClient(t *testing.T) {
+	source := failsInItsFirstTerm + documented("Elect a leader")
+	program := command(build(source, documented("From a checkout"), "CHECKOUT="+checkout))
+	program.Env = append(os.Environ(), "LOCKD_CONFIG="+sharedCell().config("client"))
+	equal(t, run(program), "<nil> true true")
+}
+
 const printsALock = `package main
 
 import (

@@ -18,7 +18,7 @@ export abstract class LockdError extends Error {
   }
 }
 
-/** It was not done, and would fail the same way again. */
+/** The call failed, and would fail again. Earlier work may have committed: see `outcome`. */
 export class DefiniteError extends LockdError {
   readonly code: Code = 'DEFINITE';
 }

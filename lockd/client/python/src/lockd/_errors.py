@@ -21,7 +21,7 @@ class Error(Exception):
 
 
 class DefiniteError(Error):
-    """It was not done, and would fail the same way again."""
+    """The call failed, and would fail again. Earlier work may have committed: see `outcome`."""
 
 
 class RetryError(Error):

@@ -1,9 +1,11 @@
 //! Runs the Rust blocks of `docs/clients/rust.md`, which `build.rs` extracts.
 
 use std::process::Command;
+use std::time::Duration;
 
 use lockd_client::Wait;
 use lockd_testkit::TestCell;
+use sqlx::{Executor as _, PgPool, Postgres, Transaction};
 
 use crate::bed::Bed;
 
@@ -11,7 +13,7 @@ use crate::bed::Bed;
 async fn the_begin_example_writes_only_through_the_gateway_and_always_releases() {
     let bed = Bed::postgres().await;
     let client = bed.client().await;
-    let pool = sqlx::PgPool::connect(&bed.direct).await.expect("a login");
+    let pool = PgPool::connect(&bed.direct).await.expect("a login");
     let insert = sqlx::query("INSERT INTO orders (id) VALUES (42)");
     insert.execute(&pool).await.expect("inserted");
     for (url, is_fenced) in [(&bed.direct, false), (&bed.fenced, true)] {
@@ -25,6 +27,58 @@ async fn the_begin_example_writes_only_through_the_gateway_and_always_releases()
         assert_eq!(shipped.fetch_one(&pool).await.expect("a row"), is_fenced);
         let guard = client.lock("orders/42").wait(Wait::Try).await;
         guard.expect("released").release().await.expect("held");
+    }
+}
+
+#[tokio::test]
+async fn the_begin_example_succeeds_if_only_its_release_fails() -> anyhow::Result<()> {
+    let bed = Bed::postgres().await;
+    let direct = PgPool::connect(&bed.direct).await?;
+    let blocker = insert_blocked_order(&direct).await?;
+    let mut example = Command::new(env!("CARGO_BIN_EXE_begin-example"));
+    example.env("LOCKD_CONFIG", bed.cell.client_config());
+    example.env("DATABASE_URL", &bed.fenced);
+    let mut running = tokio::task::spawn_blocking(move || example.output());
+    tokio::select! {
+        output = &mut running => panic!("the update did not wait: {output:?}"),
+        blocked = until_update_is_blocked(&direct) => blocked?,
+    }
+    drop(bed.cell);
+    blocker.rollback().await?;
+
+    let output = running.await??;
+    assert!(is_shipped(&direct).await?, "{output:?}");
+    assert!(output.status.success(), "{output:?}");
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(log.contains("the release failed"), "{output:?}");
+    Ok(())
+}
+
+#[allow(dead_code, reason = "the handler needs `ship`, but not its `main`")]
+mod handler {
+    use super::{Bed, Wait, insert_blocked_order, is_shipped, until_update_is_blocked};
+
+    include!(concat!(env!("OUT_DIR"), "/block_5.rs"));
+    include!(concat!(env!("OUT_DIR"), "/block_6.rs"));
+
+    #[tokio::test]
+    async fn a_cancelled_handler_keeps_its_lock_until_the_commit() -> anyhow::Result<()> {
+        let bed = Bed::postgres().await;
+        let client = bed.client().await;
+        let direct = PgPool::connect(&bed.direct).await?;
+        let pool = PgPool::connect(&bed.fenced).await?;
+        let blocker = insert_blocked_order(&direct).await?;
+        tokio::select! {
+            result = handle(&client, pool) => panic!("the update did not wait: {result:?}"),
+            blocked = until_update_is_blocked(&direct) => blocked?,
+        }
+        let retry = client.lock("orders/42").wait(Wait::Try).await;
+        assert!(retry.is_err_and(|error| error.is_busy()));
+
+        blocker.rollback().await?;
+        let _successor = client.lock("orders/42").await?;
+        assert!(is_shipped(&direct).await?);
+        Ok(())
     }
 }
 
@@ -85,5 +139,27 @@ mod log_in_under_the_lock {
 }
 
 mod testing {
-    include!(concat!(env!("OUT_DIR"), "/block_6.rs"));
+    include!(concat!(env!("OUT_DIR"), "/block_7.rs"));
+}
+
+/// Inserts the order 42, and returns a transaction that holds its row lock.
+async fn insert_blocked_order(pool: &PgPool) -> sqlx::Result<Transaction<'static, Postgres>> {
+    pool.execute("INSERT INTO orders (id) VALUES (42)").await?;
+    let mut blocker = pool.begin().await?;
+    blocker.execute("SELECT id FROM orders FOR UPDATE").await?;
+    Ok(blocker)
+}
+
+async fn until_update_is_blocked(pool: &PgPool) -> sqlx::Result<()> {
+    let waiters = "SELECT pid FROM pg_locks \
+                   WHERE locktype = 'tuple' AND relation = 'orders'::regclass";
+    while pool.fetch_all(waiters).await?.is_empty() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
+}
+
+async fn is_shipped(pool: &PgPool) -> sqlx::Result<bool> {
+    let shipped = sqlx::query_scalar("SELECT shipped FROM orders");
+    shipped.fetch_one(pool).await
 }
