@@ -85,7 +85,7 @@ Exit codes:
   120  `lock`: not acquired (--try found it taken, or --wait expired); --conflict-exit-code sets
        another code. `once`: this tick's run has ended badly, or the lock stayed held
   121  `lock`, `once`: the lock was lost while the command ran
-  122  the cell cannot be reached, or has no leader
+  122  the cell cannot be reached, is too slow, or has no leader
   123  the cell refused this client: certificate, cell id, version or request
   124  `who`, `break`: nobody holds that lock; `runs`: no such job is on record
   125  anything else that went wrong in lockd itself

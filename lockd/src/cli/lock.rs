@@ -315,10 +315,10 @@ async fn give_back(guard: LockGuard, client: &Client) {
     if unconfirmed {
         let why = match client.certificate_refusal() {
             Some(_) => "the cell refuses this client's certificate",
-            None => "the cell cannot be reached",
+            None => "the cell did not answer in time",
         };
         logging::say(format_args!(
-            "cannot release {name}: {why}; the lock is free when its TTL ends"
+            "cannot release {name}: {why}; the lock is free when its TTL ends, at the latest"
         ));
     }
 }

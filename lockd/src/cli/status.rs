@@ -136,7 +136,8 @@ fn all_to_json(nodes: &[Node], silences: &Silences, warnings: Vec<String>) -> Ve
         .collect()
 }
 
-/// Returns lines about expiring certificates, and about credentials and builds that differ.
+/// Returns lines about expiring certificates, credentials and builds that differ, and nodes without
+/// a leader.
 fn all_warnings(nodes: &[Node], config: &ClientConfig) -> Vec<String> {
     let of = |pem: &[u8], whose: &str| {
         let chain = files::certificates(pem).unwrap_or_default();
@@ -149,11 +150,13 @@ fn all_warnings(nodes: &[Node], config: &ClientConfig) -> Vec<String> {
     let renewable =
         renewable.map(|warning| format!("{warning}: renew it with `lockd cert renew`\n"));
     let authority = of(&config.ca, "the certificate of the cell's authority");
+    let reasons = nodes.iter().filter_map(|node| node.fact(REPORT_NO_LEADER));
     let others = authority
         .into_iter()
         .chain(differences(nodes))
         .chain(different_builds(nodes))
-        .chain(pause_warning(nodes));
+        .chain(pause_warning(nodes))
+        .chain(reasons.map(str::to_owned));
     let others = others.map(|warning| format!("{warning}\n"));
     renewable.chain(others).collect()
 }

@@ -33,7 +33,7 @@ fn a_holder_and_a_watcher_are_told_of_their_revocation() {
     let said = Said::of(holder.wait());
     assert_eq!(said.code, LOST, "{}", said.err);
     assert!(said.err.contains("has been revoked"), "{}", said.err);
-    assert!(!said.err.contains("cannot be reached"), "{}", said.err);
+    assert!(!said.err.contains("did not answer"), "{}", said.err);
 }
 
 #[tokio::test]

@@ -44,7 +44,10 @@ impl Core {
         let (since, own) = (self.leaderless?.since, self.settings.node);
         let is_current = |answer: &PeerAnswer| {
             let expected = self.replica.patience_micros().max(answer.round_trip_micros);
-            answer.at >= since && now.micros_since(answer.at) / 4 <= expected
+            // A candidate sends no pings while it writes its own promise.
+            let unasked = self.replica.timing().disk_timeout_micros;
+            let age = now.micros_since(answer.at).saturating_sub(unasked);
+            answer.at >= since && age / 4 <= expected
         };
         let answer = |peer: &NodeId| self.replica.last_answer(*peer).filter(is_current);
         let peers = || self.membership.members.iter().filter(|it| it.0 != own.0);
@@ -66,7 +69,7 @@ impl Core {
         let longest = self.replica.timing().longest_patience();
         let voters = || answers.iter().filter(|answer| answer.can_vote);
         if !self.replica.can_vote() {
-            "its own disk is stuck or damaged, so it cannot vote"
+            "it cannot vote, because its disk is damaged or a sync takes more than 3 s"
         } else if answers.len() < needed {
             "too few nodes answer, so check that the others run and can be reached"
         } else if voters().count() < needed {
@@ -78,9 +81,10 @@ impl Core {
         {
             "the answers are too late for an election, so check the load of machines and network"
         } else if self.replica.role() != Role::Candidate && answers.iter().any(|it| it.happy) {
-            "it does not campaign while a peer has a leader or candidate"
+            "it does not campaign while a peer has a leader or candidate; if no node leads, check \
+             the disks"
         } else {
-            "an election is running, which slow disks or late answers prolong"
+            "an election is running; if that lasts, check whether syncs take more than 3 s"
         }
     }
 }
@@ -92,7 +96,7 @@ fn describe(peer: NodeId, answer: Option<PeerAnswer>) -> String {
     let state = match (answer.happy, answer.can_vote) {
         (true, _) => "still hears a leader or candidate",
         (false, true) => "hears no leader",
-        (false, false) => "hears no leader, but has a stuck or damaged disk",
+        (false, false) => "hears no leader, but has a slow or damaged disk",
     };
     let millis = answer.round_trip_micros.div_ceil(1000);
     format!("node {peer} answers after {millis} ms and {state}")

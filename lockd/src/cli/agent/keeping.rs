@@ -235,7 +235,7 @@ impl Kept {
             }
             _ => {
                 let error = format!(
-                    "the cell cannot be reached: {name} is free when the lease of its session ends"
+                    "the cell did not answer: {name} is free when the lease of its session ends"
                 );
                 Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error).answer()
             }

@@ -173,6 +173,8 @@ async fn perform(
                 progress.say("the membership is being changed; waiting until that is done");
             }
             Err(ReconfigureError::Refused(refusal)) => match refusal {
+                // The new epoch may come from our earlier request; the next status shows that.
+                ReconfigureRefusal::OtherEpoch { .. } if asked => {}
                 ReconfigureRefusal::NotCaughtUp { .. }
                 | ReconfigureRefusal::NotSeen { .. }
                 | ReconfigureRefusal::OtherEpoch { .. }
