@@ -141,7 +141,7 @@ impl Cluster {
     /// node must catch up.
     fn recover(&mut self) -> Result<(), Violation> {
         let healed = self.now;
-        let bound = recovery::bound_micros(&self.plan, self.most_behind());
+        let bound = recovery::bound_micros(&self.plan, self.most_behind()) + self.extra_patience();
         let (decided, confirms) = (self.invariants.one_value.count(), self.report.confirms);
         let served = |cluster: &Cluster| {
             cluster.invariants.one_value.count() >= decided + LAST_COMMANDS
@@ -175,6 +175,13 @@ impl Cluster {
         }
         self.invariants.coverage.check(Check::UpToDate);
         Ok(())
+    }
+
+    /// Returns by how much the faults' delays have lengthened a replica's wait for a dead leader.
+    fn extra_patience(&self) -> u64 {
+        let replicas = self.nodes.iter().filter_map(|node| node.replica.as_ref());
+        let longest = replicas.map(|replica| replica.patience_micros()).max();
+        longest.map_or(0, |it| it - self.plan.timing.leader_timeout_micros)
     }
 
     /// Returns how many entries the furthest-behind node still needs: decided ones, undecided ones
