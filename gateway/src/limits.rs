@@ -9,6 +9,7 @@ mod redis;
 use std::time::Duration;
 
 use lockd_fence::limits::TICKETS_PER_SESSION_MAX;
+pub use lockd_runtime::resolver::{ADDRESSES_PER_HOST_MAX, LOOKUP_PATIENCE};
 
 pub use self::http::*;
 pub use self::mysql::*;
@@ -66,24 +67,6 @@ pub(crate) const SERVER_CERTIFICATE_PAUSE: Duration = Duration::from_secs(5 * 60
 
 /// Maximum number of hosts in one configuration.
 pub const HOSTS_MAX: usize = 16;
-
-/// Maximum number of addresses of one name that are probed.
-pub const ADDRESSES_PER_HOST_MAX: usize = 16;
-
-/// Maximum number of host names whose addresses are remembered.
-pub const NAMES_MAX: usize = 256;
-
-/// How long the answer of the name service is used without another lookup.
-pub const LOOKUP_LIFETIME: Duration = Duration::from_millis(100);
-
-/// How long the gateway waits for the name service before it uses a name's last good answer.
-pub const LOOKUP_PATIENCE: Duration = Duration::from_millis(200);
-
-/// The time without a lookup after which a name's last good answer counts as outdated.
-pub const LOOKUP_OUTDATED: Duration = Duration::from_secs(30);
-
-/// How long the gateway waits for the name service before it uses an outdated answer.
-pub const LOOKUP_OUTDATED_PATIENCE: Duration = Duration::from_secs(5);
 
 /// How long the primary's address stays in use after its name was last seen to lead to that server.
 pub const ADDRESS_RETENTION: Duration = Duration::from_secs(60);

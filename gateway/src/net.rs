@@ -10,7 +10,6 @@ pub mod listen;
 pub(crate) mod phase;
 pub(crate) mod pool;
 pub(crate) mod proxy_protocol;
-pub(crate) mod resolver;
 pub(crate) mod stream;
 pub mod tls;
 pub(crate) mod topology;

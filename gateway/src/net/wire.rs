@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use lockd_runtime::resolver::Resolver;
 use prometheus_client::metrics::counter::Counter;
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -14,7 +15,6 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::limits::{KEEPALIVE_IDLE, KEEPALIVE_PAUSE, KEEPALIVE_PROBES, UNACKNOWLEDGED_MAX};
 use crate::net::phase::Phases;
-use crate::net::resolver::Resolver;
 
 /// Where a server listens.
 #[derive(Clone, Debug, PartialEq, Eq)]

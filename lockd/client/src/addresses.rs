@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use lockd_protocol::NodeId;
+use lockd_runtime::resolver::{Resolver, name_and_port};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -96,8 +97,11 @@ async fn follow(
 }
 
 async fn resolve(address: &str) -> BTreeSet<SocketAddr> {
-    match timeout(PATIENCE, tokio::net::lookup_host(address)).await {
-        Ok(Ok(resolved)) => resolved.collect(),
+    let Some((host, port)) = name_and_port(address) else {
+        return address.parse().into_iter().collect();
+    };
+    match timeout(PATIENCE, Resolver::system().resolve(host, port)).await {
+        Ok(Ok(resolved)) => resolved.into_iter().collect(),
         _ => BTreeSet::new(),
     }
 }

@@ -271,6 +271,7 @@ async fn first_link(
     within: Duration,
 ) -> Result<Link, ConnectError> {
     let until = clock.now().after(within);
+    dialer.keep_resolved(&config.nodes);
     loop {
         let plan = endpoints.plan();
         let round = async {

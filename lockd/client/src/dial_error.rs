@@ -6,7 +6,7 @@ use std::time::Duration;
 use lockd_protocol::client::Dismissal;
 use lockd_protocol::{CellId, roles};
 use lockd_runtime::dates;
-use lockd_runtime::reach::NO_ANSWER;
+use lockd_runtime::reach::{Failure, NO_ANSWER};
 use quinn::{ConnectionError, ReadError, TransportErrorCode, WriteError};
 use rustls::CertificateError;
 
@@ -86,6 +86,23 @@ impl DialError {
                     tried: format!("{address}: {}", self.describe()),
                 }
             }
+        }
+    }
+}
+
+impl Failure for DialError {
+    fn unreachable(reason: String) -> DialError {
+        DialError::Unreachable(reason)
+    }
+
+    fn is_refusal(&self) -> bool {
+        !self.is_of_network() && !matches!(self, DialError::Busy)
+    }
+
+    fn at_remembered(self, note: &str) -> DialError {
+        match self {
+            DialError::Busy | DialError::Closed => self,
+            _ => DialError::Unreachable(format!("{} {note}", self.describe())),
         }
     }
 }

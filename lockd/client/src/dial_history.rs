@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use lockd_runtime::resolver::Resolver;
+
 use crate::dial_error::{DialError, by_reason};
 use crate::error::{AcquireError, ConnectError, LostReason, QueryError};
 
@@ -18,13 +20,29 @@ pub(crate) struct DialHistory(Arc<Mutex<Seen>>);
 #[derive(Debug, Default)]
 struct Seen {
     /// The reason why the last connection attempt failed, for each node address.
-    failed: BTreeMap<String, String>,
+    failed: BTreeMap<String, Attempt>,
     /// The leader's address, as reported by a follower.
     leader: Option<String>,
     /// Whether the node that spoke last said that it knows no leader.
     is_leaderless: bool,
     /// The last refusal of this client's certificate, unless a node has accepted it since.
     refusal: Option<CertificateRefusal>,
+}
+
+#[derive(Debug)]
+enum Attempt {
+    /// No attempt has ended yet. Contains the text for a node that does not answer.
+    Pending(String),
+    Failed(String),
+}
+
+impl Attempt {
+    fn reason(&self, address: &str) -> String {
+        match self {
+            Attempt::Pending(no_answer) => Resolver::system().explain_silence(address, no_answer),
+            Attempt::Failed(reason) => reason.clone(),
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -51,14 +69,14 @@ impl DialHistory {
         let mut seen = self.seen();
         if seen.failed.len() < ADDRESSES_MAX {
             let failed = seen.failed.entry(address.to_owned());
-            failed.or_insert_with(|| no_answer.to_owned());
+            failed.or_insert_with(|| Attempt::Pending(no_answer.to_owned()));
         }
     }
 
     /// Records why the node at an address could not be used.
     pub(crate) fn failed(&self, address: &str, reason: String) {
         if let Some(known) = self.seen().failed.get_mut(address) {
-            *known = reason;
+            *known = Attempt::Failed(reason);
         }
     }
 
@@ -144,7 +162,10 @@ impl DialHistory {
     pub(crate) fn describe(&self) -> Option<String> {
         let seen = self.seen();
         let failed = seen.failed.iter();
-        let failed = failed.map(|(address, reason)| (address.as_str(), reason.as_str()));
+        let failed = Vec::from_iter(failed.map(|(address, it)| (address, it.reason(address))));
+        let failed = failed
+            .iter()
+            .map(|(address, reason)| (address.as_str(), reason.as_str()));
         Some(by_reason(failed)).filter(|text| !text.is_empty())
     }
 
@@ -156,10 +177,10 @@ impl DialHistory {
         }
         let leader = seen.leader.as_ref();
         match leader.and_then(|leader| Some((leader, seen.failed.get(leader)?))) {
-            Some((leader, reason)) => ConnectError::LeaderUnreachable {
+            Some((leader, attempt)) => ConnectError::LeaderUnreachable {
                 within,
                 leader: leader.clone(),
-                reason: reason.clone(),
+                reason: attempt.reason(leader),
             },
             None if seen.is_leaderless => ConnectError::NoLeader { within },
             None => ConnectError::Unanswered { within },
@@ -193,6 +214,19 @@ mod tests {
         assert_eq!(seen.describe(), Some(text));
         seen.served();
         assert_eq!(seen.describe(), None);
+    }
+
+    #[tokio::test]
+    async fn a_pending_attempt_at_an_unresolved_name_blames_dns() {
+        // This host name is too long for a DNS label, so the lookup fails before any query is sent.
+        let name = "x".repeat(64);
+        Resolver::system().resolve(&name, 1).await.unwrap_err();
+        let (seen, address) = (DialHistory::default(), format!("{name}:1"));
+        seen.trying(&address, NO_ANSWER);
+        seen.redirected(Some(&address));
+        for text in [seen.describe().unwrap(), seen.no_leader(WITHIN).to_string()] {
+            assert!(text.contains("DNS") && !text.contains(NO_ANSWER), "{text}");
+        }
     }
 
     #[test]

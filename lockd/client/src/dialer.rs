@@ -122,6 +122,13 @@ impl Dialer {
         }
     }
 
+    /// Resolves the names of these nodes in the background, so that a failover needs no DNS.
+    pub(crate) fn keep_resolved(&self, addresses: &[String]) {
+        if let Some(network) = self.real() {
+            network.keep_resolved(addresses);
+        }
+    }
+
     /// Makes the dialer record the outcome of each connection attempt in `dial_history`, for error
     /// messages.
     pub(crate) fn with_dial_history(self, dial_history: DialHistory) -> Dialer {

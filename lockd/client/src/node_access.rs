@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lockd_protocol::client::Status;
 use lockd_runtime::reach::STAGGER;
+use lockd_runtime::resolver::Resolver;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::config::ClientConfig;
@@ -113,17 +114,21 @@ impl NodeAccess {
     ) -> Result<NodeReader, ConnectError> {
         let dialer = self.dialer()?;
         let until = Instant::now() + within;
-        let mut error = dialer.no_answer();
+        let mut last = None;
         while let Ok(dialled) = timeout_at(until, dialer.dial(address, route)).await {
-            error = match dialled {
+            let error = match dialled {
                 Ok(link) => return Ok(NodeReader::new(dialer, link, within)),
-                Err(error) => error,
+                Err(error) => last.insert(error),
             };
             if !matches!(error, DialError::Busy | DialError::Closed) || Instant::now() >= until {
                 break;
             }
             sleep(BUSY_WAIT).await;
         }
+        let error = last.unwrap_or_else(|| {
+            let no_answer = dialer.no_answer().describe();
+            DialError::Unreachable(Resolver::system().explain_silence(address, &no_answer))
+        });
         Err(error.at(address, self.config.cell, within))
     }
 

@@ -430,6 +430,7 @@ impl Task {
     fn take_members(&mut self, (epoch, members): Members) -> Option<LinkEnd> {
         let addresses = members.into_iter().map(|(_, address)| address);
         let is_current = self.endpoints.learned(epoch, addresses);
+        self.dialer.keep_resolved(self.endpoints.addresses());
         let reason = "the node belongs to a cell that was lost and restored";
         (!is_current).then(|| LinkEnd::Lost(reason.to_owned()))
     }
@@ -519,5 +520,6 @@ impl Task {
                 "cannot use the reloaded identity; the client keeps its previous one"
             ),
         }
+        self.dialer.keep_resolved(self.endpoints.addresses());
     }
 }

@@ -1,8 +1,8 @@
 //! The plumbing that nodes, clients, agents and gateways share. Not a stable interface.
 //!
-//! Clients need only configuration files, the QUIC socket and a few system calls. The feature
-//! `service` adds the parts of a long-running program: listening, logging, monitoring, reloading
-//! and manual pages.
+//! Clients need only configuration files, host names, the QUIC socket and a few system calls. The
+//! feature `service` adds the parts of a long-running program: listening, logging, monitoring,
+//! reloading and manual pages.
 
 pub mod dates;
 pub mod durations;
@@ -30,6 +30,7 @@ pub mod quic;
 pub mod reach;
 #[cfg(feature = "service")]
 pub mod reload;
+pub mod resolver;
 #[cfg(feature = "service")]
 pub mod status_socket;
 #[cfg(feature = "service")]

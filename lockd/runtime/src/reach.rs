@@ -1,8 +1,10 @@
 //! Reaching a node that has a name, or may be at one of several addresses. A name is looked up each
-//! time, because a machine that comes back may have another address.
+//! time, because a machine that comes back may have another address. While the lookup is slow or
+//! fails, the remembered addresses are tried.
 //!
 //! lockd's own programs also use this module to reach each other; it is not part of the SDK.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -10,6 +12,8 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::resolver::{Query, Resolver, name_and_port};
 
 /// After this long without an answer, the next address is tried in parallel.
 pub const STAGGER: Duration = Duration::from_millis(250);
@@ -20,32 +24,114 @@ const ADDRESSES_MAX: u32 = 4;
 /// The error text for an address that does not answer.
 pub const NO_ANSWER: &str = "no answer to UDP packets";
 
-/// Resolves `address` (`host:port`) and tries each result until one succeeds. The last attempt gets
-/// all the remaining time. `failed` builds an error from a message.
+/// The error of a connection attempt.
+pub trait Failure {
+    /// Builds the error for an address at which no node answered.
+    fn unreachable(reason: String) -> Self;
+
+    /// Whether a node answered, and one side refused the other.
+    fn is_refusal(&self) -> bool;
+
+    /// Adds `note` to an error at a remembered address. Another cell may have that address by now,
+    /// so the result must not be a refusal.
+    #[must_use]
+    fn at_remembered(self, note: &str) -> Self;
+}
+
+/// The timeouts of one dial.
+#[derive(Clone, Copy, Debug)]
+pub struct Patience {
+    /// The timeout for the attempts at a name's addresses, and also for its first lookup.
+    pub attempt: Duration,
+    /// How long a refusal at a remembered address waits for DNS to confirm or replace the address.
+    /// This also limits how often another cell is dialled there.
+    pub refusal: Duration,
+    /// The error text for an attempt that times out.
+    pub no_answer: &'static str,
+}
+
+/// The result of a successful attempt.
+#[derive(Debug)]
+pub struct Reached<T> {
+    /// The value that the attempt returned.
+    pub connection: T,
+    /// The note for [`Failure::at_remembered`], if DNS has not confirmed the address.
+    pub remembered: Option<String>,
+}
+
+/// Tries the IP addresses of `address` (`host:port`) until one succeeds. A late answer from DNS
+/// with other addresses replaces the attempts at the remembered ones.
 ///
 /// # Errors
-/// The error of the last attempt, or a failure to resolve the name.
-pub async fn at<T, E, F>(
+/// The error of the last attempt, or a failure to resolve the name. The lookup continues after a
+/// timeout, and serves the next call.
+pub async fn at<T, E: Failure, F>(
+    resolver: &Resolver,
     address: &str,
-    within: Duration,
-    failed: impl Fn(String) -> E,
+    patience: Patience,
+    attempt: impl Fn(SocketAddr) -> F,
+) -> Result<Reached<T>, E>
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let dial = |remotes| each(remotes, patience, &attempt);
+    let confirmed = |connection| Reached {
+        connection,
+        remembered: None,
+    };
+    let Some((host, port)) = name_and_port(address) else {
+        let invalid = |_| E::unreachable(format!("{address} is not of the form host:port"));
+        let remote = address.parse().map_err(invalid)?;
+        return dial(vec![remote]).await.map(confirmed);
+    };
+    let query = Query::begin(resolver, host, port);
+    let first = query
+        .first(patience.attempt)
+        .await
+        .map_err(E::unreachable)?;
+    if let Some(fresh) = query.fresh() {
+        return dial(fresh).await.map(confirmed);
+    }
+    let differs = |fresh: &[SocketAddr]| BTreeSet::from_iter(fresh) != BTreeSet::from_iter(&first);
+    let moved = async { Some(query.until_fresh().await).filter(|fresh| differs(fresh)) };
+    let fresh = tokio::select! {
+        biased;
+        Some(fresh) = moved => fresh,
+        dialled = dial(first.clone()) => {
+            if dialled.as_ref().is_err_and(E::is_refusal) {
+                drop(timeout(patience.refusal, query.until_fresh()).await);
+            }
+            match (query.fresh(), dialled) {
+                (Some(fresh), _) if differs(&fresh) => fresh,
+                (Some(_), dialled) => return dialled.map(confirmed),
+                (None, Err(error)) => return Err(error.at_remembered(&query.remembered_note())),
+                (None, Ok(connection)) => {
+                    let remembered = Some(query.remembered_note());
+                    return Ok(Reached { connection, remembered });
+                }
+            }
+        }
+    };
+    dial(fresh).await.map(confirmed)
+}
+
+/// Tries each address until one succeeds. The last attempt gets all the remaining time.
+async fn each<T, E: Failure, F>(
+    mut remotes: Vec<SocketAddr>,
+    patience: Patience,
     attempt: impl Fn(SocketAddr) -> F,
 ) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
 {
-    let name = address.rsplit_once(':').map_or(address, |(name, _)| name);
-    let remotes = match timeout(within, tokio::net::lookup_host(address)).await {
-        Ok(Ok(remotes)) => remotes,
-        Ok(Err(error)) => return Err(failed(format!("cannot look up {name}: {error}"))),
-        Err(_) => return Err(failed(format!("no answer from DNS about {name}"))),
-    };
-    let mut remotes: Vec<SocketAddr> = remotes.take(ADDRESSES_MAX as usize).collect();
+    let within = patience.attempt;
+    let no_answer = || E::unreachable(patience.no_answer.to_owned());
+    remotes.truncate(ADDRESSES_MAX as usize);
     // Prefer IPv4: local names often have an IPv6 address although the node listens only on IPv4.
     remotes.sort_by_key(SocketAddr::is_ipv6);
     let until = Instant::now() + within;
     let last = remotes.last().copied();
-    let mut error = failed(format!("{name} has no address"));
+    let mut error = no_answer();
     for remote in remotes {
         let until = match Some(remote) == last {
             true => until,
@@ -54,7 +140,7 @@ where
         error = match timeout_at(until, attempt(remote)).await {
             Ok(Ok(reached)) => return Ok(reached),
             Ok(Err(error)) => error,
-            Err(_) => failed(NO_ANSWER.to_owned()),
+            Err(_) => no_answer(),
         };
     }
     Err(error)
@@ -124,6 +210,9 @@ where
 }
 
 #[cfg(test)]
+mod name_tests;
+
+#[cfg(test)]
 mod tests {
     use std::future::{pending, ready};
 
@@ -153,17 +242,5 @@ mod tests {
         // A connected socket refuses other senders, and keeps the port from other tests.
         held.connect(remote).await.unwrap();
         refused(remote).await;
-    }
-
-    #[tokio::test]
-    async fn lookup_resolves_a_name_or_reports_it() {
-        let within = Duration::from_secs(60);
-        let attempt = |remote: SocketAddr| ready(Ok::<_, String>(remote));
-        let reached = at("localhost:7", within, |why| why, attempt).await;
-        assert!(reached.is_ok_and(|remote| remote.ip().is_loopback()));
-        // This host name is too long for a DNS label, so the lookup fails before any query is sent.
-        let name = "x".repeat(64);
-        let nowhere = at(&format!("{name}:7"), within, |why| why, attempt).await;
-        assert!(nowhere.is_err_and(|why| why.contains(&name)));
     }
 }

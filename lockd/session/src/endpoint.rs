@@ -228,6 +228,12 @@ impl EndpointCore {
         self.dead.as_deref() == Some(address)
     }
 
+    /// Returns all known addresses: the members', and the configured ones.
+    #[must_use]
+    pub fn addresses(&self) -> &[String] {
+        &self.nodes
+    }
+
     /// Replaces the node addresses that come from the client's configuration.
     pub fn configure(&mut self, nodes: Vec<String>) {
         self.configured = nodes;

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockd_runtime::resolver::Resolver;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -17,7 +18,6 @@ use crate::limits::{
     ADDRESS_RETENTION, HOSTS_MAX, LOOKUP_PATIENCE, SURVEY_PATIENCE, SURVEY_PAUSE, SURVEY_PAUSE_MIN,
     SURVEY_TIMEOUT,
 };
-use crate::net::resolver::Resolver;
 use crate::net::upstream::CallError;
 
 /// The state that is kept between two rounds of probing the servers.

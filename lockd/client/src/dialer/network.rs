@@ -9,10 +9,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use lockd_protocol::{CellId, roles};
-use lockd_runtime::reach::{self, NO_ANSWER};
+use lockd_runtime::reach::{self, Patience, STAGGER};
+use lockd_runtime::resolver::Resolver;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
@@ -53,6 +55,7 @@ pub(super) struct Network {
     pub(super) endpoint: Option<quinn::Endpoint>,
     pub(super) identity: Identity,
     handshakes: Handshakes,
+    resolver: Resolver,
     memory: Mutex<Memory>,
 }
 
@@ -61,6 +64,8 @@ struct Memory {
     /// connection.
     used_tcp: Option<bool>,
     look_again: Duration,
+    /// The tasks that keep the nodes' names resolved.
+    resolving: JoinSet<()>,
 }
 
 impl Network {
@@ -76,9 +81,11 @@ impl Network {
             endpoint: endpoint.transpose().map_err(ConnectError::Socket)?,
             identity,
             handshakes: Handshakes::default(),
+            resolver: Resolver::system(),
             memory: Mutex::new(Memory {
                 used_tcp: None,
                 look_again: LOOK_AGAIN_MIN,
+                resolving: JoinSet::new(),
             }),
         })
     }
@@ -86,6 +93,11 @@ impl Network {
     /// Connects to `address` by any transport that the configuration allows.
     pub(super) async fn dial(&self, address: &str, route: Route) -> Result<Link, DialError> {
         self.dial_over(self.transport, address, route).await
+    }
+
+    /// Replaces the addresses whose names are resolved in the background.
+    pub(super) fn keep_resolved(&self, addresses: &[String]) {
+        self.memory().resolving = self.resolver.keep_resolved(addresses);
     }
 
     /// Whether the client has ever had a connection that allowed no relay.
@@ -108,11 +120,13 @@ impl Network {
                 Transport::Tcp => Box::pin(self.over_tcp(address, remote, route)).await,
             }
         };
-        let failed = |reason: String| match reason == NO_ANSWER {
-            true => DialError::Unreachable(transport.no_answer().to_owned()),
-            false => DialError::Unreachable(reason),
+        let patience = Patience {
+            attempt: ATTEMPT_TIMEOUT,
+            refusal: STAGGER,
+            no_answer: transport.no_answer(),
         };
-        let link = reach::at(address, ATTEMPT_TIMEOUT, failed, attempt).await?;
+        let reached = Box::pin(reach::at(&self.resolver, address, patience, attempt));
+        let link = reached.await?.connection;
         // Do not remember the transport of a relayed connection: relays always use TCP, even where
         // QUIC works.
         if !link.allows_relay {
@@ -317,6 +331,36 @@ mod tests {
         assert!(timeout(FIRST_HEAD_START, next.accept()).await.is_err());
         next.accept().await.unwrap();
         assert!(!first.is_finished());
+    }
+
+    #[tokio::test]
+    async fn without_dns_the_own_cell_is_reached_and_another_is_unreachable() {
+        let cell = lockd::dev::DevCell::start(None).unwrap();
+        let config = ClientConfig::load(cell.client_config()).unwrap();
+        let node: SocketAddr = config.nodes[0].parse().unwrap();
+        let only_answer = Mutex::new(vec![node]);
+        let resolver =
+            Resolver::new(move |_| Ok(std::mem::take(&mut *only_answer.lock().unwrap())));
+        resolver.resolve("node.test", 0).await.unwrap();
+        sleep(lockd_runtime::resolver::LOOKUP_LIFETIME).await;
+        let address = format!("node.test:{}", node.port());
+        let dial = async |config| {
+            let mut network = Network::new(config, Transport::Auto).unwrap();
+            network.resolver = resolver.clone();
+            network.dial(&address, Route::Node).await.err()
+        };
+
+        let directory = tempfile::tempdir().unwrap();
+        let other = init(directory.path(), &InitOptions::default()).unwrap();
+        let other = ClientConfig::load(&other.clients[0]).unwrap();
+        let mut same_authority = config.clone();
+        same_authority.cell = other.cell;
+        for stranger in [&other, &same_authority] {
+            let error = dial(stranger).await.unwrap();
+            assert!(error.is_of_network(), "{error:?}");
+            assert!(error.describe().contains("DNS"), "{error:?}");
+        }
+        assert!(dial(&config).await.is_none());
     }
 
     /// Listens for QUIC with the certificate of the node that has this configuration file.

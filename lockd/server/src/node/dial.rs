@@ -4,13 +4,20 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use lockd_protocol::roles::{CLOSE_OTHER_CELL, CLOSE_OTHER_DISK, NODE_SERVER_NAME, Role};
 use lockd_protocol::{HostPort, NodeId};
-use lockd_runtime::reach::{self, NO_ANSWER, STAGGER};
+use lockd_runtime::reach::{self, Failure, NO_ANSWER, Patience, Reached, STAGGER};
+use lockd_runtime::resolver::Resolver;
 use quinn::{Connection, ConnectionError, Endpoint};
 
 use super::revoked::REVOKED;
 use super::subject::Subject;
 use super::transport;
-use crate::limits::HANDSHAKE_TIMEOUT;
+use crate::limits::{FOREIGN_REDIAL, HANDSHAKE_TIMEOUT};
+
+const PATIENCE: Patience = Patience {
+    attempt: HANDSHAKE_TIMEOUT,
+    refusal: FOREIGN_REDIAL,
+    no_answer: NO_ANSWER,
+};
 
 #[derive(Clone)]
 pub(super) struct Dialler {
@@ -41,7 +48,7 @@ impl Dialler {
         &self,
         peer: NodeId,
         addresses: Vec<HostPort>,
-    ) -> Result<(Connection, HostPort), Ended> {
+    ) -> Result<(Reached<Connection>, HostPort), Ended> {
         let attempts = addresses.into_iter().map(|address| {
             let dialler = self.clone();
             async move {
@@ -56,7 +63,11 @@ impl Dialler {
         reached.map_err(Ended::at_all)
     }
 
-    async fn dial_one(&self, peer: NodeId, address: &HostPort) -> Result<Connection, Ended> {
+    async fn dial_one(
+        &self,
+        peer: NodeId,
+        address: &HostPort,
+    ) -> Result<Reached<Connection>, Ended> {
         let attempt = |remote| async move {
             let config = self.config.clone();
             let connecting = self
@@ -75,7 +86,7 @@ impl Dialler {
                  the addresses in node.toml"
             )))
         };
-        reach::at(&address.to_string(), HANDSHAKE_TIMEOUT, Ended::of, attempt).await
+        reach::at(&Resolver::system(), &address.to_string(), PATIENCE, attempt).await
     }
 }
 
@@ -113,6 +124,20 @@ impl Ended {
             is_revoked,
             reason,
         }
+    }
+}
+
+impl Failure for Ended {
+    fn unreachable(reason: String) -> Ended {
+        Ended::of(reason)
+    }
+
+    fn is_refusal(&self) -> bool {
+        self.refused != Refused::No
+    }
+
+    fn at_remembered(self, note: &str) -> Ended {
+        Ended::of(format!("{} {note}", self.reason))
     }
 }
 
@@ -232,6 +257,15 @@ mod tests {
         ] {
             assert_eq!(expired_at(other), None);
         }
+    }
+
+    #[test]
+    fn another_cell_at_a_remembered_address_does_not_make_the_peer_foreign() {
+        let (address, ended) = at("a:1", Refused::OtherCell);
+        assert!(ended.is_refusal());
+        let ended = Ended::at_all(vec![(address, ended.at_remembered("(DNS)"))]);
+        assert_eq!(ended.refused, Refused::No);
+        assert_eq!(ended.reason, "a:1: OtherCell (DNS)");
     }
 
     #[test]

@@ -4,9 +4,10 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 
+use lockd_runtime::resolver::LOOKUP_LIFETIME;
+
 use super::*;
 use crate::config::Upstream;
-use crate::limits::LOOKUP_LIFETIME;
 use crate::net::topology::{Call, Epoch, Hosts, Probe, Prober, Role};
 
 /// How an address treats new connections. Existing ones work, unless it is `Down`.

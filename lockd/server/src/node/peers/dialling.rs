@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use lockd_protocol::{HostPort, NodeId};
+use lockd_runtime::reach::Failure as _;
+use lockd_runtime::resolver::Resolver;
 use quinn::ConnectionError;
 use tokio::task::spawn_local;
 
@@ -55,6 +57,7 @@ async fn keep_dialling(
     let mut strangers: Vec<HostPort> = Vec::new();
     loop {
         let known = shell.core().to_dial(peer);
+        let _resolving = Resolver::system().keep_resolved(&known);
         let promising = known.iter().filter(|address| !strangers.contains(address));
         let promising: Vec<_> = promising.cloned().collect();
         let (reached, ended) = connect_once(&shell, &link, peer, promising.clone()).await;
@@ -121,10 +124,11 @@ async fn connect_once(
 ) -> (Option<HostPort>, Ended) {
     let links = shell.links();
     let dialler = links.dialler.borrow().clone();
-    let (connection, address) = match dialler.dial(peer, addresses).await {
+    let (reached, address) = match dialler.dial(peer, addresses).await {
         Ok(reached) => reached,
         Err(ended) => return (None, ended),
     };
+    let connection = reached.connection;
     tracing::info!(%peer, %address, "connected to a peer");
     shell.core().reached(peer, address.clone());
     shell.wake();
@@ -139,6 +143,13 @@ async fn connect_once(
     link.disconnected();
     shell.core().out_of_reach(peer);
     shell.parted(peer, &connection);
-    let ended = ended.unwrap_or(ConnectionError::LocallyClosed);
-    (Some(address), ended.into())
+    let ended = Ended::from(ended.unwrap_or(ConnectionError::LocallyClosed));
+    match reached.remembered {
+        // Another cell with the same authority refuses this node only after the handshake.
+        Some(note) if ended.refused == Refused::OtherCell => {
+            tokio::time::sleep(FOREIGN_REDIAL).await;
+            (None, ended.at_remembered(&note))
+        }
+        _ => (Some(address), ended),
+    }
 }

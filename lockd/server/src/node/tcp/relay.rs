@@ -8,7 +8,6 @@ use std::io;
 use std::pin::pin;
 
 use lockd_protocol::NodeId;
-use lockd_runtime::reach;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::SemaphorePermit;
@@ -37,16 +36,19 @@ impl<'a> Relay<'a> {
             return None;
         }
         let (leader, address) = port.shell.core().leader_address()?;
+        // A relay checks no certificate, so it cannot trust a remembered address, and it must not
+        // wait for DNS. The leader has proved its identity at the peer connection's address.
+        let connected = || port.shell.links().remote(leader);
+        let mut remote = address.parse().ok().or_else(connected)?;
+        remote.set_ip(remote.ip().to_canonical());
         let permits = [
             port.relays.try_acquire().ok()?,
             port.sockets.try_acquire().ok()?,
         ];
-        let connect = |remote| async move {
-            let connected = TcpStream::connect(remote).await;
-            connected.map_err(|error| error.to_string())
-        };
-        let stream = reach::at(&address, RELAY_CONNECT_TIMEOUT, |why| why, connect).await;
-        let log = |error: &String| tracing::debug!(address, error, "cannot relay to the leader");
+        let stream = timeout(RELAY_CONNECT_TIMEOUT, TcpStream::connect(remote)).await;
+        let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let log =
+            |error: &io::Error| tracing::debug!(address, %error, "cannot relay to the leader");
         let stream = stream.inspect_err(log).ok()?;
         stream.set_nodelay(true).ok()?;
         Some(Relay {
