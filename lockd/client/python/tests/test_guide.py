@@ -192,7 +192,8 @@ def test_each_message_of_the_troubleshooting_page_is_in_the_source() -> None:
     symptoms = " ".join(re.findall(r"^\|(.*?)\|", page, re.MULTILINE))
     quoted = re.findall(r"`(.*?)`", symptoms)
     assert quoted
-    directories = ["gateway/src", "gateway/fence/src", "lockd/src", "lockd/client/src"]
+    directories = ["gateway/src", "gateway/fence/src"]
+    directories += ["lockd/src", "lockd/client/src", "lockd/runtime/src"]
     files = [file for it in directories for file in (DOCS.parent / it).rglob("*.rs")]
     files += (DOCS.parent / "lockd/client/python/src").rglob("*.py")
     # Join the lines of string literals, in Rust's form and in Python's.
