@@ -199,6 +199,12 @@ impl Dialer {
         reached.map_err(DialErrors)
     }
 
+    /// Connects to the leader over TCP, at `address` or through the follower there.
+    pub(crate) async fn dial_detour(&self, address: &str) -> Result<Link, DialError> {
+        let turn = timeout(ATTEMPT_TIMEOUT, TURNS.acquire()).await;
+        in_turn(turn, self.dial(address, Route::Relay)).await
+    }
+
     /// Dials the plan's addresses that may be load balancers again and again, until one leads to a
     /// node. Never resolves if the client knows that it reaches the nodes directly.
     async fn keep_dialling(&self, plan: &Plan) -> Link {

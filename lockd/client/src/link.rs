@@ -46,6 +46,7 @@ pub(crate) struct Link {
     sender: Sender,
     source: Source,
     decoder: Decoder,
+    unread: Option<Box<NodeFrame>>,
 }
 
 enum Connection {
@@ -147,6 +148,7 @@ impl Link {
             sender,
             source,
             decoder: Decoder::default(),
+            unread: None,
         }
     }
 
@@ -157,6 +159,9 @@ impl Link {
     /// Returns the next complete frame from the node, if any. Refusals are converted to their form
     /// in protocol version 4.
     pub(crate) fn next_frame(&mut self) -> Result<Option<NodeFrame>, frame::FrameError> {
+        if let Some(frame) = self.unread.take() {
+            return Ok(Some(*frame));
+        }
         let frame = self.decoder.next()?;
         if let Some(NodeFrame::Members { members, .. }) = &frame
             && let Some((_, own)) = members.iter().find(|(node, _)| Some(*node) == self.node)
@@ -175,31 +180,9 @@ impl Link {
         (&mut self.sender, receiver)
     }
 
-    /// Waits until a follower names the leader. Stores the last member list in `members`, because
-    /// the node sends each list only once. Drops all other frames, since a follower answers each
-    /// request with a redirect. Fails if the connection is gone.
-    pub(crate) async fn leader_named(
-        &mut self,
-        members: &mut Option<Members>,
-    ) -> Result<(NodeId, String), String> {
-        loop {
-            while let Some(frame) = self.next_frame().map_err(|error| error.to_string())? {
-                match frame {
-                    NodeFrame::Redirect {
-                        leader: Some(leader),
-                    } => return Ok(leader),
-                    NodeFrame::Members {
-                        epoch,
-                        members: list,
-                    } => *members = Some((epoch, list)),
-                    _ => {}
-                }
-            }
-            let (_, receiver) = self.split();
-            if let Received::Gone(gone) = receiver.receive().await {
-                return Err(gone.to_string());
-            }
-        }
+    /// Makes `frame` the next one that [`Link::next_frame`] returns.
+    pub(crate) fn unread(&mut self, frame: NodeFrame) {
+        self.unread = Some(Box::new(frame));
     }
 
     /// How many packets have come from the node; over TCP, how many reads have returned data.

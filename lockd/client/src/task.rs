@@ -7,6 +7,7 @@
 mod abandoned;
 mod alarm;
 mod queries;
+mod search;
 mod sessions;
 mod slot;
 mod watches;
@@ -20,13 +21,14 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::clock::Clock;
 use crate::config::ClientConfig;
-use crate::core::{EndpointCore, Silence, Time};
+use crate::core::{EndpointCore, Silence, Stall, StallStep, Time};
 use crate::dialer::Dialer;
 use crate::handle::command::Command;
-use crate::link::{Link, Members, Received};
+use crate::link::{Link, Received};
 use abandoned::Abandoned;
 use alarm::Alarm;
 use queries::Queries;
+use search::{ECHO, Finder, PULSE, Search, Visit};
 use sessions::Sessions;
 use watches::Watches;
 
@@ -41,18 +43,8 @@ const LINGER: Duration = Duration::from_secs(1);
 /// The task ends then, even if a lease is still running.
 const CLOSING_MAX: Duration = Duration::from_secs(60);
 
-/// How long to wait before asking a node that knows no leader again.
-const NO_LEADER_WAIT: Duration = Duration::from_millis(40);
-
-/// How often a node that knows no leader is asked before another is tried.
-const NO_LEADER_TRIES: u32 = 3;
-
 /// A client that lost its leader, and only holds locks, reconnects within this time.
 const REST_MAX: Duration = Duration::from_secs(5);
-
-/// A frame with no effect at the node. If QUIC does not acknowledge it, a waiting client learns
-/// that the node is dead.
-const PULSE: ClientFrame = ClientFrame::Unwatch { watch: 0 };
 
 /// Over TCP, an idle client pings after this long, because nodes close silent connections.
 const PING_WHEN_IDLE: Duration = Duration::from_secs(4);
@@ -65,7 +57,9 @@ pub(crate) struct Task {
     orphaned: bool,
     clock: Clock,
     dialer: Dialer,
-    endpoints: EndpointCore,
+    finder: Finder,
+    /// The search for a leader that runs beside a silent connection.
+    search: Option<Search>,
     sessions: Sessions,
     queries: Queries,
     watches: Watches,
@@ -78,11 +72,10 @@ enum LinkEnd {
     Finished,
     /// The connection broke, or its node does not answer.
     Lost(String),
-    /// The node is not the leader and redirected this client, naming the leader's address if it
-    /// knows it.
-    Redirected(Option<String>),
-    /// The connection is replaced by a better one to the same node: direct instead of relayed, or
-    /// QUIC instead of TCP.
+    /// The node is not the leader. Its redirect is the connection's next frame.
+    Redirected,
+    /// The connection is replaced by one that answers, or by a better one to the same node: direct
+    /// instead of relayed, or QUIC instead of TCP.
     Replaced(Box<Link>),
 }
 
@@ -99,8 +92,9 @@ impl Task {
             inbox: Vec::new(),
             orphaned: false,
             sessions: Sessions::new(clock.clone(), open_timeout, dialer.dial_history().clone()),
+            finder: Finder::new(clock.clone(), dialer.clone(), endpoints),
+            search: None,
             dialer,
-            endpoints,
             clock,
             queries: Queries::default(),
             watches: Watches::default(),
@@ -111,116 +105,54 @@ impl Task {
     /// Runs the background task until it is no longer needed. Without the initial connection
     /// `first`, connects when a command needs the cell.
     pub(crate) async fn run(mut self, first: Option<Link>) {
-        let first = match first {
-            None => {
-                self.rest_until(Time::MAX).await;
-                self.reconnect().await
-            }
-            first => first,
-        };
-        if let Some(first) = first {
-            self.use_links(first).await;
+        match &first {
+            Some(link) => self.finder.connected(link),
+            None => self.rest_until(Time::MAX).await,
         }
+        let mut next = self.find_leader(first.map(|link| (link, Vec::new()))).await;
+        while let Some(link) = next {
+            next = self.use_link(link).await;
+        }
+        self.search = None;
         self.dialer.drain().await;
     }
 
-    /// Serves connections, reconnecting whenever one ends.
-    async fn use_links(&mut self, first: Link) {
-        let mut link = first;
-        loop {
-            let end = self.use_link(&mut link).await;
+    /// Serves the sessions over one connection. Returns the next, unless none is needed.
+    async fn use_link(&mut self, mut link: Link) -> Option<Link> {
+        let end = self.serve(&mut link).await;
+        self.finder.endpoints().silence_ended();
+        if !matches!(end, LinkEnd::Redirected) {
             link.close();
-            let address = &link.address;
-            match end {
-                LinkEnd::Finished => break,
-                LinkEnd::Lost(reason) => {
-                    tracing::debug!(%address, %reason, "connection lost");
-                    self.endpoints.lost(address);
-                    self.dialer.lost(address);
-                    self.rest().await;
-                    if let Some(leader) = self.dialer.leader() {
-                        self.endpoints.hinted(leader);
-                    }
+        }
+        match end {
+            LinkEnd::Finished => None,
+            LinkEnd::Lost(reason) => {
+                let address = &link.address;
+                tracing::debug!(%address, %reason, "connection lost");
+                if let Some(search) = self.search.take() {
+                    return self.meanwhile(search).await;
                 }
-                LinkEnd::Redirected(leader) => {
-                    self.endpoints.redirected(address, leader.as_deref());
-                }
-                LinkEnd::Replaced(better) => {
-                    link = *better;
-                    self.endpoints.hinted(link.address.clone());
-                    continue;
-                }
+                self.finder.endpoints().lost(address);
+                self.dialer.lost(address);
+                self.rest().await;
+                self.find_leader(None).await
             }
-            match self.reconnect().await {
-                Some(next) => link = next,
-                None => break,
+            LinkEnd::Redirected => {
+                // The buffer may begin with the rest of a frame.
+                let unsent = std::mem::take(&mut self.sessions.out);
+                self.find_leader(Some((link, unsent))).await
+            }
+            LinkEnd::Replaced(better) => {
+                self.search = None;
+                Some(*better)
             }
         }
     }
 
-    /// Serves the sessions over one connection. A node that knows no leader, because one is being
-    /// elected, is asked again a few times before another node is tried.
-    async fn use_link(&mut self, link: &mut Link) -> LinkEnd {
-        self.sessions.out.clear();
-        let (tcp, relay) = (link.is_tcp(), link.allows_relay);
-        tracing::debug!(address = %link.address, tcp, relay, "connected");
-        if let Some(node) = link.node.filter(|_| !relay) {
-            self.endpoints.met(node, &link.address);
-        }
-        self.endpoints.connected(&link.address);
-        // A node that does not lead sends its redirect together with its Welcome.
-        self.dialer.dial_history().not_redirected();
-        for _ in 0..NO_LEADER_TRIES {
-            match self.serve(link).await {
-                LinkEnd::Redirected(None) => {}
-                end => return end,
-            }
-            // Wait on this connection, because the node announces the new leader without being
-            // asked.
-            let clock = self.clock.clone();
-            let mut members = None;
-            let named = clock.timeout(NO_LEADER_WAIT, link.leader_named(&mut members));
-            let named = self.meanwhile(named).await;
-            if let Some(end) = members.and_then(|members| self.take_members(members)) {
-                return end;
-            }
-            let (node, told) = match named {
-                None => return LinkEnd::Finished,
-                Some(None) => continue,
-                Some(Some(Ok(leader))) => leader,
-                Some(Some(Err(reason))) => return LinkEnd::Lost(reason),
-            };
-            let leader = self.endpoints.find(node, told);
-            self.dialer.dial_history().redirected(Some(&leader));
-            if !self.endpoints.is_dead(&leader) {
-                return LinkEnd::Redirected(Some(leader));
-            }
-            // The node still names the leader that this client has just lost, so wait before asking
-            // again.
-            if !self.pause(NO_LEADER_WAIT).await {
-                return LinkEnd::Finished;
-            }
-        }
-        LinkEnd::Redirected(None)
-    }
-
-    /// Finds another connection while serving commands and timers. Returns `None` if none is
-    /// needed.
-    async fn reconnect(&mut self) -> Option<Link> {
-        loop {
-            let plan = self.endpoints.plan();
-            if !self.pause(plan.delay).await {
-                return None;
-            }
-            let dial = self.dialer.clone().dial_any(plan);
-            match self.meanwhile(dial).await? {
-                Ok(link) => return Some(link),
-                Err(errors) => {
-                    tracing::debug!(tried = %errors.describe(), "no node could be reached");
-                    self.endpoints.all_failed();
-                }
-            }
-        }
+    /// Finds the leader while serving commands and timers. Returns `None` if it is not needed.
+    async fn find_leader(&mut self, first: Option<Visit>) -> Option<Link> {
+        let search = self.finder.search(first, self.sessions.lease_end());
+        self.meanwhile(search).await
     }
 
     /// Delays reconnecting unless a request is waiting, so that the clients of a lost leader do not
@@ -260,15 +192,6 @@ impl Task {
         }
     }
 
-    /// Sleeps while serving commands and timers. Returns `false` if the task is no longer needed.
-    async fn pause(&mut self, delay: Duration) -> bool {
-        if delay.is_zero() {
-            return !self.is_finished();
-        }
-        let clock = self.clock.clone();
-        self.meanwhile(clock.sleep(delay)).await.is_some()
-    }
-
     /// Awaits `work` while serving commands and timers without a connection.
     async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
@@ -295,6 +218,7 @@ impl Task {
 
     /// Uses a connection until it ends or its node stops serving this client.
     async fn serve(&mut self, link: &mut Link) -> LinkEnd {
+        self.sessions.out.clear();
         self.sessions.connection_up();
         for frame in self.queries.unanswered() {
             self.sessions.send(&frame);
@@ -312,7 +236,11 @@ impl Task {
         let end = tokio::select! {
             biased;
             end = self.converse(link) => end,
-            better = better => LinkEnd::Replaced(Box::new(better)),
+            better = better => {
+                self.finder.endpoints().hinted(better.address.clone());
+                self.finder.connected(&better);
+                LinkEnd::Replaced(Box::new(better))
+            }
             never = renewing => match never {},
         };
         self.sessions.connection_down();
@@ -322,6 +250,7 @@ impl Task {
     async fn converse(&mut self, link: &mut Link) -> LinkEnd {
         let mut alarm = Alarm::new(&self.clock);
         let mut silence = Silence::of(link.welcome);
+        let mut stall = Stall::default();
         // Holds the future that probes whether an unresponsive node's port is still open, while
         // that probe runs.
         let mut closed = None;
@@ -331,7 +260,7 @@ impl Task {
             // first frame sent.
             self.sessions.send(&ClientFrame::Ping);
         }
-        // A follower's redirect may have arrived together with its Welcome.
+        // Frames may have arrived together with the node's Welcome.
         if let Some(end) = self.take_frames(link) {
             return end;
         }
@@ -339,14 +268,17 @@ impl Task {
             if self.sessions.out.is_empty() && self.is_finished() {
                 return LinkEnd::Finished;
             }
-            if self.sessions.suspect {
+            if self.sessions.suspect && !stall.is_silent() {
                 return LinkEnd::Lost("the node does not answer".to_owned());
             }
             let due = self
                 .sessions
                 .next_timeout()
                 .min(self.watches.next_timeout());
-            let looks = silence.due().min(silence.doubt_due());
+            let looks = match stall.is_silent() {
+                true => stall.due(|| self.needs_connection_at()),
+                false => silence.due().min(silence.doubt_due()),
+            };
             alarm.set(due.min(looks).min(silence.pulse_due()));
             // Read the connection's packet count only if the detector of silent nodes
             // (`silence.sent`) will record it.
@@ -378,6 +310,9 @@ impl Task {
                     }
                     silence.heard();
                     closed = None;
+                    if stall.is_silent() {
+                        self.resume(link, &mut stall);
+                    }
                     if let Some(end) = self.take_frames(link) {
                         return end;
                     }
@@ -396,24 +331,68 @@ impl Task {
                             silence.pinged(now);
                         }
                     }
-                    if silence.is_too_long(now, packets) {
+                    if !stall.is_silent() && silence.is_too_long(now, packets) {
+                        self.begin_stall(link, &mut stall);
+                    }
+                    if !self.keeps(link, &mut stall) {
                         return LinkEnd::Lost("the node has stopped answering".to_owned());
                     }
                 }
-                () = async { closed.as_mut().expect("asked").await }, if closed.is_some() => {
+                found = if_any(self.search.as_mut()) => return LinkEnd::Replaced(Box::new(found)),
+                () = if_any(closed.as_mut()) => {
                     return LinkEnd::Lost("no program listens there any more".to_owned());
                 }
             }
         }
     }
 
+    /// Handles a node's silence. Only data ends it: on a route that is cut in one direction, the
+    /// node's retransmissions still arrive.
+    fn begin_stall(&mut self, link: &Link, stall: &mut Stall) {
+        tracing::debug!(address = %link.address, "the node is silent");
+        stall.begin(self.clock.now(), self.sessions.lease_end());
+        self.sessions.connection_silent();
+        self.sessions.send(&ECHO);
+    }
+
+    /// Starts the search beside a silent connection when it is due. Returns `false` if the
+    /// connection must be closed.
+    fn keeps(&mut self, link: &Link, stall: &mut Stall) -> bool {
+        // The test kit has no detours, so only a new connection could try this node again.
+        if stall.is_silent() && self.clock.is_manual() {
+            return false;
+        }
+        let step = stall.step(self.clock.now(), || self.needs_connection_at());
+        if step == Some(StallStep::Search) {
+            let address = &link.address;
+            // The silent node may be the relaying follower, so the leader's own address gets a try.
+            let member = link.member_address.get().filter(|_| !link.allows_relay);
+            self.finder
+                .endpoints()
+                .fell_silent(address, member.map(String::as_str));
+            self.dialer.lost(address);
+            self.dialer
+                .dial_history()
+                .trying(address, "no answer on the open connection");
+            self.search = Some(self.finder.search(None, self.sessions.lease_end()));
+        }
+        step != Some(StallStep::Close)
+    }
+
+    /// Handles the first data from a node that was silent.
+    fn resume(&mut self, link: &Link, stall: &mut Stall) {
+        stall.end(self.clock.now());
+        self.sessions.connection_resumed();
+        if self.search.take().is_some() {
+            self.finder.endpoints().silence_ended();
+            self.finder.connected(link);
+            self.dialer.dial_history().not_redirected();
+        }
+    }
+
     /// Sends a frame that shows whether the node is alive, if one is needed.
     fn pulse(&mut self, link: &Link, now: Time, last_sent: Time) {
         let is_waiting = self.needs_connection_at() <= now;
-        // The node would have redirected a waiting client by now, unless it has become the leader.
-        if is_waiting {
-            self.dialer.dial_history().not_redirected();
-        }
         if link.is_tcp() && (is_waiting || now.since(last_sent) >= PING_WHEN_IDLE) {
             self.sessions.send(&ClientFrame::Ping);
         } else if is_waiting {
@@ -422,30 +401,18 @@ impl Task {
     }
 
     fn served_by(&mut self, address: &str) {
-        if self.endpoints.served(address) {
+        if self.finder.endpoints().served(address) {
             self.dialer.served_by(address);
         }
-    }
-
-    fn take_members(&mut self, (epoch, members): Members) -> Option<LinkEnd> {
-        let addresses = members.into_iter().map(|(_, address)| address);
-        let is_current = self.endpoints.learned(epoch, addresses);
-        self.dialer.keep_resolved(self.endpoints.addresses());
-        let reason = "the node belongs to a cell that was lost and restored";
-        (!is_current).then(|| LinkEnd::Lost(reason.to_owned()))
     }
 
     fn take_frames(&mut self, link: &mut Link) -> Option<LinkEnd> {
         let now = self.clock.now();
         loop {
             match link.next_frame() {
-                Ok(Some(NodeFrame::Redirect { leader })) => {
-                    let find = |(node, told)| self.endpoints.find(node, told);
-                    let leader = leader.map(find);
-                    self.dialer.dial_history().redirected(leader.as_deref());
-                    let news = |a: &String| *a != link.address && !self.endpoints.is_dead(a);
-                    let leader = leader.filter(news);
-                    return Some(LinkEnd::Redirected(leader));
+                Ok(Some(redirect @ NodeFrame::Redirect { .. })) => {
+                    link.unread(redirect);
+                    return Some(LinkEnd::Redirected);
                 }
                 Ok(Some(NodeFrame::Bye { reason } | NodeFrame::Dismissed { reason, .. })) => {
                     self.queries.dismissed(now, &reason);
@@ -461,8 +428,8 @@ impl Task {
                     self.watches.take(watch, news, &mut self.sessions);
                 }
                 Ok(Some(NodeFrame::Members { epoch, members })) => {
-                    if let Some(end) = self.take_members((epoch, members)) {
-                        return Some(end);
+                    if let Err(reason) = self.finder.take_members((epoch, members)) {
+                        return Some(LinkEnd::Lost(reason));
                     }
                 }
                 Ok(Some(frame)) => {
@@ -512,7 +479,7 @@ impl Task {
     fn reload(&mut self, config: ClientConfig, file: Option<PathBuf>) {
         self.dialer.follow(file);
         match self.dialer.reload(&config) {
-            Ok(()) => self.endpoints.configure(config.nodes),
+            Ok(()) => self.finder.endpoints().configure(config.nodes),
             // `Client::reload` has already validated the configuration, so this error should not
             // happen.
             Err(error) => tracing::error!(
@@ -520,6 +487,15 @@ impl Task {
                 "cannot use the reloaded identity; the client keeps its previous one"
             ),
         }
-        self.dialer.keep_resolved(self.endpoints.addresses());
+        self.dialer
+            .keep_resolved(self.finder.endpoints().addresses());
+    }
+}
+
+/// Awaits `future`, or never resolves if there is none.
+async fn if_any<F: Future>(future: Option<F>) -> F::Output {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
     }
 }

@@ -114,6 +114,10 @@ pub struct EndpointCore {
     /// How long to wait for the lost leader, when it is tried again, before the next node is tried
     /// in parallel. It may be alive, but distant or busy.
     dead_head_start: Duration,
+    /// The addresses of the node to which a silent connection is still open. Only detours dial them.
+    silent: Vec<String>,
+    /// The address of the follower that last named a leader.
+    relay: Option<String>,
     redirects: u32,
     /// Whether the node that the client last contacted neither served it nor named a usable leader.
     was_unserved: bool,
@@ -142,6 +146,8 @@ impl EndpointCore {
             met: BTreeMap::new(),
             dead: None,
             dead_head_start: HEAD_START,
+            silent: Vec::new(),
+            relay: None,
             redirects: 0,
             was_unserved: false,
             serving: false,
@@ -160,7 +166,7 @@ impl EndpointCore {
         let mut addresses: Vec<String> = self.leader.iter().cloned().collect();
         let turn = self.nodes.iter().cycle().skip(self.first);
         for node in turn.take(self.nodes.len()) {
-            if Some(node) != self.leader.as_ref() {
+            if Some(node) != self.leader.as_ref() && !self.is_silent(node) {
                 addresses.push(node.clone());
             }
         }
@@ -170,13 +176,8 @@ impl EndpointCore {
         if self.overtaken > 0 {
             others.sort_by_key(|address| self.is_met(address));
         }
-        let is_outside =
-            matches!(self.reachability, Reachability::Outside(_)) && !self.members.is_empty();
-        let entrances = if is_outside {
-            self.configured.clone()
-        } else {
-            Vec::new()
-        };
+        let mut entrances = self.entrances().to_vec();
+        entrances.retain(|address| !self.is_silent(address));
         // Try the configured addresses first, unless the last attempt found no leader: the node
         // behind them may be partitioned, so the members' own addresses get a turn.
         if !std::mem::take(&mut self.was_unserved) {
@@ -208,6 +209,56 @@ impl EndpointCore {
         }
     }
 
+    /// Returns the configured addresses, if the members' own are probably unreachable.
+    fn entrances(&self) -> &[String] {
+        match self.reachability {
+            Reachability::Outside(_) if !self.members.is_empty() => &self.configured,
+            _ => &[],
+        }
+    }
+
+    /// Returns the addresses for [`Detours`](crate::Detours), best first. If a follower has
+    /// answered, the route to the leader is probably cut. Otherwise UDP may be dropped, and the
+    /// lost leader comes first.
+    #[must_use]
+    pub fn detours(&self) -> Vec<String> {
+        let mut addresses = self.nodes.clone();
+        addresses.rotate_left(self.first);
+        let best = self.relay.as_ref().or(self.dead.as_ref());
+        addresses.sort_by_key(|it| (Some(it) != best, !self.entrances().contains(it)));
+        addresses
+    }
+
+    /// Records that the follower at `address` knows a leader.
+    pub fn can_relay(&mut self, address: &str) {
+        self.relay = Some(address.to_owned());
+    }
+
+    /// Records that the connection to `address` is silent, but stays open. `member` is that node's
+    /// address in the member list.
+    pub fn fell_silent(&mut self, address: &str, member: Option<&str>) {
+        self.lost(address);
+        // The only entrance may be a load balancer, and lead to another node next time.
+        if self.entrances() != [address] || self.members.len() == 1 {
+            self.silent = member
+                .into_iter()
+                .chain([address])
+                .map(str::to_owned)
+                .collect();
+        }
+    }
+
+    /// Records that the silent connection has answered or has been closed.
+    pub fn silence_ended(&mut self) {
+        self.silent.clear();
+    }
+
+    /// Whether a silent connection to the node at `address` is still open.
+    #[must_use]
+    pub fn is_silent(&self, address: &str) -> bool {
+        self.silent.iter().any(|silent| silent == address)
+    }
+
     fn is_met(&self, address: &str) -> bool {
         self.met.values().any(|met| met == address)
     }
@@ -225,7 +276,7 @@ impl EndpointCore {
     /// Whether `address` is the leader that was just lost, so that a redirect to it is out of date.
     #[must_use]
     pub fn is_dead(&self, address: &str) -> bool {
-        self.dead.as_deref() == Some(address)
+        self.dead.as_deref() == Some(address) || self.is_silent(address)
     }
 
     /// Returns all known addresses: the members', and the configured ones.
@@ -304,7 +355,7 @@ impl EndpointCore {
     /// Records that the node at `address` acted as the leader. Returns `true` the first time on a
     /// connection.
     pub fn served(&mut self, address: &str) -> bool {
-        self.dead = None;
+        (self.dead, self.relay) = (None, None);
         let is_news = !std::mem::replace(&mut self.serving, true);
         if self.leader.as_deref() != Some(address) {
             self.leader = Some(address.to_owned());
@@ -359,6 +410,7 @@ impl EndpointCore {
         self.failed(address);
         self.met.retain(|_, known| known != address);
         self.dead = Some(address.to_owned());
+        self.relay.take_if(|relay| relay == address);
         self.dead_head_start = HEAD_START;
         self.wait = !std::mem::take(&mut self.serving);
         self.was_unserved = self.wait;

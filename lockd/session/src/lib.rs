@@ -10,7 +10,9 @@
 //! * `requests`: sequence numbers, the window, and resending after a reconnect.
 //! * `watch`: a watch's position, and resuming it at another node.
 //! * `endpoint`: which node to talk to, and when.
-//! * `silence`: whether the connected node has died.
+//! * `silence`: whether the connected node has fallen silent.
+//! * `stall`: when to search beside a silent connection, and when to close it.
+//! * `detours`: when to try TCP and relays.
 //! * [`once`]: whether a command runs its scheduled job for this tick.
 //! * `backoff`: retry delays.
 //! * `time`: points in time.
@@ -19,6 +21,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod backoff;
+mod detours;
 mod endpoint;
 mod interface;
 pub mod once;
@@ -26,6 +29,7 @@ mod renewal;
 mod requests;
 mod session;
 mod silence;
+mod stall;
 mod time;
 mod watch;
 
@@ -33,10 +37,12 @@ mod watch;
 use lockd_protocol::planted;
 
 pub use backoff::Backoff;
+pub use detours::Detours;
 pub use endpoint::{EndpointCore, Plan};
 pub use interface::{Ended, Input, Output, SessionOptions};
 pub use requests::RequestId;
 pub use session::SessionCore;
 pub use silence::Silence;
+pub use stall::{Stall, StallStep};
 pub use time::Time;
 pub use watch::{Holders, Snapshot, Update, WatchCore};

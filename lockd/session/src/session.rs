@@ -126,6 +126,19 @@ impl<W> SessionCore<W> {
         self.renewal.lease()
     }
 
+    /// Returns when the lease ends unless it is renewed, if the session is usable.
+    #[must_use]
+    pub fn lease_end(&self) -> Option<Time> {
+        self.is_usable().then(|| self.renewal.deadline())
+    }
+
+    /// Records that the connection works again after a silence, so that the time until an
+    /// [`Output::Suspect`] counts from now.
+    pub fn resumed(&mut self, now: Time) {
+        self.connected_at = self.connected_at.map(|_| now);
+        self.suspected = false;
+    }
+
     /// Returns the next output. Call this until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output<W>> {
         self.outputs.pop_front()

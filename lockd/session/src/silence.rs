@@ -1,18 +1,18 @@
-//! Decides when a client gives up on the node that it is connected to, because the node has stopped
-//! responding. This module only computes deadlines; its caller sends the frames.
+//! Decides when the node that a client is connected to has stopped responding.
+//! This module only computes deadlines; its caller sends the frames.
 //!
 //! An idle connection may be silent indefinitely, so the timeout starts when the client sends a
 //! frame. A live node answers the frame, or at least acknowledges its packet, within milliseconds.
-//! If no packet at all arrives within 500 ms, the client treats the node as dead and connects to
-//! another one. Waiting for the transport's own timeout would only lengthen a failover.
+//! If no packet at all arrives within 500 ms, the client searches for another leader.
+//! Waiting for the transport's own timeout would only lengthen a failover.
 //!
 //! After 100 ms without a packet, the node is *doubted*, and the client probes it. Over QUIC, the
 //! client asks the node's host whether the node's process still runs. Over TCP, which hides its
 //! acknowledgements from programs, the client sends a ping.
 //!
-//! A node that always responds promptly can be given up sooner: over one minute in which the node
+//! A node that always responds promptly times out sooner: over one minute in which the node
 //! is never doubted, the timeout falls from 500 ms to 250 ms. A node that was slow to accept the
-//! connection is busy, and gets longer before it is doubted or given up.
+//! connection is busy, and gets longer before it is doubted or times out.
 
 use std::time::Duration;
 
@@ -151,7 +151,7 @@ impl Silence {
         }
     }
 
-    /// Returns whether the node has been silent for too long, and counts as dead. `packets` is the
+    /// Returns whether the node has been silent for too long, and may be dead. `packets` is the
     /// number of packets received from it so far.
     pub fn is_too_long(&mut self, now: Time, packets: u64) -> bool {
         if now < self.due() {

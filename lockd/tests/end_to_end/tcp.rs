@@ -48,6 +48,21 @@ fn relayed_client_moves_to_the_leader_when_it_can() {
 }
 
 #[test]
+fn holder_that_loses_its_route_to_the_leader_is_relayed() {
+    let site = Site::start(3, "");
+    site.firewalls.iter().for_each(Middlebox::open_to_all);
+    let holder = Holder::start(&site.nodes.layout.clients[0], "a", LONG_TTL);
+    wait_until("the client uses QUIC", || {
+        site.connections(site.leader()) == [1, 0]
+    });
+    let route = &site.firewalls[site.leader() as usize - 1];
+    route.close_tcp();
+    route.close_udp();
+    holder.release();
+    wait_until("the lock is free", || site.metric(1, "sessions", "") == 0);
+}
+
+#[test]
 fn commands_work_through_one_port_of_a_follower() {
     let site = Site::start(3, "");
     let leader = site.leader();

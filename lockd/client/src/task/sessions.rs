@@ -85,6 +85,32 @@ impl Sessions {
         self.drive_all(|| Input::Disconnected);
     }
 
+    /// Puts all guards in jeopardy, because the node is silent. Frames are still sent to it.
+    pub(crate) fn connection_silent(&self) {
+        self.connected.store(false, Ordering::Relaxed);
+    }
+
+    /// Tells all sessions that the silent node has answered.
+    pub(crate) fn connection_resumed(&mut self) {
+        self.suspect = false;
+        self.connected.store(true, Ordering::Relaxed);
+        let now = self.clock.now();
+        let cores = self
+            .slots
+            .values_mut()
+            .filter_map(|slot| slot.core.as_mut());
+        cores.for_each(|core| core.resumed(now));
+    }
+
+    /// Returns when the first lease ends unless it is renewed, or [`Time::MAX`].
+    pub(crate) fn lease_end(&self) -> Time {
+        let ends = self
+            .slots
+            .values()
+            .filter_map(|slot| slot.core.as_ref()?.lease_end());
+        ends.min().unwrap_or(Time::MAX)
+    }
+
     /// Returns the time at which [`Sessions::tick`] must be called next.
     pub(crate) fn next_timeout(&self) -> Time {
         self.timers.first().map_or(Time::MAX, |(time, _)| *time)

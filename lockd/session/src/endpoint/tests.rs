@@ -257,3 +257,29 @@ fn members_precede_a_leaderless_forwarded_port() {
     assert_eq!(plan.addresses, ["in:1", "in:2", "in:3", "port:1"]);
     assert_eq!(plan.entrances, ["port:1"]);
 }
+
+#[test]
+fn only_a_detour_dials_a_node_whose_silent_connection_is_open() {
+    let mut core = core();
+    core.fell_silent("b:1", None);
+    assert_eq!(core.plan().addresses, ["c:1", "a:1"]);
+    assert_eq!(core.detours(), ["b:1", "c:1", "a:1"]);
+    core.lost("c:1");
+    core.can_relay("a:1");
+    assert!(!core.redirected("a:1", Some("b:1")));
+    assert_eq!(core.detours(), ["a:1", "b:1", "c:1"]);
+    core.silence_ended();
+    assert_eq!(core.plan().addresses, ["b:1", "c:1", "a:1"]);
+}
+
+#[test]
+fn a_silent_entrance_is_dialled_again_if_it_can_lead_to_another_node() {
+    for (members, first) in [(&["a:1"][..], None), (&["a:1", "b:1"], Some("balancer:1"))] {
+        let mut core = EndpointCore::new(vec!["balancer:1".to_owned()], 0);
+        core.connected("balancer:1");
+        core.learned(1, members.iter().copied().map(str::to_owned));
+        core.served("balancer:1");
+        core.fell_silent("balancer:1", Some("a:1"));
+        assert_eq!(core.plan().addresses.first().map(String::as_str), first);
+    }
+}

@@ -38,16 +38,23 @@ impl Middlebox {
     /// Starts a middlebox that lets `nodes` reach `target`, and silently drops clients' traffic.
     pub(super) fn firewall(target: SocketAddr, nodes: &[SocketAddr]) -> Middlebox {
         let line = Line::default();
-        line.set_filter(Some(|first| match first {
-            [RELAY_MARK, ..] => Verdict::Forward,
-            _ => Verdict::Ignore,
-        }));
+        line.set_filter(Some(only_relays));
         Middlebox::start(&[target], nodes, line.into())
     }
 
     pub(super) fn open_to_all(&self) {
         self.tcp.line.set_filter(None);
         self.rules.is_open.store(true, Ordering::Relaxed);
+    }
+
+    /// Drops clients' datagrams from now on.
+    pub(super) fn close_udp(&self) {
+        self.rules.is_open.store(false, Ordering::Relaxed);
+    }
+
+    /// Ignores clients' new TCP connections from now on.
+    pub(super) fn close_tcp(&self) {
+        self.tcp.line.set_filter(Some(only_relays));
     }
 
     fn start(targets: &[SocketAddr], nodes: &[SocketAddr], line: Arc<Line>) -> Middlebox {
@@ -75,6 +82,13 @@ impl Middlebox {
             rules,
             _runtime: runtime,
         }
+    }
+}
+
+fn only_relays(first: &[u8]) -> Verdict {
+    match first {
+        [RELAY_MARK, ..] => Verdict::Forward,
+        _ => Verdict::Ignore,
     }
 }
 
