@@ -22,5 +22,5 @@ export function closeAtExit(session: Session): void {
 export async function close(session: Session): Promise<void> {
   await session.close();
   sessions.delete(session);
-  Lock.noticeLosses();
+  Lock.noticeLosses(session);
 }

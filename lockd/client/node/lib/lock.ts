@@ -2,6 +2,7 @@
 
 import { setMaxListeners } from 'node:events';
 import { isPromise } from 'node:util/types';
+import type { Session } from './binding.js';
 import { inBlock, onLoan } from './context.js';
 import type { TransactionOptions } from './drivers/driver.js';
 import type { Database, Fenced } from './drivers/index.js';
@@ -49,17 +50,22 @@ export class Lock {
   }
 
   /**
-   * Aborts the signals of all lost locks now, and drops the references to these locks. Those of a
-   * closed client would keep its thread and its sockets.
+   * Aborts the signals of all lost locks now, and drops the references to the locks of the session
+   * `closed`, which would keep its thread and its sockets. Another session's lost lock stays until
+   * its release, because garbage collection would pass it on while its work may still run.
    *
    * @internal
    */
-  static noticeLosses(): void {
+  static noticeLosses(closed?: Session): void {
     for (const lock of held) {
       const reason = lock.#grant.held.loss();
       if (reason !== null) {
-        held.delete(lock);
-        lock.#lost?.abort(lock.#grant.lost(reason));
+        if (lock.#grant.origin.session === closed) {
+          held.delete(lock);
+        }
+        if (lock.#lost?.signal.aborted === false) {
+          lock.#lost.abort(lock.#grant.lost(reason));
+        }
       }
     }
   }

@@ -11,7 +11,7 @@ import { pathToFileURL } from 'node:url';
 import { setFlagsFromString } from 'node:v8';
 import { runInNewContext } from 'node:vm';
 import { connect, Deadlock, InvalidArgument, NotAvailable, RetryError, TimedOut } from 'lockd';
-import { client, config, directory, operate } from './cell.js';
+import { breakLock, client, config, directory, operate } from './cell.js';
 import { freePort } from './ports.js';
 
 const own = await client();
@@ -68,6 +68,20 @@ test('a lock is held although no variable has it', async () => {
   await own.lock('forgotten');
   await collectGarbage();
   await assert.rejects(other.lock('forgotten', { wait: 100 }), TimedOut);
+});
+
+test('closing one client does not release the lost lock of another', async () => {
+  const lock = new WeakRef(await own.lock('still stopping'));
+  const check = async () => lock.deref()?.check();
+  const isHeld = async () => (await check().catch(() => 'lost')) !== 'lost';
+  await breakLock('still stopping');
+  // Reading `lost` would keep the lock from the garbage collector.
+  while (await isHeld()) {
+    await sleep(10);
+  }
+  await (await connect({ config })).close();
+  await collectGarbage();
+  await assert.rejects(check, /broken by an operator/);
 });
 
 test('a closed client leaves no thread, whatever it held', { timeout: 60_000 }, async (test) => {
