@@ -122,6 +122,7 @@ impl DrillArgs {
         scheduled::check_cell(&self.command)?;
         let verdict = runtime()?.block_on(async {
             let cell = Client::builder()
+                .leave_lost_sessions()
                 .config_file(CLIENT_CONFIG)
                 .map_err(failed)?;
             let cell = cell

@@ -89,6 +89,7 @@ impl VerifyArgs {
         login::check(&value, locks, Mode::Exclusive).map_err(|error| wrong(&error))?;
         runtime()?.block_on(Box::pin(async {
             let builder = Client::builder()
+                .leave_lost_sessions()
                 .cells(cells.clone())
                 .ttl(VERIFY_TTL)
                 .connect_timeout(VERIFY_STEP_TIMEOUT)

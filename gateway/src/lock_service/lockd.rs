@@ -55,7 +55,9 @@ impl LockdCell {
             .get_or_try_init(|| async {
                 let reloads = Reloads::of_client(self.config.clone());
                 let cells = Cells::load(&self.config).map_err(failed)?;
+                // Forwarded writes may still be in flight when the gateway drops its lost lock.
                 let builder = Client::builder()
+                    .leave_lost_sessions()
                     .cells(cells)
                     .description("gateway")
                     .ttl(DRAW_TTL);

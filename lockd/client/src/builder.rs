@@ -37,6 +37,7 @@ pub struct ClientBuilder {
     connect_timeout: Duration,
     request_timeout: Duration,
     open_session: bool,
+    expires_lost_sessions: bool,
     place: TaskRunner,
 }
 
@@ -56,6 +57,7 @@ impl ClientBuilder {
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
             request_timeout: REQUEST_TIMEOUT_DEFAULT,
             open_session: true,
+            expires_lost_sessions: true,
             place: TaskRunner::Real(Background::default()),
         }
     }
@@ -147,6 +149,14 @@ impl ClientBuilder {
         self
     }
 
+    /// Never asks the cell to expire a lost session of this connection. For lockd's own programs,
+    /// whose guards stand for the work of other processes, which may outlast the guards.
+    #[doc(hidden)]
+    pub fn leave_lost_sessions(mut self) -> ClientBuilder {
+        self.expires_lost_sessions = false;
+        self
+    }
+
     /// Sets where the background task that renews the sessions runs; on a dedicated thread by
     /// default. See [`Background`] for the trade-off.
     pub fn background(mut self, background: Background) -> ClientBuilder {
@@ -216,6 +226,7 @@ impl ClientBuilder {
         let (cell, dial_history) = (config.cell, DialHistory::default());
         let seen = dial_history.clone();
         let file = self.cells.as_ref().and_then(|cells| cells.file_of(cell));
+        let expires_lost_sessions = self.expires_lost_sessions;
         let opening = async move {
             let dialer = place.dialer(&config, transport)?.with_dial_history(seen);
             dialer.follow(file);
@@ -226,7 +237,7 @@ impl ClientBuilder {
                 false => None,
             };
             let task = Task::new(receiver, clock, dialer, endpoints, within);
-            Ok((task, first))
+            Ok((task.expiring_lost_sessions(expires_lost_sessions), first))
         };
         let runtime = self.place.clone().start(Box::pin(opening)).await?;
         let timeouts = (self.request_timeout, within);

@@ -135,7 +135,8 @@ impl LockGuard {
     /// Resolves when the lock must not be relied on any more. Cancel-safe.
     ///
     /// A lock that an operator breaks passes on when this guard is dropped or released, or at the
-    /// [deadline](LockGuard::deadline). So stop the work first, then release.
+    /// [deadline](LockGuard::deadline). So stop the work first, then release. The same holds
+    /// after the lease has run out: the client ends that session once its last guard is gone.
     pub async fn lost(&self) -> LostReason {
         self.grant.lost().await
     }

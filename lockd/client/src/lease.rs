@@ -161,6 +161,7 @@ struct Loss {
     /// The reason why the grant was lost, and its last deadline.
     why: OnceLock<(LostReason, Time)>,
     told: Notify,
+    is_logged: AtomicBool,
 }
 
 impl Grant {
@@ -188,6 +189,11 @@ impl Grant {
         // If the grant was already lost, keep the first reason.
         let _ = self.loss.why.set((reason, self.lease.last_deadline()));
         self.loss.told.notify_waiters();
+    }
+
+    /// Marks the grant's loss as logged. Returns `false` if it already was.
+    pub(crate) fn mark_logged(&self) -> bool {
+        !self.loss.is_logged.swap(true, Ordering::Relaxed)
     }
 
     pub(crate) fn state(&self) -> GuardState {

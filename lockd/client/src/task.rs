@@ -6,6 +6,8 @@
 
 mod abandoned;
 mod alarm;
+mod events;
+mod lost_sessions;
 mod queries;
 mod search;
 mod sessions;
@@ -27,6 +29,7 @@ use crate::handle::command::Command;
 use crate::link::{Link, Received};
 use abandoned::Abandoned;
 use alarm::Alarm;
+use events::ConnectionLog;
 use queries::Queries;
 use search::{ECHO, Finder, PULSE, Search, Visit};
 use sessions::Sessions;
@@ -64,6 +67,7 @@ pub(crate) struct Task {
     queries: Queries,
     watches: Watches,
     abandoned: Abandoned,
+    log: ConnectionLog,
 }
 
 /// Why a connection is not used any more.
@@ -99,7 +103,14 @@ impl Task {
             queries: Queries::default(),
             watches: Watches::default(),
             abandoned: Abandoned::default(),
+            log: ConnectionLog::default(),
         }
+    }
+
+    /// Sets whether the task asks the cell to expire lost sessions that have no guards left.
+    pub(crate) fn expiring_lost_sessions(mut self, expires: bool) -> Task {
+        self.sessions.expires_lost = expires;
+        self
     }
 
     /// Runs the background task until it is no longer needed. Without the initial connection
@@ -129,6 +140,7 @@ impl Task {
             LinkEnd::Lost(reason) => {
                 let address = &link.address;
                 tracing::debug!(%address, %reason, "connection lost");
+                self.log.lost(self.clock.now(), address, &reason);
                 if let Some(search) = self.search.take() {
                     return self.meanwhile(search).await;
                 }
@@ -230,6 +242,10 @@ impl Task {
             && self.dialer.dial_history().describe().is_some()
         {
             self.sessions.send(&self.queries.probe(scope.clone()));
+        }
+        // The log reports a recovery only after an answer.
+        if matches!(self.log, ConnectionLog::LostAt(_)) && self.sessions.out.is_empty() {
+            self.sessions.send(&ECHO);
         }
         let renewing = self.dialer.clone().renew_tickets(link.address.clone());
         let better = self.dialer.better_than(link);
@@ -365,6 +381,8 @@ impl Task {
         let step = stall.step(self.clock.now(), || self.needs_connection_at());
         if step == Some(StallStep::Search) {
             let address = &link.address;
+            self.log
+                .lost(self.clock.now(), address, "the node is silent");
             // The silent node may be the relaying follower, so the leader's own address gets a try.
             let member = link.member_address.get().filter(|_| !link.allows_relay);
             self.finder
@@ -411,20 +429,26 @@ impl Task {
         loop {
             match link.next_frame() {
                 Ok(Some(redirect @ NodeFrame::Redirect { .. })) => {
+                    self.log
+                        .lost(now, &link.address, "the node no longer leads");
                     link.unread(redirect);
                     return Some(LinkEnd::Redirected);
                 }
                 Ok(Some(NodeFrame::Bye { reason } | NodeFrame::Dismissed { reason, .. })) => {
                     self.queries.dismissed(now, &reason);
+                    self.sessions.dismissed(&reason);
                     return Some(LinkEnd::Lost(reason));
                 }
                 Ok(Some(NodeFrame::Answer { id, answer, .. })) => {
                     self.dialer.dial_history().served();
+                    self.log.answered(now, &link.address, &answer);
+                    self.sessions.take_answer(now, id, &answer);
                     self.queries.answer(now, id, answer);
                 }
                 Ok(Some(NodeFrame::News { watch, news })) => {
                     self.dialer.dial_history().served();
                     self.served_by(&link.address);
+                    self.log.served(now, &link.address);
                     self.watches.take(watch, news, &mut self.sessions);
                 }
                 Ok(Some(NodeFrame::Members { epoch, members })) => {
@@ -435,6 +459,7 @@ impl Task {
                 Ok(Some(frame)) => {
                     self.abandoned.observe(&frame);
                     if self.sessions.take_frame(now, frame) {
+                        self.log.served(now, &link.address);
                         self.dialer.dial_history().served();
                         self.served_by(&link.address);
                     }

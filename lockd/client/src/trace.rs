@@ -10,7 +10,7 @@
 //! | `run` | `locks`, `outcome` |
 //!
 //! All spans are at level DEBUG, with the target `lockd_client`. A separate event feeds the trace
-//! of a grant: see [`lockd_protocol::spans`].
+//! of a grant: see [`lockd_protocol::spans`]. `task/events.rs` logs the losses.
 
 use std::fmt::{self, Display, Write};
 

@@ -10,3 +10,6 @@ pub const ROOT: &str = "hold";
 
 /// The `tracing` target of the audit log of operators' requests.
 pub const AUDIT: &str = "lockd::audit";
+
+/// The `tracing` target of a client's lost connections, sessions and locks.
+pub const CLIENT_EVENTS: &str = "lockd_client::events";

@@ -11,6 +11,7 @@ use std::io::{self, IsTerminal as _, Write};
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use lockd_protocol::CellId;
+use lockd_protocol::spans::CLIENT_EVENTS;
 use prometheus_client::metrics::counter::Counter;
 use rustix::fs::{FileType, fstat};
 use serde::{Deserialize, Serialize};
@@ -58,6 +59,8 @@ pub struct Traced {
 /// Starts logging and trace export. The log filter is `RUST_LOG`, or else the default `usual`; no
 /// level silences [`AUDIT`]. A process that already has a `tracing` subscriber keeps it.
 pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
+    // The programs report their own losses, and cron would mail a command's additional lines.
+    let usual = format!("{usual},{CLIENT_EVENTS}=off");
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
     let filter = filter.or(Targets::new().with_target(AUDIT, Level::INFO));
     QUEUE.get_or_init(start_queue);

@@ -150,7 +150,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         };
         let metrics = Metrics::new();
         credentials.report_expiry(&metrics);
-        let builder = Client::builder().cells(cells).ttl(args.ttl);
+        // The agent drops a guard as it reports the loss, before the holder's work has stopped.
+        let builder = Client::builder()
+            .leave_lost_sessions()
+            .cells(cells)
+            .ttl(args.ttl);
         let builder = builder.description(description());
         let add = |client: ClientBuilder, (key, value): &Label| client.label(key, value);
         let client = args.labels.iter().fold(builder, add).connect().await?;

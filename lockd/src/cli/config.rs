@@ -105,7 +105,9 @@ impl ConfigArgs {
 
     /// Returns a client builder for the configured cells.
     pub(super) fn client(&self) -> Result<ClientBuilder, Failure> {
-        Ok(Client::builder().cells(self.load_cells()?))
+        Ok(Client::builder()
+            .leave_lost_sessions()
+            .cells(self.load_cells()?))
     }
 
     /// Periodically reloads the client's configuration, to pick up a renewed certificate.

@@ -8,6 +8,7 @@ mod config;
 mod connected;
 mod election;
 mod errors;
+mod events;
 mod held;
 mod memory_cell;
 mod operation;
@@ -27,6 +28,8 @@ mod _lockd {
     use super::config::{Config, Settings};
     #[pymodule_export]
     use super::election::Observer;
+    #[pymodule_export]
+    use super::events::Events;
     #[pymodule_export]
     use super::held::Held;
     #[pymodule_export]

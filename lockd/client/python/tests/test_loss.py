@@ -58,3 +58,54 @@ def test_a_task_can_wait_for_the_loss(cell: Cell, client: lockd.Client) -> None:
             return reason
 
     assert asyncio.run(hold()) == "broken by an operator: maintenance"
+
+
+@pytest.mark.parametrize("is_forked", [False, True])
+def test_a_loss_is_logged_and_a_blocked_handler_delays_no_request(
+    cell: Cell, *, is_forked: bool
+) -> None:
+    source = f"""
+import logging, os, threading, warnings
+warnings.simplefilter("ignore", DeprecationWarning)
+if {is_forked} and os.fork():
+    os._exit(os.wait()[1] != 0)
+logged, done = threading.Event(), threading.Event()
+class Blocking(logging.Handler):
+    def emit(self, record):
+        print(record.name, record.levelname, record.getMessage())
+        logged.set()
+        done.wait()
+logging.getLogger().addHandler(Blocking())
+with client.lock("logged"):
+    print("held", flush=True)
+    assert logged.wait(60)
+done.set()
+for thread in set(threading.enumerate()) - set([threading.current_thread()]):
+    thread.join()
+"""
+    (line,) = output_after_break(cell, source, "logged").splitlines()
+    assert line.startswith("lockd.client WARNING lost a lock: locks=logged token=")
+
+
+@pytest.mark.parametrize(("setup", "lines"), [("", 0), ("logging.basicConfig()", 1)])
+def test_a_program_that_ends_at_a_loss_prints_it_only_if_it_has_set_up_logging(
+    cell: Cell, setup: str, lines: int
+) -> None:
+    source = f"""
+import logging
+{setup}
+with client.lock("last") as lock:
+    print("held", flush=True)
+    lock.lost.wait()
+"""
+    assert len(output_after_break(cell, source, "last").splitlines()) == lines
+
+
+def output_after_break(cell: Cell, source: str, name: str) -> str:
+    with cell.python(source) as process:
+        assert process.stdout
+        assert process.stdout.readline() == "held\n"
+        cell.break_lock(name)
+        output, _ = process.communicate(timeout=90)
+        assert process.returncode == 0, output
+        return output

@@ -277,7 +277,8 @@ def test_sqlalchemy_logs_no_error_after_a_refused_commit(
             await send(library, library.statement, "select 1")
 
     library.run(scenario())
-    assert (caplog.messages, written(server, order)) == ([], [])
+    logged = [it.getMessage() for it in caplog.records if it.name != "lockd.client"]
+    assert (logged, written(server, order)) == ([], [])
 
 
 @everywhere

@@ -10,7 +10,7 @@ use crate::core::Time;
 
 /// The start of the reason with which a node of release 0.1 closes the connection on an unknown
 /// query. Later releases refuse such a query.
-const UNREADABLE: &str = "a frame cannot be read";
+pub(super) const UNREADABLE: &str = "a frame cannot be read";
 
 /// How long the client withholds newer queries after a node of release 0.1 has failed to read one.
 /// Each would cost all sessions their connection, but the node may be upgraded at any time.

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use lockd_protocol::client::{ClientFrame, NodeFrame, Operation, Value};
+use lockd_protocol::client::{Answer, ClientFrame, NodeFrame, Operation, Value};
 use lockd_protocol::frame;
 use lockd_protocol::{EventNumber, Nonce, SessionId};
 use tokio::sync::oneshot;
 
+use super::lost_sessions::LostSessions;
+use super::queries::UNREADABLE;
 use super::slot::{Slot, failed};
 use crate::clock::Clock;
 use crate::core::{Ended, Input, Output, RequestId, Time};
@@ -27,6 +29,9 @@ pub(crate) struct Sessions {
     by_session: HashMap<SessionId, SlotId>,
     by_nonce: HashMap<Nonce, SlotId>,
     timers: BTreeSet<(Time, SlotId)>,
+    lost: LostSessions,
+    /// Whether the cell is asked to expire lost sessions that have no guards left.
+    pub(crate) expires_lost: bool,
     /// The encoded frames that wait to be written to the node.
     pub(crate) out: Vec<u8>,
     /// Whether there is a connection to a node that may be the leader.
@@ -46,6 +51,8 @@ impl Sessions {
             by_session: HashMap::new(),
             by_nonce: HashMap::new(),
             timers: BTreeSet::new(),
+            lost: LostSessions::default(),
+            expires_lost: true,
             out: Vec::new(),
             up: false,
             connected: Arc::new(AtomicBool::new(false)),
@@ -75,6 +82,7 @@ impl Sessions {
         self.up = true;
         self.suspect = false;
         self.connected.store(true, Ordering::Relaxed);
+        self.expire_lost();
         self.drive_all(|| Input::Connected);
     }
 
@@ -82,6 +90,7 @@ impl Sessions {
     pub(crate) fn connection_down(&mut self) {
         self.up = false;
         self.connected.store(false, Ordering::Relaxed);
+        self.lost.disconnected();
         self.drive_all(|| Input::Disconnected);
     }
 
@@ -113,11 +122,15 @@ impl Sessions {
 
     /// Returns the time at which [`Sessions::tick`] must be called next.
     pub(crate) fn next_timeout(&self) -> Time {
-        self.timers.first().map_or(Time::MAX, |(time, _)| *time)
+        let next = self.timers.first().map_or(Time::MAX, |(time, _)| *time);
+        next.min(self.lost.next_timeout())
     }
 
     /// Returns the earliest time at which any session needs a connection.
     pub(crate) fn need_connection_at(&self) -> Time {
+        if self.lost.needs_connection() {
+            return Time::default();
+        }
         let cores = self.slots.values().filter_map(|slot| slot.core.as_ref());
         let needs = cores.map(|core| core.needs_connection_at());
         needs.min().unwrap_or(Time::MAX)
@@ -126,6 +139,9 @@ impl Sessions {
     /// Fires the timers that are due.
     pub(crate) fn tick(&mut self) {
         let now = self.clock.now();
+        if self.lost.next_timeout() <= now {
+            self.expire_lost();
+        }
         while let Some(&(time, id)) = self.timers.first() {
             if time > now {
                 return;
@@ -220,6 +236,8 @@ impl Sessions {
     pub(crate) fn take_frame(&mut self, now: Time, frame: NodeFrame) -> bool {
         let (session, input) = match frame {
             NodeFrame::Opened { nonce, result } => {
+                // A new leader may have refused an expiry, which must precede the acquisitions.
+                self.expire_lost();
                 let opened = result.is_ok();
                 if let Some(&id) = self.by_nonce.get(&nonce) {
                     if let (Ok(session), Some(slot)) = (&result, self.slots.get_mut(&id)) {
@@ -260,6 +278,30 @@ impl Sessions {
         true
     }
 
+    /// Handles the answer to any query, which may concern a lost session.
+    pub(crate) fn take_answer(&mut self, now: Time, id: u64, answer: &Answer) {
+        self.lost.answered(now, id, answer);
+        if !self.up {
+            self.lost.disconnected();
+        }
+    }
+
+    /// Handles a node's reason for closing the connection.
+    pub(crate) fn dismissed(&mut self, reason: &str) {
+        if reason.starts_with(UNREADABLE) {
+            self.lost.unsupported();
+        }
+    }
+
+    /// Asks the cell to expire the lost sessions that have no guards left.
+    fn expire_lost(&mut self) {
+        if self.up {
+            for frame in self.lost.take_frames() {
+                self.send(&frame);
+            }
+        }
+    }
+
     /// Ends a session whose lease ran out before its timer could fire, as in a process that was
     /// frozen. A new request then opens a new session instead of failing with the old one.
     fn end_if_expired(&mut self, now: Time, id: SlotId) {
@@ -287,6 +329,8 @@ impl Sessions {
     }
 
     fn release(&mut self, now: Time, id: SlotId, grant: &Arc<Grant>, reply: Option<ReleaseReply>) {
+        // The guard may have seen its loss before the timer fired, and the log must name its lock.
+        self.end_if_expired(now, id);
         let acquire = grant.acquire;
         let current = self.slots.get_mut(&id).is_some_and(|slot| {
             let lease = slot.lease.as_ref();
@@ -298,8 +342,11 @@ impl Sessions {
         });
         if current {
             let waiter = Waiter::Release(reply);
-            self.drive(now, id, Input::Release { acquire, waiter });
-        } else if let Some(reply) = reply {
+            return self.drive(now, id, Input::Release { acquire, waiter });
+        }
+        self.lost.released(grant.lease.session);
+        self.expire_lost();
+        if let Some(reply) = reply {
             let reason = match grant.state() {
                 GuardState::Lost { reason } => reason,
                 _ => LostReason::Closed,
@@ -416,6 +463,11 @@ impl Sessions {
                     }
                 }
                 Output::Ended(ended) => {
+                    let expires = self.expires_lost && ended == Ended::LeaseRanOut;
+                    if let Some(lease) = slot.lease.as_ref().filter(|_| expires) {
+                        self.lost
+                            .add(lease.session, slot.grants.len(), slot.settings.ttl);
+                    }
                     slot.ended(&ended, &self.dial_history, self.open_timeout);
                     if let Some(session) = slot.session.take() {
                         self.by_session.remove(&session);
@@ -436,6 +488,9 @@ impl Sessions {
         arm(&mut self.timers, id, slot);
         if over && slot.closing {
             self.slots.remove(&id);
+        }
+        if over {
+            self.expire_lost();
         }
     }
 }

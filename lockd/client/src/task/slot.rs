@@ -11,6 +11,7 @@ use lockd_protocol::client::{EndReason, Outcome, Refusal, Wants};
 use lockd_protocol::ticket::TicketText;
 use lockd_protocol::{EventNumber, Mode, Nonce, Sequence, SessionId};
 
+use super::events;
 use crate::core::{Ended, SessionCore, SessionOptions, Time};
 use crate::dial_history::DialHistory;
 use crate::error::{
@@ -28,6 +29,7 @@ pub(crate) struct Slot {
     /// The session's id, once the cell has assigned it.
     pub(crate) session: Option<SessionId>,
     pub(crate) lease: Option<Arc<Lease>>,
+    /// The grant of each guard that the program has not released or dropped.
     pub(crate) grants: BTreeMap<Sequence, Arc<Grant>>,
     pub(crate) openers: Vec<Opener>,
     /// True if the session is being closed, so that its slot is removed once the session has ended.
@@ -102,10 +104,11 @@ impl Slot {
     /// it to open.
     pub(crate) fn ended(&mut self, ended: &Ended, history: &DialHistory, open_timeout: Duration) {
         let reason = history.explain_loss(lost_reason(ended));
-        if let Some(lease) = self.lease.take() {
+        let (lease, grants) = (self.lease.take(), std::mem::take(&mut self.grants));
+        if let Some(lease) = &lease {
             lease.lose(reason.clone());
         }
-        for grant in std::mem::take(&mut self.grants).into_values() {
+        for grant in grants.values() {
             grant.lose(reason.clone());
         }
         for opener in self.openers.drain(..) {
@@ -118,6 +121,13 @@ impl Slot {
         }
         self.current.set(None);
         self.open_until = None;
+        // Log last, so that a slow subscriber does not delay the guards' notice.
+        if let Some(lease) = lease.filter(|_| !self.closing) {
+            events::session_lost(lease.session, &reason, history.describe().as_deref());
+            for grant in grants.values() {
+                events::lock_lost(grant, &reason);
+            }
+        }
     }
 
     /// Marks all guards as lost at once, because the session is being closed.
@@ -133,7 +143,9 @@ impl Slot {
     /// Marks one grant as broken by an operator.
     pub(crate) fn grant_lost(&mut self, acquire: Sequence, reason: String) {
         if let Some(grant) = self.grants.get(&acquire) {
-            grant.lose(LostReason::Broken { reason });
+            let reason = LostReason::Broken { reason };
+            grant.lose(reason.clone());
+            events::lock_lost(grant, &reason);
         }
     }
 

@@ -10,7 +10,7 @@ import time
 from typing import Protocol
 from weakref import WeakSet
 
-from lockd import _lockd
+from lockd import _events, _lockd
 from lockd._errors import Error
 from lockd._lost import abandon_at_exit, is_any_held
 from lockd._waiting import ending, wait
@@ -71,13 +71,14 @@ def _end_program() -> None:
 
 
 def _notify_threads() -> None:
-    """Report the locks of other running threads as lost, and wait for their callbacks."""
+    """Report the locks of other running threads as lost, and wait for callbacks and the log."""
     ending.set()
     others = set(threading.enumerate()) - {threading.current_thread(), threading.main_thread()}
     callbacks = abandon_at_exit(others)
     deadline = time.monotonic() + EXIT_SECONDS_MAX
     for callback in callbacks:
         callback.join(max(0, deadline - time.monotonic()))
+    _events.finish(deadline)
 
 
 def _close_sessions() -> None:

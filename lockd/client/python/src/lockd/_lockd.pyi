@@ -7,6 +7,7 @@ from typing_extensions import Self
 __all__ = [
     "Acquisition",
     "Config",
+    "Events",
     "Held",
     "MemoryCell",
     "Observer",
@@ -94,6 +95,11 @@ class Held:
     def set_metadata(self, metadata: str | bytes) -> Operation[int]: ...
     def try_release_without_waiting(self) -> bool: ...
     def release(self) -> Operation[None]: ...
+
+@final
+class Events:
+    def __new__(cls, wakeups: Wakeups) -> Self: ...
+    def take(self) -> list[tuple[bool, str]]: ...
 
 @final
 class MemoryCell:

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
-from lockd import _exit, _lockd
+from lockd import _events, _exit, _lockd
 from lockd._errors import DefiniteError
 from lockd._lockd import Config
 from lockd._waiting import wait, wait_async
@@ -102,6 +102,7 @@ class Sessions:
 
     def _keep(self, session: Session) -> Session:
         _exit.watch_this_process()
+        _events.start()
         # Of two threads that connect at the same time, both use the session of the first.
         return self._open().setdefault(_lockd.generation(), session)
 

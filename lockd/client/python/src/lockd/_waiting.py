@@ -41,7 +41,7 @@ def wait(operation: Operation[T], timeout: float | None = None) -> T:
             left = None if deadline is None else deadline - time.monotonic()
             if left is not None and left <= 0:
                 raise TimeoutError
-            _wait_readable(wakeups, left)
+            wait_readable(wakeups, left)
             wakeups.take()
         return outcome[0]
     except Error:
@@ -54,7 +54,7 @@ def wait(operation: Operation[T], timeout: float | None = None) -> T:
         operation.cancel()
 
 
-def _wait_readable(wakeups: Wakeups, seconds: float | None) -> None:
+def wait_readable(wakeups: Wakeups, seconds: float | None) -> None:
     """Return when the operation should be polled again, or earlier."""
     if not hasattr(select, "poll"):
         # Fall back to `select`, because `eventlet` has removed `select.poll`.

@@ -1,7 +1,7 @@
 //! Tests of `Sessions`, in which the test plays both the user and the node.
 
 use lockd_protocol::client::{
-    About, Acquire, EndReason, Grant as Granted, Outcome, Wait, Want, Wants,
+    About, Acquire, EndReason, Grant as Granted, Outcome, Query, Wait, Want, Wants,
 };
 use lockd_protocol::frame::Decoder;
 use lockd_protocol::{CellId, LockName, Mode, Sequence, Token};
@@ -200,6 +200,31 @@ async fn a_request_after_a_freeze_opens_a_new_session() {
     opened.sessions.take_command(thawed, *command);
     let is_open = |frame: &ClientFrame| matches!(frame, ClientFrame::Open { .. });
     assert!(opened.sent().iter().any(is_open));
+}
+
+#[tokio::test]
+async fn a_lost_session_is_expired_before_the_next_one_opens() {
+    let mut opened = Opened::new();
+    opened.sessions.connection_down();
+    let (now, ran_out) = (opened.sessions.clock.now(), Ended::LeaseRanOut);
+    opened.sessions.drive(now, SLOT, Input::Abandon(ran_out));
+    let _acquiring = opened.begin().await;
+    assert_eq!(opened.sent(), []);
+    opened.sessions.connection_up();
+    let sent = opened.sent();
+    let [ClientFrame::Query { query, .. }, ClientFrame::Open { .. }] = &sent[..] else {
+        panic!("{sent:?}");
+    };
+    assert_eq!(*query, Query::Expire { session: ID });
+}
+
+#[test]
+fn a_lost_session_does_not_keep_the_task_alive() {
+    let Opened { mut sessions, .. } = Opened::new();
+    let now = sessions.clock.now();
+    sessions.drive(now, SLOT, Input::Abandon(Ended::LeaseRanOut));
+    sessions.close(now, SLOT, None);
+    assert!(sessions.lost.needs_connection() && sessions.is_empty());
 }
 
 #[tokio::test]

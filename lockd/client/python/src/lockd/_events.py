@@ -1,0 +1,79 @@
+"""Passes the Rust client's log events to the logger `lockd.client`, never on the renewing thread.
+
+The thread that waits for events is unknown to `threading`, so a program that joins or counts all
+its threads still ends. Logging would register that thread, so a short-lived one runs the handlers.
+"""
+
+from __future__ import annotations
+
+import _thread
+import contextlib
+import logging
+import threading
+import time
+
+from lockd import _lockd
+from lockd._waiting import ending, wait_readable
+
+_LOGGER = logging.getLogger("lockd.client")
+# Without a handler, Python would print the warnings, and cron would mail them.
+_LOGGER.addHandler(logging.NullHandler())
+
+
+class _Forwarder:
+    def __init__(self) -> None:
+        self._events: _lockd.Events | None = None
+        # Held while handlers run, which keeps the events in order.
+        self._turn = threading.Lock()
+
+    def start(self) -> None:
+        self._wakeups = _lockd.Wakeups()
+        self._events = _lockd.Events(self._wakeups)
+        _thread.start_new_thread(self._watch, (_lockd.generation(),))
+
+    def finish(self, seconds: float) -> None:
+        # The turn is never released: a handler that runs while the interpreter ends can abort it.
+        if self._turn.acquire(timeout=seconds):
+            self._log()
+
+    def _watch(self, generation: int) -> None:
+        while True:
+            wait_readable(self._wakeups, None)
+            # With gevent, this thread is a greenlet, which a forked process inherits.
+            if ending.is_set() or generation != _lockd.generation():
+                return
+            self._wakeups.take()
+            self._turn.acquire()
+            try:
+                threading.Thread(target=self._take_turn, name="lockd-log", daemon=True).start()
+            except RuntimeError:
+                # The program is ending or has too many threads. The events stay queued.
+                self._turn.release()
+
+    def _take_turn(self) -> None:
+        try:
+            self._log()
+        finally:
+            self._turn.release()
+
+    def _log(self) -> None:
+        for is_warning, text in self._events.take() if self._events else []:
+            _LOGGER.log(logging.WARNING if is_warning else logging.INFO, text)
+
+
+_OF_PROCESSES: dict[int, _Forwarder] = {}
+
+
+def start() -> None:
+    """Forward the events of this process, unless that has begun."""
+    forwarder = _Forwarder()
+    if _OF_PROCESSES.setdefault(_lockd.generation(), forwarder) is forwarder:
+        # A process that has no thread or file descriptor left can still use its locks.
+        with contextlib.suppress(RuntimeError, OSError):
+            forwarder.start()
+
+
+def finish(deadline: float) -> None:
+    """Log the remaining events at the program's end, unless a handler is busy until `deadline`."""
+    if forwarder := _OF_PROCESSES.pop(_lockd.generation(), None):
+        forwarder.finish(max(0, deadline - time.monotonic()))
