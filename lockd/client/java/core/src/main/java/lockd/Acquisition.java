@@ -144,6 +144,7 @@ final class Acquisition {
   private final class Attempt extends Chore {
     private final Signal signal = new Signal();
     private Session session;
+    private LostSessions.Usage usage;
     private Session.Call call;
     private Hold hold;
     private Outcome outcome;
@@ -189,6 +190,7 @@ final class Acquisition {
 
     private long submit(long now) {
       session = engine.session(now);
+      usage = engine.usage();
       call = Session.Call.acquisition(encode(now));
       signal.raiseAt(call.outcome);
       if (hasLimit) {
@@ -206,9 +208,10 @@ final class Acquisition {
         // The process was frozen between the grant's arrival and this thread's turn.
         outcome = Plain.SESSION_ENDED;
       } else if (outcome instanceof Frame.Granted granted) {
-        Hold created = new Hold(request, session, call, grants(granted));
+        Hold created = new Hold(request, session, usage, call, grants(granted));
         engine.holds.add(created);
         hold = created;
+        usage.users.add(created);
       } else if (outcome == null) {
         // A new leader restarts the timeout of a queued acquisition, so the client tracks the
         // timeout too.

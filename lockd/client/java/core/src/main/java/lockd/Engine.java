@@ -21,6 +21,7 @@ import java.util.concurrent.locks.LockSupport;
 import java.util.function.LongConsumer;
 import java.util.function.LongFunction;
 import java.util.function.Supplier;
+import lockd.Dialer.LinkState;
 import lockd.LockdException.Code;
 
 /**
@@ -59,6 +60,9 @@ final class Engine {
   /** The current session's acquisitions that are not released. The monitor guards the set. */
   final Set<Hold> holds = new HashSet<>();
 
+  /** The monitor guards the lost sessions, which never include those of {@link Cooldown}s. */
+  final LostSessions lostSessions;
+
   /** Callers queue here, so that renewals compete for the monitor with only one of them. */
   private final Object turnstile = new Object();
 
@@ -74,7 +78,9 @@ final class Engine {
   private final List<Session> sessions = new ArrayList<>();
 
   private Session session;
-  private volatile Link link;
+  private LostSessions.Usage usage;
+  private Link link;
+  private LinkState linkState = LinkState.CLOSED;
   private Silence silence;
   private long lastQuery;
   private long wakeAt;
@@ -83,12 +89,16 @@ final class Engine {
   /** An {@link Error} may have kept a request from being sent. */
   private volatile boolean mayHaveDroppedFrame;
 
+  /** Whether there is a link, and it is not silent. */
+  private volatile boolean isConnected;
+
   private volatile boolean isClosed;
 
-  Engine(Supplier<Config> source, Session.Settings settings, long timeout) {
+  Engine(Supplier<Config> source, Resolver.Lookup lookup, Session.Settings settings, long timeout) {
     this.settings = settings;
     this.timeout = timeout;
-    this.dialer = new Dialer(source, threads, this::wakeWaiters);
+    this.dialer = new Dialer(source, lookup, threads, this::wakeWaiters);
+    this.lostSessions = new LostSessions(settings.ttl(), () -> ++lastQuery, this::send);
   }
 
   /** Starts the threads, and waits for the first session. */
@@ -107,7 +117,7 @@ final class Engine {
   ConnectionState state() {
     if (isClosed) {
       return ConnectionState.CLOSED;
-    } else if (link != null) {
+    } else if (isConnected) {
       return ConnectionState.CONNECTED;
     }
     return dialer.isRejectedWhereReachable() ? ConnectionState.REFUSED : ConnectionState.CONNECTING;
@@ -140,9 +150,20 @@ final class Engine {
     checkNotClosed();
     if (session == null || !session.isAlive(now)) {
       holds.clear();
-      session = attach(now, create(settings));
+      if (usage != null) {
+        lostSessions.check(now, usage);
+      }
+      Session created = create(settings);
+      LostSessions.Usage unused = new LostSessions.Usage(created);
+      session = attach(now, created);
+      usage = unused;
     }
     return session;
+  }
+
+  /** Returns the users of the current session. Needs the monitor. */
+  LostSessions.Usage usage() {
+    return usage;
   }
 
   /** Creates a further session, which the cell ends after {@code ttl} once it is detached. */
@@ -225,7 +246,7 @@ final class Engine {
       throw new LockdException(Code.REFUSED, "cannot " + action + dialer.describeFailures());
     } else if (left <= 0) {
       String text = "cannot " + action + ": no answer over TCP within " + timeout + " ms";
-      if (link != null) {
+      if (isConnected) {
         text += ", although the leader is connected; the cell may be slow";
       } else {
         text += "; `lockd status` shows the state of the nodes" + dialer.describeFailures();
@@ -306,6 +327,7 @@ final class Engine {
       return CompletableFuture.completedFuture(null);
     }
     isClosed = true;
+    lostSessions.stop();
     closeIfUnused(now);
     if (stopAt != Session.NEVER) {
       return stopped;
@@ -359,12 +381,15 @@ final class Engine {
       each.tick(now);
     }
     sessions.removeIf(each -> each != session && each.end() != null);
-    if (link != null && (now >= giveUpAt() || mayHaveDroppedFrame && isWaiting())) {
+    lostSessions.check(now, usage);
+    lostSessions.tick(now);
+    if (link != null && mayHaveDroppedFrame && isWaiting()) {
       disconnect();
     } else if (link != null && now >= pingDue()) {
       link.send(Link.PING);
       silence.pinged(now);
     }
+    watchLink(now);
     mayHaveDroppedFrame = false;
     backlog.retry(this);
     if (isClosed) {
@@ -375,39 +400,44 @@ final class Engine {
   }
 
   private void keepConnected() {
-    Link found = null;
-    long nextAt = 0;
+    Link unserved = null;
     while (true) {
       try {
-        if (found != null) {
-          disconnect();
-          found.close();
-          found = null;
-          LockSupport.parkNanos(nextAt - System.nanoTime());
+        if (unserved != null) {
+          drop(unserved);
         }
-        found = dialer.find();
+        Link found = dialer.find();
         if (found == null) {
           return;
         }
-        nextAt = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(RECONNECT_MIN_MS);
-        serve(found);
+        unserved = found;
+        threads.execute(found::writeAll);
+        if (adopt(found)) {
+          threads.execute(() -> serve(found));
+          unserved = null;
+          LockSupport.parkNanos(TimeUnit.MILLISECONDS.toNanos(RECONNECT_MIN_MS));
+        }
       } catch (InterruptedException | RuntimeException | Error e) {
         pauseAfter(e);
       }
     }
   }
 
-  /** Receives frames until the link fails. */
+  /** Receives frames until the link fails or is replaced. */
   private void serve(Link found) {
-    LOG.log(DEBUG, "connected to the leader by way of {0}", found.address);
-    threads.execute(found::writeAll);
     try {
-      connected(found);
-      while (true) {
-        receive(found, found.read());
+      try {
+        LOG.log(DEBUG, "connected to the leader by way of {0}", found.address);
+        while (true) {
+          receive(found, found.read());
+        }
+      } catch (IOException e) {
+        LOG.log(DEBUG, "disconnected from {0}: {1}", found.address, e);
+      } finally {
+        drop(found);
       }
-    } catch (IOException e) {
-      LOG.log(DEBUG, "disconnected from {0}: {1}", found.address, e);
+    } catch (RuntimeException | Error e) {
+      pauseAfter(e);
     }
   }
 
@@ -424,34 +454,67 @@ final class Engine {
     }
   }
 
-  private synchronized void connected(Link found) throws IOException {
-    if (stopped.isDone()) {
-      throw new IOException("the client is closed");
+  /** Moves to a new link. Returns false if the old one has answered first, or after the close. */
+  private synchronized boolean adopt(Link found) {
+    if (stopped.isDone() || linkState == LinkState.ANSWERING) {
+      return false;
     }
+    disconnect();
     long now = clock.now();
-    silence = new Silence(now, found.greetingMillis());
+    silence = new Silence(now, found.roundTripMillis());
+    dialer.use(found);
     link = found;
+    // A lost session's Expire goes before its successor's Open.
+    lostSessions.connected(now);
     sessions.forEach(each -> each.connected(now));
     queries.values().forEach(query -> send(query.frame()));
+    watchLink(now);
     reschedule();
+    return true;
   }
 
   private synchronized void receive(Link from, Frame frame) throws IOException {
     if (from != link || frame instanceof Frame.Redirect) {
       throw new IOException("the client is moving to another connection, with its session");
     }
+    long now = clock.now();
     silence.heard();
     if (frame instanceof Frame.Members members) {
       dialer.learn(members);
     } else if (frame instanceof Frame.Answer answer && queries.containsKey(answer.id())) {
       queries.get(answer.id()).answer().complete(answer);
     } else {
-      long now = clock.now();
+      lostSessions.receive(now, frame);
       for (Session each : sessions) {
         each.receive(now, frame);
       }
     }
+    watchLink(now);
     reschedule();
+  }
+
+  /**
+   * Runs a search beside a link that is silent or leaves a renewal unanswered. The link stays in
+   * use, because an overloaded leader answers on it sooner than it completes a handshake.
+   */
+  private void watchLink(long now) {
+    isConnected = link != null && now < silence.silentAt();
+    boolean isAnswering = isConnected && now < session.suspectAt();
+    LinkState state =
+        isAnswering ? LinkState.ANSWERING : link == null ? LinkState.CLOSED : LinkState.SUSPECT;
+    if (state != linkState) {
+      linkState = state;
+      lostSessions.setAnswering(now, isAnswering);
+      dialer.setLinkState(state);
+    }
+  }
+
+  private synchronized void drop(Link failed) {
+    if (failed == link) {
+      disconnect();
+    } else {
+      failed.close();
+    }
   }
 
   private synchronized void disconnect() {
@@ -460,6 +523,7 @@ final class Engine {
       link = null;
       long now = clock.now();
       sessions.forEach(each -> each.disconnected(now));
+      watchLink(now);
     }
   }
 
@@ -483,15 +547,16 @@ final class Engine {
   }
 
   private long due() {
-    long due = link == null ? stopAt : Math.min(stopAt, Math.min(giveUpAt(), pingDue()));
+    long due = Math.min(stopAt, lostSessions.due());
+    if (link != null) {
+      due = Math.min(due, pingDue());
+      due = isConnected ? Math.min(due, silence.silentAt()) : due;
+      due = linkState == LinkState.ANSWERING ? Math.min(due, session.suspectAt()) : due;
+    }
     for (Session each : sessions) {
       due = Math.min(due, each.due());
     }
     return due;
-  }
-
-  private long giveUpAt() {
-    return Math.min(silence.giveUpAt(), session.suspectAt());
   }
 
   private long pingDue() {

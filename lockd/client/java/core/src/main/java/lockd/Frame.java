@@ -20,12 +20,14 @@ sealed interface Frame {
     long session();
   }
 
-  record Welcome(long version, byte[] cell) implements Frame {}
+  record Welcome(long version, byte[] cell, long node) implements Frame {}
 
-  /** The node does not lead. The leader's address is null if the node does not know it. */
-  record Redirect(String leader) implements Frame {}
+  record Member(long node, String address) {}
 
-  record Members(long epoch, List<String> addresses) implements Frame {}
+  /** The node does not lead. The leader is null if the node does not know it. */
+  record Redirect(Member leader) implements Frame {}
+
+  record Members(long epoch, List<Member> each) implements Frame {}
 
   record Pong() implements Frame {}
 
@@ -46,6 +48,9 @@ sealed interface Frame {
   /** The answer to a query for a lock: a page of its holders, or a refusal. */
   record Answer(long id, List<Election.Leader> holders, boolean hasMore, Refusal refusal)
       implements Frame {}
+
+  /** The answer to a query that expires a session. */
+  record Expiring(long id, boolean hasEnded) implements Frame {}
 
   /** A frame of a later version, which is ignored. */
   record Unknown() implements Frame {}
@@ -107,15 +112,15 @@ sealed interface Frame {
   static Frame decode(byte[] payload) throws ProtocolException {
     Decoder in = new Decoder(payload);
     return switch (in.small()) {
-      case 0 -> new Welcome(in.number(), in.raw(Config.CELL_BYTES));
+      case 0 -> new Welcome(in.number(), in.raw(Config.CELL_BYTES), in.number());
       case 1 -> new Dismissed(true, in.string());
-      case 2 -> new Redirect(in.optional(Frame::address));
+      case 2 -> new Redirect(in.optional(Frame::member));
       case 3 -> opened(in);
       case 4 -> new KeptAlive(in.number(), in.number());
       case 5 -> new SessionEnded(in.number(), in.number() == 1);
       case 6 -> new Reply(in.number(), in.number(), outcome(in));
       case 7 -> new Lost(in.number(), in.number(), in.string());
-      case 8 -> new Members(in.number(), in.list(Frame::address));
+      case 8 -> new Members(in.number(), in.list(Frame::member));
       case 9 -> answer(in);
       case 11 -> new Pong();
       case 12 -> dismissed(in);
@@ -125,9 +130,8 @@ sealed interface Frame {
     };
   }
 
-  private static String address(Decoder in) throws ProtocolException {
-    in.number(); // node
-    return in.string();
+  private static Member member(Decoder in) throws ProtocolException {
+    return new Member(in.number(), in.string());
   }
 
   private static Dismissed dismissed(Decoder in) throws ProtocolException {
@@ -172,7 +176,7 @@ sealed interface Frame {
     return new Granted(slots, tickets);
   }
 
-  private static Answer answer(Decoder in) throws ProtocolException {
+  private static Frame answer(Decoder in) throws ProtocolException {
     long id = in.number();
     int kind = in.small();
     if (kind == 4) {
@@ -184,6 +188,8 @@ sealed interface Frame {
               ? "the cell is busy"
               : tag == Refusal.NO_RIGHT ? "the certificate gives no right to it" : "refusal " + tag;
       return new Answer(id, List.of(), false, new Refusal(retry, text, tag));
+    } else if (kind == 10) {
+      return new Expiring(id, in.bool());
     } else if (kind != 2) {
       throw Decoder.malformed();
     }

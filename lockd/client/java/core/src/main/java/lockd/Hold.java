@@ -33,6 +33,7 @@ final class Hold {
   private final Lockd client;
   private final Engine engine;
   private final Session session;
+  private final LostSessions.Usage usage;
   private final Session.Call call;
   private final boolean isKeptAtClose;
   private final boolean waitsForRelease;
@@ -67,10 +68,16 @@ final class Hold {
   /** The timer of the warning about a deferred release, or null. */
   private Future<?> warning;
 
-  Hold(LockRequest request, Session session, Session.Call call, List<Grant> grants) {
+  Hold(
+      LockRequest request,
+      Session session,
+      LostSessions.Usage usage,
+      Session.Call call,
+      List<Grant> grants) {
     this.client = request.client;
     this.engine = request.client.engine;
     this.session = session;
+    this.usage = usage;
     this.call = call;
     this.wants = request.wants;
     this.isKeptAtClose = request.isKeptAtClose;
@@ -317,6 +324,7 @@ final class Hold {
     // the next holder only when it is released.
     boolean isUsed = hasGuard || !pins.isEmpty() && !call.loss.isDone();
     hasOutlivedJob |= isUsed && !hasGuard && !hasTransaction();
+    leaveSessionIfUnused(now);
     return isUsed || released != null ? null : release(now);
   }
 
@@ -326,7 +334,16 @@ final class Hold {
     if (warning != null) {
       warning.cancel(false);
     }
+    leaveSessionIfUnused(now);
     return released;
+  }
+
+  /** Lets a lost session be expired. Unlike the release of a lost lock, this waits for pins. */
+  private void leaveSessionIfUnused(long now) {
+    if (released != null && pins.isEmpty()) {
+      usage.users.remove(this);
+      engine.lostSessions.check(now, usage);
+    }
   }
 
   /** Keeps the locks held until {@link #end}, and records the outcome of a transaction. */

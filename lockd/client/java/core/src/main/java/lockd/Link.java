@@ -14,7 +14,6 @@ import java.util.Arrays;
 import java.util.HexFormat;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.LinkedBlockingQueue;
-import java.util.concurrent.TimeUnit;
 import javax.net.ssl.SSLException;
 
 /** One connection to a node. A thread of its own writes, so that sending never blocks. */
@@ -22,6 +21,9 @@ final class Link {
   static final byte[] PING = {7};
 
   private static final int VERSION = 5;
+
+  /** Far more than the sessions' windows, so only a link that is stuck reaches it. */
+  private static final int OUTBOX_FRAMES_MAX = 65_536;
 
   /** Tells the writer to stop. */
   private static final byte[] END = {};
@@ -36,15 +38,14 @@ final class Link {
   }
 
   final String address;
-  final boolean offersRelay;
+  private final boolean offersRelay;
   private final WatchedSocket socket = new WatchedSocket();
-
-  /** Bounded in effect: by the session's window, and because a silent link is closed. */
   private final BlockingQueue<byte[]> outbox = new LinkedBlockingQueue<>();
 
   private DataInputStream in;
   private DataOutputStream out;
-  private long greetingMillis;
+  private long node;
+  private long roundTripMillis;
   private volatile boolean isLate;
 
   Link(String address, boolean offersRelay) {
@@ -53,10 +54,9 @@ final class Link {
   }
 
   /** Connects and greets the node. Returns its redirect, or null if it is the leader. */
-  Frame.Redirect greet(Tls tls, Dialer dialer) throws IOException {
-    long start = System.nanoTime();
+  Frame.Redirect greet(InetSocketAddress remote, Tls tls, Dialer dialer) throws IOException {
     try {
-      connect(tls);
+      connect(remote, tls);
       return exchangeGreetings(HexFormat.of().parseHex(tls.config.cell()), dialer);
     } catch (IOException e) {
       String refusal = Tls.explain(e);
@@ -70,8 +70,6 @@ final class Link {
         throw new IOException("the node is busy, or this is not a node's port: " + detail, e);
       }
       throw e;
-    } finally {
-      greetingMillis = TimeUnit.NANOSECONDS.toMillis(System.nanoTime() - start);
     }
   }
 
@@ -91,12 +89,21 @@ final class Link {
     return socket.isConnected();
   }
 
-  long greetingMillis() {
-    return greetingMillis;
+  /** Returns the time that the leader took to answer Hello and Ping. */
+  long roundTripMillis() {
+    return roundTripMillis;
+  }
+
+  Search.Route route() {
+    return new Search.Route(address, offersRelay, node);
   }
 
   void send(byte[] payload) {
-    outbox.add(payload);
+    if (outbox.size() < OUTBOX_FRAMES_MAX) {
+      outbox.add(payload);
+    } else {
+      close();
+    }
   }
 
   Frame read() throws IOException {
@@ -138,13 +145,9 @@ final class Link {
         && (e instanceof EOFException || e instanceof SocketException || e instanceof SSLException);
   }
 
-  private void connect(Tls tls) throws IOException {
-    InetSocketAddress named = Config.address(address);
-    if (named == null) {
-      throw new IOException("the node's address does not have the form host:port");
-    }
+  private void connect(InetSocketAddress remote, Tls tls) throws IOException {
     socket.setTcpNoDelay(true);
-    socket.connect(named.getHostString(), named.getPort());
+    socket.connect(remote);
     Socket secured = tls.secure(socket, offersRelay);
     in = new DataInputStream(new BufferedInputStream(secured.getInputStream()));
     out = new DataOutputStream(new BufferedOutputStream(secured.getOutputStream()));
@@ -154,6 +157,7 @@ final class Link {
     write(new Encoder().number(0).number(VERSION).raw(cell).finish());
     write(PING);
     out.flush();
+    long start = Dialer.now();
     if (!(read() instanceof Frame.Welcome welcome) || welcome.version() != VERSION) {
       throw new Rejected("the node does not speak protocol version " + VERSION + ": upgrade it");
     } else if (!Arrays.equals(welcome.cell(), cell)) {
@@ -168,6 +172,8 @@ final class Link {
         dialer.learn(list);
       }
     }
+    node = welcome.node();
+    roundTripMillis = Dialer.now() - start;
     return null;
   }
 

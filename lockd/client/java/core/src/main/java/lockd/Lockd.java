@@ -1,5 +1,6 @@
 package lockd;
 
+import java.net.InetAddress;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -258,6 +259,7 @@ public final class Lockd implements AutoCloseable {
     private long ttl = 10_000;
     private long timeout = 10_000;
     private String description = "";
+    private Resolver.Lookup lookup = InetAddress::getAllByName;
 
     private Builder() {}
 
@@ -310,7 +312,8 @@ public final class Lockd implements AutoCloseable {
       var settings =
           new Session.Settings(
               ttl, lease, ttl / RENEWALS_PER_TTL, description, new TreeMap<>(labels));
-      Engine engine = new Engine(() -> Config.load(file, System.getenv()), settings, timeout);
+      Engine engine =
+          new Engine(() -> Config.load(file, System.getenv()), lookup, settings, timeout);
       try {
         engine.start();
         return new Lockd(engine);
@@ -322,6 +325,12 @@ public final class Lockd implements AutoCloseable {
         engine.close();
         throw e;
       }
+    }
+
+    /** Replaces the name service, for tests. */
+    Builder lookup(Resolver.Lookup lookup) {
+      this.lookup = lookup;
+      return this;
     }
 
     private static long millis(String name, Duration time, Duration min) {

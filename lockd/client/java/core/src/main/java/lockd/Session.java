@@ -341,6 +341,11 @@ final class Session {
     return end == null ? since + settings.lease() / PATIENCE_PART : NEVER;
   }
 
+  /** Returns the number that the cell gave this session when it was opened. */
+  long id() {
+    return id;
+  }
+
   boolean hasPending() {
     return !pending.isEmpty();
   }

@@ -1,12 +1,13 @@
 package lockd;
 
 /**
- * Decides when to ping a node, and when to give up on it. TCP would take minutes to notice a frozen
- * or unreachable node. Has no I/O; times are milliseconds.
+ * Decides when to ping a node, and when to search for another. TCP would take minutes to notice a
+ * frozen or unreachable node. Has no I/O; times are milliseconds.
  */
 final class Silence {
   private static final long PROBE_MS = 100;
   private static final long TIMEOUT_MIN_MS = 500;
+  private static final long TIMEOUT_MAX_MS = 1000;
   private static final long WAITING_PULSE_MS = 1000;
   private static final long IDLE_PULSE_MS = 4000;
 
@@ -19,9 +20,9 @@ final class Silence {
   private long pingedAt = Session.NEVER;
 
   /** Starts to watch a node. One that was slow to greet is busy or distant, and gets longer. */
-  Silence(long now, long greeting) {
+  Silence(long now, long roundTrip) {
     this.lastSent = now;
-    this.timeout = Math.max(TIMEOUT_MIN_MS, 2 * greeting);
+    this.timeout = Math.min(TIMEOUT_MAX_MS, Math.max(TIMEOUT_MIN_MS, 2 * roundTrip));
   }
 
   void sent(long now) {
@@ -45,7 +46,7 @@ final class Silence {
   }
 
   /** Counts from the ping, so that a pause of this process is rarely blamed on the node. */
-  long giveUpAt() {
+  long silentAt() {
     return Math.max(owedSince + timeout, pingedAt + timeout - PROBE_MS);
   }
 }

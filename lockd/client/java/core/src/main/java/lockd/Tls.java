@@ -72,6 +72,7 @@ final class Tls {
 
   /** Performs the handshake. With {@code relay}, a follower passes the stream on to the leader. */
   SSLSocket secure(Socket socket, boolean relay) throws IOException {
+    // Without a host name here, the JVM might look up the name of the peer's address.
     // The port only keys the cache of TLS sessions, and any node resumes a session of any other.
     SSLSocket secured =
         (SSLSocket) context.getSocketFactory().createSocket(socket, SERVER_NAME, 1, true);

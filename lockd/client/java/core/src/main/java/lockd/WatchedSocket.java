@@ -3,8 +3,8 @@ package lockd;
 import java.io.FilterInputStream;
 import java.io.IOException;
 import java.io.InputStream;
-import java.net.InetSocketAddress;
 import java.net.Socket;
+import java.net.SocketAddress;
 import java.util.concurrent.TimeUnit;
 
 /** A socket that tells a silent peer from a handshake that this machine is slow to compute. */
@@ -12,11 +12,11 @@ final class WatchedSocket extends Socket {
   private volatile long waitingSince;
   private volatile boolean isWaiting;
 
-  /** Resolves the host, and connects to it. */
-  void connect(String host, int port) throws IOException {
+  @Override
+  public void connect(SocketAddress remote) throws IOException {
     beginWait();
     try {
-      connect(new InetSocketAddress(host, port));
+      super.connect(remote);
     } finally {
       isWaiting = false;
     }

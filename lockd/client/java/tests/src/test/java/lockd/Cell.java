@@ -14,17 +14,24 @@ import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Collectors;
 
-/** A cell of three node processes on loopback. */
+/** A cell of node processes on loopback. */
 final class Cell implements AutoCloseable {
   private static Cell shared;
 
   final Path directory = Programs.directory().resolve("cell");
   final Path config = directory.resolve("client/client.toml");
-  final List<Integer> ports = List.of(Ports.free(), Ports.free(), Ports.free());
+  final List<Integer> ports = new ArrayList<>();
   final List<Programs.Running> nodes = new ArrayList<>();
 
-  /** Starts a cell, with these lines at the end of each node.toml. */
+  /** Starts a cell of three nodes, with these lines at the end of each node.toml. */
   Cell(String... settings) throws Exception {
+    this(3, settings);
+  }
+
+  Cell(int size, String... settings) throws Exception {
+    while (ports.size() < size) {
+      ports.add(Ports.free());
+    }
     // Address the cell's members by a host name, which a test can make unusable for one client.
     run(
         program("lockd"),

@@ -45,15 +45,15 @@ class CoreTest {
   }
 
   @Test
-  void silentNodeIsPingedAndThenGivenUp() {
+  void silentNodeIsPingedAndThenSuspected() {
     Silence silence = new Silence(0, 10);
     assertEquals(List.of(1000L, 4000L), List.of(silence.pingDue(true), silence.pingDue(false)));
     silence.sent(50);
     assertEquals(150, silence.pingDue(false));
     silence.pinged(150);
-    assertEquals(550, silence.giveUpAt());
+    assertEquals(550, silence.silentAt());
     silence.heard();
-    assertTrue(silence.giveUpAt() >= Session.NEVER);
+    assertTrue(silence.silentAt() >= Session.NEVER);
   }
 
   @Test

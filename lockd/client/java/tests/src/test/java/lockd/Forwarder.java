@@ -13,9 +13,10 @@ import java.util.function.IntSupplier;
 /** Forwards one TCP port on loopback to another, as {@code kubectl port-forward} does. */
 final class Forwarder implements AutoCloseable {
   private final InetAddress loopback = InetAddress.getByName("127.0.0.1");
-  private final ServerSocket server = new ServerSocket(Ports.free(), 50, loopback);
+  private final ServerSocket server;
   private final Set<Socket> sockets = ConcurrentHashMap.newKeySet();
   private final AtomicBoolean isAnswered = new AtomicBoolean(true);
+  private boolean isPaused;
 
   /** Counts the requests that follow an answer, which are the round trips of a single client. */
   final AtomicInteger flights = new AtomicInteger();
@@ -26,6 +27,16 @@ final class Forwarder implements AutoCloseable {
 
   /** Acts as a load balancer, which asks for the target of each connection. */
   Forwarder(IntSupplier targets) throws IOException {
+    this(InetAddress.getByName("127.0.0.1"), Ports.free(), targets);
+  }
+
+  /** Forwards a port of another loopback address to the same port of 127.0.0.1. */
+  Forwarder(InetAddress front, int port) throws IOException {
+    this(front, port, () -> port);
+  }
+
+  private Forwarder(InetAddress front, int port, IntSupplier targets) throws IOException {
+    server = new ServerSocket(port, 50, front);
     Programs.spawn(
         () -> {
           while (true) {
@@ -44,6 +55,21 @@ final class Forwarder implements AutoCloseable {
   public void close() throws IOException {
     server.close();
     dropConnections();
+    resume();
+  }
+
+  void refuseConnections() throws IOException {
+    server.close();
+  }
+
+  /** Holds back all bytes until {@link #resume}. */
+  synchronized void pause() {
+    isPaused = true;
+  }
+
+  synchronized void resume() {
+    isPaused = false;
+    notifyAll();
   }
 
   void dropConnections() throws IOException {
@@ -52,7 +78,13 @@ final class Forwarder implements AutoCloseable {
     }
   }
 
-  private Void forward(Socket client, int target) throws IOException {
+  private synchronized void awaitResume() throws InterruptedException {
+    while (isPaused) {
+      wait();
+    }
+  }
+
+  private Void forward(Socket client, int target) throws Exception {
     sockets.add(client);
     try (client;
         Socket node = new Socket(loopback, target)) {
@@ -61,7 +93,7 @@ final class Forwarder implements AutoCloseable {
     }
   }
 
-  private Void copy(Socket from, Socket to, boolean isAnswer) throws IOException {
+  private Void copy(Socket from, Socket to, boolean isAnswer) throws Exception {
     try (to) {
       to.setTcpNoDelay(true);
       byte[] buffer = new byte[16384];
@@ -69,6 +101,7 @@ final class Forwarder implements AutoCloseable {
         if (isAnswered.getAndSet(isAnswer) && !isAnswer) {
           flights.incrementAndGet();
         }
+        awaitResume();
         to.getOutputStream().write(buffer, 0, length);
       }
       return null;
