@@ -7,7 +7,10 @@ package lockd;
 final class Silence {
   private static final long PROBE_MS = 100;
   private static final long TIMEOUT_MIN_MS = 500;
-  private static final long TIMEOUT_MAX_MS = 1000;
+
+  /** Leaves time to reach a relay within two seconds. */
+  private static final long TIMEOUT_MAX_MS = 750;
+
   private static final long WAITING_PULSE_MS = 1000;
   private static final long IDLE_PULSE_MS = 4000;
 
