@@ -20,6 +20,7 @@ import (
 	"sync"
 	"time"
 
+	"lockd.invalid/lockd/internal/expiry"
 	"lockd.invalid/lockd/internal/session"
 	"lockd.invalid/lockd/internal/wire"
 )
@@ -46,7 +47,8 @@ type Config struct {
 	// program's name and process id.
 	Description string
 	Labels      map[string]string
-	// Dial opens TCP connections, for example through a proxy. Default: a [net.Dialer].
+	// Dial opens TCP connections, for example through a proxy. It gets host names unresolved. By
+	// default the client resolves them, and remembers their addresses for times of DNS trouble.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// Logger receives changes of the connection, lost locks, and failures of [Client.RunAsLeader].
 	// By default only repeated failures of RunAsLeader and warnings about the use of a wrapped pool
@@ -62,6 +64,8 @@ type Client struct {
 	stopped   chan struct{} // closed when they have ended
 	closeOnce func() error
 	records   chan slog.Record // nil without a logger
+	resolver  resolver
+	searchDue chan struct{} // wakes run when needsSearch may have become true
 
 	// No code of the application runs under mu: no context, connection, error or logger. Such code
 	// may block, or call the client again, and either would stop the renewals.
@@ -71,7 +75,7 @@ type Client struct {
 	timer     *time.Timer
 	closed    bool
 	link      *link            // nil while disconnected
-	since     time.Time        // when link last changed
+	since     time.Time        // when isConnected last changed
 	session   *session.Session // nil until a call needs one
 	openBy    session.Time     // when a session that is still not usable is given up
 	notify    chan error       // tells Connect or Close how the session opened or ended
@@ -83,6 +87,9 @@ type Client struct {
 	nodes     []string // the configured addresses
 	members   []string
 	failures  map[string]error // by address, since the last connection
+	endSearch context.CancelCauseFunc
+	openedIn  uint64 // the epoch in which session became usable
+	expiries  expiry.Queue
 }
 
 // Connect connects with the default [Config].
@@ -105,14 +112,17 @@ func (config Config) Connect(ctx context.Context) (*Client, error) {
 	if config.Logger != nil {
 		c.records = make(chan slog.Record, maxQueuedRecords)
 	}
+	background, cancel := context.WithCancel(context.Background())
+	c.resolver = resolver{ctx: background, custom: config.Dial, hosts: map[string]*host{}}
+	c.searchDue = make(chan struct{}, 1)
 	c.timer = time.AfterFunc(session.Never, func() { c.step(func(session.Time) {}) })
 	c.step(c.ensureSession)
 
-	background, cancel := context.WithCancel(context.Background())
 	c.cancel, c.stopped, c.closeOnce = cancel, make(chan struct{}), sync.OnceValue(c.close)
 	if config.Logger != nil {
 		go c.writeLog()
 	}
+	go c.keepResolving(background)
 	go c.run(background, id)
 	select {
 	case err = <-opened:
@@ -133,9 +143,6 @@ func (config *Config) complete() error {
 	config.TTL = cmp.Or(config.TTL, defaultTTL)
 	config.Timeout = cmp.Or(config.Timeout, defaultTimeout)
 	config.Labels = maps.Clone(config.Labels)
-	if config.Dial == nil {
-		config.Dial = new(net.Dialer).DialContext
-	}
 	switch {
 	case config.TTL < minTTL || config.TTL > maxTTL:
 		return errorf(ErrInvalid, "TTL is %v: it must be from %v to %v", config.TTL, minTTL, maxTTL)
@@ -210,16 +217,12 @@ func (c *Client) step(input func(now session.Time)) {
 		c.failOpening(c.unavailable())
 	}
 
-	next, giveUp, pending := now+maxSleep, session.Never, len(c.queries) > 0
-	if c.session != nil {
-		next, giveUp = min(next, c.session.NextTick(), c.openBy), c.session.SuspectAt()
-		pending = pending || c.session.Pending()
-	}
+	next := min(now+maxSleep, c.sendExpiries(now))
 	if c.link != nil {
-		probe, silent := c.link.probe(now, pending)
-		if next = min(next, probe, silent, giveUp); now >= min(silent, giveUp) {
-			c.disconnect(now, "the node does not answer")
-		}
+		next = min(next, c.watchLink(now))
+	}
+	if c.expiries.Advance(now, c.isConnected()); c.session != nil {
+		next = min(next, c.session.NextTick(), c.openBy)
 	}
 	if c.closed && c.session == nil {
 		c.timer.Stop()
@@ -228,7 +231,7 @@ func (c *Client) step(input func(now session.Time)) {
 	}
 }
 
-// finishStep unlocks the mutex, and then cancels the contexts of the locks that the step has ended.
+// finishStep unlocks the mutex, and then cancels the contexts that the step has ended.
 func (c *Client) finishStep() {
 	ended := c.ended
 	c.ended = nil
@@ -248,6 +251,7 @@ func (c *Client) drain(now session.Time) {
 	if c.session == nil {
 		return
 	}
+	c.sendExpiries(now) // before an Open, so that the new session finds the locks free
 	frames, events := c.session.Drain()
 	for _, frame := range frames {
 		if c.link != nil { // otherwise the next connection repeats the frame
@@ -257,11 +261,11 @@ func (c *Client) drain(now session.Time) {
 	for _, event := range events {
 		switch event.Kind {
 		case session.Usable:
-			if c.openBy = session.Never; !c.closed {
+			if c.openBy, c.openedIn = session.Never, c.epoch; !c.closed {
 				c.tell(nil)
 			}
 		case session.LeaseRanOut:
-			c.endSession(c.leaseRanOut())
+			c.loseSession(now)
 		case session.EndedByCell:
 			// If the answer to Close is lost, the next connection finds the session already gone.
 			if c.closed && event.Frame.Code != wire.EndedForeign {
@@ -324,62 +328,11 @@ func (c *Client) tell(result error) {
 	}
 }
 
-// serve uses a connection until it ends, and reports whether it ended because the node was silent.
-func (c *Client) serve(ctx context.Context, l *link) (silent bool) {
-	done := make(chan struct{})
-	defer close(done)
-	defer context.AfterFunc(ctx, func() { l.socket.Close() })()
-	go c.write(l, done)
-	c.step(func(now session.Time) {
-		c.link, c.since, l.sentAt = l, time.Now(), now
-		c.log(slog.LevelInfo, "lockd: connected", "address", l.address, "relayed", l.relay)
-		clear(c.failures)
-		if c.session != nil {
-			c.session.Connected(now)
-		}
-		for _, query := range c.queries {
-			l.send(now, query.frame)
-		}
-	})
-	for {
-		frame, err := c.read(l)
-		var reason string
-		if err != nil {
-			reason = err.Error()
-		}
-		c.step(func(now session.Time) {
-			if silent = c.link != l; silent {
-				return
-			}
-			if l.heard(frame.Tag); err != nil {
-				c.disconnect(now, reason)
-			} else if frame.Tag == wire.Answer {
-				c.answer(frame)
-			} else if c.session != nil {
-				c.session.Receive(now, frame)
-			}
-		})
-		if silent || err != nil {
-			return silent
-		}
-	}
-}
-
-func (c *Client) disconnect(now session.Time, reason string) {
-	go c.link.socket.Close()
-	if !c.closed {
-		c.log(slog.LevelWarn, "lockd: disconnected", "address", c.link.address, "reason", reason)
-	}
-	if c.link, c.since = nil, time.Now(); c.session != nil {
-		c.session.Disconnected(now)
-	}
-}
-
 // interrupted builds the error of a call whose context has ended.
 func (c *Client) interrupted(ctx context.Context, doing string) error {
 	c.mu.Lock()
 	refusal, conclusive := c.refusal()
-	connected, failures := c.link != nil, c.describeFailures()
+	connected, failures := c.isConnected(), c.describeFailures()
 	c.mu.Unlock()
 	if conclusive {
 		return fmt.Errorf("%w: %s: %w", refusal, doing, ctx.Err())

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"slices"
 	"syscall"
 	"time"
 
@@ -19,7 +20,8 @@ import (
 
 const (
 	pingAfterSilence = 100 * time.Millisecond
-	minPatience      = 500 * time.Millisecond // silence after which a node is given up
+	minPatience      = 500 * time.Millisecond // silence after which a search begins
+	maxPatience      = time.Second            // a slow greeting may have been a stall, not a slow network
 	pingWhilePending = time.Second
 	pingWhileIdle    = 4 * time.Second
 )
@@ -39,12 +41,16 @@ type link struct {
 	reader   *bufio.Reader
 	patience time.Duration
 	wake     chan struct{} // tells the writer that out is not empty
+	done     chan struct{} // closed when the connection is no longer served
+	leader   string        // the address that the cell lists for the node at the far end
 
 	// The fields below are guarded by Client.mu.
-	out      []byte
-	sentAt   session.Time
-	owedFrom session.Time // the first send since data last arrived, or Never
-	pingedAt session.Time // Never unless a Ping is unanswered
+	out       []byte
+	sentAt    session.Time
+	owedFrom  session.Time // the first send since data last arrived, or Never
+	pingedAt  session.Time // Never unless a Ping is unanswered
+	isSilent  bool
+	isSuspect bool // silent, or a renewal is overdue
 }
 
 // A redirect is the error of a node that does not lead. It holds the leader's address, if known.
@@ -57,22 +63,23 @@ func (r redirect) Error() string {
 	return "the node redirects to " + string(r)
 }
 
-// greet connects along a route, and succeeds only if it leads to the leader.
+// greet connects along a route, and succeeds only if it leads to the leader. It calls connected
+// before the TLS handshake.
 func (c *Client) greet(
-	ctx context.Context, id *identity, to route, timeout time.Duration,
+	ctx context.Context, id *identity, to route, timeout time.Duration, connected func(),
 ) (*link, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	begun := time.Now()
-	socket, err := c.config.Dial(ctx, "tcp", to.address)
+	d, err := c.resolver.dial(ctx, to.address)
 	if err != nil {
-		return nil, errorf(errUnreachable, "%w", err)
+		return nil, c.resolver.failed(d, errorf(errUnreachable, "%w", err))
 	}
-	config := id.tls.Clone()
+	connected()
+	socket, config := d.socket, id.tls.Clone()
 	if config.NextProtos = []string{"lockd/1"}; to.relay {
 		config.NextProtos = append(config.NextProtos, "lockd-relay/1")
 	}
-	l := &link{route: to, socket: socket, tls: tls.Client(socket, config)}
+	l := &link{route: to, socket: socket, tls: tls.Client(socket, config), done: make(chan struct{})}
 	l.reader, l.wake = bufio.NewReader(l.tls), make(chan struct{}, 1)
 	stop := context.AfterFunc(ctx, func() { socket.Close() })
 	if err = c.exchangeGreetings(l, id.cell); !stop() {
@@ -80,9 +87,9 @@ func (c *Client) greet(
 	}
 	if err != nil {
 		socket.Close()
-		return nil, classifyTLS(err)
+		return nil, c.resolver.failed(d, classifyTLS(err))
 	}
-	l.patience = max(minPatience, 2*time.Since(begun))
+	l.patience = min(max(minPatience, 2*time.Since(d.begun)), maxPatience)
 	l.owedFrom, l.pingedAt = session.Never, session.Never
 	return l, nil
 }
@@ -92,6 +99,7 @@ func (c *Client) exchangeGreetings(l *link, cell wire.Cell) error {
 	if _, err := l.tls.Write(greeting); err != nil {
 		return err
 	}
+	var node uint64
 	for welcomed := false; ; {
 		frame, err := c.read(l)
 		switch {
@@ -104,7 +112,11 @@ func (c *Client) exchangeGreetings(l *link, cell wire.Cell) error {
 			return errorf(ErrRefused, "the node speaks version %d of the protocol, which this client "+
 				"does not: upgrade the node", frame.Number)
 		case frame.Tag == wire.Welcome:
-			welcomed = true
+			welcomed, node = true, frame.Node
+		case frame.Tag == wire.Members:
+			if i := slices.Index(frame.Nodes, node); i >= 0 {
+				l.leader = frame.Addresses[i]
+			}
 		case frame.Tag == wire.Pong && welcomed:
 			return nil
 		}
@@ -150,13 +162,13 @@ func (c *Client) read(l *link) (frame wire.Frame, err error) {
 	return frame, err
 }
 
-// write sends queued frames until done is closed. It runs in a goroutine of its own, so that a
+// write sends queued frames until l.done is closed. It runs in a goroutine of its own, so that a
 // full socket blocks neither callers nor the lease's timer.
-func (c *Client) write(l *link, done <-chan struct{}) {
+func (c *Client) write(l *link) {
 	var batch []byte
 	for {
 		select {
-		case <-done:
+		case <-l.done:
 			return
 		case <-l.wake:
 		}
@@ -174,10 +186,7 @@ func (c *Client) write(l *link, done <-chan struct{}) {
 func (l *link) send(now session.Time, payload []byte) {
 	l.out = wire.AppendFrame(l.out, payload)
 	l.sentAt, l.owedFrom = now, min(l.owedFrom, now)
-	select {
-	case l.wake <- struct{}{}:
-	default:
-	}
+	signal(l.wake)
 }
 
 // heard records the arrival of a frame.
@@ -187,9 +196,23 @@ func (l *link) heard(tag wire.Tag) {
 	}
 }
 
-// probe sends a Ping if one is due. It returns the time of the next probe, and the time at which to
-// abandon the connection.
-func (l *link) probe(now session.Time, pending bool) (next, giveUp session.Time) {
+// assess updates isSilent and isSuspect, and returns the time at which it must be called again. Any
+// frame ends a silence. But a leader that is cut off from the other nodes still answers Pings, so a
+// connection stays suspect while its renewal is overdue.
+func (l *link) assess(now session.Time, pending bool, overdueAt session.Time) session.Time {
+	next, silentAt := l.probe(now, pending)
+	l.isSilent, l.isSuspect = now >= silentAt, now >= min(silentAt, overdueAt)
+	for _, at := range []session.Time{silentAt, overdueAt} {
+		if at > now {
+			next = min(next, at)
+		}
+	}
+	return next
+}
+
+// probe sends a Ping if one is due. It returns the time of the next probe, and the time from which
+// the connection counts as silent.
+func (l *link) probe(now session.Time, pending bool) (next, silentAt session.Time) {
 	if next = l.sentAt + pingWhileIdle; pending {
 		next = l.sentAt + pingWhilePending
 	}

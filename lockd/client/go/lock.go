@@ -49,6 +49,7 @@ type Lock struct {
 	pins     int          // open fenced transactions, which delay the release
 	outcome  Outcome      // of all fenced work under the lock
 	reminder *time.Timer  // warns of a delayed release; stays set once it has fired
+	lostWith *lostSession // set if the lease ran out before the release
 }
 
 // A Grant is one of the locks of an acquisition. Its ticket permits writes, so fmt, slog and
@@ -109,6 +110,9 @@ func (l *Lock) Deadline() (deadline time.Time) {
 //
 // If a fenced transaction is using the lock, Unlock returns nil at once, and the lock is released
 // when that transaction ends.
+//
+// Unlock a lost lock too, once its work has stopped. When all locks of a lost session are unlocked,
+// the client asks the cell to end that session, so that nobody waits for its TTL.
 //
 // An error does not undo fenced work: [OutcomeOf] says whether any has committed under the lock.
 func (l *Lock) Unlock(ctx context.Context) error {
@@ -370,6 +374,9 @@ func (l *Lock) release(now session.Time) {
 	l.end(ErrUnlocked, now)
 	if l.deadline = min(l.deadline, now); l.inSession() && !l.client.closed {
 		l.client.session.Release(now, l.id)
+	} else if l.lostWith != nil {
+		l.lostWith.locks--
+		l.client.expireIfUnused(now, l.lostWith)
 	}
 }
 

@@ -18,8 +18,8 @@ const maxQueuedRecords = 1024
 
 // State describes a client's connection to the cell.
 type State struct {
-	// Connected reports whether the client has a connection to the leader. It is false for a
-	// moment at each change of leader, which costs no lock.
+	// Connected reports whether the client has a connection on which the leader answers. It is
+	// false for a moment at each change or stall of the leader, which costs no lock.
 	Connected bool
 	// Since is the time at which Connected last changed.
 	Since time.Time
@@ -37,7 +37,7 @@ func (c *Client) State() (state State) {
 		state.Since = c.since
 		if c.closed {
 			state.Err = ErrClosed
-		} else if c.link != nil {
+		} else if c.isConnected() {
 			state.Connected, state.Address = true, c.link.address
 		} else if refusal, conclusive := c.refusal(); conclusive {
 			state.Err = refusal

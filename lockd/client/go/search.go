@@ -1,4 +1,4 @@
-// Finds the leader, and finds it again whenever the connection ends.
+// Finds the leader, and finds it again whenever the connection ends or becomes suspect.
 
 package lockd
 
@@ -11,6 +11,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"lockd.invalid/lockd/internal/session"
@@ -28,29 +29,31 @@ const (
 // run keeps the client connected until ctx ends.
 func (c *Client) run(ctx context.Context, id *identity) {
 	defer close(c.stopped)
+	var serving sync.WaitGroup
+	defer serving.Wait()
 	var last route
-	var silent bool
+	var adoptedAt time.Time
 	backoff := searchBackoff()
 	for {
-		l, err := c.search(ctx, id, c.routes(id, last, silent))
-		if err == nil {
-			begun := time.Now()
-			last, silent = l.route, c.serve(ctx, l)
-			// Do not dial in a tight loop if a node greets and then drops every connection.
-			if time.Since(begun) > maxSearchDelay {
-				backoff = searchBackoff()
-			} else {
-				sleep(ctx, backoff.Next())
-			}
-		} else if errors.Is(err, ErrRefused) {
-			c.log(slog.LevelError, "lockd: the cell refuses this client", "error", err)
-			c.step(func(session.Time) { c.failOpening(err) })
-			sleep(ctx, refusedDelay)
+		if l := c.reconnect(ctx, id, last); l != nil {
+			last, adoptedAt = l.route, time.Now()
+			serving.Add(1)
+			go func() {
+				defer serving.Done()
+				c.serve(ctx, l)
+			}()
+		}
+		// Do not dial in a tight loop if a node greets and then drops every connection.
+		if c.awaitSearch(ctx); time.Since(adoptedAt) > maxSearchDelay {
+			backoff = searchBackoff()
+		} else {
+			sleep(ctx, backoff.Next())
 		}
 		if ctx.Err() != nil {
 			return
 		}
 		// The certificate may have been renewed, and the old one may have expired.
+		var err error
 		if id, err = id.reload(); err != nil {
 			const text = "lockd: cannot reload the identity (client.toml and its certificate), " +
 				"so the previous one stays in use"
@@ -59,22 +62,60 @@ func (c *Client) run(ctx context.Context, id *identity) {
 	}
 }
 
-// routes returns the known addresses. The last route comes first, unless its node fell silent.
-func (c *Client) routes(id *identity, last route, silent bool) (routes []route) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.nodes = id.nodes
+// awaitSearch returns when the client needs another connection, or when ctx ends.
+func (c *Client) awaitSearch(ctx context.Context) {
+	for isDue := false; ; {
+		if c.step(func(session.Time) { isDue = c.needsSearch() }); isDue {
+			return
+		}
+		select {
+		case <-c.searchDue:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// reconnect runs one search, and returns the connection that the client has adopted, if any.
+func (c *Client) reconnect(ctx context.Context, id *identity, last route) *link {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	var s *searcher
+	c.step(func(session.Time) {
+		if c.endSearch, c.nodes = cancel, id.nodes; c.needsSearch() {
+			// All lookups start together, so that the waits for them do not add up.
+			c.resolver.track(slices.Concat(c.nodes, c.members), true)
+			s = c.newSearcher(id, last)
+		}
+	})
+	if s == nil {
+		return nil
+	}
+	l, err := s.search(ctx)
+	if err == nil {
+		isAdopted := false
+		if c.step(func(now session.Time) { isAdopted = c.adopt(now, l) }); isAdopted {
+			return l
+		}
+		l.socket.Close()
+	} else if errors.Is(err, ErrRefused) {
+		c.log(slog.LevelError, "lockd: the cell refuses this client", "error", err)
+		c.step(func(session.Time) { c.failOpening(err) })
+		sleep(ctx, refusedDelay)
+	}
+	return nil
+}
+
+// routes returns the known addresses, the last route first. The caller holds c.mu.
+func (c *Client) routes(last route) (routes []route) {
 	seen := map[string]bool{last.address: true}
-	for _, address := range slices.Concat(id.nodes, c.members) {
+	for _, address := range slices.Concat(c.nodes, c.members) {
 		if !seen[address] {
 			seen[address], routes = true, append(routes, route{address: address})
 		}
 	}
-	switch {
-	case last.address == "":
+	if last.address == "" {
 		return routes
-	case silent:
-		return append(routes, last)
 	}
 	return slices.Insert(routes, 0, last)
 }
@@ -88,6 +129,9 @@ func (c *Client) noteFailure(tried map[string]bool, address string, err error) e
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if !c.needsSearch() {
+		return nil
+	}
 	c.failures[address], tried[address] = err, true
 	refusal, conclusive := c.refusal()
 	if !conclusive || slices.ContainsFunc(c.nodes, func(node string) bool { return !tried[node] }) {
@@ -125,6 +169,12 @@ func (c *Client) describeFailures() string {
 	for _, address := range slices.Sorted(maps.Keys(c.failures)) {
 		fmt.Fprintf(&text, "; %s: %v", address, c.failures[address])
 	}
+	for _, node := range c.nodes {
+		// An attempt that still waits for its lookup has recorded no failure.
+		if obstacle := c.resolver.obstacle(node); obstacle != "" && c.failures[node] == nil {
+			fmt.Fprintf(&text, "; %s: %s", node, obstacle)
+		}
+	}
 	return text.String()
 }
 
@@ -133,7 +183,7 @@ func (c *Client) unavailable() error {
 	if refusal, conclusive := c.refusal(); conclusive {
 		return refusal
 	}
-	if c.link != nil {
+	if c.isConnected() {
 		const text = "no answer within %v, although the leader is connected; the cell may be slow"
 		return errorf(ErrUnavailable, text, c.config.Timeout)
 	}
@@ -148,15 +198,19 @@ func (c *Client) leaseRanOut() error {
 		return errorf(ErrLost, "its session could not be renewed: %w", refusal)
 	}
 	return errorf(ErrLost, "its session was not renewed in time, because the process was paused "+
-		"or the cell was unreachable")
+		"or the cell was unreachable%s", c.describeFailures())
 }
 
 func (c *Client) learnMembers(frame wire.Frame) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if wasRestored(c.epoch, frame.Number) {
+		c.expiries.Clear()
+	}
 	if frame.Number >= c.epoch {
 		c.epoch, c.members = frame.Number, frame.Addresses[:min(len(frame.Addresses), maxMembers)]
-	} else if c.epoch-frame.Number > maxEpochsBehind {
+		c.resolver.track(slices.Concat(c.nodes, c.members), false)
+	} else if wasRestored(frame.Number, c.epoch) {
 		return errors.New("the node belongs to a cell that was lost and restored elsewhere: " +
 			"stop it, and remove it from `nodes`")
 	}

@@ -116,6 +116,11 @@ func (s *Session) Deadline() (Time, bool) {
 	return s.renewal.deadline, s.phase == usable
 }
 
+// Number returns the id that the cell gave the session when it was opened.
+func (s *Session) Number() uint64 {
+	return s.id
+}
+
 // Pending reports whether a request waits for its final outcome.
 func (s *Session) Pending() bool {
 	return len(s.unsent)+len(s.sent) > 0
@@ -138,7 +143,7 @@ func (s *Session) NextTick() Time {
 	return next
 }
 
-// SuspectAt returns the time at which the connection should be given up, because an Open or a
+// SuspectAt returns the time at which to search for another connection, because an Open or a
 // KeepAlive is still unanswered. Its node may be cut off from the others.
 func (s *Session) SuspectAt() Time {
 	since := Never

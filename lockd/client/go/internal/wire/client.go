@@ -55,6 +55,11 @@ func QueryLock(id uint64, lock string, limit uint32) []byte {
 	return writer{4}.numbers(id, 2).string(lock).numbers(0, 0, uint64(limit)).bool(false)
 }
 
+// QueryExpire asks the leader to expire a session of the client's own identity now.
+func QueryExpire(id, session uint64) []byte {
+	return writer{4}.numbers(id, 11, session).bool(false)
+}
+
 // Ping asks the node for a Pong.
 func Ping() []byte {
 	return []byte{7}

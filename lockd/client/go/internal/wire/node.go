@@ -49,9 +49,10 @@ const (
 	RefusedDeadlock = 14 // in a refusal
 	AnswerLock      = 2  // in Answer
 
-	answerRefused = 4
-	refusedQuota  = 5
-	refusedBusy   = 19
+	answerRefused  = 4
+	answerExpiring = 10
+	refusedQuota   = 5
+	refusedBusy    = 19
 )
 
 // A Frame is a decoded frame. Its Tag decides which other fields are set.
@@ -63,7 +64,9 @@ type Frame struct {
 	Number    uint64 // the version, KeepAlive, sequence number, epoch or query that Tag is about
 	Code      uint64 // the tag of a reason, a refusal or an answer
 	Retry     bool
-	Text      string // a reason, or the leader's address
+	Text      string   // a reason, or the leader's address
+	Node      uint64   // the sender of Welcome
+	Nodes     []uint64 // the members, in the order of Addresses
 	Addresses []string
 	Outcome   Outcome
 	Grants    []Grant
@@ -89,7 +92,7 @@ func Decode(payload []byte) (Frame, error) {
 	f := Frame{Tag: Tag(r.Number())}
 	switch f.Tag {
 	case Welcome:
-		f.Number, f.Cell = r.Number(), r.Cell()
+		f.Number, f.Cell, f.Node = r.Number(), r.Cell(), r.Number()
 	case Bye:
 		f.Text = r.Text()
 	case Redirect:
@@ -114,7 +117,7 @@ func Decode(payload []byte) (Frame, error) {
 	case Members:
 		f.Number = r.Number()
 		for range r.Count() {
-			f.Addresses = append(f.Addresses, r.address())
+			f.Nodes, f.Addresses = append(f.Nodes, r.Number()), append(f.Addresses, r.Text())
 		}
 	case Answer:
 		if f.Number, f.Code = r.Number(), r.Number(); f.Code == AnswerLock && r.Bool() {
@@ -122,6 +125,8 @@ func Decode(payload []byte) (Frame, error) {
 		} else if f.Code == answerRefused {
 			refusal := r.Number()
 			f.Retry = refusal == refusedQuota || refusal == refusedBusy
+		} else if f.Code == answerExpiring {
+			f.Retry = !r.Bool() // until the session has ended, an election can void the query
 		}
 	case Dismissed:
 		f.Code, f.Text = r.Number(), r.Text()

@@ -1,0 +1,138 @@
+// The client's current connection: its adoption, its silence and its end.
+
+package lockd
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"lockd.invalid/lockd/internal/session"
+	"lockd.invalid/lockd/internal/wire"
+)
+
+// maxUnwrittenBytes bounds the frames that pile up behind the full socket of a silent connection.
+const maxUnwrittenBytes = 4 << 20
+
+// serve reads and writes an adopted connection until it ends or is replaced.
+func (c *Client) serve(ctx context.Context, l *link) {
+	defer close(l.done)
+	defer context.AfterFunc(ctx, func() { l.socket.Close() })()
+	go c.write(l)
+	for isCurrent := true; isCurrent; {
+		frame, err := c.read(l)
+		reason, isRefused := "", errors.Is(err, ErrRefused)
+		if err != nil {
+			reason = err.Error()
+		}
+		c.step(func(now session.Time) {
+			switch {
+			case c.link != l:
+			case err == nil:
+				c.receive(now, frame)
+			default:
+				if c.disconnect(now, reason); isRefused {
+					c.expiries.Clear() // an old node dismisses a client for an unknown query
+				}
+			}
+			isCurrent = c.link == l
+		})
+	}
+}
+
+// The methods below run under c.mu.
+
+// isConnected reports whether the client has a connection on which the leader answers.
+func (c *Client) isConnected() bool {
+	return c.link != nil && !c.link.isSilent
+}
+
+func (c *Client) needsSearch() bool {
+	return c.link == nil || c.link.isSuspect
+}
+
+// adopt switches to a connection that a leader has answered, unless the old one has recovered.
+func (c *Client) adopt(now session.Time, l *link) bool {
+	if !c.needsSearch() {
+		return false
+	}
+	if c.link != nil {
+		c.disconnect(now, "the node does not answer")
+	}
+	c.link, l.sentAt = l, now
+	c.noteConnected()
+	clear(c.failures)
+	if c.expiries.Connected(); c.session != nil {
+		c.session.Connected(now)
+	}
+	for _, query := range c.queries {
+		l.send(now, query.frame)
+	}
+	return true
+}
+
+func (c *Client) receive(now session.Time, frame wire.Frame) {
+	if c.link.heard(frame.Tag); frame.Tag == wire.Answer {
+		c.answer(frame)
+		c.expiries.Receive(now, frame)
+	} else if c.session != nil {
+		c.session.Receive(now, frame)
+	}
+}
+
+// watchLink starts a search beside a suspect connection, and cancels it when that recovers. It
+// returns the time at which it must be called again.
+func (c *Client) watchLink(now session.Time) session.Time {
+	l, overdueAt, pending := c.link, session.Never, len(c.queries) > 0
+	if c.session != nil {
+		overdueAt, pending = c.session.SuspectAt(), pending || c.session.Pending()
+	}
+	wasSilent, wasSuspect := l.isSilent, l.isSuspect
+	next := l.assess(now, pending, overdueAt)
+	if l.isSilent && !wasSilent {
+		c.noteDisconnected("the node does not answer")
+	} else if wasSilent && !l.isSilent {
+		c.noteConnected()
+	}
+	if l.isSuspect && !wasSuspect {
+		signal(c.searchDue)
+	} else if wasSuspect && !l.isSuspect {
+		c.ended = append(c.ended, cancellation{c.endSearch, nil})
+		clear(c.failures)
+	}
+	if l.isSilent && len(l.out) > maxUnwrittenBytes {
+		c.disconnect(now, "the node does not read")
+	}
+	return next
+}
+
+func (c *Client) disconnect(now session.Time, reason string) {
+	go c.link.socket.Close()
+	if c.isConnected() {
+		c.noteDisconnected(reason)
+	}
+	if c.link = nil; c.session != nil {
+		c.session.Disconnected(now)
+	}
+	signal(c.searchDue)
+}
+
+func (c *Client) noteConnected() {
+	c.since = time.Now()
+	c.log(slog.LevelInfo, "lockd: connected", "address", c.link.address, "relayed", c.link.relay)
+}
+
+func (c *Client) noteDisconnected(reason string) {
+	if c.since = time.Now(); !c.closed {
+		c.log(slog.LevelWarn, "lockd: disconnected", "address", c.link.address, "reason", reason)
+	}
+}
+
+// signal wakes the receiver of a channel that has room for one signal.
+func signal(channel chan<- struct{}) {
+	select {
+	case channel <- struct{}{}:
+	default:
+	}
+}
