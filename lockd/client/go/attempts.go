@@ -97,7 +97,12 @@ func (s *searcher) spawn(task func()) {
 // repeat starts an attempt in every period, and sooner if the latest attempt has failed.
 func (s *searcher) repeat(ctx context.Context, to route, delay, period time.Duration) {
 	backoff := searchBackoff()
-	for sleep(ctx, delay) {
+	for isRepeat := false; sleep(ctx, delay); isRepeat = true {
+		// If this process is short of CPU time, further handshakes would make all of them time out.
+		if isRepeat && s.client.computing.Load() > 0 {
+			delay = minSearchDelay
+			continue
+		}
 		failed, next := make(chan struct{}), time.Now().Add(period)
 		s.spawn(func() {
 			if l, err := s.reach(ctx, to); !s.report(ctx, to, l, err) {

@@ -18,6 +18,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"lockd.invalid/lockd/internal/expiry"
@@ -66,6 +67,7 @@ type Client struct {
 	records   chan slog.Record // nil without a logger
 	resolver  resolver
 	searchDue chan struct{} // wakes run when needsSearch may have become true
+	computing atomic.Int32  // greetings that wait for the CPU, not for the network
 
 	// No code of the application runs under mu: no context, connection, error or logger. Such code
 	// may block, or call the client again, and either would stop the renewals.

@@ -2,8 +2,11 @@ package lockd
 
 import (
 	"bytes"
+	"context"
 	"errors"
+	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -92,6 +95,21 @@ func TestPongDoesNotCancelTheSearchWhileARenewalIsOverdue(t *testing.T) {
 	b.passHours(16)
 	if b.hear(wire.Frame{Tag: wire.Pong}); !b.needsSearch() || !b.isConnected() {
 		t.Fatalf("%+v", b.link)
+	}
+}
+
+func TestNoAttemptIsRepeatedWhileAHandshakeWaitsForTheCPU(t *testing.T) {
+	var dials atomic.Int32
+	c := &Client{nodes: []string{"node:1"}, failures: map[string]error{}}
+	c.resolver.custom = func(context.Context, string, string) (net.Conn, error) {
+		dials.Add(1)
+		return nil, net.ErrClosed
+	}
+	c.computing.Store(1)
+	ctx, cancel := context.WithTimeout(t.Context(), attemptInterval)
+	defer cancel()
+	if c.newSearcher(&identity{nodes: c.nodes}, route{}).search(ctx); dials.Load() > 1 {
+		t.Fatal(dials.Load(), "dials")
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 	"io"
 	"net"
 	"slices"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -79,7 +80,8 @@ func (c *Client) greet(
 	if config.NextProtos = []string{"lockd/1"}; to.relay {
 		config.NextProtos = append(config.NextProtos, "lockd-relay/1")
 	}
-	l := &link{route: to, socket: socket, tls: tls.Client(socket, config), done: make(chan struct{})}
+	metered := &meteredConn{socket, &c.computing}
+	l := &link{route: to, socket: socket, tls: tls.Client(metered, config), done: make(chan struct{})}
 	l.reader, l.wake = bufio.NewReader(l.tls), make(chan struct{}, 1)
 	stop := context.AfterFunc(ctx, func() { socket.Close() })
 	if err = c.exchangeGreetings(l, id.cell); !stop() {
@@ -89,12 +91,33 @@ func (c *Client) greet(
 		socket.Close()
 		return nil, c.resolver.failed(d, classifyTLS(err))
 	}
+	metered.computing = new(atomic.Int32) // only greetings count
 	l.patience = min(max(minPatience, 2*time.Since(d.begun)), maxPatience)
 	l.owedFrom, l.pingedAt = session.Never, session.Never
 	return l, nil
 }
 
+// A meteredConn takes its greeting out of Client.computing while it waits for the network.
+type meteredConn struct {
+	net.Conn
+	computing *atomic.Int32
+}
+
+func (m *meteredConn) Read(buffer []byte) (int, error) {
+	m.computing.Add(-1)
+	defer m.computing.Add(1)
+	return m.Conn.Read(buffer)
+}
+
+func (m *meteredConn) Write(data []byte) (int, error) {
+	m.computing.Add(-1)
+	defer m.computing.Add(1)
+	return m.Conn.Write(data)
+}
+
 func (c *Client) exchangeGreetings(l *link, cell wire.Cell) error {
+	c.computing.Add(1)
+	defer c.computing.Add(-1)
 	greeting := wire.AppendFrame(wire.AppendFrame(nil, wire.Hello(cell)), wire.Ping())
 	if _, err := l.tls.Write(greeting); err != nil {
 		return err
