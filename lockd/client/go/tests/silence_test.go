@@ -42,11 +42,12 @@ func TestSilentConnectionResumesWithoutAHandshake(t *testing.T) {
 	client := c.connect(t, lockd.Config{Dial: dial})
 	refuses.Store(true)
 	stall.Lock()
+	resume := sync.OnceFunc(stall.Unlock)
+	defer resume()
 	granted := background(func() error { return failure(client.TryLock(t.Context(), "a")) })
 	eventually(t, "the client searches", hasSearched.Load)
-	state := client.State()
-	stall.Unlock()
-	expect(t, state.Err, lockd.ErrUnavailable)
+	expect(t, client.State().Err, lockd.ErrUnavailable)
+	resume()
 	expect(t, receive(t, granted))
 }
 
