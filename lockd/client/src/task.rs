@@ -346,6 +346,7 @@ impl Task {
                             self.sessions.send(&ClientFrame::Ping);
                             silence.pinged(now);
                         }
+                        silence.fit_into(now, self.sessions.lease_end());
                     }
                     if !stall.is_silent() && silence.is_too_long(now, packets) {
                         self.begin_stall(link, &mut stall);

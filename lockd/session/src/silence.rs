@@ -16,6 +16,7 @@
 
 use std::time::Duration;
 
+use super::detours::patience;
 use super::time::Time;
 
 /// How long to wait for any packet after sending a frame. A node that was slow to accept this
@@ -141,6 +142,14 @@ impl Silence {
         is_silent
     }
 
+    /// Shortens the timeout of a doubted node that was slow to accept the connection, so that the
+    /// search can finish before `lease_end`.
+    pub fn fit_into(&mut self, now: Time, lease_end: Time) {
+        if lease_end != Time::MAX {
+            self.longest = self.longest.min(patience(now, lease_end).max(SILENCE_MIN));
+        }
+    }
+
     /// Records that the client pinged a node that has been silent. If the ping was sent late, the
     /// timeout is postponed by the same amount, because the node may have nothing else to answer
     /// yet.
@@ -247,10 +256,14 @@ mod tests {
     }
 
     #[test]
-    fn slow_welcome_lengthens_the_timeout() {
+    fn slow_welcome_lengthens_the_timeout_as_far_as_the_lease_allows() {
         let mut silence = Silence::of(Duration::from_secs(1));
         silence.sent(at(0), 7);
         assert_eq!([silence.doubt_due(), silence.due()], [at(400), at(2000)]);
+        for (lease_end, due) in [(Time::MAX, 2000), (at(6400), 750), (at(1000), 500)] {
+            silence.fit_into(at(400), lease_end);
+            assert_eq!(silence.due(), at(due));
+        }
     }
 
     #[test]
