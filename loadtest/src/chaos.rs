@@ -14,6 +14,8 @@
 //! - `handovers`: delayed commits and writers without a lock, for runs without guard rules.
 //! - `failover`: runs of another kind, in which a database fails over.
 //! - `availability`: runs of a third kind, which compare the gateway's clients with direct ones.
+//! - `holders`: runs of a fourth kind, in which no fault may cost a holder its lock.
+//! - `name_server`: the DNS server of the last two kinds.
 
 pub mod availability;
 mod backup;
@@ -26,9 +28,11 @@ pub mod failover;
 mod freezer;
 mod handovers;
 pub mod history;
+pub mod holders;
 mod jobs;
 mod joining;
 pub mod judge;
+mod name_server;
 pub mod network;
 pub mod operator;
 pub mod plan;
@@ -45,7 +49,6 @@ use clap::builder::ArgPredicate;
 use lockd_harness::names::Named as _;
 use lockd_harness::terminal::print_line;
 use lockd_harness::upstream::UpstreamChoice;
-use tokio::task::JoinSet;
 
 use crate::oracle::Violation;
 use clients::Worker;
@@ -65,9 +68,6 @@ const FULL_RUNS: u64 = 200;
 
 /// Upper bound of random seeds, which keeps them easy to type.
 const SEEDS: u64 = 1_000_000;
-
-/// Time between the starts of the first parallel runs. Starting is the busiest part of a run.
-const JOBS_APART: Duration = Duration::from_secs(2);
 
 /// Options of `loadtest chaos`.
 #[derive(Clone, Debug, clap::Args)]
@@ -125,6 +125,8 @@ pub struct ChaosArgs {
     pub failover: failover::FailoverArgs,
     #[command(flatten)]
     pub availability: availability::AvailabilityArgs,
+    #[command(flatten)]
+    pub holders: holders::ScenesArgs,
     /// Write the result as JSON to this file (`-`: standard output)
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
@@ -245,7 +247,11 @@ pub async fn run(arguments: &ChaosArgs, way: Way, program: &Path) -> Result<Repo
         report.add(run);
     };
     if arguments.jobs > 1 && plans.len() > 1 {
-        run_in_parallel(arguments, way, program, &plans, add).await?;
+        let runs = plans.iter().map(|it| arguments.single_run(it.seed, way));
+        let running = jobs::run_all(program, arguments.jobs, runs, |(index, run)| {
+            add(run.unwrap_or_else(|why| Run::that_failed(&plans[index], why)));
+        });
+        running.await?;
         return Ok(report);
     }
     for plan in &plans {
@@ -260,36 +266,6 @@ pub async fn run(arguments: &ChaosArgs, way: Way, program: &Path) -> Result<Repo
         add(run.unwrap_or_else(|why| Run::that_failed(plan, why)));
     }
     Ok(report)
-}
-
-/// Executes up to `--jobs` plans at once, and passes each result to `add`.
-async fn run_in_parallel(
-    arguments: &ChaosArgs,
-    way: Way,
-    program: &Path,
-    plans: &[Plan],
-    mut add: impl FnMut(Run),
-) -> Result<(), String> {
-    let mut running = JoinSet::new();
-    for plan in plans {
-        if running.len() == usize::from(arguments.jobs) {
-            if let Some(run) = running.join_next().await {
-                add(run.map_err(reason)?);
-            }
-        } else if !running.is_empty() {
-            tokio::time::sleep(JOBS_APART).await;
-        }
-        let single_run = arguments.single_run(plan.seed, way);
-        let (program, plan) = (program.to_owned(), plan.clone());
-        running.spawn_local(async move {
-            let run = jobs::run_in_child(&program, &single_run).await;
-            run.unwrap_or_else(|why| Run::that_failed(&plan, why))
-        });
-    }
-    while let Some(run) = running.join_next().await {
-        add(run.map_err(reason)?);
-    }
-    Ok(())
 }
 
 async fn run_one(

@@ -41,7 +41,7 @@ pub fn cpu_of(pid: u32) -> Duration {
 
 /// Returns the CPU time of a process without its children. Uses its CPU clock, because `/proc`
 /// rounds down to ticks, which loses most of the time of a server with one process per client.
-fn own_cpu_of(pid: u32) -> Option<Duration> {
+pub(crate) fn own_cpu_of(pid: u32) -> Option<Duration> {
     let pid = nix::unistd::Pid::from_raw(i32::try_from(pid).ok()?);
     let clock = nix::time::clock_getcpuclockid(pid).ok()?;
     nix::time::clock_gettime(clock).ok().map(Duration::from)

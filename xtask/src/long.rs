@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::dist::{self, DistArgs};
+use crate::holders::HoldersArgs;
 use crate::released::clients::ReleasedArgs;
 use crate::servers::{self, Set};
 use crate::step::{self, Variable, Variables, all, run_cargo};
@@ -32,6 +33,7 @@ pub(crate) fn check(shipped: &Suite, variables: &Variables) -> Result<(), Failur
     all([
         times::step("longer floods", || shipped.run(&floods, &[], &longer)),
         times::step("more conversations", || converse(root, variables)),
+        times::step("holders", || HoldersArgs::default().check(variables)),
         times::step("trial of S3", || try_s3(root, variables)),
         times::step("licences", || check_dependencies(root)),
         times::step("Java's oldest libraries", || java::check_oldest(variables)),

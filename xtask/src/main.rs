@@ -7,6 +7,7 @@ mod apt;
 mod boot;
 mod dist;
 mod go;
+mod holders;
 mod ignored;
 mod java;
 mod lint;
@@ -55,6 +56,8 @@ enum Command {
     Test(test::TestArgs),
     /// Runs some tests of one package, without compiling its dependencies again.
     Only(only::OnlyArgs),
+    /// Runs `loadtest chaos --holders` with holders in Rust, Go and Java.
+    Holders(holders::HoldersArgs),
     /// Runs the rest of the check: the commands from `lint` to `site`, three at a time.
     Rest {
         /// Skip the parts whose latest run has passed, even if the sources have changed since.
@@ -97,6 +100,7 @@ fn main() -> ExitCode {
         Command::Part(part) => within(|variables| parts::check(&[part], variables)),
         Command::Released(arguments) => arguments.run(),
         Command::Servers { sets } => sets.into_iter().try_for_each(servers::provide),
+        Command::Holders(arguments) => within(|variables| arguments.check(variables)),
         Command::Macos => macos::check(),
         Command::Tidy => tidy::run(&workspace_root()),
         Command::Dist(arguments) if arguments.test => {

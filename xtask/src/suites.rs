@@ -61,7 +61,7 @@ pub(crate) const SIMULATED: &[&str] = &[
 ];
 
 /// Gives a selection of a few packages the features that their dependencies have in [`SHIPPED`].
-const SHARED_FEATURES: [&str; 2] = [
+pub(crate) const SHARED_FEATURES: [&str; 2] = [
     "--package=lockd-features",
     "--features=lockd-features/programs",
 ];

@@ -41,9 +41,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Worker {
     /// The worker's name in reports.
-    name: String,
+    pub(super) name: String,
     /// Arguments of this executable, which precede the flags that all workers take.
-    arguments: Vec<String>,
+    pub(super) arguments: Vec<String>,
     environment: Vec<(String, String)>,
 }
 
@@ -124,6 +124,11 @@ impl Worker {
             });
         }
         Ok(workers)
+    }
+
+    /// Returns only the workers for the user's commands. Fails like [`Worker::all`].
+    pub(super) fn external(commands: &[String]) -> Result<Vec<Worker>, String> {
+        Ok(Worker::all(commands)?.split_off(OWN.len()))
     }
 }
 
@@ -341,7 +346,7 @@ mod tests {
 
     fn names(commands: &[&str]) -> Result<Vec<String>, String> {
         let commands: Vec<String> = commands.iter().map(|it| (*it).to_owned()).collect();
-        let workers = Worker::all(&commands)?.into_iter().skip(OWN.len());
+        let workers = Worker::external(&commands)?.into_iter();
         Ok(workers.map(|worker| worker.name).collect())
     }
 

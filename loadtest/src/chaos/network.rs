@@ -31,6 +31,7 @@ use tokio::task::{LocalSet, spawn_local};
 use links::{Copies, Host, LinkFault, Links};
 use owners::Owners;
 use relays::Relay;
+pub(super) use tunnels::address;
 
 /// Port at which nodes and gateway listen in namespaces of their own.
 const PORT: u16 = 7000;
@@ -66,7 +67,8 @@ impl Way {
     }
 }
 
-fn leave_the_machine() -> io::Result<()> {
+/// Moves this process, which must have a single thread, into private network and mount namespaces.
+pub(super) fn leave_the_machine() -> io::Result<()> {
     OpenOptions::new()
         .read(true)
         .write(true)

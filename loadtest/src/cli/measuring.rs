@@ -57,6 +57,9 @@ pub(super) enum Role {
     /// Runs holders that reach the cell through a TCP balancer.
     #[command(name = "__balanced", hide = true)]
     Balanced,
+    /// Runs the Rust holders of one machine of `chaos --holders`.
+    #[command(name = "__hold", hide = true)]
+    Hold,
     /// Runs and supervises a database's primary and its replica.
     #[command(name = "__pair", hide = true)]
     Pair { database: Database },
@@ -76,6 +79,7 @@ pub(super) fn play(role: Role) -> Result<ExitCode, String> {
         Role::Waiter(arguments) => in_runtime(takeover::wait(&arguments)),
         Role::Paused => in_runtime(chaos::failover::holder::run()),
         Role::Balanced => in_runtime(chaos::balanced::run()),
+        Role::Hold => in_runtime(chaos::holders::worker::run()),
         Role::Pair { database } => chaos::failover::keeper::keep(database),
     }
     .map(|()| ExitCode::SUCCESS)
@@ -91,6 +95,9 @@ pub(super) fn run(measurement: Measurement) -> Result<ExitCode, String> {
         }
         Measurement::Chaos(arguments) if !arguments.availability.databases.is_empty() => {
             check_availability(&arguments)
+        }
+        Measurement::Chaos(arguments) if arguments.holders.scenes.is_some() => {
+            check_holders(&arguments)
         }
         Measurement::Chaos(arguments) => have_chaos(&arguments),
         Measurement::Trips(arguments) => in_runtime(count_trips(&arguments)),
@@ -254,6 +261,25 @@ fn check_availability(arguments: &ChaosArgs) -> Result<ExitCode, String> {
     }
     in_runtime(async move {
         let work = Box::pin(all.run_until(availability::run(arguments, &program)));
+        conclude(work, arguments.json.as_deref(), |report| {
+            chaos_verdict(report.passed(), report.failed())
+        })
+        .await
+    })
+}
+
+fn check_holders(arguments: &ChaosArgs) -> Result<ExitCode, String> {
+    if arguments.plan {
+        print_line(&chaos::holders::describe(arguments).join("\n"));
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (program, all) = (this_program()?, LocalSet::new());
+    if arguments.job {
+        // Entering namespaces requires a single thread, so do it before the runtime starts.
+        chaos::holders::enter()?;
+    }
+    in_runtime(async move {
+        let work = Box::pin(all.run_until(chaos::holders::run(arguments, &program)));
         conclude(work, arguments.json.as_deref(), |report| {
             chaos_verdict(report.passed(), report.failed())
         })

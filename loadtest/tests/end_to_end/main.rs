@@ -12,6 +12,7 @@ mod console;
 mod demo;
 mod durability;
 mod failover;
+mod holders;
 mod installation;
 mod overhead;
 mod report;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use lockd_client::protocol::{CellId, NodeId};
+use lockd_client::protocol::{CellId, HostPort, NodeId};
 use lockd_client::{Client, ClientConfig, probe};
 use lockd_server::dev::{DevCell, DevError};
 use lockd_server::provision::init::{CellLayout, InitError, InitOptions, any_port, init};
@@ -54,6 +54,8 @@ pub struct CellOptions {
     /// For each node behind a forwarder: its advertised address and its listening address. If
     /// empty, nodes listen on their advertised addresses.
     pub behind: Vec<(SocketAddr, SocketAddr)>,
+    /// The advertised address of each node, if the nodes have host names. Overrides `behind`.
+    pub names: Vec<HostPort>,
     /// The program of each node, if the nodes do not all run the same one.
     pub programs: Vec<PathBuf>,
 }
@@ -134,7 +136,9 @@ impl OwnCell {
     ) -> Result<OwnCell, CellError> {
         let directory = directory.join("cell");
         let mut settings = InitOptions::default();
-        if !options.behind.is_empty() {
+        if !options.names.is_empty() {
+            settings.addresses.clone_from(&options.names);
+        } else if !options.behind.is_empty() {
             let advertised = options.behind.iter().map(|(known, _)| (*known).into());
             settings.addresses = advertised.collect();
         }

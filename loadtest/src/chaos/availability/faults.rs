@@ -12,10 +12,10 @@ use super::clients::Clients;
 use super::dumps::{self, Restore};
 use super::judge::Period;
 use super::plan::{Fault, Kind};
-use super::resolver::Answer;
 use super::stage::{Gateway, Stage};
 use crate::chaos::failover::database::Database;
 use crate::chaos::failover::keeper::Order;
+use crate::chaos::name_server::Answer;
 use crate::chaos::reason;
 use crate::connection::Connection;
 

@@ -8,6 +8,7 @@ use nix::sched::{CloneFlags, unshare};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType};
 
 use super::resolver;
+use crate::chaos::name_server::configure_resolver;
 
 /// Moves this process into private network and mount namespaces. It must have a single thread.
 ///
@@ -37,16 +38,9 @@ fn unshare_and_configure() -> io::Result<()> {
     // Keep the following mounts invisible outside this namespace.
     let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
     mount(nothing, "/", nothing, private, nothing)?;
-    let server = resolver::ADDRESS.ip();
+    let server = resolver::ADDRESS;
     let resolv = format!("nameserver {server}\noptions timeout:3 attempts:1\n");
-    // Leave out sources such as systemd-resolved, which would ask the machine's own name service.
-    let sources = "passwd: files\ngroup: files\nhosts: files dns\n";
-    let directory = tempfile::tempdir()?;
-    for (name, text) in [("resolv.conf", resolv.as_str()), ("nsswitch.conf", sources)] {
-        let (own, system) = (directory.path().join(name), format!("/etc/{name}"));
-        std::fs::write(&own, text)?;
-        mount(Some(&own), &*system, nothing, MsFlags::MS_BIND, nothing)?;
-    }
+    configure_resolver(&resolv)?;
     raise_loopback()
 }
 

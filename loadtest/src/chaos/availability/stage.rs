@@ -18,10 +18,11 @@ use lockd_servers::redis::sentinel::MASTER;
 use tempfile::TempDir;
 
 use super::plan::Topology;
-use super::resolver::{Answer, NAME, Resolver};
+use super::resolver::{NAME, Resolver};
 use crate::chaos::failover::database::Database;
 use crate::chaos::failover::keeper::Keeper;
 use crate::chaos::handovers::FenceArgs;
+use crate::chaos::name_server::Answer;
 use crate::chaos::reason;
 use crate::connection::Connection;
 

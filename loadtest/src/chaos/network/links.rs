@@ -109,6 +109,8 @@ pub enum Effect {
     Loss(u32),
     /// Each packet is delayed by between one and two times this duration.
     Delay(Duration),
+    /// Each packet is delayed by this duration.
+    Latency(Duration),
     /// This share of packets arrives twice.
     Duplication(u32),
     /// This share of packets is delayed by up to this duration, so that later ones overtake them.
@@ -180,7 +182,7 @@ impl Links {
                 Effect::NoUdp => protocol == Protocol::Udp,
                 Effect::Loss(share) | Effect::Duplication(share) => happens(share),
                 Effect::Reordering(share, _) => happens(share),
-                Effect::Delay(_) => true,
+                Effect::Delay(_) | Effect::Latency(_) => true,
                 Effect::Hole(most) => bytes > most,
             };
             if !meets {
@@ -191,6 +193,7 @@ impl Links {
                 Effect::Cut | Effect::NoUdp | Effect::Loss(_) | Effect::Hole(_) => copies = 0,
                 Effect::Duplication(_) => copies *= 2,
                 Effect::Delay(least) => delay += least.mul_f64(1.0 + dice.random::<f64>()),
+                Effect::Latency(fixed) => delay += fixed,
                 Effect::Reordering(_, most) => delay += most.mul_f64(dice.random()),
             }
         }

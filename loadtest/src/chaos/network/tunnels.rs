@@ -23,7 +23,8 @@ const UDP: u8 = 17;
 /// Position of the destination address in an IPv4 header.
 const DESTINATION: std::ops::Range<usize> = 16..20;
 
-pub(super) fn address(host: Host) -> Ipv4Addr {
+/// Returns the address of a host that has a network namespace.
+pub(crate) fn address(host: Host) -> Ipv4Addr {
     let [a, b, c] = NETWORK;
     Ipv4Addr::new(a, b, c, host.index() + 1)
 }

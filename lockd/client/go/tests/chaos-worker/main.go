@@ -47,7 +47,12 @@ func main() {
 	flag.DurationVar(&config.TTL, "ttl", 0, "TTL of the sessions")
 	path := flag.String("history", "", "the file for calls and answers")
 	tasks := flag.Int("tasks", 1, "number of tasks, each with a session")
+	hold := flag.Bool("hold", false, "run the holders of loadtest chaos --holders")
 	flag.Parse()
+	if *hold {
+		serveHolders()
+		return
+	}
 
 	input := bufio.NewScanner(os.Stdin)
 	var target struct{ Store struct{ Address, Key string } }

@@ -54,6 +54,10 @@ public final class Worker {
           error.printStackTrace();
           Runtime.getRuntime().halt(1);
         });
+    if (List.of(arguments).equals(List.of("--hold"))) {
+      Holders.serve();
+      return;
+    }
     Map<String, String> flags = new HashMap<>();
     for (int i = arguments.length % 2; i < arguments.length; i += 2) {
       flags.put(arguments[i], arguments[i + 1]);
