@@ -61,7 +61,7 @@ fn a_lost_lock_and_a_failed_acquisition_name_their_holder() {
     assert_eq!(output.status.code(), Some(1), "{}", printed(&output));
     let stories = run["scenes"][0]["violations"].to_string();
     for story in ["2 lost its lock", "1 could not acquire a lock"] {
-        let story = format!("with no fault, the holder machine-3/sh/{story}");
+        let story = format!("with no fault, the holder machine-1/sh/{story}");
         assert!(stories.contains(&story), "{run}");
     }
     std::fs::remove_dir_all(run["kept"].as_str().unwrap()).unwrap();

@@ -1,5 +1,5 @@
-//! The holders' processes, and the verdict on their answers. Each machine runs every worker for the
-//! whole run, and `lockd lock` for each scene.
+//! The holders' processes, and the verdict on their answers. The workers last for the whole run,
+//! and `lockd lock` for one scene.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,6 +17,10 @@ use crate::chaos::reason;
 use crate::chaos::worker::EXTERNAL_COMMAND;
 
 const RUST: &str = "rust";
+
+/// The only machine that runs the user's workers, since a JVM costs much CPU time. It loses its
+/// route to the leader, which is the only route fault that affects a client on TCP.
+const EXTERNAL_MACHINE: u8 = 1;
 
 /// The usual number of holders in a worker. Only the first acquires further locks, since a request
 /// makes a client notice a fault sooner.
@@ -59,7 +63,7 @@ impl Machines {
             let start =
                 |name, words: &[&str]| Program::start(machine, name, words, network, directory);
             workers.push(start(RUST, &[COMMAND])?);
-            for worker in external {
+            for worker in external.iter().filter(|_| machine == EXTERNAL_MACHINE) {
                 let words = worker.arguments.iter().map(String::as_str);
                 workers.push(start(
                     &worker.name,
