@@ -33,6 +33,10 @@ const TTL: Duration = lockd::limits::LOCK_TTL;
 /// How often a scene is tried if its faults miss, as when a busy machine causes an election.
 const TRIES: usize = 3;
 
+/// The nice value of a run's processes. They mostly sleep, but must reconnect within seconds even
+/// beside compilers and other tests.
+const NICENESS: i32 = -15;
+
 /// Options of `loadtest chaos --holders`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ScenesArgs {
@@ -76,6 +80,8 @@ pub fn describe(arguments: &ChaosArgs) -> Vec<String> {
 /// # Errors
 /// If the system allows no namespaces or no tunnels.
 pub fn enter() -> Result<(), String> {
+    // Without the right to raise its priority, the run still works on a quiet machine.
+    let _ = rustix::process::setpriority_process(None, NICENESS);
     let resolv = format!("nameserver {}\n", network::address(Host::Stage));
     network::leave_the_machine()
         .and_then(|()| name_server::configure_resolver(&resolv))

@@ -32,7 +32,8 @@ const FAULTS_LAST: Duration = TTL.saturating_add(Duration::from_secs(1));
 const CROWD: usize = 16;
 
 /// A starved node gets this multiple of the CPU time that it used before the fault.
-const RATION_FACTOR: f64 = 2.0;
+/// With 2, clients that keep reconnecting often pass.
+const RATION_FACTOR: f64 = 1.5;
 
 /// The network and the processes that all scenes of a run share.
 pub(super) struct Stage {
@@ -78,8 +79,7 @@ impl Stage {
         let used = cell.cpu_time();
         sleep(WARM_UP).await;
         let used = cell.cpu_time().saturating_sub(used);
-        let ration = used.mul_f64(tune("XR", RATION_FACTOR) * STALL.div_duration_f64(WARM_UP));
-        outcome.effects.push(format!("ration {ration:?}")); //TUNE
+        let ration = used.mul_f64(RATION_FACTOR * STALL.div_duration_f64(WARM_UP));
         sleep(scene.offset).await;
 
         let (before, pids) = (cell.leader(None).await?, cell.own.pids());
@@ -119,7 +119,7 @@ impl Stage {
         std::fs::create_dir(&directory).map_err(reason)?;
         // Followers would replace a starved leader, and so end the fault.
         let (nodes, holders) = match scene.kind {
-            Kind::Starved => (1, tune("XC", CROWD)),
+            Kind::Starved => (1, CROWD),
             _ => (3, HOLDERS),
         };
         let cell = NamedCell::start(nodes, &self.network, &self.zone, &directory)?;
@@ -245,11 +245,4 @@ async fn verify_leader(
         .violations
         .extend(cell.own.check().err().map(reason));
     Ok(())
-}
-
-fn tune<T: std::str::FromStr>(n: &str, d: T) -> T {
-    std::env::var(n)
-        .ok()
-        .and_then(|it| it.parse().ok())
-        .unwrap_or(d)
 }
