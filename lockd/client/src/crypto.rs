@@ -7,24 +7,20 @@ use std::sync::Arc;
 
 use quinn::EndpointConfig;
 use quinn::crypto::rustls::QuicClientConfig;
-use rustls::crypto::CryptoProvider;
-// `ring` is a default feature, so a program that has both has asked for aws-lc-rs.
 use rustls::CipherSuite;
-#[cfg(feature = "aws-lc-rs")]
-use rustls::crypto::aws_lc_rs as library;
-#[cfg(not(feature = "aws-lc-rs"))]
-use rustls::crypto::ring as library;
+use rustls::crypto::CryptoProvider;
 
 pub(crate) fn provider() -> io::Result<CryptoProvider> {
-    #[allow(deprecated, reason = "a post-quantum key exchange is added below")]
-    let mut provider = library::default_provider();
+    // `ring` is a default feature, so a program that has both has asked for aws-lc-rs.
+    #[cfg(feature = "aws-lc-rs")]
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    #[cfg(not(feature = "aws-lc-rs"))]
+    let mut provider = lockd_runtime::crypto::provider();
     // Prefer the cipher suite with SHA-256, for which CPUs have instructions; SHA-384 would be a
     // tenth of a handshake's work.
     let preferred = CipherSuite::TLS13_AES_128_GCM_SHA256;
     let suites = &mut provider.cipher_suites;
     suites.sort_by_key(|suite| suite.suite() != preferred);
-    #[cfg(not(feature = "aws-lc-rs"))]
-    let provider = lockd_runtime::key_exchange::with_fast_groups(provider);
     Ok(provider)
 }
 

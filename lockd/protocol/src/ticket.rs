@@ -17,6 +17,7 @@
 //! token is still current.
 
 use std::fmt;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -156,7 +157,11 @@ pub struct Signer {
     cell: CellId,
     key_id: KeyId,
     key: Ed25519KeyPair,
+    /// Signs instead of `key`, with the same result.
+    implementation: Option<Box<SignFn>>,
 }
+
+type SignFn = dyn Fn(&[u8]) -> [u8; SIGNATURE_BYTES] + Send + Sync + UnwindSafe + RefUnwindSafe;
 
 impl fmt::Debug for Signer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -178,7 +183,28 @@ impl Signer {
         }
         let key = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| KeyError::Invalid)?;
         let key_id = KeyId::of(key.public_key().as_ref());
-        Ok(Signer { cell, key_id, key })
+        Ok(Signer {
+            cell,
+            key_id,
+            key,
+            implementation: None,
+        })
+    }
+
+    /// Signs with another Ed25519 implementation that has the same key. Nodes supply a faster one,
+    /// which programs that only verify tickets then need not compile.
+    ///
+    /// # Errors
+    /// [`KeyError::Invalid`] if its signature of a test message differs from this signer's.
+    pub fn with_implementation(
+        mut self,
+        sign: impl Fn(&[u8]) -> [u8; 64] + Send + Sync + UnwindSafe + RefUnwindSafe + 'static,
+    ) -> Result<Signer, KeyError> {
+        if sign(SIGNING_CONTEXT) != self.key.sign(SIGNING_CONTEXT).as_ref() {
+            return Err(KeyError::Invalid);
+        }
+        self.implementation = Some(Box::new(sign));
+        Ok(self)
     }
 
     /// Returns the 32-byte public key that verifies this signer's tickets.
@@ -215,8 +241,10 @@ impl Signer {
         }
         signed.extend_from_slice(&(name.len() as u16).to_be_bytes());
         signed.extend_from_slice(name);
-        let signature = self.key.sign(&signed);
-        signed.extend_from_slice(signature.as_ref());
+        match &self.implementation {
+            Some(sign) => signed.extend_from_slice(&sign(&signed)),
+            None => signed.extend_from_slice(self.key.sign(&signed).as_ref()),
+        }
         let mut text = String::with_capacity(PREFIX.len() + signed.len().div_ceil(3) * 4);
         text.push_str(PREFIX);
         URL_SAFE_NO_PAD.encode_string(&signed[SIGNING_CONTEXT.len()..], &mut text);
@@ -455,26 +483,11 @@ mod tests {
         assert!(verifier().verify(text.as_str()).is_ok());
     }
 
-    /// Golden tickets, each with its lock, token and session. They are signed with a seed of 32
-    /// bytes of value 7, for the cell "0123456789abcdef".
-    const GOLDEN: &[(&str, u64, u64, &str)] = &[
-        (
-            "a",
-            1,
-            1,
-            "lk1.Af6BLBIwMTIzNDU2Nzg5YWJjZGVmAAAAAAAAAAEAAAAAAAAAAQAAAWGMOQQ7Ld-ionJMuGJ-uk2Odyx2cfh86ev4U2hj5a7DvBwrALfm6fst1sfS19bLZe2q_D9hEDPYC3RbcrKVFsMC",
-        ),
-        (
-            "orders/42",
-            4711,
-            12,
-            "lk1.Af6BLBIwMTIzNDU2Nzg5YWJjZGVmAAAAAAAAEmcAAAAAAAAADAAACW9yZGVycy80MlIrpHSpsWeIqngOojEDx3ClzkTnLvuNNkxc6VxvGrirzbLcPp6pjlx4VmwHk2LK_btTNsQUGOPtLJQnEFfSvws",
-        ),
-        (
-            "été/→",
-            9223372036854775807,
-            18446744073709551615,
-            "lk1.Af6BLBIwMTIzNDU2Nzg5YWJjZGVmf____________________wAACcOpdMOpL-KGkvz30BajH6U-oC3pnQKxy5AkhK4X5BzPi8KawRYIaiI93dlu9B5c8j7CjpFgalRoapEPV8V6yCgv5mbPhYLL7wM",
-        ),
-    ];
+    #[test]
+    fn another_implementation_must_sign_like_ring() {
+        let refused = signer().with_implementation(|_| [0; SIGNATURE_BYTES]);
+        assert!(matches!(refused, Err(KeyError::Invalid)));
+    }
+
+    include!("ticket/golden.rs");
 }

@@ -4,11 +4,11 @@
 //! feature `service` adds the parts of a long-running program: listening, logging, monitoring,
 //! reloading and manual pages.
 
+#[cfg(feature = "crypto")]
+pub mod crypto;
 pub mod dates;
 pub mod durations;
 pub mod files;
-#[cfg(feature = "key-exchange")]
-pub mod key_exchange;
 #[cfg(feature = "service")]
 pub mod limits;
 #[cfg(feature = "service")]

@@ -1,13 +1,13 @@
-//! The cryptography library of our programs.
+//! The cryptography of our programs.
 
-use rustls::crypto::CryptoProvider;
+use rcgen::{KeyPair, PKCS_ECDSA_P384_SHA384};
 
-/// Returns the algorithms of ring.
-#[must_use]
-#[allow(
-    deprecated,
-    reason = "ring lacks post-quantum algorithms, but aws-lc takes minutes to build"
-)]
-pub fn provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+pub use lockd_runtime::crypto::ring_provider as provider;
+
+/// Generates the key of an authority, a node or a client.
+pub(crate) fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

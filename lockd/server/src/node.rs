@@ -497,7 +497,8 @@ fn load_signer(config: &NodeConfig) -> Result<Signer, ServeError> {
         reason,
     };
     let seed = ticket_seed(config).map_err(wrong)?;
-    Signer::from_seed(config.cell(), &seed).map_err(|error| wrong(error.to_string()))
+    let signer = lockd_runtime::crypto::ticket_signer(config.cell(), &seed);
+    signer.map_err(|error| wrong(error.to_string()))
 }
 
 /// The length of the seed of the ticket-signing key, in bytes.

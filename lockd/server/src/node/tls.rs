@@ -9,11 +9,11 @@ use lockd_protocol::limits::{
     CLIENT_ALPN, PEER_ALPN, PEER_ALPN_WITH_ADDRESSES, PEER_ALPN_WITH_RUNS, SESSION_TICKETS,
 };
 use lockd_protocol::roles::Role;
-use lockd_runtime::key_exchange::with_fast_groups;
-use lockd_runtime::{dates, files};
+use lockd_runtime::{crypto, dates, files};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{Resumption, VerifierBuilderError, WebPkiServerVerifier};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
 };
@@ -107,7 +107,15 @@ impl Trust {
 
     /// Builds the TLS configuration for incoming connections.
     fn server(&self, config: &NodeConfig) -> Result<ServerConfig, TlsError> {
-        let provider = Arc::new(with_fast_groups(crate::crypto::provider()));
+        self.server_with(config, crypto::provider())
+    }
+
+    fn server_with(
+        &self,
+        config: &NodeConfig,
+        provider: CryptoProvider,
+    ) -> Result<ServerConfig, TlsError> {
+        let provider = Arc::new(provider);
         let roots = self.roots.clone();
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .with_crls(self.lists.clone())
@@ -151,7 +159,7 @@ impl Trust {
 
     /// Builds the TLS configuration for connections to other nodes.
     fn peer(&self, config: &NodeConfig) -> Result<ClientConfig, TlsError> {
-        let provider = Arc::new(crate::crypto::provider());
+        let provider = Arc::new(crypto::ring_provider());
         let roots = self.roots.clone();
         let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
             .with_crls(self.lists.clone())
@@ -176,7 +184,7 @@ pub fn verify_own(config: &NodeConfig) -> Result<(), TlsError> {
     let Some((own, chain)) = trust.chain.split_first() else {
         return Ok(());
     };
-    let provider = Arc::new(crate::crypto::provider());
+    let provider = Arc::new(crypto::ring_provider());
     let no_verifier = |error: VerifierBuilderError| TlsError::Unusable(error.to_string());
     let of_servers =
         WebPkiServerVerifier::builder_with_provider(trust.roots.clone(), provider.clone());
@@ -221,7 +229,7 @@ pub fn verify_client<'a>(
         .ok_or(rustls::Error::NoCertificatesPresented)?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities);
-    let provider = Arc::new(crate::crypto::provider());
+    let provider = Arc::new(crypto::ring_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
     let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
     verifier.verify_client_cert(own, intermediates, at)?;
@@ -302,14 +310,17 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 
 #[cfg(test)]
 mod tests {
-    use rustls::HandshakeKind;
+    use lockd_client::{Client, Transport};
     use rustls::client::TicketRequest;
-    use rustls::crypto::CryptoProvider;
     use rustls::quic::{ClientConnection, Connection, KeyChange, ServerConnection, Space, Version};
+    use rustls::{HandshakeKind, NamedGroup};
+    use tokio::net::TcpListener;
+    use tokio_rustls::TlsAcceptor;
 
     use lockd_protocol::roles::NODE_SERVER_NAME;
 
     use super::*;
+    use crate::crypto::tests::has_fast_cpu;
     use crate::provision::identities::revoke;
     use crate::provision::init::{InitOptions, init};
 
@@ -354,8 +365,8 @@ mod tests {
         let cell = init(directory.path(), &InitOptions::default()).unwrap();
         let config = NodeConfig::load(&cell.nodes[0]).unwrap();
         let node = Arc::new(Trust::load(&config).unwrap().server(&config).unwrap());
-        let ring = crate::crypto::provider();
-        let fast = with_fast_groups(ring.clone()).kx_groups;
+        let ring = crypto::ring_provider();
+        let fast = crypto::provider().kx_groups;
         let alone = fast.iter().chain(&ring.kx_groups).map(|it| vec![*it]);
         for kx_groups in alone.chain([fast.clone()]) {
             let provider = CryptoProvider {
@@ -368,8 +379,41 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn a_real_client_gets_the_fast_key_exchange_or_the_fallback() {
+        let directory = tempfile::tempdir().unwrap();
+        let cell = init(directory.path(), &InitOptions::default()).unwrap();
+        let config = NodeConfig::load(&cell.nodes[0]).unwrap();
+        let group = negotiate(&cell.clients[0], NodeTls::load(&config).unwrap().tcp).await;
+        assert_eq!(group == NamedGroup::X25519MLKEM768, has_fast_cpu());
+
+        let trust = Trust::load(&config).unwrap();
+        let old_cpu = trust.server_with(&config, crypto::ring_provider()).unwrap();
+        let group = negotiate(&cell.clients[0], Arc::new(old_cpu)).await;
+        assert_eq!(group, NamedGroup::secp384r1);
+    }
+
+    /// Completes a handshake with the client library, and returns its key exchange. This uses TCP,
+    /// because quinn does not report the group.
+    async fn negotiate(client: &Path, node: Arc<ServerConfig>) -> NamedGroup {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut config = lockd_client::ClientConfig::load(client).unwrap();
+        config.nodes = vec![listener.local_addr().unwrap().to_string()];
+        let client = Client::builder().config(config).transport(Transport::Tcp);
+        let accepting = async {
+            let (stream, _) = listener.accept().await.unwrap();
+            TlsAcceptor::from(node).accept(stream).await.unwrap()
+        };
+        let stream = tokio::select! {
+            stream = accepting => stream,
+            ended = Box::pin(client.connect()) => panic!("{ended:?}"),
+        };
+        let (_, tls) = stream.get_ref();
+        tls.negotiated_key_exchange_group().unwrap().name()
+    }
+
     fn client(config: &Path) -> Arc<ClientConfig> {
-        client_with(config, crate::crypto::provider())
+        client_with(config, crypto::ring_provider())
     }
 
     fn client_with(config: &Path, provider: CryptoProvider) -> Arc<ClientConfig> {

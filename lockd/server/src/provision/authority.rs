@@ -26,7 +26,7 @@ pub(crate) struct Authority {
 
 impl Authority {
     pub(crate) fn new(cell: CellId) -> Result<Authority, rcgen::Error> {
-        let (params, key) = (params(cell)?, KeyPair::generate()?);
+        let (params, key) = (params(cell)?, crate::crypto::generate_key()?);
         let pem = params.self_signed(&key)?.pem();
         Ok(Authority {
             cell,

@@ -90,7 +90,10 @@ pub fn inspector(dir: &Path) -> Result<ClientConfig, InitError> {
         take: only.clone(),
         read: only,
     };
-    let (role, key) = (Role::Client(INSPECTOR.to_owned()), KeyPair::generate()?);
+    let (role, key) = (
+        Role::Client(INSPECTOR.to_owned()),
+        crate::crypto::generate_key()?,
+    );
     let generation = current_generation(&revoked, INSPECTOR);
     let until = Some(SystemTime::now() + INSPECTOR_LIFETIME);
     let certificate = authority.certify_generation(&role, &rights, generation, &key, until)?;

@@ -186,7 +186,7 @@ pub(crate) fn make_identity_in(
             name,
         ),
     };
-    let key = KeyPair::generate()?;
+    let key = crate::crypto::generate_key()?;
     let certificate = authority.certify_generation(role, rights, generation, &key, None)?;
     record(dir, &certificate)?;
     make_home(home, authority.certificate(), &key)?;

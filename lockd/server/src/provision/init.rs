@@ -19,7 +19,6 @@ use lockd_protocol::roles::Role;
 use lockd_protocol::ticket::Signer;
 use lockd_protocol::{CellId, HostPort, Millis, NodeId, Token};
 use paxos::{Epoch, Membership, MembershipError, Quorums};
-use rcgen::KeyPair;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Serialize;
 
@@ -332,7 +331,7 @@ impl NewNode<'_> {
                 })
             }
             Issuer::Own { trusted, revoked } => {
-                make_home(&home, trusted, &KeyPair::generate()?)?;
+                make_home(&home, trusted, &crate::crypto::generate_key()?)?;
                 request_certificate(&path, &role)?;
                 revoked.clone()
             }

@@ -21,7 +21,6 @@ use lockd_protocol::roles::Role;
 use lockd_protocol::{CellId, HostPort, Millis, NodeId};
 use lockd_runtime::files;
 use paxos::Epoch;
-use rcgen::KeyPair;
 
 use crate::node::config::{MemberConfig, NodeConfig};
 use crate::provision::backup::{Backup, BackupError, Loss, cell_copy_in};
@@ -230,7 +229,7 @@ impl Restore {
         }
         let (role, key) = (
             Role::Client("lockd-restore".to_owned()),
-            KeyPair::generate()?,
+            crate::crypto::generate_key()?,
         );
         let authority = &self.credentials.authority;
         let certificate = authority.certify(&role, &Rights::default(), &key, None)?;
