@@ -50,13 +50,18 @@ pub struct CompareArgs {
     /// `lockd-defaults` also has a thread for each connection, like a program that sets no option.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub peers: Vec<Chosen>,
-    /// Numbers of clients, each with a session of its own, each doing one thing at a time.
+    /// Numbers of clients, each doing one thing at a time.
     #[arg(long, value_delimiter = ',', default_value = "1,16",
           value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX))]
     pub clients: Vec<u64>,
     /// Connections that the clients share, where they can [default: one for each client].
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX))]
     pub connections: Option<u64>,
+    /// Let all clients share one connection and one session, as the tasks of a service do.
+    ///
+    /// Only for `--workloads uncontended`, with lockd, etcd and ZooKeeper.
+    #[arg(long, conflicts_with_all = ["connections", "accident", "failover", "takeover"])]
+    pub shared_session: bool,
     /// The workloads, which determine the locks that clients request.
     #[arg(
         long,
@@ -187,6 +192,12 @@ pub enum CompareError {
          omit them from --peers"
     )]
     VariantWithFaults,
+    /// A shared session was chosen for a workload or a peer that cannot have one.
+    #[error(
+        "--shared-session needs --workloads uncontended, and --peers with only lockd, etcd and \
+         ZooKeeper"
+    )]
+    SharedSession,
     /// The database for the `--accident` comparison did not start.
     #[error("cannot start PostgreSQL for the rows that holders write: {0}")]
     NoDatabase(String),
@@ -210,6 +221,12 @@ impl CompareArgs {
         let injects_faults = self.accident || self.failover || self.takeover;
         if injects_faults && self.peers().into_iter().any(Peer::is_variant_of_lockd) {
             return Err(CompareError::VariantWithFaults);
+        }
+        // etcd's recipe does not exclude two tasks of one session from the same lock.
+        let can_share = self.workloads == [Workload::Uncontended]
+            && self.peers().into_iter().all(Peer::shares_sessions);
+        if self.shared_session && !can_share {
+            return Err(CompareError::SharedSession);
         }
         Ok(())
     }
@@ -246,6 +263,9 @@ impl CompareArgs {
 
     /// Returns the number of connections for the clients of one row of the result table.
     fn connections(&self, row: &Row) -> u64 {
+        if self.shared_session {
+            return 1;
+        }
         let shared = self.connections.filter(|_| row.peer.shares_connections());
         shared.unwrap_or(row.clients).min(row.clients)
     }
@@ -266,6 +286,7 @@ impl CompareArgs {
                 seed,
             },
             connections: usize::try_from(self.connections(row)).unwrap_or(usize::MAX),
+            shared_session: self.shared_session,
             tickets: row.workload == Workload::FencedWrites || row.peer.is_variant_of_lockd(),
             transport: lockd_client::Transport::Quic,
             ttl: self.ttl,
@@ -481,6 +502,24 @@ mod tests {
             assert_eq!(shared.connections(&row(peer, clients)), connections);
         }
         assert_eq!(arguments(&[]).connections(&row(Peer::Lockd, 16)), 16);
+    }
+
+    #[test]
+    fn a_shared_session_needs_separate_locks_and_peers_with_sessions() {
+        for (workloads, peers, is_valid) in [
+            ("uncontended", "lockd-defaults,etcd,zookeeper-curator", true),
+            ("uncontended,contended", "etcd", false),
+            ("uncontended", "etcd,redis", false),
+        ] {
+            let words = [
+                "--shared-session",
+                "--workloads",
+                workloads,
+                "--peers",
+                peers,
+            ];
+            assert_eq!(arguments(&words).check().is_ok(), is_valid, "{words:?}");
+        }
     }
 
     #[test]

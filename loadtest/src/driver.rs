@@ -1,7 +1,7 @@
 //! The interface between workloads and lock services, so that any workload can run on any service.
 //!
-//! A driver is one client with a session of its own. It is called by one task at a time, and
-//! dispatched statically: the harness must cost less than what it measures.
+//! A driver is one client, usually with a session of its own. It is called by one task at a time,
+//! and dispatched statically: the harness must cost less than what it measures.
 
 mod any;
 pub mod etcd;

@@ -148,6 +148,16 @@ impl Peer {
         self.has_tokens()
     }
 
+    /// Returns whether concurrent tasks can take locks in one session.
+    #[must_use]
+    pub fn shares_sessions(self) -> bool {
+        self.service() == Service::Cell
+            || matches!(
+                self,
+                Peer::Etcd | Peer::ZookeeperHerd | Peer::ZookeeperCurator
+            )
+    }
+
     /// Returns whether several clients can share a connection. In the other lock implementations,
     /// the connection is the session or holds the lock.
     #[must_use]

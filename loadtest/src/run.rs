@@ -252,6 +252,7 @@ impl RunArgs {
                 seed: self.chance.seed(),
             },
             connections: usize::try_from(self.connections()).unwrap_or(usize::MAX),
+            shared_session: false,
             tickets: self.tickets || workload == Workload::FencedWrites,
             transport: self.transport,
             ttl: self.ttl,

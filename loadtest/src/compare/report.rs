@@ -50,7 +50,7 @@ pub struct Row {
     /// The product and version of the lock service, if it reports one.
     pub peer_version: Option<String>,
     pub workload: Workload,
-    /// The number of clients, each with a connection of its own.
+    /// The number of clients.
     pub clients: u64,
     /// Where a grant is stored by the time its holder receives it.
     pub grant_is_in: &'static str,
@@ -290,7 +290,11 @@ fn write_table(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
         writeln!(f, "writes to {}, {scope} scope, {clients}", route.upstream)?;
         return writeln!(f, "{}", writes::table(rows));
     }
-    writeln!(f, "{}, {clients}", first.workload.name())?;
+    let session = match rows.iter().flat_map(|row| &row.rounds).next() {
+        Some(round) if round.shared_session => " in one session",
+        _ => "",
+    };
+    writeln!(f, "{}, {clients}{session}", first.workload.name())?;
     let metrics = rows.iter().map(|row| row.median().map(Report::metrics));
     let metrics: Vec<Vec<NamedValue>> = metrics.map(Option::unwrap_or_default).collect();
     if metrics.iter().any(|metrics| !metrics.is_empty()) {

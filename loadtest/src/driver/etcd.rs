@@ -44,11 +44,12 @@ const RENEWALS_PER_TTL: u32 = 3;
 /// How long a renewal may stay unanswered before another member is asked.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// An etcd lock client with a session of its own.
+/// An etcd lock client. Clones share the session, and the last one closes it.
+#[derive(Clone)]
 pub struct EtcdDriver {
     link: Link,
     ttl: Duration,
-    session: Session,
+    session: Arc<Session>,
 }
 
 /// An etcd lock that is held.
@@ -107,7 +108,7 @@ impl EtcdDriver {
             check(urls, client).await?;
             let session = Session::open(&link, ttl).await;
             drivers.push(EtcdDriver {
-                session: session.map_err(|status| describe(&status))?,
+                session: Arc::new(session.map_err(|status| describe(&status))?),
                 link,
                 ttl,
             });
@@ -239,7 +240,7 @@ impl Driver for EtcdDriver {
                 Err(Failure::LeftBehind) => {}
                 Err(Failure::SessionEnded) => {
                     let session = Session::open(&self.link, self.ttl).await;
-                    self.session = session.map_err(|status| describe(&status))?;
+                    self.session = Arc::new(session.map_err(|status| describe(&status))?);
                 }
             }
         }
@@ -288,7 +289,10 @@ impl Driver for EtcdDriver {
     }
 
     async fn close(self) {
-        let id = self.session.lease.id;
+        let Some(session) = Arc::into_inner(self.session) else {
+            return;
+        };
+        let id = session.lease.id;
         // Ignore errors: a lease that is not revoked expires with its TTL.
         let _: Result<Nothing, Status> = self.link.ask(LEASE_REVOKE, LeaseRequest { id }).await;
     }

@@ -1,6 +1,7 @@
 //! The driver for lockd, using its SDK. Each client has a session; sessions may share a connection.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lockd_client::{
@@ -18,9 +19,10 @@ const OPENING_MAX: usize = 64;
 /// would hide how long one takes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A client of lockd.
+/// A client of lockd. Clones share the session, and the last one closes it.
+#[derive(Clone)]
 pub struct LockdDriver {
-    client: Client,
+    client: Arc<Client>,
     tickets: bool,
     ttl: Duration,
 }
@@ -69,7 +71,7 @@ impl LockdDriver {
             clients.push(opened.map_err(broken)??);
         }
         let driver = |client| LockdDriver {
-            client,
+            client: Arc::new(client),
             tickets: options.tickets,
             ttl: options.ttl,
         };
@@ -83,7 +85,7 @@ impl LockdDriver {
         // If opening a new session fails, the lost session stays in place, so the next acquisition
         // tries to replace it again.
         if let Ok(client) = self.client.session().ttl(self.ttl).open().await {
-            self.client = client;
+            self.client = Arc::new(client);
         }
     }
 }
@@ -164,7 +166,9 @@ impl Driver for LockdDriver {
 
     async fn close(self) {
         // If closing fails, the cell still frees the session's locks when it expires.
-        let _ = self.client.close().await;
+        if let Some(client) = Arc::into_inner(self.client) {
+            client.close().await;
+        }
     }
 }
 

@@ -59,7 +59,8 @@ pub enum Scheme {
     Curator,
 }
 
-/// A ZooKeeper lock client with a session of its own.
+/// A ZooKeeper lock client. Clones share the session.
+#[derive(Clone)]
 pub struct ZookeeperDriver {
     client: Client,
     cluster: String,

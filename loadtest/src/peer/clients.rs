@@ -36,6 +36,22 @@ pub struct Clients<'a> {
 }
 
 impl Clients<'_> {
+    /// Connects all clients as tasks that share one connection and one session.
+    ///
+    /// # Errors
+    /// [`DriverError`], also if the lock service [has no sessions](Peer::shares_sessions).
+    pub async fn connect_with_one_session(self) -> Result<Vec<AnyDriver>, DriverError> {
+        let first = Clients { count: 1, ..self };
+        match first.connect().await?.pop() {
+            Some(AnyDriver::Lockd(driver)) => any(Ok(vec![driver; self.count])),
+            Some(AnyDriver::Etcd(driver)) => any(Ok(vec![driver; self.count])),
+            Some(AnyDriver::Zookeeper(driver)) => any(Ok(vec![driver; self.count])),
+            _ => Err(DriverError::new(
+                "this service's clients cannot share a session",
+            )),
+        }
+    }
+
     /// Connects all clients.
     ///
     /// # Errors

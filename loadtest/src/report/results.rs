@@ -45,6 +45,7 @@ pub struct Settings {
     rate: Option<f64>,
     shape: Shape,
     connections: u64,
+    shared_session: bool,
     tickets: bool,
     /// The transport that the load test's clients used. `None` means QUIC, which older reports do
     /// not name.
@@ -61,6 +62,7 @@ impl From<&Report> for Settings {
             rate: report.open_loop.as_ref().map(|open| open.rate_per_s),
             shape: report.shape,
             connections: report.connections,
+            shared_session: report.shared_session,
             tickets: report.tickets,
             transport: report.transport.clone().filter(|name| name != "quic"),
             ttl_ms: report.ttl_ms,
@@ -333,6 +335,9 @@ impl Settings {
         if self.connections != clients {
             write!(f, ", {}", several(self.connections, "connection"))?;
         }
+        if self.shared_session {
+            write!(f, ", 1 session")?;
+        }
         if let Some(route) = &self.route {
             write!(f, ", {route}")?;
         }
@@ -433,6 +438,7 @@ pub(crate) mod tests {
             hold_ms: 1.0,
             tickets: true,
             connections: 1,
+            shared_session: false,
             ..report()
         };
         let held = Results::from(held).measured.remove(0).key;

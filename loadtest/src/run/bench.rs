@@ -161,7 +161,10 @@ impl Bench {
             tickets: setup.tickets,
             transport: setup.transport,
         };
-        let clients = clients.connect().await;
+        let clients = match setup.shared_session {
+            true => clients.connect_with_one_session().await,
+            false => clients.connect().await,
+        };
         let clients = clients.map_err(|trouble| trouble.to_string())?;
         if let (Some(config), None) = (&client_config, &self.cell) {
             self.cell = Some(Box::pin(Cell::identify(config, setup.transport)).await?);

@@ -63,10 +63,13 @@ pub struct Report {
     /// How busy the load generator itself was.
     #[serde(default)]
     pub generator: Generator,
-    /// The number of client sessions, each of which ran one acquire-release cycle after another.
+    /// The number of clients, each of which ran one acquire-release cycle after another.
     pub clients: u64,
     /// The number of connections that the sessions shared.
     pub connections: u64,
+    /// Whether all clients were tasks in one session.
+    #[serde(default)]
+    pub shared_session: bool,
     /// Whether each grant came with its signed ticket.
     pub tickets: bool,
     /// The transport (QUIC or TCP) that lockd's clients used; `None` for other lock services and in

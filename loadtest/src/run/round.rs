@@ -40,6 +40,8 @@ pub struct Setup {
     pub plan: Plan,
     /// The number of connections that the sessions share.
     pub connections: usize,
+    /// Whether all clients are tasks in one session.
+    pub shared_session: bool,
     /// Whether grants come with their tickets.
     pub tickets: bool,
     /// The transport (QUIC or TCP) over which the load test's lockd clients connect.
@@ -309,6 +311,7 @@ fn report(setup: &Setup, shared: &Shared, outcome: &Outcome) -> Report {
         generator: Generator::new(spent.client_cpu.as_secs_f64() / seconds, lag),
         clients: plan.clients as u64,
         connections: setup.connections as u64,
+        shared_session: setup.shared_session,
         tickets: setup.tickets,
         transport: (setup.peer.service() == Service::Cell).then(|| setup.transport.to_string()),
         ttl_ms: milliseconds(setup.ttl),

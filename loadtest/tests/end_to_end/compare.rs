@@ -105,6 +105,25 @@ fn assert_report_repeats_version_and_warning(result: &[u8]) {
 }
 
 #[test]
+fn a_shared_session_lasts_until_its_last_task_ends() {
+    let output = measure(&short(&[
+        "--shared-session",
+        "--peers=etcd",
+        "--clients=8",
+        "--workloads=uncontended",
+        "--json=-",
+    ]));
+    assert!(output.status.success(), "{}", printed(&output));
+    for row in json(&output)["rows"].as_array().unwrap() {
+        let round = &row["rounds"][0];
+        assert_eq!(round["shared_session"], true, "{row}");
+        assert_eq!(round["connections"], 1, "{row}");
+        assert_eq!(round["errors"], serde_json::json!({}), "{row}");
+        assert_eq!(round["unfinished_clients"], 0, "{row}");
+    }
+}
+
+#[test]
 fn variants_of_lockd_request_tickets() {
     let peers = "--peers=lockd-tickets,lockd-defaults";
     let output = measure(&short(&[

@@ -28,6 +28,7 @@ pub(crate) fn report() -> Report {
         generator: Generator::new(0.5, None),
         clients: 64,
         connections: 64,
+        shared_session: false,
         tickets: false,
         transport: None,
         ttl_ms: 10_000.0,
