@@ -369,7 +369,11 @@ impl Fields<'_> {
 }
 
 #[cfg(test)]
+mod golden;
+
+#[cfg(test)]
 mod tests {
+    use super::golden::GOLDEN;
     use super::*;
 
     const CELL: CellId = CellId(*b"0123456789abcdef");
@@ -488,6 +492,4 @@ mod tests {
         let refused = signer().with_implementation(|_| [0; SIGNATURE_BYTES]);
         assert!(matches!(refused, Err(KeyError::Invalid)));
     }
-
-    include!("ticket/golden.rs");
 }

@@ -114,7 +114,7 @@ pub struct EndpointCore {
     /// How long to wait for the lost leader, when it is tried again, before the next node is tried
     /// in parallel. It may be alive, but distant or busy.
     dead_head_start: Duration,
-    /// The addresses of the node to which a silent connection is still open. Only detours dial them.
+    /// The addresses of the node to which a silent connection is open. Only detours dial them.
     silent: Vec<String>,
     /// The address of the follower that last named a leader.
     relay: Option<String>,

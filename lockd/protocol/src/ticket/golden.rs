@@ -1,8 +1,8 @@
-// The tests of both Ed25519 implementations include this file.
+//! The tickets that the tests of both Ed25519 implementations expect.
 
 /// Golden tickets, each with its lock, token and session. They are signed with a seed of 32
 /// bytes of value 7, for the cell "0123456789abcdef".
-const GOLDEN: &[(&str, u64, u64, &str)] = &[
+pub(super) const GOLDEN: &[(&str, u64, u64, &str)] = &[
     (
         "a",
         1,

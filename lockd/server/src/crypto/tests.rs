@@ -12,7 +12,8 @@ use super::generate_key;
 
 const CELL: CellId = CellId(*b"0123456789abcdef");
 
-include!("../../../protocol/src/ticket/golden.rs");
+#[path = "../../../protocol/src/ticket/golden.rs"]
+mod golden;
 
 /// Returns whether this CPU can run graviola, without asking the code under test.
 pub(crate) fn has_fast_cpu() -> bool {
@@ -29,7 +30,7 @@ pub(crate) fn has_fast_cpu() -> bool {
 #[test]
 fn a_node_signs_the_golden_tickets() {
     let signer = ticket_signer(CELL, &[7; 32]).unwrap();
-    for &(lock, token, session, text) in GOLDEN {
+    for &(lock, token, session, text) in golden::GOLDEN {
         let lock = LockName::new(lock).unwrap();
         let ticket = signer.sign(&lock, Token(token), Mode::Exclusive, SessionId(session));
         assert_eq!(ticket.as_str(), text);
