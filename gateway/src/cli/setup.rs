@@ -6,6 +6,7 @@
 //! with the same role.
 
 mod database;
+mod document;
 mod files;
 mod identity;
 mod instance;

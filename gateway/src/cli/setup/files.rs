@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use lockd_client::Cells;
 use lockd_runtime::files;
 use lockd_runtime::machine::{Account, CONFIG_DIR, GATEWAY_CLIENT_CONFIG, Machine, cannot, quoted};
+use toml_edit::DocumentMut;
 
 use super::database::Database;
 use super::instance::{self, Instance};
-use super::{FURTHER_DATABASE, SECOND_WAY, SetupArgs, unusable};
+use super::{FURTHER_DATABASE, SECOND_WAY, SetupArgs, document, unusable};
 use crate::cli::report::print_findings;
 use crate::cli::{Failure, admin_url};
-use crate::config::{Config, Destination, Policy, Upstream, machine_role};
+use crate::config::{Config, Destination, Policy, machine_role};
 use crate::net::tls::credentials;
 use crate::telemetry::findings::Finding;
 
@@ -50,19 +51,19 @@ impl Files {
         let wanted = render(args, &instance, &destination, &role);
         let text = existing.clone().unwrap_or_else(|| wanted.clone());
 
-        let mut draft = text.clone();
-        let password_line = line("password_file", &instance.password);
+        let mut draft = parse(&path, &text)?;
         let password = directory.join(&instance.password);
-        let needs_password = text.contains(&password_line) && !password.exists();
-        if needs_password {
-            draft = draft.replace(&password_line, "");
+        let server = document::server_with(&mut draft, "password_file", &instance.password);
+        let needs_password = server.is_some() && !password.exists();
+        if needs_password && let Some(server) = server {
+            server.remove("password_file");
         }
         let (mut authorities, mut ca_command) = (None, None);
         if let Some(source) = destination.private_ca() {
             let source = std::path::absolute(source).map_err(unusable)?;
             let (_, [pem]) = credentials::authorities(&source).map_err(unusable)?;
-            let ca_line = line("ca", &instance.authorities);
-            let is_named = text.contains(&ca_line);
+            let server = document::server_with(&mut draft, "ca", &instance.authorities);
+            let is_named = server.is_some();
             let copy = directory.join(&instance.authorities);
             if files::read_bytes(&copy).map_or(!is_named, |kept| kept != pem) {
                 ca_command = Some(format!(
@@ -72,12 +73,14 @@ impl Files {
                 ));
             }
             authorities = is_named.then_some(pem);
-            draft = draft.replace(&ca_line, &line("ca", &source.to_string_lossy()));
+            if let Some(ca) = server.and_then(|it| it.get_mut("ca")) {
+                *ca = toml_edit::value(&*source.to_string_lossy());
+            }
         }
         let mut files = Files {
             config: Config {
                 file: Some(path.clone()),
-                ..Config::parse(&path, &draft)?
+                ..Config::parse(&path, &draft.to_string())?
             },
             path,
             instance,
@@ -142,31 +145,27 @@ impl Files {
                  Nothing was changed.\n{SECOND_WAY}"
             )));
         }
-        let is_missing = |line: &&str| {
-            let is_requested = match line.split_once(" = ") {
-                None | Some(("user", _)) => false,
-                Some(("host", _)) => !destination.has_servers_of(&config.upstream),
-                Some(("listen", _)) => args.listen.is_some(),
-                Some(("metrics", _)) => args.metrics.is_some(),
-                Some(_) => true,
-            };
-            is_requested && !self.text.lines().any(|own| own == *line)
-        };
+        let (wanted, own) = (parse(&self.path, wanted)?, parse(&self.path, &self.text)?);
+        let mut missing = document::missing(wanted.as_item(), Some(own.as_item()));
+        missing.retain(|(key, _)| match *key {
+            "user" => false,
+            "host" => !destination.has_servers_of(&config.upstream),
+            "listen" => args.listen.is_some(),
+            "metrics" => args.metrics.is_some(),
+            _ => true,
+        });
+        let is_other_kind = wanted.contains_key("mysql") != own.contains_key("mysql");
         let refuse =
             |reason: &str| unusable(format!("{path} exists. {reason}\n{FURTHER_DATABASE}"));
-        let missing: Vec<_> = wanted
-            .lines()
-            .filter(is_missing)
-            .map(str::to_owned)
-            .collect();
-        if missing.iter().any(|line| line.starts_with("host = ")) {
+        if missing.iter().any(|(key, _)| *key == "host") {
             admin_url::require_configured(Some(admin), &config.upstream)
                 .map_err(|error| refuse(&error.to_string()))?;
         }
-        if wanted.contains("\n[mysql]\n") != matches!(config.upstream, Upstream::Mysql(_)) {
+        if is_other_kind {
             return Err(refuse("It is for another kind of server than --admin"));
         }
-        Ok(missing)
+        let lines = missing.into_iter().map(|(key, value)| line(key, value));
+        Ok(lines.map(|it| it.trim_end().to_owned()).collect())
     }
 
     /// Refuses a new gateway that would take an address from another one. An existing file gets
@@ -226,6 +225,14 @@ impl Files {
         }
         notes
     }
+}
+
+fn parse(path: &Path, text: &str) -> Result<DocumentMut, Failure> {
+    text.parse().or_else(|_| {
+        // The editor's error would quote the line, which may contain a password.
+        Config::parse(path, text)?;
+        Err(unusable(format!("{} is not valid TOML", path.display())))
+    })
 }
 
 fn render(args: &SetupArgs, instance: &Instance, destination: &Destination, role: &str) -> String {

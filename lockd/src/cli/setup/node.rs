@@ -15,6 +15,7 @@ use lockd_server::node::{self, config::NodeConfig};
 use lockd_server::provision::storage::{AUTHORITY_KEY_FILE, MACHINE_IDENTITIES};
 use paxos::Identity;
 use paxos::store::{FileStore, StoreError};
+use toml_edit::{DocumentMut, Item, TomlError, Value};
 
 use super::NODE_FILE;
 use super::tree::{Access, Tree, is_same_file, is_vacant};
@@ -79,12 +80,16 @@ impl Node {
         let mut files = Tree::list(source.into(), home, &except).map_err(Failure::usage)?;
         if given.is_some() {
             let text = files::read(&source.join(NODE_FILE)).map_err(Failure::usage)?;
-            let edited = edit(&text, &data, metrics);
+            let edited = edit(&text, &data, metrics).map_err(Failure::usage)?;
             if is_new {
                 check_movable(source, &text)?;
                 node::check(&config).map_err(Failure::usage)?;
                 check_machine(&config)?;
-                config.metrics = check_edit(source, &edited, &data)?.metrics;
+                let moved: NodeConfig = files::parse(&edited).map_err(Failure::usage)?;
+                if moved.data != data {
+                    return Err(Failure::usage(format!("{} is not UTF-8", data.display())));
+                }
+                config.metrics = moved.metrics;
             }
             files.node_file = Some(edited);
         }
@@ -251,33 +256,35 @@ fn check_movable(source: &Path, text: &str) -> Result<(), Failure> {
 }
 
 /// Sets `data` and `metrics` in the text of a `node.toml`, and preserves all other lines.
-fn edit(text: &str, data: &Path, metrics: Option<&Address>) -> String {
-    let text = with_field(text, DATA, &data.to_string_lossy());
+fn edit(text: &str, data: &Path, metrics: Option<&Address>) -> Result<String, TomlError> {
+    let mut document: DocumentMut = text.parse()?;
+    set(&mut document, DATA, &data.to_string_lossy());
     match metrics {
-        Some(address) => with_field(&text, "metrics", &address.to_string()),
-        None if files::value_of(&text, "metrics").is_some() => text,
-        None => with_field(&text, "metrics", DEFAULT_METRICS),
+        Some(address) => set(&mut document, "metrics", &address.to_string()),
+        None if document.contains_key("metrics") => {}
+        None => set(&mut document, "metrics", DEFAULT_METRICS),
     }
+    Ok(document.to_string())
 }
 
-fn with_field(text: &str, field: &str, value: &str) -> String {
-    // TOML's strings have the escapes of JSON.
-    let line = format!("{field} = {}", serde_json::Value::from(value));
-    let mut lines: Vec<&str> = text.lines().collect();
-    match files::line_of(text, field) {
-        Some(number) => lines[number - 1] = &line,
-        None => lines.insert(files::line_of(text, DATA).unwrap_or(0), &line),
+/// Sets a top-level key, and keeps the comment behind its old value.
+fn set(document: &mut DocumentMut, key: &str, text: &str) {
+    let mut value = Value::from(text);
+    if let Some(old) = document.get(key).and_then(Item::as_value) {
+        value.decor_mut().clone_from(old.decor());
     }
-    lines.join("\n") + "\n"
+    document[key] = Item::Value(value);
 }
 
-/// Parses the result of [`edit`], because hand-written TOML has forms that it does not handle.
-fn check_edit(source: &Path, edited: &str, data: &Path) -> Result<NodeConfig, Failure> {
-    let config = files::parse::<NodeConfig>(edited).ok();
-    config.filter(|it| it.data == data).ok_or_else(|| {
-        Failure::usage(format!(
-            "cannot edit {}: write `data` and `metrics` as plain lines, like data = \"data\"",
-            source.join(NODE_FILE).display()
-        ))
-    })
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_edit_handles_any_spelling_and_keeps_comments() {
+        let text = "# ours\n'data' = \"\"\"\ndata\"\"\" # fast\n[console]\n";
+        let edited = edit(text, Path::new("/new"), None).unwrap();
+        let wanted = "# ours\n'data' = \"/new\" # fast\nmetrics = \"127.0.0.1:9188\"\n[console]\n";
+        assert_eq!(edited, wanted);
+    }
 }
