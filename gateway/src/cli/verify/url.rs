@@ -6,9 +6,30 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::config::{Endpoint, Parameters, variable};
 
-const FORM: &str = "cannot tell the server and the user from this value. For this check, set the \
-                    variable to postgres://USER:PASSWORD@HOST:PORT/DATABASE or the same with \
-                    mysql://, with special characters percent-encoded";
+const REMEDY: &str = "For this check, set the variable to \
+                      postgres://USER:PASSWORD@HOST:PORT/DATABASE or the same with mysql://, with \
+                      special characters percent-encoded";
+
+/// The reason why a value cannot be checked, although `lockd lock --login` may accept it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Unusable {
+    #[error("a connection string of .NET does not name the kind of server. {REMEDY}")]
+    Dotnet,
+    #[error("the URL's scheme names no known driver for PostgreSQL, MariaDB or MySQL. {REMEDY}")]
+    Scheme,
+    #[error("an `@` behind a `?` may end the password or belong to a parameter. {REMEDY}")]
+    Ambiguous,
+    #[error("a DSN of Go can be checked only with an address like `@tcp(HOST:PORT)`. {REMEDY}")]
+    GoAddress,
+    #[error("the value has an unencoded character, an open quote or a key without `=`. {REMEDY}")]
+    Syntax,
+    #[error("the value names no user. {REMEDY}")]
+    NoUser,
+    #[error("the value names no host, or an invalid address or port. {REMEDY}")]
+    NoServer,
+    #[error("the user has a lock already: run this check without `lockd lock`")]
+    Locked,
+}
 
 /// The parameters with which MySQL's drivers use a Unix socket in place of the host.
 const SOCKETS: [&str; 4] = ["socket", "unix_socket", "socketPath", "localSocket"];
@@ -29,16 +50,16 @@ pub(super) struct JobUrl {
 
 impl JobUrl {
     /// Parses the value of the variable `name`.
-    pub(super) fn parse(name: &str, value: &str) -> Result<JobUrl, &'static str> {
-        let (dialect, text) = in_libpq_syntax(name, value).ok_or(FORM)?;
-        let parameters = Parameters::parse(&text).or(Err(FORM))?;
-        let user = parameters.get("user").ok_or(FORM)?.to_owned();
+    pub(super) fn parse(name: &str, value: &str) -> Result<JobUrl, Unusable> {
+        let (dialect, text) = in_libpq_syntax(name, value)?;
+        let parameters = Parameters::parse(&text).or(Err(Unusable::Syntax))?;
+        let user = parameters.get("user").ok_or(Unusable::NoUser)?.to_owned();
         if user.starts_with(PREFIX) {
-            return Err("the user has a lock already: run this check without `lockd lock`");
+            return Err(Unusable::Locked);
         }
         Ok(JobUrl {
             dialect,
-            hosts: hosts(dialect, &parameters).ok_or(FORM)?,
+            hosts: hosts(dialect, &parameters).ok_or(Unusable::NoServer)?,
             user,
             parameters,
         })
@@ -51,33 +72,54 @@ impl JobUrl {
 }
 
 /// Rewrites a connection string so that [`Parameters`] can split it.
-fn in_libpq_syntax(name: &str, value: &str) -> Option<(Dialect, String)> {
+fn in_libpq_syntax(name: &str, value: &str) -> Result<(Dialect, String), Unusable> {
     if name == "PGUSER" {
-        return Some((Dialect::Postgres, format!("postgres://{}@", encoded(value))));
+        return Ok((Dialect::Postgres, format!("postgres://{}@", encoded(value))));
     }
     if let Some((credentials, rest)) = value.rsplit_once("@tcp(") {
         let credentials = credentials.strip_prefix("mysql://").unwrap_or(credentials);
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         let (user, password) = (encoded(user), encoded(password));
-        let (host, rest) = rest.split_once(')')?;
+        let (host, rest) = rest.split_once(')').ok_or(Unusable::GoAddress)?;
         let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
         // Go's driver uses no TLS unless the query overrides that.
         let url = format!("postgres://{user}:{password}@{host}{path}?tls=false&{query}");
-        return Some((Dialect::Mysql, url));
+        return Ok((Dialect::Mysql, url));
     }
     let url = value.split_once("://");
     let Some((scheme, rest)) = url.filter(|(scheme, _)| !scheme.contains('=')) else {
-        let is_dotnet = value.split_whitespace().next()?.contains(';');
-        return (!is_dotnet).then(|| (Dialect::Postgres, value.to_owned()));
+        return require_keywords(value).map(|()| (Dialect::Postgres, value.to_owned()));
     };
     let dialect = scheme.split([':', '+']).find_map(|word| match word {
         "postgres" | "postgresql" | "postgis" | "pgsql" | "pg" | "pgx" => Some(Dialect::Postgres),
         "mysql" | "mysql2" | "mariadb" | "trilogy" => Some(Dialect::Mysql),
         _ => None,
-    })?;
-    // An `@` behind a `?` may belong to a parameter, or end a password.
-    let is_ambiguous = rest.split_once('?').is_some_and(|(_, it)| it.contains('@'));
-    (!is_ambiguous).then(|| (dialect, format!("postgres://{rest}")))
+    });
+    let dialect = dialect.ok_or(Unusable::Scheme)?;
+    if rest.split_once('?').is_some_and(|(_, it)| it.contains('@')) {
+        return Err(Unusable::Ambiguous);
+    }
+    Ok((dialect, format!("postgres://{rest}")))
+}
+
+/// Tells libpq's keywords from the other forms without a scheme.
+fn require_keywords(value: &str) -> Result<(), Unusable> {
+    let has_user = Parameters::parse(value).is_ok_and(|it| it.get("user").is_some());
+    let first_word = value.split_whitespace().next().unwrap_or_default();
+    if has_user && !first_word.contains(';') {
+        Ok(())
+    } else if ["@/", "@tcp/", "@unix/", ")/"]
+        .iter()
+        .any(|it| value.contains(it))
+    {
+        Err(Unusable::GoAddress)
+    } else if !value.contains('=') {
+        Err(Unusable::NoServer)
+    } else if value.contains(';') {
+        Err(Unusable::Dotnet)
+    } else {
+        Ok(())
+    }
 }
 
 fn hosts(dialect: Dialect, parameters: &Parameters) -> Option<Vec<Endpoint>> {
@@ -107,4 +149,27 @@ fn hosts(dialect: Dialect, parameters: &Parameters) -> Option<Vec<Endpoint>> {
 
 fn encoded(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_that_cannot_be_checked_gets_its_own_reason() {
+        for (value, reason) in [
+            ("Host=db;Username=app", Unusable::Dotnet),
+            ("User ID=app; Server=db", Unusable::Dotnet),
+            ("ecto://app@db/shop", Unusable::Scheme),
+            ("jdbc:mysql://db/shop?user=app@server", Unusable::Ambiguous),
+            ("app:a;b@unix(/run/db)/shop?a=b", Unusable::GoAddress),
+            ("app@/shop", Unusable::GoAddress),
+            ("postgres://db/shop?user=app&flag", Unusable::Syntax),
+            ("mysql://app@/shop", Unusable::NoServer),
+            ("app", Unusable::NoServer),
+        ] {
+            assert_eq!(JobUrl::parse("URL", value).err(), Some(reason), "{value}");
+        }
+        assert!(JobUrl::parse("URL", "host=db user=app password=a;b@/").is_ok());
+    }
 }
