@@ -4,6 +4,7 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub(crate) mod admin_url;
+mod check;
 mod dev;
 mod drain;
 #[cfg(target_os = "linux")]
@@ -278,7 +279,7 @@ impl Command {
                 print,
                 admin,
             } => uninstall::run(&config, print, admin.as_deref()),
-            Command::Check { config } => report::check(&config),
+            Command::Check { config } => check::run(&config),
             Command::Verify(args) => args.run(),
             Command::Drain { config, timeout } => drain::run(&config, timeout),
             Command::Settle { config, lock } => report::settle(&config, lock),

@@ -26,6 +26,8 @@ pub(crate) mod readiness;
 mod refusals;
 mod spans;
 mod stale_locks;
+pub(crate) mod watched;
+mod who;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Instant, SystemTime};
@@ -34,7 +36,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use serde::{Deserialize, Serialize};
 
 pub use self::carriers::{Carried, Carrier};
-pub(crate) use self::client::{Client, Who};
+pub(crate) use self::client::Client;
 pub(crate) use self::fence::sort_newest_first;
 pub use self::fence::{LockFence, Mark, Selection};
 pub use self::fenced_out::{Consequence, FencedOut, Side};
@@ -42,6 +44,7 @@ pub(crate) use self::metrics::Outcome;
 pub(crate) use self::old_holders::Overtaken;
 pub use self::refusals::{Cause, Listed};
 pub(crate) use self::spans::Work;
+pub(crate) use self::who::Who;
 
 use self::carriers::Carriers;
 use self::fenced_out::History;

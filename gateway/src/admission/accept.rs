@@ -13,8 +13,8 @@ use crate::net::listen::{self, Entrance, Peer};
 use crate::net::phase::closed;
 use crate::net::proxy_protocol;
 use crate::net::wire::Wire;
-use crate::telemetry::endpoint::Watched;
 use crate::telemetry::health::Changes;
+use crate::telemetry::watched::Watched;
 
 /// Serves each connection in a task of its own. Returns when the entrance is closed and the last
 /// session has ended. Connections beyond `most` wait in the listener's queue. Sessions are counted

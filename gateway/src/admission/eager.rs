@@ -20,7 +20,7 @@ use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{EAGER_CLOSES_MAX, EAGER_RETRY};
 use crate::lock_service::{CellError, LockdCell};
 use crate::rules::LockPattern;
-use crate::telemetry::endpoint::Watched;
+use crate::telemetry::watched::Watched;
 
 /// An upstream server in which older tokens can be shut out before the new holder presents its
 /// ticket.

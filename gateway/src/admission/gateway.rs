@@ -30,8 +30,8 @@ use crate::net::topology::Primary;
 use crate::net::upstream::CallError;
 use crate::net::wire::Wire;
 use crate::rules::{Guard, LockPattern};
-use crate::telemetry::endpoint::{Listing, Looking, Watched};
 use crate::telemetry::health::FenceHealth;
+use crate::telemetry::watched::{Listing, Looking, Watched};
 use crate::telemetry::{LockFence, Outcome, Report, Selection, Telemetry, sort_newest_first};
 
 /// A kind of server that has a fence, with the gateway's state for that kind.

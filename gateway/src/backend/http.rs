@@ -35,7 +35,7 @@ use crate::net::h1;
 use crate::net::listen::{Entrance, Serving};
 use crate::net::tls::{self, TlsError};
 use crate::rules::LockPattern;
-use crate::telemetry::endpoint::{Listing, Looking, Watched};
+use crate::telemetry::watched::{Listing, Looking, Watched};
 use crate::telemetry::{LockFence, Telemetry};
 
 mod active;

@@ -25,7 +25,7 @@ use self::files::Files;
 use self::identity::Identity;
 use self::instance::Instance;
 use self::service::Service;
-use super::{CHECK_FAILED, CONFIG, Failure, foreign_marks, output, report};
+use super::{CHECK_FAILED, CONFIG, Failure, check, foreign_marks, output, report};
 use crate::backend::installed::Installed;
 use crate::config::{Config, Upstream};
 use crate::telemetry::findings::Finding;
@@ -116,7 +116,7 @@ impl SetupArgs {
         let database = database.with_ca_command(files.ca_command.as_deref());
         database.install(self.ignore_publications)?;
         let only_new = |found: &mut Vec<Finding>| found.retain(|it| !announced.contains(it));
-        if let Err(failure) = report::check_loaded(config.clone(), &files.path, only_new) {
+        if let Err(failure) = check::run_loaded(config.clone(), &files.path, only_new) {
             // If the gateway's login is the cause, its error comes with a remedy.
             return database.log_in().and(Err(failure));
         }

@@ -13,6 +13,7 @@
 //!
 //! An obstacle to a later run, such as a certificate that expires, is only a warning.
 
+mod answer;
 mod cell;
 mod connection;
 mod expiry;
@@ -29,7 +30,8 @@ use lockd_client::{Cells, Client, ConfigSource, LockGuard, Mode, Wait, login};
 use lockd_protocol::types::LockName;
 use lockd_runtime::machine::{JOB_CLIENT_CONFIG, Machine};
 
-use self::connection::{Connection, Error, ErrorKind, Server};
+use self::answer::{Error, ErrorKind, Server};
+use self::connection::Connection;
 use self::url::JobUrl;
 use super::output::say;
 use super::{CONFIG, Failure, UNREACHABLE, runtime};

@@ -20,7 +20,7 @@ use crate::net::tls::{self, TlsError};
 use crate::net::topology::Call;
 use crate::process::lock_service::Locks;
 use crate::telemetry::Telemetry;
-use crate::telemetry::endpoint::Watched;
+use crate::telemetry::watched::Watched;
 
 /// A gateway in front of one server.
 pub(crate) trait Served: Watched + 'static {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use dashmap::DashMap;
 use serde::{Deserialize, Serialize};
 
-use super::client::Who;
+use super::who::Who;
 use crate::fence::set::TicketSet;
 
 /// A connected client that has admitted tickets.

@@ -2,34 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Consequence, Overtaken, Refused, Telemetry, Work, spans};
+use super::{Consequence, Overtaken, Refused, Telemetry, Who, Work, spans};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
-use crate::limits::CLIENT_NAME_BYTES_MAX;
-use crate::net::listen::Peer;
-
-/// A client's identity, as far as its protocol reveals it. The names that it gives may be false.
-#[derive(Clone, Debug)]
-pub(crate) struct Who {
-    pub(crate) peer: Peer,
-    pub(crate) user: String,
-    pub(crate) application: String,
-}
-
-impl Who {
-    pub(crate) fn new(peer: Peer, user: &[u8], application: &[u8]) -> Who {
-        Who {
-            peer,
-            user: shortened(user),
-            application: shortened(application),
-        }
-    }
-}
-
-pub(super) fn shortened(name: &[u8]) -> String {
-    let part = name.get(..CLIENT_NAME_BYTES_MAX).unwrap_or(name);
-    String::from_utf8_lossy(part).into_owned()
-}
 
 /// The telemetry of one client's connection.
 pub(crate) struct Client {

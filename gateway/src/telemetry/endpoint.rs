@@ -1,7 +1,6 @@
 //! Monitoring endpoints: `/metrics` for Prometheus, `/healthz` and `/readyz` for supervisors,
 //! `/clients`, `/fences` and `/marks` for people, and `/drain` for `gateway drain`.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use lockd_runtime::monitoring::{self, Page};
@@ -9,10 +8,9 @@ use serde_json::json;
 
 use crate::net::draining::{Draining, Progress};
 use crate::net::listen::Listener;
-use crate::net::topology::Primary;
-use crate::telemetry::health::FenceHealth;
+use crate::telemetry::marks;
 use crate::telemetry::readiness::Readiness;
-use crate::telemetry::{LockFence, Selection, Telemetry, marks};
+use crate::telemetry::watched::Watched;
 
 const PATHS: &[&str] = &[
     "/metrics", "/healthz", "/readyz", "/clients", "/fences", "/marks", "/drain", DRAIN,
@@ -20,45 +18,6 @@ const PATHS: &[&str] = &[
 
 /// The request that starts a drain. A `GET` of the same path reports its progress.
 const DRAIN: &str = "PUT /drain";
-
-/// The monitoring interface of a gateway of any kind.
-pub(crate) trait Watched: Send + Sync {
-    /// Returns the gateway's telemetry.
-    fn telemetry(&self) -> &Arc<Telemetry>;
-
-    /// Checks that the gateway's server is reachable and usable.
-    fn look(&self) -> Looking<'_>;
-
-    /// Returns the highest token admitted for each lock, sorted by lock.
-    fn fences(&self) -> Listing<'_>;
-
-    /// Returns the selected marks, newest first.
-    fn select<'a>(&'a self, selection: &'a Selection) -> Listing<'a> {
-        Box::pin(async move { selection.among(self.fences().await?) })
-    }
-
-    /// Returns the reason why holders cannot write although the server answers, if that has lasted.
-    fn why_not_ready(&self) -> Option<String> {
-        None
-    }
-
-    /// Returns the fence's health, for backends whose fence can be changed from outside.
-    fn health(&self) -> Option<&Arc<FenceHealth>> {
-        None
-    }
-
-    /// Returns the state of the primary, for servers that can fail over.
-    fn primary(&self) -> Option<&Arc<Primary>> {
-        None
-    }
-}
-
-/// A pending health probe of a server.
-pub(crate) type Looking<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
-
-/// A pending listing of a server's fences.
-pub(crate) type Listing<'a> =
-    Pin<Box<dyn Future<Output = Result<Vec<LockFence>, String>> + Send + 'a>>;
 
 /// Serves the monitoring pages until the future is dropped.
 pub(crate) async fn serve(listener: Listener, readiness: Arc<Readiness>) {

@@ -6,8 +6,8 @@ use lockd_runtime::monitoring::Page;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-use super::endpoint::Watched;
 use super::metrics::policy_label;
+use super::watched::Watched;
 use super::{LockFence, Selection};
 use crate::limits::{FENCES_LISTED_MAX, MARKS_NAMED_MAX, PROBE_TIMEOUT};
 

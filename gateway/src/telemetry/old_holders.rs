@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use lockd_protocol::types::Token;
 use serde::Deserialize;
 
-use super::client::shortened;
 use super::fenced_out::{Consequence, FencedOut, History, Side};
+use super::who::shortened;
 use super::{Refused, Telemetry, Who, pattern};
 use crate::config::Policy;
 use crate::limits::FENCED_OUT_LOG_DELAY;

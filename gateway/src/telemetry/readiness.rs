@@ -8,7 +8,7 @@ use lockd_runtime::monitoring::Page;
 use lockd_runtime::status_socket::{InUse, Status};
 use tokio::time::{sleep, timeout};
 
-use super::endpoint::Watched;
+use super::watched::Watched;
 use crate::config::Policy;
 use crate::limits::{PROBE_CELL_RETRY, PROBE_PAUSE, PROBE_TIMEOUT};
 use crate::lock_service::Cell;

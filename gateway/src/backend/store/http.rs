@@ -28,7 +28,7 @@ use crate::net::h1;
 use crate::net::listen::{Entrance, Peer};
 use crate::net::phase::Phases;
 use crate::rules::{KeyRules, LockPattern};
-use crate::telemetry::endpoint::{Listing, Looking, Watched};
+use crate::telemetry::watched::{Listing, Looking, Watched};
 use crate::telemetry::{LockFence, Telemetry, Who, Work};
 
 type Answer = Response<Full<Bytes>>;

@@ -6,7 +6,7 @@ use lockd_protocol::login::PREFIX;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, DriverError, OptsBuilder, Row};
 
-use super::connection::{Error, ErrorKind, Server};
+use super::answer::{Error, ErrorKind, Server};
 use super::expiry;
 use super::url::JobUrl;
 use crate::backend::mysql::connection;

@@ -7,7 +7,7 @@ use tokio::task::JoinHandle;
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use super::connection::{Error, ErrorKind, Server};
+use super::answer::{Error, ErrorKind, Server};
 use super::expiry;
 use super::url::JobUrl;
 use crate::backend::postgres::wire::binding::AsItIs;

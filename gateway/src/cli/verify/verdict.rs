@@ -2,7 +2,7 @@
 
 use lockd_protocol::login::PREFIX;
 
-use super::connection::{Error, ErrorKind, Staleness};
+use super::answer::{Error, ErrorKind, Staleness};
 use super::{Absent, Address, unavailable, unusable};
 use crate::cli::{CHECK_FAILED, Failure, UNREACHABLE};
 
