@@ -101,6 +101,10 @@ fn in_the_way(detail: &LockDetail, own: Option<SessionId>) -> Option<String> {
         count => format!(", and {count} more"),
     };
     if let Some(holder) = detail.holders.first() {
+        // A slow cell may have granted the lock to this command meanwhile.
+        if Some(holder.session) == own {
+            return None;
+        }
         return Some(format!(
             "{} holds it ({}, session {}), for {}{}",
             holder.identity,
