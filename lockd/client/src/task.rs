@@ -204,6 +204,12 @@ impl Task {
         }
     }
 
+    fn needs_leader(&self) -> bool {
+        self.sessions.need_leader()
+            || self.queries.need_leader()
+            || !(self.watches.is_empty() && self.abandoned.is_empty())
+    }
+
     /// Awaits `work` while serving commands and timers without a connection.
     async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
@@ -212,6 +218,7 @@ impl Task {
             if self.is_finished() {
                 return None;
             }
+            self.finder.set_needs_leader(self.needs_leader());
             alarm.set(self.sessions.next_timeout());
             tokio::select! {
                 done = &mut work => return Some(done),
@@ -393,6 +400,7 @@ impl Task {
             self.dialer
                 .dial_history()
                 .trying(address, "no answer on the open connection");
+            self.finder.set_needs_leader(self.needs_leader());
             self.search = Some(self.finder.search(None, self.sessions.lease_end()));
         }
         step != Some(StallStep::Close)

@@ -32,6 +32,13 @@ impl Queries {
         self.pending.is_empty()
     }
 
+    /// Whether a caller waits for an answer that only the leader has.
+    pub(super) fn need_leader(&self) -> bool {
+        self.pending.values().any(|(query, reply)| {
+            !reply.is_closed() && !matches!(query, Query::Status | Query::Report)
+        })
+    }
+
     /// Records a query, and returns its frame unless the query is withheld.
     pub(super) fn ask(
         &mut self,

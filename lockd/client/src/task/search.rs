@@ -2,6 +2,7 @@
 //! detours beside that. The sessions take no part, so they can stay on a silent connection.
 
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -45,10 +46,12 @@ pub(super) struct Finder {
     clock: Clock,
     dialer: Dialer,
     endpoints: Arc<Mutex<EndpointCore>>,
+    needs_leader: Arc<AtomicBool>,
 }
 
 /// What a node says about the leader.
 enum Role {
+    /// The node leads, or can serve this client without leading.
     Leader,
     /// The node is a follower, and may know the leader's address.
     Follower(Option<String>),
@@ -60,6 +63,7 @@ impl Finder {
             clock,
             dialer,
             endpoints: Arc::new(Mutex::new(endpoints)),
+            needs_leader: Arc::new(AtomicBool::new(true)),
         }
     }
 
@@ -67,6 +71,12 @@ impl Finder {
     pub(super) fn endpoints(&self) -> MutexGuard<'_, EndpointCore> {
         let endpoints = self.endpoints.lock();
         endpoints.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets whether a search continues while the cell has no leader. Otherwise it ends at a node
+    /// that knows none, which can still report its own status.
+    pub(super) fn set_needs_leader(&self, needs: bool) {
+        self.needs_leader.store(needs, Ordering::Relaxed);
     }
 
     /// Starts a search, at `first` if given. `lease_end` is when the client's first lease ends.
@@ -168,6 +178,9 @@ impl Finder {
         self.listen(link, &mut named, FOLLOWER_WAIT, has_moved_on)
             .await?;
         for _ in 0..NO_LEADER_TRIES {
+            if named.is_none() && unsent.is_empty() && !self.needs_leader.load(Ordering::Relaxed) {
+                return Ok(Role::Leader);
+            }
             self.listen(link, &mut named, NO_LEADER_WAIT, is_news)
                 .await?;
             if is_news(named.as_deref()) {

@@ -126,6 +126,12 @@ impl Sessions {
         next.min(self.lost.next_timeout())
     }
 
+    /// Whether a session is open or opening, or a lost one is to be ended.
+    pub(crate) fn need_leader(&self) -> bool {
+        let mut cores = self.slots.values().filter_map(|slot| slot.core.as_ref());
+        self.lost.needs_connection() || cores.any(|core| core.ended().is_none())
+    }
+
     /// Returns the earliest time at which any session needs a connection.
     pub(crate) fn need_connection_at(&self) -> Time {
         if self.lost.needs_connection() {

@@ -218,6 +218,16 @@ async fn without_a_majority_there_is_no_leader() {
 }
 
 #[tokio::test]
+async fn a_client_without_a_session_gets_the_status_of_a_node_without_a_leader() {
+    let mut cell = in_process(None).expect("a cell");
+    cell.stop_node(0);
+    cell.stop_node(1);
+    let builder = Client::builder().config(config(&cell)).without_session();
+    let client = builder.connect().await.unwrap();
+    in_time(async { while client.status().await.unwrap().leading {} }).await;
+}
+
+#[tokio::test]
 async fn a_certificate_of_another_cell_is_refused_on_both_sides() {
     let (ours, theirs) = (
         in_process(None).expect("a cell"),
