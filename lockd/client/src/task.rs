@@ -150,7 +150,8 @@ impl Task {
                 self.find_leader(None).await
             }
             LinkEnd::Redirected => {
-                // The buffer may begin with the rest of a frame.
+                // A frame may be half written, so the search must send the remaining bytes before
+                // it sends its own frames on this connection.
                 let unsent = std::mem::take(&mut self.sessions.out);
                 self.find_leader(Some((link, unsent))).await
             }

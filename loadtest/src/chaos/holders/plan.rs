@@ -76,7 +76,7 @@ pub(super) enum LeaderFault {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Scene {
     pub(super) kind: Kind,
-    /// The round trip between any two machines, from before the holders connect.
+    /// The round-trip time between any two machines. It already applies when the holders connect.
     pub(super) round_trip: Duration,
     /// Delays the faults, which varies their distance from the holders' next renewal.
     pub(super) offset: Duration,

@@ -9,9 +9,9 @@ import (
 
 const (
 	// Patience is how long after its start a lookup can delay a dial that has remembered addresses.
-	// A result is reused for as long.
+	// It is also how long dials reuse the result of a lookup before they start another.
 	Patience = 250 * time.Millisecond
-	// RetryInterval separates the background lookups of a name after a failure.
+	// RetryInterval is the minimum wait before a failed lookup is repeated in the background.
 	RetryInterval = 2 * time.Second
 
 	refreshInterval = 30 * time.Second
