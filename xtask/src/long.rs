@@ -19,6 +19,9 @@ const UPGRADES: &str = "upgrading::";
 /// The prefix of the ignored tests that need the output of `cargo xtask dist`.
 const PACKAGED: &str = "packaged_";
 
+/// The number of random conversations with a real server.
+const CONVERSATIONS: &str = "5000";
+
 /// Adds the variable that makes each client's suite run more random programs.
 pub(crate) fn with_more_programs(variables: &Variables) -> Vec<Variable> {
     [variables, &[("CONTRACT_PROGRAMS", "1000".into())]].concat()
@@ -33,6 +36,9 @@ pub(crate) fn check(shipped: &Suite, variables: &Variables) -> Result<(), Failur
     all([
         times::step("longer floods", || shipped.run(&floods, &[], &longer)),
         times::step("more conversations", || converse(root, variables)),
+        times::step("conversations on MySQL", || {
+            converse_on_mysql(shipped, variables)
+        }),
         times::step("holders", || HoldersArgs::default().check(variables)),
         times::step("trial of S3", || try_s3(root, variables)),
         times::step("licences", || check_dependencies(root)),
@@ -65,12 +71,20 @@ pub(crate) fn test_packages(arguments: &DistArgs, variables: &Variables) -> Resu
 }
 
 fn converse(root: &Path, variables: &Variables) -> Result<(), Failure> {
-    let targets = [("--lib", "100000"), ("--test=end_to_end", "5000")];
+    let targets = [("--lib", "100000"), ("--test=end_to_end", CONVERSATIONS)];
     all(targets.map(|(target, count)| {
         let variables = [variables, &[("CONVERSATIONS", count.into())]].concat();
         let step = [SHIPPED, &[target, "--", "conversations::"]].concat();
         run_cargo(root, &step, &variables)
     }))
+}
+
+/// Repeats on MySQL 8.4 the conversations that [`converse`] runs on MariaDB.
+fn converse_on_mysql(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
+    servers::provide(Set::Mysql84)?;
+    let count = [("CONVERSATIONS", CONVERSATIONS.into())];
+    let variables = [variables, &Set::Mysql84.variables(), &count].concat();
+    shipped.run(&of_gateway(&["mysql::conversations::"]), &[], &variables)
 }
 
 /// Runs stale writers against an S3 server behind the gateway.

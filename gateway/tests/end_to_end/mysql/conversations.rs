@@ -22,8 +22,8 @@ use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
 
 use crate::common::Running;
-use crate::common::mysql::{MysqlBed, run_all};
-use client::{Answer, Client};
+use crate::common::mysql::{MysqlBed, is_mysql, run_all};
+use client::{Answer, Client, Command};
 use plan::{LOCKS, Plan, Role, Stage};
 use script::{Script, Step};
 
@@ -41,6 +41,9 @@ const SCHEMA: &[&str] = &[
 
 /// Seeds in which `SHOW WARNINGS` follows a procedure that has committed.
 const REGRESSIONS: [u64; 2] = [1921, 3568];
+
+/// Seeds of MySQL's plans in which a repeated ticket and a ping follow an error or a warning.
+const PINGS_AFTER_WARNINGS: [u64; 2] = [538, 1885];
 
 const FRESH_ROWS: &str = "truncate items; insert into items (k, v) values (1, 'a'), (2, 'b')";
 
@@ -86,7 +89,8 @@ async fn random_plans_match_a_direct_connection() {
     let gateways = gateways(&bed).await;
     let server = ([127, 0, 0, 1], bed.server.port()).into();
     let mut differences = Vec::new();
-    for seed in seeds(60) {
+    let seeds: BTreeSet<_> = seeds(60).chain(PINGS_AFTER_WARNINGS).collect();
+    for seed in seeds {
         let stage = Stage {
             table: 0,
             first_row: 0,
@@ -183,12 +187,23 @@ async fn follow(mut client: Client, admin: &mut Conn, plan: &Plan) -> PlanOutcom
     (answers, rows.unwrap())
 }
 
-/// Like [`difference`], with the same two exceptions.
+/// Like [`difference`], with the same two exceptions and a third one for MySQL.
 fn difference_in_plan(plan: &Plan, direct: PlanOutcome, relayed: PlanOutcome) -> Option<String> {
     let mut story = String::new();
     let answers = direct.0.into_iter().zip(relayed.0);
-    for (step, (mut expected, mut found)) in plan.steps.iter().zip(answers) {
+    let mut warnings = 0;
+    for (index, (mut expected, mut found)) in answers.enumerate() {
+        let step = &plan.steps[index];
         story += &format!("  {step}\n");
+        // MySQL answers a ping with the last statement's count of warnings. The gateway answers a
+        // repeated ticket itself, so the count is that of the statement before the ticket.
+        if step.command == Command::Ping {
+            if is_mysql() && plan.repeats_tickets(index - 1) {
+                expected.set_warnings(warnings);
+            }
+        } else if !plan.repeats_tickets(index) {
+            warnings = expected.warnings();
+        }
         if let Role::Tickets(count) = step.role {
             expected.set_affected_rows(count);
         }

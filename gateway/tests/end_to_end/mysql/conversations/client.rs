@@ -28,6 +28,7 @@ const ERROR: u8 = 0xff;
 /// The offset of the status flags in an EOF packet, and in an OK packet whose row count and insert
 /// id are below 251.
 const STATUS: usize = 3;
+const WARNINGS: usize = STATUS + 2;
 const IN_TRANSACTION: u8 = 1;
 const AUTOCOMMIT: u8 = 2;
 const MORE_RESULTS: u8 = 8;
@@ -37,7 +38,7 @@ const CURSOR_EXISTS: u8 = 0x40;
 const KILLED: [u16; 3] = [1053, 1317, 1927];
 
 /// A command. Prepared statements are numbered from 0, in the order of their `Prepare`.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) enum Command {
     /// Statements as text. For `LOAD DATA LOCAL`, the file's name is also its content.
     Query(Sql),
@@ -324,6 +325,22 @@ impl Answer {
     pub(super) fn set_affected_rows(&mut self, rows: u8) {
         if let [Packet::Status(bytes)] = &mut self.0[..] {
             bytes[1] = rows;
+        }
+    }
+
+    /// Returns the number of warnings that the last statement has left. An error counts as one.
+    pub(super) fn warnings(&self) -> u8 {
+        match self.0.last() {
+            // An EOF packet ends with its status, and has the count in front of it.
+            Some(Packet::Status(bytes)) => *bytes.get(WARNINGS).unwrap_or(&bytes[1]),
+            Some(Packet::Error(_)) => 1,
+            _ => 0,
+        }
+    }
+
+    pub(super) fn set_warnings(&mut self, count: u8) {
+        if let [Packet::Status(bytes)] = &mut self.0[..] {
+            bytes[WARNINGS] = count;
         }
     }
 

@@ -79,6 +79,15 @@ impl Plan {
     pub(super) fn flights(&self, steps: Range<usize>) -> impl Iterator<Item = &[Step]> {
         self.steps[steps].chunk_by(|_, next| !next.waits)
     }
+
+    /// Whether a step presents a transaction's tickets with the same text as the last presentation.
+    pub(super) fn repeats_tickets(&self, step: usize) -> bool {
+        let command = &self.steps[step].command;
+        let mut earlier = self.steps[..step].iter();
+        let last = earlier.rfind(|it| matches!(it.role, Role::Tickets(_)));
+        matches!(command, Command::Query(sql) if sql.0.starts_with(b"set @fence_transaction_"))
+            && last.is_some_and(|it| it.command == *command)
+    }
 }
 
 impl fmt::Display for Step {
