@@ -166,8 +166,9 @@ impl<'a> Suite<'a> {
         // One test of 0.3.0 imports a deleted private module, which would fail its whole file.
         let unimport = "sed -i.old '/^from lockd._drivers.pymysql_status/d' tests/*.py";
         self.run("sh", &["-c", unimport])?;
-        // The suites' stand-in for mysqlclient lacks that package's public module `cursors`.
-        let complete = "echo 'pymysql.install_as_MySQLdb()' >>tests/test_tickets.py";
+        // Suites before 0.7.0 have a stand-in for mysqlclient, without its public module `cursors`.
+        let complete = "grep -q ^mysqlclient tests/requirements.txt ||
+            echo 'pymysql.install_as_MySQLdb()' >>tests/test_tickets.py";
         self.run("sh", &["-c", complete])?;
         let pytest = self.built("environment")? + "/bin/pytest";
         let options = "--quiet --continue-on-collection-errors --junitxml=results.xml";
