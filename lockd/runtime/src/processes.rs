@@ -5,7 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::process::{PidfdFlags, Signal, getpid, kill_process, pidfd_open, pidfd_send_signal};
+use rustix::process::{
+    PidfdFlags, Signal, WaitId, WaitIdOptions, getpid, kill_process, pidfd_open, pidfd_send_signal,
+    waitid,
+};
 
 pub use rustix::process::Pid;
 
@@ -125,6 +128,10 @@ impl Process {
 
 /// Returns the descendants of this process, parents first, except `others` and their descendants.
 pub fn descendants(others: &[Process]) -> Vec<Process> {
+    // Listing all processes is slow when hundreds of commands start at once.
+    if is_childless() {
+        return Vec::new();
+    }
     let mut children: HashMap<i32, Vec<Process>> = HashMap::new();
     for process in all() {
         if !others.iter().any(|other| other.is(&process)) {
@@ -139,6 +146,14 @@ pub fn descendants(others: &[Process]) -> Vec<Process> {
         next += 1;
     }
     found
+}
+
+/// Whether this process has no child, living or ended. Reaps none.
+fn is_childless() -> bool {
+    // Linux's `__WALL` includes the children that send no SIGCHLD.
+    const ALL_KINDS: WaitIdOptions = WaitIdOptions::from_bits_retain(0x4000_0000);
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    matches!(waitid(WaitId::All, options | ALL_KINDS), Err(Errno::CHILD))
 }
 
 fn all() -> impl Iterator<Item = Process> {
@@ -179,6 +194,26 @@ mod tests {
         assert_eq!(process.start_ticks, 4711);
         assert!(process.has_terminal() && !process.is_stopped());
         assert!(Process::parse(getpid(), "7 (a) S 5").is_none());
+    }
+
+    #[test]
+    fn a_listing_has_living_and_ended_children_and_reaps_none() {
+        let mut child = std::process::Command::new("sleep")
+            .arg("600")
+            .spawn()
+            .unwrap();
+        let pid = Pid::from_child(&child);
+        let find = || descendants(&[]).into_iter().find(|it| it.pid == pid);
+        let living = find();
+        child.kill().unwrap();
+        waitid(
+            WaitId::Pid(pid),
+            WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
+        )
+        .unwrap();
+        let ended = find();
+        child.wait().unwrap();
+        assert!(!living.unwrap().has_ended() && ended.unwrap().has_ended());
     }
 
     #[test]
