@@ -15,6 +15,9 @@ use napi::bindgen_prelude::create_custom_tokio_runtime;
 
 /// Starts the tokio runtime that awaits calls from JavaScript. One thread suffices, because each
 /// client has its own thread.
+///
+/// Clients must not run on this runtime: napi shuts it down with the last JavaScript thread that
+/// loaded the addon, so a terminated worker's locks would stay held until the TTL.
 #[napi_derive::module_init]
 fn start_runtime() {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();

@@ -63,3 +63,26 @@ test('a thread gives its locks back when it ends, or is ended', async () => {
   await waiting.terminate();
   await (await own.lock('of a thread', { wait: 5000 })).release();
 });
+
+test('a terminated worker releases its locks when no other thread has loaded lockd', async (test) => {
+  const worker = `
+    const { parentPort } = require('node:worker_threads');
+    const { connect } = require('lockd');
+    connect({ config: ${JSON.stringify(config)}, ttl: ${TTL} }).then(async (client) => {
+      globalThis.lock = await client.lock('of the only worker');
+      setInterval(() => {}, ${TTL});
+      parentPort.postMessage('held');
+    });
+  `;
+  const main = `
+    const { Worker } = require('node:worker_threads');
+    const worker = new Worker(${JSON.stringify(worker)}, { eval: true });
+    worker.on('message', () => worker.terminate().then(console.log));
+    process.stdin.resume();
+  `;
+  const program = spawn(process.execPath, ['--eval', main], { stdio: ['pipe', 'pipe', 'inherit'] });
+  test.after(() => program.kill());
+  await Promise.race([once(program.stdout, 'data'), once(program, 'exit')]);
+  assert.equal(program.exitCode, null);
+  await (await own.lock('of the only worker', { wait: 30_000 })).release();
+});
