@@ -53,6 +53,10 @@ static LEADERS: Mutex<BTreeMap<CellId, String>> = Mutex::new(BTreeMap::new());
 /// it takes longer, its node is far away or gone.
 const TURN: Duration = Duration::from_millis(25);
 
+/// A client's first connection redials its addresses only if there are at most this many. If more
+/// are all silent, the cell is probably busy, and redials would add to its load.
+const REDIALLED_ADDRESSES_MAX: usize = 2;
+
 /// The range of hours after which a client gets new TLS session tickets.
 const TICKETS_RENEWED_HOURS: RangeInclusive<u64> = 24..=120;
 
@@ -217,7 +221,9 @@ impl Dialer {
             }
             // Before the first connection, any address may be a load balancer's. Only TCP is
             // repeated: all QUIC packets come from one port, and would reach the same node.
-            Transport::Auto | Transport::Tcp if !network.has_connected() => {
+            Transport::Auto | Transport::Tcp
+                if !network.has_connected() && plan.addresses.len() <= REDIALLED_ADDRESSES_MAX =>
+            {
                 (&plan.addresses[..], Transport::Tcp, Route::Leader)
             }
             _ => (&[][..], Transport::Tcp, Route::Leader),
@@ -371,8 +377,36 @@ async fn in_turn<T>(turn: impl Sized, dialling: impl Future<Output = T>) -> T {
 mod tests {
     use lockd::dev::DevCell;
     use lockd::init::{InitOptions, init};
+    use tokio::net::TcpListener;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_first_connection_redials_two_silent_addresses_but_not_three() {
+        let directory = tempfile::tempdir().unwrap();
+        let cell = init(directory.path(), &InitOptions::default()).unwrap();
+        let config = ClientConfig::load(&cell.clients[0]).unwrap();
+        // Dials silent listeners until the first of them has had this many connections.
+        let dial = async |count, connections| {
+            let (mut listeners, mut addresses) = (Vec::new(), Vec::new());
+            for _ in 0..count {
+                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+                addresses.push(listener.local_addr().unwrap().to_string());
+                listeners.push(listener);
+            }
+            let dialer = Dialer::new(&config, Transport::Tcp).unwrap();
+            let plan = Plan::in_order(addresses, reach::STAGGER);
+            tokio::spawn(async move { dialer.keep_dialling(&plan).await });
+            let mut open = Vec::new();
+            while open.len() < connections {
+                open.push(listeners[0].accept().await.unwrap());
+            }
+        };
+        tokio::select! {
+            () = dial(3, 1) => panic!("one of three addresses was redialled"),
+            () = dial(2, 3) => {}
+        }
+    }
 
     #[tokio::test]
     async fn ticket_renewal_uses_the_reloaded_configuration() {
