@@ -100,9 +100,17 @@ enum Command {
     Completions(completions::Args),
     Man(man::Args),
     #[cfg(target_os = "linux")]
+    #[command(flatten)]
+    Internal(Internal),
+}
+
+// The subcommands with which `lock` and `once` start their own processes. clap would show a doc
+// comment in the program's help.
+#[cfg(target_os = "linux")]
+#[derive(Debug, Parser)]
+enum Internal {
     #[command(name = lock::keeper::NAME, hide = true)]
     Keeper(lock::keeper::Args),
-    #[cfg(target_os = "linux")]
     #[command(name = lock::exec::NAME, hide = true)]
     Exec(lock::exec::Args),
 }
@@ -110,6 +118,15 @@ enum Command {
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
+    // Every job starts this program twice more, and defining all subcommands is a large part of
+    // such a start.
+    #[cfg(target_os = "linux")]
+    if let Some(word) = std::env::args_os().nth(1)
+        && word.to_str().is_some_and(Internal::has_subcommand)
+        && let Ok(internal) = Internal::try_parse()
+    {
+        return run(Command::Internal(internal));
+    }
     let matches = help::complete(Cli::command()).try_get_matches();
     match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => run(cli.command),
@@ -150,9 +167,9 @@ fn run(command: Command) -> ExitCode {
         Command::Completions(args) => completions::run(&args),
         Command::Man(args) => man::run(&args),
         #[cfg(target_os = "linux")]
-        Command::Keeper(args) => lock::keeper::run(&args),
+        Command::Internal(Internal::Keeper(args)) => lock::keeper::run(&args),
         #[cfg(target_os = "linux")]
-        Command::Exec(args) => Err(lock::exec::run(&args)),
+        Command::Internal(Internal::Exec(args)) => Err(lock::exec::run(&args)),
     };
     let code = result.unwrap_or_else(Failure::report);
     lockd_runtime::logging::finish();
