@@ -148,6 +148,23 @@ fn the_native_modules_share_their_dependencies() {
     }
 }
 
+#[test]
+fn the_native_modules_give_dependencies_the_features_of_the_tests() {
+    // Packages must not get tokio's `test-util`, and need much less of the TOML parser.
+    let apart = ["lockd-", "paxos ", "tokio", "toml", "winnow "];
+    let linked = |selection: &[&str]| {
+        tree(&[selection, &["--locked", "--edges=no-build,no-proc-macro"]].concat())
+            .replace(" (*)", "")
+    };
+    let shipped = linked(&packages(SHIPPED));
+    let python = linked(&["--manifest-path=lockd/client/python/Cargo.toml"]);
+    for line in python.lines().filter(|line| !line.starts_with("pyo3")) {
+        let is_apart = apart.iter().any(|name| line.starts_with(name));
+        let is_equal = shipped.lines().any(|it| it == line);
+        assert!(is_equal || is_apart, "Python compiles again: {line}");
+    }
+}
+
 /// Returns whether the tree's rustls has the features `ring` and `aws_lc_rs`.
 fn providers(tree: &str) -> [bool; 2] {
     let rustls = tree.lines().find(|line| line.starts_with("rustls v"));
