@@ -27,6 +27,14 @@ pub(super) struct Gathering {
 }
 
 impl Core {
+    /// Records the time at which [`Core::turn`] has returned. This only improves batching, so a
+    /// driver in virtual time need not call it.
+    pub fn turn_ended(&mut self, now: Time) {
+        if let Some(leading) = &mut self.leading {
+            leading.wave.sent(now);
+        }
+    }
+
     /// Returns whether pending commands should wait for more to share their log entry. If so,
     /// schedules the node's loop to run at the end of the wait.
     pub(super) fn gathers(&mut self, now: Time) -> bool {

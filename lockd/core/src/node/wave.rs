@@ -44,6 +44,8 @@ pub(super) struct Wave {
     ends: Time,
     /// The number of expected connections that were answered in this wave and have not asked again.
     missing: u32,
+    /// Whether an expected connection was answered since the last call of [`Wave::sent`].
+    has_unsent: bool,
 }
 
 impl Wave {
@@ -62,6 +64,15 @@ impl Wave {
                 (self.began, self.missing) = (now, 0);
             }
             self.missing += 1;
+            self.has_unsent = true;
+            self.ends = now.plus_micros(self.decision_micros);
+        }
+    }
+
+    /// Records that the answers are ready to leave. The wait for the next requests starts again,
+    /// because signing the answers' tickets can take most of it.
+    pub(super) fn sent(&mut self, now: Time) {
+        if std::mem::take(&mut self.has_unsent) {
             self.ends = now.plus_micros(self.decision_micros);
         }
     }

@@ -331,6 +331,7 @@ impl Shell {
             hand_in(&mut core, now, done)?;
         }
         let work = core.turn(now)?;
+        core.turn_ended(clock::now());
         let due = core.next_turn();
         let due = core.next_doubt().map_or(due, |doubt| due.min(doubt));
         self.monitoring.turned(&core, now);

@@ -179,6 +179,26 @@ fn the_wait_for_a_missing_client_ends_after_the_time_of_one_decision() {
 }
 
 #[test]
+fn slow_signing_does_not_make_a_prompt_client_miss_its_wave() {
+    let (mut wave, mut pace) = (wave::Wave::default(), wave::Pace::default());
+    let mut now = Time(0);
+    for round in 0..100 {
+        wave.asked(now, &mut pace, false);
+        wave.proposed(now);
+        now = now.plus_micros(800);
+        wave.answered(now, &mut pace);
+        now = now.plus_micros(900);
+        wave.sent(now);
+        let ends = wave.expected_until();
+        now = now.plus_micros(100);
+        assert!(round < 20 || ends > Some(now), "round {round}");
+        // A turn without answers does not extend the wait.
+        wave.sent(now);
+        assert_eq!(wave.expected_until(), ends);
+    }
+}
+
+#[test]
 fn a_client_that_queues_for_its_locks_is_not_awaited() {
     let (mut wave, mut pace) = (wave::Wave::default(), wave::Pace::default());
     let mut now = Time(0);
