@@ -54,7 +54,8 @@ async fn a_learner_is_skipped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_works_with_authentication_on_and_off() {
-    let mut etcd = Etcd::start();
+    // At the default cost, a busy machine hashes the password for longer than the gateway waits.
+    let mut etcd = Etcd::start_with("http", &["--bcrypt-cost=4"], &[]);
     etcd.ask(&["user", "add", "root:pw"]);
     etcd.ask(&["role", "add", "root"]);
     etcd.ask(&["user", "grant-role", "root", "root"]);
