@@ -187,7 +187,8 @@ async fn follow(mut client: Client, admin: &mut Conn, plan: &Plan) -> PlanOutcom
     (answers, rows.unwrap())
 }
 
-/// Like [`difference`], with the same two exceptions and a third one for MySQL.
+/// Describes how a plan's results differ through the gateway, if they do. Expects the two
+/// exceptions of [`difference`], and on MySQL an older count of warnings in a ping's answer.
 fn difference_in_plan(plan: &Plan, direct: PlanOutcome, relayed: PlanOutcome) -> Option<String> {
     let mut story = String::new();
     let answers = direct.0.into_iter().zip(relayed.0);

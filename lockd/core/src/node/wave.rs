@@ -44,7 +44,7 @@ pub(super) struct Wave {
     ends: Time,
     /// The number of expected connections that were answered in this wave and have not asked again.
     missing: u32,
-    /// Whether an expected connection was answered since the last call of [`Wave::sent`].
+    /// Whether the leader has an unsent answer for a client whose next request it will wait for.
     has_unsent: bool,
 }
 
@@ -69,8 +69,8 @@ impl Wave {
         }
     }
 
-    /// Records that the answers are ready to leave. The wait for the next requests starts again,
-    /// because signing the answers' tickets can take most of it.
+    /// Restarts the wait for the clients' next requests when their answers are ready to be sent.
+    /// Otherwise, signing the answers' tickets could use up most of that wait.
     pub(super) fn sent(&mut self, now: Time) {
         if std::mem::take(&mut self.has_unsent) {
             self.ends = now.plus_micros(self.decision_micros);

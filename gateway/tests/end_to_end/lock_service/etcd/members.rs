@@ -54,7 +54,7 @@ async fn a_learner_is_skipped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_works_with_authentication_on_and_off() {
-    // At the default cost, a busy machine hashes the password for longer than the gateway waits.
+    // On a busy machine, a login at etcd's default bcrypt cost can exceed the gateway's timeout.
     let mut etcd = Etcd::start_with("http", &["--bcrypt-cost=4"], &[]);
     etcd.ask(&["user", "add", "root:pw"]);
     etcd.ask(&["role", "add", "root"]);

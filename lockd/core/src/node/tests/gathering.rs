@@ -192,7 +192,7 @@ fn slow_signing_does_not_make_a_prompt_client_miss_its_wave() {
         let ends = wave.expected_until();
         now = now.plus_micros(100);
         assert!(round < 20 || ends > Some(now), "round {round}");
-        // A turn without answers does not extend the wait.
+        // The leader extends its wait for requests only when it has sent new answers.
         wave.sent(now);
         assert_eq!(wave.expected_until(), ends);
     }
