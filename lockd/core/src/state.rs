@@ -18,6 +18,7 @@
 //! * `breaking`: taking a lock from its holders.
 //! * `silence`: sessions that have stopped renewing, for the next leadership.
 //! * `jobs`: the last runs of scheduled jobs.
+//! * `footprint`: estimates of the memory that each identity takes.
 //! * `founding`: the initial state of a cell that replaces a lost one.
 //! * [`listing`]: queries. [`holders`]: listings for watches.
 //! * [`snapshot`]: the whole state as bytes, and back.
@@ -27,6 +28,7 @@ mod breaking;
 pub mod command;
 mod deadlock;
 mod events;
+mod footprint;
 mod founding;
 pub mod holders;
 mod jobs;
@@ -42,7 +44,6 @@ pub mod snapshot;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use lockd_protocol::client::{EndReason, Event, Grant, Operation, Outcome, Refusal};
 use lockd_protocol::limits::{SESSION_WINDOW, TEXT_BYTES_MAX};
@@ -134,8 +135,7 @@ pub struct State {
     /// session here.
     sessions: BTreeMap<SessionId, Box<Session>>,
     nonces: BTreeMap<Nonce, SessionId>,
-    /// How many sessions each identity has.
-    identities: BTreeMap<Arc<str>, usize>,
+    accounts: footprint::Accounts,
     locks: BTreeMap<LockName, Lock>,
     /// How many grants are held.
     hold_count: usize,
@@ -266,6 +266,7 @@ impl State {
         };
         // A client cannot acknowledge the answer to the request that it is still making.
         session.acknowledge(acknowledged.min(Sequence(sequence.0.saturating_sub(1))));
+        self.accounts.update(session);
         match session.replay(sequence) {
             Replay::New => {}
             Replay::Acquisition => {
@@ -304,6 +305,7 @@ impl State {
         if let Some(outcome) = outcome {
             if let Some(session) = self.sessions.get_mut(&id) {
                 session.answer(sequence, outcome.clone());
+                self.accounts.update(session);
             }
             effects.push(reply(id, sequence, outcome));
         }
@@ -344,6 +346,7 @@ impl State {
                 }
                 if let Some(session) = self.sessions.get_mut(&id) {
                     session.answer(sequence, outcome.clone());
+                    self.accounts.update(session);
                 }
                 effects.push(Effect::Reply {
                     session: id,

@@ -17,7 +17,7 @@ use lockd_protocol::{EventNumber, Millis, Mode, SessionId, Token};
 
 use super::lock::{Hold, HoldExtras, Waiter};
 use super::session::Acquisition;
-use super::{Effect, State, check_text, claim, reply};
+use super::{Effect, State, check_text, claim, footprint, reply};
 
 /// A queue position behind all waiters.
 const LAST_PLACE: u64 = u64::MAX;
@@ -137,12 +137,13 @@ impl State {
         if hold.times() >= limit as usize {
             return Err(Outcome::Refused(Refusal::HeldAlready { lock, limit }));
         }
+        let before = footprint::hold(hold);
         hold.more_mut().reentries.push(waiter.sequence);
         hold.ticket |= waiter.acquire.ticket;
         let metadata = metadata(&waiter.acquire, version);
         let changed = metadata.is_some().then(|| {
             hold.more_mut().metadata = metadata;
-            hold.clone()
+            hold.holder(&lock)
         });
         let (mut grant, token) = (hold.grant(), hold.token);
         // The grant's index is 0, because this reentry names one lock; the original acquisition may
@@ -157,9 +158,12 @@ impl State {
             session.note_owner(Some(&owner.name), |owned| {
                 owned.held.insert(waiter.sequence);
             });
+            session.bytes.subtract(before);
+            session.bytes.add(footprint::hold(hold));
+            self.accounts.update(session);
         }
-        if let Some(hold) = changed {
-            self.note_change(Change::MetadataSet, &want.lock, &hold, effects);
+        if let Some(holder) = changed {
+            self.tell_change(Change::MetadataSet, holder, effects);
         }
         effects.push(Effect::Reply {
             session: waiter.session,
@@ -215,6 +219,7 @@ impl State {
         };
         let first = self.take_tokens(wants.len())?;
         let (mut grants, mut tickets) = (Vec::with_capacity(wants.len()), Vec::new());
+        let mut bytes = 0;
         for (n, want) in wants.iter().enumerate() {
             let version = self.next_event();
             let lock = self.locks.entry(want.lock.clone()).or_default();
@@ -237,6 +242,7 @@ impl State {
                 tickets.push(claim(&want.lock, &hold));
             }
             let told = hold.holder(&want.lock);
+            bytes += footprint::hold(&hold);
             lock.add(hold);
             self.hold_count += 1;
             self.tell_change(Change::Granted, told, effects);
@@ -254,6 +260,8 @@ impl State {
             session.note_owner(waiter.owner(), |owned| {
                 owned.held.insert(*sequence);
             });
+            session.bytes.add(bytes);
+            self.accounts.update(session);
         }
         effects.push(Effect::Reply {
             session: *id,
@@ -286,6 +294,8 @@ impl State {
             session.note_owner(waiter.owner(), |owned| {
                 owned.places.insert(place);
             });
+            session.bytes.add(footprint::waiter(&waiter.acquire));
+            self.accounts.update(session);
         }
         let began = waiter.wait_began();
         self.waiters.insert(place, waiter);

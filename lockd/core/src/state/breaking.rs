@@ -58,6 +58,7 @@ impl State {
             }
         }
         holders.truncate(BROKEN_HOLDERS_TOLD_MAX);
+        holders.shrink_to_fit();
         Outcome::Broken { holders, fence }
     }
 
@@ -134,6 +135,7 @@ impl State {
             self.quit(id, acquire, over, Change::Broken, &mut freed, effects);
             if let Some(session) = self.sessions.get_mut(&id) {
                 session.note_broken(acquire, broken.clone());
+                self.accounts.update(session);
             }
         }
         self.settle(freed, effects);

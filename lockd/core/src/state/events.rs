@@ -7,7 +7,7 @@ use lockd_protocol::client::{Change, Event, Holder, Metadata, Outcome, Value};
 use lockd_protocol::{EventNumber, LockName, Sequence, SessionId, Token};
 
 use super::lock::Hold;
-use super::{Effect, State};
+use super::{Effect, State, footprint};
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl State {
@@ -23,17 +23,6 @@ impl State {
         self.last_event.next()
     }
 
-    /// Emits a numbered event for watches, which reports a change to the grant `hold`.
-    pub(super) fn note_change(
-        &mut self,
-        change: Change,
-        lock: &LockName,
-        hold: &Hold,
-        effects: &mut Vec<Effect>,
-    ) {
-        self.tell_change(change, hold.holder(lock), effects);
-    }
-
     /// Emits a numbered event for watches, which reports a change to the grant that `holder`
     /// describes.
     pub(super) fn tell_change(
@@ -42,12 +31,7 @@ impl State {
         holder: Holder,
         effects: &mut Vec<Effect>,
     ) {
-        self.last_event = self.last_event.next();
-        effects.push(Effect::Changed(Event {
-            number: self.last_event,
-            change,
-            holder,
-        }));
+        effects.push(event(&mut self.last_event, change, holder));
     }
 
     /// Replaces the metadata of a grant, if its version matches `expect`.
@@ -81,9 +65,14 @@ impl State {
         if other {
             return Outcome::OtherMetadata { version: present };
         }
+        let before = footprint::hold(hold);
         hold.more_mut().metadata = Some(Metadata { version, value });
-        let hold = hold.clone();
-        self.note_change(Change::MetadataSet, &name, &hold, effects);
+        let (after, holder) = (footprint::hold(hold), hold.holder(&name));
+        if let Some(session) = self.sessions.get_mut(&id) {
+            session.bytes.subtract(before);
+            session.bytes.add(after);
+        }
+        self.tell_change(Change::MetadataSet, holder, effects);
         Outcome::MetadataSet { version }
     }
 
@@ -92,6 +81,16 @@ impl State {
         let at = lock.find(token)?;
         lock.holds.get_mut(at)
     }
+}
+
+/// Builds the event after `last`, and advances that counter.
+pub(super) fn event(last: &mut EventNumber, change: Change, holder: Holder) -> Effect {
+    *last = last.next();
+    Effect::Changed(Event {
+        number: *last,
+        change,
+        holder,
+    })
 }
 
 impl Hold {

@@ -112,9 +112,12 @@ impl State {
             ..counters
         };
         for (id, mut session) in self.sessions {
-            let identity = state.count_identity(&format!("{LOST_PREFIX}{}", session.identity()));
+            let identity = state
+                .accounts
+                .intern(&format!("{LOST_PREFIX}{}", session.identity()));
             let nonce = Nonce(!u128::from(id.0));
             session.disown(nonce, identity);
+            state.accounts.add(&mut session);
             state.nonces.insert(nonce, id);
             state.sessions.insert(id, session);
         }

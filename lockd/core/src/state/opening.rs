@@ -3,8 +3,6 @@
 //! A session belongs to the identity that opened it, which is replicated with it and never changes.
 //! So every leader can tell which clients may use it.
 
-use std::sync::Arc;
-
 use lockd_protocol::client::{About, Refusal};
 use lockd_protocol::limits::{TTL_MAX_MS, TTL_MIN_MS};
 use lockd_protocol::{LockName, Millis, Nonce, Sequence, SessionId};
@@ -42,31 +40,12 @@ impl State {
             return Err(Refusal::Busy);
         }
         self.last_session = SessionId(self.last_session.0 + 1);
-        let identity = self.count_identity(identity);
+        let identity = self.accounts.intern(identity);
         self.nonces.insert(nonce, self.last_session);
-        let session = Box::new(Session::new(nonce, ttl, identity, about));
+        let mut session = Box::new(Session::new(nonce, ttl, identity, about));
+        self.accounts.add(&mut session);
         self.sessions.insert(self.last_session, session);
         Ok(self.last_session)
-    }
-
-    /// Increments a client identity's session count, and returns the identity's name as a string
-    /// that its sessions share.
-    pub(super) fn count_identity(&mut self, identity: &str) -> Arc<str> {
-        let known = self.identities.get_key_value(identity);
-        let name = known.map_or_else(|| Arc::from(identity), |(name, _)| Arc::clone(name));
-        *self.identities.entry(Arc::clone(&name)).or_default() += 1;
-        name
-    }
-
-    /// Decrements a client identity's session count, and forgets an identity that has no sessions
-    /// left.
-    pub(super) fn discount_identity(&mut self, identity: &str) {
-        if let Some(sessions) = self.identities.get_mut(identity) {
-            *sessions -= 1;
-            if *sessions == 0 {
-                self.identities.remove(identity);
-            }
-        }
     }
 
     /// The identity that owns a session; `None` if there is no such session.
@@ -78,7 +57,7 @@ impl State {
     /// How many sessions an identity has.
     #[must_use]
     pub fn sessions_of(&self, identity: &str) -> usize {
-        self.identities.get(identity).copied().unwrap_or(0)
+        self.accounts.of(identity).sessions
     }
 
     /// Returns whether a session that was opened under this nonce still exists.

@@ -12,6 +12,7 @@ use lockd_protocol::limits::SESSION_WINDOW;
 use lockd_protocol::{LockName, Millis, Nonce, Sequence, Token};
 use serde::{Deserialize, Serialize};
 
+use super::footprint::{self, Tally};
 use super::small_map::SmallMap;
 
 /// The replicated state of one client session.
@@ -37,6 +38,8 @@ pub(super) struct Session {
     /// relies on its lock for as long as the session is renewed, so the holder is notified until it
     /// acknowledges.
     broken: BTreeMap<Sequence, Broken>,
+    /// The session counts its own fields here. The state adds the holds and waiters.
+    pub(super) bytes: Tally,
 }
 
 /// A grant that was taken from its holder.
@@ -106,6 +109,7 @@ pub(super) enum Replay {
 impl Session {
     pub(super) fn new(nonce: Nonce, ttl: Millis, identity: Arc<str>, about: About) -> Session {
         Session {
+            bytes: Tally::new(footprint::session(&about)),
             nonce,
             ttl,
             identity,
@@ -172,13 +176,17 @@ impl Session {
 
     /// Records that an acquisition ended because an operator broke its lock.
     pub(super) fn note_broken(&mut self, acquire: Sequence, broken: Broken) {
+        self.knows_of_break(acquire);
+        self.bytes.add(footprint::broken(&broken));
         self.broken.insert(acquire, broken);
     }
 
     /// Forgets that an acquisition's lock was broken, once the client has released or cancelled the
     /// acquisition.
     pub(super) fn knows_of_break(&mut self, acquire: Sequence) {
-        self.broken.remove(&acquire);
+        if let Some(broken) = self.broken.remove(&acquire) {
+            self.bytes.subtract(footprint::broken(&broken));
+        }
     }
 
     /// Returns an owner's holds and waits.
@@ -199,11 +207,13 @@ impl Session {
         };
         if !self.owners.contains_key(owner) {
             self.owners.insert(owner.to_owned(), Owned::default());
+            self.bytes.add(footprint::owner(owner));
         }
         if let Some(owned) = self.owners.get_mut(owner) {
             change(owned);
             if owned.held.is_empty() && owned.places.is_empty() {
                 self.owners.remove(owner);
+                self.bytes.subtract(footprint::owner(owner));
             }
         }
     }
@@ -218,8 +228,9 @@ impl Session {
             .answers
             .first_key_value()
             .is_some_and(|(sequence, _)| *sequence <= floor)
+            && let Some((_, outcome)) = self.answers.pop_first()
         {
-            self.answers.pop_first();
+            self.bytes.subtract(footprint::answer(&outcome));
         }
     }
 
@@ -239,26 +250,31 @@ impl Session {
     /// Stores the outcome of a request, so that a retry gets the same answer.
     pub(super) fn answer(&mut self, sequence: Sequence, outcome: Outcome) {
         if sequence > self.floor {
-            self.answers.insert(sequence, outcome);
+            self.bytes.add(footprint::answer(&outcome));
+            if let Some(old) = self.answers.insert(sequence, outcome) {
+                self.bytes.subtract(footprint::answer(&old));
+            }
         }
     }
 
     /// Records a new acquisition, or that a queued one is now granted.
     pub(super) fn add(&mut self, acquire: Sequence, acquisition: Acquisition) {
         self.waits += usize::from(acquisition.place().is_some());
-        let before = self.acquisitions.insert(acquire, acquisition);
-        self.discount(before.as_ref());
+        self.bytes.add(footprint::acquisition(&acquisition));
+        if let Some(before) = self.acquisitions.insert(acquire, acquisition) {
+            self.discount(&before);
+        }
     }
 
-    fn discount(&mut self, gone: Option<&Acquisition>) {
-        let waited = gone.is_some_and(|gone| gone.place().is_some());
-        self.waits -= usize::from(waited);
+    fn discount(&mut self, gone: &Acquisition) {
+        self.waits -= usize::from(gone.place().is_some());
+        self.bytes.subtract(footprint::acquisition(gone));
     }
 
     /// Ends an acquisition and records its outcome, so that a late copy does not acquire again.
     pub(super) fn conclude(&mut self, acquire: Sequence, outcome: Outcome) -> Option<Acquisition> {
         let acquisition = self.acquisitions.remove(&acquire)?;
-        self.discount(Some(&acquisition));
+        self.discount(&acquisition);
         self.answer(acquire, outcome);
         Some(acquisition)
     }

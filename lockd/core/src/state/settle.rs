@@ -11,9 +11,10 @@ use std::collections::btree_map::Entry;
 use lockd_protocol::client::{Change, EndReason, Outcome, Refusal, Wants};
 use lockd_protocol::{LockName, Mode, Sequence, SessionId, Token};
 
+use super::events::event;
 use super::lock::{Ahead, Closed};
 use super::session::Acquisition;
-use super::{Effect, State, reply};
+use super::{Effect, State, footprint, reply};
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl State {
@@ -140,7 +141,7 @@ impl State {
         }
         if let Some(session) = self.sessions.remove(&id) {
             self.nonces.remove(&session.nonce());
-            self.discount_identity(session.identity());
+            self.accounts.remove(&session);
             self.silent.remove(&id);
         }
         // Grant the freed locks only now: the ended session has left all queues, so it cannot be
@@ -221,6 +222,8 @@ impl State {
                 session.note_owner(waiter.owner(), |owned| {
                     owned.places.remove(&place);
                 });
+                session.bytes.subtract(footprint::waiter(&waiter.acquire));
+                self.accounts.update(session);
             }
             return;
         }
@@ -232,29 +235,23 @@ impl State {
             let Some(at) = lock.find(token) else {
                 continue;
             };
-            if let Some(owner) = lock.holds[at].owner()
-                && let Some(session) = self.sessions.get_mut(&id)
-            {
-                session.note_owner(Some(owner), |owned| {
-                    owned.held.remove(&acquire);
-                });
-            }
+            session.note_owner(lock.holds[at].owner(), |owned| {
+                owned.held.remove(&acquire);
+            });
             if !lock.holds[at].leave(acquire) {
                 let hold = lock.holds.remove(at);
                 self.hold_count -= 1;
-                if hold.breaking().is_some()
-                    && let Some(session) = self.sessions.get_mut(&id)
-                {
-                    session.breaking -= 1;
-                }
+                session.breaking -= u32::from(hold.breaking().is_some());
+                session.bytes.subtract(footprint::hold(&hold));
                 if lock.is_empty() {
                     entry.remove();
                 } else {
                     freed.insert(name.clone());
                 }
-                self.note_change(change, name, &hold, effects);
+                effects.push(event(&mut self.last_event, change, hold.holder(name)));
             }
         }
+        self.accounts.update(session);
     }
 
     /// Removes a waiter from all its queues.
@@ -345,6 +342,7 @@ impl State {
             session.note_owner(waiter.owner(), |owned| {
                 owned.places.remove(&place);
             });
+            session.bytes.subtract(footprint::waiter(&waiter.acquire));
         } else {
             return true;
         }
@@ -352,6 +350,7 @@ impl State {
             let outcome = Outcome::Refused(refusal);
             if let Some(session) = self.sessions.get_mut(&waiter.session) {
                 session.conclude(waiter.sequence, outcome.clone());
+                self.accounts.update(session);
             }
             effects.push(reply(waiter.session, waiter.sequence, outcome));
             freed.extend(left);

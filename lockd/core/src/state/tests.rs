@@ -1,6 +1,7 @@
 //! Tests of the lock state machine, which apply commands one by one.
 
 mod breaking;
+mod bytes;
 mod changes;
 mod deadlock;
 mod founding;
@@ -190,16 +191,17 @@ pub(super) fn check(state: &State) {
     });
     assert_eq!(owners, of_sessions.collect());
     assert_eq!(state.nonces.len(), state.sessions.len());
-    let mut identities = BTreeMap::new();
+    let mut identities: BTreeMap<_, usize> = BTreeMap::new();
     for session in state.sessions.values() {
         let all = session.acquisitions().values();
         let waits = all.filter(|a| a.place().is_some()).count();
         assert_eq!(session.waits(), waits);
-        *identities
-            .entry(Arc::clone(session.identity()))
-            .or_default() += 1;
+        *identities.entry(session.identity()).or_default() += 1;
     }
-    assert_eq!(state.identities, identities);
+    for (identity, sessions) in identities {
+        assert_eq!(state.sessions_of(identity), sessions);
+    }
+    bytes::check_totals(state);
 }
 
 /// Asserts that the full deadlock search finds no cycle where the cheap check rules one out.

@@ -15,7 +15,7 @@ use crate::state::acquire::{acquisition, check};
 use crate::state::jobs::Packed;
 use crate::state::lock::{Closed, Hold, Waiter};
 use crate::state::session::{Acquisition, Broken, Session};
-use crate::state::{State, check_text};
+use crate::state::{State, check_text, footprint};
 
 /// The reason why bytes are not a valid snapshot of a cell's state.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -218,6 +218,9 @@ impl Decoder {
                 if self.state.waiters.iter().any(free) {
                     return Err("a stored waiter is queued for a lock that is free");
                 }
+                for session in self.state.sessions.values_mut() {
+                    self.state.accounts.update(session);
+                }
             }
         }
         self.items += 1;
@@ -248,9 +251,10 @@ impl Decoder {
             .map_err(|_| "a stored session's identity is too long or has control characters")?;
         let checked = about.check();
         checked.map_err(|_| "a stored session's description or labels are invalid")?;
-        let identity = self.state.count_identity(identity);
+        let identity = self.state.accounts.intern(identity);
         let mut session = Session::new(nonce, ttl, identity, about);
         session.acknowledge(floor);
+        self.state.accounts.add(&mut session);
         if self.state.nonces.insert(nonce, id).is_some() {
             return Err("two stored sessions have the same nonce, which must be unique");
         }
@@ -350,6 +354,9 @@ impl Decoder {
         }
         let breaking = u32::from(hold.breaking().is_some());
         self.session_of(hold.session)?.breaking += breaking;
+        self.session_of(hold.session)?
+            .bytes
+            .add(footprint::hold(&hold));
         if let Some(lock) = self.state.locks.get_mut(&name) {
             lock.add(hold);
             self.state.hold_count += 1;
@@ -371,6 +378,9 @@ impl Decoder {
         self.session_of(id)?.note_owner(waiter.owner(), |owned| {
             owned.places.insert(place);
         });
+        self.session_of(id)?
+            .bytes
+            .add(footprint::waiter(&waiter.acquire));
         self.state.enter_queues(place, waiter.acquire.wants.each());
         self.state.waiters.insert(place, waiter);
         Ok(())

@@ -270,6 +270,7 @@ fn decoded_state_behaves_like_the_original() {
             let command = commands.next(&state);
             let round = commands.round;
             let expected = commands.apply(&mut state, command.clone());
+            crate::state::tests::check(&state);
             commands.round = round;
             assert_eq!(
                 commands.apply(&mut decoded, command),
