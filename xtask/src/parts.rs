@@ -94,16 +94,7 @@ const OPERATIONS: &[Tests] = &[
     },
     Tests {
         package: "lockd",
-        filters: &[
-            "addresses::",
-            "certificates::",
-            "credentials::",
-            "identities::",
-            "members::",
-            "own_authority::",
-            "restore_inputs::",
-            "revocation::",
-        ],
+        filters: &["operations::"],
     },
 ];
 
@@ -126,17 +117,17 @@ const OUTAGES: &[Tests] = &[Tests {
     package: "lockd",
     filters: &[
         // These tests need namespaces, or attach strace to a running node.
-        "faults::a_node_whose_disk_is_stuck_",
-        "faults::failed_sync_of_the_leader_",
-        "faults::leader_exits_on_full_disk_",
-        "faults::leader_with_a_stuck_disk_",
-        "faults::nothing_is_acknowledged_after_a_failed_sync",
+        "failing_disks::a_node_whose_disk_is_stuck_",
+        "failing_disks::failed_sync_of_the_leader_",
+        "failing_disks::leader_exits_on_full_disk_",
+        "failing_disks::leader_with_a_stuck_disk_",
+        "failing_disks::nothing_is_acknowledged_after_a_failed_sync",
         // These tests wait for up to a minute.
-        "cli_slow_stops::",
+        "jobs::slow_stops::",
         "once::a_held_lock_or_an_absent_cell_",
         // These tests damage and replace the data of nodes, which takes much CPU time.
-        "disks::",
-        "survival::",
+        "faults::data_directories::",
+        "faults::survival::",
     ],
 }];
 
@@ -175,7 +166,7 @@ const TOOLS: &[Tests] = &[
             "kubernetes::cronjob::",
             "kubernetes::pods_come_back_",
             "monitoring::files::",
-            "units::",
+            "deploy::units::",
         ],
     },
 ];

@@ -1,5 +1,8 @@
 //! `lockd agent` as programs in other languages see it: plain HTTP, and connections that end.
 
+pub(crate) mod keeping;
+mod restarts;
+
 use std::io::{BufRead as _, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::unix::net::UnixStream;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use lockd_protocol::client::runs::{LoginUse, RunResult};
 use serde_json::{Value, json};
 
-use crate::cli_runs::{Recorder, hours_ago};
 use crate::cli_support::{Cell, Process, with_config};
+use crate::jobs::runs::{Recorder, hours_ago};
 use crate::nodes::Nodes;
 
 /// A running `lockd console` that uses an operator's identity.

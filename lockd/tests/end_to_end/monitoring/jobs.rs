@@ -9,8 +9,8 @@ use lockd_client::protocol::limits::{JOBS_MAX, RUNS_KEPT};
 use tokio::task::JoinSet;
 
 use super::{get, nodes_with, value};
-use crate::cli_runs::record;
 use crate::cli_support::wait_until;
+use crate::jobs::runs::record;
 use crate::nodes::Nodes;
 
 /// The number of jobs that have a name of their own.

@@ -149,7 +149,7 @@ fn assert_fenced(cluster: &Cluster, pod: &Yaml) {
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     let (init, container) = (&pod["initContainers"][0], &pod["containers"][0]);
     let source = text(&init["command"][1]);
-    assert!(include_str!("../../../../deploy/Containerfile").contains(&format!(" {source}\n")));
+    assert!(include_str!("../../../../../deploy/Containerfile").contains(&format!(" {source}\n")));
     let mut paths = mount(dir, "nightly", pod);
     paths.push(("/app/nightly".into(), program.display().to_string()));
     paths.push((source.into(), env!("CARGO_BIN_EXE_lockd").into()));

@@ -1,7 +1,7 @@
 //! Jobs that outlast the keeper's timeouts of 10 and 60 s.
 
-use crate::cli_stopping::{Job, LOCK, ONCE, RESTART};
 use crate::cli_support::{Cell, is_alive, pid};
+use crate::jobs::stopping::{Job, LOCK, ONCE, RESTART};
 
 /// The jobs share one test, so that their minutes overlap.
 #[test]

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::agent::Agent;
 use crate::cli_support::{Cell, Process, Said, wait_until};
 use crate::nodes::Nodes;
-use crate::revocation::revoke;
+use crate::operations::revocation::revoke;
 
 /// Sends a request, and returns the status and the JSON body of the response.
 pub(crate) fn ask(agent: &Agent, method: &str, path: &str, body: &str) -> (u16, Value) {

@@ -6,7 +6,7 @@ use lockd::limits::AGENT_REQUEST_BYTES_MAX;
 use serde_json::json;
 
 use crate::agent::Agent;
-use crate::agent_keeping::ask;
+use crate::agent::keeping::ask;
 use crate::cli_support::Cell;
 use crate::nodes::Nodes;
 

@@ -18,7 +18,7 @@ use crate::nodes::trouble::{Namespaces, wrap};
 
 /// Returns the Kubernetes page's code blocks in this language.
 pub(crate) fn documented(language: &str) -> impl Iterator<Item = &'static str> {
-    let page = include_str!("../../../docs/operate/kubernetes.md");
+    let page = include_str!("../../../../docs/operate/kubernetes.md");
     all_blocks(page, language).into_iter()
 }
 
@@ -431,13 +431,13 @@ fn all_pods_are_restricted_and_pin_this_version() {
             assert_eq!(text(&container["image"]), image);
         }
     }
-    assert!(include_str!("../../../deploy/compose.yaml").contains(image));
-    assert!(include_str!("../../../deploy/kubernetes/examples/cronjob.yaml").contains(image));
+    assert!(include_str!("../../../../deploy/compose.yaml").contains(image));
+    assert!(include_str!("../../../../deploy/kubernetes/examples/cronjob.yaml").contains(image));
 }
 
 #[test]
 fn the_entry_point_runs_lockd_unless_told_otherwise() {
-    let file = include_str!("../../../deploy/Containerfile");
+    let file = include_str!("../../../../deploy/Containerfile");
     let line = file
         .lines()
         .find_map(|line| line.strip_prefix("ENTRYPOINT "));

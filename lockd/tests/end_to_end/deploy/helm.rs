@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use yaml_rust2::YamlLoader;
 
 use crate::cli_support::{Process, Said, wait_until};
-use crate::kubernetes::{documented, documented_commands, search_path};
+use crate::deploy::kubernetes::{documented, documented_commands, search_path};
 
 fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy")

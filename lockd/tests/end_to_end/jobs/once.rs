@@ -13,11 +13,11 @@ use lockd_client::protocol::{LockName, Millis, Token};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::cli_runs::record;
 use crate::cli_support::{
     Cell, PATIENCE, Process, SHORT_TTL, Said, is_alive, pid, wait_until, with_config,
 };
 use crate::console::Console;
+use crate::jobs::runs::record;
 use crate::nodes::Nodes;
 
 const MINUTE_MS: u64 = 60_000;

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::agent::Agent;
-use crate::agent_keeping::{ask, is_free, keep, run_of_terraform};
+use crate::agent::keeping::{ask, is_free, keep, run_of_terraform};
 use crate::cli_support::{Cell, wait_until};
 
 fn stop(agent: Agent, signal: Signal) {

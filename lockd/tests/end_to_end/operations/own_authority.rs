@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
 use crate::nodes::Nodes;
 
-const PAGE: &str = include_str!("../../../docs/operate/credentials.md");
+const PAGE: &str = include_str!("../../../../docs/operate/credentials.md");
 
 /// A script that creates the root and intermediate certificate authorities that
 /// `docs/operate/credentials.md` assumes.

@@ -24,7 +24,7 @@ fn systemd_accepts_the_manuals_timer() {
     let directory = tempfile::tempdir().unwrap();
     let mut verify = Command::new("systemd-analyze");
     verify.args(["verify", "--recursive-errors=no"]);
-    for unit in crate::scheduled_jobs::blocks("ini") {
+    for unit in crate::jobs::manual::blocks("ini") {
         let (_, name) = unit.lines().next().unwrap().rsplit_once('/').unwrap();
         let built = concat!("ExecStart=", env!("CARGO_BIN_EXE_lockd"));
         let path = directory.path().join(name);

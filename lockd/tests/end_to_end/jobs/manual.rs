@@ -10,7 +10,7 @@ use lockd_servers::manual::{all_blocks, block_with};
 
 use crate::cli_support::{Cell, Process, Said};
 
-const PAGE: &str = include_str!("../../../docs/scheduled-jobs.md");
+const PAGE: &str = include_str!("../../../../docs/scheduled-jobs.md");
 
 /// A time zone in which it is about noon, so that no test straddles the page's 03:00.
 static NOON: LazyLock<String> = LazyLock::new(|| {
@@ -132,14 +132,14 @@ fn a_copy_of_the_unit_repeats_a_failed_run() {
 #[test]
 fn the_other_examples_have_the_crontabs_command() {
     let (_, line) = crontab();
-    assert!(include_str!("../../../README.md").contains(line));
+    assert!(include_str!("../../../../README.md").contains(line));
     let (command, _) = line.split_once("./nightly").unwrap();
     let command = &command.replace("--at-most", "--timezone Etc/UTC --at-most");
     assert!(blocks("ini")[0].contains(&format!("ExecStart={command}/")));
     let cron_job = blocks("yaml")[0];
     let joined = |text: &str| text.replace([' ', ',', '\n', '"', '\''], "");
     assert!(joined(cron_job).contains(&joined(command)));
-    let mut complete = include_str!("../../../deploy/kubernetes/examples/cronjob.yaml").lines();
+    let mut complete = include_str!("../../../../deploy/kubernetes/examples/cronjob.yaml").lines();
     for line in cron_job.lines() {
         assert!(complete.any(|it| it == line), "the example lacks {line:?}");
     }

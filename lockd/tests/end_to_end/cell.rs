@@ -1,0 +1,7 @@
+//! A cell's own state through its creation, snapshots, restarts and upgrades.
+
+mod first_token;
+mod handing_over;
+mod prefix_tables;
+mod snapshots;
+mod upgrading;

@@ -1,0 +1,11 @@
+//! Commands that run under `lockd lock` and `lockd once`.
+
+mod lock;
+pub(crate) mod manual;
+mod once;
+mod processes;
+pub(crate) mod runs;
+mod schedules;
+mod slow_stops;
+mod stopping;
+mod terminal;
