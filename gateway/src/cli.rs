@@ -386,7 +386,7 @@ fn traced(config: &Config) -> Option<Traced> {
 
 #[cfg(test)]
 mod tests {
-    use lockd_servers::manual::all_blocks;
+    use lockd_testbed::manual::all_blocks;
 
     use super::*;
 

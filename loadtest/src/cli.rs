@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use lockd_demo::command::{self, Role};
 use lockd_demo::story::DemoArgs;
-use lockd_servers::process;
+use lockd_testbed::process;
 
 use crate::chaos::ChaosArgs;
 use crate::compare::CompareArgs;

@@ -13,7 +13,7 @@
 //! - [`output`]: prints a result as text or JSON.
 //! - [`machine`]: CPU, memory and disk of the machine.
 //!
-//! The crates `demo` and `lockd-servers` start nodes, clients and servers as child processes.
+//! The crates `demo` and `lockd-testbed` start nodes, clients and servers as child processes.
 //! Nothing here is part of the product; the product knows nothing of this crate.
 
 pub mod chaos;

@@ -239,7 +239,7 @@ mod tests {
         let thread = std::thread::Builder::new().name("named-for-test".into());
         assert!(thread.spawn(is_there).unwrap().join().unwrap());
     }
-    use lockd_servers::process::Process;
+    use lockd_testbed::process::Process;
 
     /// A timeout that only a hang reaches.
     const PATIENCE: Duration = Duration::from_secs(60);

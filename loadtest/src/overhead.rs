@@ -17,7 +17,7 @@ use clap::ValueEnum;
 use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
 use lockd_harness::names::Named as _;
 use lockd_harness::upstream::Starter;
-use lockd_servers::cell::OwnCell;
+use lockd_testbed::cell::OwnCell;
 
 use crate::machine::{self, Machine};
 use crate::peer::servers::reason;

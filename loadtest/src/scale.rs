@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use lockd_client::protocol::client::Status;
 use lockd_client::{Client, ClientConfig, ConfigError, Wait, probe};
 use lockd_protocol::NodeId;
-use lockd_servers::cell::{CellError, OwnCell};
+use lockd_testbed::cell::{CellError, OwnCell};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::machine::{self, Machine};

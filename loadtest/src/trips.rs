@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use clap::ValueEnum;
 use lockd_harness::names::Named as _;
 use lockd_harness::target::ROWS;
-use lockd_servers::cell::OwnCell;
+use lockd_testbed::cell::OwnCell;
 
 use crate::machine::{self, Machine};
 use crate::run::scene::route::{BUILT_IN, GatewayProgram, WITHOUT_RULES};

@@ -80,7 +80,7 @@ const OPERATIONS: &[Tests] = &[
             "::live_install::",
             "::production::",
             "::schema::",
-            "::upgrade::",
+            "::old_fences::",
             "admin_logins::",
             "doubts::",
             "life_cycle::",

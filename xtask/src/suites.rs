@@ -26,7 +26,7 @@ pub(crate) const SHIPPED: &[&str] = &[
     "--package=gateway",
     "--package=demo",
     "--package=lockd-harness",
-    "--package=lockd-servers",
+    "--package=lockd-testbed",
     "--package=xtask",
     "--package=loadtest",
 ];

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
-use lockd_servers::{free_ports, postgres};
+use lockd_testbed::{free_ports, postgres};
 
 #[test]
 #[ignore = "needs the packages: run `cargo xtask dist --test`"]

@@ -45,7 +45,7 @@ fn unusable(file: &Path, reason: impl ToString) -> TlsError {
 }
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(lockd_server::crypto::provider())
+    Arc::new(lockd_server::crypto::ring_provider())
 }
 
 /// Builds the TLS configuration for clients, offering `protocols` by ALPN. The files are reloaded

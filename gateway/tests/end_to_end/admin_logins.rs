@@ -74,7 +74,7 @@ async fn a_postgres_url_logs_in_exactly_when_psql_does() {
     write(&home.join(".pgpass"), &entries, 0o600);
     write(&home.join("open"), &entries, 0o644);
     write(&home.join("wrong"), "*:*:*:*:wrong", 0o600);
-    let psql = lockd_servers::postgres::programs().unwrap().join("psql");
+    let psql = lockd_testbed::postgres::programs().unwrap().join("psql");
     let (wrong_file, verify) = (("PGPASSFILE", "wrong"), ("PGSSLMODE", "verify-full"));
     for (query, variables, works) in [
         ("", &[][..], true),

@@ -8,8 +8,8 @@ use std::time::Duration;
 use lockd::dev::DevCell;
 use lockd::init::{InitOptions, init};
 use lockd_client::Client;
-use lockd_servers::process::Process;
-use lockd_servers::{Server, free_ports, postgres, prometheus};
+use lockd_testbed::process::Process;
+use lockd_testbed::{Server, free_ports, postgres, prometheus};
 use serde_json::Value;
 
 use crate::common::{Bed, GatewayProcess, connect, in_time, start_gateway, until};
@@ -141,7 +141,7 @@ impl Monitored {
         let ports = free_ports(4).unwrap();
         // Other tests take their ports on other addresses.
         let addresses = Vec::from_iter(ports.iter().map(|port| format!("127.0.0.3:{port}")));
-        let options = lockd_servers::cell::with_free_ports(InitOptions::default()).unwrap();
+        let options = lockd_testbed::cell::with_free_ports(InitOptions::default()).unwrap();
         let layout = init(&bed.dir.path().join("cell"), &options).unwrap();
         let config = bed.dir.path().join("gateway.toml");
         let identity = layout.clients[1].to_str().unwrap();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use lockd::dev::DevCell;
 use lockd::init::{InitOptions, init};
 use lockd_runtime::status_socket::{Answer, ask};
-use lockd_servers::process::Process;
+use lockd_testbed::process::Process;
 use rustix::process::Signal;
 
 use crate::common::trial::Trial;

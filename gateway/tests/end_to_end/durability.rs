@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use lockd_servers::Server;
-use lockd_servers::mariadb::replication;
+use lockd_testbed::Server;
+use lockd_testbed::mariadb::replication;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 use tokio_postgres::Client;
@@ -170,7 +170,7 @@ impl Database for Bed {
     }
 
     async fn promote_replica(&mut self) -> Server {
-        let replica = lockd_servers::postgres::replica(&self.server).unwrap();
+        let replica = lockd_testbed::postgres::replica(&self.server).unwrap();
         let end = "select pg_current_wal_flush_lsn()::text";
         let end = self.admin().await.query_one(end, &[]).await.unwrap();
         let end: &str = end.get(0);

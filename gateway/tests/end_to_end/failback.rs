@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
-use lockd_servers::{Server, mariadb, postgres};
+use lockd_testbed::{Server, mariadb, postgres};
 use rustix::process::Signal;
 
 use crate::common::mysql::{self, MysqlBed};

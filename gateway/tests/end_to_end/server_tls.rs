@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gateway::config::TlsFiles;
-use lockd_servers::Server;
+use lockd_testbed::Server;
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -185,7 +185,7 @@ async fn redis_is_followed_to_a_new_authority() {
         });
         pairs.concat()
     };
-    let port = lockd_servers::free_ports(1).unwrap()[0].to_string();
+    let port = lockd_testbed::free_ports(1).unwrap()[0].to_string();
     let old = settings("--", &generations.old);
     let flags = ["--tls-port", &port].into_iter();
     let bed = RedisBed::with(&Vec::from_iter(flags.chain(old.iter().map(String::as_str)))).await;

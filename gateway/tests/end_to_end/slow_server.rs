@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use lockd::dev::DevCell;
-use lockd_servers::forwarder::Forwarder;
+use lockd_testbed::forwarder::Forwarder;
 
 use crate::common::mysql::{self, MysqlBed};
 use crate::common::redis::RedisBed;

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, fs, thread};
 
-use lockd_servers::Server;
-use lockd_servers::process::Process;
+use lockd_testbed::Server;
+use lockd_testbed::process::Process;
 use tempfile::TempDir;
 
 use crate::common::PATIENCE;

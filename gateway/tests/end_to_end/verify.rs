@@ -8,8 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use lockd_servers::process::Process;
-use lockd_servers::{Server, mariadb, postgres};
+use lockd_testbed::process::Process;
+use lockd_testbed::{Server, mariadb, postgres};
 use tempfile::TempDir;
 
 use crate::common::mysql::is_mysql;

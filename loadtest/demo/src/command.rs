@@ -9,7 +9,7 @@ use lockd_harness::keeper::{self, Kept, Timeouts};
 use lockd_harness::program::{INTERRUPTED, exit_code, in_runtime, interrupted, this_program};
 use lockd_harness::terminal::print_line;
 use lockd_server::node;
-use lockd_servers::process;
+use lockd_testbed::process;
 
 use crate::story::application::{self, ActorArgs};
 use crate::story::{self, DemoArgs, DemoError};

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use lockd_harness::actor::{Actor, Answer, Order};
 use lockd_harness::target::{LOCK, Target, TargetError, Writer};
 use lockd_harness::upstream::{Starter, Upstream, UpstreamChoice, UpstreamError};
-use lockd_servers::cell::{CellError, OwnCell};
-use lockd_servers::process::ProcessError;
+use lockd_testbed::cell::{CellError, OwnCell};
+use lockd_testbed::process::ProcessError;
 use serde::Serialize;
 
 use application::ACTOR_COMMAND;

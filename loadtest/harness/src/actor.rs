@@ -9,7 +9,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Duration;
 
-use lockd_servers::process::{Process, ProcessError, input_lines};
+use lockd_testbed::process::{Process, ProcessError, input_lines};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;

@@ -5,8 +5,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use lockd_servers::process::{Process, ProcessError, input_lines};
-use lockd_servers::{Server, ServerError, etcd, mariadb, postgres, redis, zookeeper};
+use lockd_testbed::process::{Process, ProcessError, input_lines};
+use lockd_testbed::{Server, ServerError, etcd, mariadb, postgres, redis, zookeeper};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use gateway::backend;
 use gateway::config::{self, Config};
-use lockd_servers::process::{Process, ProcessError};
+use lockd_testbed::process::{Process, ProcessError};
 
 use self::database::Database;
 use crate::keeper::{KeepOptions, Keeper, Kept};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use lockd_client::{Background, Client, ClientConfig, LockGuard, Transport, Wait};
 use lockd_harness::actor;
 use lockd_harness::terminal::print_line;
-use lockd_servers::process::Process;
+use lockd_testbed::process::Process;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use lockd_harness::names::Named as _;
 use lockd_harness::target::TicketScope;
-use lockd_servers::process::{Process, ProcessError};
+use lockd_testbed::process::{Process, ProcessError};
 use serde::{Deserialize, Serialize};
 
 use super::history::{self, Event, What};

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use lockd_harness::names::Named as _;
 use lockd_protocol::NodeId;
-use lockd_servers::disk::SyncFault;
+use lockd_testbed::disk::SyncFault;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, sleep};

@@ -92,7 +92,7 @@ fn own_group() -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use lockd_servers::process::Process;
+    use lockd_testbed::process::Process;
 
     #[tokio::test]
     async fn freezing_is_reversible_or_fails_with_a_hint() {

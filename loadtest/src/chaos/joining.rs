@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lockd_protocol::NodeId;
-use lockd_servers::cell::{Node, listen_at, node_command};
+use lockd_testbed::cell::{Node, listen_at, node_command};
 use tokio::time::sleep;
 
 use super::network::Network;

@@ -176,7 +176,7 @@ impl Network {
                         Ok(())
                     });
                 });
-                let gateway = lockd_servers::free_address()?;
+                let gateway = lockd_testbed::free_address()?;
                 (thread, Places::Loopback { nodes, owners }, gateway)
             }
         };

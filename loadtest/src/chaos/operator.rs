@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lockd_servers::process::{Process, ProcessError};
+use lockd_testbed::process::{Process, ProcessError};
 
 /// Name of a symbolic link that makes this program act as the `lockd` command.
 const LOCKD: &str = "lockd";

@@ -11,8 +11,8 @@ use lockd_client::{ClientConfig, probe};
 use lockd_harness::target::TicketScope;
 use lockd_harness::upstream::{Starter, Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
-use lockd_servers::cell::{CellOptions, OwnCell};
-use lockd_servers::process::ProcessError;
+use lockd_testbed::cell::{CellOptions, OwnCell};
+use lockd_testbed::process::ProcessError;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

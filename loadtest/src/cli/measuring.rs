@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use lockd_harness::program::{INTERRUPTED, exit_code, in_runtime, interrupted, this_program};
 use lockd_harness::terminal::print_line;
-use lockd_servers::process;
+use lockd_testbed::process;
 use serde::Serialize;
 use tokio::task::LocalSet;
 

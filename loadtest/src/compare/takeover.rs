@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use lockd_harness::keeper::KeepOptions;
 use lockd_harness::names::Named as _;
 use lockd_harness::terminal::print_line;
-use lockd_servers::process::{self, Process, ProcessError};
+use lockd_testbed::process::{self, Process, ProcessError};
 use tokio::task::JoinSet;
 
 use super::{CompareArgs, CompareError};

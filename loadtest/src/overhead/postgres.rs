@@ -8,7 +8,7 @@ use gateway::backend::postgres::install::install;
 use gateway::config::Upstream;
 use hdrhistogram::Histogram;
 use lockd_harness::keeper::Kept;
-use lockd_servers::pgbouncer;
+use lockd_testbed::pgbouncer;
 use tokio::process::Command;
 use tokio_postgres::NoTls;
 

@@ -6,8 +6,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use lockd_harness::keeper::Keeper;
-use lockd_servers::Server;
-use lockd_servers::process::Process;
+use lockd_testbed::Server;
+use lockd_testbed::process::Process;
 use serde::Serialize;
 use tokio::process::Command;
 

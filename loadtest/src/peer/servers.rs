@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use lockd_harness::keeper::{Fate, KeepOptions, Keeper, Kept};
 use lockd_harness::upstream::Locks;
 use lockd_protocol::NodeId;
-use lockd_servers::cell::OwnCell;
-use lockd_servers::process::ProcessError;
+use lockd_testbed::cell::OwnCell;
+use lockd_testbed::process::ProcessError;
 
 use super::{Service, version};
 use crate::driver::{etcd, zookeeper};

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use lockd_servers::timer::Timer;
+use lockd_testbed::timer::Timer;
 use tokio::sync::Semaphore;
 
 use super::chance::Seed;

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use lockd_harness::names::Named as _;
 use lockd_protocol::NodeId;
-use lockd_servers::cell::{CellError, OwnCell};
-use lockd_servers::process::Process;
+use lockd_testbed::cell::{CellError, OwnCell};
+use lockd_testbed::process::Process;
 
 use super::arrivals::Rate;
 use super::clients::run_clients;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use lockd_client::{LockGuard, Transport};
 use lockd_harness::names::Named as _;
 use lockd_harness::target::{LOCK, Manner, TargetError, TicketScope, Writer};
-use lockd_servers::process::Process;
+use lockd_testbed::process::Process;
 use tokio::task::JoinSet;
 
 use super::report::Row;

@@ -9,7 +9,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use lockd_servers::forwarder::Line;
+use lockd_testbed::forwarder::Line;
 
 use super::client::{Client, Session};
 use super::meter::{Meter, Work};

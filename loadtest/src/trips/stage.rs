@@ -10,8 +10,8 @@ use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
 use lockd_harness::target::Target;
 use lockd_harness::upstream::{Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
-use lockd_servers::cell::{OwnCell, edit_config};
-use lockd_servers::forwarder::{Forwarder, Line};
+use lockd_testbed::cell::{OwnCell, edit_config};
+use lockd_testbed::forwarder::{Forwarder, Line};
 
 use super::{Database, TripsArgs, text};
 use crate::peer::servers::reason;

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use lockd_servers::{Server, etcd, zookeeper};
+use lockd_testbed::{Server, etcd, zookeeper};
 use serde_json::Value;
 
 use crate::common::{assert_has_version, printed, run};

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
 
-use lockd_servers::{mariadb, postgres, redis};
+use lockd_testbed::{mariadb, postgres, redis};
 use serde_json::Value;
 
 use crate::common::{assert_gone, assert_has_version, descendants, measure, printed, program, run};

@@ -11,7 +11,7 @@ use gateway::config::Config;
 use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
-use lockd_servers::process::Process;
+use lockd_testbed::process::Process;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 

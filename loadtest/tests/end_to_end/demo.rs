@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use lockd_servers::postgres;
+use lockd_testbed::postgres;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -111,7 +111,7 @@ fn piped_timeline_is_in_order_and_without_colour() {
 /// Asserts that the README's excerpt has lines of the demo in their order, apart from the numbers.
 fn assert_readme_quotes(story: &str) {
     let readme = include_str!("../../../README.md");
-    let excerpt = lockd_servers::manual::block_with(readme, "text", "SIGSTOP");
+    let excerpt = lockd_testbed::manual::block_with(readme, "text", "SIGSTOP");
     let words = |line: &str| line.replace(|c: char| c.is_numeric() || c == ' ', "");
     let mut printed = story.lines().map(words);
     for line in excerpt.lines() {

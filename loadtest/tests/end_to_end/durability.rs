@@ -12,7 +12,7 @@ use loadtest::run::workload::{Plan, Shape, Shared, Workload};
 use lockd_client::{AcquireError, Client, GuardState, LockGuard, ReleaseOutcome, Wait};
 use lockd_harness::names::Named as _;
 use lockd_protocol::NodeId;
-use lockd_servers::cell::OwnCell;
+use lockd_testbed::cell::OwnCell;
 
 /// A session TTL longer than any of these tests, so that no session expires during a test.
 const TTL: Duration = Duration::from_secs(120);

@@ -6,7 +6,7 @@ use std::process::{Child, ChildStderr, Command, Stdio};
 
 use lockd_harness::upstream::{Upstream, UpstreamChoice, database};
 use lockd_protocol::NodeId;
-use lockd_servers::cell::OwnCell;
+use lockd_testbed::cell::OwnCell;
 use mysql_async::prelude::Queryable as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};

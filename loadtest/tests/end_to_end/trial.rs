@@ -4,8 +4,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use lockd_servers::manual::all_blocks;
-use lockd_servers::postgres;
+use lockd_testbed::manual::all_blocks;
+use lockd_testbed::postgres;
 
 use crate::common::{binaries, printed};
 

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use lockd_protocol::LockName;
 
 use crate::error::{AcquireError, ErrorKind};
-use crate::handle::LockGuard;
+use crate::guard::LockGuard;
 use crate::lock::LockBuilder;
 
 /// How many lock names a message shows.

@@ -11,7 +11,7 @@ use std::pin::Pin;
 
 use crate::error::{ErrorKind, LostReason};
 use crate::fence::FenceRefusal;
-use crate::handle::LockGuard;
+use crate::guard::LockGuard;
 
 /// A function that finds a refusal in one library's error, without looking at its sources.
 type Classifier = fn(&(dyn Error + 'static)) -> Option<FenceRefusal>;

@@ -10,7 +10,7 @@ use crate::core::{Holders, Update};
 use crate::error::{
     AcquireError, LostReason, MetadataError, QueryError, ReleaseError, ReleaseOutcome, WatchError,
 };
-use crate::handle::LockGuard;
+use crate::guard::LockGuard;
 use crate::lock::LockBuilder;
 use crate::name::NameArg;
 use crate::watch::Watch;

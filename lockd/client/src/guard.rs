@@ -1,4 +1,4 @@
-//! The methods of a lock guard.
+//! The guard of a held lock.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,13 +16,43 @@ use crate::error::{
     DowngradeProblem, ErrorKind, LostReason, MetadataError, QueryError, ReleaseError,
     ReleaseOutcome,
 };
-use crate::handle::LockGuard;
-use crate::handle::command::Command;
-use crate::lease::{GuardState, HeldLock};
+use crate::handle::Session;
+use crate::handle::command::{Command, ReleaseReply};
+use crate::lease::{Grant, GuardState, HeldLock};
 use crate::login::{self, LoginError};
+use crate::owners::Owned;
 use crate::trace::{self, Names};
 
+/// A held lock.
+///
+/// Not tied to a thread or a task. Dropping it hands the release to the client's background
+/// task, without waiting; [`LockGuard::release`] waits for the cell to confirm. Await that or
+/// [`Client::close`](crate::Client::close) before the program exits, or the lock may stay held for
+/// the session's TTL.
+///
+/// A guard alone protects nothing: its holder can be paused past its deadline between a check and a
+/// write. Present the [ticket](LockGuard::ticket) to the gateway in front of the data, or compare
+/// the [token](LockGuard::token) where the data is stored.
+#[must_use = "dropping a guard releases its locks"]
+pub struct LockGuard {
+    pub(crate) grant: Arc<Grant>,
+    pub(crate) session: Arc<Session>,
+    released: bool,
+    /// In a client with several cells, records that the lock's owner (such as a thread) holds a
+    /// lock in this cell, until the guard is dropped.
+    _owned: Option<Box<Owned>>,
+}
+
 impl LockGuard {
+    pub(crate) fn new(grant: Arc<Grant>, session: Arc<Session>) -> LockGuard {
+        LockGuard {
+            grant,
+            session,
+            released: false,
+            _owned: None,
+        }
+    }
+
     /// Returns the lock's name, or the first lock's if the guard holds several.
     #[must_use]
     pub fn name(&self) -> &LockName {
@@ -286,6 +316,31 @@ impl LockGuard {
         };
         trace::outcome(&span, &result, well);
         result
+    }
+
+    pub(crate) fn owned_by(mut self, owned: Option<Owned>) -> LockGuard {
+        self._owned = owned.map(Box::new);
+        self
+    }
+
+    /// Asks the background task to release the lock, unless that was done before.
+    pub(crate) fn hand_back(&mut self, reply: Option<ReleaseReply>) {
+        if !std::mem::replace(&mut self.released, true) {
+            let release = Command::Release {
+                slot: self.session.slot(),
+                grant: Arc::clone(&self.grant),
+                reply,
+            };
+            // Ignore a failed send: if the background task is gone, the lock becomes free when its
+            // lease ends.
+            let _ = self.session.send(release);
+        }
+    }
+}
+
+impl Drop for LockGuard {
+    fn drop(&mut self) {
+        self.hand_back(None);
     }
 }
 

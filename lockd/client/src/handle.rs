@@ -14,9 +14,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::clock::Clock;
 use crate::core::RequestId;
 use crate::dial_history::DialHistory;
-use crate::lease::Grant;
-use crate::owners::Owned;
-use command::{Command, ReleaseReply, SlotId};
+use command::{Command, SlotId};
 
 /// The handle through which a client's methods send commands to its background task.
 #[derive(Debug)]
@@ -143,61 +141,5 @@ impl Drop for Session {
         };
         // Ignore a failed send: if the background task is gone, the session ends with its lease.
         let _ = self.shared.send(close);
-    }
-}
-
-/// A held lock.
-///
-/// Not tied to a thread or a task. Dropping it hands the release to the client's background
-/// task, without waiting; [`LockGuard::release`] waits for the cell to confirm. Await that or
-/// [`Client::close`](crate::Client::close) before the program exits, or the lock may stay held for
-/// the session's TTL.
-///
-/// A guard alone protects nothing: its holder can be paused past its deadline between a check and a
-/// write. Present the [ticket](LockGuard::ticket) to the gateway in front of the data, or compare
-/// the [token](LockGuard::token) where the data is stored.
-#[must_use = "dropping a guard releases its locks"]
-pub struct LockGuard {
-    pub(crate) grant: Arc<Grant>,
-    pub(crate) session: Arc<Session>,
-    released: bool,
-    /// In a client with several cells, records that the lock's owner (such as a thread) holds a
-    /// lock in this cell, until the guard is dropped.
-    _owned: Option<Box<Owned>>,
-}
-
-impl LockGuard {
-    pub(crate) fn new(grant: Arc<Grant>, session: Arc<Session>) -> LockGuard {
-        LockGuard {
-            grant,
-            session,
-            released: false,
-            _owned: None,
-        }
-    }
-
-    pub(crate) fn owned_by(mut self, owned: Option<Owned>) -> LockGuard {
-        self._owned = owned.map(Box::new);
-        self
-    }
-
-    /// Asks the background task to release the lock, unless that was done before.
-    pub(crate) fn hand_back(&mut self, reply: Option<ReleaseReply>) {
-        if !std::mem::replace(&mut self.released, true) {
-            let release = Command::Release {
-                slot: self.session.slot(),
-                grant: Arc::clone(&self.grant),
-                reply,
-            };
-            // Ignore a failed send: if the background task is gone, the lock becomes free when its
-            // lease ends.
-            let _ = self.session.send(release);
-        }
-    }
-}
-
-impl Drop for LockGuard {
-    fn drop(&mut self) {
-        self.hand_back(None);
     }
 }

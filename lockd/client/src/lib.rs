@@ -181,8 +181,7 @@ pub use error::{
     WatchError,
 };
 pub use fence::FenceRefusal;
-pub use guard::DowngradeError;
-pub use handle::LockGuard;
+pub use guard::{DowngradeError, LockGuard};
 pub use handle::command::Broken;
 pub use kinds::{RwLock, Segments, Semaphore};
 pub use lease::{GuardState, HeldLock};

@@ -11,8 +11,9 @@ use tokio::sync::oneshot;
 use crate::ask::{self, Ask as _, unexpected};
 use crate::client::Client;
 use crate::error::QueryError;
+use crate::guard::LockGuard;
+use crate::handle::Session;
 use crate::handle::command::{Command, Waiter};
-use crate::handle::{LockGuard, Session};
 
 #[doc(hidden)]
 impl Client {

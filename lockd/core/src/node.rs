@@ -44,11 +44,11 @@ pub mod members;
 pub mod metrics;
 #[cfg(feature = "model")]
 mod model;
+mod older_nodes;
 mod pause;
 mod proposals;
 pub mod quota;
 mod receipts;
-mod releases;
 pub mod replay;
 pub mod scrubbing;
 mod spans;

@@ -102,7 +102,7 @@ fn check_identity(
 ) -> Result<Vec<CertificateDer<'static>>, Failure> {
     let chain = files::certificates(&config.certificate).map_err(Failure::usage)?;
     let key = files::private_key(&config.key).map_err(Failure::usage)?;
-    let provider = lockd_server::crypto::provider();
+    let provider = lockd_server::crypto::ring_provider();
     CertifiedKey::from_der(chain.clone(), key, &provider).map_err(|error| {
         let message = format!(
             "{}: `certificate` and `key` for cell {} do not go together: {error}",

@@ -1,12 +1,12 @@
-//! Runs `lockd` commands as real processes. The helpers panic where `lockd-servers` returns errors.
+//! Runs `lockd` commands as real processes. The helpers panic where `lockd-testbed` returns errors.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use lockd::init::{InitOptions, init};
-use lockd_servers::cell::with_free_ports;
-use lockd_servers::process;
+use lockd_testbed::cell::with_free_ports;
+use lockd_testbed::process;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 /// The timeout for any single wait in these tests.

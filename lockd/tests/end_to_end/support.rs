@@ -28,7 +28,7 @@ pub(crate) fn tls_of(home: &Path, alpn: &[&[u8]]) -> rustls::ClientConfig {
         .unwrap();
     let certificate = CertificateDer::from_pem_file(home.join("cert.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_file(home.join("key.pem")).unwrap();
-    let provider = Arc::new(lockd_server::crypto::provider());
+    let provider = Arc::new(lockd_server::crypto::ring_provider());
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .unwrap()

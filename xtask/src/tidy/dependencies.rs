@@ -33,12 +33,12 @@ const ALLOWED: &[Allowed] = &[
         package: "lockd-client",
         on: &["lockd-protocol", "lockd-runtime", "lockd-session"],
         // The client's examples need a cell to talk to.
-        tests_on: &["lockd", "lockd-features", "lockd-servers"],
+        tests_on: &["lockd", "lockd-features", "lockd-testbed"],
     },
     Allowed {
         package: "lockd-client-tests",
         on: &["lockd-client"],
-        tests_on: &["lockd", "lockd-features", "lockd-servers", "lockd-testkit"],
+        tests_on: &["lockd", "lockd-features", "lockd-testbed", "lockd-testkit"],
     },
     Allowed {
         package: "lockd-core",
@@ -58,7 +58,7 @@ const ALLOWED: &[Allowed] = &[
             "lockd-server",
         ],
         // Some tests use the session state machine to stop a client at any moment.
-        tests_on: &["lockd-session", "lockd-servers"],
+        tests_on: &["lockd-session", "lockd-testbed"],
     },
     Allowed {
         package: "lockd-otlp",
@@ -95,14 +95,14 @@ const ALLOWED: &[Allowed] = &[
             "lockd-origin",
         ],
         // The gateway's tests need these packages to start cells and databases.
-        tests_on: &["lockd", "lockd-servers"],
+        tests_on: &["lockd", "lockd-testbed"],
     },
     allowed(
         "lockd-features",
         &["lockd-client", "lockd-runtime", "lockd-session"],
     ),
     allowed("lockd-models", &["paxos"]),
-    allowed("lockd-servers", &["lockd-client", "lockd-server"]),
+    allowed("lockd-testbed", &["lockd-client", "lockd-server"]),
     allowed(
         "lockd-sim",
         &[
@@ -114,7 +114,7 @@ const ALLOWED: &[Allowed] = &[
             "lockd-models",
         ],
     ),
-    allowed("lockd-harness", &["gateway", "lockd-servers"]),
+    allowed("lockd-harness", &["gateway", "lockd-testbed"]),
     allowed(
         "demo",
         &[
@@ -123,7 +123,7 @@ const ALLOWED: &[Allowed] = &[
             "gateway",
             "lockd-features",
             "lockd-harness",
-            "lockd-servers",
+            "lockd-testbed",
         ],
     ),
     allowed(
@@ -138,7 +138,7 @@ const ALLOWED: &[Allowed] = &[
             "gateway",
             "lockd-harness",
             "lockd-models",
-            "lockd-servers",
+            "lockd-testbed",
             "lockd-sim",
         ],
     ),
@@ -146,7 +146,7 @@ const ALLOWED: &[Allowed] = &[
         package: "xtask",
         on: &["lockd-features"],
         // The test of the release packages needs a database.
-        tests_on: &["lockd-servers"],
+        tests_on: &["lockd-testbed"],
     },
 ];
 

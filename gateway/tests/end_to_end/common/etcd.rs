@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
-use lockd_servers::{Server, etcd};
+use lockd_testbed::{Server, etcd};
 
 /// TTL of the holders' leases, seconds: longer than any test, which ends leases itself.
 const TTL: &str = "600";

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use gateway::backend::mysql::{Gateway, install};
 use gateway::config::{Config, MysqlConfig, Upstream};
 use gateway::lock_service::StaticCell;
-use lockd_servers::{Server, mariadb};
+use lockd_testbed::{Server, mariadb};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, Opts, OptsBuilder};
 use tempfile::TempDir;

@@ -1,7 +1,7 @@
 //! A private PgBouncer in front of a private server.
 
 use gateway::config::{PoolerConfig, UpstreamTls};
-use lockd_servers::{Server, pgbouncer};
+use lockd_testbed::{Server, pgbouncer};
 
 /// A running pooler, which trusts all users of the tests.
 pub struct PrivatePooler {

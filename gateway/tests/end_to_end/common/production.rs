@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lockd_servers::manual::blocks;
-use lockd_servers::process::Process;
-use lockd_servers::{free_ports, postgres};
+use lockd_testbed::manual::blocks;
+use lockd_testbed::process::Process;
+use lockd_testbed::{free_ports, postgres};
 use tempfile::TempDir;
 
 use super::PATIENCE;

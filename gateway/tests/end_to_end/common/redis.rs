@@ -10,7 +10,7 @@ use gateway::backend::redis::{Gateway, install};
 use gateway::config::{Config, RedisConfig, Upstream};
 use gateway::lock_service::StaticCell;
 use gateway::telemetry::findings::Severity;
-use lockd_servers::Server;
+use lockd_testbed::Server;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -98,7 +98,7 @@ impl RedisBed {
 
     /// A fresh server without the fence and without an administrator.
     pub fn bare(settings: &[&str]) -> RedisBed {
-        let server = lockd_servers::redis::start(settings);
+        let server = lockd_testbed::redis::start(settings);
         RedisBed::around(server.unwrap_or_else(|error| panic!("{error}")))
     }
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use lockd_servers::forwarder::Forwarder;
+use lockd_testbed::forwarder::Forwarder;
 
 use super::until;
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use lockd_servers::{Server, postgres};
+use lockd_testbed::{Server, postgres};
 use tempfile::TempDir;
 
 /// A lease that a busy machine can renew. Each accident waits for its end.

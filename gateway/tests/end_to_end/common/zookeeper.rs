@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-use lockd_servers::{Server, free_ports, zookeeper};
+use lockd_testbed::{Server, free_ports, zookeeper};
 
 /// Debian's jars of Curator and its logger. Their manifests name the other jars that they need.
 const CLASS_PATH: &str = "/usr/share/java/curator-recipes.jar:/usr/share/java/slf4j-simple.jar";

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use lockd::dev::DevCell;
-use lockd_servers::{mariadb, postgres};
+use lockd_testbed::{mariadb, postgres};
 use mysql_async::prelude::Queryable;
 
 use super::{Mariadb, Pair, Postgres, serve, ticket};

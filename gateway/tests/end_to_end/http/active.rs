@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use lockd::dev::DevCell;
 use lockd_client::{Client, LockGuard, Wait};
-use lockd_servers::Server;
+use lockd_testbed::Server;
 use rustix::process::Signal;
 
 use crate::common::http::{Reply, call, call_until_ready, try_call};
@@ -32,7 +32,7 @@ fn presented(guard: &LockGuard) -> String {
 }
 
 fn nginx() -> Server {
-    lockd_servers::nginx::start().unwrap_or_else(|error| panic!("{error}"))
+    lockd_testbed::nginx::start().unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Writes a gateway's configuration file into a directory of its own.
@@ -126,7 +126,7 @@ async fn a_standby_takes_over_and_refuses_stale_tokens() {
     let reply = put(&other, &presented(&third), "third again").await;
     assert!(is_done(&reply), "{reply:?}");
     assert_eq!(
-        std::fs::read_to_string(lockd_servers::nginx::files(&server).join("orders/1")).unwrap(),
+        std::fs::read_to_string(lockd_testbed::nginx::files(&server).join("orders/1")).unwrap(),
         "third again"
     );
     third.release().await.unwrap();
@@ -226,7 +226,7 @@ async fn a_paused_gateway_resumes_as_a_standby() {
     let reply = late.await.unwrap();
     assert_eq!(reply.status, 503, "{reply:?}");
     assert_eq!(
-        std::fs::read_to_string(lockd_servers::nginx::files(&server).join("orders/1")).unwrap(),
+        std::fs::read_to_string(lockd_testbed::nginx::files(&server).join("orders/1")).unwrap(),
         "new"
     );
     assert_eq!(

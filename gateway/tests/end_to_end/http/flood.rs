@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lockd_servers::nginx;
+use lockd_testbed::nginx;
 
 use crate::common::flood::length;
 use crate::common::http::{HttpBed, Raw, call_until_ready, request};

@@ -92,7 +92,7 @@ impl Database for Mariadb {
 
     async fn start() -> Mariadb {
         require_mariadb("MySQL cannot replace a procedure, and has no lock timeout of zero");
-        let server = lockd_servers::mariadb::start(&[], &[]).unwrap();
+        let server = lockd_testbed::mariadb::start(&[], &[]).unwrap();
         let bed = MysqlBed::on(Arc::new(server)).await;
         let (control, boot) = (connect(&bed, "root").await, bed.boot().await);
         control.ask(include_str!("mariadb.sql")).await;

@@ -1,7 +1,7 @@
 //! A primary and its replica, which switch over with the statements of `docs/gateway/failover.md`.
 
-use lockd_servers::postgres::replication::StreamingPair;
-use lockd_servers::{Pair as _, Server};
+use lockd_testbed::postgres::replication::StreamingPair;
+use lockd_testbed::{Pair as _, Server};
 use mysql_async::prelude::Queryable as _;
 use tokio_postgres::SimpleQueryMessage;
 
@@ -85,11 +85,11 @@ impl Servers {
     pub(super) async fn install_released(&self) {
         match self.admin(0).await {
             Connection::Postgres(admin) => {
-                let script = include_str!("../released/fence_a9efdd46.sql");
+                let script = include_str!("../released/postgres_0.6.0.sql");
                 admin.batch_execute(script).await.unwrap();
             }
             Connection::Mysql(mut admin) => {
-                let script = include_str!("../released/mysql_fence_a9efdd46.sql");
+                let script = include_str!("../released/mysql_0.6.0.sql");
                 let (_, statements) = script.split_once("delimiter //\n").unwrap();
                 for statement in statements.split_terminator("\n//\n") {
                     admin.query_drop(statement).await.expect(statement);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use gateway::config::{Config, LockService, TlsFiles};
 use gateway::lock_service::{Cell as _, EtcdCell};
 use lockd_protocol::types::{LockName, Token};
-use lockd_servers::nginx;
+use lockd_testbed::nginx;
 use rustix::process::Signal;
 
 use crate::common::etcd::{Etcd, Holder};
@@ -312,7 +312,7 @@ impl Writer for Http<'_> {
 }
 
 /// The configuration of a gateway in front of nginx, with a control socket of this name.
-fn http_config(server: &lockd_servers::Server, name: &str) -> String {
+fn http_config(server: &lockd_testbed::Server, name: &str) -> String {
     format!(
         "listen = \"127.0.0.1:0\"\n\
          [http]\nurl = \"http://127.0.0.1:{}\"\nlock = \"gateways/files\"\nsettle = \"1ms\"\n\

@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::sync::Arc;
 
-use lockd_servers::manual::blocks;
+use lockd_testbed::manual::blocks;
 
 use crate::common::etcd::Etcd;
 use crate::common::suite::outputs;
@@ -43,7 +43,7 @@ impl Shell {
     fn run(&self, block: &str) -> Result<(), String> {
         let gateway = std::path::Path::new(env!("CARGO_BIN_EXE_gateway"));
         let (programs, server) = (gateway.parent().unwrap(), &self.bed.server);
-        let path = [programs, &lockd_servers::postgres::programs().unwrap()]
+        let path = [programs, &lockd_testbed::postgres::programs().unwrap()]
             .map(|path| path.display().to_string());
         let port = format!("port={}", self.gateway.address.port());
         let block = block

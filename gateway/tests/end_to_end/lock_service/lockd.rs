@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use gateway::config::{Config, LockService, Upstream};
 use gateway::process;
 use lockd_client::{Client, LockGuard, Wait};
-use lockd_servers::cell::in_process;
+use lockd_testbed::cell::in_process;
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

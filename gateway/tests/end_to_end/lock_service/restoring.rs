@@ -11,7 +11,7 @@ use lockd::restore::{RestoreOptions, restore};
 use lockd::server::config::NodeConfig;
 use lockd_client::{AcquireError, Client, LockGuard, Wait};
 use lockd_protocol::types::{LockName, Millis};
-use lockd_servers::cell::in_process;
+use lockd_testbed::cell::in_process;
 
 use crate::common::{Bed, connect, in_time, refused};
 

@@ -14,8 +14,8 @@ use lockd_client::{Client, ClientConfig, LockGuard, Wait};
 use lockd_protocol::rights::{LockRights, Rights};
 use lockd_protocol::roles::Role;
 use lockd_protocol::types::LockName;
-use lockd_servers::cell::in_process;
-use lockd_servers::process::Process;
+use lockd_testbed::cell::in_process;
+use lockd_testbed::process::Process;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

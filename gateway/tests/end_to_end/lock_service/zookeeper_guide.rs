@@ -4,7 +4,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
-use lockd_servers::manual::blocks;
+use lockd_testbed::manual::blocks;
 
 use crate::common::zookeeper::Zookeeper;
 use crate::common::{Bed, connect};

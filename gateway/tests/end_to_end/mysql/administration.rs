@@ -1,5 +1,5 @@
 //! The manual's procedures for a fence in MariaDB: a copy for staging, backup and restore, and a
-//! second gateway. `upgrade` covers rebuilt tables and uninstalling.
+//! second gateway. `old_fences` covers rebuilt tables and uninstalling.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

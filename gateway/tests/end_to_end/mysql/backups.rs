@@ -3,9 +3,9 @@
 use std::process::Command;
 use std::sync::Arc;
 
-use lockd_servers::Server;
-use lockd_servers::manual::block_with;
-use lockd_servers::mariadb::replication::{catch_up, promote};
+use lockd_testbed::Server;
+use lockd_testbed::manual::block_with;
+use lockd_testbed::mariadb::replication::{catch_up, promote};
 
 use super::transaction_tickets::present;
 use crate::common::mysql::{MysqlBed, connect, number, require_mariadb, run_all, start_server};

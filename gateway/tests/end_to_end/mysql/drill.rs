@@ -1,7 +1,7 @@
 //! `gateway dev --mysql` and `gateway drill`. The job is this test program, which then runs the
 //! rows of `drill.txt` that its environment selects.
 
-use lockd_servers::mariadb;
+use lockd_testbed::mariadb;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{ChangeUserOpts, Conn, Opts, OptsBuilder, SslOpts, WhiteListFsHandler};
 
@@ -24,7 +24,7 @@ async fn the_drill_accounts_for_every_write() {
     let mut admin = Conn::from_url(&root).await.unwrap();
     admin.query_drop(schema()).await.unwrap();
     let before: Vec<String> = admin.query(INVENTORY).await.unwrap();
-    let address = lockd_servers::free_address().unwrap().to_string();
+    let address = lockd_testbed::free_address().unwrap().to_string();
     let start = START.replace("127.0.0.1:0", &address);
     let trial = Trial::start(server, format!("{root}/shop"), &start);
     std::fs::write(trial.directory.path().join("one"), "1\n").unwrap();

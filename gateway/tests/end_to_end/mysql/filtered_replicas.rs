@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use lockd_servers::manual::blocks;
-use lockd_servers::mariadb::replication::{catch_up, follow};
+use lockd_testbed::manual::blocks;
+use lockd_testbed::mariadb::replication::{catch_up, follow};
 
 use crate::common::mysql::{connect, number, require_mariadb, run_all, start_server};
 use crate::common::{run_gateway, until};

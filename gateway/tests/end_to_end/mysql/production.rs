@@ -1,6 +1,6 @@
 //! Runs `docs/operate/production.md` on MariaDB or MySQL with a replica.
 
-use lockd_servers::{Server, mariadb};
+use lockd_testbed::{Server, mariadb};
 
 use crate::common::mysql::is_mysql;
 use crate::common::production::{Kind, Site, counts, retry};

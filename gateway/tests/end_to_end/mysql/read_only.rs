@@ -3,7 +3,7 @@
 use gateway::backend::mysql::check::check;
 use gateway::telemetry::findings::Severity;
 
-use super::upgrade::{VERSION_8, install_released, run_released};
+use super::old_fences::{VERSION_8, install_released, run_released};
 use crate::common::mysql::{MysqlBed, connect, is_mysql, number, refused, run, run_all};
 use crate::common::run_gateway;
 

@@ -7,7 +7,7 @@ use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use tokio::task::JoinSet;
 
-use super::upgrade::{REVISION_2, install_released};
+use super::old_fences::{REVISION_2, install_released};
 use crate::common::mysql::{MysqlBed, connect, number, refused, run, run_all, try_connect};
 use crate::common::{start_gateway, until};
 use crate::monitoring::{get, metric};

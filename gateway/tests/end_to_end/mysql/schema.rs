@@ -5,7 +5,7 @@ use gateway::backend::mysql::check::check;
 use gateway::backend::mysql::{install, uninstall};
 use gateway::config::MysqlConfig;
 use gateway::telemetry::findings::{Finding, Severity};
-use lockd_servers::manual::block_with;
+use lockd_testbed::manual::block_with;
 use mysql_async::prelude::Queryable;
 
 use crate::common::mysql::{MysqlBed, code, is_mysql, number, refused, run, run_all};

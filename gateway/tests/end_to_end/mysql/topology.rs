@@ -9,8 +9,8 @@ use gateway::backend::mysql::{install, uninstall};
 use gateway::config::{Config, LockService, Upstream, UpstreamTls};
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
-use lockd_servers::Server;
-use lockd_servers::mariadb::replication;
+use lockd_testbed::Server;
+use lockd_testbed::mariadb::replication;
 use mysql_async::{ChangeUserOpts, Conn, Error, Opts, OptsBuilder, SslOpts};
 
 use crate::common::haproxy::Haproxy;
@@ -118,7 +118,7 @@ async fn install_finds_the_primary_before_accounts_exist_mariadb_only() {
 #[tokio::test]
 async fn install_refuses_galera_and_changes_nothing_mariadb_only() {
     require_mariadb("it has no Galera");
-    let ports = lockd_servers::free_ports(2).unwrap();
+    let ports = lockd_testbed::free_ports(2).unwrap();
     let group = format!("127.0.0.1:{}", ports[0]);
     let node = start_server(&[
         "--wsrep-on",

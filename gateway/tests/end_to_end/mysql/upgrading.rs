@@ -1,5 +1,5 @@
-//! A released gateway and the current one in front of one MariaDB or MySQL server. `upgrade` tests
-//! the fence's migration without the released programs.
+//! A released gateway and the current one in front of one MariaDB or MySQL server. `old_fences`
+//! tests the fence's migration without the released programs.
 
 use gateway::backend::mysql::uninstall::uninstall;
 use mysql_async::Conn;

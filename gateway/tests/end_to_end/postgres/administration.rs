@@ -12,7 +12,7 @@ use gateway::backend::postgres::uninstall::uninstall;
 use gateway::config::Upstream;
 use gateway::rules::TableLock;
 use gateway::telemetry::findings::Severity;
-use lockd_servers::manual::blocks;
+use lockd_testbed::manual::blocks;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Statement};
 
@@ -42,7 +42,7 @@ impl Shell {
         let path = format!(
             "{}:{}:{}",
             programs.parent().unwrap().display(),
-            lockd_servers::postgres::programs().unwrap().display(),
+            lockd_testbed::postgres::programs().unwrap().display(),
             std::env::var("PATH").unwrap()
         );
         let server = self.bed.server.url("postgres", "");
@@ -229,7 +229,7 @@ async fn uninstalling_removes_everything_that_was_installed() {
 
 /// The install script of release 8254c1e, for the test configuration with a lock for each row of
 /// `stock`.
-pub(crate) const RELEASED: &str = include_str!("../released/fence_8254c1e.sql");
+pub(crate) const RELEASED: &str = include_str!("../released/postgres_0.1.0.sql");
 
 /// The statements that the gateway of release 8254c1e prepares.
 const RELEASED_CALLS: [&str; 14] = [

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use lockd_servers::process::Process;
-use lockd_servers::{Server, postgres};
+use lockd_testbed::process::Process;
+use lockd_testbed::{Server, postgres};
 
 use crate::common::{Bed, PATIENCE, connect, run_gateway};
 
@@ -201,7 +201,7 @@ async fn dev_removes_no_fence_that_is_in_use_or_that_install_has_adopted() {
 async fn dev_recognises_a_released_trial_by_its_role() {
     let bed = super::installing::bare_bed().await;
     let (admin, url) = (bed.admin().await, bed.server.url("postgres", &bed.database));
-    let by_install = include_str!("../released/fence_3994a3c8.sql");
+    let by_install = include_str!("../released/postgres_0.4.0.sql");
     let by_trial = by_install.replace("'fence_gateway'", "'postgres'");
     for (scripts, code) in [(&[&*by_trial][..], 0), (&[&by_trial, by_install], 2)] {
         for script in scripts {

@@ -1,6 +1,6 @@
 //! `gateway dev --background` and `gateway drill`, with `psql` under `lockd lock` as the job.
 
-use lockd_servers::postgres;
+use lockd_testbed::postgres;
 
 use crate::common::jobs;
 use crate::common::trial::{LOCK, Row, Trial, rows};

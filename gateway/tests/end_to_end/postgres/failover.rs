@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use lockd_servers::mariadb::replication;
+use lockd_testbed::mariadb::replication;
 use mysql_async::prelude::Queryable;
 
 use crate::common::mysql::{self, MysqlBed, run};
@@ -37,7 +37,7 @@ async fn a_promoted_postgresql_replica_asks_the_cell() {
     let gateway = bed.gateway().await;
     let old = bed.app(&gateway).await;
     old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
-    let replica = Arc::new(lockd_servers::postgres::replica(&bed.server).unwrap());
+    let replica = Arc::new(lockd_testbed::postgres::replica(&bed.server).unwrap());
     let there = crate::common::connect(&replica.url("postgres", &bed.database)).await;
     let mark = "select count(*) from fence.hw where token = 5";
     until(async || there.query_one(mark, &[]).await.unwrap().get::<_, i64>(0) == 1).await;
@@ -80,7 +80,7 @@ async fn a_restored_postgresql_dump_asks_the_cell() {
     let gateway = bed.gateway().await;
     let old = bed.app(&gateway).await;
     old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
-    let programs = lockd_servers::postgres::programs().unwrap();
+    let programs = lockd_testbed::postgres::programs().unwrap();
     let (url, file) = (
         bed.server.url("postgres", &bed.database),
         bed.dir.path().join("dump"),
@@ -428,7 +428,7 @@ async fn a_promoted_redis_replica_asks_the_cell() {
     let gateway = bed.gateway().await;
     let mut old = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     assert_eq!(old.ask(&["SET", "orders:1", "old"]).await, "+OK");
-    let replica = lockd_servers::redis::start(&[]).unwrap();
+    let replica = lockd_testbed::redis::start(&[]).unwrap();
     let mut there =
         crate::common::redis::Client::connect(([127, 0, 0, 1], replica.port()).into()).await;
     for follow in [

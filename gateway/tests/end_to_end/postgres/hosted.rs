@@ -6,7 +6,7 @@ use gateway::backend::postgres::check::check;
 use gateway::backend::postgres::install::install;
 use gateway::backend::postgres::uninstall::uninstall;
 use gateway::net::upstream::InstallError;
-use lockd_servers::manual::blocks;
+use lockd_testbed::manual::blocks;
 
 use super::installing::{bare_bed, problems};
 use crate::common::{Bed, connect, refused};
@@ -16,13 +16,13 @@ const WRITE: &str = "update orders set v = 'x'";
 
 /// The install scripts of the releases.
 const RELEASED: [&str; 7] = [
-    include_str!("../released/fence_8254c1e.sql"),
-    include_str!("../released/fence_a261fdc.sql"),
-    include_str!("../released/fence_95df9fbf.sql"),
-    include_str!("../released/fence_39728f5d.sql"),
-    include_str!("../released/fence_3994a3c8.sql"),
-    include_str!("../released/fence_447f93e3.sql"),
-    include_str!("../released/fence_a9efdd46.sql"),
+    include_str!("../released/postgres_0.1.0.sql"),
+    include_str!("../released/postgres_0.2.0.sql"),
+    include_str!("../released/postgres_after_0.2.0.sql"),
+    include_str!("../released/postgres_0.3.0.sql"),
+    include_str!("../released/postgres_0.4.0.sql"),
+    include_str!("../released/postgres_0.5.0.sql"),
+    include_str!("../released/postgres_0.6.0.sql"),
 ];
 
 /// Builds a database without a fence, and the administrator `boss` with the rights that the guide
@@ -106,7 +106,7 @@ async fn a_fence_that_was_installed_repeatedly_can_be_dumped_and_restored() {
     let (bed, url) = hosted().await;
     let (boss, admin) = (connect(&url).await, bed.admin().await);
     let superuser = bed.server.url("postgres", &bed.database);
-    let programs = lockd_servers::postgres::programs().unwrap();
+    let programs = lockd_testbed::postgres::programs().unwrap();
     for (copy, installer) in [("by_superuser", &superuser), ("by_boss", &url)] {
         for _ in 0..2 {
             boss.batch_execute(RELEASED[4]).await.unwrap();

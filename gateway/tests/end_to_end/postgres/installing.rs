@@ -121,7 +121,7 @@ async fn install_and_check_name_the_roles_whose_dumps_change() {
         create role reader login in role pg_read_all_data";
     bed.admin().await.batch_execute(roles).await.unwrap();
     let dumps = |role, flags: &[&str]| {
-        let programs = lockd_servers::postgres::programs().unwrap();
+        let programs = lockd_testbed::postgres::programs().unwrap();
         let mut dump = Command::new(programs.join("pg_dump"));
         dump.args(flags).arg(bed.server.url(role, &bed.database));
         dump.output().unwrap().status.success()

@@ -19,7 +19,7 @@ use crate::postgres::schema::{
     assert_no_problem, code, installed, parsed, rule, run, text_with, try_install, write_config,
 };
 
-const FENCE_OF_95DF9FBF: &str = include_str!("../released/fence_95df9fbf.sql");
+const VERSION_4: &str = include_str!("../released/postgres_after_0.2.0.sql");
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
 /// Runs a transaction again and again until `done`, and once more.
@@ -43,7 +43,7 @@ async fn installs_beside_writers_and_a_dump_abort_nothing() {
     let history = "create table history as select repeat('x', 100) from generate_series(1, 20000)";
     run(&admin, history).await;
     // The dump's output is never read, so it keeps its locks on all tables, the fence's too.
-    let programs = lockd_servers::postgres::programs().unwrap();
+    let programs = lockd_testbed::postgres::programs().unwrap();
     let mut dump = Command::new(programs.join("pg_dump"));
     dump.arg(bed.server.url("postgres", &bed.database));
     let mut dump = dump.stdout(Stdio::piped()).spawn().unwrap();
@@ -325,33 +325,33 @@ async fn the_fence_of_8254c1e_is_upgraded_under_load() {
 }
 
 #[tokio::test]
-async fn the_fence_of_a261fdc_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/fence_a261fdc.sql"), 1).await;
+async fn the_fence_of_version_1_is_upgraded_under_load() {
+    upgrade_under_load(include_str!("../released/postgres_0.2.0.sql"), 1).await;
 }
 
 #[tokio::test]
-async fn the_fence_of_95df9fbf_is_upgraded_under_load() {
-    upgrade_under_load(FENCE_OF_95DF9FBF, 4).await;
+async fn the_fence_of_version_4_is_upgraded_under_load() {
+    upgrade_under_load(VERSION_4, 4).await;
 }
 
 #[tokio::test]
-async fn the_fence_of_39728f5d_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/fence_39728f5d.sql"), 5).await;
+async fn the_fence_of_version_5_is_upgraded_under_load() {
+    upgrade_under_load(include_str!("../released/postgres_0.3.0.sql"), 5).await;
 }
 
 #[tokio::test]
-async fn the_fence_of_3994a3c8_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/fence_3994a3c8.sql"), 6).await;
+async fn the_fence_of_version_6_is_upgraded_under_load() {
+    upgrade_under_load(include_str!("../released/postgres_0.4.0.sql"), 6).await;
 }
 
 #[tokio::test]
-async fn the_fence_of_447f93e3_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/fence_447f93e3.sql"), 7).await;
+async fn the_fence_of_version_7_is_upgraded_under_load() {
+    upgrade_under_load(include_str!("../released/postgres_0.5.0.sql"), 7).await;
 }
 
 #[tokio::test]
-async fn the_fence_of_a9efdd46_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/fence_a9efdd46.sql"), 8).await;
+async fn the_fence_of_version_8_is_upgraded_under_load() {
+    upgrade_under_load(include_str!("../released/postgres_0.6.0.sql"), 8).await;
 }
 
 #[tokio::test]
@@ -360,7 +360,7 @@ async fn a_transaction_that_a_released_gateway_has_announced_is_found_after_the_
     let url = bed.server.url("postgres", &bed.database);
     uninstall(&bed.postgres(), Some(&url)).await.unwrap();
     let admin = bed.admin().await;
-    run(&admin, FENCE_OF_95DF9FBF).await;
+    run(&admin, VERSION_4).await;
     run(&admin, "select fence.set_horizon(fence.begin_era(), 0)").await;
     let gateway = bed.gateway().await;
     let (old, new) = (bed.app(&gateway).await, bed.app(&gateway).await);

@@ -41,7 +41,7 @@ async fn passwords_are_between_the_client_and_the_server() {
 }
 
 fn psql(bed: &Bed, address: SocketAddr, extra: &str, sql: &[&str]) -> (bool, String) {
-    let mut command = Command::new(lockd_servers::postgres::programs().unwrap().join("psql"));
+    let mut command = Command::new(lockd_testbed::postgres::programs().unwrap().join("psql"));
     command.arg(format!(
         "host=127.0.0.1 port={} dbname={} {extra}",
         address.port(),
@@ -319,7 +319,7 @@ async fn pgbench_runs_through_the_gateway_in_each_protocol() {
     let text = "update orders set n = n + 1 where id = 1;\nselect * from orders where id = 2;\n";
     std::fs::write(&script, text).unwrap();
     for protocol in ["simple", "extended", "prepared"] {
-        let output = Command::new(lockd_servers::postgres::programs().unwrap().join("pgbench"))
+        let output = Command::new(lockd_testbed::postgres::programs().unwrap().join("pgbench"))
             .args([
                 "-h",
                 "127.0.0.1",

@@ -14,7 +14,7 @@ async fn an_ordinary_owner_can_vacuum_and_list_table_sizes() {
     let bed = Bed::new().await;
     let own = format!("alter database {} owner to app", bed.database);
     bed.admin().await.batch_execute(&own).await.unwrap();
-    let programs = lockd_servers::postgres::programs().unwrap();
+    let programs = lockd_testbed::postgres::programs().unwrap();
     let mut vacuum = Command::new(programs.join("vacuumdb"));
     let url = bed.server.url("app", &bed.database);
     let output = vacuum.args(["--analyze", "--dbname", &url]).output();

@@ -1,7 +1,7 @@
 //! Runs `docs/operate/production.md` on PostgreSQL with a streaming replica.
 
-use lockd_servers::Server;
-use lockd_servers::postgres::{self, Options, replication};
+use lockd_testbed::Server;
+use lockd_testbed::postgres::{self, Options, replication};
 
 use crate::common::production::{Kind, Site, counts, retry};
 

@@ -444,7 +444,7 @@ impl Rest {
     }
 }
 
-fn take_server(bed: Bed) -> (lockd_servers::Server, Rest) {
+fn take_server(bed: Bed) -> (lockd_testbed::Server, Rest) {
     let Bed {
         server, database, ..
     } = bed;

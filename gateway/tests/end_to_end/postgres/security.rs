@@ -24,7 +24,7 @@ async fn required_tls_refuses_clients_without_it() {
     assert!(code == "28000" && message.contains("TLS"), "{message}");
     // With `allow`, libpq tries again with TLS after the refusal.
     for mode in ["require", "allow"] {
-        let psql = lockd_servers::postgres::programs().unwrap().join("psql");
+        let psql = lockd_testbed::postgres::programs().unwrap().join("psql");
         let url = format!("{url}?sslmode={mode}");
         let output = Command::new(psql).args([&url, "-Xc", "select"]).output();
         assert!(output.as_ref().unwrap().status.success(), "{output:?}");
@@ -55,7 +55,7 @@ async fn optional_tls_encrypts_the_same_sessions_as_libpq() {
     with_tls.admin().await.batch_execute(roles).await.unwrap();
     let without_tls = Bed::new().await;
     let is_encrypted = |url: String| {
-        let psql = lockd_servers::postgres::programs().unwrap().join("psql");
+        let psql = lockd_testbed::postgres::programs().unwrap().join("psql");
         let sql = "select ssl from pg_stat_ssl where pid = pg_backend_pid()";
         let output = Command::new(psql)
             .args([&url, "-XAtc", sql])

@@ -10,8 +10,8 @@ use gateway::config::{Config, FenceMode, LockService, Upstream};
 use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
-use lockd_servers::Server;
-use lockd_servers::postgres::replication;
+use lockd_testbed::Server;
+use lockd_testbed::postgres::replication;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_postgres::{Client, NoTls};
@@ -33,7 +33,7 @@ struct Pair {
 impl Pair {
     async fn new() -> Pair {
         let bed = Bed::on(Arc::new(crate::common::start_server())).await;
-        let standby = lockd_servers::postgres::replica(&bed.server).unwrap();
+        let standby = lockd_testbed::postgres::replica(&bed.server).unwrap();
         Pair { bed, standby }
     }
 

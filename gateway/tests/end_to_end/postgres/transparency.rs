@@ -52,7 +52,7 @@ use std::process::Command;
 
 use gateway::backend::postgres::install;
 use gateway::config::{Config, Upstream};
-use lockd_servers::{Server, postgres};
+use lockd_testbed::{Server, postgres};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -8,7 +8,7 @@ use gateway::backend::redis::check::check;
 use gateway::backend::redis::install::{self, install};
 use gateway::backend::redis::uninstall::uninstall;
 use gateway::telemetry::findings::Finding;
-use lockd_servers::redis::{CONFIGURATION, start_with_files};
+use lockd_testbed::redis::{CONFIGURATION, start_with_files};
 
 use crate::common::redis::{Client, REPLICATING, ROOT, RedisBed, assert_code, command, run};
 use crate::common::until;

@@ -487,7 +487,7 @@ async fn a_registration_ends_with_its_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_default_user_can_be_an_application() {
     let mut bed = RedisBed::new().await;
-    bed.server = lockd_servers::redis::start(&[]).unwrap();
+    bed.server = lockd_testbed::redis::start(&[]).unwrap();
     let text = bed
         .config_text()
         .replace("name = \"app\"\npassword = \"app\"", "name = \"default\"");

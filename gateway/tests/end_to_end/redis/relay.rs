@@ -429,7 +429,7 @@ async fn a_driver_presents_a_ticket_with_one_command() {
 async fn both_legs_may_be_encrypted() {
     let dir = tempfile::tempdir().unwrap();
     let files = certificate(dir.path());
-    let port = lockd_servers::free_ports(1).unwrap()[0];
+    let port = lockd_testbed::free_ports(1).unwrap()[0];
     let (certificate, key) = (
         files.certificate.to_str().unwrap(),
         files.key.to_str().unwrap(),

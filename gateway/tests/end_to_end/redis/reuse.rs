@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use gateway::backend::redis::install::install;
-use lockd_servers::forwarder::Forwarder;
+use lockd_testbed::forwarder::Forwarder;
 
 use super::batches::{beds, calls};
 use crate::common::redis::{Client, ROOT, RedisBed, assert_code, command, show, with_invoices};

@@ -98,7 +98,7 @@ async fn unsafe_acl_changes_stop_the_service() {
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_from_before_the_fence_lose_their_rights() {
     let mut bed = RedisBed::new().await;
-    bed.server = lockd_servers::redis::start(&[]).unwrap();
+    bed.server = lockd_testbed::redis::start(&[]).unwrap();
     let mut old = Client::connect(bed.direct()).await;
     assert_eq!(old.ask(&["SET", "orders:1", "early"]).await, "+OK");
     let mut waiting = Client::connect(bed.direct()).await;
@@ -263,7 +263,7 @@ async fn the_first_releases_fence_is_upgraded_with_marks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn installing_leaves_an_administrator() {
     let mut bed = RedisBed::new().await;
-    bed.server = lockd_servers::redis::start(&[]).unwrap();
+    bed.server = lockd_testbed::redis::start(&[]).unwrap();
     let install = async |admin| install::install(&bed.redis(), Some(admin)).await;
     let refused = install("redis://127.0.0.1").await;
     assert!(
@@ -312,7 +312,7 @@ async fn access(root: &mut Client) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn uninstalling_gives_everything_back() {
     let mut bed = RedisBed::new().await;
-    bed.server = lockd_servers::redis::start(&[]).unwrap();
+    bed.server = lockd_testbed::redis::start(&[]).unwrap();
     let mut root = Client::connect(bed.direct()).await;
     for user in [
         &["root", "on", ">root", "~*", "&*", "+@all"][..],

@@ -7,7 +7,7 @@ use std::process::Command;
 use gateway::backend::redis::check::check;
 use gateway::backend::redis::install::install;
 use gateway::backend::redis::uninstall::uninstall;
-use lockd_servers::Server;
+use lockd_testbed::Server;
 
 use crate::common::etcd::Etcd;
 use crate::common::redis::{Client, REPLICATING, ROOT, RedisBed, assert_code, command};
@@ -24,7 +24,7 @@ impl Sentinel {
     /// Starts a Sentinel, and returns once it is connected to the primary and its replica.
     async fn start(primary: &RedisBed, settings: &str) -> Sentinel {
         let settings = format!("requirepass watch\n{settings}");
-        let server = lockd_servers::redis::sentinel::start(&primary.server, 1, &settings).unwrap();
+        let server = lockd_testbed::redis::sentinel::start(&primary.server, 1, &settings).unwrap();
         let sentinel = Sentinel {
             address: SocketAddr::from(([127, 0, 0, 1], server.port())),
             _server: server,
@@ -57,7 +57,7 @@ const AS_ROOT: &str = "sentinel auth-user shop root\nsentinel auth-pass shop roo
 
 /// Returns a port on which nothing listens.
 fn closed_port() -> u16 {
-    lockd_servers::free_ports(1).unwrap()[0]
+    lockd_testbed::free_ports(1).unwrap()[0]
 }
 
 fn with_servers(bed: &RedisBed, servers: &str) -> String {
@@ -157,7 +157,7 @@ async fn a_sentinel_that_missed_the_failover_is_not_followed() {
     let [old, new] = [(); 2].map(|()| RedisBed::bare_in_data(&[]));
     let start = |bed: &RedisBed, epoch: u8| {
         let settings = format!("{AS_ROOT}sentinel config-epoch shop {epoch}\n");
-        lockd_servers::redis::sentinel::start(&bed.server, 2, &settings).unwrap()
+        lockd_testbed::redis::sentinel::start(&bed.server, 2, &settings).unwrap()
     };
     let (behind, mut current) = (start(&old, 0), start(&new, 1));
     let both = [behind.address(), current.address()];

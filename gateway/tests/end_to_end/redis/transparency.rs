@@ -37,8 +37,8 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::Command;
 
-use lockd_servers::forwarder::{Forwarder, Verdict};
-use lockd_servers::redis;
+use lockd_testbed::forwarder::{Forwarder, Verdict};
+use lockd_testbed::redis;
 
 use crate::common::Running;
 use crate::common::redis::RedisBed;

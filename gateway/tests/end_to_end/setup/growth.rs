@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 
 use lockd_server::dev::DevCell;
-use lockd_servers::free_ports;
+use lockd_testbed::free_ports;
 
 use super::site::{Kind, Machine, Site};
 use super::{assert_says, last_line};

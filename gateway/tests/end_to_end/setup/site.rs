@@ -7,7 +7,7 @@ use std::process::Command;
 
 use lockd_client::{Cells, Client, LockGuard};
 use lockd_server::dev::DevCell;
-use lockd_servers::Server;
+use lockd_testbed::Server;
 use mysql_async::prelude::Queryable as _;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -52,7 +52,7 @@ impl Site {
     /// gateway.
     pub(super) fn new(kind: Kind) -> Site {
         let (certificates, runtime) = (TempDir::new().unwrap(), Runtime::new().unwrap());
-        let cell = lockd_servers::cell::in_process(None).unwrap();
+        let cell = lockd_testbed::cell::in_process(None).unwrap();
         let client = Client::builder().cells(Cells::load(cell.client_config()).unwrap());
         let client = client.ttl(PATIENCE).connect_timeout(PATIENCE);
         let site = Site {

@@ -3,8 +3,8 @@
 
 use std::fs;
 
-use lockd_servers::Server;
-use lockd_servers::manual::blocks;
+use lockd_testbed::Server;
+use lockd_testbed::manual::blocks;
 
 use super::{
     Host, Init, Installation, UPDATE, follow_page, for_server, in_namespaces, read, script,

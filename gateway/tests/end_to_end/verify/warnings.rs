@@ -4,7 +4,7 @@
 use std::fs;
 
 use lockd::dev::DevCell;
-use lockd_servers::{Server, cell, manual, mariadb, postgres};
+use lockd_testbed::{Server, cell, manual, mariadb, postgres};
 use tempfile::TempDir;
 
 use super::{PASSED, shell};

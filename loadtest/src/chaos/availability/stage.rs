@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockd_harness::upstream::Starter;
-use lockd_servers::cell::OwnCell;
-use lockd_servers::forwarder::{Forwarder, Line};
-use lockd_servers::free_ports;
-use lockd_servers::process::Process;
-use lockd_servers::redis::sentinel::MASTER;
+use lockd_testbed::cell::OwnCell;
+use lockd_testbed::forwarder::{Forwarder, Line};
+use lockd_testbed::free_ports;
+use lockd_testbed::process::Process;
+use lockd_testbed::redis::sentinel::MASTER;
 use tempfile::TempDir;
 
 use super::plan::Topology;

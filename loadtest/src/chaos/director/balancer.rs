@@ -6,8 +6,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use lockd_servers::forwarder::{Forwarder, Line};
-use lockd_servers::process::Process;
+use lockd_testbed::forwarder::{Forwarder, Line};
+use lockd_testbed::process::Process;
 use tokio::time::{Instant, sleep};
 
 use super::{Director, Fired, LOOK_EVERY};

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use lockd_protocol::NodeId;
-use lockd_servers::disk::{SyncFault, fill};
-use lockd_servers::process::Process;
+use lockd_testbed::disk::{SyncFault, fill};
+use lockd_testbed::process::Process;
 
 use super::stalls::Stalls;
 use super::supervisor::Supervisor;

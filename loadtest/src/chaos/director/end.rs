@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use lockd_protocol::NodeId;
-use lockd_servers::disk::{SyncFault, make_room};
-use lockd_servers::process::Process;
+use lockd_testbed::disk::{SyncFault, make_room};
+use lockd_testbed::process::Process;
 
 use super::supervisor::{REFUSED_WITHIN, Supervisor};
 use super::{Director, Fired, Ongoing};

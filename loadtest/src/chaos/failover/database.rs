@@ -5,7 +5,7 @@
 //! positions are in commit order. In Redis a lane is a list.
 
 use lockd_harness::upstream::{Starter, WITHOUT_RULES};
-use lockd_servers::redis::sentinel::MASTER;
+use lockd_testbed::redis::sentinel::MASTER;
 use serde::{Deserialize, Serialize};
 
 use super::text;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use lockd_client::Client;
 use lockd_harness::upstream::Starter;
-use lockd_servers::cell::OwnCell;
-use lockd_servers::process::Process;
+use lockd_testbed::cell::OwnCell;
+use lockd_testbed::process::Process;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::database::{Database, Entry, LOAD_LANES, insert_aside};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use lockd_client::Client;
 use lockd_harness::actor;
 use lockd_harness::terminal::print_line;
-use lockd_servers::process::Process;
+use lockd_testbed::process::Process;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 

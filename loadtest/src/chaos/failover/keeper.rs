@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use lockd_harness::names::Named as _;
 use lockd_harness::terminal::print_line;
-use lockd_servers::mariadb::replication::GtidPair;
-use lockd_servers::postgres::patroni::PatroniPair;
-use lockd_servers::postgres::replication::StreamingPair;
-use lockd_servers::process::Process;
-use lockd_servers::redis::sentinel::SentinelPair;
-use lockd_servers::{Frozen, Pair, Server, ServerError};
+use lockd_testbed::mariadb::replication::GtidPair;
+use lockd_testbed::postgres::patroni::PatroniPair;
+use lockd_testbed::postgres::replication::StreamingPair;
+use lockd_testbed::process::Process;
+use lockd_testbed::redis::sentinel::SentinelPair;
+use lockd_testbed::{Frozen, Pair, Server, ServerError};
 use serde::{Deserialize, Serialize};
 
 use super::database::{Database, Ports};

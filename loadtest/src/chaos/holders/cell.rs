@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use lockd_client::protocol::NodeId;
 use lockd_client::{ClientConfig, probe};
-use lockd_servers::cell::{CellOptions, OwnCell};
-use lockd_servers::process::Process;
+use lockd_testbed::cell::{CellOptions, OwnCell};
+use lockd_testbed::process::Process;
 use tokio::time::{Instant, sleep};
 
 use super::plan::LeaderFault;

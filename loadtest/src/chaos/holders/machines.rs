@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lockd_servers::process::Process;
+use lockd_testbed::process::Process;
 
 use super::plan::{MACHINES, Scene};
 use super::report::Outcome;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lockd_client::{Background, Client, ClientConfig, Transport, Wait};
 use lockd_harness::terminal::print_line;
-use lockd_servers::process::input_lines;
+use lockd_testbed::process::input_lines;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, timeout};
 

@@ -10,8 +10,8 @@ use lockd_harness::names::Named as _;
 use lockd_harness::target::{Target, Writer};
 use lockd_harness::upstream::database;
 use lockd_harness::upstream::{Upstream, UpstreamChoice};
-use lockd_servers::forwarder::{Forwarder, Line};
-use lockd_servers::process::ProcessError;
+use lockd_testbed::forwarder::{Forwarder, Line};
+use lockd_testbed::process::ProcessError;
 use serde::Serialize;
 
 use super::holder::HOLDER_COMMAND;

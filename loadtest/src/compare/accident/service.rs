@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockd_harness::keeper::{Fate, KeepOptions, Kept, NODES, REDLOCK_INSTANCES};
-use lockd_servers::cell::{CellOptions, OwnCell};
-use lockd_servers::forwarder::{ANY_PORT, Forwarder, Line};
-use lockd_servers::process::Process;
+use lockd_testbed::cell::{CellOptions, OwnCell};
+use lockd_testbed::forwarder::{ANY_PORT, Forwarder, Line};
+use lockd_testbed::process::Process;
 
 use super::system::{Accident, System};
 use crate::chaos::network::links::{Effect, Host, Hosts, LinkFault};

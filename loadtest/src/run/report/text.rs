@@ -291,7 +291,7 @@ mod tests {
     #[test]
     fn the_readme_quotes_the_text_apart_from_its_numbers() {
         let readme = include_str!("../../../../README.md");
-        let excerpt = lockd_servers::manual::block_with(readme, "console", "-p loadtest");
+        let excerpt = lockd_testbed::manual::block_with(readme, "console", "-p loadtest");
         let mut report = report();
         report.leader_killed = Some(LeaderKill {
             node: 1,

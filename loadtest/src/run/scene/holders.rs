@@ -6,7 +6,7 @@ use std::time::Duration;
 use lockd_harness::actor;
 use lockd_harness::names::Named as _;
 use lockd_harness::terminal::print_line;
-use lockd_servers::process::{Process, ProcessError};
+use lockd_testbed::process::{Process, ProcessError};
 use tokio::task::{JoinSet, LocalSet};
 
 use crate::driver::{AnyDriver, Driver as _, DriverError, Start};

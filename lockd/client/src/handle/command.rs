@@ -11,13 +11,14 @@ use lockd_protocol::client::{
 use lockd_protocol::{EventNumber, Millis, SessionId, Token};
 use tokio::sync::{Notify, oneshot};
 
-use super::{Current, LockGuard, Session};
+use super::{Current, Session};
 use crate::config::ClientConfig;
 use crate::core::{RequestId, Time};
 use crate::error::{
     AcquireError, BreakError, ConnectError, DowngradeProblem, MetadataError, ReleaseError,
     ReleaseOutcome,
 };
+use crate::guard::LockGuard;
 use crate::inbox::Inbox;
 use crate::lease::Grant;
 

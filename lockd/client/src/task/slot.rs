@@ -18,8 +18,9 @@ use crate::error::{
     AcquireError, BreakError, ConnectError, DowngradeProblem, LostReason, MetadataError,
     ReleaseError, ReleaseOutcome,
 };
+use crate::guard::LockGuard;
+use crate::handle::Current;
 use crate::handle::command::{Broken, Opener, SessionSettings, Waiter};
-use crate::handle::{Current, LockGuard};
 use crate::lease::{Grant, GuardState, HeldLock, Lease};
 
 pub(crate) struct Slot {

@@ -155,7 +155,7 @@ async fn unsolicited_answers_open_no_session() {
 
 #[tokio::test]
 async fn unreachable_leader_is_reported_with_its_address() {
-    let nowhere = lockd_servers::free_address().expect("a port").to_string();
+    let nowhere = lockd_testbed::free_address().expect("a port").to_string();
     let leader = Some((NodeId(2), nowhere.clone()));
     let says = |cell| {
         let leader = leader.clone();

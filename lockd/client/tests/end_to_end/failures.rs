@@ -10,7 +10,7 @@ use lockd_client::{
     AcquireError, BreakError, Client, ClientConfig, ConnectError, ErrorKind, GuardState,
     LostReason, ReconfigureError, Wait,
 };
-use lockd_servers::cell::in_process;
+use lockd_testbed::cell::in_process;
 
 use crate::{SHORT_TIMEOUT, in_time, leader, operator, until};
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use lockd::dev::DevCell;
 use lockd_client::Wait;
-use lockd_servers::cell::in_process;
-use lockd_servers::process::Process;
+use lockd_testbed::cell::in_process;
+use lockd_testbed::process::Process;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{connect, operator, until};

@@ -7,7 +7,7 @@ use lockd_client::{
     AcquireError, Change, Client, ClientConfig, EventNumber, Holders, MetadataError, Update, Watch,
     WatchError,
 };
-use lockd_servers::cell::in_process;
+use lockd_testbed::cell::in_process;
 use tokio::task::JoinSet;
 
 use crate::{connect, in_time, leader, operator, until};

@@ -72,7 +72,7 @@ fn path_releases_only_its_own_grant_after_a_crash() {
 #[test]
 fn terraform_unlocks_after_a_restart_by_its_id_or_at_the_same_place() {
     let cell = Cell::start();
-    let address = lockd_servers::free_address().unwrap().to_string();
+    let address = lockd_testbed::free_address().unwrap().to_string();
     let start = || Agent::start_at(&cell.config, &address, &[]);
     let (mut agent, elsewhere) = (start(), Agent::start(&cell, &[]));
     let (path, [one, two]) = ("/terraform/prod", ["one", "two"].map(run_of_terraform));

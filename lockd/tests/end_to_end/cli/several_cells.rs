@@ -8,7 +8,7 @@ use lockd::init::{CellLayout, InitOptions, init};
 use lockd_client::{
     AcquireError, Cells, Client, ClientConfig, LockBuilder, LostReason, Wait, WatchError,
 };
-use lockd_servers::cell::in_process;
+use lockd_testbed::cell::in_process;
 use tempfile::TempDir;
 
 use crate::cli_support::{Process, Said, wait_until, with_config};

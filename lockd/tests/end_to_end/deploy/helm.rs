@@ -107,7 +107,7 @@ fn a_component_overrides_the_annotations_and_priority_of_all_pods() {
 fn a_restricted_namespace_admits_the_chart() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let [store, peer, api] = [(); 3].map(|()| lockd_servers::free_address().unwrap().port());
+    let [store, peer, api] = [(); 3].map(|()| lockd_testbed::free_address().unwrap().port());
     fs::write(dir.join("tokens"), "token,admin,1,system:masters\n").unwrap();
     succeed(dir, "openssl genrsa -out accounts.key 2048");
     let etcd = format!(

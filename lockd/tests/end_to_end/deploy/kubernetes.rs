@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use lockd_servers::manual::all_blocks;
+use lockd_testbed::manual::all_blocks;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use yaml_rust2::{Yaml, YamlLoader};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lockd_servers::disk::{self, SyncFault};
+use lockd_testbed::disk::{self, SyncFault};
 
 use crate::cli_support::wait_until;
 use crate::nodes::Nodes;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
-use lockd_servers::manual::{all_blocks, block_with};
+use lockd_testbed::manual::{all_blocks, block_with};
 
 use crate::cli_support::{Cell, Process, Said};
 

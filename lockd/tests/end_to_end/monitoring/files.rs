@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use lockd_client::protocol::limits::{JOBS_MAX, RUNS_KEPT};
-use lockd_servers::manual::all_blocks;
-use lockd_servers::{Server, prometheus};
+use lockd_testbed::manual::all_blocks;
+use lockd_testbed::{Server, prometheus};
 use serde_json::{Value, json};
 
 use super::{documented, nodes_with_each};
@@ -26,7 +26,7 @@ fn deployed(file: &str) -> PathBuf {
 }
 
 pub(super) fn free_address() -> String {
-    lockd_servers::free_address().expect("a port").to_string()
+    lockd_testbed::free_address().expect("a port").to_string()
 }
 
 pub(super) struct Prometheus(Server);

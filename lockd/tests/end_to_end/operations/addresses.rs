@@ -17,7 +17,7 @@ use crate::support::dial;
 fn move_in(nodes: &Nodes, node: u64, files: &[PathBuf]) -> String {
     let config = NodeConfig::load(&nodes.home(node).join("node.toml")).expect("a configuration");
     let old = format!("\"{}\"", config.address().expect("its own"));
-    let new = lockd_servers::free_address().expect("a port").to_string();
+    let new = lockd_testbed::free_address().expect("a port").to_string();
     for file in files {
         let text = fs::read_to_string(file).expect("readable");
         assert!(text.contains(&old), "{text}");

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use lockd::init::{InitOptions, any_port};
-use lockd_servers::manual::all_blocks;
+use lockd_testbed::manual::all_blocks;
 use serde_json::Value;
 
 use crate::cli_support::{Process, Said, lockd, wait_until, with_config};

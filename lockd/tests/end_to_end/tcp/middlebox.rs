@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use lockd_servers::forwarder::{Forwarder, Line, Verdict};
+use lockd_testbed::forwarder::{Forwarder, Line, Verdict};
 use tokio::net::UdpSocket;
 use tokio::runtime::Runtime;
 
@@ -62,7 +62,7 @@ impl Middlebox {
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
         let (tcp, udp) = runtime.block_on(async {
             loop {
-                let address = lockd_servers::free_address().unwrap();
+                let address = lockd_testbed::free_address().unwrap();
                 let tcp = Forwarder::start(address, targets.to_vec(), Arc::clone(&line));
                 let tcp = tcp.await.unwrap();
                 if let Ok(udp) = UdpSocket::bind(tcp.address).await {

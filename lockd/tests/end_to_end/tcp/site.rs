@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use lockd::init::InitOptions;
-use lockd_servers::free_address;
+use lockd_testbed::free_address;
 
 use super::middlebox::Middlebox;
 use crate::cli_support::{Process, Said, wait_until, with_config};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use gateway::backend::postgres::check::check;
 use gateway::config::{Policy, PoolerConfig, PostgresConfig, Unguarded, UpstreamTls};
 use gateway::telemetry::findings::{Finding, Severity};
-use lockd_servers::postgres;
+use lockd_testbed::postgres;
 
 use self::Class::{Harmless, Note, Stops};
 use super::{assert_no_problem, code, installed, parsed, rule, run, text_with, try_install};

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use gateway::config::{Config, LockService, Upstream};
 use gateway::process;
 use lockd::dev::DevCell;
-use lockd_servers::manual::block_with;
+use lockd_testbed::manual::block_with;
 use tokio::task::JoinHandle;
 
 use super::{assert_no_problem, code, installed, rule, run, text_with};
@@ -66,7 +66,7 @@ impl Site {
             "{}:{}:{}:{}",
             programs.display(),
             outputs("migrations").join("bin").display(),
-            lockd_servers::postgres::programs().unwrap().display(),
+            lockd_testbed::postgres::programs().unwrap().display(),
             std::env::var("PATH").unwrap()
         );
         let (port, database) = (&self.port, &self.bed.database);

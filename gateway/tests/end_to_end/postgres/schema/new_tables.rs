@@ -162,7 +162,7 @@ async fn a_dump_of_guarded_tables_can_be_restored() {
     let rows = "insert into events values (1, 7); insert into tenant_1.orders values (1, 7)";
     run(&job, rows).await;
     let config = installed(&bed, &rules()).await;
-    let programs = lockd_servers::postgres::programs().unwrap();
+    let programs = lockd_testbed::postgres::programs().unwrap();
     let (url, file) = (
         bed.server.url("postgres", &bed.database),
         bed.dir.path().join("dump.sql"),

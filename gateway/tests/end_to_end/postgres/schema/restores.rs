@@ -79,7 +79,7 @@ async fn a_tenant_is_restored_in_steps_and_is_guarded_after_each() {
     let url = bed.server.url("postgres", &bed.database);
     let file = bed.dir.path().join("tenant.dump");
     let succeed = |program: &str, arguments: &[&str]| {
-        let program = lockd_servers::postgres::programs().unwrap().join(program);
+        let program = lockd_testbed::postgres::programs().unwrap().join(program);
         let mut command = Command::new(program);
         let said = command.args(["--dbname", &url]).args(arguments).arg(&file);
         let said = said.output().unwrap();

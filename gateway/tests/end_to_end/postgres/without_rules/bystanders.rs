@@ -148,7 +148,7 @@ async fn clients_are_served_after_a_restart_that_locks_the_gateway_out() {
 async fn a_prepared_presentation_is_pinned_once_the_fence_is_upgraded() {
     let bed = unfenced().await;
     let admin = bed.admin().await;
-    let released = include_str!("../../released/fence_39728f5d.sql");
+    let released = include_str!("../../released/postgres_0.3.0.sql");
     run(&admin, released).await;
     run(&admin, BEGIN_ERA).await;
     let gateway = gateway(&bed, None).await;

@@ -144,7 +144,7 @@ async fn psql_logs_in_with_scram_and_tls() {
     let gateway = gateway.await;
     let url = bed.url(&login(&[(LOCK, 5)], "scram_user:pencil"), gateway.address);
     let url = format!("{url}?sslmode=verify-full&sslrootcert={authority}");
-    let psql = lockd_servers::postgres::programs().unwrap().join("psql");
+    let psql = lockd_testbed::postgres::programs().unwrap().join("psql");
     let mut psql = tokio::process::Command::new(psql);
     let output = psql.args(["-X", &url, "-c", &write("secure")]).output();
     let output = output.await.unwrap();

@@ -18,7 +18,7 @@ use crate::postgres::hosted::hosted;
 use crate::postgres::schema::{installed, run};
 
 /// The install script of 0.4.0, the first release whose fence covers whole connections.
-const RELEASED: &str = include_str!("../../released/fence_3994a3c8.sql");
+const RELEASED: &str = include_str!("../../released/postgres_0.4.0.sql");
 
 /// The backends of [`Holder`].
 const BACKENDS: &str =
@@ -68,7 +68,7 @@ async fn job(bed: &Bed, gateway: &Running, token: u64) -> Client {
 
 /// Runs `pg_dump` or `pg_restore` as the superuser.
 async fn tool(bed: &Bed, name: &str, options: &[&str], file: &Path) {
-    let program = lockd_servers::postgres::programs().unwrap().join(name);
+    let program = lockd_testbed::postgres::programs().unwrap().join(name);
     let mut command = tokio::process::Command::new(program);
     command.args(["--dbname", &bed.server.url("postgres", &bed.database)]);
     let output = command.args(options).arg(file).output().await.unwrap();

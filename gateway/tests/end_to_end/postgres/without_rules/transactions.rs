@@ -190,7 +190,7 @@ async fn no_pass_outlives_a_restart_or_a_promotion() {
     assert_eq!(code(&bed.bypass().await, &pin).await, "FN004");
     commit(&bed.app(&first).await, 5, "restarted").await;
 
-    bed.server = Arc::new(lockd_servers::postgres::replica(&bed.server).unwrap());
+    bed.server = Arc::new(lockd_testbed::postgres::replica(&bed.server).unwrap());
     run(&bed.admin().await, "select pg_promote()").await;
     assert_eq!(code(&bed.bypass().await, &pin).await, "FN004");
     bed.cell = granted(&[(LOCK, 8)], 9);

@@ -75,7 +75,7 @@ async fn install_names_what_keeps_the_fence_from_working() {
 /// MemoryDB always runs in cluster mode.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_with_one_shard_is_guarded() {
-    let bus = lockd_servers::free_ports(1).unwrap()[0].to_string();
+    let bus = lockd_testbed::free_ports(1).unwrap()[0].to_string();
     let bed = RedisBed::bare_in_data(&["--cluster-enabled", "yes", "--cluster-port", &bus]);
     let error = install(&bed.redis(), None).await.unwrap_err().to_string();
     assert!(error.contains("Redis Cluster"), "{error}");

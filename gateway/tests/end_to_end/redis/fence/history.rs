@@ -1,7 +1,7 @@
 //! An old holder cannot write after the servers have changed roles, whether or not its gateway saw
 //! that happen.
 
-use lockd_servers::forwarder::Forwarder;
+use lockd_testbed::forwarder::Forwarder;
 use rustix::process::Signal;
 
 use crate::common::redis::{REPLICATING, RedisBed, assert_code, command, show};

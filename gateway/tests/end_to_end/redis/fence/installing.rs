@@ -35,7 +35,7 @@ async fn assert_unsupported(bed: &RedisBed, words: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_node_is_refused() {
-    let port = lockd_servers::free_ports(1).unwrap()[0].to_string();
+    let port = lockd_testbed::free_ports(1).unwrap()[0].to_string();
     let bed = RedisBed::bare(&["--cluster-enabled", "yes", "--cluster-port", &port]);
     bed.make_root().await;
     assert_unsupported(&bed, "Redis Cluster").await;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use lockd::dev::DevCell;
 use lockd_client::Client;
-use lockd_servers::process::Process;
-use lockd_servers::{Server, mariadb, postgres};
+use lockd_testbed::process::Process;
+use lockd_testbed::{Server, mariadb, postgres};
 use sqlx::Executor as _;
 use tempfile::TempDir;
 

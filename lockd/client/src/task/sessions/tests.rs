@@ -10,8 +10,9 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::error::AcquireError;
+use crate::guard::LockGuard;
 use crate::handle::command::SessionSettings;
-use crate::handle::{Current, LockGuard, Session, Shared};
+use crate::handle::{Current, Session, Shared};
 use crate::lock::LockBuilder;
 
 const SLOT: SlotId = SlotId(1);

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use lockd_servers::{Server, postgres};
+use lockd_testbed::{Server, postgres};
 use serde_json::{Value, json};
 use yaml_rust2::{Yaml, YamlLoader};
 

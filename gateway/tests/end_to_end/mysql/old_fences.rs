@@ -13,13 +13,13 @@ use crate::common::mysql::{
 };
 use crate::common::until;
 
-const VERSION_2: &str = include_str!("../released/mysql_fence_8254c1e.sql");
-const VERSION_3: &str = include_str!("../released/mysql_fence_a261fdc.sql");
-const VERSION_5: &str = include_str!("../released/mysql_fence_39728f5d.sql");
-const VERSION_6: &str = include_str!("../released/mysql_fence_3994a3c8.sql");
-const VERSION_7: &str = include_str!("../released/mysql_fence_447f93e3.sql");
-pub(super) const VERSION_8: &str = include_str!("../released/mysql_fence_a9efdd46.sql");
-pub(super) const REVISION_2: &str = include_str!("../released/mysql_fence_c24a1649.sql");
+const VERSION_2: &str = include_str!("../released/mysql_0.1.0.sql");
+const VERSION_3: &str = include_str!("../released/mysql_0.2.0.sql");
+const VERSION_5: &str = include_str!("../released/mysql_0.3.0.sql");
+const VERSION_6: &str = include_str!("../released/mysql_0.4.0.sql");
+const VERSION_7: &str = include_str!("../released/mysql_0.5.0.sql");
+pub(super) const VERSION_8: &str = include_str!("../released/mysql_0.6.0.sql");
+pub(super) const REVISION_2: &str = include_str!("../released/mysql_0.7.0.sql");
 
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
     where table_schema = 'fence' and engine <> 'InnoDB'";
