@@ -16,7 +16,16 @@ final class Name {
   /** Dials share a result for this long, so that each does not wait for a lookup of its own. */
   private static final long REUSE_MS = 1000;
 
-  private static final long REFRESH_MS = 30_000;
+  /**
+   * The time from an answer to the next background lookup. Each answer fills the JVM's cache, by
+   * default for 30 s, and a dial in that time cannot learn a new address. So these lookups are
+   * rare.
+   */
+  private static final long REFRESH_MS = 600_000;
+
+  /** The time from a failed lookup to the next one in the background. */
+  private static final long RETRY_MS = 30_000;
+
   private static final int ADDRESSES_MAX = 16;
 
   private List<InetAddress> addresses = List.of();
@@ -26,7 +35,8 @@ final class Name {
 
   /** Returns whether to start a lookup, for a dial or else in the background. */
   boolean needsLookup(long now, boolean isForDial) {
-    return !isPending() && now >= endedAt + (isForDial ? REUSE_MS : REFRESH_MS);
+    long inBackground = failure == null ? REFRESH_MS : RETRY_MS;
+    return !isPending() && now >= endedAt + (isForDial ? REUSE_MS : inBackground);
   }
 
   void started(long now) {

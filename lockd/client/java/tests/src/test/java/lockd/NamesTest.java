@@ -50,6 +50,23 @@ class NamesTest {
   }
 
   @Test
+  void backgroundLookupsLeaveTheJvmsCacheEmptyMostOfTheTime() {
+    Name name = new Name();
+    assertTrue(name.needsLookup(0, false));
+    name.answered(0, List.of(first));
+    assertFalse(name.needsLookup(599_999, false));
+    assertTrue(name.needsLookup(600_000, false));
+  }
+
+  @Test
+  void failedLookupIsRetriedSoonInTheBackground() {
+    Name name = new Name();
+    name.failed(0, "no server");
+    assertFalse(name.needsLookup(29_999, false));
+    assertTrue(name.needsLookup(30_000, false));
+  }
+
+  @Test
   void addressesOutliveAFailureAndYieldToAFreshAnswer() {
     Name name = new Name();
     name.answered(0, List.of(first, second));
