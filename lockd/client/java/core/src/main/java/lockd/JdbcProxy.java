@@ -16,6 +16,7 @@ import java.sql.SQLException;
 import java.sql.SQLWarning;
 import java.sql.Savepoint;
 import java.sql.Statement;
+import java.sql.Types;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Set;
@@ -112,8 +113,8 @@ final class JdbcProxy implements InvocationHandler {
               ? transactions.execute(null, SqlText.LOOKUP, call)
               : transactions.watch(call);
       // pgjdbc stores the large object at once, which takes the snapshot.
-      case "setBlob", "setClob" ->
-          transactions.isStrict()
+      case "setBlob", "setClob", "setObject" ->
+          transactions.isStrict() && bindsLargeObject(method, arguments)
               ? transactions.lookUpIn(Dialect.POSTGRESQL, call)
               : transactions.watch(call);
       // Another thread cancels a statement, and must not wait for that statement.
@@ -129,6 +130,15 @@ final class JdbcProxy implements InvocationHandler {
         yield queriesCatalog(method) ? transactions.lookUp(call) : transactions.watch(call);
       }
     };
+  }
+
+  private static boolean bindsLargeObject(Method setter, Object[] arguments) {
+    return !setter.getName().equals("setObject")
+        || arguments[1] instanceof Blob
+        || arguments[1] instanceof Clob
+        || arguments.length > 2
+            && arguments[2] instanceof Integer type
+            && (type == Types.BLOB || type == Types.CLOB);
   }
 
   private boolean canSend() throws SQLException {

@@ -22,7 +22,9 @@ final class SqlText {
     END("commit|end|abort|rollback"),
     SAVEPOINT("savepoint \"?(\\S+)"),
     /** Sets the isolation level or access mode of a transaction. */
-    SETTINGS("set(?: session)? transaction"),
+    SETTINGS(
+        "set(?: session| local)? transaction(?:_isolation|_read_only|_deferrable)?",
+        "set(?: session)? transaction"),
     QUERY("select|with"),
     WRITE("insert|update|delete|replace|merge"),
     /** DDL and maintenance, which commit the open transaction in MariaDB and MySQL. */

@@ -16,6 +16,10 @@ import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.sql.Types;
+import java.util.List;
+import javax.sql.rowset.serial.SerialBlob;
+import javax.sql.rowset.serial.SerialClob;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.function.Executable;
@@ -86,6 +90,26 @@ class IndirectPathsTest {
           statement.execute();
         });
     db.commit();
+  }
+
+  @Test
+  void largeObjectInSetObjectFollowsTheTickets() throws Throwable {
+    db.setAutoCommit(false);
+    db.setTransactionIsolation(Connection.TRANSACTION_SERIALIZABLE);
+    PreparedStatement statement = db.prepareStatement("select ?");
+    List<Executable> setters =
+        List.of(
+            () -> statement.setObject(1, new SerialBlob(new byte[1])),
+            () -> statement.setObject(1, new SerialClob(new char[] {'x'})),
+            () -> statement.setObject(1, new ByteArrayInputStream(new byte[1]), Types.BLOB));
+    for (Executable setter : setters) {
+      assertFenced(
+          () -> {
+            setter.execute();
+            statement.execute();
+          });
+      db.commit();
+    }
   }
 
   @Test
