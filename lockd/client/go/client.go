@@ -55,6 +55,11 @@ type Config struct {
 	// By default only repeated failures of RunAsLeader and warnings about the use of a wrapped pool
 	// are logged, to [slog.Default].
 	Logger *slog.Logger
+	// ConnectInBackground makes Connect return at once, so that a service can start while the cell
+	// is down. The client keeps trying without any call, and [Client.State] shows when it has
+	// succeeded. Connect still fails for invalid settings or files. A refused certificate is
+	// reported by State and by each call that needs the cell.
+	ConnectInBackground bool
 }
 
 // A Client holds locks in one cell. It renews its session in the background, follows a change of
@@ -99,7 +104,8 @@ func Connect(ctx context.Context) (*Client, error) {
 	return Config{}.Connect(ctx)
 }
 
-// Connect finds the leader and opens a session. ctx bounds only this call.
+// Connect finds the leader and opens a session, unless [Config.ConnectInBackground] is set.
+// ctx bounds only this call.
 func (config Config) Connect(ctx context.Context) (*Client, error) {
 	if err := config.complete(); err != nil {
 		return nil, err
@@ -108,8 +114,7 @@ func (config Config) Connect(ctx context.Context) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	opened := make(chan error, 1)
-	c := &Client{config: config, notify: opened, locks: map[session.ID]*Lock{}}
+	c := &Client{config: config, since: time.Now(), locks: map[session.ID]*Lock{}}
 	c.queries, c.failures, c.lingering = map[uint64]query{}, map[string]error{}, map[*Lock]bool{}
 	if config.Logger != nil {
 		c.records = make(chan slog.Record, maxQueuedRecords)
@@ -118,7 +123,11 @@ func (config Config) Connect(ctx context.Context) (*Client, error) {
 	c.resolver = resolver{ctx: background, custom: config.Dial, hosts: map[string]*host{}}
 	c.searchDue = make(chan struct{}, 1)
 	c.timer = time.AfterFunc(session.Never, func() { c.step(func(session.Time) {}) })
-	c.step(c.ensureSession)
+	opened := make(chan error, 1)
+	if !config.ConnectInBackground {
+		c.notify = opened
+		c.step(c.ensureSession)
+	}
 
 	c.cancel, c.stopped, c.closeOnce = cancel, make(chan struct{}), sync.OnceValue(c.close)
 	if config.Logger != nil {
@@ -126,6 +135,9 @@ func (config Config) Connect(ctx context.Context) (*Client, error) {
 	}
 	go c.keepResolving(background)
 	go c.run(background, id)
+	if config.ConnectInBackground {
+		return c, nil // the first acquisition opens the session
+	}
 	select {
 	case err = <-opened:
 	case <-ctx.Done():

@@ -21,7 +21,7 @@ type State struct {
 	// Connected reports whether the client has a connection on which the leader answers. It is
 	// false for a moment at each change or stall of the leader, which costs no lock.
 	Connected bool
-	// Since is the time at which Connected last changed.
+	// Since is the time at which Connected last changed, or else the time of [Connect].
 	Since time.Time
 	// Address is the address that the client is connected to.
 	Address string

@@ -101,11 +101,16 @@ final class Engine {
     this.lostSessions = new LostSessions(settings.ttl(), () -> ++lastQuery, this::send);
   }
 
-  /** Starts the threads, and waits for the first session. */
-  void start() throws InterruptedException {
+  /** Starts the threads, and returns the first session, which they open. */
+  Session start() {
     Session first = apply(this::session);
     threads.execute(this::keepTime);
     threads.execute(this::keepConnected);
+    return first;
+  }
+
+  /** Waits until the cell has opened the first session. */
+  void awaitOpened(Session first) throws InterruptedException {
     awaitAnswer(first.settled, "connect", now() + timeout);
     checkOpened(first);
   }

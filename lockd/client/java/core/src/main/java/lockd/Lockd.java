@@ -259,6 +259,7 @@ public final class Lockd implements AutoCloseable {
     private long ttl = 10_000;
     private long timeout = 10_000;
     private String description = "";
+    private boolean connectsInBackground;
     private Resolver.Lookup lookup = InetAddress::getAllByName;
 
     private Builder() {}
@@ -294,11 +295,22 @@ public final class Lockd implements AutoCloseable {
     }
 
     /**
+     * Makes {@link #connect} return at once, so that a service can start while the cell is down.
+     * The client keeps trying without any call, and {@link Lockd#state} shows when it has
+     * succeeded. An invalid configuration still fails at once. A refused certificate is reported by
+     * the state and by each call that needs the cell.
+     */
+    public Builder connectInBackground() {
+      this.connectsInBackground = true;
+      return this;
+    }
+
+    /**
      * Connects and opens a session. Without {@link #config}, the configuration is $LOCKD_IDENTITY,
      * the file $LOCKD_CONFIG, or ./client.toml.
      *
-     * @throws LockdException if the configuration is invalid, or the cell refuses or does not
-     *     answer
+     * @throws LockdException if the configuration is invalid, or, without {@link
+     *     #connectInBackground}, if the cell refuses or does not answer
      */
     public Lockd connect() {
       if (description.length() + labels.toString().length() > ABOUT_CHARS_MAX) {
@@ -315,7 +327,10 @@ public final class Lockd implements AutoCloseable {
       Engine engine =
           new Engine(() -> Config.load(file, System.getenv()), lookup, settings, timeout);
       try {
-        engine.start();
+        Session first = engine.start();
+        if (!connectsInBackground) {
+          engine.awaitOpened(first);
+        }
         return new Lockd(engine);
       } catch (InterruptedException e) {
         engine.close();
