@@ -16,7 +16,8 @@ type Outcome int
 const (
 	// RolledBack means that nothing was committed, so the work can be repeated.
 	RolledBack Outcome = iota
-	// Committed means that a transaction has committed, so its work must not be repeated.
+	// Committed means that a transaction under the lock has committed, but it may have been only
+	// a read. After an error, check the data before you repeat or drop the work.
 	Committed
 	// Unknown means that the work may have taken effect. Read the data before repeating it.
 	Unknown
@@ -111,14 +112,17 @@ func errorCode(err error) string {
 
 var advice = map[Outcome]string{
 	RolledBack: "that concerns earlier work only: this call was rolled back, and can be repeated",
-	Committed:  "fenced work has committed, so do not repeat it, although the job may be unfinished",
-	Unknown:    "the outcome of fenced work is unknown, so read the data before you repeat it",
+	Committed: "fenced work has committed, so do not repeat it blindly, although the job may be " +
+		"unfinished: the transaction may have been only a read, so check the data before you " +
+		"repeat or drop the work",
+	Unknown: "the outcome of fenced work is unknown, so read the data before you repeat it",
 }
 
 // adviceAfterRefusal follows a refusal that tells the caller to send the refused work again.
 var adviceAfterRefusal = map[Outcome]string{
-	Committed: "earlier fenced work has committed, so do not repeat that part",
-	Unknown:   "earlier fenced work may have committed, so read the data before you repeat that part",
+	Committed: "earlier fenced work has committed, so do not repeat that part, or drop it, before " +
+		"you check the data: it may have been only a read",
+	Unknown: "earlier fenced work may have committed, so read the data before you repeat that part",
 }
 
 type outcomeError struct {

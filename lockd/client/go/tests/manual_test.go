@@ -42,13 +42,17 @@ func build(source, script string, variables ...string) string {
 	return project + "/program"
 }
 
-func TestProgramOfTheManualWritesThroughOneForwardedPort(t *testing.T) {
+// buildWithPgx builds a program that imports pgx, and returns its path.
+func buildWithPgx(source string) string {
 	pgx := strings.Fields(run(command("go", "list", "-m", "github.com/jackc/pgx/v5")))
 	// The pinned version and its checksums make the test independent of new releases.
 	sums := must(filepath.Abs("go.sum"))
 	pin := fmt.Sprintf("go mod edit -require %s@%s\ncp %q .\n", pgx[0], pgx[1], sums)
-	program := build(documented("Go"), pin+documented("From a checkout"), "CHECKOUT="+checkout)
+	return build(source, pin+documented("From a checkout"), "CHECKOUT="+checkout)
+}
 
+func TestProgramOfTheManualWritesThroughOneForwardedPort(t *testing.T) {
+	program := buildWithPgx(documented("Go"))
 	c, d, sockets := sharedCell(), postgres(), directory()
 	_, follower := c.find(t, "follower")
 	ports := map[string]string{"7400": follower, "5432": "127.0.0.1:" + d.gateway}
@@ -79,6 +83,47 @@ func playLaptop() {
 		go forward(must(net.Listen("tcp", "127.0.0.1:"+port)), "unix", os.Args[1]+"/"+port)
 	}
 	run(command(os.Args[2]))
+}
+
+const shipsTwice = `package main
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"log"
+	"os"
+	"time"
+
+	_ "github.com/jackc/pgx/v5/stdlib"
+	"lockd.invalid/lockd"
+)
+
+func main() {
+	log.SetOutput(os.Stdout)
+	ctx := context.Background()
+	db, _ := lockd.Open("pgx", os.Args[1])
+	client, err := lockd.Config{TTL: time.Minute, Timeout: time.Minute}.Connect(ctx)
+	if err != nil {
+		panic(err)
+	}
+	defer client.Close()
+	err = ship(ctx, client, db)
+	db.Close()
+	fmt.Print(err, ship(ctx, client, db))
+}
+`
+
+func TestFlagOfTheManualHidesOnlyALossAfterTheCommit(t *testing.T) {
+	const start = "_ *lockd.Lock) error {"
+	edits := strings.NewReplacer("42", "-42", start, "l *lockd.Lock) error { defer l.SimulateLoss()")
+	source := shipsTwice + edits.Replace(documented("A release that fails after the commit"))
+	program := command(buildWithPgx(source), fmt.Sprintf(postgres().dsn, postgres().gateway))
+	program.Env = append(os.Environ(), "LOCKD_CONFIG="+sharedCell().config("client"))
+	want := regexp.MustCompile("shipped, but the release failed.*\n<nil> sql: database is closed")
+	if output := run(program); !want.MatchString(output) {
+		t.Fatal(output)
+	}
 }
 
 const failsInItsFirstTerm = `package main

@@ -45,6 +45,20 @@ func TestUnavailableFenceDistinguishesRefusedWorkFromCommittedWork(t *testing.T)
 	equal(t, lockd.OutcomeOf(err), lockd.Committed)
 	contains(t, err, "try the refused work again")
 	contains(t, err, "earlier fenced work has committed")
+	contains(t, err, "may have been only a read")
+}
+
+func TestRefusedUpdateAfterAReadIsNotToldToDropItsWork(t *testing.T) {
+	j := newJob(t, "pgx")
+	db := postgres().openGateway(t)
+	check(j.lock.Fenced(t.Context(), db, func(_ context.Context, tx *sql.Tx) error {
+		return failure(tx.Exec("SELECT n FROM counters"))
+	}))
+	j.lock.SimulateLoss()
+	err := j.exec(j.write)
+	equal(t, j.written(), 0)
+	equal(t, lockd.OutcomeOf(err), lockd.Committed)
+	contains(t, err, "only a read, so check the data before you repeat or drop the work")
 }
 
 func TestRefusalOfASuperuserDoesNotBlameTheOrderOfStatements(t *testing.T) {

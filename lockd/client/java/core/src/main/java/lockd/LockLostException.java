@@ -46,7 +46,10 @@ public final class LockLostException extends LockdException {
     this.wasTaken = loss.reason() != Reason.RELEASED || hold.wasLost();
   }
 
-  /** Returns whether fenced writes were committed under the lock, or in {@link Guard#call}. */
+  /**
+   * Returns whether a transaction has committed under the lock, or in {@link Guard#call}. It may
+   * have been only a read: see {@link Outcome#COMMITTED}.
+   */
   public Outcome outcome() {
     return outcome;
   }

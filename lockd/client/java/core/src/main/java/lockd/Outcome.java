@@ -7,7 +7,10 @@ import java.util.Objects;
 public enum Outcome {
   /** Nothing was committed, so the work can be repeated. */
   ROLLED_BACK,
-  /** A transaction that wrote under the lock has committed. Do not repeat that work. */
+  /**
+   * A transaction under the lock has committed, but it may have been only a read, such as a query
+   * that calls a function. Check the data before you repeat or drop the work.
+   */
   COMMITTED,
   /** A commit may have taken effect. Read the data before you repeat the work. */
   UNKNOWN;
@@ -75,8 +78,10 @@ public enum Outcome {
     return switch (this) {
       case ROLLED_BACK -> "no fenced write was committed";
       case COMMITTED ->
-          "fenced writes were committed before this error; do not repeat them. After a batch, its"
-              + " update counts show which statements are stored";
+          "fenced writes were committed before this error; do not repeat them blindly. A"
+              + " transaction that was only a read can count as a write, so check the data before"
+              + " you repeat or drop the work. After a batch, its update counts show which"
+              + " statements are stored";
       case UNKNOWN -> "a commit may have taken effect; read the data before you repeat the work";
     };
   }

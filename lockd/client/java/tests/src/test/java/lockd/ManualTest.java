@@ -58,6 +58,42 @@ class ManualTest {
   }
 
   @Test
+  void flagHidesOnlyALossAfterTheCommit() throws Exception {
+    int start = manual.indexOf("static void ship(");
+    String ship = manual.substring(start, manual.indexOf("```", start)).replace("42", "-42");
+    String loss = "client.simulateLoss(\"orders/-42\");";
+    String source =
+        """
+        import javax.sql.DataSource;
+        import lockd.*;
+        class Flag {
+          public static void main(String[] args) throws Exception {
+            var database = new org.postgresql.ds.PGSimpleDataSource();
+            database.setUrl(args[0]);
+            var minute = java.time.Duration.ofMinutes(1);
+            try (var client = Lockd.builder().ttl(minute).timeout(minute).connect()) {
+              Late.ship(client, client.fence(database).strict());
+              Early.ship(client, client.fence(database).strict());
+            } catch (java.sql.SQLException e) {
+              System.out.println("not shipped: " + e.getSQLState());
+            }
+          }
+        }
+        class Late { %s }
+        class Early { %s }
+        """
+            .formatted(
+                ship.replace("isShipped = true;", loss + "isShipped = true;"),
+                ship.replace("db.create", loss + "db.create"));
+    Path file = Files.writeString(project.resolve("Flag.java"), source);
+    var java = Programs.java(origin(Lockd.class) + ":" + origin(org.postgresql.Driver.class));
+    var variables = Map.of("LOCKD_CONFIG", Cell.shared().config.toString());
+    String output =
+        Programs.start(project, variables, java, file, Database.POSTGRESQL.url()).finish();
+    assertTrue(output.matches("(?s).*the release failed.*not shipped: FN001.*"), output);
+  }
+
+  @Test
   void dataSourceBeansAreThoseOfTheTestedApplication() throws Exception {
     String shop = Files.readString(Path.of("src/test/java/lockd/app/Shop.java"));
     int start = manual.indexOf("@Bean\n@ConfigurationProperties");
