@@ -43,6 +43,9 @@ pub const KEEPER_EXPIRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time between SIGTERM and SIGKILL for a command that exceeds `--at-most`, without `--grace`.
 pub const AT_MOST_GRACE: Duration = Duration::from_secs(10);
 
+/// The pause before `lockd lock --wait` asks an unreachable cell again.
+pub const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(250);
+
 /// Timeout for the cell to say whether a command's login was used.
 pub const RECEIPT_TIMEOUT: Duration = Duration::from_secs(20);
 

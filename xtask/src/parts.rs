@@ -123,6 +123,7 @@ const OUTAGES: &[Tests] = &[Tests {
         "failing_disks::leader_with_a_stuck_disk_",
         "failing_disks::nothing_is_acknowledged_after_a_failed_sync",
         // These tests wait for up to a minute.
+        "jobs::outages::",
         "jobs::slow_stops::",
         "once::a_held_lock_or_an_absent_cell_",
         // These tests damage and replace the data of nodes, which takes much CPU time.

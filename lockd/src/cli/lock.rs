@@ -3,6 +3,7 @@
 //! * `once`: `lockd once`, which does the same for one tick of a schedule.
 //! * `doubts`: finds reasons why a job would fail on this machine.
 //! * `waiting`: waits for the grant. `running`: the flags and steps that both commands share.
+//! * `outages`: asks again after an outage, until the deadline of `--wait`.
 //! * `supervise`: decides when the command has to end. `signals`: handles signals to this process.
 //! * `job`: this process's handle of the command. `keeper`: the process between the two.
 //! * `exec`: executes the command. `stop`: decides whether a signal has stopped it.
@@ -18,6 +19,7 @@ mod job;
 pub(super) mod keeper;
 mod logins;
 pub(super) mod once;
+mod outages;
 mod password_file;
 mod running;
 mod signals;
@@ -31,7 +33,10 @@ use std::time::{Duration, Instant};
 
 use lockd_client::protocol::LockName;
 use lockd_client::protocol::limits::WANTS_MAX;
-use lockd_client::{Client, ClientBuilder, LockBuilder, LockGuard, Mode, ReleaseError, Wait};
+use lockd_client::{
+    AcquireError, Client, ClientBuilder, GuardState, LockGuard, LostReason, Mode, ReleaseError,
+    Wait,
+};
 use lockd_runtime::logging;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -89,8 +94,8 @@ pub(super) struct Args {
     /// Do not wait if the lock is taken
     #[arg(long = "try", conflicts_with = "wait")]
     no_wait: bool,
-    /// Wait at most this long for the cell and for the lock, such as 5s or 2m; else until the lock
-    /// is free
+    /// Wait at most this long for the cell and for the lock, such as 5s or 2m, even through an
+    /// outage of the cell. By default, wait until the lock is free or an outage outlasts the TTL
     #[arg(long, value_name = "TIME", value_parser = lockd_runtime::durations::parse)]
     wait: Option<Duration>,
     /// How long the lock stays held after its last renewal, if this process dies or is cut off from
@@ -137,31 +142,39 @@ impl Args {
         }
     }
 
-    fn builder(&self, names: &[LockName], client: &Client, began: Instant) -> LockBuilder {
+    /// Acquires the locks. `--wait` is counted from `began`.
+    async fn acquire(
+        &self,
+        names: &[LockName],
+        client: &Client,
+        began: Instant,
+    ) -> Result<LockGuard, AcquireError> {
         let mode = self.mode();
         let wants = names.iter().map(|name| (name, mode));
         let builder = match self.any {
             true => client.any_of(wants),
             false => client.all_of(wants),
         };
-        let builder = builder.wait(self.wait(began));
         let builder = match &self.metadata {
             Some(text) => builder.metadata(text),
             None => builder,
         };
-        match &self.owner {
+        let builder = match &self.owner {
             Some(owner) => builder.owner(owner),
             None => builder,
-        }
-    }
-
-    /// Returns how much of `--wait` is left, counted from `began`.
-    fn wait(&self, began: Instant) -> Wait {
-        match (self.no_wait, self.wait) {
-            (true, _) => Wait::Try,
-            (false, Some(limit)) => Wait::For(limit.saturating_sub(began.elapsed())),
-            (false, None) => Wait::Forever,
-        }
+        };
+        let Some(limit) = self.wait else {
+            let wait = if self.no_wait {
+                Wait::Try
+            } else {
+                Wait::Forever
+            };
+            return builder.wait(wait).acquire().await;
+        };
+        let cell_of = |name: &LockName| client.in_cell(client.cell_map().cell_of(name.as_str()));
+        let cell = names.first().and_then(cell_of);
+        let left = limit.saturating_sub(began.elapsed());
+        outages::acquire(builder, cell.as_ref().unwrap_or(client), left).await
     }
 }
 
@@ -209,15 +222,16 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         if let Some(limit) = args.wait {
             client = client.connect_timeout(limit.max(CONNECT_MIN));
             client = client.request_timeout(ANSWER);
+        } else {
+            client = client.leave_lost_sessions();
         }
         with_client(
             signals,
             client,
             &args.job.config,
             async |client, signals| {
-                let builder = args.builder(&names, client, began);
                 Box::pin(hold(
-                    args, &names, builder, &command, ticket_fd, client, signals,
+                    args, &names, began, &command, ticket_fd, client, signals,
                 ))
                 .await
             },
@@ -252,7 +266,7 @@ async fn with_client(
 async fn hold(
     args: &Args,
     names: &[LockName],
-    builder: LockBuilder,
+    began: Instant,
     command: &Prepared<'_>,
     ticket_fd: Option<TicketFd>,
     client: &Client,
@@ -260,7 +274,8 @@ async fn hold(
 ) -> Result<End, Failure> {
     // `--try` waits for no holder, even if the cell answers slowly.
     let awaited = if args.no_wait { &[] } else { names };
-    let guard = match waiting::acquire(builder, awaited, client, signals).await {
+    let acquiring = Box::pin(args.acquire(names, client, began));
+    let guard = match waiting::acquire(acquiring, awaited, client, signals).await {
         Waited::Granted(guard) => guard,
         Waited::Interrupted(sent) => return Ok(End::by(sent)),
         Waited::Refused(error) => {
@@ -307,6 +322,14 @@ fn held(guard: &LockGuard) -> String {
 }
 
 async fn give_back(guard: LockGuard, client: &Client) {
+    if let GuardState::Lost {
+        reason: LostReason::LeaseRanOut | LostReason::CertificateRefused(_),
+    } = guard.state()
+    {
+        // With `--wait`, the client expires a lost session when its last guard is gone. Remote work
+        // of the job may still rely on the TTL, so keep the guard until this process exits.
+        return std::mem::forget(guard);
+    }
     let name = held(&guard);
     let unconfirmed = match tokio::time::timeout(FAREWELL, guard.release()).await {
         Ok(Ok(_) | Err(ReleaseError::SessionLost(_))) => false,

@@ -3,6 +3,7 @@
 mod lock;
 pub(crate) mod manual;
 mod once;
+mod outages;
 mod processes;
 pub(crate) mod runs;
 mod schedules;

@@ -80,7 +80,7 @@ pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
     command.terms.is_scheduled = true;
     let end = run_async(async {
         let signals = Signals::catch()?;
-        let client = args.job.client("once")?.ttl(ttl);
+        let client = args.job.client("once")?.leave_lost_sessions().ttl(ttl);
         let client = client.keepalive((ttl / 3).min(ONCE_RENEWAL_INTERVAL_MAX));
         let client = client.connect_timeout(patience(tick.every()));
         if !args.again && !is_watched() {

@@ -98,7 +98,7 @@ impl CommandArgs {
         });
         let program = printable(self.command.first().cloned().unwrap_or_default(), 50);
         let (pid, host) = (std::process::id(), host());
-        let client = Client::builder().leave_lost_sessions().cells(cells);
+        let client = Client::builder().cells(cells);
         let client = client.description(format!("lockd {subcommand}: {program}[{pid}] on {host}"));
         let add = |client: ClientBuilder, (key, value): &Label| client.label(key, value);
         Ok(self.labels.iter().fold(client, add))

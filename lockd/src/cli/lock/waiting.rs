@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lockd_client::protocol::client::LockDetail;
 use lockd_client::protocol::{LockName, SessionId};
-use lockd_client::{AcquireError, Client, LockBuilder, LockGuard};
+use lockd_client::{AcquireError, Client, LockGuard};
 use lockd_runtime::logging::say;
 
 use super::signals::{Sent, Signals};
@@ -25,15 +25,13 @@ pub(super) enum Waited {
     Interrupted(Sent),
 }
 
-/// Acquires the locks that `builder` requests. After waiting for [`TELL_AFTER`], prints who holds
-/// one of the locks `names`.
+/// Awaits an acquisition. After [`TELL_AFTER`], prints who holds one of the locks `names`.
 pub(super) async fn acquire(
-    builder: LockBuilder,
+    acquire: impl Future<Output = Result<LockGuard, AcquireError>>,
     names: &[LockName],
     client: &Client,
     signals: &mut Signals,
 ) -> Waited {
-    let acquire = std::pin::pin!(builder.acquire());
     let tell = std::pin::pin!(async {
         tokio::time::sleep(TELL_AFTER).await;
         tell_who_has_it(names, client).await;
