@@ -90,17 +90,10 @@ fn forget_the_dead() {
     }
 }
 
-/// Finds libfaketime where Debian's package installs it.
+/// Prepares the use of libfaketime, and returns its entry for `LD_PRELOAD`.
 fn library() -> Result<String, String> {
     forget_the_dead();
-    let places = std::fs::read_dir("/usr/lib")
-        .into_iter()
-        .flatten()
-        .flatten();
-    let mut files = places.map(|place| place.path().join("faketime/libfaketimeMT.so.1"));
-    let found = files.find(|file| file.exists());
-    let found = found.ok_or("libfaketime is not installed: run `apt-get install faketime`")?;
-    Ok(found.display().to_string())
+    lockd_testbed::faketime::library()
 }
 
 /// Returns the variables that make all clocks of a process, including the boot-time clock, run at

@@ -10,6 +10,7 @@
 //! - `forwarder`: a TCP port in front of servers, which delays or cuts their traffic.
 //! - [`cell`]: a lockd cell whose nodes can be paused, killed and restarted.
 //! - [`disk`]: makes a node's disk slow, failing or full.
+//! - [`faketime`]: the library that gives a process a false clock.
 //! - [`free_ports`]: ports that no other test takes while their server is down.
 //! - [`process`]: any other program that is to be paused, killed or talked to.
 //! - [`manual`]: the manual's code blocks, which tests run against these servers.
@@ -19,6 +20,7 @@
 pub mod cell;
 pub mod disk;
 pub mod etcd;
+pub mod faketime;
 #[cfg(target_os = "linux")]
 pub mod forwarder;
 mod frozen;

@@ -36,22 +36,12 @@ impl WallClock {
     fn environment(&self) -> Vec<(&'static str, String)> {
         let file = self.0.to_str().expect("text").to_owned();
         vec![
-            ("LD_PRELOAD", library()),
+            ("LD_PRELOAD", lockd_testbed::faketime::library().unwrap()),
             ("FAKETIME_TIMESTAMP_FILE", file),
             ("FAKETIME_NO_CACHE", "1".to_owned()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
         ]
     }
-}
-
-/// Returns the path of the installed libfaketime library.
-fn library() -> String {
-    let places = fs::read_dir("/usr/lib").expect("readable").flatten();
-    let found = places
-        .map(|place| place.path().join("faketime/libfaketimeMT.so.1"))
-        .find(|file| file.exists());
-    let found = found.expect("libfaketime is installed: `apt-get install faketime`");
-    found.to_str().expect("text").to_owned()
 }
 
 /// Returns the Unix time that a program with this environment sees.
