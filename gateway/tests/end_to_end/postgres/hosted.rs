@@ -18,7 +18,7 @@ const WRITE: &str = "update orders set v = 'x'";
 const RELEASED: [&str; 7] = [
     include_str!("../released/postgres_0.1.0.sql"),
     include_str!("../released/postgres_0.2.0.sql"),
-    include_str!("../released/postgres_after_0.2.0.sql"),
+    include_str!("../released/postgres_0.2.0_late.sql"),
     include_str!("../released/postgres_0.3.0.sql"),
     include_str!("../released/postgres_0.4.0.sql"),
     include_str!("../released/postgres_0.5.0.sql"),
@@ -152,4 +152,18 @@ async fn install_fails_if_it_cannot_let_the_gateway_connect() {
     admin.batch_execute(remedy).await.unwrap();
     install(&bed.postgres(), Some(&url)).await.unwrap();
     assert_eq!(problems(&check(&bed.postgres()).await.unwrap()), [""; 0]);
+}
+
+#[tokio::test]
+async fn the_gateways_own_role_is_advised_to_name_an_administrator() {
+    let (bed, url) = hosted().await;
+    let config = bed.postgres();
+    install(&config, Some(&url)).await.unwrap();
+    for result in [install(&config, None).await, uninstall(&config, None).await] {
+        let message = result.unwrap_err().to_string();
+        assert!(
+            message.contains("--admin") && !message.contains("grant "),
+            "{message}"
+        );
+    }
 }

@@ -19,7 +19,7 @@ use crate::postgres::schema::{
     assert_no_problem, code, installed, parsed, rule, run, text_with, try_install, write_config,
 };
 
-const VERSION_4: &str = include_str!("../released/postgres_after_0.2.0.sql");
+const VERSION_4: &str = include_str!("../released/postgres_0.2.0_late.sql");
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
 /// Runs a transaction again and again until `done`, and once more.

@@ -44,7 +44,7 @@ pub(crate) async fn install_with(
         "set local fence.password_fails = {fails};\n{}",
         sql::body(config, options)
     );
-    let mut findings = run(&client, config, &statements).await?;
+    let mut findings = run(&client, config, admin_url, &statements).await?;
     findings.extend(check::after_install(client, config).await?);
     Ok(findings)
 }
@@ -126,13 +126,15 @@ async fn connect_by_url(config: &PostgresConfig, url: &str) -> Result<Client, In
 }
 
 /// Runs statements in one transaction, and returns the notes that they leave. Retries while other
-/// sessions block the transaction, and logs the obstacle.
+/// sessions block the transaction, and logs the obstacle. `admin_url` is the URL that `client` has
+/// logged in with, or `None` for the gateway's own role.
 pub(crate) async fn run(
     client: &Client,
     config: &PostgresConfig,
+    admin_url: Option<&str>,
     statements: &str,
 ) -> Result<Vec<Finding>, InstallError> {
-    let report = run_until(client, config, statements, "commit").await?;
+    let report = run_until(client, config, admin_url, statements, "commit").await?;
     Ok(report.lines().map(|it| Finding::note(it, None)).collect())
 }
 
@@ -140,6 +142,7 @@ pub(crate) async fn run(
 pub(super) async fn run_until(
     client: &Client,
     config: &PostgresConfig,
+    admin_url: Option<&str>,
     statements: &str,
     end: &str,
 ) -> Result<String, InstallError> {
@@ -151,7 +154,7 @@ pub(super) async fn run_until(
             Err(error) => error,
         };
         let Some(obstacle) = obstacle(&error) else {
-            return Err(refused(&error));
+            return Err(refused(&error, admin_url));
         };
         let rolled_back = client.batch_execute("rollback").await;
         rolled_back.map_err(|error| server_error(&error))?;
@@ -205,7 +208,7 @@ fn obstacle(error: &tokio_postgres::Error) -> Option<&str> {
 }
 
 /// Reports a missing object or privilege, or a conflict with another gateway, with its hint.
-fn refused(error: &tokio_postgres::Error) -> InstallError {
+fn refused(error: &tokio_postgres::Error, admin_url: Option<&str>) -> InstallError {
     let missing = [
         SqlState::INSUFFICIENT_PRIVILEGE,
         SqlState::INVALID_SCHEMA_NAME,
@@ -214,6 +217,16 @@ fn refused(error: &tokio_postgres::Error) -> InstallError {
         SqlState::UNDEFINED_TABLE,
     ];
     match error.as_db_error() {
+        // The server's hint would give the gateway's own role the rights of an administrator.
+        Some(reason)
+            if admin_url.is_none() && reason.code() == &SqlState::INSUFFICIENT_PRIVILEGE =>
+        {
+            InstallError::Missing(format!(
+                "the gateway's role lacks the rights to change the fence ({}); name an \
+                 administrator in --admin, as postgres://user@host",
+                reason.message()
+            ))
+        }
         Some(reason) if missing.contains(reason.code()) => {
             let hint = reason.hint().map(|hint| format!(". {hint}"));
             let page = match reason.code() == &SqlState::INSUFFICIENT_PRIVILEGE {

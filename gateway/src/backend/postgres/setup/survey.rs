@@ -19,7 +19,7 @@ pub(crate) async fn installed(
 ) -> Result<Installed, InstallError> {
     let client = administrator(config, Some(admin_url)).await?;
     let statements = sql::for_administrator(&[sql::JOIN_OWNER, SURVEY]);
-    let report = run_until(&client, config, &statements, "rollback").await?;
+    let report = run_until(&client, config, Some(admin_url), &statements, "rollback").await?;
     let (has_rules, observes, version, revision, highest): (_, _, Option<u32>, u32, _) =
         serde_json::from_str(&report).map_err(|error| CallError::Malformed(error.to_string()))?;
     Ok(Installed {

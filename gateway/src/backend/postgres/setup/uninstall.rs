@@ -54,7 +54,7 @@ pub async fn uninstall(
     admin_url: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
     let client = install::administrator(config, admin_url).await?;
-    let mut findings = install::run(&client, config, &body()).await?;
+    let mut findings = install::run(&client, config, admin_url, &body()).await?;
     let left = client.query(LEFT, &[&config.user]).await;
     let left = left.map_err(|error| server_error(&error))?;
     for row in &left {
