@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_help_begins_with_three_examples_that_are_understood() {
+    fn the_help_begins_with_examples_that_are_understood() {
         for words in [&["loadtest", "--help"][..], &["loadtest", "run", "--help"]] {
             let help = Arguments::try_parse_from(words).err().unwrap().to_string();
             assert!(help.starts_with("Examples:"), "{help}");
@@ -130,7 +130,11 @@ mod tests {
         let lines = EXAMPLES.lines().map(str::trim);
         let commands = lines.filter(|line| line.starts_with("loadtest "));
         let parsed = commands.map(|line| Arguments::try_parse_from(line.split(' ')).is_ok());
-        assert_eq!(Vec::from_iter(parsed), [true; 3]);
+        assert_eq!(Vec::from_iter(parsed), [true; 4]);
+        let first = EXAMPLES
+            .lines()
+            .find_map(|it| it.strip_prefix("    loadtest "));
+        assert!(include_str!("../../README.md").contains(first.unwrap()));
     }
 
     #[test]

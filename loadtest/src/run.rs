@@ -52,6 +52,8 @@ pub(crate) const CLIENTS_MAX: u64 = 100_000;
 /// The start of `--help`.
 pub(crate) const EXAMPLES: &str = "\
 Examples:
+  Start a cell of three nodes, put load on it, and kill its leader:
+    loadtest run --clients 16 --duration 10s --kill-leader-at 2s
   Measure your cell at a fixed rate:
     loadtest run --config client.toml --tickets --rate 500 --duration 30s
   Find the highest rate at which 99 % of the grants take at most 20 ms:
@@ -66,6 +68,54 @@ const INTERRUPTED: &str = "interrupted";
 #[derive(Clone, Debug, clap::Args)]
 #[command(mut_arg("ticket_scope", |it| it.default_value_if("through", IsPresent, "transaction")))]
 pub struct RunArgs {
+    /// The number of clients, each with a session of its own and one operation at a time.
+    #[arg(long, default_value_t = 64,
+          value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX))]
+    #[arg(help_heading = "Clients")]
+    pub clients: u64,
+    /// How long to measure.
+    #[arg(long, default_value = "5s", value_parser = lockd_runtime::durations::parse)]
+    #[arg(help_heading = "Clients")]
+    pub duration: Duration,
+    /// How long to run before measuring.
+    #[arg(long, default_value = "1s", value_parser = lockd_runtime::durations::parse)]
+    #[arg(help_heading = "Clients")]
+    pub warmup: Duration,
+    /// Connections that carry the sessions [default: one for each client].
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX))]
+    #[arg(help_heading = "Clients")]
+    pub connections: Option<u64>,
+    /// TTL of the sessions.
+    #[arg(long, default_value = "10s", value_parser = lockd_runtime::durations::parse)]
+    #[arg(help_heading = "Clients")]
+    pub ttl: Duration,
+    /// Request a signed ticket with each grant.
+    #[arg(long)]
+    #[arg(help_heading = "Clients")]
+    pub tickets: bool,
+    /// How the clients connect: quic, tcp or auto.
+    #[arg(long, default_value = "quic")]
+    #[arg(help_heading = "Clients")]
+    pub transport: lockd_client::Transport,
+    /// Drive the cell of this `client.toml` [default: start three nodes as processes].
+    #[arg(long, value_name = "FILE")]
+    #[arg(help_heading = "Cell")]
+    pub config: Option<PathBuf>,
+    /// The process IDs of the given cell's nodes, to report their CPU and memory use.
+    #[arg(long, value_name = "PID", value_delimiter = ',', requires = "config")]
+    #[arg(help_heading = "Cell")]
+    pub pids: Vec<u32>,
+    /// Kill the leader (as `kill -9`) this long after measuring began. Needs nodes that this
+    /// command has started.
+    #[arg(long, value_name = "DURATION", value_parser = lockd_runtime::durations::parse,
+          conflicts_with_all = ["config", "surge"])]
+    #[arg(help_heading = "Cell")]
+    pub kill_leader_at: Option<Duration>,
+    /// Where the nodes started here keep their data: a directory on the disk to be measured
+    /// [default: the directory for temporary files].
+    #[arg(long, value_name = "DIR", conflicts_with = "config")]
+    #[arg(help_heading = "Cell")]
+    pub dir: Option<PathBuf>,
     /// The workload, which determines the locks that clients request.
     #[arg(
         long,
@@ -73,83 +123,52 @@ pub struct RunArgs {
         default_value = "uncontended",
         default_value_if("through", IsPresent, "fenced-writes")
     )]
+    #[arg(help_heading = "Workload")]
     pub workload: Workload,
+    /// How long to hold each lock.
+    #[arg(long, default_value = "0s", value_parser = lockd_runtime::durations::parse)]
+    #[arg(help_heading = "Workload")]
+    pub hold: Duration,
     /// The numeric parameters of the workload.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Workload")]
     pub shape: Shape,
+    /// The flags for the random seed and the clients' think time.
+    #[command(flatten, next_help_heading = "Workload")]
+    pub chance: ChanceArgs,
     /// The flags that set when requests are sent.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Rate")]
     pub rate: RateArgs,
     /// The flags that search for the highest rate.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Rate")]
     pub search: SearchArgs,
     /// Multiply the request rate by this factor during the middle third of the run. Requests that
     /// no client has begun by its end are dropped.
     #[arg(long, value_name = "TIMES", requires = "rate",
           value_parser = clap::value_parser!(u32).range(2..=10_000))]
+    #[arg(help_heading = "Rate")]
     pub surge: Option<u32>,
-    /// The flags for the random seed and the clients' think time.
-    #[command(flatten)]
-    pub chance: ChanceArgs,
-    /// The flags that select the data store and statements for writes.
-    #[command(flatten)]
-    pub gateway: GatewayArgs,
     /// Run `fenced-writes` through your own gateway, with tickets for one transaction:
     /// `postgres://USER:PASSWORD@HOST:PORT/DATABASE` or `mysql://...`. The run creates a table
     /// `lockd_loadtest_*` there, and drops it at the end.
     // The type is not `GatewayUrl`, because clap would print an invalid value with its password.
     #[arg(long, value_name = "URL", requires = "config",
           conflicts_with_all = ["upstream", "gateway"])]
+    #[arg(help_heading = "Fenced writes")]
     pub through: Option<String>,
-    /// The number of clients, each with a session of its own and one operation at a time.
-    #[arg(long, default_value_t = 64,
-          value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX))]
-    pub clients: u64,
-    /// Connections that carry the sessions [default: one for each client].
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX))]
-    pub connections: Option<u64>,
-    /// How long to measure.
-    #[arg(long, default_value = "5s", value_parser = lockd_runtime::durations::parse)]
-    pub duration: Duration,
-    /// How long to run before measuring.
-    #[arg(long, default_value = "1s", value_parser = lockd_runtime::durations::parse)]
-    pub warmup: Duration,
-    /// How long to hold each lock.
-    #[arg(long, default_value = "0s", value_parser = lockd_runtime::durations::parse)]
-    pub hold: Duration,
-    /// TTL of the sessions.
-    #[arg(long, default_value = "10s", value_parser = lockd_runtime::durations::parse)]
-    pub ttl: Duration,
-    /// Request a signed ticket with each grant.
-    #[arg(long)]
-    pub tickets: bool,
-    /// How the clients connect: quic, tcp or auto.
-    #[arg(long, default_value = "quic")]
-    pub transport: lockd_client::Transport,
+    /// The flags that select the data store and statements for writes.
+    #[command(flatten, next_help_heading = "Fenced writes")]
+    pub gateway: GatewayArgs,
     /// Write the result as JSON to this file (`-`: to standard output, instead of the text).
     #[arg(long, value_name = "FILE")]
+    #[arg(help_heading = "Output")]
     pub json: Option<PathBuf>,
     /// The flags for output files other than JSON.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Output")]
     pub files: Files,
     /// Write the latencies of each second to this file, as an interval log of HDR histograms.
     #[arg(long, value_name = "FILE")]
+    #[arg(help_heading = "Output")]
     pub hdr: Option<PathBuf>,
-    /// Drive the cell of this `client.toml` [default: start three nodes as processes].
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// The process IDs of the given cell's nodes, to report their CPU and memory use.
-    #[arg(long, value_name = "PID", value_delimiter = ',', requires = "config")]
-    pub pids: Vec<u32>,
-    /// Kill the leader (as `kill -9`) this long after measuring began. Needs nodes that this
-    /// command has started.
-    #[arg(long, value_name = "DURATION", value_parser = lockd_runtime::durations::parse,
-          conflicts_with_all = ["config", "surge"])]
-    pub kill_leader_at: Option<Duration>,
-    /// Where the nodes started here keep their data: a directory on the disk to be measured
-    /// [default: the directory for temporary files].
-    #[arg(long, value_name = "DIR", conflicts_with = "config")]
-    pub dir: Option<PathBuf>,
 }
 
 /// An error that prevents a run.

@@ -1,6 +1,6 @@
 //! `cargo xtask dist`: builds the release artifacts in `target/dist/packages`: a Debian package for
-//! nodes, one for gateways, an archive of both, a static `lockd`, the clients' packages, and their
-//! checksums; on request also an OCI image.
+//! nodes, one for gateways, an archive of both, a static `lockd`, `loadtest`, the clients'
+//! packages, and their checksums; on request also an OCI image.
 
 mod clients;
 
@@ -9,7 +9,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Failure, packages, step, workspace_root};
+use crate::{Failure, packages, site, step, workspace_root};
 
 /// Options of `cargo xtask dist`.
 #[derive(clap::Args, Default)]
@@ -108,6 +108,13 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
     }
     archive(&dist, &whole, &dist.join(format!("{whole}.tar.gz")))?;
     remove(&dist.join(&whole))?;
+    let loadtest = programs.join("loadtest");
+    if loadtest.exists() {
+        let file = format!("lockd-loadtest-{VERSION}-linux-{architecture}");
+        copy(&loadtest, &dist.join(file))?;
+    } else {
+        println!("xtask: the packages lack {}", loadtest.display());
+    }
     let static_program = programs.join(STATIC);
     if static_program.exists() {
         let file = format!("{STATIC}-{VERSION}-linux-{architecture}");
@@ -138,7 +145,7 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Builds `lockd`, `gateway` and, if this glibc allows it, the static program. Returns
+/// Builds `lockd`, `gateway`, `loadtest` and, if this glibc allows it, the static program. Returns
 /// their directory.
 fn build_programs(root: &Path, debug: bool, libc: &str) -> Result<PathBuf, Failure> {
     let (profile, output) = match debug {
@@ -160,6 +167,12 @@ fn build_programs(root: &Path, debug: bool, libc: &str) -> Result<PathBuf, Failu
     step::run_cargo(
         root,
         &[["build", "--locked", profile], programs].concat(),
+        &[],
+    )?;
+    // In the same command, `loadtest` would give the other programs the features of tests.
+    step::run_cargo(
+        root,
+        &["build", "--locked", profile, "--package=loadtest"],
         &[],
     )?;
     Ok(output)
@@ -245,7 +258,11 @@ impl Package {
                 linked.map_err(|error| failed(&link, &error))?;
             }
         }
-        copy_documents(root, &tree.join("usr/share/doc").join(self.name))
+        let documents = tree.join("usr/share/doc").join(self.name);
+        for file in site::linked_files(root)? {
+            copy(&root.join(&file), &documents.join(&file))?;
+        }
+        copy_documents(root, &documents)
     }
 
     /// Writes the control file and the maintainer scripts for `dpkg`.

@@ -10,8 +10,9 @@ use std::process::Command;
 use crate::{Failure, step};
 
 /// The commits of the releases, oldest first.
-pub(crate) const COMMITS: [&str; 8] = [
+pub(crate) const COMMITS: [&str; 9] = [
     "8254c1e", "a261fdc", "95df9fbf", "39728f5d", "3994a3c8", "447f93e3", "a9efdd46", "c24a1649",
+    "db466d07",
 ];
 
 /// Builds the programs of one release below the target directory, and returns their directory.
@@ -29,4 +30,15 @@ pub(crate) fn provide(root: &Path, commit: &str) -> Result<PathBuf, Failure> {
     build.args(["build", "--package=lockd", "--package=gateway", "--bins"]);
     step::run(build.current_dir(&sources))?;
     Ok(sources.join("target/debug"))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_manual_names_the_commit_of_each_release() {
+        let page = include_str!("../../docs/operate/versions.md");
+        for commit in super::COMMITS {
+            assert!(page.contains(&format!("| `{commit}` |")), "{commit}");
+        }
+    }
 }

@@ -43,7 +43,7 @@ fn copy_pages(root: &Path, to: &Path) -> Result<(), Failure> {
 }
 
 /// Returns the front page and all files that its links lead to, directly or through other pages.
-fn linked_files(root: &Path) -> Result<Vec<PathBuf>, Failure> {
+pub(crate) fn linked_files(root: &Path) -> Result<Vec<PathBuf>, Failure> {
     let mut files = Vec::new();
     let mut found = vec![PathBuf::from(FRONT_PAGE)];
     while let Some(file) = found.pop() {

@@ -8,7 +8,7 @@ use clap::Command;
 use clap_complete::Shell;
 use clap_mangen::Man;
 
-/// Makes `--help` list the subcommands under these headings.
+/// Makes `--help` list the subcommands under these headings, and say where the manual is.
 #[must_use]
 pub fn grouped(command: Command, groups: &[(&str, &[&str])]) -> Command {
     let header = command.get_styles().get_header();
@@ -24,8 +24,14 @@ pub fn grouped(command: Command, groups: &[(&str, &[&str])]) -> Command {
         }
     }
     let program = command.get_name();
+    let package = match program {
+        "lockd" => program.to_owned(),
+        _ => format!("lockd-{program}"),
+    };
     template.push_str(&format!(
-        "\n`{program} help COMMAND` explains a command and its flags.\n"
+        "\n`{program} help COMMAND` explains a command and its flags.\n\
+         The manual is docs/ in the repository. Packages install it as \
+         /usr/share/doc/{package}/docs.\n"
     ));
     template.push_str(&format!("\n{header}Options:{header:#}\n"));
     template.push_str("{options}{after-help}");

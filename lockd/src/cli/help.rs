@@ -70,6 +70,7 @@ mod tests {
         let help = complete(Cli::command()).render_long_help().to_string();
         let group = "\nUse locks:\n  lock          Runs a command while holding a lock";
         assert!(help.contains(group), "{help}");
+        assert!(help.contains(" /usr/share/doc/lockd/docs."), "{help}");
         assert!(help.contains("--version"), "{help}");
         assert!(help.contains("\nExit codes:\n"), "{help}");
         assert!(help.lines().all(|line| line.len() <= 100), "{help}");
