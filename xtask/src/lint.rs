@@ -4,13 +4,11 @@ use serde_json::Value;
 
 use crate::step::{self, Variables, run_cargo};
 use crate::suites::{SHIPPED, SIMULATED};
-use crate::{Failure, times, workspace_root};
+use crate::{Failure, targets, times, workspace_root};
 
 /// This feature selects one import, and compiles a large C library. `cargo xtask rust` builds and
 /// tests it.
 const LEFT_OUT: &str = "lockd-client/aws-lc-rs";
-
-const CLIPPY: &[&str] = &["--all-targets", "--", "--deny=warnings"];
 
 const DOC: &[&str] = &[
     "--lib",
@@ -24,10 +22,12 @@ pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
         |row, step: &[&str]| times::step(row, || run_cargo(&workspace_root(), step, variables));
     // With the same packages and features, rustdoc reuses the dependencies that clippy has checked.
     let features = format!("--features={}", features()?.join(","));
+    let clippy = targets::ALL.map(|targets| [targets, "--", "--deny=warnings"]);
     let on_all = |command, options| [&[command, "--workspace", &features][..], options].concat();
     step::all([
         cargo("rustfmt and clippy", &["fmt", "--all", "--check"]),
-        cargo("rustfmt and clippy", &on_all("clippy", CLIPPY)),
+        cargo("rustfmt and clippy", &on_all("clippy", &clippy[0][..])),
+        cargo("rustfmt and clippy", &on_all("clippy", &clippy[1][..])),
         cargo("API documentation", &on_all("doc", DOC)),
         cargo("API documentation", &[SHIPPED, &["--doc"]].concat()),
         cargo("API documentation", &[SIMULATED, &["--doc"]].concat()),

@@ -1,5 +1,6 @@
 //! The steps that only `cargo xtask test --long` runs, before a release.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 use std::process::Command;
 
@@ -11,7 +12,9 @@ use crate::step::{self, Variable, Variables, all, run_cargo};
 use crate::suites::{SHIPPED, SIMULATED, Suite};
 use crate::versions::{NEEDS_NEWEST, of_gateway};
 use crate::workshop::Workshop;
-use crate::{Failure, ignored, java, macos, packages, python, released, times, workspace_root};
+use crate::{
+    Failure, ignored, java, macos, packages, python, released, targets, times, workspace_root,
+};
 
 /// The modules whose ignored tests need the programs of a release.
 const UPGRADES: &str = "upgrading::";
@@ -51,7 +54,30 @@ pub(crate) fn check(shipped: &Suite, variables: &Variables) -> Result<(), Failur
         }),
         times::step("ignored tests", || test_ignored(root, variables)),
         times::step("set-up on MySQL", || set_up_on_mysql(shipped, variables)),
+        // These steps are last, because they leave programs with planted bugs in `target/debug`.
+        times::step("new seeds", || try_new_seeds(root, variables)),
+        times::step("plain cargo test", || run_cargo(root, &["test"], &[])),
     ])
+}
+
+/// Runs both simulators and the walks from a random start. The ordinary check keeps fixed seeds, so
+/// that an old fault does not fail an unrelated change.
+fn try_new_seeds(root: &Path, variables: &Variables) -> Result<(), Failure> {
+    // The shift leaves room for the range of seeds above the first.
+    let first = RandomState::new().hash_one(0) >> 16;
+    println!("xtask: the new seeds start at {first}");
+    let consensus = "--package=paxos --features=model --example=seeds --";
+    let searches = [
+        format!("{consensus} --first={first} --count=10000"),
+        format!("{consensus} --walks --first={first} --count=500000"),
+        format!("--package=loadtest --features=sim -- sim --seed={first} --count=5000"),
+    ];
+    all(searches.map(|search| {
+        let mut command = vec!["run"];
+        command.extend(SIMULATED.iter().filter(|it| it.starts_with("--config=")));
+        command.extend(search.split(' '));
+        run_cargo(root, &command, variables)
+    }))
 }
 
 /// Builds the release packages, installs them outside the checkout, and runs the examples.
@@ -114,8 +140,9 @@ fn test_upgrades(root: &Path, commit: &str, variables: &Variables) -> Result<(),
 /// Runs the ignored tests that no other step runs, and names each one that lacks a prerequisite.
 fn test_ignored(root: &Path, variables: &Variables) -> Result<(), Failure> {
     let others = [NEEDS_NEWEST.filters, &[UPGRADES, PACKAGED]].concat();
-    all([SHIPPED, SIMULATED].map(|packages| {
-        let selection = [packages, &["--tests"]].concat();
+    let simulated = [SIMULATED, &["--example=seeds"]].concat();
+    all([SHIPPED, &simulated].map(|packages| {
+        let selection = [packages, targets::TESTS].concat();
         for line in ignored::run(root, &selection, &others, variables)? {
             println!("xtask: not run: {line}");
         }

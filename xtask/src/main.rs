@@ -26,6 +26,7 @@ mod site;
 mod step;
 mod suites;
 mod surroundings;
+mod targets;
 mod test;
 mod tidy;
 mod times;

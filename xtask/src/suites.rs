@@ -1,6 +1,6 @@
 //! The three builds of the workspace's tests, and the test programs that they produce.
 //!
-//! Cargo unifies the features of all packages of one command, so `cargo test -p gateway` would
+//! Cargo unifies the features of all packages of one command, so `cargo test -p lockd` would
 //! compile many dependencies again. Each suite is therefore built once, and its test programs are
 //! started directly, each with filters of its own.
 
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::step::{self, Variables};
-use crate::{Failure, times, workspace_root};
+use crate::{Failure, targets, times, workspace_root};
 
 /// The packages that are tested in the variant that ships. None of these may enable the feature
 /// `sim`.
@@ -128,18 +128,43 @@ pub(crate) struct Program {
 impl Suite {
     /// Builds the tests of `packages`, and the programs that these tests start.
     pub(crate) fn build(packages: &[&str], variables: &Variables) -> Result<Suite, Failure> {
-        let root = workspace_root();
-        let only_build = ["--no-run", "--message-format=json-render-diagnostics"];
-        let messages = step::cargo_output(&root, &[packages, &only_build].concat(), variables)?;
-        let programs = messages
-            .lines()
-            .filter_map(|line| Program::read(line, &root));
-        let mut programs = Vec::from_iter(programs);
+        Suite::build_in(&workspace_root(), packages, variables)
+    }
+
+    /// Like [`Suite::build`], in the workspace at `root`.
+    pub(crate) fn build_in(
+        root: &Path,
+        packages: &[&str],
+        variables: &Variables,
+    ) -> Result<Suite, Failure> {
+        let build = |targets: &[&str]| -> Result<Vec<Program>, Failure> {
+            let only_build = ["--no-run", "--message-format=json-render-diagnostics"];
+            let command = [packages, targets, &only_build].concat();
+            let messages = step::cargo_output(root, &command, variables)?;
+            Ok(messages
+                .lines()
+                .filter_map(|line| Program::read(line, root))
+                .collect())
+        };
+        let omitted = targets::omitted_from(packages);
+        let mut programs = Vec::new();
+        if !omitted.is_empty() {
+            // With `--lib`, all large test programs are compiled side by side.
+            programs = build(&[&omitted[..], &["--lib"]].concat())?;
+            programs.retain(|program| omitted.contains(&&*program.selector));
+        }
+        programs.extend(build(&[])?);
         programs.sort_by(|a, b| (&a.package, &a.executable).cmp(&(&b.package, &b.executable)));
+        programs.dedup_by(|a, b| (&a.package, &a.selector) == (&b.package, &b.selector));
         match programs.is_empty() {
             true => Err(Failure("cargo reported no test program".into())),
             false => Ok(Suite(programs)),
         }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn selectors(&self) -> Vec<String> {
+        self.0.iter().map(|it| it.selector.clone()).collect()
     }
 
     /// Returns the suite's programs that `is_wanted` selects.

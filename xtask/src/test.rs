@@ -7,7 +7,7 @@
 
 use crate::parts::{self, Part};
 use crate::step::{self, Variables};
-use crate::suites::WITHOUT_LOADTEST;
+use crate::suites::{Suite, WITHOUT_LOADTEST};
 use crate::versions::{self, Servers};
 use crate::{Failure, long, packages, surroundings, times};
 
@@ -20,8 +20,9 @@ pub(crate) struct TestArgs {
     /// Databases that the gateway is tested with. The default is `installed`, or `all` with --long.
     #[arg(long, value_enum)]
     servers: Option<Servers>,
-    /// Also run `cargo xtask rest`, longer floods, more random programs, the trial of S3, and every
-    /// ignored test: large models, drivers, upgrades, release packages. Takes hours.
+    /// Also run `cargo xtask rest`, longer floods, more random programs, new seeds, the trial of
+    /// S3, a plain `cargo test`, and every ignored test: large models, drivers, upgrades, release
+    /// packages. Takes hours.
     #[arg(long)]
     long: bool,
 }
@@ -43,21 +44,21 @@ pub(crate) fn run(arguments: &TestArgs) -> Result<(), Failure> {
     if arguments.long {
         parts::prepare(&Part::ALL)?;
     }
-    let missing = packages::Plan::new(&servers)?;
+    let missing = packages::Plan::new(&servers).map_err(with_alternative)?;
     surroundings::within(|variables| {
         // Tests start the programs of other packages too, so all are built before any test runs.
         let (shipped, installed) = step::side_by_side(
             || parts::build_shipped(WITHOUT_LOADTEST, variables),
             || times::step("install packages", || missing.install()),
         );
-        installed?;
+        installed.map_err(with_alternative)?;
         let shipped = shipped?;
         // End-to-end tests mostly wait for other processes, which leaves CPU time for simulators.
         let (tested, simulated) = step::side_by_side(
             || shipped.run_all_but(&parts::tests(), "tests", variables),
             || simulate(variables),
         );
-        let mut results = vec![tested, simulated];
+        let mut results = vec![tested, simulated, compare_with_libpq(&shipped, variables)];
         results.push(versions::check(arguments.servers(), &shipped, variables));
         if arguments.long {
             let rest = Vec::from_iter(Part::ALL.into_iter().filter(|it| *it != Part::Versions));
@@ -75,6 +76,19 @@ pub(crate) fn run(arguments: &TestArgs) -> Result<(), Failure> {
         }
         step::all(results)
     })
+}
+
+/// Adds advice to a failure to install packages, whose last line may be a command to copy.
+fn with_alternative(Failure(reason): Failure) -> Failure {
+    Failure(format!(
+        "`cargo test` runs the tests that need no packages. For the others:\n{reason}"
+    ))
+}
+
+/// Runs the gateway's unit test that is ignored because a plain `cargo test` must not need libpq.
+fn compare_with_libpq(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
+    let library = shipped.only(|it| it.package == "gateway" && it.selector == "--lib");
+    library.run_matching(&["--ignored", "parameters::libpq::"], variables)
 }
 
 fn simulate(variables: &Variables) -> Result<(), Failure> {

@@ -148,6 +148,7 @@ fn without_apt_the_missing_programs_are_named_before_the_build() {
     let run = Run::of("test", "no-apt", &[("sudo", SUDO)]);
     assert!(run.calls.is_empty(), "{:#?}", run.calls);
     assert!(!run.error.contains("apt-get"), "{}", run.error);
+    assert!(run.error.contains("`cargo test`"), "{}", run.error);
     assert!(run.error.contains("mariadb-dump"), "{}", run.error);
 }
 

@@ -121,9 +121,28 @@ fn the_commands_of_the_first_pages_share_the_build_of_the_tests() {
 }
 
 #[test]
+fn a_plain_cargo_test_compiles_no_third_party_crate_of_the_demo_again() {
+    let demo = units(&["run", "--package=demo"]);
+    let package = |unit: &str| unit.split('[').next().unwrap().to_owned();
+    let known = BTreeSet::from_iter(demo.iter().map(|unit| package(unit)));
+    let mut again = &units(&["test"]) - &demo;
+    // Cargo prints the path of each of our own packages.
+    again.retain(|unit| known.contains(&package(unit)) && !unit.contains("(/"));
+    assert!(again.is_empty(), "add to testing/features: {again:#?}");
+}
+
+#[test]
 fn installed_programs_get_no_features_of_the_tests() {
-    let installed = tree(&["--package=lockd", "--package=gateway", "--edges=no-dev"]);
-    for word in ["lockd-features", "lockd-otlp", "test-kit", "test-util"] {
+    // Without a package, cargo selects the default members.
+    let installed = tree(&["--edges=no-dev"]);
+    assert!(installed.contains("lockd v") && installed.contains("gateway v"));
+    for word in [
+        "lockd-features",
+        "lockd-otlp",
+        "planted",
+        "test-kit",
+        "test-util",
+    ] {
         assert!(!installed.contains(word), "{word}");
     }
 }

@@ -95,7 +95,7 @@ const ALLOWED: &[Allowed] = &[
             "lockd-origin",
         ],
         // The gateway's tests need these packages to start cells and databases.
-        tests_on: &["lockd", "lockd-testbed"],
+        tests_on: &["lockd", "lockd-features", "lockd-testbed"],
     },
     allowed(
         "lockd-features",

@@ -22,6 +22,7 @@ const HOSTS: [&str; 6] = ["", "db", "127.0.0.1", "[::1]", "[fe80::1%25lo]", "%2F
 const NAMES: [&str; 6] = ["user", "password", "dbname", "options", "host", "sslcert"];
 
 #[test]
+#[ignore = "needs libpq: `cargo xtask test` runs it"]
 fn connection_strings_are_read_as_in_libpq() {
     let texts = (0..SEEDS).map(|seed| match seed % 4 {
         0 => Dice(seed).keywords(),
