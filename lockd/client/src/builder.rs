@@ -37,6 +37,7 @@ pub struct ClientBuilder {
     connect_timeout: Duration,
     request_timeout: Duration,
     open_session: bool,
+    connects_in_background: bool,
     expires_lost_sessions: bool,
     place: TaskRunner,
 }
@@ -57,6 +58,7 @@ impl ClientBuilder {
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
             request_timeout: REQUEST_TIMEOUT_DEFAULT,
             open_session: true,
+            connects_in_background: false,
             expires_lost_sessions: true,
             place: TaskRunner::Real(Background::default()),
         }
@@ -143,6 +145,19 @@ impl ClientBuilder {
         self
     }
 
+    /// Makes [`connect`](ClientBuilder::connect) return without waiting for the cell, so that a
+    /// service can start during an outage. Invalid settings and files are still reported at once.
+    ///
+    /// The client keeps trying to open a session in each cell, also after it has lost one. So
+    /// [`Client::session_id`] can serve as a readiness check, and [`Client::trouble`] says why it
+    /// fails. Meanwhile, a call waits for its timeout, and then reports the outage or a refused
+    /// certificate. With [`without_session`](ClientBuilder::without_session), the client connects
+    /// at its first use instead.
+    pub fn connect_in_background(mut self) -> ClientBuilder {
+        self.connects_in_background = true;
+        self
+    }
+
     /// Opens no session until one is needed, for a client that only runs queries.
     pub fn without_session(mut self) -> ClientBuilder {
         self.open_session = false;
@@ -188,7 +203,8 @@ impl ClientBuilder {
     }
 
     async fn begin(self) -> Result<Client, ConnectError> {
-        let settings = self.session.settle()?;
+        let mut settings = self.session.settle()?;
+        settings.stays_open = self.connects_in_background && self.open_session;
         self.check_timeouts()?;
         let cells = self.cells.as_ref().ok_or_else(|| {
             let problem = "is missing: give `config`, `cells`, `config_file` or `config_from_env`";
@@ -203,8 +219,9 @@ impl ClientBuilder {
         if let [only] = cells.configs() {
             // One timeout covers both connecting to a node and opening the session.
             let until = self.place.clock().now().after(self.connect_timeout);
-            let shared = self.start(only.clone(), transport, true).await?;
-            return new_session(shared, settings, self.open_session, Some(until)).await;
+            let waits = !self.connects_in_background;
+            let shared = self.start(only.clone(), transport, waits).await?;
+            return new_session(shared, settings, waits && self.open_session, Some(until)).await;
         }
         let mut started = Vec::new();
         for config in configs {
@@ -224,6 +241,9 @@ impl ClientBuilder {
         let within = self.connect_timeout;
         let (clock, place) = (self.place.clock(), self.place.clone());
         let (cell, dial_history) = (config.cell, DialHistory::default());
+        if self.connects_in_background {
+            dial_history.report_untrusted_nodes();
+        }
         let seen = dial_history.clone();
         let file = self.cells.as_ref().and_then(|cells| cells.file_of(cell));
         let expires_lost_sessions = self.expires_lost_sessions;

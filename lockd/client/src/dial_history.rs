@@ -27,6 +27,8 @@ struct Seen {
     is_leaderless: bool,
     /// The last refusal of this client's certificate, unless a node has accepted it since.
     refusal: Option<CertificateRefusal>,
+    /// Whether this client's refusal of a node's certificate is recorded in `refusal` too.
+    reports_untrusted_nodes: bool,
 }
 
 #[derive(Debug)]
@@ -49,20 +51,35 @@ impl Attempt {
 struct CertificateRefusal {
     address: String,
     detail: String,
-    is_expired: bool,
+    kind: RefusalKind,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum RefusalKind {
+    Refused,
+    Expired,
+    NodeNotTrusted,
 }
 
 impl From<CertificateRefusal> for ConnectError {
     fn from(refusal: CertificateRefusal) -> ConnectError {
         let (address, detail) = (refusal.address, refusal.detail);
-        match refusal.is_expired {
-            true => ConnectError::CertificateExpired { address, detail },
-            false => ConnectError::CertificateRefused { address, detail },
+        match refusal.kind {
+            RefusalKind::Expired => ConnectError::CertificateExpired { address, detail },
+            RefusalKind::Refused => ConnectError::CertificateRefused { address, detail },
+            RefusalKind::NodeNotTrusted => ConnectError::NodeNotTrusted { address, detail },
         }
     }
 }
 
 impl DialHistory {
+    /// Treats an untrusted node as a refused certificate until the first connection succeeds. If
+    /// `connect` does not wait for that connection, a wrong `ca` would otherwise look like an
+    /// outage.
+    pub(crate) fn report_untrusted_nodes(&self) {
+        self.seen().reports_untrusted_nodes = true;
+    }
+
     /// Records a connection attempt to a node's address, which counts as unanswered until more is
     /// known.
     pub(crate) fn trying(&self, address: &str, no_answer: &str) {
@@ -83,15 +100,20 @@ impl DialHistory {
     /// Records why a node could not be dialled.
     pub(crate) fn dial_failed(&self, address: &str, error: &DialError) {
         self.failed(address, error.describe());
-        let (DialError::CertificateRefused(detail) | DialError::Expired(detail)) = error else {
-            return;
+        let mut seen = self.seen();
+        let (kind, detail) = match error {
+            DialError::CertificateRefused(detail) => (RefusalKind::Refused, detail),
+            DialError::Expired(detail) => (RefusalKind::Expired, detail),
+            DialError::NodeNotTrusted(detail) if seen.reports_untrusted_nodes => {
+                (RefusalKind::NodeNotTrusted, detail)
+            }
+            _ => return,
         };
-        let refusal = CertificateRefusal {
+        seen.refusal = Some(CertificateRefusal {
             address: address.to_owned(),
             detail: detail.clone(),
-            is_expired: matches!(error, DialError::Expired(_)),
-        };
-        self.seen().refusal = Some(refusal);
+            kind,
+        });
     }
 
     /// Turns an acquisition's `Unavailable` or `SessionLost` error into `CertificateRefused`, if
@@ -135,6 +157,7 @@ impl DialHistory {
         let mut seen = self.seen();
         seen.failed.remove(address);
         seen.refusal = None;
+        seen.reports_untrusted_nodes = false;
     }
 
     /// Records the leader's address from a redirect, or that the redirect named none.
@@ -248,6 +271,20 @@ mod tests {
         seen.welcomed("b:1");
         assert_eq!(loss(LostReason::LeaseRanOut), LostReason::LeaseRanOut);
         assert!(matches!(acquire(), AcquireError::Unavailable { .. }));
+    }
+
+    #[test]
+    fn an_untrusted_node_is_a_refusal_only_before_a_background_clients_first_connection() {
+        let seen = DialHistory::default();
+        let refusal = || {
+            seen.dial_failed("a:1", &DialError::NodeNotTrusted("unknown".to_owned()));
+            seen.refusal()
+        };
+        assert_eq!(refusal(), None);
+        seen.report_untrusted_nodes();
+        assert!(refusal().is_some_and(|text| text.contains("check `ca`")));
+        seen.welcomed("b:1");
+        assert_eq!(refusal(), None);
     }
 
     #[test]

@@ -144,7 +144,8 @@ pub enum AcquireError {
     #[error("the cell refused: {0}")]
     Refused(Refusal),
     /// The nodes refuse this client's certificate, because it is revoked or has expired. The client
-    /// keeps trying, and recovers when it is given a valid one.
+    /// keeps trying, and recovers when it is given a valid one. Until its first connection, a
+    /// client that connects in the background also reports an untrusted node in this way.
     #[error("{0}")]
     CertificateRefused(String),
     /// The cell did not answer in time. The acquisition is cancelled as soon as the cell can be
@@ -376,7 +377,8 @@ pub enum QueryError {
     #[error("the cell refused: {0}")]
     Refused(Refusal),
     /// The nodes refuse this client's certificate, because it is revoked or has expired. The client
-    /// keeps trying, and recovers when it is given a valid one.
+    /// keeps trying, and recovers when it is given a valid one. Until its first connection, a
+    /// client that connects in the background also reports an untrusted node in this way.
     #[error("{0}")]
     CertificateRefused(String),
     /// The cell gave no answer in time.

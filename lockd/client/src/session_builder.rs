@@ -140,11 +140,12 @@ impl SessionChoice {
             ttl: self.ttl,
             keepalive,
             about,
+            stays_open: false,
         })
     }
 }
 
-/// Creates a client of several cells, its own first. Each session is opened on first use.
+/// Creates a client of several cells, its own first, without waiting for any session to open.
 pub(crate) async fn new_sessions(
     map: CellMap,
     cells: Vec<Arc<Shared>>,

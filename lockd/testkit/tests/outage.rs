@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lockd_client::protocol::NodeId;
-use lockd_client::{Client, ClientBuilder, LostReason, Wait};
+use lockd_client::{AcquireError, Client, ClientBuilder, LostReason, Wait};
 use lockd_testkit::TestCell;
 
 const TTL: Duration = Duration::from_secs(60);
@@ -88,4 +88,50 @@ async fn an_exempt_client_leaves_its_further_sessions_to_the_cell() {
     end_outage(&cell, begin_outage(&cell).await).await;
     drop(guard);
     assert!(!is_free(&cell, &client).await);
+}
+
+#[tokio::test]
+async fn a_background_client_starts_in_an_outage_and_connects_without_a_call() {
+    let cell = TestCell::start().await.expect("a cell");
+    let paused = begin_outage(&cell).await;
+    let client = connect(&cell, ClientBuilder::connect_in_background).await;
+    cell.advance(TTL).await;
+    assert_eq!(client.session_id(), None);
+    end_outage(&cell, paused).await;
+    assert!(client.session_id().is_some());
+    assert!(is_free(&cell, &client).await);
+}
+
+#[tokio::test]
+async fn a_call_of_a_background_client_fails_after_its_own_timeout() {
+    let cell = TestCell::start().await.expect("a cell");
+    let paused = begin_outage(&cell).await;
+    let client = connect(&cell, ClientBuilder::connect_in_background).await;
+    for _ in 0..2 {
+        cell.advance(Duration::from_secs(4)).await;
+        let begun = cell.now();
+        let result = cell.until(client.lock("job").acquire()).await;
+        let within = Duration::from_secs(cell.now().since(begun).as_secs());
+        let error = result.expect("in time").expect_err("no leader");
+        assert_eq!(error, AcquireError::Unavailable { within });
+    }
+    end_outage(&cell, paused).await;
+    assert!(client.session_id().is_some());
+}
+
+#[tokio::test]
+async fn only_an_open_background_client_replaces_its_lost_session() {
+    let cell = TestCell::start().await.expect("a cell");
+    let plain = connect(&cell, |builder| builder).await;
+    let background = connect(&cell, ClientBuilder::connect_in_background).await;
+    let closed = connect(&cell, ClientBuilder::connect_in_background).await;
+    let guard = cell.until(background.lock("job").acquire()).await;
+    let guard = guard.expect("in time").expect("free");
+    let paused = begin_outage(&cell).await;
+    assert_eq!(background.session_id(), None);
+    cell.until(closed.clone().close()).await.expect("in time");
+    end_outage(&cell, paused).await;
+    assert_ne!(background.session_id().expect("open"), guard.session());
+    assert_eq!(guard.check(), Err(LostReason::LeaseRanOut));
+    assert_eq!((plain.session_id(), closed.session_id()), (None, None));
 }

@@ -15,6 +15,12 @@ export interface Settings {
   labels?: Record<string, string>;
   /** How long it may take to connect: 5,000 unless set. */
   connectTimeout?: number;
+  /**
+   * Makes `connect` resolve without waiting for the cell, so that a service can start during an
+   * outage. The client keeps trying to open a session, also after it has lost one. Invalid settings
+   * and files are still reported at once, and a refused certificate at the first use.
+   */
+  connectInBackground?: boolean;
   /** How long the cell may leave a request without an answer: 10,000 unless set. */
   requestTimeout?: number;
   /** When a `fenced` on a pool joins the transaction of an outer one: `awaited` unless set. */
@@ -27,6 +33,14 @@ export interface Settings {
  * `context` whenever it runs in the async context of the outer block.
  */
 export type Nesting = 'awaited' | 'explicit' | 'context';
+
+/** The state of a client's session. */
+export interface State {
+  /** Whether a session is open. In an outage, it stays open for at most the `ttl`. */
+  hasSession: boolean;
+  /** The nodes that have failed since the cell last answered, with the reasons, as text. */
+  trouble?: string;
+}
 
 /** How to acquire. Times are in milliseconds. */
 export interface Options {
@@ -106,6 +120,7 @@ export interface Session {
   leader(election: string): Promise<Leader | null | Failure>;
   observe(election: string): Observer;
   who(name: string): Promise<Who | Failure>;
+  state(): State;
   reload(source: Source): Promise<undefined | Failure>;
   close(): Promise<undefined>;
   closeWithin(milliseconds: number): void;

@@ -2,7 +2,14 @@
 
 import { basename, resolve } from 'node:path';
 import { type AcquireOptions, acquire, checkAcquire } from './acquiring.js';
-import { connect as open, type Session, type Settings, type Source, type Who } from './binding.js';
+import {
+  connect as open,
+  type Session,
+  type Settings,
+  type Source,
+  type State,
+  type Who,
+} from './binding.js';
 import { Election } from './election.js';
 import { checked, DefiniteError, InvalidArgument } from './errors.js';
 import { close, closeAtExit } from './exit.js';
@@ -10,7 +17,7 @@ import type { Origin } from './grant.js';
 import type { Lock } from './lock.js';
 import { type Locked, locked } from './locked.js';
 import { nestingOf } from './nesting.js';
-import { checkCount, checkOptions } from './options.js';
+import { checkCount, checkFlag, checkOptions } from './options.js';
 import { allOf, anyOf, permitOf } from './wants.js';
 
 /** @internal */
@@ -19,6 +26,7 @@ export const SETTINGS = [
   'description',
   'labels',
   'connectTimeout',
+  'connectInBackground',
   'requestTimeout',
   'nesting',
 ];
@@ -52,6 +60,7 @@ export async function connect(
   }
   const settings = isPath ? (second ?? {}) : (first as Settings);
   checkOptions('connect', settings, isPath ? SETTINGS : ['config', ...SETTINGS]);
+  checkFlag('connectInBackground', settings.connectInBackground);
   const source = sourceOf(isPath ? (first as string | URL) : settings.config);
   const description = settings.description ?? program();
   const nesting = nestingOf(settings);
@@ -169,6 +178,14 @@ export class Client {
 
   election(name: string): Election {
     return new Election(this.#origin, name);
+  }
+
+  /**
+   * Returns the session's state without waiting for the network. For a readiness check, also set
+   * `connectInBackground`: otherwise only the next acquisition replaces a lost session.
+   */
+  state(): State {
+    return this.#session.state();
   }
 
   /** Reads the configuration again. A renewed certificate needs no call. Locks stay. */

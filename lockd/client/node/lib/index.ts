@@ -5,13 +5,14 @@
  *
  *     const client = await connect();
  *     const pool = fence(new pg.Pool());
+ *     pool.on('error', (error) => console.warn(error.message));
  *     await client.withLock('orders/42', { wait: 5000 }, () =>
  *       pool.query('UPDATE orders SET shipped = true WHERE id = 42'),
  *     );
  */
 
 export type { AcquireOptions } from './acquiring.js';
-export type { Code, Holder, Leader, Nesting, Settings, Waiter, Who } from './binding.js';
+export type { Code, Holder, Leader, Nesting, Settings, State, Waiter, Who } from './binding.js';
 export { type Client, connect, type LockOptions, type SeveralOptions } from './client.js';
 export { withoutLocks } from './context.js';
 export type { TransactionOptions } from './drivers/driver.js';

@@ -25,6 +25,13 @@ pub struct Settings {
     pub labels: Option<BTreeMap<String, String>>,
     pub connect_timeout: Option<f64>,
     pub request_timeout: Option<f64>,
+    pub connect_in_background: Option<bool>,
+}
+
+#[napi(object, object_from_js = false)]
+pub struct State {
+    pub has_session: bool,
+    pub trouble: Option<String>,
 }
 
 #[napi(object, object_to_js = false)]
@@ -79,6 +86,9 @@ impl Settings {
             if let Some(timeout) = request_timeout {
                 builder = builder.request_timeout(timeout);
             }
+            if self.connect_in_background == Some(true) {
+                builder = builder.connect_in_background();
+            }
             builder
         })
     }
@@ -103,6 +113,15 @@ impl Session {
     pub(crate) fn new(client: Client) -> Session {
         Session(client)
     }
+
+    fn acquisition(&self, names: String, builder: LockBuilder) -> Acquisition {
+        Acquisition {
+            client: self.0.clone(),
+            builder,
+            names,
+            cancellation: Cancellation::default(),
+        }
+    }
 }
 
 #[napi]
@@ -113,25 +132,25 @@ impl Session {
             true => self.0.rw_lock(&name).read(),
             false => self.0.lock(&name),
         };
-        Acquisition::new(name, builder)
+        self.acquisition(name, builder)
     }
 
     #[napi]
     pub fn semaphore(&self, name: String, permits: u32) -> Acquisition {
         let builder = self.0.semaphore(&name, permits).acquire();
-        Acquisition::new(name, builder)
+        self.acquisition(name, builder)
     }
 
     #[napi]
     pub fn all_of(&self, exclusive: Vec<String>, shared: Vec<String>) -> Acquisition {
         let names = [&exclusive[..], &shared].concat().join(" and ");
-        Acquisition::new(names, self.0.all_of(wants(exclusive, shared)))
+        self.acquisition(names, self.0.all_of(wants(exclusive, shared)))
     }
 
     #[napi]
     pub fn any_of(&self, exclusive: Vec<String>, shared: Vec<String>) -> Acquisition {
         let names = [&exclusive[..], &shared].concat().join(" or ");
-        Acquisition::new(names, self.0.any_of(wants(exclusive, shared)))
+        self.acquisition(names, self.0.any_of(wants(exclusive, shared)))
     }
 
     #[napi]
@@ -150,6 +169,14 @@ impl Session {
     pub async fn who(&self, name: String) -> Either<Who, Failure> {
         let detail = self.0.who(name).await.map_err(Failure::from);
         outcome(detail.map(|detail| detail.map(Who::from).unwrap_or_default()))
+    }
+
+    #[napi]
+    pub fn state(&self) -> State {
+        State {
+            has_session: self.0.session_id().is_some(),
+            trouble: self.0.trouble(),
+        }
     }
 
     /// Reloads the client's configuration from its source.
@@ -184,6 +211,7 @@ fn wants(exclusive: Vec<String>, shared: Vec<String>) -> impl Iterator<Item = (S
 /// A prepared acquisition of one or more locks, which has not started yet.
 #[napi]
 pub struct Acquisition {
+    client: Client,
     builder: LockBuilder,
     /// The lock names, for error messages.
     names: String,
@@ -191,14 +219,6 @@ pub struct Acquisition {
 }
 
 impl Acquisition {
-    fn new(names: String, builder: LockBuilder) -> Acquisition {
-        Acquisition {
-            builder,
-            names,
-            cancellation: Cancellation::default(),
-        }
-    }
-
     async fn granted(&self, options: Options) -> Result<LockGuard, Failure> {
         let wait = match options.wait {
             None => Wait::Forever,
@@ -226,6 +246,10 @@ impl Acquisition {
                     let text = format!("{} did not become free within {span:?}", self.names);
                     Failure::new(Code::TimedOut, text)
                 }
+                (error @ AcquireError::Unavailable { .. }, _) => match self.client.trouble() {
+                    Some(trouble) => Failure::new(Code::Retry, format!("{error} ({trouble})")),
+                    None => error.into(),
+                },
                 (error, _) => error.into(),
             })
     }

@@ -29,7 +29,7 @@ pub(crate) struct SlotId(pub(crate) u64);
 #[derive(Debug)]
 pub(crate) enum Command {
     /// Creates the background task's record for a client's sessions, and opens a session at once if
-    /// there is an `opener` to notify.
+    /// there is an `opener` to notify or the session stays open.
     NewSlot {
         slot: SlotId,
         settings: SessionSettings,
@@ -117,6 +117,8 @@ pub(crate) struct SessionSettings {
     pub(crate) ttl: Duration,
     pub(crate) keepalive: Duration,
     pub(crate) about: About,
+    /// Whether the background task opens a session whenever there is none, without a request.
+    pub(crate) stays_open: bool,
 }
 
 impl SessionSettings {

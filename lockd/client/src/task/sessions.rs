@@ -155,6 +155,10 @@ impl Sessions {
             self.timers.pop_first();
             if let Some(slot) = self.slots.get_mut(&id) {
                 slot.armed = None;
+                if slot.core.is_none() {
+                    self.open(now, id, None);
+                    continue;
+                }
                 let late = slot.open_until.is_some_and(|until| now >= until);
                 let input = match late {
                     true => Input::Abandon(Ended::GivenUp),
@@ -192,15 +196,13 @@ impl Sessions {
                 until,
             } => {
                 let mut slot = Slot::new(settings, current);
-                let open = opener.is_some();
+                let usual = now.after(self.open_timeout);
+                let until = opener.as_ref().map(|_| until.unwrap_or(usual).min(usual));
+                let open = opener.is_some() || slot.settings.stays_open;
                 slot.openers.extend(opener);
                 self.slots.insert(id, slot);
                 if open {
-                    self.open(now, id);
-                }
-                if let (Some(until), Some(slot)) = (until, self.slots.get_mut(&id)) {
-                    slot.open_until = slot.open_until.map(|usual| usual.min(until));
-                    arm(&mut self.timers, id, slot);
+                    self.open(now, id, until);
                 }
             }
             Command::Submit {
@@ -210,7 +212,7 @@ impl Sessions {
                 waiter,
             } => {
                 self.end_if_expired(now, slot);
-                self.open(now, slot);
+                self.open(now, slot, Some(now.after(self.open_timeout)));
                 let input = Input::Submit {
                     request,
                     operation,
@@ -318,12 +320,17 @@ impl Sessions {
     }
 
     /// Starts opening a session for this client's slot, unless the slot already has a session.
-    fn open(&mut self, now: Time, id: SlotId) {
-        let until = now.after(self.open_timeout);
+    ///
+    /// `until` is the deadline of a waiting caller. An attempt in the background has none, so that
+    /// the first request that joins it gets the whole timeout.
+    fn open(&mut self, now: Time, id: SlotId, until: Option<Time>) {
         let Some(slot) = self.slots.get_mut(&id).filter(|slot| !slot.closing) else {
             return;
         };
-        let (core, new) = slot.core_or_new(until);
+        if let Some(until) = until {
+            slot.limit_opening(until);
+        }
+        let (core, new) = slot.core_or_new();
         if new {
             self.by_nonce.insert(core.nonce(), id);
             let input = match self.up {
@@ -416,6 +423,7 @@ impl Sessions {
             self.slots.remove(&id);
             return;
         }
+        slot.limit_opening(now.after(self.open_timeout));
         let input = Input::Submit {
             request: RequestId(0),
             operation: Operation::Close,
@@ -489,7 +497,7 @@ impl Sessions {
             .as_ref()
             .is_some_and(|core| core.ended().is_some());
         if over {
-            slot.core = None;
+            slot.vacate(now);
         }
         arm(&mut self.timers, id, slot);
         if over && slot.closing {

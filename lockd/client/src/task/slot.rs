@@ -12,7 +12,7 @@ use lockd_protocol::ticket::TicketText;
 use lockd_protocol::{EventNumber, Mode, Nonce, Sequence, SessionId};
 
 use super::events;
-use crate::core::{Ended, SessionCore, SessionOptions, Time};
+use crate::core::{Backoff, Ended, SessionCore, SessionOptions, Time};
 use crate::dial_history::DialHistory;
 use crate::error::{
     AcquireError, BreakError, ConnectError, DowngradeProblem, LostReason, MetadataError,
@@ -22,6 +22,10 @@ use crate::guard::LockGuard;
 use crate::handle::Current;
 use crate::handle::command::{Broken, Opener, SessionSettings, Waiter};
 use crate::lease::{Grant, GuardState, HeldLock, Lease};
+
+/// Bounds of the delay before a slot that stays open replaces a lost or refused session.
+const REOPEN_DELAY_MIN: Duration = Duration::from_millis(100);
+const REOPEN_DELAY_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) struct Slot {
     pub(crate) settings: SessionSettings,
@@ -39,6 +43,9 @@ pub(crate) struct Slot {
     pub(crate) open_until: Option<Time>,
     /// The time for which this session's timer is currently registered with the background task.
     pub(crate) armed: Option<Time>,
+    /// The time at which a slot that stays open, and has no session, opens the next one.
+    reopen_at: Option<Time>,
+    reopen_delays: Backoff,
 }
 
 impl Slot {
@@ -54,16 +61,15 @@ impl Slot {
             openers: Vec::new(),
             open_until: None,
             armed: None,
+            reopen_at: None,
+            reopen_delays: Backoff::new(REOPEN_DELAY_MIN, REOPEN_DELAY_MAX, rand::random()),
         }
     }
 
     /// Returns the current session's state machine, creating one if there is none, and whether it
     /// is new.
-    pub(crate) fn core_or_new(&mut self, until: Time) -> (&mut SessionCore<Waiter>, bool) {
+    pub(crate) fn core_or_new(&mut self) -> (&mut SessionCore<Waiter>, bool) {
         let new = self.core.is_none();
-        if new {
-            self.open_until = Some(until);
-        }
         let settings = &self.settings;
         let core = self.core.get_or_insert_with(|| {
             SessionCore::new(SessionOptions {
@@ -77,10 +83,29 @@ impl Slot {
         (core, new)
     }
 
+    /// Sets the deadline for opening the session, unless it is open or has a deadline.
+    pub(crate) fn limit_opening(&mut self, until: Time) {
+        if self.lease.is_none() {
+            self.open_until.get_or_insert(until);
+        }
+    }
+
+    /// Drops the state machine of an ended session, and schedules the next if the slot stays open.
+    pub(crate) fn vacate(&mut self, now: Time) {
+        self.core = None;
+        let reopens = self.settings.stays_open && !self.closing;
+        self.reopen_at = reopens.then(|| now.after(self.reopen_delays.next_delay()));
+    }
+
     /// Returns the time at which this session's next timer is due.
     pub(crate) fn next_timeout(&self) -> Option<Time> {
-        let core = self.core.as_ref()?.next_timeout();
-        [core, self.open_until].into_iter().flatten().min()
+        let Some(core) = &self.core else {
+            return self.reopen_at;
+        };
+        [core.next_timeout(), self.open_until]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns how long the client considers the session valid after a renewal.
@@ -92,6 +117,7 @@ impl Slot {
     pub(crate) fn opened(&mut self, lease: Arc<Lease>) {
         self.current.set(Some(lease.session));
         self.lease = Some(lease);
+        self.reopen_delays.reset();
         if !self.closing {
             self.open_until = None;
         }

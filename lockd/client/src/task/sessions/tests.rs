@@ -37,6 +37,7 @@ impl Opened {
         let current: Arc<Current> = Arc::default();
         let session = Arc::new(Session::new(SLOT, Arc::new(shared), Arc::clone(&current)));
         let settings = SessionSettings {
+            stays_open: false,
             ttl: HOUR,
             keepalive: HOUR / 3,
             about: About::described("test"),
