@@ -3,8 +3,12 @@
 import { type Code, Failure } from './binding.js';
 
 /**
- * What became of the fenced work. After `rolled-back` it can be repeated, and after `committed` it
- * must not be. After `unknown`, read the data first.
+ * What became of the fenced work.
+ *
+ * - `rolled-back`: the work can be repeated.
+ * - `committed`: a transaction under the lock has committed, but it may have been only a read.
+ *   Check the data before you repeat or drop the work.
+ * - `unknown`: a transaction may have committed, so read the data first.
  */
 export type Outcome = 'rolled-back' | 'committed' | 'unknown';
 

@@ -188,8 +188,13 @@ export class Grant {
     return this.hasSeenWork ? seen : 'unknown';
   }
 
+  /** The text suits every outcome, because the outcome can widen as the error leaves blocks. */
   #lossText(reason: string): string {
-    return `lock ${this.name}: ${reason}; check \`error.outcome\` before you repeat the work`;
+    return (
+      `lock ${this.name}: ${reason}; check \`error.outcome\` before you repeat the work. If it ` +
+      'is `committed`, that transaction may have been only a read: check the data before you ' +
+      'repeat or drop the work'
+    );
   }
 }
 

@@ -143,6 +143,15 @@ for (const name of ['pg', 'pg, lowest version', 'mysql2']) {
       await assert.rejects(job, { ...REFUSED, outcome: 'committed' });
     });
 
+    test('a loss after a read says that the commit may have been only a read', async () => {
+      const job = locked(async (lock) => {
+        await send('SELECT count(*) FROM items');
+        await lose(lock);
+        await send(insert());
+      });
+      await assert.rejects(job, { outcome: 'committed', message: /only a read: check the data/ });
+    });
+
     test('a stale second lock leaves the first one usable', async () => {
       await locked(async () => {
         const second = await own.lock(`items/${++lastItem}`);

@@ -69,6 +69,7 @@ def test_a_lost_lock_refuses_only_its_own_work(lockd_cell: Cell, engine: sqlalch
     put(engine, 3)
     assert (caught.value.outcome, rows(engine)) == (lockd.Outcome.COMMITTED, [1, 2, 3])
     assert "repeat only the rest" in str(caught.value)
+    assert "may have been only a read: check the data" in str(caught.value)
 
 
 def test_a_task_that_outlives_a_failed_block_is_refused(engine: sqlalchemy.Engine) -> None:

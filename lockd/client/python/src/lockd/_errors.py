@@ -8,7 +8,8 @@ class Outcome(enum.Enum):
 
     # Nothing was committed, so the work can be repeated.
     ROLLED_BACK = "rolled-back"
-    # A transaction has committed.
+    # A transaction under the lock has committed, but it may have been only a read. Check the data
+    # before you repeat or drop the work.
     COMMITTED = "committed"
     # The work may have been committed. Read the data before you repeat it.
     UNKNOWN = "unknown"
@@ -57,7 +58,8 @@ class NoGateway(DefiniteError):
 class LockLost(DefiniteError):
     """The lock must not be relied on any more.
 
-    `outcome` covers all fenced work in the `with` blocks that this error has left.
+    `outcome` covers all fenced work in the `with` blocks that this error has left. `COMMITTED`
+    may stand for a mere read, so check the data before you repeat or drop the work.
     """
 
     def __str__(self) -> str:
@@ -66,7 +68,10 @@ class LockLost(DefiniteError):
 
 _CONSEQUENCES = {
     Outcome.ROLLED_BACK: "; acquire the lock again before you continue",
-    Outcome.COMMITTED: "; the work up to the last commit stays committed, so repeat only the rest",
+    Outcome.COMMITTED: (
+        "; the work up to the last commit stays committed, so repeat only the rest. That "
+        "transaction may have been only a read: check the data before you repeat or drop the work"
+    ),
     Outcome.UNKNOWN: "; the work may have taken effect, so read the data before you repeat it",
 }
 

@@ -88,7 +88,7 @@ class Fencing:
         redis-py, and yields the session, connection or client to use in the block. Commits at the
         end of the block, and rolls back on an exception. Raises `LockLost` if the lock is lost or
         the fence refuses its ticket, and `NoGateway` if the connection bypasses the gateway. The
-        `outcome` of these errors says whether work was committed.
+        `outcome` of these errors says whether a transaction has committed, perhaps only a read.
         """
         return Fenced(self._own_hold(), database)
 
