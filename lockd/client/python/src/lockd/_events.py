@@ -2,18 +2,23 @@
 
 The thread that waits for events is unknown to `threading`, so a program that joins or counts all
 its threads still ends. Logging would register that thread, so a short-lived one runs the handlers.
+
+Under gevent and eventlet, the client's callers run the handlers instead. A waiting greenlet would
+keep the program alive, and a real thread must not run handlers whose locks are green.
 """
 
 from __future__ import annotations
 
 import _thread
 import contextlib
+import contextvars
 import logging
 import threading
 import time
+import traceback
 
 from lockd import _lockd
-from lockd._waiting import ending, wait_readable
+from lockd._threads import are_threads_patched, ending, wait_readable
 
 _LOGGER = logging.getLogger("lockd.client")
 # Without a handler, Python would print the warnings, and cron would mail them.
@@ -29,18 +34,24 @@ class _Forwarder:
     def start(self) -> None:
         self._wakeups = _lockd.Wakeups()
         self._events = _lockd.Events(self._wakeups)
-        _thread.start_new_thread(self._watch, (_lockd.generation(),))
+        if not are_threads_patched():
+            _thread.start_new_thread(self._watch, ())
+
+    def log_in_caller(self) -> None:
+        # If the turn is taken, its owner logs the new events too.
+        if self._turn.acquire(blocking=False):
+            # A handler that writes to a wrapped pool must not inherit the caller's lost lock.
+            contextvars.Context().run(self._take_turn)
 
     def finish(self, seconds: float) -> None:
         # The turn is never released: a handler that runs while the interpreter ends can abort it.
         if self._turn.acquire(timeout=seconds):
             self._log()
 
-    def _watch(self, generation: int) -> None:
-        while True:
+    def _watch(self) -> None:
+        while not are_threads_patched():
             wait_readable(self._wakeups, None)
-            # With gevent, this thread is a greenlet, which a forked process inherits.
-            if ending.is_set() or generation != _lockd.generation():
+            if ending.is_set() or are_threads_patched():
                 return
             self._wakeups.take()
             self._turn.acquire()
@@ -57,8 +68,16 @@ class _Forwarder:
             self._turn.release()
 
     def _log(self) -> None:
-        for is_warning, text in self._events.take() if self._events else []:
-            _LOGGER.log(logging.WARNING if is_warning else logging.INFO, text)
+        while self._events and (events := self._events.take()):
+            for is_warning, text in events:
+                _log(logging.WARNING if is_warning else logging.INFO, text)
+
+
+def _log(level: int, text: str) -> None:
+    try:
+        _LOGGER.log(level, text)
+    except Exception:  # noqa: BLE001 (a handler's error must not replace the result of a call)
+        traceback.print_exc()
 
 
 _OF_PROCESSES: dict[int, _Forwarder] = {}
@@ -71,6 +90,12 @@ def start() -> None:
         # A process that has no thread or file descriptor left can still use its locks.
         with contextlib.suppress(RuntimeError, OSError):
             forwarder.start()
+
+
+def log_unless_watched() -> None:
+    """Log the queued events now, if no thread waits for them."""
+    if are_threads_patched() and (forwarder := _OF_PROCESSES.get(_lockd.generation())):
+        forwarder.log_in_caller()
 
 
 def finish(deadline: float) -> None:

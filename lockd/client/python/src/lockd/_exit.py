@@ -13,7 +13,8 @@ from weakref import WeakSet
 from lockd import _events, _lockd
 from lockd._errors import Error
 from lockd._lost import abandon_at_exit, is_any_held
-from lockd._waiting import ending, wait
+from lockd._threads import ending
+from lockd._waiting import wait
 
 # A program that ends waits at most this long for its loss callbacks, and as long again for the cell
 # to confirm the releases.

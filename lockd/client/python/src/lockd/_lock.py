@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, overload
 
-from lockd import _drivers
+from lockd import _drivers, _events
 from lockd._context import F, lending, without_locks
 from lockd._decorator import run_within
 from lockd._fencing import Fencing
@@ -112,6 +112,7 @@ class Lock(Fencing):
 
     def check(self) -> None:
         """Raise `LockLost` unless the lock is held: for work in steps."""
+        _events.log_unless_watched()
         self._hold.check()
 
     def set_metadata(self, metadata: str | bytes) -> int:

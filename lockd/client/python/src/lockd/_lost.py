@@ -10,7 +10,8 @@ import weakref
 from typing import TYPE_CHECKING
 
 from lockd._options import seconds
-from lockd._waiting import ending, wait, wait_async
+from lockd._threads import ending
+from lockd._waiting import wait, wait_async
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Generator

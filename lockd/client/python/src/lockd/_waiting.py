@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import select
 import threading
 import time
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from lockd import _events
 from lockd._errors import Error
 from lockd._lockd import Wakeups
+from lockd._threads import ending, wait_readable
 
 if TYPE_CHECKING:
     from lockd._lockd import Operation
 
 T = TypeVar("T")
-
-# `poll` takes no more than 2**31 milliseconds.
-POLL_SECONDS_MAX = 1_000_000
-
-# Set when the program ends, before its clients are closed.
-ending = threading.Event()
 
 
 def current_actor() -> asyncio.Task[Any] | threading.Thread:
@@ -52,17 +47,7 @@ def wait(operation: Operation[T], timeout: float | None = None) -> T:
         raise
     finally:
         operation.cancel()
-
-
-def wait_readable(wakeups: Wakeups, seconds: float | None) -> None:
-    """Return when the operation should be polled again, or earlier."""
-    if not hasattr(select, "poll"):
-        # Fall back to `select`, because `eventlet` has removed `select.poll`.
-        select.select([wakeups], [], [], seconds)
-        return
-    readable = select.poll()
-    readable.register(wakeups, select.POLLIN)
-    readable.poll(None if seconds is None else min(seconds, POLL_SECONDS_MAX) * 1000)
+        _events.log_unless_watched()
 
 
 async def wait_async(operation: Operation[T]) -> T:
@@ -79,6 +64,7 @@ async def wait_async(operation: Operation[T]) -> T:
     finally:
         waiters.remove(key)
         operation.cancel()
+        _events.log_unless_watched()
 
 
 class _Waiters:

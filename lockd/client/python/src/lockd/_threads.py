@@ -1,0 +1,50 @@
+"""Blocks one thread, which gevent or eventlet may have replaced with a greenlet."""
+
+from __future__ import annotations
+
+import _thread
+import importlib
+import select
+import threading
+from types import BuiltinFunctionType
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from types import ModuleType
+
+    from lockd._lockd import Wakeups
+
+_GREEN_SELECT = {"gevent": "gevent.select", "eventlet": "eventlet.green.select"}
+
+# `poll` takes no more than 2**31 milliseconds.
+POLL_SECONDS_MAX = 1_000_000
+
+# Set when the program ends, before its clients are closed.
+ending = threading.Event()
+
+
+def are_threads_patched() -> bool:
+    """Return whether a new thread may be a greenlet. A program can patch threads at any time."""
+    return not isinstance(_thread.start_new_thread, BuiltinFunctionType)
+
+
+def wait_readable(wakeups: Wakeups, seconds: float | None) -> None:
+    """Return when the operation should be polled again, or earlier."""
+    module = _select_module()
+    if not hasattr(module, "poll"):
+        # Fall back to `select`, because `eventlet` has removed `select.poll`.
+        module.select([wakeups], [], [], seconds)
+        return
+    readable = module.poll()
+    readable.register(wakeups, select.POLLIN)
+    readable.poll(None if seconds is None else min(seconds, POLL_SECONDS_MAX) * 1000)
+
+
+def _select_module() -> ModuleType:
+    """Return a `select` that yields to other greenlets, even if the program has not patched it.
+
+    Otherwise a waiter would block the lock's holder for ever, while Rust renews the lock.
+    """
+    patcher = getattr(_thread.start_new_thread, "__module__", None) or ""
+    name = _GREEN_SELECT.get(patcher.partition(".")[0])
+    return select if name is None else importlib.import_module(name)
