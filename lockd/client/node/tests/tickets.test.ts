@@ -170,14 +170,30 @@ test('a pool is refused, whose next statement may use another connection', async
   await assert.rejects(lock.show(mysql.createPool(mysqlOptions)), /take one from the pool/);
 });
 
-for (const heading of ['Node.js', 'One explicit transaction']) {
-  test(`the program under "${heading}" in the manual ships an order`, async () => {
-    const manual = process.env.GUIDE ?? '../../../docs/clients/node.md';
-    const [, section = ''] = (await readFile(manual, 'utf8')).split(`# ${heading}\n`);
-    const [, program] = /```js\n(.*?)```/s.exec(section) ?? [];
-    assert(program);
+async function example(heading: string): Promise<string> {
+  const manual = process.env.GUIDE ?? '../../../docs/clients/node.md';
+  const [, section = ''] = (await readFile(manual, 'utf8')).split(`# ${heading}\n`);
+  return /```js\n(.*?)```/s.exec(section)?.[1] ?? assert.fail(heading);
+}
+
+/** Ends the pool's idle connection from the server's side, as a gateway's restart does. */
+const DISCONNECT = `
+  const removed = new Promise((resolve) => pool.once('remove', resolve));
+  const { rows: [idle] } = await pool.query('SELECT pg_backend_pid() AS pid');
+  const direct = new pg.Client({ port: ${behind.get(ofPostgres)} });
+  await direct.connect();
+  await direct.query('SELECT pg_terminate_backend($1)', [idle.pid]);
+  await Promise.all([removed, direct.end()]);
+  await pool.query('SELECT 1');
+  await pool.end();
+`;
+
+for (const heading of ['Node.js', 'Before you retry', 'One explicit transaction']) {
+  test(`the manual's program under "${heading}" ships, and survives a disconnection`, async () => {
+    const [setUp] = (await example('Node.js')).split('await client.withLock');
+    const shown = (await example(heading)).replace('await pool.end();', '');
     const file = join(import.meta.dirname, 'guide.mjs');
-    await writeFile(file, program);
+    await writeFile(file, `${shown.includes('const pool') ? '' : setUp}${shown}${DISCONNECT}`);
     const database = new pg.Client(postgresUrl);
     await database.connect();
     await own.withLock('orders/42', {}, async (lock) => {

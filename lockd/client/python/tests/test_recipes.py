@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import subprocess
@@ -203,8 +204,8 @@ def test_the_example_of_the_page_on_clients_works(here: Path, port: int) -> None
 
 def test_the_examples_of_the_python_page_work(port: int) -> None:
     page = GUIDE.with_name("python.md").read_text()
-    # `test_tickets.py` runs the third example.
-    first, test, _ = [it.partition("```")[0] for it in page.split("```python\n")[1:]]
+    # `test_tickets.py` runs the last example.
+    first, _, test, _ = [it.partition("```")[0] for it in page.split("```python\n")[1:]]
     names: dict[str, Any] = {"DATABASE_URL": conninfo(port).replace("://", "+psycopg://")}
     exec(first, names)
     assert is_shipped(port)
@@ -217,3 +218,22 @@ def test_the_examples_of_the_python_page_work(port: int) -> None:
         names["test_a_lost_lock_stops_the_work"](cell)
     names["client"].close()
     names["engine"].dispose()
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_the_example_with_the_flag_hides_only_a_loss_after_the_work(
+    capsys: pytest.CaptureFixture[str], is_finished: bool
+) -> None:
+    section = GUIDE.with_name("python.md").read_text().partition("\n## Before you retry\n")[2]
+    example = section.partition("```python\n")[2].partition("```")[0]
+
+    def ship(_order: int) -> None:
+        # The release of a closed client's lock reports a loss.
+        client.close()
+        if not is_finished:
+            raise lockd.LockLost("refused")
+
+    client = lockd.Client()
+    with contextlib.nullcontext() if is_finished else pytest.raises(lockd.LockLost):
+        exec(example, {"lockd": lockd, "client": client, "ship": ship})
+    assert ("the release failed" in capsys.readouterr().out) == is_finished
