@@ -3,6 +3,7 @@
 //!
 //! - `plan`: draws a run's scenes from its seed. Pure.
 //! - `scene`: injects the faults of one scene, and verifies that they were in effect.
+//! - `rollout`: the scene in which all nodes restart with new addresses.
 //! - `cell`: a scene's cell, and the faults of its leader; `zone`: the names of its nodes.
 //! - `machines`: the holders' processes; `worker`: the process with the Rust holders.
 //! - `report`: the results.
@@ -11,6 +12,7 @@ mod cell;
 mod machines;
 mod plan;
 pub mod report;
+mod rollout;
 mod scene;
 pub mod worker;
 mod zone;
@@ -41,7 +43,7 @@ const NICENESS: i32 = -15;
 #[derive(Clone, Debug, clap::Args)]
 pub struct ScenesArgs {
     /// Instead of the usual run, check that holders keep their locks under faults that leave them
-    /// a route to the cell, in these scenes (comma-separated) [default: all but calm]
+    /// a route to the cell, in these scenes (comma-separated) [default: all but rollout and calm]
     #[arg(
         long = "holders",
         value_name = "SCENES",

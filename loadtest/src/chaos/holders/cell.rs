@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lockd_client::protocol::NodeId;
 use lockd_client::{ClientConfig, probe};
-use lockd_testbed::cell::{CellOptions, OwnCell};
+use lockd_testbed::cell::{CellOptions, OwnCell, node_command};
 use lockd_testbed::process::Process;
 use tokio::time::{Instant, sleep};
 
@@ -25,6 +25,7 @@ const BETWEEN_STALLS: Duration = Duration::from_millis(160);
 const METER_EVERY: Duration = Duration::from_millis(1);
 
 const LEADER_WITHIN: Duration = Duration::from_secs(30);
+const STOP_WITHIN: Duration = Duration::from_secs(30);
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 
@@ -106,6 +107,45 @@ impl NamedCell {
         Err(format!(
             "the nodes agreed on no leader within {LEADER_WITHIN:?}"
         ))
+    }
+
+    /// Returns the nodes in an order in which `turn` others precede `leader`.
+    pub(super) fn order(&self, leader: NodeId, turn: usize) -> Vec<NodeId> {
+        let mut order =
+            Vec::from_iter(self.nodes.iter().map(|it| it.id).filter(|it| *it != leader));
+        order.insert(turn, leader);
+        order
+    }
+
+    /// Stops a node with SIGTERM, and starts it on another machine. Returns its old machine.
+    pub(super) async fn relocate(
+        &mut self,
+        id: NodeId,
+        machine: u8,
+        network: &Network,
+    ) -> Result<Host, String> {
+        let node = self.nodes.iter_mut().find(|it| it.id == id);
+        let (node, process) = node
+            .zip(self.own.process(id))
+            .ok_or_else(|| format!("node {id} was not running"))?;
+        // `Process::stop` would block the name server, which runs on this thread.
+        process.ask_to_stop().map_err(reason)?;
+        let give_up = Instant::now() + STOP_WITHIN;
+        while process.exit_status().map_err(reason)?.is_none() {
+            if Instant::now() > give_up {
+                return Err(format!("node {id} did not stop within {STOP_WITHIN:?}"));
+            }
+            sleep(LOOK_EVERY).await;
+        }
+        let (host, (address, _)) = (Host::Node(machine), network.node(machine));
+        self.own
+            .readdress(&[(node.address, address)])
+            .map_err(reason)?;
+        let program = network.program(host, &[]).map_err(reason)?;
+        let command = node_command(&program, &self.own.home(id).join("node.toml"));
+        self.own.launch(id, command).map_err(reason)?;
+        node.address = address;
+        Ok(std::mem::replace(&mut node.host, host))
     }
 
     /// Returns the CPU time that all nodes have used.

@@ -114,6 +114,19 @@ impl Machines {
         Ok(())
     }
 
+    /// Connects one more holder in each worker, and waits for their locks.
+    pub(super) async fn add_holders(&mut self, config: &Path) -> Result<(), String> {
+        let config = config.to_string_lossy();
+        for worker in &mut self.workers {
+            worker.holders += 1;
+            worker.ask_to_hold(&config);
+        }
+        for worker in &mut self.workers {
+            worker.confirm_hold(&config).await?;
+        }
+        Ok(())
+    }
+
     /// Makes a machine try to connect to `address`, without involving its holders.
     pub(super) async fn probe(&mut self, machine: u8, address: &str) -> Result<(), String> {
         let is_wanted = |it: &&mut Program| it.machine == machine && it.name == RUST;
@@ -124,7 +137,7 @@ impl Machines {
         Ok(())
     }
 
-    /// Has each worker's first holder acquire a free lock. `when` is "early" or "late".
+    /// Has each worker's first holder acquire a free lock. `when` is a word such as "early".
     pub(super) async fn acquire(
         &mut self,
         when: &str,

@@ -32,6 +32,8 @@ pub enum Kind {
     Stalls,
     /// The only node of a cell with many holders keeps stalling, and gets little CPU time
     Starved,
+    /// The nodes restart 35 s apart with new addresses, behind a DNS cache of 30 s
+    Rollout,
     /// No fault, as a control
     Calm,
 }
@@ -81,6 +83,8 @@ pub(super) struct Scene {
     /// Delays the faults, which varies their distance from the holders' next renewal.
     pub(super) offset: Duration,
     pub(super) leader: Option<LeaderFault>,
+    /// In a rollout, the number of nodes that restart before the initial leader.
+    pub(super) leaders_turn: Option<usize>,
     pub(super) nodes_dns: Option<DnsFault>,
     dns: Option<[DnsFault; MACHINES as usize]>,
     routes: Option<[RouteFault; MACHINES as usize]>,
@@ -108,7 +112,7 @@ impl Scene {
             Kind::Dns | Kind::Failover => true,
             // A relay and a fallback to TCP must not depend on DNS either.
             Kind::Routes => dice.random(),
-            Kind::Stalls | Kind::Starved | Kind::Calm => false,
+            Kind::Stalls | Kind::Starved | Kind::Rollout | Kind::Calm => false,
         };
         let between = dice.random_range(1..ROUND_TRIP_MAX_MS);
         Scene {
@@ -125,8 +129,9 @@ impl Scene {
                 Kind::Failover => Some(one_of(dice, [Killed, Stopped, Frozen])),
                 Kind::Stalls => Some(Stalls),
                 Kind::Starved => Some(Starved),
-                Kind::Dns | Kind::Routes | Kind::Calm => None,
+                Kind::Dns | Kind::Routes | Kind::Rollout | Kind::Calm => None,
             },
+            leaders_turn: (kind == Kind::Rollout).then_some((seed % 3) as usize),
             nodes_dns: has_dns_faults.then(|| one_of(dice, dns)),
             dns: has_dns_faults.then_some(dns),
             routes: (kind == Kind::Routes).then_some([CutFromLeader, NoUdp, CutFromFollower]),
@@ -150,6 +155,8 @@ impl Scene {
             self.route(machine).map(|it| it.name()),
             self.dns(machine).map(|it| it.to_string()),
             self.leader.map(|it| format!("leader-{}", it.name())),
+            self.leaders_turn
+                .map(|it| format!("rollout (the leader is restart {} of 3)", it + 1)),
             self.nodes_dns.map(|it| format!("{it} at the nodes")),
             (round_trip > 0).then(|| format!("round trips of {round_trip} ms")),
         ];

@@ -25,7 +25,7 @@ use crate::chaos::starvation::Starvation;
 const WARM_UP: Duration = Duration::from_secs(4);
 
 /// The least duration of the faults.
-const FAULTS_LAST: Duration = TTL.saturating_add(Duration::from_secs(1));
+pub(super) const FAULTS_LAST: Duration = TTL.saturating_add(Duration::from_secs(1));
 
 /// The number of Rust holders on each machine if the node is starved. Their handshakes would need
 /// far more CPU time than the node gets.
@@ -38,9 +38,9 @@ const RATION_FACTOR: f64 = 1.5;
 /// The network and the processes that all scenes of a run share.
 pub(super) struct Stage {
     // Field order matters here, because fields are dropped in declaration order.
-    machines: Machines,
-    zone: Zone,
-    network: Network,
+    pub(super) machines: Machines,
+    pub(super) zone: Zone,
+    pub(super) network: Network,
     directory: PathBuf,
     played: usize,
 }
@@ -87,16 +87,22 @@ impl Stage {
         pids.iter().for_each(|pid| starvation.sample(*pid));
         let routes = self.begin(scene, &cell, before.node).await?;
         let mut hits = 0;
-        let afflicting = async {
-            match scene.leader {
-                Some(fault) => cell.afflict(before.node, fault, ration, &mut hits).await,
-                None => Ok(()),
+        if let Some(turn) = scene.leaders_turn {
+            let order = cell.order(before.node, turn);
+            self.roll_out(scene, &mut cell, &order, &mut starvation, outcome)
+                .await?;
+        } else {
+            let afflicting = async {
+                match scene.leader {
+                    Some(fault) => cell.afflict(before.node, fault, ration, &mut hits).await,
+                    None => Ok(()),
+                }
+            };
+            tokio::select! {
+                biased;
+                Err(why) = afflicting => return Err(why),
+                watched = self.watch(scene, outcome) => watched?,
             }
-        };
-        tokio::select! {
-            biased;
-            Err(why) = afflicting => return Err(why),
-            watched = self.watch(scene, outcome) => watched?,
         }
         pids.iter().for_each(|pid| starvation.sample(*pid));
         outcome.starved = starvation.share();

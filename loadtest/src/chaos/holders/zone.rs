@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::plan::DnsFault;
 use crate::chaos::name_server::{Answer, NameServer};
@@ -22,6 +22,9 @@ struct State {
     names: BTreeMap<String, Ipv4Addr>,
     /// The fault of each asker, and the number of queries that it has affected.
     faults: BTreeMap<IpAddr, (DnsFault, u64)>,
+    /// The old address of each name that has moved, and the time until which it is served.
+    cached: BTreeMap<String, (Ipv4Addr, Instant)>,
+    stale_answers: u64,
 }
 
 impl Zone {
@@ -41,6 +44,22 @@ impl Zone {
         self.state.borrow_mut().names.insert(name, address(host));
     }
 
+    /// Moves the names of a machine to another. Answers keep the old address for `cached_for`.
+    pub(super) fn relocate(&self, from: Host, to: Host, cached_for: Duration) {
+        let State { names, cached, .. } = &mut *self.state.borrow_mut();
+        for (name, current) in names.iter_mut().filter(|it| *it.1 == address(from)) {
+            cached.insert(name.clone(), (*current, Instant::now() + cached_for));
+            *current = address(to);
+        }
+    }
+
+    /// Forgets the old addresses, and returns the number of queries that got one.
+    pub(super) fn end_caching(&self) -> u64 {
+        let mut state = self.state.borrow_mut();
+        state.cached.clear();
+        std::mem::take(&mut state.stale_answers)
+    }
+
     pub(super) fn begin(&self, asker: Host, fault: DnsFault) {
         let faults = &mut self.state.borrow_mut().faults;
         faults.insert(address(asker).into(), (fault, 0));
@@ -56,6 +75,10 @@ impl Zone {
 
 impl State {
     fn answer(&mut self, asker: IpAddr, name: &str) -> (Answer, Duration) {
+        if let Some((old, _)) = self.cached.get(name).filter(|it| Instant::now() < it.1) {
+            self.stale_answers += 1;
+            return (Answer::Address(*old), Duration::ZERO);
+        }
         let Some(right) = self.names.get(name).copied().map(Answer::Address) else {
             return (Answer::NoSuchName, Duration::ZERO);
         };

@@ -33,8 +33,11 @@ final class Holders extends TimerTask {
   private final List<Holder> all = new CopyOnWriteArrayList<>();
 
   static void serve() throws IOException, InterruptedException {
-    // The JVM remembers an address for 30 s. That would hide these faults, but not longer ones.
-    Security.setProperty("networkaddress.cache.ttl", "0");
+    // The JVM remembers an address for 30 s. That would hide the short DNS faults, but it makes
+    // a rollout harder, so that scene runs with -Dcache=true.
+    if (!Boolean.getBoolean("cache")) {
+      Security.setProperty("networkaddress.cache.ttl", "0");
+    }
     Holders holders = new Holders();
     new Timer(true).schedule(holders, 0, SAMPLE_EVERY_MS);
     BufferedReader input = new BufferedReader(new InputStreamReader(System.in, UTF_8));
