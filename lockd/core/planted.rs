@@ -36,10 +36,13 @@ GrantToEndedSession in State::end_session {
     let granted = acquisitions.filter(|(_, acquisition)| acquisition.place().is_none());
     granted.map(|(acquire, _)| *acquire).collect()
 }
-GrantToEndedSession in State::grant_waiter { return true; } => {}
+GrantToEndedSession in State::grant_waiter { return self.unpark(&left); } => {}
 
-UnfairQueue in State::settle_lock { queue.next() } => { queue.next_back() }
-UnfairQueue in State::grant_waiter { self.choose(&waiter.acquire.wants, place, false) } => {
+UnfairQueue in State::settle_lock { lock.next_candidate(from) } => {
+    let last = lock.queue().ranks(0..lock.queue().len()).next_back();
+    last.filter(|(place, mode)| *place >= from && lock.has_room(**mode)).map(|(place, _)| place)
+}
+UnfairQueue in State::settle_lock { self.choose(&waiter.acquire.wants, place, false) } => {
     self.choose(&waiter.acquire.wants, place, true)
 }
 

@@ -76,12 +76,31 @@ pub const ALARMS_FEW: usize = 4096;
 /// The number of timers that a leader checks for pruning each time it sets a new one.
 pub const ALARMS_LOOKED_AT: usize = 4;
 
-/// With more lock holders than this, deadlock detection falls back to examining every wait.
-pub const DEADLOCK_HOLDERS_MAX: usize = 1000;
+/// The steps of a first attempt to prove a deadlock search unnecessary.
+pub const DEADLOCK_SHORT_WALK_STEPS: usize = 64;
+
+/// The steps of a last attempt to prove a deadlock search unnecessary.
+pub const DEADLOCK_LONG_WALK_STEPS: usize = 1000;
 
 /// The maximum number of waits that deadlock detection examines before it assumes that there is no
-/// cycle.
+/// cycle. Answers depend on this limit, so it must be the same in all releases.
 pub const DEADLOCK_STEPS_MAX: usize = 10_000;
+
+/// The steps of each deadlock search that do not count against the identity's budget.
+pub const SEARCH_FREE_STEPS: usize = 200;
+
+/// The steps of deadlock searches that one identity may cause in a second.
+pub const SEARCH_STEPS_PER_SECOND: u64 = 20 * DEADLOCK_STEPS_MAX as u64;
+
+/// The steps of deadlock searches that one identity may cause at once.
+pub const SEARCH_BURST_STEPS: u64 = 32 * DEADLOCK_STEPS_MAX as u64;
+
+/// The longest time for which a deadlock search, or a request that never reached the log, counts
+/// against its identity's budget.
+pub const SEARCH_MEMORY: Duration = Duration::from_secs(10);
+
+/// The interval at which a leader repeats that an identity exceeds its budget of deadlock searches.
+pub const SEARCH_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The maximum number of session renewals that wait for a quorum to confirm the leadership. Further
 /// ones are dropped; clients repeat them.

@@ -51,6 +51,7 @@ pub mod quota;
 mod receipts;
 pub mod replay;
 pub mod scrubbing;
+mod searches;
 mod spans;
 mod storage;
 mod succession;

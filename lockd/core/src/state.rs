@@ -10,11 +10,11 @@
 //! * `opening`: opens a session and binds it to an identity.
 //! * `session`: a session, its window of answers and its acquisitions.
 //! * `small_map`: the map in which a session keeps its answers and acquisitions.
-//! * `lock`: a lock, its holders and its queue.
+//! * `lock`: a lock, its holders and its queue. `holds` and `ranked_map`: their containers.
 //! * `acquire`: from a request to a grant, or to a place in the queues.
 //! * `settle`: ends holds and waits, and grants to the next waiters.
 //! * `events`: changes of holds, their numbers, and metadata.
-//! * `deadlock`: deadlock detection.
+//! * `deadlock`: deadlock detection. `suspects`: its shortcuts.
 //! * `breaking`: taking a lock from its holders.
 //! * `silence`: sessions that have stopped renewing, for the next leadership.
 //! * `jobs`: the last runs of scheduled jobs.
@@ -22,6 +22,7 @@
 //! * `founding`: the initial state of a cell that replaces a lost one.
 //! * [`listing`]: queries. [`holders`]: listings for watches.
 //! * [`snapshot`]: the whole state as bytes, and back.
+//! * `hint`: data in which replicas may differ. `steps`: counts work for the scaling tests.
 
 mod acquire;
 mod breaking;
@@ -30,16 +31,21 @@ mod deadlock;
 mod events;
 mod footprint;
 mod founding;
+mod hint;
 pub mod holders;
+mod holds;
 mod jobs;
 pub mod listing;
 mod lock;
 mod opening;
+mod ranked_map;
 mod session;
 mod settle;
 mod silence;
 mod small_map;
 pub mod snapshot;
+mod steps;
+mod suspects;
 #[cfg(test)]
 mod tests;
 
@@ -143,6 +149,8 @@ pub struct State {
     waiters: BTreeMap<u64, Waiter>,
     /// The queue positions of the waiters that want several locks, indexed by each of those locks.
     several: BTreeMap<LockName, BTreeSet<u64>>,
+    /// The queue positions of the waits that may be on a cycle: see [`suspects`].
+    suspects: hint::Hint<BTreeSet<u64>>,
     closed: BTreeMap<LockName, Closed>,
     /// For each session that has stopped renewing, a lower bound on the time since its last
     /// renewal.
@@ -449,7 +457,7 @@ impl State {
     ) -> impl Iterator<Item = (&'a LockName, &'a Hold)> {
         acquisition.held().filter_map(|(name, token)| {
             let lock = self.locks.get(name)?;
-            Some((name, lock.holds.get(lock.find(token)?)?))
+            Some((name, lock.holds.get(token)?))
         })
     }
 }

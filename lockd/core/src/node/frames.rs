@@ -264,6 +264,9 @@ impl Core {
             // into a log entry.
             Err(refusal) => Some(refusal),
         };
+        if refusal.is_none() && !self.admit_search(now, session, sequence, &operation) {
+            return self.refuse_request(connection, session, sequence, Refusal::Busy);
+        }
         let is_record = matches!(operation, Operation::Job { .. }) && refusal.is_none();
         let queues = self.would_queue(session, &operation);
         let command = match refusal {

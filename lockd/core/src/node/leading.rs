@@ -14,6 +14,7 @@ use super::clients::ConnectionId;
 use super::expiries::Remembered;
 use super::leases::{Judgement, Leases};
 use super::receipts::Receipts;
+use super::searches::Searches;
 use super::spans::Commits;
 use super::timers::{Alarm, Timers};
 use super::wave::Wave;
@@ -35,6 +36,7 @@ pub(super) struct Leading {
     pub(super) confirmed: ConfirmNumber,
     pub(super) ages: Ages,
     pub(super) commits: Commits,
+    pub(super) searches: Searches,
     pub(super) remembered: Remembered,
     pub(super) receipts: Receipts,
     pub(super) wave: Wave,
@@ -177,6 +179,7 @@ impl Core {
                 confirmed: ConfirmNumber(0),
                 ages: Ages::new(now, token, place),
                 commits: Commits::default(),
+                searches: Searches::default(),
                 remembered: Remembered::default(),
                 receipts: Receipts::new(Token(u64::MAX)),
                 wave: Wave::default(),

@@ -13,6 +13,7 @@ mod metrics;
 mod repairs;
 mod restored;
 mod runs;
+mod searches;
 mod slow;
 mod succession;
 mod watching;

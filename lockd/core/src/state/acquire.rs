@@ -20,9 +20,9 @@ use super::session::Acquisition;
 use super::{Effect, State, check_text, claim, footprint, reply};
 
 /// A queue position behind all waiters.
-const LAST_PLACE: u64 = u64::MAX;
+pub(super) const LAST_PLACE: u64 = u64::MAX;
 
-/// The maximum number of waiters that are counted to report a client's position in a queue.
+/// The distance from either end of a queue within which a reported position is exact.
 const COUNTED_MAX: usize = 1000;
 
 /// Selects which of an acquisition's requested locks can be granted now.
@@ -103,26 +103,29 @@ impl State {
         Ok(())
     }
 
+    /// Returns the token of the grant that an acquisition would reenter.
+    pub(super) fn reentered(&self, session: SessionId, acquire: &Acquire) -> Option<Token> {
+        let (Some(owner), Wants::One(want)) = (&acquire.owner, &acquire.wants) else {
+            return None;
+        };
+        let holds = &self.locks.get(&want.lock)?.holds;
+        match (want.mode, holds.first()?.mode) {
+            // Semaphore permits are not reentrant.
+            (Mode::Permit { .. }, _) | (_, Mode::Permit { .. }) => None,
+            _ => holds.of_owner(session, &owner.name).next(),
+        }
+    }
+
     /// Reenters a lock that the owner already holds, under the same token. Returns `false` if this
     /// is not a reentry.
     fn reenter(&mut self, waiter: &Waiter, effects: &mut Vec<Effect>) -> Result<bool, Outcome> {
         let (Some(owner), Wants::One(want)) = (&waiter.acquire.owner, &waiter.acquire.wants) else {
             return Ok(false);
         };
-        // Semaphore permits are not reentrant.
-        if matches!(want.mode, Mode::Permit { .. }) {
-            return Ok(false);
-        }
         let version = self.next_event();
-        let Some(lock) = self.locks.get_mut(&want.lock) else {
-            return Ok(false);
-        };
-        let same = |hold: &&mut Hold| {
-            hold.session == waiter.session
-                && hold.owner() == Some(&owner.name)
-                && !matches!(hold.mode, Mode::Permit { .. })
-        };
-        let Some(hold) = lock.holds.iter_mut().find(same) else {
+        let token = self.reentered(waiter.session, &waiter.acquire);
+        let Some(hold) = token.and_then(|it| self.locks.get_mut(&want.lock)?.holds.get_mut(it))
+        else {
             return Ok(false);
         };
         // A lock that is being broken cannot be reentered: the new guard would not hear of its end.
@@ -138,7 +141,7 @@ impl State {
             return Err(Outcome::Refused(Refusal::HeldAlready { lock, limit }));
         }
         let before = footprint::hold(hold);
-        hold.more_mut().reentries.push(waiter.sequence);
+        hold.more_mut().reentries.push_back(waiter.sequence);
         hold.ticket |= waiter.acquire.ticket;
         let metadata = metadata(&waiter.acquire, version);
         let changed = metadata.is_some().then(|| {
@@ -224,7 +227,7 @@ impl State {
             let version = self.next_event();
             let lock = self.locks.entry(want.lock.clone()).or_default();
             let slot = match want.mode {
-                Mode::Permit { .. } => lock.free_slot(),
+                Mode::Permit { .. } => lock.holds.free_slot(),
                 _ => 0,
             };
             let hold = Hold {
@@ -243,7 +246,7 @@ impl State {
             }
             let told = hold.holder(&want.lock);
             bytes += footprint::hold(&hold);
-            lock.add(hold);
+            lock.holds.push(hold);
             self.hold_count += 1;
             self.tell_change(Change::Granted, told, effects);
         }
@@ -257,9 +260,10 @@ impl State {
         // A session leaves every queue before it ends, so the session of a grant is alive.
         if let Some(session) = self.sessions.get_mut(id) {
             session.add(*sequence, acquisition);
-            session.note_owner(waiter.owner(), |owned| {
+            let suspect = session.note_owner(waiter.owner(), |owned| {
                 owned.held.insert(*sequence);
             });
+            self.suspects.0.extend(suspect);
             session.bytes.add(bytes);
             self.accounts.update(session);
         }
@@ -291,9 +295,10 @@ impl State {
         let (id, sequence) = (waiter.session, waiter.sequence);
         if let Some(session) = self.sessions.get_mut(&id) {
             session.add(sequence, Acquisition::Queued(place));
-            session.note_owner(waiter.owner(), |owned| {
+            let suspect = session.note_owner(waiter.owner(), |owned| {
                 owned.places.insert(place);
             });
+            self.suspects.0.extend(suspect);
             session.bytes.add(footprint::waiter(&waiter.acquire));
             self.accounts.update(session);
         }
@@ -321,7 +326,7 @@ impl State {
     }
 
     /// Reports how many waiters are ahead of a queue position. In a long queue the number is exact
-    /// near both ends, and a lower bound in between, so that a count is never expensive.
+    /// near both ends, and a lower bound in between, as in all releases.
     pub(super) fn queued(&self, place: u64) -> Outcome {
         let Some(waiter) = self.waiters.get(&place) else {
             return Outcome::Over;
@@ -329,10 +334,10 @@ impl State {
         let wants = waiter.acquire.wants.each().iter();
         let ahead = wants.filter_map(|want| {
             let lock = self.locks.get(&want.lock)?;
-            let behind = lock.queue().range(place..).take(COUNTED_MAX).count();
-            Some(match behind {
-                COUNTED_MAX => lock.queue().range(..place).take(COUNTED_MAX).count(),
-                behind => lock.queue().len() - behind,
+            let ahead = lock.queue().count_before(place);
+            Some(match lock.queue().len() - ahead {
+                COUNTED_MAX.. => ahead.min(COUNTED_MAX),
+                _ => ahead,
             })
         });
         Outcome::Queued {

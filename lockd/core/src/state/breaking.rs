@@ -7,7 +7,7 @@ use lockd_protocol::client::{Change, Outcome, Refusal};
 use lockd_protocol::limits::BROKEN_HOLDERS_TOLD_MAX;
 use lockd_protocol::{LockName, Sequence, SessionId, Token};
 
-use super::lock::Hold;
+use super::lock::{Hold, Lock};
 use super::session::Broken;
 use super::{Effect, State, check_text};
 
@@ -24,12 +24,11 @@ impl State {
         if let Err(refusal) = check_text("the reason", &reason) {
             return Outcome::Refused(refusal);
         }
-        let is_meant = |hold: &Hold| only.is_none_or(|token| hold.token == token);
-        let Some(lock) = self
-            .locks
-            .get_mut(name)
-            .filter(|lock| lock.holds.iter().any(is_meant))
-        else {
+        let exists = |lock: &&mut Lock| match only {
+            Some(token) => lock.holds.get(token).is_some(),
+            None => !lock.holds.is_empty(),
+        };
+        let Some(lock) = self.locks.get_mut(name).filter(exists) else {
             return Outcome::NothingToBreak;
         };
         let Some(fence) = self.last_token.next() else {
@@ -37,9 +36,15 @@ impl State {
         };
         self.last_token = fence;
         let mut holders = Vec::new();
-        for hold in lock.holds.iter_mut().filter(|hold| is_meant(hold)) {
+        let tokens = match only {
+            Some(token) => vec![token],
+            None => lock.holds.iter().map(|hold| hold.token).collect(),
+        };
+        for token in tokens {
+            let Some(hold) = lock.holds.get_mut(token) else {
+                continue;
+            };
             holders.push((hold.session, hold.token));
-            let first_time = hold.breaking().is_none();
             let reason = hold
                 .more_mut()
                 .breaking
@@ -48,7 +53,7 @@ impl State {
             let Some(session) = self.sessions.get_mut(&hold.session) else {
                 continue;
             };
-            session.breaking += u32::from(first_time);
+            session.breaking.extend(hold.acquisitions());
             let ttl = session.ttl();
             effects.extend(breaks(name, hold, &reason, ttl, at_once));
         }
@@ -68,10 +73,7 @@ impl State {
         token: Token,
         effects: &mut Vec<Effect>,
     ) {
-        let hold = self
-            .locks
-            .get(name)
-            .and_then(|lock| lock.holds.get(lock.find(token)?));
+        let hold = self.locks.get(name).and_then(|lock| lock.holds.get(token));
         if hold.is_some_and(|hold| hold.breaking().is_some()) {
             self.end_hold(name, token, effects);
         }
@@ -96,11 +98,9 @@ impl State {
             at_once: true,
         });
         let mut told: Vec<Effect> = gone.collect();
-        if session.breaking == 0 {
-            return told;
-        }
         let mut seen = BTreeSet::new();
-        for acquisition in session.acquisitions().values() {
+        let breaking = session.breaking.iter();
+        for acquisition in breaking.filter_map(|acquire| session.acquisitions().get(acquire)) {
             for (name, hold) in self.holds(acquisition) {
                 if let Some(reason) = hold.breaking()
                     && seen.insert(hold.token)
@@ -114,10 +114,7 @@ impl State {
 
     /// Ends a grant, every acquisition that shares it, and those acquisitions' other grants.
     fn end_hold(&mut self, name: &LockName, token: Token, effects: &mut Vec<Effect>) {
-        let hold = self
-            .locks
-            .get(name)
-            .and_then(|lock| lock.holds.get(lock.find(token)?));
+        let hold = self.locks.get(name).and_then(|lock| lock.holds.get(token));
         let Some((id, acquisitions, broken)) = hold.map(|hold| {
             let acquisitions: Vec<Sequence> = hold.acquisitions().collect();
             let broken = Broken {

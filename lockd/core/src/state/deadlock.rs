@@ -9,26 +9,26 @@
 //! A holder without an owner is assumed to make progress. So no wait is refused that could have
 //! ended.
 //!
-//! Only a new wait of an owner can close a cycle: grants, releases and ends of waits only remove
-//! reasons to wait, and no other wait depends yet on a new one without an owner. So the search runs
-//! when an owner's wait begins, and follows the waits from there.
+//! The search runs when an owner's wait begins, and follows the waits from there. An owner that is
+//! not sequential can close a cycle at other times. Such a cycle stays, and later waits behind it
+//! are refused.
 //!
-//! Queues can be long, so the search looks at holders first. In a queue, waiters only wait for
-//! earlier ones. So a cycle needs a holder that waits, and a path from that wait back to the
-//! holder's lock. Usually there is none, and then the queues do not matter.
+//! Refusals are replicated, so all releases must count the same steps and report the same cycle.
+//! [`super::suspects`] avoids most searches, and the leader has a budget for the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use lockd_protocol::client::{InCircle, Want, Wants};
 use lockd_protocol::limits::CYCLE_REPORTED_MAX;
-use lockd_protocol::{LockName, Mode};
+use lockd_protocol::{LockName, Mode, SessionId};
 
-use super::State;
-use super::lock::{Hold, Waiter};
-use crate::limits::{DEADLOCK_HOLDERS_MAX, DEADLOCK_STEPS_MAX};
+use super::lock::{Hold, Lock, Waiter};
+use super::suspects::Walks;
+use super::{State, steps};
+use crate::limits::{DEADLOCK_STEPS_MAX, SEARCH_FREE_STEPS};
 
 /// Identifies a waiting acquisition by its cell-wide queue position.
-type WaitId = u64;
+pub(super) type WaitId = u64;
 
 /// The other waits that must end before one requested lock can be granted.
 #[derive(Debug, Default)]
@@ -48,61 +48,50 @@ struct Wait<'a> {
 }
 
 impl State {
-    /// Returns the deadlock cycle that the new waiter at the queue position `place` closes, if any.
-    pub(super) fn cycle(&self, place: WaitId) -> Option<Vec<InCircle>> {
-        let waiter = self.waiters.get(&place)?;
-        waiter.owner()?;
-        match self.may_be_stuck(waiter) {
-            true => self.search_cycle(place),
-            false => None,
-        }
+    /// Returns the steps of an identity's deadlock searches on this replica, since the identity was
+    /// last without a session.
+    pub(crate) fn search_steps_of(&self, identity: &str) -> u64 {
+        self.accounts.of(identity).search_steps.0
     }
 
-    /// Checks cheaply, from the waits of lock holders, whether this waiter may depend on a deadlock
-    /// cycle. `false` is certain.
-    ///
-    /// A waiter that wants several locks joins them into a group. Each wait of a holder begins a
-    /// new group. If no lock appears in two groups, no path leads back to any holder.
-    pub(super) fn may_be_stuck(&self, waiter: &Waiter) -> bool {
-        let (mut groups, mut last, mut steps) = (BTreeMap::new(), 0, 0);
-        let mut look = vec![(waiter, last)];
-        while let Some((waiter, group)) = look.pop() {
-            for Want { lock: name, .. } in waiter.acquire.wants.each() {
-                match groups.insert(name, group) {
-                    None => {}
-                    Some(before) if before == group => continue,
-                    Some(_) => return true,
-                }
-                let lock = self.locks.get(name);
-                let holds = lock.map_or(&[][..], |lock| &lock.holds);
-                let several = self.several.get(name);
-                steps += 1 + holds.len() + several.map_or(0, BTreeSet::len);
-                if steps > DEADLOCK_HOLDERS_MAX {
-                    return true;
-                }
-                for place in holds.iter().filter_map(|hold| self.waits_meanwhile(hold)) {
-                    last += 1;
-                    look.extend(self.waiters.get(&place).map(|waiter| (waiter, last)));
-                }
-                let several = several.into_iter().flatten();
-                let joined = several.filter_map(|place| self.waiters.get(place));
-                look.extend(joined.map(|waiter| (waiter, group)));
-            }
+    /// Estimates the steps of a search that reaches its limit, and passes a lock with many holders.
+    pub(crate) fn long_search_steps(&self) -> u64 {
+        (DEADLOCK_STEPS_MAX + self.hold_count.min(self.waiters.len())) as u64
+    }
+
+    /// Returns the deadlock cycle that the new waiter at the queue position `place` closes, if any.
+    pub(super) fn cycle(&mut self, place: WaitId) -> Option<Vec<InCircle>> {
+        let waiter = self.waiters.get(&place)?;
+        waiter.owner()?;
+        let mut walks = Walks::new(self);
+        let needs_search = walks.needs_search(place, waiter);
+        let (mut work, cleared) = (walks.steps, walks.cleared);
+        steps::count(work);
+        for suspect in cleared {
+            self.suspects.0.remove(&suspect);
         }
-        false
+        if !needs_search {
+            return None;
+        }
+        let cycle = self.search_cycle(place, &mut work);
+        if let Some(session) = self.sessions.get(&waiter.session) {
+            self.accounts
+                .count_search(session, work.saturating_sub(SEARCH_FREE_STEPS));
+        }
+        cycle
     }
 
     /// Returns the deadlock cycle that the waiter at the queue position `place` closes, by
-    /// examining every waiter ahead of it.
-    pub(super) fn search_cycle(&self, place: WaitId) -> Option<Vec<InCircle>> {
-        let waits = self.waits_from(place)?;
+    /// examining every waiter ahead of it. Adds the visited waits and holds to `work`.
+    pub(super) fn search_cycle(&self, place: WaitId, work: &mut usize) -> Option<Vec<InCircle>> {
+        let waits = self.waits_from(place, work)?;
         let stuck = stuck(&waits);
         stuck.contains(&place).then(|| tell(place, &waits, &stuck))
     }
 
     /// Collects every wait on which the waiter at the queue position `place` depends. Returns
     /// `None` if there are too many.
-    fn waits_from(&self, place: WaitId) -> Option<BTreeMap<WaitId, Wait<'_>>> {
+    fn waits_from(&self, place: WaitId, work: &mut usize) -> Option<BTreeMap<WaitId, Wait<'_>>> {
         let (mut waits, mut holders) = (BTreeMap::new(), BTreeMap::new());
         let mut steps = 0;
         let mut look = vec![place];
@@ -113,16 +102,17 @@ impl State {
             let Some(waiter) = self.waiters.get(&place) else {
                 continue;
             };
-            let wants = waiter.acquire.wants.each().iter();
-            let needs: Vec<_> = wants
-                .map(|want| (&want.lock, self.need(place, want, &mut holders)))
-                .collect();
-            for (_, need) in &needs {
-                steps += 1 + need.every.len() + need.some.len();
+            let mut needs = Vec::new();
+            for want in waiter.acquire.wants.each() {
+                let need = self.need(place, want, &mut holders, work);
+                let more = 1 + need.every.len() + need.some.len();
+                *work += more;
+                steps += more;
+                if steps > DEADLOCK_STEPS_MAX {
+                    return None;
+                }
                 look.extend(need.every.iter().chain(&need.some));
-            }
-            if steps > DEADLOCK_STEPS_MAX {
-                return None;
+                needs.push((&want.lock, need));
             }
             waits.insert(place, Wait { waiter, needs });
         }
@@ -136,29 +126,24 @@ impl State {
         place: WaitId,
         want: &'a Want,
         holders: &mut BTreeMap<&'a LockName, Vec<WaitId>>,
+        work: &mut usize,
     ) -> Need {
         let mut need = Need::default();
         let Some(lock) = self.locks.get(&want.lock) else {
             return need;
         };
-        if !lock.has_room(want.mode) && !lock.holds.is_empty() {
-            let waits = lock.holds.iter().map(|hold| self.waits_meanwhile(hold));
-            let same_mode = lock.holds.iter().all(|hold| hold.mode == want.mode);
-            if same_mode && matches!(want.mode, Mode::Permit { .. }) {
-                // A semaphore holder that is not itself waiting may release its permit, so this
-                // waiter then depends on no holder's wait.
-                need.some = waits.collect::<Option<Vec<_>>>().unwrap_or_default();
-            } else {
-                let waits = holders
-                    .entry(&want.lock)
-                    .or_insert_with(|| waits.flatten().collect());
-                need.every.extend(waits.iter());
+        if let Some(first) = lock.holds.first().filter(|_| !lock.has_room(want.mode)) {
+            let waits = holders
+                .entry(&want.lock)
+                .or_insert_with(|| self.waits_of_holders(lock, work));
+            if first.mode != want.mode || !matches!(want.mode, Mode::Permit { .. }) {
+                need.every.clone_from(waits);
+            } else if waits.len() == lock.holds.len() {
+                // With fewer waits, a holder is free to release its permit.
+                need.some.clone_from(waits);
             }
         }
-        for (&ahead, &mode) in lock.queue().range(..place).rev() {
-            if mode == Mode::Shared && want.mode == Mode::Shared {
-                continue;
-            }
+        for (ahead, mode) in lock.ahead_of(want.mode, place) {
             let Some(waiter) = self.waiters.get(&ahead) else {
                 continue;
             };
@@ -176,63 +161,114 @@ impl State {
         need
     }
 
-    /// Returns the wait that keeps a holder from releasing. An owner with several waits at once is
-    /// not really sequential, so it counts as unblocked.
-    fn waits_meanwhile(&self, hold: &Hold) -> Option<WaitId> {
-        let owner = hold.owner()?;
-        let owned = self.sessions.get(&hold.session)?.owned(owner)?;
-        let place = *owned.places.first()?;
-        (owned.places.len() == 1).then_some(place)
+    /// Returns the wait of each of a lock's holders that has one, in order of tokens. It scans the
+    /// lock's holders or the cell's waiters, whichever are fewer.
+    fn waits_of_holders(&self, lock: &Lock, work: &mut usize) -> Vec<WaitId> {
+        if lock.holds.len() <= self.waiters.len() {
+            *work += lock.holds.len();
+            return lock
+                .holds
+                .iter()
+                .filter_map(|hold| self.waits_meanwhile(hold))
+                .collect();
+        }
+        let mut waits = BTreeMap::new();
+        for waiter in self.waiters.values() {
+            if let Some(owner) = waiter.owner()
+                && let Some(place) = self.only_wait(waiter.session, owner)
+            {
+                waits.extend(
+                    lock.holds
+                        .of_owner(waiter.session, owner)
+                        .map(|token| (token, place)),
+                );
+            }
+        }
+        steps::count(self.waiters.len());
+        *work += self.waiters.len();
+        waits.into_values().collect()
+    }
+
+    /// Returns the wait that keeps a holder from releasing.
+    pub(super) fn waits_meanwhile(&self, hold: &Hold) -> Option<WaitId> {
+        self.only_wait(hold.session, hold.owner()?)
+    }
+
+    fn only_wait(&self, session: SessionId, owner: &str) -> Option<WaitId> {
+        self.sessions.get(&session)?.owned(owner)?.only_wait()
     }
 }
 
 /// Returns the deadlocked waits: those that remain after every wait that can end has been removed.
 fn stuck(waits: &BTreeMap<WaitId, Wait<'_>>) -> BTreeSet<WaitId> {
-    let mut waited_for: BTreeMap<WaitId, Vec<WaitId>> = BTreeMap::new();
-    for (place, wait) in waits {
-        for other in wait.others() {
-            waited_for.entry(other).or_default().push(*place);
+    // The first conditions stand for the ends of the waits, in order.
+    let index: BTreeMap<WaitId, usize> = waits.keys().copied().zip(0..).collect();
+    let mut conditions = Conditions::default();
+    for wait in waits.values() {
+        let is_any = matches!(wait.waiter.acquire.wants, Wants::Any(_));
+        conditions.add(if is_any { 1 } else { wait.needs.len() }, None);
+    }
+    for (ends, wait) in waits.values().enumerate() {
+        for (_, need) in &wait.needs {
+            let every = conditions.add(need.every.len() + 1, Some(ends));
+            let some = conditions.add(need.some.len().min(1), Some(every));
+            for (places, condition) in [(&need.every, every), (&need.some, some)] {
+                for input in places.iter().filter_map(|place| index.get(place)) {
+                    conditions.outputs[*input].push(condition);
+                }
+            }
         }
     }
-    let mut stuck: BTreeSet<WaitId> = waits.keys().copied().collect();
-    let mut look: Vec<WaitId> = waits.keys().copied().collect();
-    while let Some(place) = look.pop() {
-        let ends = waits.get(&place).is_some_and(|wait| wait.can_end(&stuck));
-        if ends && stuck.remove(&place) {
-            look.extend(waited_for.get(&place).into_iter().flatten());
-        }
+    let waits = waits.keys().zip(conditions.propagate());
+    waits
+        .filter(|(_, missing)| *missing > 0)
+        .map(|(place, _)| *place)
+        .collect()
+}
+
+/// Numbered conditions, each of which is met when enough of its inputs are met.
+#[derive(Default)]
+struct Conditions {
+    /// For each condition, the number of inputs that it still needs.
+    missing: Vec<usize>,
+    /// For each condition, the conditions that have it as an input.
+    outputs: Vec<Vec<usize>>,
+}
+
+impl Conditions {
+    fn add(&mut self, missing: usize, output: Option<usize>) -> usize {
+        self.missing.push(missing);
+        self.outputs.push(Vec::from_iter(output));
+        self.missing.len() - 1
     }
-    stuck
+
+    /// Returns the number of inputs that each condition lacks in the end.
+    fn propagate(self) -> Vec<usize> {
+        let Conditions {
+            mut missing,
+            outputs,
+        } = self;
+        let mut met: Vec<usize> = (0..missing.len()).filter(|it| missing[*it] == 0).collect();
+        while let Some(input) = met.pop() {
+            for &output in &outputs[input] {
+                steps::count(1);
+                if missing[output] == 1 {
+                    met.push(output);
+                }
+                missing[output] = missing[output].saturating_sub(1);
+            }
+        }
+        missing
+    }
 }
 
 impl Wait<'_> {
-    /// Returns the other waits on which this waiting acquisition depends.
-    fn others(&self) -> impl Iterator<Item = WaitId> {
-        let needs = self.needs.iter().map(|(_, need)| need);
-        needs.flat_map(|need| need.every.iter().chain(&need.some).copied())
-    }
-
-    fn can_end(&self, stuck: &BTreeSet<WaitId>) -> bool {
-        let mut needs = self.needs.iter().map(|(_, need)| need.can_be_met(stuck));
-        match self.waiter.acquire.wants {
-            Wants::Any(_) => needs.any(|met| met),
-            _ => needs.all(|met| met),
-        }
-    }
-
     fn step(&self, lock: &LockName) -> InCircle {
         InCircle {
             session: self.waiter.session,
             owner: self.waiter.owner().map(str::to_owned),
             waits_for: lock.clone(),
         }
-    }
-}
-
-impl Need {
-    fn can_be_met(&self, stuck: &BTreeSet<WaitId>) -> bool {
-        let some = self.some.is_empty() || self.some.iter().any(|place| !stuck.contains(place));
-        some && self.every.iter().all(|place| !stuck.contains(place))
     }
 }
 

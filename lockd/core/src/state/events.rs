@@ -77,9 +77,7 @@ impl State {
     }
 
     pub(super) fn hold_mut(&mut self, name: &LockName, token: Token) -> Option<&mut Hold> {
-        let lock = self.locks.get_mut(name)?;
-        let at = lock.find(token)?;
-        lock.holds.get_mut(at)
+        self.locks.get_mut(name)?.holds.get_mut(token)
     }
 }
 

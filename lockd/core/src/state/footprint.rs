@@ -14,6 +14,7 @@ use lockd_protocol::{LockName, Millis, SessionId};
 
 use super::State;
 use super::command::Command;
+use super::hint::Hint;
 use super::listing::metadata_bytes;
 use super::lock::Hold;
 use super::session::{Acquisition, Broken, Session};
@@ -48,8 +49,8 @@ impl State {
 
     /// Returns each identity that has a session, in order, with its share of [`State::bytes`].
     pub fn identity_bytes(&self) -> impl Iterator<Item = (&str, u64)> {
-        let accounts = self.accounts.identities.iter();
-        accounts.map(|(identity, account)| (&**identity, account.bytes as u64))
+        let accounts = self.accounts.iter();
+        accounts.map(|(identity, account)| (identity, account.bytes as u64))
     }
 
     /// Returns a session's share of [`State::bytes`].
@@ -109,21 +110,27 @@ impl State {
 }
 
 /// The totals of each identity that has a session.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Accounts {
-    identities: BTreeMap<Arc<str>, Account>,
+    /// Each identity's index in `slots`. Sessions keep a copy, so that requests look up no name.
+    identities: BTreeMap<Arc<str>, usize>,
+    slots: Vec<Account>,
+    free_slots: Vec<usize>,
     bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Account {
     pub(super) sessions: usize,
+    pub(super) search_steps: Hint<u64>,
     bytes: usize,
 }
 
 impl Accounts {
     pub(super) fn of(&self, identity: &str) -> Account {
-        self.identities.get(identity).copied().unwrap_or_default()
+        self.identities
+            .get(identity)
+            .map_or_else(Account::default, |slot| self.slots[*slot])
     }
 
     /// Returns an identity's name as a string that its sessions share.
@@ -134,7 +141,15 @@ impl Accounts {
 
     pub(super) fn add(&mut self, session: &mut Session) {
         let identity = Arc::clone(session.identity());
-        self.identities.entry(identity).or_default().sessions += 1;
+        let slot = *self
+            .identities
+            .entry(identity)
+            .or_insert_with(|| self.free_slots.pop().unwrap_or(self.slots.len()));
+        if slot == self.slots.len() {
+            self.slots.push(Account::default());
+        }
+        self.slots[slot].sessions += 1;
+        session.bytes.slot = Hint(slot);
         session.bytes.booked = 0;
         self.update(session);
     }
@@ -142,25 +157,40 @@ impl Accounts {
     /// Carries the changes of a session's size into the totals. A command must call this for each
     /// session that it has changed.
     pub(super) fn update(&mut self, session: &mut Session) {
-        let Tally { now, booked } = session.bytes;
-        if now != booked
-            && let Some(account) = self.identities.get_mut(session.identity())
-        {
-            account.bytes = account.bytes - booked + now;
-            self.bytes = self.bytes - booked + now;
-            session.bytes.booked = now;
-        }
+        let Tally { now, booked, slot } = session.bytes;
+        let account = &mut self.slots[slot.0];
+        account.bytes = account.bytes - booked + now;
+        self.bytes = self.bytes - booked + now;
+        session.bytes.booked = now;
+    }
+
+    pub(super) fn count_search(&mut self, session: &Session, steps: usize) {
+        self.slots[session.bytes.slot.0].search_steps.0 += steps as u64;
     }
 
     pub(super) fn remove(&mut self, session: &Session) {
-        if let Some(account) = self.identities.get_mut(session.identity()) {
-            account.sessions -= 1;
-            account.bytes -= session.bytes.booked;
-            self.bytes -= session.bytes.booked;
-            if account.sessions == 0 {
-                self.identities.remove(session.identity());
-            }
+        let Tally { booked, slot, .. } = session.bytes;
+        let account = &mut self.slots[slot.0];
+        account.sessions -= 1;
+        account.bytes -= booked;
+        self.bytes -= booked;
+        if account.sessions == 0 {
+            *account = Account::default();
+            self.identities.remove(session.identity());
+            self.free_slots.push(slot.0);
         }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&str, Account)> {
+        self.identities
+            .iter()
+            .map(|(identity, slot)| (&**identity, self.slots[*slot]))
+    }
+}
+
+impl PartialEq for Accounts {
+    fn eq(&self, other: &Accounts) -> bool {
+        self.bytes == other.bytes && self.iter().eq(other.iter())
     }
 }
 
@@ -170,11 +200,17 @@ pub(super) struct Tally {
     now: usize,
     /// The size that [`Accounts`] has counted.
     booked: usize,
+    /// The index of the identity in [`Accounts`].
+    slot: Hint<usize>,
 }
 
 impl Tally {
     pub(super) fn new(now: usize) -> Tally {
-        Tally { now, booked: 0 }
+        Tally {
+            now,
+            booked: 0,
+            slot: Hint(0),
+        }
     }
 
     pub(super) fn add(&mut self, bytes: usize) {

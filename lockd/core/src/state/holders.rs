@@ -67,9 +67,9 @@ impl HoldersPage {
     /// Adds a lock's grants with tokens above `after` to the page. Returns `false` if not all of
     /// them fit.
     fn take(&mut self, name: &LockName, lock: &Lock, after: Token) -> bool {
-        let first = lock.holds.partition_point(|hold| hold.token <= after);
+        let first = lock.holds.count_through(after);
         let mut last = after;
-        for hold in &lock.holds[first..] {
+        for hold in lock.holds.skip(first) {
             let bytes = name.as_str().len() + metadata_bytes(hold) + ITEM_BYTES;
             if self.bytes + bytes > PAGE_BYTES {
                 self.next = Some((name.clone(), last));

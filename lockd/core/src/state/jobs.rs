@@ -67,7 +67,9 @@ impl State {
     /// Returns a grant's index among the holders of its lock, while the grant lasts.
     #[must_use]
     pub fn holder_index(&self, name: &LockName, token: Token) -> Option<usize> {
-        self.locks.get(name)?.find(token)
+        let holds = &self.locks.get(name)?.holds;
+        holds.get(token)?;
+        holds.count_through(token).checked_sub(1)
     }
 
     /// Returns whether a session holds the lock exclusively, under this token.

@@ -117,7 +117,7 @@ impl State {
             span: closed.span,
         });
         let sessions = self.sessions.iter();
-        let breaks = sessions.filter(|(_, session)| session.breaking > 0);
+        let breaks = sessions.filter(|(_, session)| !session.breaking.is_empty());
         waits
             .chain(closed)
             .chain(breaks.flat_map(|(id, _)| self.breaks_of(*id)))
@@ -174,13 +174,15 @@ impl State {
             None if closed.is_some() => &nobody,
             None => return None,
         };
-        let holders = lock.holds.iter().skip(skip_holders as usize);
+        let holders = lock.holds.skip(skip_holders as usize);
         let holders = holders.map(|hold| self.describe_hold(hold, observed));
         let (holders, more_holders) = page(holders, limit);
-        let waiters = lock.queue().iter().skip(skip_waiters as usize);
-        let describe = |(place, mode): (&u64, &Mode)| {
-            let age = observed.waited(*place);
-            self.describe_waiter(*place, *mode, age)
+        let waiters = lock
+            .queue()
+            .ranks(skip_waiters as usize..lock.queue().len());
+        let describe = |(place, mode): (u64, &Mode)| {
+            let age = observed.waited(place);
+            self.describe_waiter(place, *mode, age)
         };
         let (waiters, more_waiters) = page(waiters.filter_map(describe), limit);
         Some(LockDetail {

@@ -4,19 +4,22 @@
 //! permits as the semaphore has. A lock without holders and waiters does not exist, unless it is
 //! unavailable for a while after its holder's session expired.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 
 use lockd_protocol::client::{Acquire, Grant, Metadata, Wait};
 use lockd_protocol::{Millis, Mode, Sequence, SessionId, Token};
 use serde::{Deserialize, Serialize};
 
-use super::Effect;
+use super::hint::Hint;
+use super::holds::Holds;
+use super::ranked_map::RankedMap;
+use super::{Effect, steps};
 
 /// A lock that is held or waited for.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Lock {
     /// The lock's current grants, in order of tokens.
-    pub(super) holds: Vec<Hold>,
+    pub(super) holds: Holds,
     /// `None` without waiters. Most locks have none, and small locks are cheaper to move within the
     /// nodes of a B-tree.
     queue: Option<Box<Queue>>,
@@ -27,10 +30,16 @@ pub(super) struct Lock {
 struct Queue {
     /// The mode that each of the lock's waiters wants, by queue position. Positions rise in log
     /// order, over all locks.
-    modes: BTreeMap<u64, Mode>,
+    modes: RankedMap<u64, Mode>,
     /// The queue positions of the waiters that do not want to share the lock. No later waiter
     /// overtakes them.
     others: BTreeSet<u64>,
+    /// The queue positions of the waiters for a permit.
+    permits: BTreeSet<u64>,
+    /// The waiters for a shared hold, except for some that another lock's `parked` lists.
+    readers: Hint<BTreeSet<u64>>,
+    /// The waiters that other queues skip until this lock is open to them.
+    parked: Hint<BTreeSet<u64>>,
 }
 
 /// Records that a lock stays unavailable for a while after its holder's session expired.
@@ -64,7 +73,7 @@ pub(super) struct HoldExtras {
     /// The name of the grant's owner, such as a thread, within the session.
     pub(super) owner: Option<String>,
     /// The sequence numbers of the owner's reentrant acquisitions, which share this grant's token.
-    pub(super) reentries: Vec<Sequence>,
+    pub(super) reentries: VecDeque<Sequence>,
     /// The operator's reason, if the grant is being broken.
     pub(super) breaking: Option<String>,
     /// How long the lock stays unavailable if its holder's session expires.
@@ -117,10 +126,16 @@ impl Hold {
         let Some(more) = self.more.as_mut().filter(|more| !more.reentries.is_empty()) else {
             return false;
         };
+        let reentries = &mut more.reentries;
         if self.acquire == acquire {
-            self.acquire = more.reentries.remove(0);
-        } else {
-            more.reentries.retain(|reentry| *reentry != acquire);
+            self.acquire = reentries.pop_front().unwrap_or(acquire);
+            return true;
+        }
+        // Reentries are sorted, unless a retry has overtaken another request.
+        let mut scan = reentries.iter().inspect(|_| steps::count(1));
+        let found = reentries.binary_search(&acquire).ok();
+        if let Some(at) = found.or_else(|| scan.position(|it| *it == acquire)) {
+            reentries.remove(at);
         }
         true
     }
@@ -152,45 +167,7 @@ impl Waiter {
     }
 }
 
-/// A summary of the modes that the waiters ahead of a queue position want.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Ahead {
-    shared: bool,
-    /// Whether an earlier waiter wants a mode other than shared, and so must not be overtaken.
-    other: bool,
-}
-
-impl Ahead {
-    pub(super) fn add(&mut self, mode: Mode) {
-        match mode {
-            Mode::Shared => self.shared = true,
-            _ => self.other = true,
-        }
-    }
-
-    /// Returns whether a waiter for `mode` must stay behind the earlier waiters, even if the lock
-    /// has room for it.
-    pub(super) fn blocks(self, mode: Mode) -> bool {
-        self.other || (self.shared && mode != Mode::Shared)
-    }
-
-    /// Returns whether the earlier waiters in the queue block a later waiter of any mode.
-    pub(super) fn blocks_all(self) -> bool {
-        self.other
-    }
-}
-
 impl Lock {
-    /// Adds a grant to the lock. Its token must be the newest.
-    pub(super) fn add(&mut self, hold: Hold) {
-        if self.holds.is_empty() {
-            // Locks are numerous and most have one holder, so avoid spare capacity in the vector of
-            // grants.
-            self.holds.reserve_exact(1);
-        }
-        self.holds.push(hold);
-    }
-
     /// Returns whether the lock's current holders leave room for another holder in this mode.
     pub(super) fn has_room(&self, mode: Mode) -> bool {
         let Some(first) = self.holds.first() else {
@@ -204,17 +181,21 @@ impl Lock {
     }
 
     /// Returns the mode that each of the lock's waiters wants, by queue position.
-    pub(super) fn queue(&self) -> &BTreeMap<u64, Mode> {
-        static EMPTY: BTreeMap<u64, Mode> = BTreeMap::new();
+    pub(super) fn queue(&self) -> &RankedMap<u64, Mode> {
+        static EMPTY: RankedMap<u64, Mode> = RankedMap::new();
         self.queue.as_ref().map_or(&EMPTY, |queue| &queue.modes)
     }
 
     /// Adds a waiter to the lock's queue at the queue position `place`.
     pub(super) fn stand(&mut self, place: u64, mode: Mode) {
         let queue = self.queue.get_or_insert_default();
-        queue.modes.insert(place, mode);
-        if mode != Mode::Shared {
-            queue.others.insert(place);
+        queue.modes.push(place, mode);
+        match mode {
+            Mode::Shared => queue.readers.0.insert(place),
+            _ => queue.others.insert(place),
+        };
+        if matches!(mode, Mode::Permit { .. }) {
+            queue.permits.insert(place);
         }
     }
 
@@ -223,57 +204,93 @@ impl Lock {
         let Some(queue) = &mut self.queue else {
             return;
         };
-        queue.modes.remove(&place);
+        queue.modes.remove(place);
+        queue.permits.remove(&place);
+        queue.readers.0.remove(&place);
+        queue.parked.0.remove(&place);
         queue.others.remove(&place);
         if queue.modes.is_empty() {
             self.queue = None;
         }
     }
 
-    /// Summarises the modes of the waiters ahead of the queue position `place`.
-    pub(super) fn ahead_of(&self, place: u64) -> Ahead {
-        let first_other = self.queue.as_ref().and_then(|queue| queue.others.first());
-        let first = self.queue().first_key_value().map(|(first, _)| first);
-        Ahead {
-            other: first_other.is_some_and(|first| *first < place),
-            shared: first.is_some_and(|first| *first < place),
-        }
+    /// Returns the waiters that a waiter for `mode` at `place` must not overtake, the last first.
+    pub(super) fn ahead_of(&self, mode: Mode, place: u64) -> impl Iterator<Item = (u64, Mode)> {
+        let modes = self.queue();
+        let (all, others) = match mode {
+            Mode::Shared => (0, self.queue.as_ref().map(|it| it.others.range(..place))),
+            _ => (modes.count_before(place), None),
+        };
+        let others = others
+            .into_iter()
+            .flatten()
+            .filter_map(|it| Some((*it, modes.get(*it)?)));
+        modes
+            .ranks(0..all)
+            .chain(others)
+            .rev()
+            .map(|(place, mode)| (place, *mode))
     }
 
     /// Returns whether the waiter at the queue position `place` may be granted the lock in `mode`
     /// now.
     pub(super) fn is_open_to(&self, mode: Mode, place: u64) -> bool {
-        self.has_room(mode) && !self.ahead_of(place).blocks(mode)
+        let first_rival = self.queue.as_ref().and_then(|queue| match mode {
+            Mode::Shared => queue.others.first().copied(),
+            _ => queue.modes.nth(0).map(|(first, _)| first),
+        });
+        self.has_room(mode) && first_rival.is_none_or(|first| first >= place)
     }
 
-    /// Returns the number of the semaphore's lowest free permit.
-    pub(super) fn free_slot(&self) -> u32 {
-        let mut taken = vec![false; self.holds.len()];
-        for hold in &self.holds {
-            if let Some(slot) = taken.get_mut(hold.slot as usize) {
-                *slot = true;
-            }
+    /// Returns the first waiter from the queue position `from` on to which the lock is open. It
+    /// may skip waiters that are parked at another lock.
+    pub(super) fn next_candidate(&self, from: u64) -> Option<u64> {
+        let queue = self.queue.as_ref()?;
+        let (place, mode) = match queue.modes.nth(0)? {
+            (first, mode) if first >= from => (first, *mode),
+            _ => (*queue.readers.0.range(from..).next()?, Mode::Shared),
+        };
+        self.is_open_to(mode, place).then_some(place)
+    }
+
+    /// Sets whether [`Lock::next_candidate`] may skip a waiter for a shared hold.
+    pub(super) fn set_skipped(&mut self, place: u64, is_skipped: bool) {
+        if let Some(queue) = &mut self.queue {
+            match is_skipped {
+                true => queue.readers.0.remove(&place),
+                false => queue.readers.0.insert(place),
+            };
         }
-        let free = taken.iter().position(|taken| !taken);
-        free.unwrap_or(self.holds.len()) as u32
+    }
+
+    /// Records that another queue skips a waiter to which this lock is not open.
+    pub(super) fn park(&mut self, place: u64) {
+        if let Some(queue) = &mut self.queue {
+            queue.parked.0.insert(place);
+        }
+    }
+
+    /// Takes the first parked waiter, if the lock is now open to it. Otherwise the lock is open to
+    /// no later waiter either.
+    pub(super) fn unpark(&mut self) -> Option<u64> {
+        let place = *self.queue.as_ref()?.parked.0.first()?;
+        if !self.is_open_to(*self.queue().get(place)?, place) {
+            return None;
+        }
+        self.queue.as_mut()?.parked.0.pop_first()
     }
 
     /// Returns the current number of permits, if the lock is a semaphore.
     pub(super) fn permits(&self) -> Option<u32> {
-        let held = self.holds.first().map(|hold| hold.mode);
-        held.into_iter()
-            .chain(self.queue().values().copied())
-            .find_map(|mode| match mode {
-                Mode::Permit { of } => Some(of),
-                _ => None,
-            })
-    }
-
-    /// Returns the index of the grant with this token in the lock's list of grants.
-    pub(super) fn find(&self, token: Token) -> Option<usize> {
-        self.holds
-            .binary_search_by_key(&token, |hold| hold.token)
-            .ok()
+        let held = self.holds.first().map(|hold| &hold.mode);
+        let wanted = self
+            .queue
+            .as_ref()
+            .and_then(|it| it.modes.get(*it.permits.first()?));
+        held.into_iter().chain(wanted).find_map(|mode| match mode {
+            Mode::Permit { of } => Some(*of),
+            _ => None,
+        })
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -32,8 +32,8 @@ pub(super) struct Session {
     waits: usize,
     /// The session's named owners, such as threads, that hold or wait for a lock.
     owners: BTreeMap<String, Owned>,
-    /// Number of the session's grants that are being broken.
-    pub(super) breaking: u32,
+    /// The acquisitions with a grant that is being broken.
+    pub(super) breaking: BTreeSet<Sequence>,
     /// The session's grants that an operator has broken. A holder that is unaware of the break
     /// relies on its lock for as long as the session is renewed, so the holder is notified until it
     /// acknowledges.
@@ -56,6 +56,17 @@ pub(super) struct Owned {
     /// The sequence numbers of the owner's granted acquisitions.
     pub(super) held: BTreeSet<Sequence>,
     pub(super) places: BTreeSet<u64>,
+}
+
+impl Owned {
+    /// Returns the wait that blocks this owner. An owner with several waits at once is not really
+    /// sequential, so it counts as unblocked.
+    pub(super) fn only_wait(&self) -> Option<u64> {
+        self.places
+            .first()
+            .copied()
+            .filter(|_| self.places.len() == 1)
+    }
 }
 
 /// An acquisition that is held or waited for.
@@ -119,7 +130,7 @@ impl Session {
             acquisitions: SmallMap::new(),
             waits: 0,
             owners: BTreeMap::new(),
-            breaking: 0,
+            breaking: BTreeSet::new(),
             broken: BTreeMap::new(),
         }
     }
@@ -201,21 +212,27 @@ impl Session {
     }
 
     /// Updates an owner's holds and waits, and forgets an owner that has none left.
-    pub(super) fn note_owner(&mut self, owner: Option<&str>, change: impl FnOnce(&mut Owned)) {
-        let Some(owner) = owner else {
-            return;
-        };
+    /// Returns the wait that keeps the owner from releasing its holds, if there is one.
+    pub(super) fn note_owner(
+        &mut self,
+        owner: Option<&str>,
+        change: impl FnOnce(&mut Owned),
+    ) -> Option<u64> {
+        let owner = owner?;
         if !self.owners.contains_key(owner) {
             self.owners.insert(owner.to_owned(), Owned::default());
             self.bytes.add(footprint::owner(owner));
         }
-        if let Some(owned) = self.owners.get_mut(owner) {
-            change(owned);
-            if owned.held.is_empty() && owned.places.is_empty() {
-                self.owners.remove(owner);
-                self.bytes.subtract(footprint::owner(owner));
-            }
+        let owned = self.owners.get_mut(owner)?;
+        change(owned);
+        if !owned.held.is_empty() {
+            return owned.only_wait();
         }
+        if owned.places.is_empty() {
+            self.owners.remove(owner);
+            self.bytes.subtract(footprint::owner(owner));
+        }
+        None
     }
 
     /// Forgets the answers up to the sequence number `floor`, which the client has acknowledged.
@@ -275,6 +292,7 @@ impl Session {
     pub(super) fn conclude(&mut self, acquire: Sequence, outcome: Outcome) -> Option<Acquisition> {
         let acquisition = self.acquisitions.remove(&acquire)?;
         self.discount(&acquisition);
+        self.breaking.remove(&acquire);
         self.answer(acquire, outcome);
         Some(acquisition)
     }

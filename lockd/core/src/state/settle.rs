@@ -4,6 +4,9 @@
 //! the first waiters: in order of place, and no waiter overtakes another one that wants something
 //! incompatible. An acquisition of several locks stands in every one of their queues, under one
 //! place; it is granted when it is in front of all of them (or of one of them, if one is enough).
+//!
+//! Many waiters may be free to share one lock while each waits for another. Such a waiter is
+//! *parked* at the lock that it lacks, so that changes of the shared lock do not visit it again.
 
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
@@ -11,8 +14,9 @@ use std::collections::btree_map::Entry;
 use lockd_protocol::client::{Change, EndReason, Outcome, Refusal, Wants};
 use lockd_protocol::{LockName, Mode, Sequence, SessionId, Token};
 
+use super::acquire::Chosen;
 use super::events::event;
-use super::lock::{Ahead, Closed};
+use super::lock::{Closed, Lock};
 use super::session::Acquisition;
 use super::{Effect, State, footprint, reply};
 
@@ -195,7 +199,9 @@ impl State {
     ) {
         let mut freed = BTreeSet::new();
         self.quit(id, acquire, outcome, change, &mut freed, effects);
-        self.settle(freed, effects);
+        if !freed.is_empty() {
+            self.settle(freed, effects);
+        }
     }
 
     /// Ends a held or queued acquisition, reporting each ended hold as `change`. Adds the affected
@@ -219,9 +225,10 @@ impl State {
             if let Some(waiter) = self.leave_queues(place, freed)
                 && let Some(session) = self.sessions.get_mut(&id)
             {
-                session.note_owner(waiter.owner(), |owned| {
+                let suspect = session.note_owner(waiter.owner(), |owned| {
                     owned.places.remove(&place);
                 });
+                self.suspects.0.extend(suspect);
                 session.bytes.subtract(footprint::waiter(&waiter.acquire));
                 self.accounts.update(session);
             }
@@ -232,16 +239,16 @@ impl State {
                 continue;
             };
             let lock = entry.get_mut();
-            let Some(at) = lock.find(token) else {
+            let Some(hold) = lock.holds.get_mut(token) else {
                 continue;
             };
-            session.note_owner(lock.holds[at].owner(), |owned| {
+            session.note_owner(hold.owner(), |owned| {
                 owned.held.remove(&acquire);
             });
-            if !lock.holds[at].leave(acquire) {
-                let hold = lock.holds.remove(at);
+            if !hold.leave(acquire)
+                && let Some(hold) = lock.holds.remove(token)
+            {
                 self.hold_count -= 1;
-                session.breaking -= u32::from(hold.breaking().is_some());
                 session.bytes.subtract(footprint::hold(&hold));
                 if lock.is_empty() {
                     entry.remove();
@@ -261,6 +268,7 @@ impl State {
         freed: &mut BTreeSet<LockName>,
     ) -> Option<super::Waiter> {
         let waiter = self.waiters.remove(&place)?;
+        self.suspects.0.remove(&place);
         for want in waiter.acquire.wants.each() {
             if let Some(lock) = self.locks.get_mut(&want.lock) {
                 lock.leave(place);
@@ -278,6 +286,7 @@ impl State {
 
     /// Grants freed locks to the first waiters, and forgets locks without holders and waiters.
     pub(super) fn settle(&mut self, mut freed: BTreeSet<LockName>, effects: &mut Vec<Effect>) {
+        self.unpark(&freed);
         while let Some(name) = freed.pop_first() {
             self.settle_lock(&name, &mut freed, effects);
             if let Entry::Occupied(lock) = self.locks.entry(name)
@@ -294,57 +303,78 @@ impl State {
         freed: &mut BTreeSet<LockName>,
         effects: &mut Vec<Effect>,
     ) {
-        let mut ahead = Ahead::default();
         let mut from = 0;
-        while !self.closed.contains_key(name) {
-            let Some(lock) = self.locks.get(name) else {
-                return;
-            };
-            let mut queue = lock.queue().range(from..);
-            let Some((&place, &mode)) = queue.next() else {
-                return;
-            };
-            // Stop scanning the queue: all later waiters want the same mode, or have to wait for
-            // this waiter.
-            if !lock.has_room(mode) || ahead.blocks_all() {
-                return;
-            }
+        while !self.closed.contains_key(name)
+            && let Some(lock) = self.locks.get(name)
+            && let Some(place) = lock.next_candidate(from)
+            && let Some(waiter) = self.waiters.get(&place)
+        {
             from = place + 1;
-            if ahead.blocks(mode) || !self.grant_waiter(place, freed, effects) {
-                ahead.add(mode);
+            match self.choose(&waiter.acquire.wants, place, false) {
+                Ok(chosen) => self.grant_waiter(place, chosen, freed, effects),
+                Err(want) => {
+                    if let Some(lacking) =
+                        self.locks.get_mut(&waiter.acquire.wants.each()[want].lock)
+                    {
+                        lacking.park(place);
+                    }
+                    if let Some(lock) = self.locks.get_mut(name) {
+                        lock.set_skipped(place, true);
+                    }
+                }
             }
         }
     }
 
-    /// Grants a waiter's locks if they are available. Returns whether it left the queues.
+    /// Ends the parking of the waiters to which these locks are now open. This must precede the
+    /// next grant, because the first queue to reach a waiter decides the order of tokens.
+    fn unpark(&mut self, changed: &BTreeSet<LockName>) {
+        if self.several.is_empty() {
+            return;
+        }
+        for name in changed
+            .iter()
+            .filter(|name| !self.closed.contains_key(*name))
+        {
+            while let Some(place) = self.locks.get_mut(name).and_then(Lock::unpark)
+                && let Some(waiter) = self.waiters.get(&place)
+            {
+                for want in waiter.acquire.wants.each() {
+                    if want.mode == Mode::Shared
+                        && let Some(lock) = self.locks.get_mut(&want.lock)
+                    {
+                        lock.set_skipped(place, false);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Takes a waiter out of the queues, and grants it the chosen locks.
     fn grant_waiter(
         &mut self,
         place: u64,
+        chosen: Chosen,
         freed: &mut BTreeSet<LockName>,
         effects: &mut Vec<Effect>,
-    ) -> bool {
-        let Some(waiter) = self.waiters.get(&place) else {
-            return false;
-        };
-        let Ok(chosen) = self.choose(&waiter.acquire.wants, place, false) else {
-            return false;
-        };
+    ) {
         let mut left = BTreeSet::new();
         let Some(waiter) = self.leave_queues(place, &mut left) else {
-            return false;
+            return;
         };
         // Revisit all queues that a waiter for several locks has left, because it may have blocked
         // other waiters there.
         if !matches!(waiter.acquire.wants, Wants::One(_)) {
-            freed.append(&mut left);
+            freed.extend(left.iter().cloned());
         }
         if let Some(session) = self.sessions.get_mut(&waiter.session) {
-            session.note_owner(waiter.owner(), |owned| {
+            let suspect = session.note_owner(waiter.owner(), |owned| {
                 owned.places.remove(&place);
             });
+            self.suspects.0.extend(suspect);
             session.bytes.subtract(footprint::waiter(&waiter.acquire));
         } else {
-            return true;
+            return self.unpark(&left);
         }
         if let Err(refusal) = self.give(&waiter, chosen, effects) {
             let outcome = Outcome::Refused(refusal);
@@ -353,8 +383,8 @@ impl State {
                 self.accounts.update(session);
             }
             effects.push(reply(waiter.session, waiter.sequence, outcome));
-            freed.extend(left);
+            freed.extend(left.iter().cloned());
         }
-        true
+        self.unpark(&left);
     }
 }

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use super::steps;
+
 /// An ordered map that allocates only for its second entry. The methods are those of [`BTreeMap`].
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct SmallMap<K, V> {
@@ -49,13 +51,15 @@ impl<K: Ord, V> SmallMap<K, V> {
     }
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> + Clone {
-        self.first_key_value().into_iter().chain(&self.rest)
+        let entries = self.first_key_value().into_iter().chain(&self.rest);
+        entries.inspect(|_| steps::count(1))
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &K> {
         self.iter().map(|(key, _)| key)
     }
 
+    #[cfg(test)]
     pub(super) fn values(&self) -> impl Iterator<Item = &V> + Clone {
         self.iter().map(|(_, value)| value)
     }

@@ -6,13 +6,17 @@ mod changes;
 mod deadlock;
 mod founding;
 mod jobs;
+mod log;
 mod metadata;
 mod modes;
 mod others;
 mod owners;
+mod released;
 mod requests;
+mod scaling;
 mod sessions;
 mod several;
+mod shapes;
 
 use super::listing::Unobserved;
 use super::*;
@@ -143,7 +147,7 @@ pub(super) fn check(state: &State) {
     for (name, lock) in &state.locks {
         assert!(!lock.is_empty(), "{name} is held and waited for by nobody");
         check_holds(state, name, lock);
-        for hold in &lock.holds {
+        for hold in lock.holds.iter() {
             for acquire in hold.acquisitions() {
                 let acquisition = &state.sessions[&hold.session].acquisitions()[&acquire];
                 assert!(acquisition.held().any(|held| held == (name, hold.token)));
@@ -154,10 +158,10 @@ pub(super) fn check(state: &State) {
             }
         }
         let mut others = false;
-        for (place, mode) in lock.queue() {
-            assert_eq!(lock.ahead_of(*place).blocks_all(), others);
+        for (place, mode) in lock.queue().iter() {
+            assert_eq!(lock.ahead_of(Mode::Shared, place).next().is_some(), others);
             others |= *mode != Mode::Shared;
-            let wants = state.waiters[place].acquire.wants.each();
+            let wants = state.waiters[&place].acquire.wants.each();
             assert!(
                 wants
                     .iter()
@@ -169,7 +173,10 @@ pub(super) fn check(state: &State) {
         let acquisition = &state.sessions[&waiter.session].acquisitions()[&waiter.sequence];
         assert_eq!(acquisition, &Acquisition::Queued(*place));
         for want in waiter.acquire.wants.each() {
-            assert_eq!(state.locks[&want.lock].queue()[place], want.mode);
+            assert_eq!(
+                state.locks[&want.lock].queue().get(*place),
+                Some(&want.mode)
+            );
         }
         let free = state.choose(&waiter.acquire.wants, *place, false);
         assert!(free.is_err(), "somebody waits for what is free: {waiter:?}");
@@ -204,7 +211,7 @@ pub(super) fn check(state: &State) {
     bytes::check_totals(state);
 }
 
-/// Asserts that the full deadlock search finds no cycle where the cheap check rules one out.
+/// Asserts that the full deadlock search finds no cycle where a shortcut rules one out.
 fn check_cycles(state: &State) {
     let mut several: BTreeMap<LockName, BTreeSet<u64>> = BTreeMap::new();
     for (place, waiter) in &state.waiters {
@@ -214,11 +221,18 @@ fn check_cycles(state: &State) {
             places.insert(*place);
         }
         // Skip the full deadlock search for long queues, whose tests have another purpose.
-        if state.waiters.len() < 100 && !state.may_be_stuck(waiter) {
-            assert_eq!(state.search_cycle(*place), None, "{waiter:?}");
+        if state.waiters.len() < 100 && !suspects::Walks::new(state).needs_search(*place, waiter) {
+            assert_eq!(state.search_cycle(*place, &mut 0), None, "{waiter:?}");
         }
     }
     assert_eq!(state.several, several);
+    assert!(
+        state
+            .suspects
+            .0
+            .iter()
+            .all(|it| state.waiters.contains_key(it))
+    );
 }
 
 /// Asserts that no two holds of a lock conflict.
@@ -230,7 +244,11 @@ fn check_holds(state: &State, name: &LockName, lock: &Lock) {
         lock.holds.iter().all(|hold| hold.mode == first.mode),
         "{name}"
     );
-    assert!(lock.holds.is_sorted_by(|one, next| one.token < next.token));
+    assert!(
+        lock.holds
+            .iter()
+            .is_sorted_by(|one, next| one.token < next.token)
+    );
     assert!(lock.holds.iter().all(|hold| hold.token <= state.last_token));
     match first.mode {
         Mode::Exclusive => assert_eq!(lock.holds.len(), 1, "{name}"),

@@ -3,8 +3,8 @@
 use lockd_protocol::client::runs::Job;
 use lockd_protocol::client::{About, Outcome};
 use lockd_protocol::limits::{
-    ACQUISITIONS_PER_SESSION_MAX, JOBS_MAX, LOCK_DELAY_MAX_MS, REENTRIES_MAX, RUNS_KEPT,
-    SESSION_WINDOW, TTL_MAX_MS, TTL_MIN_MS,
+    ACQUISITIONS_PER_SESSION_MAX, JOBS_MAX, LOCK_DELAY_MAX_MS, PERMITS_MAX, REENTRIES_MAX,
+    RUNS_KEPT, SESSION_WINDOW, TTL_MAX_MS, TTL_MIN_MS,
 };
 use lockd_protocol::{LockName, Millis, Mode, Nonce, Sequence, SessionId};
 use thiserror::Error;
@@ -218,6 +218,7 @@ impl Decoder {
                 if self.state.waiters.iter().any(free) {
                     return Err("a stored waiter is queued for a lock that is free");
                 }
+                self.state.suspects.0 = self.state.find_suspects();
                 for session in self.state.sessions.values_mut() {
                     self.state.accounts.update(session);
                 }
@@ -326,7 +327,7 @@ impl Decoder {
         {
             return Err("the stored holders of a lock are not in order of their tokens");
         }
-        if !lock.has_room(hold.mode) || lock.holds.iter().any(|other| same_permit(other, &hold)) {
+        if !lock.has_room(hold.mode) || lock.holds.is_slot_taken(hold.slot) {
             return Err("a stored lock has holders that exclude each other");
         }
         for (n, acquire) in hold.acquisitions().enumerate() {
@@ -352,13 +353,13 @@ impl Decoder {
                     owned.held.insert(acquire);
                 });
         }
-        let breaking = u32::from(hold.breaking().is_some());
-        self.session_of(hold.session)?.breaking += breaking;
-        self.session_of(hold.session)?
-            .bytes
-            .add(footprint::hold(&hold));
+        let session = self.session_of(hold.session)?;
+        if hold.breaking().is_some() {
+            session.breaking.extend(hold.acquisitions());
+        }
+        session.bytes.add(footprint::hold(&hold));
         if let Some(lock) = self.state.locks.get_mut(&name) {
-            lock.add(hold);
+            lock.holds.push(hold);
             self.state.hold_count += 1;
         }
         Ok(())
@@ -478,7 +479,7 @@ impl Decoder {
 }
 
 fn check_hold(hold: &Hold) -> Checked {
-    if matches!(hold.mode, Mode::Permit { of } if hold.slot >= of) {
+    if matches!(hold.mode, Mode::Permit { of } if hold.slot >= of.min(PERMITS_MAX)) {
         return Err("a stored holder has a semaphore permit that does not exist");
     }
     let Some(more) = &hold.more else {
@@ -499,11 +500,6 @@ fn check_hold(hold: &Hold) -> Checked {
         return Err("a stored holder without owner name has re-entries, which need one");
     }
     Ok(())
-}
-
-/// Whether two holds of one lock have the same permit.
-fn same_permit(one: &Hold, other: &Hold) -> bool {
-    matches!(other.mode, Mode::Permit { .. }) && one.slot == other.slot
 }
 
 /// Returns the header's version and the bytes after it, or `None` if the header is incomplete.

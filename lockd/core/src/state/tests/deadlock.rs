@@ -180,7 +180,7 @@ fn queue_is_searched_only_if_a_holder_may_deadlock() {
     bench.wait_as(5, mine(exclusive("a", Wait::Forever)));
     let last = |bench: &Bench| {
         let (_, waiter) = bench.state.waiters.last_key_value().expect("a waiter");
-        bench.state.may_be_stuck(waiter)
+        suspects::Walks::new(&bench.state).may_be_stuck(&waiter.acquire, 1000)
     };
     assert!(!last(&bench));
     // Session 2 names no owner, so it may release lock b while it waits, and there is no deadlock.

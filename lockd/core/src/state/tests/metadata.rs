@@ -168,5 +168,6 @@ fn plain_hold_allocates_no_extras() {
     );
     let mut bench = Bench::new(1);
     bench.hold(1, "a");
-    assert!(bench.state.locks[&name("a")].holds[0].more.is_none());
+    let hold = bench.state.locks[&name("a")].holds.first();
+    assert!(hold.expect("held").more.is_none());
 }

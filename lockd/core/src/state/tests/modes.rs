@@ -55,7 +55,7 @@ fn a_semaphore_has_numbered_permits_and_reuses_the_lowest() {
     let mut bench = Bench::new(4);
     let slot = |bench: &Bench, held: Held| {
         let lock = &bench.state.locks[&name("s")];
-        lock.holds[lock.find(held.token).expect("held")].slot
+        lock.holds.get(held.token).expect("held").slot
     };
     let held: Vec<Held> = (1..=3)
         .map(|session| bench.hold_as(session, permit("s", 3, Wait::Try)))
