@@ -5,7 +5,7 @@
 //! After a change to the logs or to the debug format of an effect, record them there again.
 
 use super::log::{Log, SESSIONS};
-use super::shapes::{self, PHASES, Phase, SHAPES, Shape, by, each, read, write};
+use super::shapes::{self, PHASES, Phase, SHAPES, Shape, by, each, read, together, write};
 use super::*;
 
 #[test]
@@ -74,6 +74,21 @@ fn logs_around_the_search_limits_behave_as_released() {
         all.record(&random.finish());
     }
     assert_eq!(all.digest(), 792_326_530_578_981_318);
+}
+
+#[test]
+fn parked_waiter_is_granted_by_the_first_queue_that_reaches_it() {
+    let mut bench = Bench::new(5);
+    bench.hold_as(1, together([read("c"), write("d")]));
+    let set = bench.hold_as(1, together([write("a"), read("b")]));
+    let reader = bench.hold_as(1, read("b"));
+    bench.wait_as(2, together([read("b"), read("d")]));
+    bench.wait_as(3, any_of(&["a", "c"], Wait::Forever));
+    bench.wait_as(4, read("c"));
+    bench.wait_as(5, together([read("b"), read("c")]));
+    // The first release parks session 5 at lock c, which the grant to session 3 then opens.
+    bench.release(1, reader);
+    assert_eq!(granted_to(&bench.release(1, set).1), [3, 5, 4]);
 }
 
 /// A seeded log in which few owners compete for few locks, often with several waits at once.

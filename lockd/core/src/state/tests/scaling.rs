@@ -22,18 +22,21 @@ fn micros_of(work: &mut dyn FnMut()) -> usize {
     start.elapsed().as_micros() as usize
 }
 
-/// Returns the cost of building each shape, and of each phase on a copy of it.
-fn costs(size: u64, measure: fn(&mut dyn FnMut()) -> usize) -> Vec<(String, usize)> {
+/// Returns the cost of building each shape, and of each phase on a copy of it, at `size` and at ten
+/// times that. The sizes alternate, because a machine's speed drifts.
+fn costs(size: u64, measure: fn(&mut dyn FnMut()) -> usize) -> Vec<(String, [usize; 2])> {
     let mut costs = Vec::new();
     for Shape(shape, build) in SHAPES {
-        let mut log = Log::new();
-        costs.push((
-            format!("{shape}: build"),
-            measure(&mut || build(&mut log, size)),
-        ));
+        let mut logs = [size, 10 * size].map(|size| (Log::new(), size));
+        let pair = logs
+            .each_mut()
+            .map(|(log, size)| measure(&mut || build(log, *size)));
+        costs.push((format!("{shape}: build"), pair));
         for Phase(phase, run) in PHASES {
-            let mut log = log.clone();
-            costs.push((format!("{shape}: {phase}"), measure(&mut || run(&mut log))));
+            let pair = logs
+                .clone()
+                .map(|(mut log, _)| measure(&mut || run(&mut log)));
+            costs.push((format!("{shape}: {phase}"), pair));
         }
     }
     costs
@@ -61,10 +64,10 @@ fn waiting_costs(measure: fn(&mut dyn FnMut()) -> usize) -> [usize; 2] {
 
 #[test]
 fn work_is_proportional_to_size_in_every_shape() {
-    let pairs = costs(100, steps_of).into_iter().zip(costs(1000, steps_of));
-    let excessive: Vec<_> = pairs
-        .filter(|((_, small), (_, large))| *large > RATIO_MAX * small)
-        .map(|((case, small), (_, large))| format!("{case}: {small} steps, then {large}"))
+    let excessive: Vec<_> = costs(100, steps_of)
+        .into_iter()
+        .filter(|(_, [small, large])| *large > RATIO_MAX * small)
+        .map(|(case, [small, large])| format!("{case}: {small} steps, then {large}"))
         .collect();
     assert!(excessive.is_empty(), "{excessive:#?}");
 }
@@ -106,14 +109,11 @@ fn full_search_is_proportional_to_the_waits_that_it_visits() {
 #[test]
 #[ignore = "a benchmark: run it with --release and --nocapture"]
 fn benchmark() {
-    let pairs = costs(1000, micros_of)
-        .into_iter()
-        .zip(costs(10_000, micros_of));
     println!(
         "{:42} {:>9} {:>9} ratio",
         "microseconds for", "1,000", "10,000"
     );
-    for ((case, small), (_, large)) in pairs {
+    for (case, [small, large]) in costs(1000, micros_of) {
         println!("{case:42} {small:9} {large:9} {:5}", large / small.max(1));
     }
     let [one, different] = expiry_costs(100_000, micros_of);

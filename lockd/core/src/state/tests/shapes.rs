@@ -332,7 +332,7 @@ pub(super) fn pair(n: u64) -> Acquire {
     all_of(&["hot", &own(n)], WAIT)
 }
 
-fn together(parts: [Acquire; 2]) -> Acquire {
+pub(super) fn together(parts: [Acquire; 2]) -> Acquire {
     let wants = parts.map(|part| part.wants.each()[0].clone());
     Acquire {
         wants: Wants::All(wants.into()),
