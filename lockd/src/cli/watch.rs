@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use lockd_client::protocol::client::{Holder, Metadata};
 use lockd_client::{Client, Snapshot, Update, Watch};
@@ -61,7 +61,7 @@ async fn print_updates(args: &Args, mut watch: Watch) -> Result<ExitCode, Failur
     loop {
         let update = watch.next().await?;
         output::print(&match args.json {
-            true => format!("{}\n", to_json(&update)),
+            true => format!("{}\n", to_json(&update, SystemTime::now())),
             false => to_text(&update),
         })?;
         left -= u64::from(matches!(update, Update::Event(_)));
@@ -128,13 +128,16 @@ fn holder_to_text(holder: &Holder) -> String {
     text
 }
 
-fn to_json(update: &Update) -> Value {
+/// Converts an update to JSON. The cell dates no events, so `seen` is the time of its arrival here.
+fn to_json(update: &Update, seen: SystemTime) -> Value {
+    let time = humantime::format_rfc3339_millis(seen).to_string();
     match update {
         Update::Event(event) => {
             let mut value = holder_to_json(&event.holder);
             if let Value::Object(object) = &mut value {
                 object.insert("event".into(), json!(event.number.to_string()));
                 object.insert("change".into(), json!(event.change.word()));
+                object.insert("time".into(), json!(time));
             }
             value
         }
@@ -146,6 +149,7 @@ fn to_json(update: &Update) -> Value {
                 "change": "state",
                 "missed": missed,
                 "holders": holders,
+                "time": time,
             })
         }
         _ => Value::Null,

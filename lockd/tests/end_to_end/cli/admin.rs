@@ -264,6 +264,7 @@ fn a_watch_prints_the_state_and_each_change_with_metadata() {
         (&state["change"], &state["missed"]),
         (&"state".into(), &false.into())
     );
+    let time_of = |line: &Value| humantime::parse_rfc3339(line["time"].as_str().unwrap()).unwrap();
     let who = "lockd who job/1 --config $CLIENT".to_owned();
     let program = env!("CARGO_BIN_EXE_lockd");
     let who = who
@@ -291,6 +292,7 @@ fn a_watch_prints_the_state_and_each_change_with_metadata() {
             (&event["change"], &event["lock"]),
             (&change.into(), &"job/1".into())
         );
+        assert!(time_of(&state) < time_of(&event) && time_of(&event).elapsed().is_ok());
         assert_eq!(event["metadata"]["text"], "10.0.0.1\\");
     }
     assert_eq!(Said::of(watch.wait()).code, 0);
