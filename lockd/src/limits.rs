@@ -117,7 +117,7 @@ pub const CONSOLE_RECORD_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of prefixes whose jobs the console reads at a time.
 pub const CONSOLE_LISTINGS_MAX: usize = 4;
 
-/// How long the console keeps a list of jobs that was complete only after its request timed out.
+/// How long the console keeps a listing that was complete only after its request timed out.
 pub const CONSOLE_LISTING_KEPT: Duration = Duration::from_secs(15);
 
 /// The age from which the console highlights a grant whose token no database has admitted.

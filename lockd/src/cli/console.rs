@@ -7,7 +7,9 @@
 mod fencing;
 mod gateways;
 mod jobs;
+mod listings;
 mod locks;
+mod sessions;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,7 +22,6 @@ use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use hyper::{Method, Request, Response, StatusCode};
 use lockd_client::Client;
-use lockd_client::protocol::client::Labels;
 use lockd_protocol::Token;
 use lockd_runtime::files;
 use lockd_runtime::listen::{Address, Listener};
@@ -39,10 +40,9 @@ use super::agent::local;
 use super::break_lock::Break;
 use super::config::ConfigArgs;
 use super::exit::{self, Failure};
-use super::reading::Reader;
-use super::{output, run_async, sessions, status};
+use super::{output, run_async, status};
 use crate::limits::{
-    CONSOLE_ANSWER_TIME_MAX, CONSOLE_ITEMS_MAX, CONSOLE_KEY_CHARS_MIN, CONSOLE_QUESTIONS_MAX,
+    CONSOLE_ANSWER_TIME_MAX, CONSOLE_KEY_CHARS_MIN, CONSOLE_QUESTIONS_MAX,
     CONSOLE_REQUEST_BYTES_MAX,
 };
 
@@ -139,7 +139,8 @@ struct Console {
     /// timing from leaking the console's key.
     authorization: Digest,
     questions: Semaphore,
-    jobs: jobs::Listings,
+    jobs: listings::Listings,
+    sessions: listings::Listings,
 }
 
 /// A request from the console's web page.
@@ -193,7 +194,8 @@ impl Console {
             gateways: gateways.to_vec(),
             authorization: digest(&SHA256, format!("Bearer {key}").as_bytes()),
             questions: Semaphore::new(CONSOLE_QUESTIONS_MAX),
-            jobs: jobs::Listings::default(),
+            jobs: listings::Listings::default(),
+            sessions: listings::Listings::default(),
         })
     }
 
@@ -236,10 +238,12 @@ impl Console {
     }
 
     async fn find_out(&self, question: Question) -> Result<Value, Failure> {
-        let most = Some(CONSOLE_ITEMS_MAX);
         match question {
             Question::Nodes => Ok(Value::Array(status::all(&self.config.load()?).await)),
-            Question::Jobs { prefix } => self.jobs.get(&self.config, &prefix).await,
+            Question::Jobs { prefix } => {
+                let read = jobs::list(self.config.clone(), prefix.clone());
+                self.jobs.get(&prefix, Box::pin(read)).await
+            }
             Question::Locks { prefix } => {
                 locks::list(self.observer().await?, &self.gateways, &prefix).await
             }
@@ -247,11 +251,8 @@ impl Console {
                 locks::describe(self.observer().await?, &self.gateways, &name).await
             }
             Question::Sessions => {
-                let page = Reader::Cell(self.observer().await?)
-                    .sessions(&Labels::new(), None, most)
-                    .await?;
-                let sessions: Vec<Value> = page.items.iter().map(sessions::to_json).collect();
-                Ok(json!({ "sessions": sessions, "more": page.more }))
+                let read = sessions::largest(self.config.clone());
+                self.sessions.get("", Box::pin(read)).await
             }
             Question::Gateways => Ok(Value::Array(gateways::records(&self.gateways).await?)),
             Question::Break {

@@ -8,12 +8,18 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
 
+use lockd_client::ClientConfig;
 use lockd_protocol::client::runs::{LoginUse, RunResult};
+use lockd_protocol::client::{About, ClientFrame, NodeFrame};
+use lockd_protocol::limits::{CLIENT_ALPN, PAGE_ITEMS_MAX};
+use lockd_protocol::{Millis, Nonce};
 use serde_json::{Value, json};
 
 use crate::cli_support::{Cell, Process, with_config};
 use crate::jobs::runs::{Recorder, hours_ago};
 use crate::nodes::Nodes;
+use crate::nodes::ledger::Holdings;
+use crate::support::{Raw, dial};
 
 /// A running `lockd console` that uses an operator's identity.
 pub(crate) struct Console {
@@ -100,6 +106,37 @@ fn the_console_shows_a_cell_and_breaks_a_lock() {
     );
     assert_eq!(console.told(&name), Value::Null);
     drop(holder);
+}
+
+#[test]
+fn largest_session_comes_first_even_from_a_later_page() {
+    let nodes = Nodes::started_with(1);
+    let config = ClientConfig::load(&nodes.layout.clients[0]).unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let (home, address) = (
+            nodes.root().join("client"),
+            config.nodes[0].parse().unwrap(),
+        );
+        let mut raw = Raw::open(dial(&home, CLIENT_ALPN, address).await.unwrap()).await;
+        raw.hello(config.cell).await;
+        for nonce in 1..=PAGE_ITEMS_MAX {
+            let (nonce, ttl, about) = (
+                Nonce(nonce.into()),
+                Millis(300_000),
+                About::described("idle"),
+            );
+            raw.say(&ClientFrame::Open { nonce, ttl, about }).await;
+        }
+        for _ in 0..PAGE_ITEMS_MAX {
+            while !matches!(raw.hear().await.unwrap(), NodeFrame::Opened { .. }) {}
+        }
+    });
+    let _holdings = Holdings::take(&nodes.layout.clients[0], 3);
+    let console = Console::start_with(&nodes.layout.operator, &[]);
+    let listed = console.told(&json!({ "ask": "sessions" }));
+    assert_eq!(listed["sessions"][0]["holds"], 3);
+    assert_eq!(listed["sessions"].as_array().unwrap().len(), 200);
+    assert_eq!(listed["more"], true);
 }
 
 #[test]
