@@ -38,6 +38,8 @@ pub(crate) enum DialError {
     Version(String),
     /// The node rejected the client with this reason.
     Rejected(String),
+    /// The node, or this client's identity, has reached its limit on connections.
+    TooMany(String),
 }
 
 impl DialError {
@@ -60,7 +62,7 @@ impl DialError {
             DialError::NodeNotTrusted(_) => "is not trusted".to_owned(),
             DialError::OtherCell(_) => "belongs to another cell".to_owned(),
             DialError::Version(_) => "speaks another version of the protocol".to_owned(),
-            DialError::Rejected(reason) => reason.clone(),
+            DialError::Rejected(reason) | DialError::TooMany(reason) => reason.clone(),
         }
     }
 
@@ -79,7 +81,9 @@ impl DialError {
                 theirs,
             },
             DialError::Version(detail) => ConnectError::Version { address, detail },
-            DialError::Rejected(reason) => ConnectError::Rejected { address, reason },
+            DialError::Rejected(reason) | DialError::TooMany(reason) => {
+                ConnectError::Rejected { address, reason }
+            }
             DialError::Unreachable(_) | DialError::Busy | DialError::Closed => {
                 ConnectError::Unreachable {
                     within,
@@ -126,11 +130,16 @@ impl DialErrors {
     /// Removes and returns the first error that a retry cannot fix.
     pub(crate) fn lasting(&mut self, ours: CellId) -> Option<ConnectError> {
         let lasting = |(_, error): &(String, DialError)| {
-            use DialError::{Busy, Closed, Rejected, Unreachable};
-            !matches!(error, Unreachable(_) | Busy | Closed | Rejected(_))
+            use DialError::{Busy, Closed, Rejected, TooMany, Unreachable};
+            !matches!(
+                error,
+                Unreachable(_) | Busy | Closed | Rejected(_) | TooMany(_)
+            )
         };
         let first = self.0.iter().position(lasting);
-        let rejected = |(_, error): &(String, DialError)| matches!(error, DialError::Rejected(_));
+        let rejected = |(_, error): &(String, DialError)| {
+            matches!(error, DialError::Rejected(_) | DialError::TooMany(_))
+        };
         let at = first.or_else(|| self.0.iter().position(rejected))?;
         let (address, error) = self.0.swap_remove(at);
         Some(error.at(&address, ours, Duration::ZERO))
@@ -173,6 +182,7 @@ pub(crate) fn classify(error: ConnectionError) -> DialError {
             match u32::try_from(u64::from(theirs.error_code)) {
                 Ok(roles::CLOSE_WRONG_ROLE) => DialError::CertificateRefused(detail),
                 Ok(roles::CLOSE_EXPIRED) => DialError::Expired(detail),
+                Ok(roles::CLOSE_TOO_MANY) => DialError::TooMany(detail),
                 _ => DialError::Rejected(detail),
             }
         }
@@ -229,6 +239,7 @@ pub(crate) fn classify_dismissal(kind: Dismissal, reason: String) -> DialError {
         Dismissal::CERTIFICATE => DialError::CertificateRefused(reason),
         Dismissal::EXPIRED => DialError::Expired(reason),
         Dismissal::VERSION => DialError::Version(reason),
+        Dismissal::TOO_MANY => DialError::TooMany(reason),
         _ => DialError::Rejected(reason),
     }
 }

@@ -36,13 +36,15 @@ enum Attempt {
     /// No attempt has ended yet. Contains the text for a node that does not answer.
     Pending(String),
     Failed(String),
+    /// The node refused the connection at a limit, which the text names.
+    TooMany(String),
 }
 
 impl Attempt {
     fn reason(&self, address: &str) -> String {
         match self {
             Attempt::Pending(no_answer) => Resolver::system().explain_silence(address, no_answer),
-            Attempt::Failed(reason) => reason.clone(),
+            Attempt::Failed(reason) | Attempt::TooMany(reason) => reason.clone(),
         }
     }
 }
@@ -90,17 +92,15 @@ impl DialHistory {
         }
     }
 
-    /// Records why the node at an address could not be used.
-    pub(crate) fn failed(&self, address: &str, reason: String) {
-        if let Some(known) = self.seen().failed.get_mut(address) {
-            *known = Attempt::Failed(reason);
-        }
-    }
-
     /// Records why a node could not be dialled.
     pub(crate) fn dial_failed(&self, address: &str, error: &DialError) {
-        self.failed(address, error.describe());
         let mut seen = self.seen();
+        if let Some(known) = seen.failed.get_mut(address) {
+            *known = match error {
+                DialError::TooMany(reason) => Attempt::TooMany(reason.clone()),
+                error => Attempt::Failed(error.describe()),
+            };
+        }
         let (kind, detail) = match error {
             DialError::CertificateRefused(detail) => (RefusalKind::Refused, detail),
             DialError::Expired(detail) => (RefusalKind::Expired, detail),
@@ -198,6 +198,12 @@ impl DialHistory {
         if let Some(refusal) = seen.refusal.clone() {
             return refusal.into();
         }
+        // Any address can have the leader's refusal, because followers relay connections.
+        let mut failed = seen.failed.iter().filter(|_| !seen.is_leaderless);
+        if let Some((address, attempt)) = failed.find(|(_, it)| matches!(it, Attempt::TooMany(_))) {
+            let (address, reason) = (address.clone(), attempt.reason(address));
+            return ConnectError::TooManyConnections { address, reason };
+        }
         let leader = seen.leader.as_ref();
         match leader.and_then(|leader| Some((leader, seen.failed.get(leader)?))) {
             Some((leader, attempt)) => ConnectError::LeaderUnreachable {
@@ -231,7 +237,7 @@ mod tests {
         for address in ["a:1", "b:1", "c:1", "d:1"] {
             seen.trying(address, NO_ANSWER);
         }
-        seen.failed("b:1", "refused".to_owned());
+        seen.dial_failed("b:1", &DialError::Unreachable("refused".to_owned()));
         seen.welcomed("d:1");
         let text = format!("a:1, c:1: {NO_ANSWER}; b:1: refused");
         assert_eq!(seen.describe(), Some(text));

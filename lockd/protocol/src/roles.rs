@@ -15,6 +15,9 @@ pub const NODE_SERVER_NAME: &str = "node.lockd.internal";
 /// has the wrong role for it.
 pub const CLOSE_WRONG_ROLE: u32 = 1;
 
+/// The QUIC error code with which a node closes a connection beyond a limit on connections.
+pub const CLOSE_TOO_MANY: u32 = 4;
+
 /// Application error code with which a node closes the connection of a node of another cell.
 pub const CLOSE_OTHER_CELL: u32 = 6;
 

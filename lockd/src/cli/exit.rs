@@ -137,6 +137,7 @@ impl From<ConnectError> for Failure {
             ConnectError::Invalid { .. } | ConnectError::Config(_) => USAGE,
             ConnectError::Unreachable { .. }
             | ConnectError::Unanswered { .. }
+            | ConnectError::TooManyConnections { .. }
             | ConnectError::NoLeader { .. }
             | ConnectError::LeaderUnreachable { .. } => UNREACHABLE,
             ConnectError::Socket(_) | ConnectError::Thread(_) => OTHER,

@@ -178,6 +178,14 @@ pub enum ConnectError {
     /// A method of the blocking client was called where it cannot block.
     #[error(transparent)]
     CannotBlock(#[from] CannotBlock),
+    /// The leader was at a limit on connections until the client's time for connecting ran out.
+    #[error("{address} refused this client: {reason}")]
+    TooManyConnections {
+        /// Address of the node that refused this client.
+        address: String,
+        /// The node's explanation, which names the limit.
+        reason: String,
+    },
 }
 
 impl ConnectError {
@@ -189,6 +197,7 @@ impl ConnectError {
             | ConnectError::Unanswered { .. }
             | ConnectError::NoLeader { .. }
             | ConnectError::LeaderUnreachable { .. }
+            | ConnectError::TooManyConnections { .. }
             | ConnectError::Socket(_)
             | ConnectError::Thread(_) => ErrorKind::Retry,
             ConnectError::Refused(refusal) if refusal.is_momentary() => ErrorKind::Retry,

@@ -34,7 +34,7 @@ pub(super) const CLOSE_BAD_BYTES: VarInt = VarInt::from_u32(2);
 /// QUIC close code: the node is stopping.
 pub(super) const CLOSE_STOPPING: VarInt = VarInt::from_u32(3);
 /// QUIC close code: the node has too many connections.
-pub(super) const CLOSE_TOO_MANY: VarInt = VarInt::from_u32(4);
+pub(super) const CLOSE_TOO_MANY: VarInt = VarInt::from_u32(roles::CLOSE_TOO_MANY);
 /// QUIC close code: the node has ended a client's connection, after writing its last frame.
 pub(super) const CLOSE_DISMISSED: VarInt = VarInt::from_u32(5);
 
