@@ -95,6 +95,19 @@ groups:
           runbook_url: docs/operate/cell.md#the-disk-is-full-or-slow
           summary: Cell {{ $labels.cell }} keeps changing its leader
           description: Look for slow disks, overloaded machines, and a network that loses packets.
+      - alert: LockdQuotaNearlyReached
+        expr: max by (cell, quota, identity) (lockd_node_quota_usage_ratio) > 0.8
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: docs/operate/monitoring.md#a-quota-is-nearly-reached
+          summary: >-
+            {{ $value | humanizePercentage }} of {{ $labels.quota }} is used, above all by identity
+            {{ $labels.identity }}
+          description: >-
+            A program may be leaking locks or clients. `lockd sessions` shows its host. At the
+            quota, its further requests or connections are refused.
       # The second part serves nodes up to 0.5.0, which name no lock.
       - alert: LockdLockExpired
         expr: >-

@@ -161,6 +161,27 @@ pub const LISTED_LOCKS_PER_PAGE_MAX: usize = 1024;
 /// The maximum number of client connections to a node.
 pub const CLIENT_CONNECTIONS_MAX: usize = 16 * 1024;
 
+/// The number of operators' connections that a node accepts even if clients have filled it.
+pub const OPERATOR_CONNECTIONS_MIN: usize = 64;
+
+/// The default quota of a cell's state, in estimated bytes. One identity's half of it has room for
+/// a million locks in 100,000 sessions.
+pub const CELL_BYTES_DEFAULT: u64 = 1 << 30;
+
+/// The bytes of state that an identity may have even in a full cell. A gateway needs a session and
+/// a lock to draw a token, and refusing those would stop fenced writes.
+pub const IDENTITY_ALLOWANCE_BYTES: u64 = 256 << 10;
+
+/// The window over which identities are ranked by activity. A node logs one refusal for each
+/// identity and quota in a window.
+pub const ACTIVITY_WINDOW: Duration = Duration::from_secs(60);
+
+/// With more identities than this, a node forgets the counters of the disconnected ones.
+pub const IDENTITIES_KEPT_MAX: usize = 1024;
+
+/// The number of identities that a node's metrics name for each measure of size or activity.
+pub const IDENTITIES_EXPORTED_MAX: usize = 10;
+
 /// Grace period after a session's deadline, so that a renewal which arrived in time is certain to
 /// have been read before the expiry.
 pub const EXPIRY_GRACE: Duration = Duration::from_millis(50);
@@ -173,12 +194,12 @@ pub const STALL: Duration = Duration::from_millis(250);
 /// mass expiry does not starve renewals.
 pub const EXPIRIES_PER_TURN_MAX: usize = 1024;
 
-/// The maximum number of expired holders that a node logs in one [`EXPIRIES_LOG_WINDOW`]. Further
-/// ones are only counted.
+/// The maximum number of one identity's expired holders that a node logs in one
+/// [`EXPIRIES_LOG_WINDOW`]. Further ones are only counted.
 pub const EXPIRIES_LOGGED_MAX: u32 = 20;
 
-/// The maximum number of bad runs that a node logs in one [`EXPIRIES_LOG_WINDOW`]. A database's
-/// outage fails all jobs of a tick at once.
+/// The maximum number of one identity's bad runs that a node logs in one [`EXPIRIES_LOG_WINDOW`]. A
+/// database's outage fails all jobs of a tick at once.
 pub const BAD_RUNS_LOGGED_MAX: u32 = 1000;
 
 /// The window of the rate limit on log lines about expired holders and bad runs.

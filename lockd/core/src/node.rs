@@ -8,7 +8,8 @@
 //! * [`clients`]: connections, routes and outboxes.
 //! * `frames`: handles client frames.
 //! * `leading`: the leader's duties.
-//! * [`quota`]: per-client quotas.
+//! * [`quota`]: per-client quotas. `admission`: enforces them. `reservations`: bytes in flight.
+//! * `identities`: each identity's connections, requests and refusals.
 //! * `ages`: for how long locks have been held and waited for.
 //! * `answers`: renewals and queries that wait for a confirmation.
 //! * `pause`: the pause of a restored cell. `audit`: the log of operators' requests.
@@ -27,6 +28,7 @@
 
 mod abandoned;
 pub mod address_book;
+mod admission;
 mod ages;
 mod answers;
 mod audit;
@@ -37,6 +39,7 @@ mod expiries;
 mod frames;
 mod gathering;
 pub mod history;
+mod identities;
 mod leaderless;
 mod leading;
 mod leases;
@@ -50,6 +53,7 @@ mod proposals;
 pub mod quota;
 mod receipts;
 pub mod replay;
+mod reservations;
 pub mod scrubbing;
 mod searches;
 mod spans;
@@ -307,6 +311,7 @@ impl Core {
         }
         self.judge_by_the_clock(now);
         self.log_rate.tick(now);
+        self.clients.identities.tick(now);
         let mut work = Work {
             peers_changed: self.expects_another(),
             ..Work::default()
@@ -472,6 +477,7 @@ impl Core {
         }
         if let Some(leading) = &mut self.leading {
             leading.receipts.drop_ended(&effects);
+            leading.reservations.applied(&effects);
             let waits = self.state.last_place() - place;
             self.counts.applied(waits, &effects);
             self.tell_spans(now, entry.slot, &effects);

@@ -3,6 +3,7 @@
 mod cron;
 mod files;
 mod jobs;
+pub(crate) mod quotas;
 mod traces;
 
 use std::collections::BTreeSet;

@@ -252,6 +252,8 @@ impl Site {
     }
 
     fn cron(&self) -> String {
+        let script = manual::blocks(PAGE, "## Certificates", "sh")[0].replace("/etc/", "etc/");
+        fs::write(self.home.path().join("etc/lockd-check.sh"), script).unwrap();
         let crontab = manual::blocks(PAGE, "## Certificates", "crontab")[0];
         let (_, command) = crontab.split_once("* * * ").unwrap();
         self.run(&command.replace("/etc/", "etc/"))

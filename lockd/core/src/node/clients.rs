@@ -6,6 +6,7 @@
 )]
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use lockd_protocol::client::{ClientFrame, Dismissal, NodeFrame, Operation, Query, Scope};
 use lockd_protocol::limits::CLIENT_PROTOCOL_VERSION;
@@ -14,8 +15,8 @@ use lockd_protocol::roles::Role;
 use lockd_protocol::{LockName, Nonce, SessionId, frame};
 use paxos::Time;
 
-use super::metrics::Refusals;
-use super::quota::Rate;
+use super::identities::Identities;
+use super::metrics::{RefusalKind, Refusals};
 use super::wave::Pace;
 use crate::limits::{
     CLIENT_OUTBOX_BYTES_MAX, PENDING_QUERIES_PER_CONNECTION_MAX, RENEWALS_PER_CONNECTION_MAX,
@@ -32,27 +33,20 @@ pub(super) struct Clients {
     connections: HashMap<ConnectionId, Connection>,
     routes: HashMap<SessionId, ConnectionId>,
     opening: HashMap<Nonce, ConnectionId>,
-    /// Connection count and request rate of each connected identity.
-    identities: HashMap<String, Present>,
+    pub(super) identities: Identities,
+    /// The number of connections with an operator's certificate.
+    operators: usize,
     /// The connections that have output to write, each listed once.
     dirty: Vec<ConnectionId>,
     last: u64,
     refusals: Refusals,
 }
 
-/// The connection count and request rate of one connected client identity.
-#[derive(Debug, Default)]
-#[cfg_attr(feature = "model", derive(Clone))]
-struct Present {
-    connections: u64,
-    rate: Rate,
-}
-
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "model", derive(Clone))]
 struct Connection {
     /// The identity in the client's certificate.
-    identity: String,
+    identity: Arc<str>,
     address: String,
     /// Whether the client has an operator's certificate.
     operator: bool,
@@ -93,15 +87,16 @@ impl Clients {
     pub(super) fn join(&mut self, role: &Role, address: String) -> ConnectionId {
         self.last += 1;
         let id = ConnectionId(self.last);
-        let identity = role.identity();
-        let present = self.identities.entry(identity.clone()).or_default();
-        present.connections += 1;
+        let identity = role.identity().into();
+        let operator = matches!(role, Role::Operator(_));
+        self.identities.entry(&identity).connections += 1;
+        self.operators += usize::from(operator);
         self.connections.insert(
             id,
             Connection {
                 identity,
                 address,
-                operator: matches!(role, Role::Operator(_)),
+                operator,
                 ..Connection::default()
             },
         );
@@ -168,12 +163,8 @@ impl Clients {
         let Some(connection) = self.connections.remove(&id) else {
             return;
         };
-        if let Some(present) = self.identities.get_mut(&connection.identity) {
-            present.connections -= 1;
-            if present.connections == 0 {
-                self.identities.remove(&connection.identity);
-            }
-        }
+        self.identities.entry(&connection.identity).connections -= 1;
+        self.operators -= usize::from(connection.operator);
         for session in connection.sessions {
             if self.routes.get(&session) == Some(&id) {
                 self.routes.remove(&session);
@@ -188,6 +179,15 @@ impl Clients {
 
     pub(super) fn len(&self) -> usize {
         self.connections.len()
+    }
+
+    pub(super) fn operators(&self) -> usize {
+        self.operators
+    }
+
+    pub(super) fn count_refused_connection(&mut self, identity: &Arc<str>) {
+        self.refusals.note(RefusalKind::Quota);
+        self.identities.entry(identity).refusals.count();
     }
 
     /// Returns the number of client connections accepted since the node started.
@@ -209,6 +209,11 @@ impl Clients {
         connection.map_or("", |connection| &connection.identity)
     }
 
+    pub(super) fn shared_identity(&self, id: ConnectionId) -> Arc<str> {
+        let connection = self.connections.get(&id);
+        connection.map_or_else(Arc::default, |connection| Arc::clone(&connection.identity))
+    }
+
     pub(super) fn address(&self, id: ConnectionId) -> Option<&str> {
         let address = self.connections.get(&id).map(|c| c.address.as_str());
         address.filter(|address| !address.is_empty())
@@ -216,8 +221,7 @@ impl Clients {
 
     /// How many connections an identity has.
     pub(super) fn connections_of(&self, identity: &str) -> u64 {
-        let present = self.identities.get(identity);
-        present.map_or(0, |present| present.connections)
+        self.identities.get(identity).map_or(0, |it| it.connections)
     }
 
     /// How many sessions are being opened over a connection.
@@ -231,8 +235,9 @@ impl Clients {
         let Some(connection) = self.connections.get_mut(&id) else {
             return false;
         };
-        let present = self.identities.entry(connection.identity.clone());
-        let within = present.or_default().rate.take(now, per_second);
+        let activity = self.identities.entry(&connection.identity);
+        activity.requests.count();
+        let within = activity.rate.take(now, per_second);
         connection.penalties += u32::from(!within);
         within
     }
@@ -402,7 +407,12 @@ impl Clients {
 
     /// Queues a frame for a connection. Disconnects a client that does not read.
     pub(super) fn send(&mut self, id: ConnectionId, message: &NodeFrame) {
-        self.refusals.note(message);
+        if let Some(kind) = RefusalKind::in_frame(message) {
+            self.refusals.note(kind);
+            if let Some(connection) = self.connections.get(&id) {
+                self.identities.entry(&connection.identity).refusals.count();
+            }
+        }
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
@@ -414,7 +424,7 @@ impl Clients {
         let message = explained.as_ref().unwrap_or(message);
         if let Err(error) = frame::encode(message, &mut connection.outbox) {
             tracing::error!(
-                client = connection.identity,
+                client = &*connection.identity,
                 %error,
                 "internal error: cannot encode an answer as a frame; closing the client's \
                  connection"
@@ -423,7 +433,7 @@ impl Clients {
         }
         if connection.outbox.len() > CLIENT_OUTBOX_BYTES_MAX {
             tracing::warn!(
-                client = connection.identity,
+                client = &*connection.identity,
                 "the client does not read its answers, and too many are queued; closing its \
                  connection. Check whether that client is paused or overloaded"
             );
@@ -539,7 +549,6 @@ mod tests {
         clients.leave(first);
         clients.leave(second);
         assert_eq!(clients.connections_of("test"), 0);
-        assert!(clients.identities.is_empty());
     }
 
     #[test]

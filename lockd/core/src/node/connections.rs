@@ -33,13 +33,6 @@ impl Core {
         self.joined(&roles::Role::Operator(name), String::new())
     }
 
-    /// Returns the connection quota if this role's identity has reached it.
-    #[must_use]
-    pub fn has_all_connections(&self, role: &roles::Role) -> Option<u64> {
-        let most = self.settings.quotas.connections_per_identity;
-        (self.clients.connections_of(&role.identity()) >= most).then_some(most)
-    }
-
     /// Returns how long to stop reading from a connection. The pause grows with the number of
     /// requests refused for overload since the last call.
     pub fn take_pause(&mut self, connection: ConnectionId) -> Duration {

@@ -52,34 +52,42 @@ impl Remembered {
     }
 }
 
-/// The rate limit of the log lines about expired holders and bad runs.
+/// The rate limit of the log lines about expired holders and bad runs. Each identity has its own
+/// limit, so that one team's incident does not hide another's.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct LogRate {
     /// The end of the current window; `None` until the next line begins one.
     until: Option<Time>,
+    identities: BTreeMap<String, Lines>,
+}
+
+/// The lines that one identity has caused in a window, including the suppressed ones.
+#[derive(Clone, Copy, Debug, Default)]
+struct Lines {
     expiries: u32,
     bad_runs: u32,
 }
 
 impl LogRate {
     /// Counts an expiry, and returns whether it may be logged.
-    fn allows_expiry(&mut self, now: Time) -> bool {
-        self.open_window(now);
-        self.expiries = self.expiries.saturating_add(1);
-        self.expiries <= EXPIRIES_LOGGED_MAX
+    fn allows_expiry(&mut self, now: Time, identity: &str) -> bool {
+        let lines = self.lines_of(now, identity);
+        lines.expiries = lines.expiries.saturating_add(1);
+        lines.expiries <= EXPIRIES_LOGGED_MAX
     }
 
     /// Counts a bad run, and returns whether it may be logged.
-    fn allows_bad_run(&mut self, now: Time) -> bool {
-        self.open_window(now);
-        self.bad_runs = self.bad_runs.saturating_add(1);
-        self.bad_runs <= BAD_RUNS_LOGGED_MAX
+    fn allows_bad_run(&mut self, now: Time, identity: &str) -> bool {
+        let lines = self.lines_of(now, identity);
+        lines.bad_runs = lines.bad_runs.saturating_add(1);
+        lines.bad_runs <= BAD_RUNS_LOGGED_MAX
     }
 
-    fn open_window(&mut self, now: Time) {
+    fn lines_of(&mut self, now: Time, identity: &str) -> &mut Lines {
         let window = EXPIRIES_LOG_WINDOW.as_micros() as u64;
         self.until.get_or_insert(now.plus_micros(window));
+        self.identities.entry(identity.to_owned()).or_default()
     }
 
     /// Ends the window if it is over, and logs the number of lines that it suppressed.
@@ -87,18 +95,27 @@ impl LogRate {
         if self.until.is_none_or(|until| now < until) {
             return;
         }
-        let counted = std::mem::take(self);
-        let runs = counted.bad_runs.saturating_sub(BAD_RUNS_LOGGED_MAX);
+        for (identity, lines) in std::mem::take(self).identities {
+            lines.log_suppressed(&identity);
+        }
+    }
+}
+
+impl Lines {
+    fn log_suppressed(self, identity: &str) {
+        let runs = self.bad_runs.saturating_sub(BAD_RUNS_LOGGED_MAX);
         if runs > 0 {
             tracing::warn!(
                 runs,
+                identity,
                 "further runs ended badly, too many to log each; see `lockd runs`"
             );
         }
-        let sessions = counted.expiries.saturating_sub(EXPIRIES_LOGGED_MAX);
+        let sessions = self.expiries.saturating_sub(EXPIRIES_LOGGED_MAX);
         if sessions > 0 {
             tracing::warn!(
                 sessions,
+                identity,
                 "further sessions expired while they held locks, too many to log each; check the \
                  network between the clients and the cell"
             );
@@ -109,7 +126,7 @@ impl LogRate {
 impl Core {
     /// Logs a run that failed, timed out or was lost, because the job's record soon forgets it.
     pub(super) fn log_bad_run(&mut self, now: Time, job: &LockName, run: &Run) {
-        if self.log_rate.allows_bad_run(now) {
+        if self.log_rate.allows_bad_run(now, &run.identity) {
             tracing::warn!(
                 lock = job.as_str(),
                 result = run.result.to_string(),
@@ -138,7 +155,10 @@ impl Core {
                 _ => continue,
             };
             let details = leading.remembered.0.remove(&session).unwrap_or_default();
-            if reason == EndReason::Expired && !lost.is_empty() && self.log_rate.allows_expiry(now)
+            let identity = details.identity.as_deref().unwrap_or_default();
+            if reason == EndReason::Expired
+                && !lost.is_empty()
+                && self.log_rate.allows_expiry(now, identity)
             {
                 let route = self.clients.route(session);
                 let address = route.and_then(|connection| self.clients.address(connection));
@@ -175,11 +195,12 @@ mod tests {
     #[test]
     fn bad_runs_have_their_own_limit_in_each_window() {
         let mut rate = LogRate::default();
-        assert!((0..BAD_RUNS_LOGGED_MAX).all(|_| rate.allows_bad_run(Time(0))));
-        assert!(!rate.allows_bad_run(Time(0)));
-        assert!(rate.allows_expiry(Time(0)));
+        assert!((0..BAD_RUNS_LOGGED_MAX).all(|_| rate.allows_bad_run(Time(0), "a")));
+        assert!(!rate.allows_bad_run(Time(0), "a"));
+        assert!(rate.allows_bad_run(Time(0), "b"));
+        assert!(rate.allows_expiry(Time(0), "a"));
         let later = Time(EXPIRIES_LOG_WINDOW.as_micros() as u64);
         rate.tick(later);
-        assert!(rate.allows_bad_run(later));
+        assert!(rate.allows_bad_run(later, "a"));
     }
 }

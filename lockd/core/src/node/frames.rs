@@ -1,8 +1,8 @@
 //! Handles the frames of clients. A node that does not lead redirects clients to the leader.
 
 use lockd_protocol::client::{
-    Answer, ClientFrame, EndReason, News, NodeFrame, Operation, Outcome, Query, Quota,
-    ReconfigureRefusal, Refusal, refusal_of_unknown,
+    Answer, ClientFrame, EndReason, News, NodeFrame, Operation, Outcome, Query, ReconfigureRefusal,
+    Refusal, refusal_of_unknown,
 };
 use lockd_protocol::frame::{self, FrameError};
 use lockd_protocol::limits::SEQUENCE_LAST;
@@ -14,6 +14,7 @@ use super::answers::OwnQuestion;
 use super::clients::ConnectionId;
 use super::leading::{Asked, Pending};
 use super::members::Wanted;
+use super::reservations::CommandId;
 use crate::limits::PENDING_QUERIES_MAX;
 use crate::state::check_operation;
 use crate::state::command::Command;
@@ -183,23 +184,24 @@ impl Core {
             return self.clients.send(connection, &opened);
         }
         let identity = self.clients.identity(connection).to_owned();
-        let sessions = self.state.sessions_of(&identity) + self.clients.opening(connection);
-        let limit = self.settings.quotas.sessions_per_identity;
-        let result = if sessions as u64 >= limit && !self.state.is_opened(nonce) {
-            let quota = Quota::SessionsPerIdentity { identity, limit };
+        let open = Command::Open {
+            nonce,
+            ttl,
+            identity,
+            about,
+        };
+        let growth = self.state.growth(&open);
+        let result = if let Some(quota) = self.quota_of_opening(connection, nonce, growth) {
             Err(Refusal::Quota { quota })
         } else {
-            let open = Command::Open {
-                nonce,
-                ttl,
-                identity,
-                about,
-            };
             let taken = self.proposals.push(connection, &open);
             taken.then_some(()).ok_or(Refusal::Busy)
         };
         match result {
-            Ok(()) => self.clients.bind_nonce(nonce, connection),
+            Ok(()) => {
+                self.reserve(connection, CommandId::Open(nonce), growth);
+                self.clients.bind_nonce(nonce, connection);
+            }
             Err(refusal) => {
                 self.clients.penalize(connection);
                 let result = Err(refusal);
@@ -256,10 +258,13 @@ impl Core {
             return self.refuse_request(connection, session, sequence, Refusal::Busy);
         }
         let closes = matches!(operation, Operation::Close);
+        let growth = self.state.growth_of(session, &operation);
+        let is_new = self.state.is_new(session, sequence);
         let refusal = match check_operation(&operation) {
-            Ok(()) => self
-                .refusal_of(connection, session, &operation)
-                .filter(|_| self.state.is_new(session, sequence)),
+            Ok(()) if is_new => {
+                self.refusal_of(connection, (session, sequence), &operation, growth)
+            }
+            Ok(()) => None,
             // Refuse an invalid operation even if it is a retry, because the operation may not fit
             // into a log entry.
             Err(refusal) => Some(refusal),
@@ -287,6 +292,9 @@ impl Core {
             self.clients.penalize(connection);
             return self.refuse_request(connection, session, sequence, Refusal::Busy);
         }
+        if is_new && matches!(command, Command::Request { .. }) {
+            self.reserve(connection, CommandId::Request(session, sequence), growth);
+        }
         if let Some(leading) = &mut self.leading {
             if let Some(pace) = self.clients.pace(connection) {
                 leading.wave.asked(now, pace, queues);
@@ -300,17 +308,17 @@ impl Core {
 
     /// Returns the refusal of a new request for lack of rights or quota, if any.
     fn refusal_of(
-        &self,
+        &mut self,
         connection: ConnectionId,
-        session: SessionId,
+        request: (SessionId, Sequence),
         operation: &Operation,
+        growth: u64,
     ) -> Option<Refusal> {
         if let Some(lock) = self.clients.forbidden(connection, operation) {
             let identity = self.clients.identity(connection).to_owned();
             return Some(Refusal::NoRight { lock, identity });
         }
-        let quotas = &self.settings.quotas;
-        let quota = quotas.exceeded(&self.state, session, operation)?;
+        let quota = self.quota_of_request(connection, request, operation, growth)?;
         Some(Refusal::Quota { quota })
     }
 
@@ -329,16 +337,6 @@ impl Core {
             Some(_) => self.leader_frame(now, connection, frame),
             None => self.tell_ended(connection, session, EndReason::Unknown),
         }
-    }
-
-    /// Counts a request against the rate quota, and fails if the quota is exceeded.
-    fn count_request(&mut self, now: Time, connection: ConnectionId) -> Result<(), Quota> {
-        let limit = self.settings.quotas.requests_per_second;
-        if self.clients.count_request(now, connection, limit) {
-            return Ok(());
-        }
-        let identity = self.clients.identity(connection).to_owned();
-        Err(Quota::RequestsPerSecond { identity, limit })
     }
 
     /// Sends `refusal` in the reply type that matches `frame`.

@@ -9,11 +9,13 @@ use lockd_protocol::{EventNumber, Token};
 use paxos::{Ballot, ConfirmNumber, Role, Time};
 
 use super::Core;
+use super::admission::Fullest;
 use super::ages::Ages;
 use super::clients::ConnectionId;
 use super::expiries::Remembered;
 use super::leases::{Judgement, Leases};
 use super::receipts::Receipts;
+use super::reservations::Reservations;
 use super::searches::Searches;
 use super::spans::Commits;
 use super::timers::{Alarm, Timers};
@@ -35,6 +37,8 @@ pub(super) struct Leading {
     pub(super) pending: VecDeque<Pending>,
     pub(super) confirmed: ConfirmNumber,
     pub(super) ages: Ages,
+    pub(super) reservations: Reservations,
+    pub(super) fullest: Fullest,
     pub(super) commits: Commits,
     pub(super) searches: Searches,
     pub(super) remembered: Remembered,
@@ -178,6 +182,8 @@ impl Core {
                 pending: VecDeque::new(),
                 confirmed: ConfirmNumber(0),
                 ages: Ages::new(now, token, place),
+                reservations: Reservations::default(),
+                fullest: Fullest::default(),
                 commits: Commits::default(),
                 searches: Searches::default(),
                 remembered: Remembered::default(),

@@ -2,6 +2,7 @@
 //! request. This module does not format them.
 
 mod jobs;
+mod usage;
 
 use lockd_protocol::client::{
     Answer, Change, EndReason, News, NodeFrame, Outcome, Refusal, Status,
@@ -12,7 +13,9 @@ use paxos::{Slot, Time};
 
 pub(super) use self::jobs::ExpiredLocks;
 pub use self::jobs::{DatedRun, JobMetrics, JobPage};
+pub use self::usage::{IdentityMetrics, QuotaUsage, Usage};
 use super::Core;
+use super::quota::QuotaKind;
 use crate::state::Effect;
 
 /// Categories of refusals that matter to an operator.
@@ -52,6 +55,30 @@ impl RefusalKind {
         }
     }
 
+    /// Returns the kind of refusal, if the frame refuses a client's request.
+    pub(super) fn in_frame(frame: &NodeFrame) -> Option<RefusalKind> {
+        let refusal = match frame {
+            NodeFrame::Reply {
+                outcome: Outcome::Refused(refusal),
+                ..
+            }
+            | NodeFrame::Opened {
+                result: Err(refusal),
+                ..
+            }
+            | NodeFrame::Answer {
+                answer: Answer::Refused(refusal),
+                ..
+            }
+            | NodeFrame::News {
+                news: News::Refused(refusal),
+                ..
+            } => refusal,
+            _ => return None,
+        };
+        Some(RefusalKind::of(refusal))
+    }
+
     fn of(refusal: &Refusal) -> RefusalKind {
         match refusal {
             Refusal::Busy => RefusalKind::Busy,
@@ -77,28 +104,8 @@ impl Refusals {
         self.0[kind as usize]
     }
 
-    /// Increments the matching refusal counter if the frame refuses a client's request.
-    pub(super) fn note(&mut self, frame: &NodeFrame) {
-        let refusal = match frame {
-            NodeFrame::Reply {
-                outcome: Outcome::Refused(refusal),
-                ..
-            }
-            | NodeFrame::Opened {
-                result: Err(refusal),
-                ..
-            }
-            | NodeFrame::Answer {
-                answer: Answer::Refused(refusal),
-                ..
-            }
-            | NodeFrame::News {
-                news: News::Refused(refusal),
-                ..
-            } => refusal,
-            _ => return,
-        };
-        self.0[RefusalKind::of(refusal) as usize] += 1;
+    pub(super) fn note(&mut self, kind: RefusalKind) {
+        self.0[kind as usize] += 1;
     }
 }
 
@@ -120,6 +127,8 @@ pub struct Counts {
     pub late_renewals: u64,
     /// The number of times that a quorum confirmed this node's leadership.
     pub confirm_rounds: u64,
+    /// The number of refusals by each quota, in the order of [`QuotaKind::ALL`].
+    pub quota_refusals: [u64; QuotaKind::ALL.len()],
     /// The decided slot last reported by a leader.
     pub(super) heard_decided: Slot,
 }
@@ -166,6 +175,9 @@ pub struct Metrics {
     pub pause: Option<Millis>,
     pub counts: Counts,
     pub refusals: Refusals,
+    pub usage: Usage,
+    /// The estimated memory of all sessions, locks and waits, bytes.
+    pub state_bytes: u64,
     /// The number of log entries known to be decided but not yet applied.
     pub missing: u64,
     pub connections: u64,
@@ -191,12 +203,6 @@ pub struct Metrics {
 }
 
 impl Core {
-    /// How many clients are connected.
-    #[must_use]
-    pub fn client_count(&self) -> usize {
-        self.clients.len()
-    }
-
     /// Returns this node's current metrics.
     #[must_use]
     pub fn metrics(&self, now: Time) -> Metrics {
@@ -212,6 +218,8 @@ impl Core {
             pause: self.pause_left(now),
             counts: self.counts,
             refusals: self.clients.refusals(),
+            usage: self.usage(),
+            state_bytes: self.state.bytes(),
             missing: known.saturating_sub(status.applied),
             connections: self.clients.len() as u64,
             accepted: self.clients.joined_so_far(),

@@ -1,19 +1,18 @@
 //! Per-client quotas, which leave capacity for other clients.
 //!
 //! Quotas are the configuration of a node. The leader looks at them before it proposes anything, so
-//! decided commands do not depend on them; commands on their way into the log are not counted.
+//! decided commands do not depend on them. Only the quotas of bytes count undecided commands.
 //!
 //! A request's refusal goes through the log too. An earlier copy of the request may already be
 //! there, and the client must then get the answer to that copy.
 
-use lockd_protocol::SessionId;
-use lockd_protocol::client::{Operation, Quota, Wait};
 use lockd_protocol::limits::ACQUISITIONS_PER_SESSION_MAX;
 use paxos::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{CLIENT_CONNECTIONS_MAX, SESSIONS_MAX};
-use crate::state::State;
+use crate::limits::{
+    CELL_BYTES_DEFAULT, CLIENT_CONNECTIONS_MAX, IDENTITY_ALLOWANCE_BYTES, SESSIONS_MAX,
+};
 
 /// The `[quota]` section of a node's configuration. Should be the same on every node, because the
 /// leader applies its own.
@@ -31,6 +30,13 @@ pub struct Quotas {
     pub acquisitions_per_session: u64,
     /// The maximum number of waiters in one lock's queue.
     pub waiters_per_lock: u64,
+    /// The maximum estimated bytes of one identity's state; by default half of the cell's.
+    // Both quotas of bytes are written only if set, because releases up to 0.8.0 reject their keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_per_identity: Option<u64>,
+    /// The maximum estimated bytes of the cell's state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_per_cell: Option<u64>,
 }
 
 impl Default for Quotas {
@@ -41,6 +47,8 @@ impl Default for Quotas {
             requests_per_second: 200_000,
             acquisitions_per_session: ACQUISITIONS_PER_SESSION_MAX as u64,
             waiters_per_lock: 100_000,
+            bytes_per_identity: None,
+            bytes_per_cell: None,
         }
     }
 }
@@ -60,57 +68,92 @@ impl Quotas {
     /// # Errors
     /// Names the field and its range.
     pub fn check(&self) -> Result<(), String> {
-        let sessions = SESSIONS_MAX as u64;
-        let connections = CLIENT_CONNECTIONS_MAX as u64;
-        let acquisitions = ACQUISITIONS_PER_SESSION_MAX as u64;
-        let fields = [
+        for (kind, most) in [
+            (QuotaKind::SessionsPerIdentity, SESSIONS_MAX as u64),
             (
-                "sessions_per_identity",
-                self.sessions_per_identity,
-                sessions,
+                QuotaKind::ConnectionsPerIdentity,
+                CLIENT_CONNECTIONS_MAX as u64,
             ),
+            (QuotaKind::RequestsPerSecond, ANY),
             (
-                "connections_per_identity",
-                self.connections_per_identity,
-                connections,
+                QuotaKind::AcquisitionsPerSession,
+                ACQUISITIONS_PER_SESSION_MAX as u64,
             ),
-            ("requests_per_second", self.requests_per_second, ANY),
-            (
-                "acquisitions_per_session",
-                self.acquisitions_per_session,
-                acquisitions,
-            ),
-            ("waiters_per_lock", self.waiters_per_lock, ANY),
-        ];
-        let wrong = |(_, value, most): &&(&str, u64, u64)| !(1..=*most).contains(value);
-        match fields.iter().find(wrong) {
-            Some((field, _, most)) => Err(format!("`{field}` must be from 1 to {most}")),
-            None => Ok(()),
+            (QuotaKind::WaitersPerLock, ANY),
+        ] {
+            if !(1..=most).contains(&self.limit(kind)) {
+                return Err(format!("`{}` must be from 1 to {most}", kind.name()));
+            }
         }
+        let (least, cell) = (
+            IDENTITY_ALLOWANCE_BYTES,
+            self.limit(QuotaKind::BytesPerCell),
+        );
+        if cell < 2 * least {
+            return Err(format!("`bytes_per_cell` must be at least {}", 2 * least));
+        }
+        if !(least..=cell).contains(&self.limit(QuotaKind::BytesPerIdentity)) {
+            return Err(format!(
+                "`bytes_per_identity` must be from {least} to `bytes_per_cell`, which is {cell}"
+            ));
+        }
+        Ok(())
     }
 
-    /// The quota that an operation would exceed, if it were executed now.
-    pub(super) fn exceeded(
-        &self,
-        state: &State,
-        session: SessionId,
-        operation: &Operation,
-    ) -> Option<Quota> {
-        let Operation::Acquire(acquire) = operation else {
-            return None;
-        };
-        let limit = self.acquisitions_per_session;
-        if state.acquisitions_of(session) as u64 >= limit {
-            return Some(Quota::AcquisitionsPerSession { limit });
+    pub(super) fn limit(&self, kind: QuotaKind) -> u64 {
+        let cell = self.bytes_per_cell.unwrap_or(CELL_BYTES_DEFAULT);
+        match kind {
+            QuotaKind::SessionsPerIdentity => self.sessions_per_identity,
+            QuotaKind::ConnectionsPerIdentity => self.connections_per_identity,
+            QuotaKind::RequestsPerSecond => self.requests_per_second,
+            QuotaKind::AcquisitionsPerSession => self.acquisitions_per_session,
+            QuotaKind::WaitersPerLock => self.waiters_per_lock,
+            QuotaKind::BytesPerIdentity => self.bytes_per_identity.unwrap_or(cell / 2),
+            QuotaKind::BytesPerCell => cell,
+            QuotaKind::ConnectionsPerNode => CLIENT_CONNECTIONS_MAX as u64,
         }
-        let limit = self.waiters_per_lock;
-        if acquire.wait == Wait::Try || (state.waiter_count() as u64) < limit {
-            return None;
+    }
+}
+
+/// Names a field of [`Quotas`], or a node's fixed limit on connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuotaKind {
+    SessionsPerIdentity,
+    ConnectionsPerIdentity,
+    RequestsPerSecond,
+    AcquisitionsPerSession,
+    WaitersPerLock,
+    BytesPerIdentity,
+    BytesPerCell,
+    ConnectionsPerNode,
+}
+
+impl QuotaKind {
+    /// All kinds of quota, in discriminant order.
+    pub const ALL: [QuotaKind; 8] = [
+        QuotaKind::SessionsPerIdentity,
+        QuotaKind::ConnectionsPerIdentity,
+        QuotaKind::RequestsPerSecond,
+        QuotaKind::AcquisitionsPerSession,
+        QuotaKind::WaitersPerLock,
+        QuotaKind::BytesPerIdentity,
+        QuotaKind::BytesPerCell,
+        QuotaKind::ConnectionsPerNode,
+    ];
+
+    /// Returns the quota's name in the configuration, the log and the metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            QuotaKind::SessionsPerIdentity => "sessions_per_identity",
+            QuotaKind::ConnectionsPerIdentity => "connections_per_identity",
+            QuotaKind::RequestsPerSecond => "requests_per_second",
+            QuotaKind::AcquisitionsPerSession => "acquisitions_per_session",
+            QuotaKind::WaitersPerLock => "waiters_per_lock",
+            QuotaKind::BytesPerIdentity => "bytes_per_identity",
+            QuotaKind::BytesPerCell => "bytes_per_cell",
+            QuotaKind::ConnectionsPerNode => "connections_per_node",
         }
-        let mut wants = acquire.wants.each().iter();
-        let full = wants.find(|want| state.waiters_of(&want.lock) as u64 >= limit)?;
-        let lock = full.lock.clone();
-        Some(Quota::WaitersPerLock { lock, limit })
     }
 }
 

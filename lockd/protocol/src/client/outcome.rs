@@ -323,15 +323,16 @@ impl Refusal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Quota {
-    /// A client identity has reached its quota of sessions.
+    /// A client identity has reached its quota of sessions, or a quota of bytes refuses a session.
     #[error(
         "identity {identity:?} has {limit} sessions, the most it may have: close sessions, or \
-         raise `sessions_per_identity` in [quota] of the nodes"
+         raise `sessions_per_identity` in [quota] of the nodes; if the leader's log names \
+         `bytes_per_identity` or `bytes_per_cell`, release locks or raise that quota"
     )]
     SessionsPerIdentity {
         /// The identity that reached the quota.
         identity: String,
-        /// The limit that the node's configuration sets for this quota.
+        /// The configured limit, or the identity's sessions if a quota of bytes is reached.
         limit: u64,
     },
     /// A client identity has reached its quota of requests per second. The request may be retried
@@ -346,13 +347,15 @@ pub enum Quota {
         /// The limit that the node's configuration sets for this quota.
         limit: u64,
     },
-    /// A session has reached its quota of acquisitions.
+    /// A session has reached its quota of acquisitions, or a quota of bytes refuses an acquisition
+    /// or longer metadata.
     #[error(
-        "the session has {limit} acquisitions, the most it may have: release some, open another \
-         session, or raise `acquisitions_per_session` in [quota] of the nodes"
+        "the session has {limit} acquisitions, and a quota allows no more locks or metadata: \
+         release some, or raise `acquisitions_per_session`, `bytes_per_identity` or \
+         `bytes_per_cell` in [quota] of the nodes, whichever the leader's log names"
     )]
     AcquisitionsPerSession {
-        /// The limit that the node's configuration sets for this quota.
+        /// The configured limit, or the session's acquisitions if a quota of bytes is reached.
         limit: u64,
     },
     /// A lock's queue has reached its quota of waiters.

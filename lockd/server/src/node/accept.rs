@@ -114,8 +114,7 @@ async fn serve_verified(shell: &Rc<Shell>, connection: &Connection) -> Result<()
             shell.parted(peer, connection);
         }
         Some(role @ (Role::Client(_) | Role::Operator(_))) if speaks(CLIENT_ALPN) => {
-            check_room(shell, &role)?;
-            serve_client(shell, connection, role, rights).await;
+            serve_client(shell, connection, role, rights).await?;
         }
         role => return Err(Rejection::of_role(address, role.as_ref())),
     }
@@ -264,10 +263,18 @@ fn next_message(decoder: &mut Decoder) -> Result<Option<Message>, String> {
 }
 
 /// Serves a client on the one stream that it opens.
-async fn serve_client(shell: &Rc<Shell>, connection: &Connection, role: Role, rights: Rights) {
+async fn serve_client(
+    shell: &Rc<Shell>,
+    connection: &Connection,
+    role: Role,
+    rights: Rights,
+) -> Result<(), Rejection> {
     let Ok(Ok((send, receive))) = timeout(HANDSHAKE_TIMEOUT, connection.accept_bi()).await else {
-        return connection.close(transport::CLOSE_BAD_BYTES, b"no stream was opened");
+        connection.close(transport::CLOSE_BAD_BYTES, b"no stream was opened");
+        return Ok(());
     };
+    // Nothing is awaited between the check and the registration, so a burst cannot pass together.
+    check_room(shell, &role, connection.remote_address(), true)?;
     let _counted = shell.monitoring().count_connection("quic");
     let (id, notify) = shell.join(&role, rights, connection.remote_address());
     spawn_local(write_frames(
@@ -281,6 +288,7 @@ async fn serve_client(shell: &Rc<Shell>, connection: &Connection, role: Role, ri
     shell.leave(id);
     // Wake the task that writes to this client, so that it ends too.
     notify.notify_one();
+    Ok(())
 }
 
 async fn read_frames(

@@ -3,7 +3,6 @@
 
 use std::net::SocketAddr;
 
-use lockd_core::limits::CLIENT_CONNECTIONS_MAX;
 use lockd_core::node::clients::ConnectionId;
 use lockd_protocol::client::Dismissal;
 use lockd_protocol::frame::Decoder;
@@ -105,20 +104,21 @@ pub(super) fn verify(
 }
 
 /// Checks that neither the node nor the client's identity has reached its connection limit.
-pub(super) fn check_room(shell: &Shell, role: &Role) -> Result<(), Rejection> {
-    let core = shell.core();
-    if core.client_count() >= CLIENT_CONNECTIONS_MAX {
-        return Err(Rejection::new(Dismissal::TOO_MANY, "too many connections"));
-    }
-    let Some(most) = core.has_all_connections(role) else {
-        return Ok(());
-    };
-    let reason = format!(
-        "identity {:?} has {most} connections to this node, the most it may have: close some, or \
-         raise `connections_per_identity` in [quota] of the nodes",
-        role.identity()
-    );
-    Err(Rejection::new(Dismissal::TOO_MANY, reason))
+pub(super) fn check_room(
+    shell: &Shell,
+    role: &Role,
+    address: SocketAddr,
+    has_socket: bool,
+) -> Result<(), Rejection> {
+    let admitted = shell
+        .core()
+        .admit_connection(role, address_text(address), has_socket);
+    admitted.map_err(|reason| Rejection::new(Dismissal::TOO_MANY, reason))
+}
+
+/// Formats a client's address. A dual-stack socket reports IPv4 clients as mapped IPv6 addresses.
+pub(super) fn address_text(address: SocketAddr) -> String {
+    SocketAddr::new(address.ip().to_canonical(), address.port()).to_string()
 }
 
 /// Splits the bytes of one client into frames, and passes them to the core.

@@ -392,6 +392,18 @@ mod tests {
     }
 
     #[test]
+    fn quotas_of_bytes_are_written_only_if_set() {
+        for (line, keys) in [
+            ("waiters_per_lock = 5", 0),
+            ("bytes_per_cell = 1_000_000", 1),
+        ] {
+            let config = load(&format!("{}[quota]\n{line}", text(1, &[1]))).expect("good");
+            let written = toml::to_string(&config).expect("TOML");
+            assert_eq!(written.matches("bytes_per_").count(), keys, "{written}");
+        }
+    }
+
+    #[test]
     fn errors_name_the_field_and_the_remedy() {
         for (text, wanted) in [
             (text(4, &[1, 2, 3]), "`node`: there is no member with id 4"),
@@ -418,6 +430,14 @@ mod tests {
             (
                 text(1, &[1]) + "[quota]\nwaiters_per_lock = 0\n",
                 "`quota`: `waiters_per_lock` must be from 1 to",
+            ),
+            (
+                text(1, &[1]) + "[quota]\nbytes_per_cell = 512\n",
+                "`bytes_per_cell` must be at least 524288",
+            ),
+            (
+                text(1, &[1]) + "[quota]\nbytes_per_identity = 2_000_000_000\n",
+                "to `bytes_per_cell`, which is 1073741824",
             ),
             (text(1, &[1, 1, 3]), "two members have the same id"),
             (

@@ -6,11 +6,12 @@
 //! stalled loop is detected, and no client can keep the loop busy.
 //!
 //! `metrics` names the metrics, and `on_request` fetches them from the loop. `jobs` does both for
-//! scheduled jobs, which are too many for one turn.
+//! scheduled jobs, which are too many for one turn. `usage` names the metrics of identities.
 
 mod jobs;
 mod metrics;
 mod on_request;
+mod usage;
 
 use std::io;
 use std::sync::Arc;

@@ -27,6 +27,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::addresses::AddressBook;
+use super::clients::address_text;
 use super::compactor::Compactor;
 use super::dial::Ended;
 use super::files::FileJob;
@@ -137,9 +138,7 @@ impl Shell {
         rights: Rights,
         address: SocketAddr,
     ) -> (ConnectionId, Rc<Notify>) {
-        // A dual-stack socket reports IPv4 clients as mapped IPv6 addresses.
-        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-        let id = self.core().joined(role, address.to_string());
+        let id = self.core().joined(role, address_text(address));
         self.core().limit(id, rights);
         let notify = Rc::new(Notify::new());
         self.writers.borrow_mut().insert(id, notify.clone());

@@ -16,7 +16,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use lockd_core::limits::CLIENT_CONNECTIONS_MAX;
+use lockd_core::limits::{CLIENT_CONNECTIONS_MAX, OPERATOR_CONNECTIONS_MIN};
 use lockd_protocol::limits::RELAY_ALPN;
 use lockd_runtime::open_files;
 use rustix::net::{RecvFlags, recv};
@@ -47,6 +47,9 @@ struct Port {
     tls: watch::Receiver<Arc<ServerConfig>>,
     /// One permit for each file descriptor that connections may use.
     sockets: Arc<Semaphore>,
+    /// The part of `sockets` that admitted clients and relays may keep. The rest stays free for
+    /// handshakes and operators.
+    client_sockets: Semaphore,
     handshakes: Semaphore,
     relays: Semaphore,
     guests: RefCell<Guests>,
@@ -110,6 +113,7 @@ pub(super) async fn accept_connections(
         shell,
         tls,
         sockets: Arc::new(Semaphore::new(sockets)),
+        client_sockets: Semaphore::new(sockets - OPERATOR_CONNECTIONS_MIN.min(sockets / 8)),
         handshakes: Semaphore::new(HANDSHAKES_AT_ONCE_MAX),
         relays: Semaphore::new(RELAYS_MAX),
         guests: RefCell::default(),
@@ -166,7 +170,7 @@ impl Port {
             return;
         }
         if let Some(stream) = Box::pin(self.handshake(hello, stream, address)).await {
-            serve::serve_client(&self.shell, stream, address).await;
+            serve::serve_client(self, stream, address).await;
         }
     }
 

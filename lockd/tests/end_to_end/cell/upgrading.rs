@@ -4,7 +4,10 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cli_support::{once_reachable, wait_until};
+use lockd_testbed::cell::edit_config;
+
+use crate::cli_support::{Said, once_reachable, wait_until};
+use crate::monitoring::quotas::Leak;
 use crate::nodes::Nodes;
 use crate::nodes::ledger::{Crowd, Holdings};
 
@@ -60,6 +63,45 @@ fn a_released_node_gets_only_records_that_it_can_read() {
         true => share_runs(nodes, &released),
         false => withhold_runs(nodes, &released),
     }
+}
+
+#[test]
+#[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask test --long` builds it"]
+fn a_release_reads_refusals_for_bytes_as_a_client_and_in_its_log() {
+    const QUOTA: &str = "\n[quota]\nbytes_per_cell = 524288\n";
+    let released = std::env::var_os(RELEASED).expect("LOCKD_RELEASED is set");
+    let released = PathBuf::from(released).join("lockd");
+    let mut nodes = Nodes::made_by(&released, &[]);
+    nodes.snapshot_after(1, 4);
+    for node in 1..=3 {
+        edit_config(&nodes.home(node).join("node.toml"), |text| text + QUOTA).unwrap();
+        nodes.start(node);
+    }
+    nodes.wait_for_leader();
+    let client = nodes.layout.clients[0].clone();
+    let mut leak = Leak::fill(&client);
+    for borrowed in ["sessions_per_identity", "acquisitions_per_session"] {
+        let mut lock = Command::new(&released);
+        lock.args(["lock", "a", "--metadata", &"x".repeat(4096), "--config"]);
+        let said = Said::of(lock.arg(&client).args(["--", "true"]).output().unwrap());
+        assert!(said.one_line(123).contains(borrowed), "{}", said.err);
+        leak.release_one();
+    }
+    nodes.kill_all();
+    for node in 1..=3 {
+        edit_config(&nodes.home(node).join("node.toml"), |text| {
+            text.replace(QUOTA, "")
+        })
+        .unwrap();
+        nodes.start_as(&released, node);
+    }
+    nodes.wait_for_leader();
+    leak.assert_held(&nodes);
+    takes_a_lock(&released, &client);
+    let applied = nodes.applied(nodes.leader());
+    wait_until("all nodes have applied the log", || {
+        (1..=3).all(|node| nodes.applied(node) >= applied)
+    });
 }
 
 /// Upgrades and downgrades each node. After each step, either program runs a job that the other

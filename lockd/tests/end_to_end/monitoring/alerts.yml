@@ -8,6 +8,8 @@ tests:
       - { series: 'up{job="lockd", instance="node-1:9188"}', values: "1+0x19 0+0x40" }
       - { series: 'lockd_node_peer_silence_seconds{cell="a", peer="3"}', values: "0+0x19 60+60x40" }
       - { series: 'lockd_node_missing_entries{cell="a", node="2"}', values: "9+0x19 5000+0x40" }
+      - series: 'lockd_node_quota_usage_ratio{cell="a", quota="bytes_per_identity", identity="shop"}'
+        values: "0.79+0x19 0.81+0x40"
       # 14 days and 20 minutes after the beginning.
       - series: 'lockd_node_certificate_expiry_timestamp_seconds{cell="a", certificate="node"}'
         values: "1210800+0x60"
@@ -43,6 +45,7 @@ tests:
           - { labels: '{alertname="LockdNodeSilent"}', value: 1 }
           - { labels: '{alertname="LockdNodeBehind"}', value: 1 }
           - { labels: '{alertname="LockdCertificateExpires"}', value: 1 }
+          - { labels: '{alertname="LockdQuotaNearlyReached"}', value: 1 }
           - { labels: '{alertname="LockdDiskSlow"}', value: 1 }
           - { labels: '{alertname="LockdDiskDamaged"}', value: 1 }
           - { labels: '{alertname="LockdManyElections"}', value: 1 }

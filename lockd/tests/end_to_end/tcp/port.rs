@@ -315,8 +315,8 @@ fn node_warns_and_serves_quic_if_the_tcp_port_is_taken() {
     succeed(&nodes.layout.clients[0], &["lock", "a", "--", "true"]);
 }
 
-#[test]
-fn connections_leave_file_descriptors_for_the_log() {
+/// Starts a node with file descriptors for 14 TCP connections.
+fn node_with_few_files() -> (Nodes, SocketAddr) {
     let (mut nodes, address) = single_node();
     let mut limited = Command::new("sh");
     limited.args(["-c", "ulimit -n 270; exec \"$0\" serve --config \"$1\""]);
@@ -324,6 +324,36 @@ fn connections_leave_file_descriptors_for_the_log() {
     limited.arg(&nodes.layout.nodes[0]);
     nodes.launch(NodeId(1), limited).unwrap();
     nodes.wait_for_leader();
+    (nodes, address)
+}
+
+#[test]
+fn clients_leave_file_descriptors_for_an_operator() {
+    let (nodes, address) = node_with_few_files();
+    let config = |name: &str| nodes.root().join(name).join("client.toml");
+    let over_tcp = |name: &str| {
+        let builder = Client::builder().config_file(config(name)).unwrap();
+        builder
+            .transport(Transport::Tcp)
+            .connect_timeout(PATIENCE)
+            .connect_blocking()
+    };
+    let mut leaked = Vec::new();
+    wait_until("clients have all their descriptors", || {
+        leaked.extend(over_tcp("client"));
+        leaked.len() == 13
+    });
+    let error = over_tcp("client").unwrap_err().to_string();
+    assert!(
+        error.contains(&address.to_string()) && error.contains("too many"),
+        "{error}"
+    );
+    over_tcp("operator").unwrap();
+}
+
+#[test]
+fn connections_leave_file_descriptors_for_the_log() {
+    let (nodes, address) = node_with_few_files();
     let warning = "the limit of 270 open files is enough for 14 TCP connections";
     assert!(nodes.log(1).contains(warning), "{}", nodes.log(1));
     let _flood: Vec<TcpStream> = (0..300).map(|_| connect(address)).collect();

@@ -1,54 +1,12 @@
 //! Tests of the log lines about sessions that expired while they held locks.
 
-use std::fmt::{self, Write as _};
-use std::sync::Mutex;
-
-use tracing::{Event, Metadata, Subscriber, field, span};
-
 use super::*;
 use crate::limits::{EXPIRED_LOCKS_NAMED_MAX, EXPIRIES_LOG_WINDOW, EXPIRIES_LOGGED_MAX};
-
-/// Collects the fields, other than the message, of each line about expired holders.
-#[derive(Default)]
-struct Log(Mutex<Vec<String>>);
-
-impl Subscriber for Log {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.target() == "lockd_core::node::expiries"
-    }
-
-    fn event(&self, event: &Event<'_>) {
-        let mut line = String::new();
-        event.record(&mut |field: &field::Field, value: &dyn fmt::Debug| {
-            if field.name() != "message" {
-                write!(line, "{field}={value:?} ").unwrap();
-            }
-        });
-        self.0.lock().unwrap().push(line.trim_end().to_owned());
-    }
-
-    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        span::Id::from_u64(1)
-    }
-
-    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
-
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-
-    fn enter(&self, _: &span::Id) {}
-
-    fn exit(&self, _: &span::Id) {}
-}
 
 impl Cell {
     /// Runs the cell for this many milliseconds, and returns all nodes' lines about expiries.
     fn logged_within(&mut self, millis: u64) -> Vec<String> {
-        // With only one subscriber, `tracing` decides whether a line is enabled for good by the
-        // thread that reaches it first, which may be that of another test.
-        let _second = tracing::Dispatch::new(Log::default());
-        let log = Arc::new(Log::default());
-        tracing::subscriber::with_default(Arc::clone(&log), || self.run(millis));
-        log.0.lock().unwrap().clone()
+        log::capture("lockd_core::node::expiries", || self.run(millis))
     }
 
     fn take(&mut self, client: &mut Client, session: SessionId, sequence: u64, lock: &str) {
@@ -111,9 +69,32 @@ fn mass_expiry_is_logged_at_a_bounded_rate_and_the_rest_is_counted() {
     }
     assert_eq!(cell.logged_within(TTL.0 * 2).len(), most);
     let window = EXPIRIES_LOG_WINDOW.as_millis() as u64;
-    assert_eq!(cell.logged_within(window), ["sessions=5"]);
+    assert_eq!(
+        cell.logged_within(window),
+        ["sessions=5 identity=\"operator:test\""]
+    );
 
     let (mut client, session) = cell.open(leader, 0xffff);
     cell.take(&mut client, session, 1, "a");
     assert_eq!(cell.logged_within(TTL.0 * 2).len(), 1);
+}
+
+#[test]
+fn mass_expiry_of_one_identity_does_not_hide_another_identity() {
+    let (mut cell, leader) = Cell::led();
+    let most = u128::from(EXPIRIES_LOGGED_MAX);
+    for (team, nonces) in [("crawler", 1..3 * most), ("payments", 0..1)] {
+        let mut client = cell.connect_as(leader, &Role::Client(team.to_owned()));
+        for nonce in nonces {
+            let session = cell.open_on(&mut client, nonce + 1);
+            cell.take(&mut client, session, 1, team);
+        }
+        cell.run(100);
+    }
+    let lines = cell.logged_within(TTL.0 * 2);
+    assert_eq!(lines.len() as u128, most + 1);
+    assert!(
+        lines.last().unwrap().starts_with("locks=\"payments"),
+        "{lines:?}"
+    );
 }

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::time::SystemTime;
 
 use lockd_core::node::metrics::{JobMetrics, Metrics, RefusalKind};
+use lockd_core::node::quota::QuotaKind;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -12,6 +13,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::jobs::ByLock;
+use super::usage::ByIdentity;
 use super::{Label, Shared};
 
 /// Builds a registry with the current values of all metrics.
@@ -43,6 +45,9 @@ pub(super) fn registry(
     all.register("losses", help, losses(metrics));
     let help = "Requests refused by this node";
     all.register("refusals", help, refusals(metrics));
+    let help = "Requests and connections that each quota refused";
+    all.register("quota_refusals", help, quota_refusals(metrics));
+    all.register_collector(Box::new(ByIdentity(metrics.usage.clone())));
     let help = "Client connections now, by transport";
     all.register("transport_connections", help, shared.connections.clone());
     let help = "TCP connections that this node relays to the leader now";
@@ -128,8 +133,13 @@ fn states(metrics: &Metrics) -> Vec<Row> {
     ]
 }
 
-fn sizes(metrics: &Metrics) -> [Row; 3] {
+fn sizes(metrics: &Metrics) -> [Row; 4] {
     [
+        (
+            "state",
+            "Estimated memory of all sessions, locks and waits",
+            metrics.state_bytes,
+        ),
         (
             "pending_commands",
             "Size of the requests that wait to be written to the replicated log",
@@ -205,6 +215,11 @@ fn losses(metrics: &Metrics) -> Family<Label, Counter> {
 fn refusals(metrics: &Metrics) -> Family<Label, Counter> {
     let count = |kind: RefusalKind| (kind.word(), metrics.refusals.count(kind));
     counters("reason", RefusalKind::ALL.map(count))
+}
+
+fn quota_refusals(metrics: &Metrics) -> Family<Label, Counter> {
+    let count = |kind: QuotaKind| (kind.name(), metrics.counts.quota_refusals[kind as usize]);
+    counters("quota", QuotaKind::ALL.map(count))
 }
 
 fn counters<const N: usize>(

@@ -25,7 +25,7 @@ pub(super) const MARK: u8 = b'R';
 pub(super) struct Relay<'a> {
     leader: NodeId,
     stream: TcpStream,
-    _permits: [SemaphorePermit<'a>; 2],
+    _permits: [SemaphorePermit<'a>; 3],
 }
 
 impl<'a> Relay<'a> {
@@ -44,6 +44,7 @@ impl<'a> Relay<'a> {
         let permits = [
             port.relays.try_acquire().ok()?,
             port.sockets.try_acquire().ok()?,
+            port.client_sockets.try_acquire_many(2).ok()?,
         ];
         let stream = timeout(RELAY_CONNECT_TIMEOUT, TcpStream::connect(remote)).await;
         let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into()));

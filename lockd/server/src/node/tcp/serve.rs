@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::server::TlsStream;
 
-use super::{READ_BYTES, close_gently};
+use super::{Port, READ_BYTES, close_gently};
 use crate::limits::{IDLE_TIMEOUT, TCP_LINGER};
 use crate::node::clients::{FrameReader, Rejection, check_room, verify};
 use crate::node::revoked::{REVOKED, log_revoked};
@@ -25,11 +25,13 @@ use crate::node::shell::Shell;
 use crate::node::subject::Serial;
 
 pub(super) async fn serve_client(
-    shell: &Shell,
+    port: &Port,
     mut stream: TlsStream<TcpStream>,
     address: SocketAddr,
 ) {
-    match admit(shell, &stream, address) {
+    let shell = &*port.shell;
+    let socket = port.client_sockets.try_acquire();
+    match admit(shell, &stream, address, socket.is_ok()) {
         Ok((role, rights, serials)) => {
             let _counted = shell.monitoring().count_connection("tcp");
             let (id, notify) = shell.join(&role, rights, address);
@@ -54,6 +56,7 @@ pub(super) async fn serve_client(
             shell.leave(id);
         }
         Err(Rejection { kind, reason }) => {
+            drop(socket);
             let mut bytes = Vec::new();
             if frame::encode(&NodeFrame::Dismissed { kind, reason }, &mut bytes).is_ok() {
                 let _ = timeout(TCP_LINGER, stream.write_all(&bytes)).await;
@@ -69,6 +72,7 @@ fn admit(
     shell: &Shell,
     stream: &TlsStream<TcpStream>,
     address: SocketAddr,
+    has_socket: bool,
 ) -> Result<(Role, Rights, Vec<Serial>), Rejection> {
     let (_, tls) = stream.get_ref();
     let certificate = tls.peer_certificates().and_then(<[_]>::first);
@@ -79,7 +83,7 @@ fn admit(
     }
     match verified.role {
         Some(role @ (Role::Client(_) | Role::Operator(_))) => {
-            check_room(shell, &role)?;
+            check_room(shell, &role, address, has_socket)?;
             Ok((role, verified.rights, verified.serials))
         }
         role => Err(Rejection::of_role(address, role.as_ref())),
