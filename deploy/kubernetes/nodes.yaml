@@ -116,7 +116,12 @@ spec:
             httpGet: { path: /healthz, port: metrics }
             periodSeconds: 2
             failureThreshold: 900
-          readinessProbe: { httpGet: { path: /readyz, port: metrics }, timeoutSeconds: 3 }
+          # The delay paces a rollout: DNS caches of 30 s forget this pod's old address before the
+          # next pod stops.
+          readinessProbe:
+            httpGet: { path: /readyz, port: metrics }
+            initialDelaySeconds: 35
+            timeoutSeconds: 3
           # A node that waits for the others is healthy.
           livenessProbe:
             httpGet: { path: /healthz, port: metrics }

@@ -27,6 +27,9 @@ nodes:
   # No two nodes share a value of this label. Empty allows that, for a cluster of one machine.
   topologyKey: kubernetes.io/hostname
   resources: { requests: { cpu: 500m, memory: 256Mi } }
+  # `bytes_per_cell` and `bytes_per_identity`, which replace those in node.toml. Choose them together
+  # with the resources: docs/operate/kubernetes.md has sizes. Images up to 0.8.0 reject both keys.
+  quota: {}
   nodeSelector: {}
   tolerations: []
 

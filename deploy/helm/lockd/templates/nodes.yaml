@@ -62,6 +62,13 @@ spec:
               [ ! -e /proc/net/if_inet6 ] || any='[::]'
               echo "metrics = '$any:9465'" >node.new
               sed '/^metrics *=/d' "/etc/lockd/cell/$POD.toml" >>node.new
+              {{- with .Values.nodes.quota }}
+              table='^[[:space:]]*\[ *quota *\]'
+              grep -q "$table" node.new || printf '\n[quota]\n' >>node.new
+              {{- range $key, $value := . }}
+              sed -i -e '/^[[:space:]]*{{ $key }}[[:space:]]*=/d' -e "/$table/a {{ $key }} = {{ int64 $value }}" node.new
+              {{- end }}
+              {{- end }}
               mv node.new node.toml
               for file in ca.pem crl.pem ticket.key; do ln -sf "/etc/lockd/cell/$file" "$file"; done
               ln -sf "/etc/lockd/cell/$POD.crt" cert.pem
@@ -98,7 +105,12 @@ spec:
             httpGet: { path: /healthz, port: metrics }
             periodSeconds: 2
             failureThreshold: 900
-          readinessProbe: { httpGet: { path: /readyz, port: metrics }, timeoutSeconds: 3 }
+          # The delay paces a rollout: DNS caches of 30 s forget this pod's old address before the
+          # next pod stops.
+          readinessProbe:
+            httpGet: { path: /readyz, port: metrics }
+            initialDelaySeconds: 35
+            timeoutSeconds: 3
           # A node that waits for the others is healthy.
           livenessProbe:
             httpGet: { path: /healthz, port: metrics }

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use yaml_rust2::YamlLoader;
 
 use crate::cli_support::{Process, Said, wait_until};
-use crate::deploy::kubernetes::{documented, documented_commands, search_path};
+use crate::deploy::kubernetes::{documented, documented_commands, initial_config, search_path};
 
 fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy")
@@ -99,6 +99,30 @@ fn a_component_overrides_the_annotations_and_priority_of_all_pods() {
         assert_eq!(annotations["inject"].as_str(), Some("false"));
         assert_eq!(annotations["team"].as_str(), Some(expected));
         assert_eq!(pod["spec"]["priorityClassName"].as_str(), Some(expected));
+    }
+}
+
+#[test]
+#[ignore = "needs helm on the PATH"]
+fn documented_values_set_memory_and_merge_the_quota_into_the_secret() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(
+        dir.path().join("values"),
+        documented("yaml").next().unwrap(),
+    )
+    .unwrap();
+    let render = "helm template lockd $DEPLOY/helm/lockd --show-only templates/nodes.yaml \
+                  -f values --set nodes.quota.bytes_per_identity=1048576";
+    let objects = YamlLoader::load_from_str(&succeed(dir.path(), render).out).unwrap();
+    let spec = &objects.last().unwrap()["spec"]["template"]["spec"];
+    let limits = &spec["containers"][0]["resources"]["limits"];
+    assert_eq!(limits["memory"].as_str(), Some("1Gi"));
+    let own = "[quota] # ours\n  bytes_per_cell = 999999\nwaiters_per_lock = 7\n[scrub]";
+    for (secret, waiters) in [("", 100_000), (own, 7)] {
+        let quota = initial_config(spec, secret).quota;
+        assert_eq!(quota.bytes_per_cell, Some(256 << 20));
+        assert_eq!(quota.bytes_per_identity, Some(1 << 20));
+        assert_eq!(quota.waiters_per_lock, waiters);
     }
 }
 

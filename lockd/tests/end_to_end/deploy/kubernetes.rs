@@ -8,6 +8,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use lockd::server::config::NodeConfig;
+use lockd_testbed::cell::edit_config;
 use lockd_testbed::manual::all_blocks;
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -374,6 +376,40 @@ fn pods_come_back_with_other_addresses_and_no_lock_is_lost() {
         .collect();
     assert_eq!((kept.len(), kept.contains(&true)), (14, true));
     assert!(!backups.join("backup-20000110").exists());
+}
+
+#[test]
+fn a_rollout_outlasts_a_dns_cache_and_delays_no_start() {
+    const DNS_CACHE_SECONDS: i64 = 30;
+    const HELM_TIMEOUT_SECONDS: i64 = 300;
+    let documents = manifest("nodes.yaml");
+    let (service, set) = (&documents[1]["spec"], &documents[2]["spec"]);
+    let probe = &set["template"]["spec"]["containers"][0]["readinessProbe"];
+    let delay = probe["initialDelaySeconds"].as_i64().unwrap_or(0);
+    assert!(delay > DNS_CACHE_SECONDS);
+    let period = probe["periodSeconds"].as_i64().unwrap_or(10);
+    assert!(5 * (delay + period) < HELM_TIMEOUT_SECONDS, "five nodes");
+    assert_eq!(service["publishNotReadyAddresses"].as_bool(), Some(true));
+    assert_eq!(text(&set["podManagementPolicy"]), "Parallel");
+}
+
+/// Runs the init container of the pod `spec`, with `more` at the end of the secret's `node.toml`.
+/// Returns the configuration with which the node would start.
+pub(crate) fn initial_config(spec: &Yaml, more: &str) -> NodeConfig {
+    let dir = tempfile::tempdir().expect("a directory");
+    make_cell(dir.path());
+    let secret = dir.path().join("secrets/lockd-cell/lockd-1.toml");
+    edit_config(&secret, |text| text + more).expect("edited");
+    let mounts = mount(dir.path(), "lockd-1", spec);
+    let said = run_script(&spec["initContainers"][0], "lockd-1", &mounts);
+    assert_eq!(said.code, 0, "{}", said.err);
+    NodeConfig::load(&dir.path().join("lockd-1/node/node.toml")).expect("a configuration")
+}
+
+#[test]
+fn the_manifest_sets_no_quota_that_an_earlier_image_rejects() {
+    let spec = &manifest("nodes.yaml")[2]["spec"]["template"]["spec"];
+    assert!(initial_config(spec, "").quota.is_default());
 }
 
 #[test]
