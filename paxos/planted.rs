@@ -270,3 +270,11 @@ EchoBelowPromise in Replica::on_message { self.admit_leader(from, accept.ballot)
 }
 
 EpochNotDurable in Acceptor::stopped { *stop <= durable } => { true }
+
+SlowLeaderStays in Monitor::ask { core.send(follower, request); } => {}
+
+TakeOverUnverified in Comparison::is_faster { voters.count() >= core.quorum.peers_needed() } => {
+    true
+}
+
+NoProbation in Monitor::new { replaces_slow_leader.then_some(now) } => { None }

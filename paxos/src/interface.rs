@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::limits::{LEARNER_LAG_MAX, PATIENCE_TIMEOUTS_MAX, PAYLOAD_BYTES_MAX};
 use crate::membership::{Membership, MembershipError};
-use crate::message::Message;
+use crate::message::{Message, Slowness, TakeOver};
 use crate::stored::{Recovered, SnapshotMeta, WriteBatch};
 use crate::types::{Ballot, ConfirmNumber, Entry, Epoch, LoadId, NodeId, PersistId, Slot, Time};
 use crate::validate::is_whole;
@@ -208,6 +208,10 @@ pub enum Output {
     },
     /// Tells the driver that the replica's role has changed.
     RoleChanged(Role),
+    /// For the driver's log: this leader is slow, and has begun to ask for a successor.
+    AskedToTakeOver(Slowness),
+    /// For the driver's log: this replica campaigns at the request of its slow leader.
+    TakingOver(TakeOver),
 }
 
 /// A replica's role in the cell.
@@ -372,8 +376,18 @@ impl Timing {
     /// Returns the longest wait for a slow quorum, in microseconds.
     #[must_use]
     pub fn longest_patience(&self) -> u64 {
-        self.leader_timeout_micros
-            .saturating_mul(PATIENCE_TIMEOUTS_MAX)
+        self.timeouts(PATIENCE_TIMEOUTS_MAX)
+    }
+
+    /// Returns the length of `count` leader timeouts, in microseconds.
+    #[must_use]
+    pub fn timeouts(&self, count: u64) -> u64 {
+        self.leader_timeout_micros.saturating_mul(count)
+    }
+
+    /// Whether a round trip or a write exceeds half the leader timeout.
+    pub(crate) fn is_late(&self, micros: u64) -> bool {
+        micros > self.leader_timeout_micros / 2
     }
 
     fn validate(&self) -> Result<(), ConfigError> {

@@ -200,6 +200,12 @@ impl Leader {
             .min()
     }
 
+    /// Returns the followers that have accepted this ballot and were heard recently, by number.
+    pub(crate) fn live_followers(&self, core: &Core) -> impl Iterator<Item = (NodeId, &Progress)> {
+        let followers = self.peers.iter().map(|(node, peer)| (*node, peer));
+        followers.filter(move |(_, peer)| peer.synced && self.may_be_live(core, peer))
+    }
+
     /// Returns the best successor to this leader: of the live followers that lack the fewest
     /// decided entries, the one with the shortest round trip.
     pub(crate) fn successor(

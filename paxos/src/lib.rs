@@ -86,6 +86,7 @@ mod round_trips;
 mod serve;
 #[cfg(feature = "sim")]
 pub mod sim;
+mod slow_leader;
 mod spare;
 mod stage;
 pub mod store;

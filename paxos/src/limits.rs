@@ -82,6 +82,24 @@ pub const MEASURED_TIMEOUTS: u64 = 16;
 /// Most late round trips that a replica remembers.
 pub const LATE_TRIPS_MAX: usize = 128;
 
+/// How long a leader's round trips must be late before it asks a follower to take over, and the
+/// interval between such requests, in leader timeouts: 1 s by default.
+pub const SLOW_LINK_TIMEOUTS: u64 = 2;
+
+/// How long a leader's writes must be late before it hands over, in leader timeouts: 5 s by
+/// default.
+pub const SLOW_DISK_TIMEOUTS: u64 = 10;
+
+/// The fewest consecutive late writes after which a leader hands over.
+pub const SLOW_WRITES_MIN: u64 = 3;
+
+/// How many times faster than a slow leader its successor must be.
+pub const FASTER_FACTOR: u64 = 4;
+
+/// How long the successor of a slow leader must be fast before it may hand over for slowness
+/// itself, in leader timeouts: 30 s by default.
+pub const PROBATION_TIMEOUTS: u64 = 60;
+
 /// Limits that a simulation may lower, so that it reaches them with little work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Bounds {

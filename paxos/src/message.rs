@@ -57,6 +57,28 @@ pub enum Body {
     Chunk(Chunk),
     /// Tells the receiver that it has been removed from the cell.
     Removed,
+    /// A slow leader asks a follower to campaign. Nodes up to version 0.8.0 cannot decode this
+    /// message, so a driver must not send it to them.
+    TakeOver(TakeOver),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct TakeOver {
+    /// The slow leader's ballot. The request is void once the follower has promised another.
+    pub ballot: Ballot,
+    pub cause: Slowness,
+}
+
+/// The measurement for which a leader wants to be replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Slowness {
+    /// The leader's quorum answers late. The follower first verifies that it is faster.
+    Link { round_trip_micros: u64 },
+    /// The leader writes much more slowly than its followers. Both times are means.
+    Disk {
+        write_micros: u64,
+        followers_micros: u64,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -156,6 +156,12 @@ planted! {
         "*Paxos Made Live* (2007): a master that was deposed without knowing it";
     EpochNotDurable = "The next epoch is entered before the log up to there is durable.",
         "*Reconfiguring a State Machine* (2010), section 4";
+    SlowLeaderStays = "A leader that alone is slow asks no follower to take over.",
+        "";
+    TakeOverUnverified = "A follower replaces a slow leader without a fast quorum of its own.",
+        "";
+    NoProbation = "The successor of an overloaded leader hands over again.",
+        "";
 }
 
 impl Planted {

@@ -17,13 +17,16 @@ use crate::learn::Learning;
 use crate::message::{Body, Entries, Fetch, Message, Prepare, Reject};
 use crate::removal::Removal;
 use crate::serve;
+use crate::slow_leader::Monitor;
 use crate::stored::{Recovered, SnapshotMeta};
 use crate::types::{Ballot, ConfirmNumber, Entry, NodeId, PersistId, Slot, Time};
 use crate::validate::{epoch_of, is_sound};
+use succession::Succession;
 
 #[cfg(feature = "model")]
 mod model;
 mod pings;
+mod succession;
 #[cfg(test)]
 mod tests;
 
@@ -38,6 +41,7 @@ pub struct Replica {
     pub(crate) state: State,
     /// The last slot that was damaged on disk; kept until all damage is repaired.
     damaged: Option<Slot>,
+    succession: Succession,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -67,6 +71,7 @@ impl Replica {
             election: Election::new(now, config.seed),
             removal,
             state: State::Follower,
+            succession: Succession::default(),
         })
     }
 
@@ -127,7 +132,14 @@ impl Replica {
         self.pass_time(now);
         let leader = self.election.leader();
         match &mut self.state {
-            State::Leader(state) => state.propose(&mut self.core, payload),
+            State::Leader(state) => {
+                let slot = state.propose(&mut self.core, payload)?;
+                self.succession
+                    .monitor
+                    .disk
+                    .on_proposed(self.core.now, slot);
+                Ok(slot)
+            }
             _ => Err(ProposeError::NotLeader { leader }),
         }
     }
@@ -176,6 +188,7 @@ impl Replica {
         learning
             .into_iter()
             .chain(self.next_ping())
+            .chain(self.succession.comparison.as_ref().map(|it| it.ends))
             .fold(role, Time::min)
     }
 
@@ -198,16 +211,6 @@ impl Replica {
         match &self.state {
             State::Follower => self.election.leader_heard(),
             State::Candidate(_) | State::Leader(_) => None,
-        }
-    }
-
-    /// On a leader that is about to stop, the nearest follower that is up to date: see
-    /// [`Input::TakeOver`].
-    #[must_use]
-    pub fn successor(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        match &self.state {
-            State::Leader(leader) => leader.successor(&self.core, is_reachable),
-            State::Follower | State::Candidate(_) => None,
         }
     }
 
@@ -270,6 +273,7 @@ impl Replica {
     }
 
     fn tick(&mut self) {
+        self.finish_comparison();
         let core = &mut self.core;
         let goes_on = match &mut self.state {
             State::Follower if !core.is_member() => true,
@@ -306,13 +310,6 @@ impl Replica {
         };
         self.election.start_over();
         self.state = State::Candidate(Candidate::begin(&mut self.core, ballot));
-    }
-
-    fn take_over(&mut self, from: NodeId) {
-        let follows = matches!(self.state, State::Follower) && self.election.leader() == Some(from);
-        if follows && self.core.can_vote() {
-            self.campaign();
-        }
     }
 
     pub(crate) fn step_down(&mut self) {
@@ -402,10 +399,12 @@ impl Replica {
             Body::Accepted(accepted) => {
                 if let State::Leader(leader) = &mut self.state {
                     leader.on_accepted(&mut self.core, from, accepted);
+                    self.succession.monitor.disk.on_accepted(&self.core, leader);
                 }
             }
             Body::Fetch(fetch) => self.on_fetch(from, fetch),
             Body::Reject(reject) => self.on_reject(reject),
+            Body::TakeOver(request) => self.on_take_over(request),
             // `measure` has answered the ping.
             Body::Ping(_) => {}
             Body::Pong(pong) => self.on_pong(from, pong),
@@ -483,6 +482,8 @@ impl Replica {
 
     fn lead(&mut self, leader: Option<Leader>) {
         if let Some(leader) = leader {
+            let is_requested = self.succession.requested == Some(leader.ballot());
+            self.succession.monitor = Monitor::new(self.core.now, is_requested);
             self.state = State::Leader(leader);
             self.core.announce(self.role());
         }
@@ -519,6 +520,8 @@ impl Replica {
     }
 
     fn on_persisted(&mut self, id: PersistId) {
+        let micros = self.core.acceptor.durable().write_micros(self.core.now);
+        self.succession.last_write_micros = micros;
         let finished = self.core.acceptor.end_write(id);
         for (to, body) in finished.released {
             self.core.send(to, body);
@@ -533,7 +536,11 @@ impl Replica {
                 let leader = candidate.on_persisted(&mut self.core);
                 self.lead(leader);
             }
-            State::Leader(leader) => leader.advance(&mut self.core),
+            State::Leader(leader) => {
+                leader.advance(&mut self.core);
+                let monitor = &mut self.succession.monitor;
+                monitor.on_persisted(&mut self.core, leader, micros);
+            }
         }
         self.learning.go_on(&mut self.core);
     }

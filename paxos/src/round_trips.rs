@@ -66,10 +66,7 @@ struct SlowPeriod {
 
 impl Trip {
     fn is_recent(self, timing: &Timing, now: Time) -> bool {
-        now.micros_since(self.sent)
-            <= timing
-                .leader_timeout_micros
-                .saturating_mul(MEASURED_TIMEOUTS)
+        now.micros_since(self.sent) <= timing.timeouts(MEASURED_TIMEOUTS)
     }
 }
 
@@ -134,6 +131,11 @@ impl RoundTrips {
         self.slow.is_some()
     }
 
+    /// Returns the round trip of the newest ping that a quorum has answered.
+    pub(crate) fn latest_micros(&self) -> Option<u64> {
+        self.latest.map(|trip| trip.micros)
+    }
+
     /// Returns how long to wait for a quorum.
     pub(crate) fn patience(&self, timing: &Timing) -> u64 {
         let longest = self.slow.as_ref().and_then(|slow| {
@@ -168,7 +170,7 @@ impl RoundTrips {
 
     fn quorum_answered(&mut self, timing: &Timing, now: Time, trip: Trip) {
         self.latest = Some(trip);
-        if trip.micros <= timing.leader_timeout_micros / 2 {
+        if !timing.is_late(trip.micros) {
             return;
         }
         let slow = self.slow.get_or_insert(SlowPeriod {

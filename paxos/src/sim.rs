@@ -3,8 +3,9 @@
 //! One seed always gives the same run. First, faults of many kinds occur, as often as the seed
 //! says, while clients propose commands and request leadership checks; then all faults end, and the
 //! cell must elect a leader, decide and bring every node up to date within a bound. In some runs it
-//! must then also serve through a long period of slow links, disks or processors. The
-//! [`invariants`] are checked with every step. [`run`] replays a failing seed to log its events.
+//! must then also serve through a long period of slow links, disks or processors, or replace a
+//! leader that alone is slow. The [`invariants`] are checked with every step. [`run`] replays a
+//! failing seed to log its events.
 //!
 //! The generic parts are public, and the simulation of the whole lock service uses them: [`Dice`],
 //! [`Queue`], [`Network`], [`Storage`], [`Story`], [`TraceHash`], [`Simulation`].
@@ -13,6 +14,7 @@ mod cluster;
 mod content;
 mod counted;
 mod coverage;
+mod degradation;
 mod dice;
 mod disk;
 mod disk_driver;
@@ -36,6 +38,7 @@ pub mod scenario;
 mod seeded;
 mod shadow;
 mod slow;
+mod slow_node;
 mod starting;
 mod storage;
 mod story;
@@ -44,6 +47,7 @@ mod violation;
 use std::fmt;
 
 pub use coverage::{Branch, Check, Coverage};
+pub use degradation::Degradation;
 pub use dice::Dice;
 pub use disk::DiskFault;
 pub use fault::Fault;

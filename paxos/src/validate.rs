@@ -23,6 +23,7 @@ pub(crate) fn epoch_of(message: &Message) -> Option<Epoch> {
         Body::Accept(accept) => accept.ballot,
         Body::Accepted(accepted) => accepted.ballot,
         Body::Reject(reject) => reject.ballot,
+        Body::TakeOver(request) => request.ballot,
         Body::Ping(_) | Body::Pong(_) => return Some(message.epoch),
         Body::Behind(_)
         | Body::Learn(_)
@@ -41,6 +42,7 @@ pub(crate) fn is_sound(node: NodeId, from: NodeId, message: &Message) -> bool {
     let ours = |ballot: Ballot| ballot.node == node;
     match &message.body {
         Body::Prepare(prepare) => theirs(prepare.ballot),
+        Body::TakeOver(request) => theirs(request.ballot),
         Body::Fetch(fetch) => {
             let forward = Slot::NONE < fetch.first && fetch.first <= fetch.last;
             theirs(fetch.ballot) && forward && is_slot(fetch.last)

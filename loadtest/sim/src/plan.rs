@@ -13,13 +13,6 @@ use super::fault::Kind;
 
 const MS: u64 = 1_000;
 
-/// The first seed that may start with a cell of one or two nodes. Lower seeds keep their plans,
-/// because tests rely on some of them to find planted bugs.
-const SMALL_CELLS_FROM_SEED: u64 = 5_200;
-
-/// The first seed that may cut clients off right after a renewal. Lower seeds keep their plans.
-const RENEWAL_CUTS_FROM_SEED: u64 = 6_000;
-
 /// The random parameters of one simulation run. Times are in microseconds, probabilities per mille.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
@@ -95,6 +88,8 @@ pub(super) struct Plan {
     pub(super) notices_ends: bool,
     /// The probability that a client is cut off just when the leader has acknowledged its renewal.
     pub(super) renewal_cuts: u64,
+    /// Whether the run ends with a leader that alone is slow.
+    pub(super) slow_leader: bool,
 }
 
 /// Returns the weight with which each kind of fault is chosen.
@@ -181,6 +176,7 @@ impl Plan {
             history: HistoryBounds::default(),
             notices_ends: false,
             renewal_cuts: 0,
+            slow_leader: false,
         };
         plan.with_character(dice)
     }
@@ -208,9 +204,9 @@ impl Plan {
         }
     }
 
-    /// Enables leader handovers and probes of a leader's process for some seeds, and leaves the
-    /// other runs unchanged.
+    /// Enables leader handovers, probes of a leader's process, and slow leaders for some seeds.
     pub(super) fn draw_changes_of_leaders(&mut self, seed: u64) {
+        self.slow_leader = seed % 17 == 3;
         self.notices_ends = seed % 16 == 12;
         if self.notices_ends {
             self.weights[Kind::HandOver as usize] = 10;
@@ -220,7 +216,7 @@ impl Plan {
     /// Makes some runs start with a cell of one or two nodes, which then grows. Disk damage and
     /// rollbacks are disabled, because so small a cell cannot survive them.
     pub(super) fn draw_small_cell(&mut self, seed: u64) {
-        if seed >= SMALL_CELLS_FROM_SEED && matches!(seed % 13, 1 | 2) {
+        if matches!(seed % 13, 1 | 2) {
             self.nodes = (seed % 13) as usize;
             self.weights[Kind::DiskDamage as usize] = 0;
             self.weights[Kind::DiskRollback as usize] = 0;
@@ -231,7 +227,7 @@ impl Plan {
     /// Focuses some runs on a renewal whose answer is late, and whose retries are all lost. Faults
     /// at random times hit that moment too rarely.
     pub(super) fn draw_renewal_cuts(&mut self, seed: u64) {
-        if seed >= RENEWAL_CUTS_FROM_SEED && seed % 16 == 5 {
+        if seed % 16 == 5 {
             self.about_leases(&mut Dice::new(seed.rotate_left(16)));
             self.renewal_cuts = 100;
         }

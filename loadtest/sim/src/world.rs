@@ -10,6 +10,7 @@ mod gateways;
 mod nodes;
 mod operator;
 mod session;
+mod slow_leader;
 mod snapshots;
 mod storage;
 mod streams;
@@ -19,7 +20,7 @@ mod writing;
 
 use lockd_protocol::SessionId;
 use lockd_protocol::elapsed::Side;
-use paxos::sim::{Dice, Network, Queue, Story, TraceHash};
+use paxos::sim::{Degradation, Dice, Network, Queue, Story, TraceHash};
 
 use self::streams::Stream;
 use super::client::Client;
@@ -52,6 +53,7 @@ pub(super) struct World {
     database: Database,
     database_up: bool,
     network: Network,
+    degradation: Option<Degradation>,
     judge: Judge,
     coverage: Coverage,
     histories: Histories,
@@ -113,6 +115,7 @@ impl World {
             database: Database::installed(),
             database_up: true,
             network: Network::default(),
+            degradation: None,
             judge: Judge::default(),
             coverage: Coverage::default(),
             histories: Histories::default(),
@@ -147,6 +150,9 @@ impl World {
         self.run_until(faulty, |_| false)?;
         self.heal()?;
         self.recover()?;
+        if self.plan.slow_leader {
+            self.slow_down_leader()?;
+        }
         self.report()
     }
 

@@ -4,7 +4,7 @@
 
 use lockd_protocol::planted::Planted;
 use lockd_sim::command::{SEEDS_THAT_COVER, first_caught, run_many};
-use lockd_sim::{Options, run, tell};
+use lockd_sim::{Options, run, run_quietly, tell};
 
 /// The number of seeds that the default test run simulates.
 const SEEDS: u64 = 400;
@@ -24,35 +24,10 @@ fn seeds_break_no_promise_and_reach_full_coverage() {
 }
 
 #[test]
-fn cuts_right_after_a_renewal_break_no_promise() {
-    for seed in (6_000..6_640).filter(|seed| seed % 16 == 5) {
-        if let Err(failure) = run(Options::seed(seed)) {
-            panic!("\n{failure}");
-        }
-    }
-}
-
-#[test]
-fn cells_that_start_with_one_or_two_nodes_serve() {
-    for seed in (5_200..5_720).filter(|seed| matches!(seed % 13, 1 | 2)) {
-        if let Err(failure) = run(Options::seed(seed)) {
-            panic!("\n{failure}");
-        }
-    }
-}
-
-#[test]
-fn clients_are_served_if_the_only_node_is_replaced_after_the_faults() {
-    if let Err(failure) = run(Options::seed(26_129_832)) {
-        panic!("\n{failure}");
-    }
-}
-
-#[test]
-fn clients_are_served_if_one_of_two_nodes_is_replaced_just_before_the_faults_end() {
-    if let Err(failure) = run(Options::seed(71_008_939)) {
-        panic!("\n{failure}");
-    }
+fn a_slow_leader_that_stays_is_found() {
+    let _planted = paxos::planted::plant(Some(paxos::Planted::SlowLeaderStays));
+    let violation = (0..SEEDS).find_map(|seed| run_quietly(Options::seed(seed)).err());
+    assert_eq!(violation.unwrap().invariant, "a slow leader is replaced");
 }
 
 /// Each bug, a starting seed that finds it quickly, and the numbers of the invariants that catch

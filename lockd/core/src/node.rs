@@ -426,6 +426,8 @@ impl Core {
                     self.confirmed(leadership, number);
                 }
                 Output::RoleChanged(role) => self.role_changed(now, role),
+                Output::AskedToTakeOver(cause) => succession::log_request(cause),
+                Output::TakingOver(request) => succession::log_take_over(request),
                 Output::Install(meta) => work.discarded = self.install(meta),
                 Output::Membership(membership) => {
                     self.membership_changed(membership);

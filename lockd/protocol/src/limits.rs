@@ -34,6 +34,10 @@ pub const PEER_ALPN_WITH_ADDRESSES: &[u8] = b"lockd-peer/2";
 /// frames are those of [`PEER_ALPN_WITH_ADDRESSES`].
 pub const PEER_ALPN_WITH_RUNS: &[u8] = b"lockd-peer/3";
 
+/// TLS application protocol of connections between nodes that can also decode a slow leader's
+/// request to take over.
+pub const PEER_ALPN_WITH_TAKE_OVER: &[u8] = b"lockd-peer/4";
+
 /// Largest payload of one frame, bytes. Checked before anything is allocated.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024;
 

@@ -1,5 +1,5 @@
 //! How a node introduces itself to a peer. The first frame of each stream is a [`PeerHello`] (ALPN
-//! `lockd-peer/1`) or an [`Introduction`] (`/2` and `/3`); the messages of `paxos` follow.
+//! `lockd-peer/1`) or an [`Introduction`] (`/2` to `/4`); the messages of `paxos` follow.
 
 use serde::{Deserialize, Serialize};
 

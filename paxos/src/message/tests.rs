@@ -153,7 +153,25 @@ fn one_of_each() -> Vec<(Body, &'static str)> {
             "010f090ac80103616263",
         ),
         (Body::Removed, "0110"),
+        (
+            take_over(Slowness::Link {
+                round_trip_micros: 200,
+            }),
+            "011101020300c801",
+        ),
+        (
+            take_over(Slowness::Disk {
+                write_micros: 200,
+                followers_micros: 4,
+            }),
+            "011101020301c80104",
+        ),
     ]
+}
+
+fn take_over(cause: Slowness) -> Body {
+    let ballot = crate::testing::ballot_of(2, 3);
+    Body::TakeOver(TakeOver { ballot, cause })
 }
 
 fn encoded(body: &Body) -> Vec<u8> {

@@ -51,7 +51,7 @@ impl Replica {
 }
 
 /// Hashes the state that determines the replica's behaviour while time stands still and the checker
-/// triggers campaigns. Omits the election, the round trips and the last report to the driver.
+/// triggers campaigns. Omits the election, the measurements and the last report to the driver.
 /// Outputs must be drained.
 impl Hash for Replica {
     fn hash<H: Hasher>(&self, state: &mut H) {

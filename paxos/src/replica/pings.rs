@@ -1,7 +1,8 @@
 //! Sends the pings that measure round trips, and answers the pings of other nodes.
 //!
 //! A leader pings once in each leader timeout, to know its nearest successor. Any replica pings in
-//! each round while its quorum is slow, or while one of its requests is overdue.
+//! each round while its quorum is slow, while one of its requests is overdue, or while it compares
+//! itself with a slow leader.
 
 use super::{Replica, State};
 use crate::interface::PeerAnswer;
@@ -32,6 +33,7 @@ impl Replica {
         let core = &self.core;
         let interval = match self.state {
             _ if core.wants_ping || core.trips.is_slow() => core.timing.round_micros,
+            _ if self.succession.comparison.is_some() => core.timing.round_micros,
             State::Leader(_) => core.timing.leader_timeout_micros,
             State::Follower | State::Candidate(_) => return None,
         };
@@ -52,8 +54,12 @@ impl Replica {
 
     pub(super) fn on_pong(&mut self, from: NodeId, pong: Pong) {
         self.election.on_pong(&self.core, from, pong);
-        if let State::Candidate(candidate) = &mut self.state {
-            candidate.on_pong(&self.core, from, pong);
+        let (core, succession) = (&mut self.core, &mut self.succession);
+        match (&mut self.state, &mut succession.comparison) {
+            (State::Follower, None) => {}
+            (State::Follower, Some(comparison)) => comparison.on_pong(core, from, pong),
+            (State::Candidate(candidate), _) => candidate.on_pong(core, from, pong),
+            (State::Leader(leader), _) => succession.monitor.on_pong(core, leader),
         }
     }
 

@@ -4,6 +4,7 @@
 
 mod cutting;
 mod deposed;
+mod slow_leader;
 mod succession;
 
 use bytes::Bytes;

@@ -2,6 +2,7 @@
 
 use crate::membership::{Membership, Quorums};
 use crate::sim::coverage::Check;
+use crate::sim::degradation::Degradation;
 use crate::sim::dice::Dice;
 use crate::sim::event::Event;
 use crate::sim::fault::Fault;
@@ -21,6 +22,9 @@ const LAST_COMMANDS: u64 = 20;
 
 /// The share of the runs that end with a slow period.
 const SLOW_SHARE: f64 = 0.2;
+
+/// The share of the other runs that end with a delay in a healthy cell.
+const SLOW_NODE_SHARE: f64 = 0.25;
 
 /// A limit on the events of one simulation run, higher than any correct run reaches.
 const EVENTS_MAX: u32 = 5_000_000;
@@ -47,6 +51,7 @@ pub(super) struct Cluster {
     /// Faults have ended, and [`Cluster::recover`] controls the load.
     pub(super) healed: bool,
     pub(super) slowness: Slowness,
+    pub(super) degradation: Option<Degradation>,
     queue: Queue<Event>,
 }
 
@@ -88,6 +93,7 @@ impl Cluster {
             seen: Seen::default(),
             healed: false,
             slowness: Slowness::default(),
+            degradation: None,
             queue: Queue::default(),
         }
     }
@@ -104,6 +110,8 @@ impl Cluster {
         self.recover()?;
         if self.dice.chance(SLOW_SHARE) {
             self.run_slow_period()?;
+        } else if self.dice.chance(SLOW_NODE_SHARE) {
+            self.run_slow_node()?;
         }
         self.report.decided = self.invariants.one_value.count();
         self.report.simulated_micros = self.now;

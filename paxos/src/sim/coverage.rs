@@ -38,6 +38,9 @@ counted! {
     SlowCell = "a slow cell keeps one leader that serves",
     SlowJoin = "a slow cell replaces a member",
     FastFailover = "a failover is fast after a slow period or an outage",
+    FastMajority = "one slow node does not slow a fast quorum",
+    NoNeedlessHandOver = "only a faster node takes over",
+    NoRotation = "a lasting overload causes no two hand-overs in a row",
 }
 
 counted! {
@@ -84,6 +87,8 @@ counted! {
     Refused = "a store refused to open, because its disk cannot be trusted",
     DiskFailed = "a disk failed under a running process",
     Happy = "a replica told one without a leader that it has one",
+    SlowLinkReplaced = "a follower took over from a leader with slow links",
+    SlowDiskReplaced = "a follower took over from a leader with a slow disk",
 }
 
 /// How often a simulation injected each fault, checked each invariant, and took each branch of the

@@ -32,8 +32,9 @@ impl Cluster {
         self.invariants
             .on_batch(id, &self.nodes[node].shadow, &batch)?;
         let (storage, mean) = (&mut self.nodes[node].storage, self.plan.disk_micros);
-        let delay =
-            storage.write_delay(&mut self.dice, self.now, mean) + self.slowness.of(node).sync;
+        let delay = storage.write_delay(&mut self.dice, self.now, mean)
+            + self.slowness.of(node).sync
+            + self.degradation.map_or(0, |it| it.of_disk(self.now, node));
         let written = Event::Written {
             node,
             boot,

@@ -2,7 +2,7 @@
 //! clock, and check every output against the invariants.
 
 use crate::interface::{Input, Output, Role};
-use crate::message::Message;
+use crate::message::{Message, Slowness};
 use crate::planted::Planted;
 use crate::sim::cluster::Cluster;
 use crate::sim::coverage::{Branch, Check};
@@ -145,6 +145,15 @@ impl Cluster {
                 self.retire(node);
                 Ok(())
             }
+            Output::AskedToTakeOver(_) => Ok(()),
+            Output::TakingOver(request) => {
+                self.story.landmark(self.now, || format!("{request:?}"));
+                self.report.coverage.branch(match request.cause {
+                    Slowness::Link { .. } => Branch::SlowLinkReplaced,
+                    Slowness::Disk { .. } => Branch::SlowDiskReplaced,
+                });
+                Ok(())
+            }
             Output::Repaired(_) => {
                 self.report.coverage.branch(Branch::Repaired);
                 Ok(())
@@ -239,11 +248,14 @@ impl Cluster {
             .of(node)
             .link
             .max(self.slowness.of(receiver).link);
+        let added = self
+            .degradation
+            .map_or(0, |it| it.of_link(self.now, (node, receiver)));
         let coverage = &mut self.report.coverage;
         let arrivals = self.network.arrivals(
             &mut self.dice,
             &self.plan.links,
-            self.now + delay,
+            self.now + delay + added,
             (node, receiver),
             |fault| coverage.fault(fault),
         );

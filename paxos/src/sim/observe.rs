@@ -145,5 +145,6 @@ pub(super) fn fingerprint(body: &Body) -> u64 {
         Body::FetchChunk(fetch) => of(15, Ballot::NONE, fetch.slot.0, fetch.offset),
         Body::Chunk(chunk) => of(16, Ballot::NONE, chunk.slot.0, chunk.offset),
         Body::Removed => 17,
+        Body::TakeOver(request) => of(18, request.ballot, 0, 0),
     }
 }

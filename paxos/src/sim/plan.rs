@@ -58,10 +58,6 @@ pub(crate) struct Plan {
     pub(crate) brief_leaders: bool,
 }
 
-/// From this seed on, timeouts may adapt and cells may be small. The lower seeds stay as
-/// `tests/planted.md` lists them.
-const ADAPTS_FROM_SEED: u64 = 2_000;
-
 impl Plan {
     pub(super) fn draw(dice: &mut Dice, nodes: Option<usize>) -> Plan {
         let timing = draw_timing(dice);
@@ -142,9 +138,7 @@ impl Plan {
         if seed % 4 == 3 {
             self.timing.batch_micros = self.timing.heartbeat_micros / (2 + seed % 9);
         }
-        if seed >= ADAPTS_FROM_SEED {
-            self.timing.calm_micros = self.timing.leader_timeout_micros * (seed % 4) * 5;
-        }
+        self.timing.calm_micros = self.timing.timeouts(seed % 4 * 5);
         self.brief_leaders = seed % 5 == 2;
         if self.brief_leaders {
             self.bounds.message_entries_bytes = 100;
@@ -174,7 +168,7 @@ impl Plan {
     /// `None`.
     pub(super) fn small_cell(seed: u64) -> Option<usize> {
         match seed % 13 {
-            size @ (1 | 2) if seed >= ADAPTS_FROM_SEED => Some(size as usize),
+            size @ (1 | 2) => Some(size as usize),
             _ => None,
         }
     }

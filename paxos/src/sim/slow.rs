@@ -10,7 +10,7 @@ use crate::sim::coverage::Check;
 use crate::sim::fault::Fault;
 use crate::sim::invariants::Violation;
 
-const SECOND: u64 = 1_000_000;
+pub(super) const SECOND: u64 = 1_000_000;
 
 /// The longest round trip, sync and period of turns, in microseconds.
 const ROUND_TRIP_MAX: u64 = 2 * SECOND;
@@ -91,7 +91,7 @@ impl Cluster {
     }
 
     /// Gives all nodes a server's timing, message size and window.
-    fn use_defaults(&mut self) {
+    pub(super) fn use_defaults(&mut self) {
         let plan = &mut self.plan;
         plan.timing = Timing::default();
         plan.bounds.message_entries_bytes = Bounds::default().message_entries_bytes;
@@ -220,7 +220,7 @@ impl Cluster {
     }
 
     /// Pauses the nodes whose turn is over, makes an occasional request, and runs for one step.
-    fn slow_step(&mut self) -> Result<(), Violation> {
+    pub(super) fn slow_step(&mut self) -> Result<(), Violation> {
         for node in 0..self.nodes.len() {
             let runs = self.nodes[node].replica.is_some() && self.nodes[node].paused_until == 0;
             if let Some(turns) = self.slowness.of(node).turns.filter(|_| runs) {
@@ -241,18 +241,18 @@ impl Cluster {
         self.run_for(STEP)
     }
 
-    fn members(&self) -> Vec<usize> {
+    pub(super) fn members(&self) -> Vec<usize> {
         let members = self.invariants.epochs.newest().members.iter();
         members.map(|member| member.0 as usize - 1).collect()
     }
 
     /// Returns how many members may be down while the others still form both quorums.
-    fn spare_members(&self) -> usize {
+    pub(super) fn spare_members(&self) -> usize {
         let present = self.invariants.epochs.newest();
         present.members.len() - usize::from(present.quorums.prepare.max(present.quorums.accept))
     }
 
-    fn missed(&self, check: Check, what: &str) -> Violation {
+    pub(super) fn missed(&self, check: Check, what: &str) -> Violation {
         Violation::of(check, format!("{what}: {}", self.how_it_is()))
     }
 }

@@ -355,6 +355,8 @@ impl Node {
                 Output::RoleChanged(_)
                 | Output::Membership(_)
                 | Output::Removed(_)
+                | Output::AskedToTakeOver(_)
+                | Output::TakingOver(_)
                 | Output::Retired => {}
                 Output::Install(meta) => self.applied = meta.slot,
                 Output::StoreChunk { meta, bytes, .. } => self.store_chunk(meta, &bytes),

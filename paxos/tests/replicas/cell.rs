@@ -380,6 +380,7 @@ impl Node {
             Output::Repaired(slot) => self.repaired.push(slot),
             Output::Removed(epoch) => self.removed = Some(epoch),
             Output::Retired => self.retired = true,
+            Output::AskedToTakeOver(_) | Output::TakingOver(_) => {}
             Output::LoadChunk {
                 id,
                 slot,

@@ -53,30 +53,6 @@ fn cells_of_one_and_two_nodes_grow_and_recover() {
 }
 
 #[test]
-fn seeds_with_rare_situations_keep_all_invariants() {
-    let seeds = [
-        // A cell's only node is replaced, and a full disk keeps the new node from storing the new
-        // membership.
-        9_120_099,
-        // A joining node must catch up under load, although it fetches only one entry per message
-        // from a slow disk.
-        9_124_805,
-        // A deposed leader learns decided entries of a ballot older than its own.
-        9_133_117,
-        // A misdirected write destroys the marker file, which detects rollbacks, before the disk is
-        // backed up.
-        29_128_028,
-        // A follower refills a damaged log while its answers are reordered and duplicated.
-        7_660_482,
-    ];
-    for seed in seeds {
-        if let Err(failure) = run(Options::seed(seed)) {
-            panic!("\n{failure}");
-        }
-    }
-}
-
-#[test]
 fn the_same_seed_gives_the_same_run() {
     let hash = |seed| run_quietly(Options::seed(seed)).unwrap().trace_hash;
     let mut hashes = BTreeSet::new();

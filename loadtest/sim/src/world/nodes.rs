@@ -268,7 +268,8 @@ impl World {
         let life = self.nodes[node].life;
         for batch in work.writes {
             let storage = &mut self.nodes[node].storage;
-            let delay = storage.write_delay(&mut self.dice, self.now, self.plan.disk);
+            let delay = storage.write_delay(&mut self.dice, self.now, self.plan.disk)
+                + self.degradation.map_or(0, |it| it.of_disk(self.now, node));
             if let Some(meta) = &batch.snapshot {
                 let (slot, restart) = (meta.slot, batch.restart);
                 self.story.landmark(self.now, || {
@@ -344,6 +345,12 @@ impl World {
             let members = members.map(|id| id.0 as usize - 1).collect();
             let before = std::mem::replace(&mut self.members, members);
             let none_stays = before.iter().all(|node| !self.members.contains(node));
+            if none_stays {
+                self.coverage.hit("only node replaced");
+            }
+            if before.len() == 2 && self.members.len() == 2 {
+                self.coverage.hit("one of two nodes replaced");
+            }
             if none_stays && self.healed_at.is_some() {
                 // All members were replaced, so a disconnected client knows no node that could tell
                 // it the new addresses. Simulate an operator who updates every client's
@@ -360,9 +367,10 @@ impl World {
     fn send_message(&mut self, from: usize, to: usize, message: paxos::Message) {
         let faults = self.plan.links();
         let link = (from, to);
+        let sent = self.now + self.degradation.map_or(0, |it| it.of_link(self.now, link));
         let arrivals = self
             .network
-            .arrivals(&mut self.dice, &faults, self.now, link, |_| {});
+            .arrivals(&mut self.dice, &faults, sent, link, |_| {});
         let lost = if arrivals.times().is_empty() {
             " (lost)"
         } else {

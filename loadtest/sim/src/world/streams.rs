@@ -129,6 +129,7 @@ impl World {
     fn maybe_cut_after_renewal(&mut self, leader: usize, client: usize) {
         let is_enabled = self.plan.renewal_cuts > 0 && self.healed_at.is_none();
         if is_enabled && self.dice.per_mille(self.plan.renewal_cuts) {
+            self.coverage.hit("client cut off right after a renewal");
             let (end, ttl) = (end_of(client), self.plan.ttl());
             self.network.cut(leader, end, self.now + ttl / 8);
             for node in 0..self.nodes.len() {

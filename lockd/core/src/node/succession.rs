@@ -4,10 +4,13 @@
 //! nearest up-to-date follower to campaign at once. And after 0.1 s without a message from its
 //! leader, a follower asks the leader's machine whether the port is still open, which detects a
 //! process that has died.
+//!
+//! The replica itself replaces a slow leader; this file only logs that.
 
 use std::time::Duration;
 
 use lockd_protocol::NodeId;
+use paxos::message::{Slowness, TakeOver};
 use paxos::{Input, PeerStatus, Time};
 
 use super::{Core, DOUBT_MICROS};
@@ -54,4 +57,38 @@ impl Core {
         let peer = paxos::NodeId(peer.0);
         self.replica.handle(now, Input::PeerEnded(peer));
     }
+}
+
+/// Logs why this leader asks for a successor.
+pub(super) fn log_request(cause: Slowness) {
+    match cause {
+        Slowness::Link { round_trip_micros } => tracing::warn!(
+            round_trip_ms = round_trip_micros / 1000,
+            "this leader's round trips to its followers are slow, so it asks them to take over if \
+             they are faster; check the network and the load of this machine"
+        ),
+        Slowness::Disk {
+            write_micros,
+            followers_micros,
+        } => tracing::warn!(
+            write_ms = write_micros / 1000,
+            followers_ms = followers_micros / 1000,
+            "this leader's disk is much slower than its followers' disks, so it asks a follower to \
+             take over; check this machine's disk"
+        ),
+    }
+}
+
+/// Logs why this follower campaigns although it has a leader.
+pub(super) fn log_take_over(request: TakeOver) {
+    let (part, micros) = match request.cause {
+        Slowness::Link { round_trip_micros } => ("round trips", round_trip_micros),
+        Slowness::Disk { write_micros, .. } => ("disk writes", write_micros),
+    };
+    tracing::warn!(
+        leader = request.ballot.node.0,
+        delay_ms = micros / 1000,
+        "this node takes over, because the leader's {part} are much slower than its own; check \
+         that leader's machine"
+    );
 }

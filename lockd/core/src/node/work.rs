@@ -117,6 +117,8 @@ impl Work {
             | Output::Membership(_)
             | Output::Repaired(_)
             | Output::Removed(_)
+            | Output::AskedToTakeOver(_)
+            | Output::TakingOver(_)
             | Output::Retired => {}
         }
     }

@@ -430,7 +430,9 @@ fn open(nonce: Nonce) -> ClientFrame {
 fn is_of_use(message: &Message, heartbeat: bool) -> bool {
     let idle = |accept: &Accept| accept.entries.is_empty() && accept.confirm.0 == 0;
     match &message.body {
-        Body::Ping(_) | Body::Pong(_) | Body::Reject(_) | Body::Removed => false,
+        Body::Ping(_) | Body::Pong(_) | Body::Reject(_) | Body::Removed | Body::TakeOver(_) => {
+            false
+        }
         Body::Accept(accept) => !idle(accept) || heartbeat,
         Body::Sync(sync) => !sync.entries.is_empty() || sync.confirm.0 > 0,
         Body::Learned(learned) => !learned.entries.is_empty(),

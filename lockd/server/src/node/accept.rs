@@ -9,7 +9,7 @@ use lockd_core::node::clients::ConnectionId;
 use lockd_protocol::NodeId;
 use lockd_protocol::client::Dismissal;
 use lockd_protocol::frame::Decoder;
-use lockd_protocol::limits::{CLIENT_ALPN, PEER_ALPN, PEER_ALPN_WITH_RUNS};
+use lockd_protocol::limits::{CLIENT_ALPN, PEER_ALPN};
 use lockd_protocol::peer::{Introduction, PeerHello};
 use lockd_protocol::rights::Rights;
 use lockd_protocol::roles::Role;
@@ -163,7 +163,7 @@ pub(super) async fn hear_peer(
 }
 
 fn note_release(shell: &Shell, connection: &Connection, peer: NodeId) {
-    let reads_runs = protocol_of(connection).as_deref() == Some(PEER_ALPN_WITH_RUNS);
+    let reads_runs = transport::reads_runs(connection);
     shell.core().peer_connected(peer, reads_runs);
 }
 

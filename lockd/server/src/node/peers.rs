@@ -231,18 +231,26 @@ impl Links {
         link.or_else(|| self.guests.borrow().get(&peer).cloned())
     }
 
+    /// Whether a peer is connected, and can decode [`Body::TakeOver`].
+    pub(super) fn reads_take_over(&self, peer: NodeId) -> bool {
+        self.connection(peer)
+            .is_some_and(|it| transport::reads_take_over(&it))
+    }
+
+    fn connection(&self, peer: NodeId) -> Option<Connection> {
+        self.to(peer)?.connection.borrow().clone()
+    }
+
     /// The address of a peer, if it is connected.
     pub(super) fn remote(&self, peer: NodeId) -> Option<SocketAddr> {
-        let link = self.to(peer)?;
-        let connection = link.connection.borrow();
-        connection.as_ref().map(Connection::remote_address)
+        self.connection(peer)
+            .as_ref()
+            .map(Connection::remote_address)
     }
 
     /// Asks a peer to take over as leader. Peers of the first release do not support this.
     pub(super) async fn hand_over(&self, successor: NodeId) {
-        let link = self.to(successor);
-        let connection = link.and_then(|link| link.connection.borrow().clone());
-        let Some(connection) = connection.filter(speaks_of_addresses) else {
+        let Some(connection) = self.connection(successor).filter(speaks_of_addresses) else {
             return;
         };
         let request = encoded(&Introduction {

@@ -20,7 +20,8 @@ use lockd_protocol::rights::Rights;
 use lockd_protocol::roles::Role;
 use lockd_protocol::{HostPort, NodeId};
 use lockd_runtime::reach;
-use paxos::{PeerMemory, Time, WriteBatch};
+use paxos::message::{Body, Slowness};
+use paxos::{Message, PeerMemory, Time, WriteBatch};
 use quinn::{Connection, ConnectionError};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_local;
@@ -276,8 +277,7 @@ impl Shell {
                     "this node is stopping, and asks another node to take over as leader"
                 );
             }
-            let shell = self.clone();
-            spawn_local(async move { shell.links.hand_over(successor).await });
+            self.ask_to_take_over(successor);
             // Keep running until the successor leads, because it may need this node's vote and log
             // entries, and the handover request may get lost.
             let is_done = || self.follows() || !is_reachable(successor);
@@ -354,7 +354,7 @@ impl Shell {
             self.dial_members();
         }
         for (to, message) in &work.messages {
-            self.links.send(*to, message);
+            self.send(*to, message);
         }
         let loads = work.loads.into_iter().map(FileJob::Load);
         let chunk_loads = work.chunk_loads.into_iter().map(FileJob::LoadChunk);
@@ -374,6 +374,24 @@ impl Shell {
                 notify.notify_one();
             }
         }
+    }
+
+    fn send(self: &Rc<Shell>, to: NodeId, message: &Message) {
+        match message.body {
+            // A node of 0.8.0 or earlier would close the connection at this message. It knows only
+            // the unconditional request of a stopping leader, which is wrong for a slow link.
+            Body::TakeOver(request) if !self.links.reads_take_over(to) => {
+                if matches!(request.cause, Slowness::Disk { .. }) {
+                    self.ask_to_take_over(to);
+                }
+            }
+            _ => self.links.send(to, message),
+        }
+    }
+
+    fn ask_to_take_over(self: &Rc<Shell>, successor: NodeId) {
+        let shell = self.clone();
+        spawn_local(async move { shell.links.hand_over(successor).await });
     }
 
     /// Updates the outgoing connections to match the core's list of peers.

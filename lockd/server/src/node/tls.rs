@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use lockd_protocol::NodeId;
 use lockd_protocol::limits::{
-    CLIENT_ALPN, PEER_ALPN, PEER_ALPN_WITH_ADDRESSES, PEER_ALPN_WITH_RUNS, SESSION_TICKETS,
+    CLIENT_ALPN, PEER_ALPN, PEER_ALPN_WITH_ADDRESSES, PEER_ALPN_WITH_RUNS,
+    PEER_ALPN_WITH_TAKE_OVER, SESSION_TICKETS,
 };
 use lockd_protocol::roles::Role;
 use lockd_runtime::{crypto, dates, files};
@@ -239,6 +240,7 @@ pub fn verify_client<'a>(
 /// Returns the ALPN protocols between nodes, newest first.
 fn of_peers() -> Vec<Vec<u8>> {
     vec![
+        PEER_ALPN_WITH_TAKE_OVER.to_vec(),
         PEER_ALPN_WITH_RUNS.to_vec(),
         PEER_ALPN_WITH_ADDRESSES.to_vec(),
         PEER_ALPN.to_vec(),

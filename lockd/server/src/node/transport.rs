@@ -5,7 +5,9 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockd_protocol::limits::{PEER_ALPN_WITH_ADDRESSES, PEER_ALPN_WITH_RUNS};
+use lockd_protocol::limits::{
+    PEER_ALPN_WITH_ADDRESSES, PEER_ALPN_WITH_RUNS, PEER_ALPN_WITH_TAKE_OVER,
+};
 use lockd_protocol::roles;
 use quinn::crypto::rustls::{HandshakeData, QuicServerConfig};
 use quinn::{
@@ -146,6 +148,19 @@ pub(super) fn protocol_of(connection: &Connection) -> Option<Vec<u8>> {
 pub(super) fn speaks_of_addresses(connection: &Connection) -> bool {
     matches!(
         protocol_of(connection).as_deref(),
-        Some(PEER_ALPN_WITH_ADDRESSES | PEER_ALPN_WITH_RUNS)
+        Some(PEER_ALPN_WITH_ADDRESSES | PEER_ALPN_WITH_RUNS | PEER_ALPN_WITH_TAKE_OVER)
     )
+}
+
+/// Whether the peer can read the records of runs.
+pub(super) fn reads_runs(connection: &Connection) -> bool {
+    matches!(
+        protocol_of(connection).as_deref(),
+        Some(PEER_ALPN_WITH_RUNS | PEER_ALPN_WITH_TAKE_OVER)
+    )
+}
+
+/// Whether the peer can decode a slow leader's request to take over.
+pub(super) fn reads_take_over(connection: &Connection) -> bool {
+    protocol_of(connection).as_deref() == Some(PEER_ALPN_WITH_TAKE_OVER)
 }

@@ -216,7 +216,11 @@ impl Cell {
                     self.history.on_confirmed(leadership, number, applied)?;
                 }
                 Output::Retired => node.is_retired = true,
-                Output::Membership(_) | Output::Removed(_) | Output::Repaired(_) => {}
+                Output::Membership(_)
+                | Output::Removed(_)
+                | Output::Repaired(_)
+                | Output::AskedToTakeOver(_)
+                | Output::TakingOver(_) => {}
             }
         }
         Ok(())

@@ -130,7 +130,9 @@ impl Label {
             | Body::Offer(_)
             | Body::FetchChunk(_)
             | Body::Chunk(_) => (Ballot::NONE, Kind::Other),
-            Body::Ping(_) | Body::Pong(_) => unreachable!("drivers here do not ping"),
+            Body::Ping(_) | Body::Pong(_) | Body::TakeOver(_) => {
+                unreachable!("drivers here measure no delays")
+            }
         };
         let decided = match &envelope.message.body {
             Body::Behind(behind) => behind.decided,
