@@ -37,7 +37,7 @@ const FOUND_BY: [(Planted, u64, &[&str]); 23] = [
     (Planted::RetryExecutedTwice, 0, &["10 ", "12 "]),
     (Planted::DedupEvicted, 0, &["10 "]),
     (Planted::ReleaseWithoutToken, 65, &["11 ", "17 ", "19 "]),
-    (Planted::GrantToEndedSession, 0, &["7 "]),
+    (Planted::GrantToEndedSession, 3, &["7 "]),
     (Planted::UnfairQueue, 0, &["12 "]),
     (Planted::NonDeterministicApply, 0, &["4 "]),
     (Planted::TokenPerSession, 0, &["5 ", "19 "]),
