@@ -77,13 +77,14 @@ impl Cluster {
         let id = self.nodes[node].id;
         self.invariants
             .on_write(id, &self.nodes[node].shadow, &batch)?;
+        let frames = self.nodes[node].storage.frames();
         let store = self.nodes[node].storage.store.as_ref();
         let written = store.map_or(Ok(()), |store| store.write(&batch));
         let ignored = self.options.planted == Some(Planted::WriteErrorIgnored);
         if let Err(error) = written
             && !ignored
         {
-            self.nodes[node].torn = Some(batch);
+            self.nodes[node].torn = Some((batch, frames));
             self.disk_failed(node, &error)?;
             return Ok(false);
         }

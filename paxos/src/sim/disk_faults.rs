@@ -128,12 +128,13 @@ impl Cluster {
         if let Some(batch) = self.nodes[node].crash() {
             let odds = (self.plan.kept, self.plan.torn);
             let storage = &mut self.nodes[node].storage;
+            let frames = storage.frames();
             let fault = storage.interrupt(&mut self.dice, odds, &batch);
             self.report.coverage.fault(fault);
             power_lost |= fault == Fault::TornWrite;
             match fault {
                 Fault::LostWrite => self.report.coverage.branch(Branch::LostAtCrash),
-                _ => self.nodes[node].torn = Some(batch),
+                _ => self.nodes[node].torn = Some((batch, frames)),
             }
         }
         if power_lost {

@@ -33,7 +33,8 @@ pub(super) struct Node {
     /// The node's disk write that is in flight, if any.
     pub(super) writing: Option<WriteBatch>,
     /// A write that a crash interrupted, which may or may not be on disk.
-    pub(super) torn: Option<WriteBatch>,
+    /// The number counts the store's frames before it.
+    pub(super) torn: Option<(WriteBatch, u64)>,
     /// A copy of the state machine for which a snapshot is being written, if any.
     pub(super) snapshotting: Option<Machine>,
     pub(super) questions: Vec<Question>,

@@ -150,16 +150,15 @@ impl Cluster {
         self.invariants.coverage.check(Check::Store);
         let differs = self.nodes[node].shadow.differs_from(recovered);
         let mut or_else = String::new();
-        if let (Some(_), Some(batch)) = (&differs, torn) {
+        if let (Some(_), Some((batch, frames_before))) = (&differs, torn) {
+            let storage = &self.nodes[node].storage;
             let mut after = self.nodes[node].shadow.clone();
             after.write(&batch);
             let there = match after.differs_from(recovered) {
                 None => true,
-                Some(_) if self.nodes[node].storage.doubtful => {
-                    let numbers = (after.promised(), after.accepted(), after.end());
-                    let found = (recovered.promised, recovered.accepted, recovered.claimed);
-                    numbers == found
-                }
+                // A damaged store differs from both states, and a write may change nothing but an
+                // entry behind the damage. So only the number of frames tells the two apart.
+                Some(_) if storage.doubtful => storage.frames() > frames_before,
                 Some(how) => {
                     or_else = format!("; with the last write: {how}");
                     false

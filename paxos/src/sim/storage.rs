@@ -183,6 +183,11 @@ impl Storage {
         fault
     }
 
+    /// Returns how many frames the open store has ever written.
+    pub(super) fn frames(&self) -> u64 {
+        self.store.as_ref().map_or(0, Store::frames)
+    }
+
     /// Ends the process. If `power_lost`, unsynced data may be lost.
     pub fn close(&mut self, power_lost: bool) {
         self.incoming = None;
