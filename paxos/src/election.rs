@@ -212,6 +212,15 @@ impl Election {
         logs.any(|log| log > own)
     }
 
+    /// Whether the peers that answer late could elect a leader without this replica.
+    fn may_be_slow_alone(&self, core: &Core) -> bool {
+        let is_late_voter = |(pong, arrived): &&(Pong, Time)| {
+            pong.can_vote && core.timing.is_late(arrived.micros_since(Time(pong.round)))
+        };
+        let late = self.pongs.values().filter(is_late_voter).count();
+        core.quorum.is_prepared_by(late) && core.quorum.is_accepted_by(late)
+    }
+
     /// Schedules a campaign for leadership if the answers to the current pings allow one, and
     /// cancels it if not.
     fn evaluate(&mut self, core: &Core) {
@@ -226,6 +235,11 @@ impl Election {
                 // once, while this replica would have to fetch entries.
                 delay += core.timing.round_micros + core.timing.jitter_micros;
                 delay += (core.patience() - core.timing.leader_timeout_micros) / 2;
+            }
+            if self.may_be_slow_alone(core) {
+                // Late answers describe the past. If the others have elected a leader since, newer
+                // answers show that during this wait, and cancel the campaign.
+                delay += core.timing.leader_timeout_micros;
             }
             self.campaign_at.get_or_insert(core.now.plus_micros(delay));
         } else {

@@ -297,6 +297,32 @@ fn peer_with_a_better_log_campaigns_first() {
 }
 
 #[test]
+fn late_answers_of_a_quorum_delay_the_campaign_until_newer_ones_can_cancel_it() {
+    for (answering, has_elected) in [(2..=3, true), (2..=3, false), (2..=2, false)] {
+        let (mut core, mut election) = asking();
+        let answer_all = |core: &Core, election: &mut Election, happy| {
+            let pong = Pong {
+                round: core.now.0 - timing().leader_timeout_micros,
+                happy,
+                ..answer()
+            };
+            for peer in answering.clone() {
+                election.on_pong(core, NodeId(peer), pong);
+            }
+        };
+        later(&mut core, timing().leader_timeout_micros);
+        answer_all(&core, &mut election, false);
+        let is_needed = answering.clone().count() == 1;
+        assert_eq!(campaigns(&mut core, &mut election), is_needed);
+        if !is_needed {
+            answer_all(&core, &mut election, has_elected);
+            later(&mut core, timing().leader_timeout_micros);
+            assert_eq!(election.tick(&mut core), !has_elected);
+        }
+    }
+}
+
+#[test]
 fn a_ballot_is_above_all_that_were_heard_of_in_this_epoch() {
     let (core, mut election) = start(recovered(Vec::new(), 5));
     assert_eq!(election.next_ballot(&core), Some(ballot_of(6, OWN.0)));
