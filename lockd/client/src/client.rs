@@ -102,7 +102,8 @@ impl Client {
     }
 
     /// Describes the nodes that have failed since the cell last served this client, with address
-    /// and reason. The text is meant for people. Returns `None` if there were no failures.
+    /// and reason. The text is meant for people. Returns `None` if there were no failures. A node
+    /// counts as silent until it answers, so a healthy one appears while it is being dialled.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         let Some(routes) = &self.routes else {

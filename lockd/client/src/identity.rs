@@ -185,7 +185,14 @@ impl Loaded {
 fn tls(config: &ClientConfig) -> Result<rustls::ClientConfig, ConnectError> {
     let wrong = |field: &'static str| {
         move |error: rustls::Error| {
-            let problem = format!("cannot be used: {error}");
+            let problem = match error {
+                rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch) => {
+                    "cannot be used: it does not match `key`; copy both files from the same \
+                     client's directory"
+                        .to_owned()
+                }
+                error => format!("cannot be used: {error}"),
+            };
             ConnectError::Config(ConfigError::Field { field, problem })
         }
     };
@@ -232,6 +239,16 @@ mod tests {
         assert_eq!(place(), before, "nothing was rebuilt");
         identity.reload(&gateway).unwrap();
         assert_ne!(place(), before);
+    }
+
+    #[test]
+    fn the_key_of_another_client_is_named() {
+        let directory = tempfile::tempdir().unwrap();
+        let cell = init(directory.path(), &InitOptions::default()).unwrap();
+        let [mut own, other] = [0, 1].map(|at| ClientConfig::load(&cell.clients[at]).unwrap());
+        own.key.clone_from(&other.key);
+        let error = tls(&own).unwrap_err().to_string();
+        assert!(error.contains("does not match `key`"), "{error}");
     }
 
     #[tokio::test]

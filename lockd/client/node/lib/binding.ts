@@ -38,7 +38,7 @@ export type Nesting = 'awaited' | 'explicit' | 'context';
 export interface State {
   /** Whether a session is open. In an outage, it stays open for at most the `ttl`. */
   hasSession: boolean;
-  /** The nodes that have failed since the cell last answered, with the reasons, as text. */
+  /** The nodes that have failed or not yet answered since the cell last answered, as text. */
   trouble?: string;
 }
 

@@ -1,5 +1,7 @@
 /** Reports options that would otherwise be ignored. The addon checks the types of the values. */
 
+import { inspect } from 'node:util';
+
 import { InvalidArgument } from './errors.js';
 
 export function checkOptions(call: string, options: unknown, known: readonly string[]): void {
@@ -18,13 +20,13 @@ export function checkOptions(call: string, options: unknown, known: readonly str
 /** The addon would truncate a fraction and wrap a negative number. */
 export function checkCount(name: string, value: unknown): void {
   if (!Number.isInteger(value) || (value as number) < 0 || (value as number) >= 2 ** 32) {
-    throw new InvalidArgument(`\`${name}\` must be a positive integer, not ${String(value)}`);
+    throw new InvalidArgument(`\`${name}\` must be a positive integer, not ${inspect(value)}`);
   }
 }
 
 export function checkFlag(name: string, value: unknown): void {
   if (value !== undefined && typeof value !== 'boolean') {
-    throw new InvalidArgument(`\`${name}\` must be true or false, not ${String(value)}`);
+    throw new InvalidArgument(`\`${name}\` must be true or false, not ${inspect(value)}`);
   }
 }
 

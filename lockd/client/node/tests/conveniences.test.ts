@@ -44,6 +44,7 @@ test('unknown, mistyped and ineffective options are reported', async () => {
     [own.lock('a', { owner: 'me', reentries: -1 }), /positive integer/],
     [own.lock('a', { signal: new AbortController() as never }), /AbortSignal/],
     [own.semaphore('a', 1.5), /positive integer/],
+    [own.semaphore('a', '2' as never), /positive integer, not '2'/],
     [own.semaphore('a', 2, { shared: true } as never), /`shared` is not an option/],
     [own.election('a').campaign({ value: 'x' } as never), /`value` is not an option/],
     [own.withLock('a', (() => {}) as never, undefined as never), /options and a function/],
