@@ -18,3 +18,4 @@ mod room;
 pub(crate) mod session;
 pub(crate) mod steps;
 pub(crate) mod sweep;
+pub(crate) mod unconfirmed;

@@ -13,6 +13,7 @@ use crate::admission::eager::EagerFence;
 use crate::admission::failback::Failback;
 use crate::admission::steps::{self, Answer, Fence};
 use crate::admission::sweep::{self, Marks};
+use crate::admission::unconfirmed::Unconfirmed;
 use crate::admission::{accept, lingering};
 use crate::config::{Config, Policy, Upstream};
 use crate::fence::continuity::Term;
@@ -342,7 +343,7 @@ impl<S: Backend> Gateway<S> {
         if self.primary.primary_probe.is_required() || self.primary.has_returned() {
             let begun = Instant::now();
             let checked = Box::pin(self.check_for_failback(set.tickets())).await;
-            let (_, checked) = checked.inspect_err(|refusal| {
+            let (_, checked) = checked.map_err(Refusal::from).inspect_err(|refusal| {
                 let outcome = Outcome::Refused(refusal.code());
                 self.telemetry.metrics.admission(outcome, begun.elapsed());
             })?;
@@ -362,14 +363,13 @@ impl<S: Backend> Gateway<S> {
     pub(super) async fn check_for_failback(
         &self,
         tickets: &[VerifiedTicket],
-    ) -> Result<(Term, Arc<Failback>), Refusal> {
+    ) -> Result<(Term, Arc<Failback>), Unconfirmed> {
         let (primary_probe, patience) = (&self.primary.primary_probe, self.admission_timeout);
-        let late = |reason: &str| Refusal::Unavailable(reason.into());
         let term = match primary_probe.is_required() {
             true => timeout(patience, primary_probe.wait_for_term()).await,
             false => Ok(Term::default()),
         };
-        let term = term.map_err(|_| late(&primary_probe.why_no_term()))?;
+        let term = term.map_err(|_| Unconfirmed::SilentServer(primary_probe.why_no_term()))?;
         let failback = {
             let mut current = self.failback.lock().unwrap_or_else(PoisonError::into_inner);
             if current.0 != term {
@@ -378,8 +378,14 @@ impl<S: Backend> Gateway<S> {
             Arc::clone(&current.1)
         };
         let checked = timeout(patience, failback.check(self.cell.as_ref(), tickets)).await;
-        checked.map_err(|_| late("the lock service does not answer"))??;
-        Ok((term, failback))
+        match checked {
+            Ok(Ok(())) => Ok((term, failback)),
+            Ok(Err(Refusal::Unavailable(reason))) => Err(Unconfirmed::SilentCell(reason)),
+            Ok(Err(refusal)) => Err(Unconfirmed::Refused(refusal)),
+            Err(_) => Err(Unconfirmed::SilentCell(
+                "the lock service does not answer".into(),
+            )),
+        }
     }
 
     /// Removes old marks periodically, until the future is dropped.

@@ -202,6 +202,7 @@ impl<W: Writer> Session<W> {
         }
         let tickets = [self.set.tickets(), &self.local].concat();
         let checked = Box::pin(self.gateway.check_for_failback(&tickets)).await;
+        let checked = checked.map_err(Refusal::from);
         (self.term, _) = checked.inspect_err(|refusal| self.client.refused(refusal, ""))?;
         Ok(())
     }
