@@ -8,5 +8,6 @@ pub(crate) mod installed;
 pub mod mysql;
 pub mod postgres;
 pub(crate) mod problem;
+mod query_timeout;
 pub mod redis;
 pub mod store;

@@ -189,7 +189,7 @@ pub const ZOOKEEPER_QUESTIONS_MAX: usize = 64;
 /// Longest reply on an admin connection, bytes.
 pub const ADMIN_REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Timeout of a fence check that clients are waiting for.
+/// Timeout of a check of Redis's fence that clients are waiting for.
 pub const FENCE_LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum number of patterns for keys that need no ticket. Redis tries them one by one for
@@ -296,8 +296,20 @@ pub const RECHECK_OPEN_PAUSE: Duration = Duration::from_secs(1);
 /// host after 100 failed handshakes in a row, so this is longer than [`RECHECK_OPEN_PAUSE`].
 pub const RECHECK_TLS_PAUSE: Duration = Duration::from_secs(5);
 
-/// Timeout of one periodic check of the fence.
+/// Timeout of one periodic check of Redis or an HTTP origin. For any server, also the longest time
+/// for which the report of a reload waits for fresh findings.
 pub const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout of each query in the check of an SQL fence. The whole check has none, because its
+/// duration grows with the number of tables and the server's distance.
+pub const CHECK_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum number of tables or columns that one query of the check describes in MariaDB.
+pub const MYSQL_CHECK_BATCH_MAX: usize = 64;
+
+/// Maximum number of tables whose privileges one query of the check lists in MariaDB. The server
+/// reads all grants for each query, so these batches are larger.
+pub(crate) const MYSQL_RIGHTS_BATCH_MAX: usize = 1024;
 
 /// Timeout for each acquisition, login and query of `gateway verify`.
 pub(crate) const VERIFY_STEP_TIMEOUT: Duration = Duration::from_secs(30);

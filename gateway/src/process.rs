@@ -1,8 +1,10 @@
 //! A gateway process from its configuration: runtime, listeners, upstream, signals.
 //!
 //! On SIGHUP a new gateway, built from the current configuration, takes new clients; the old one
-//! keeps its sessions until they end. `following` does the same for a new primary. `served` is the
-//! interface to a gateway of any kind.
+//! keeps its sessions until they end (`reloading`). `following` does the same for a new primary,
+//! and `rechecking` repeats the check of the fence. A check can take minutes, so the event loop
+//! polls the checks of all three beside its other events. `served` is the interface to a gateway of
+//! any kind.
 
 mod capacity;
 pub(crate) mod cells;
@@ -11,6 +13,9 @@ pub(crate) mod error;
 mod following;
 pub(crate) mod in_use;
 pub(crate) mod lock_service;
+mod pending;
+mod rechecking;
+mod reloading;
 mod served;
 pub(crate) mod server_certificates;
 mod signals;
@@ -25,23 +30,23 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use self::checking::check;
-use self::checking::{first_check, insist, recheck, watch_replicas};
+use self::checking::{first_check, insist, watch_replicas};
 pub use self::error::ServeError;
-use self::following::{Following, pinned};
+use self::following::{Following, Switch, pinned};
+use self::pending::{Pending, sleep_until};
+use self::rechecking::Rechecks;
+use self::reloading::Reloads;
 use self::served::{Served, make};
 pub(crate) use self::signals::Ends;
 use crate::backend::postgres::encryption;
-use crate::config::{Config, Policy, Upstream};
-use crate::limits::{RECHECK_PAUSE, RECHECK_TIMEOUT};
+use crate::config::{Config, Upstream};
 use crate::net::draining::Draining;
 use crate::net::listen::{Address, Entrance, Listener, Serving};
 use crate::net::phase::Phase;
 use crate::net::topology::Choice;
-use crate::net::upstream::CallError;
 use crate::process::lock_service::Locks;
 use crate::telemetry::certificates;
 use crate::telemetry::endpoint;
-use crate::telemetry::findings::Finding;
 use crate::telemetry::readiness::Readiness;
 
 /// Extra time after `drain_timeout` for sessions to finish closing.
@@ -129,6 +134,10 @@ struct Server {
     gateway: Arc<dyn Served>,
     /// Tracks the current primary. `None` for a kind of server that does not fail over.
     following: Option<Following>,
+    /// The check of a new primary, which serves no client until the check has ended.
+    switch: Pending<Switch>,
+    rechecks: Rechecks,
+    reloads: Reloads,
     /// The life cycle state of each gateway instance that still has sessions, the newest last.
     phases: Vec<watch::Sender<Phase>>,
     /// One task for each gateway that has sessions.
@@ -144,7 +153,7 @@ impl Server {
     ) -> Result<(Address, Server), ServeError> {
         insist(crate::telemetry::advice::findings(config))?;
         let locks = Locks::new(&config.locks)?;
-        let following = Following::new(config, None).await;
+        let following = Following::probe(config, None).await;
         let at_primary = pinned(config, following.as_ref());
         // If there is no single primary yet, postpone the check of the fence until there is one.
         let waits = matches!(
@@ -211,11 +220,14 @@ impl Server {
             reporting: JoinSet::new(),
             gateway,
             following,
+            switch: Pending::default(),
+            rechecks: Rechecks::new(),
+            reloads: Reloads::default(),
             phases: Vec::new(),
             serving: JoinSet::new(),
             beside: JoinSet::new(),
         };
-        server.follow().await;
+        server.follow();
         server.begin();
         Ok((address, server))
     }
@@ -293,45 +305,28 @@ impl Server {
     /// Serves until the future is dropped.
     async fn serve(&mut self) {
         let mut hangups = signals::hangups();
-        let mut last_look = Instant::now();
         loop {
-            let health = self.gateway.health();
-            let next_look = last_look + health.map_or(RECHECK_PAUSE, |it| it.recheck_pause());
             let hangup = async {
                 match &mut hangups {
                     Some(hangups) => hangups.recv().await,
                     None => std::future::pending().await,
                 }
             };
-            let mut is_reload = false;
-            let is_checked = tokio::select! {
-                () = tokio::time::sleep_until(next_look) => false,
-                () = self.has_to_follow() => {
-                    self.follow().await;
-                    true
-                }
-                _ = hangup => {
-                    is_reload = true;
-                    self.renew().await
-                }
-                () = self.draining.due() => {
-                    self.close();
-                    false
-                }
-                () = self.left() => false,
-                () = turn_away(self.refusing.as_ref()) => false,
-            };
-            if !is_checked {
-                // Abandon the check of the fence if the primary changes, so that an unresponsive
-                // server does not delay the switch.
-                let changed = Following::changed(self.following.as_ref());
-                tokio::select! {
-                    () = self.look_again() => last_look = Instant::now(),
-                    () = changed => {}
-                }
-            }
-            if is_reload {
-                self.settings.record_reload(&self.config, &self.locks);
+            let (has_to_follow, left) = (self.has_to_follow(), self.left());
+            let (next_recheck, next_report) = (self.next_recheck(), self.next_report());
+            tokio::select! {
+                // A change of the primary comes first, because it outdates the checks' results.
+                biased;
+                () = has_to_follow => self.follow(),
+                () = self.draining.due() => self.close(),
+                switch = self.switch.finished() => self.finish_switch(switch),
+                outcome = self.rechecks.running.finished() => self.finish_recheck(outcome),
+                checked = self.reloads.running.finished() => self.finish_reload(checked),
+                () = sleep_until(next_recheck) => self.start_recheck(),
+                () = sleep_until(next_report) => self.report_reload(),
+                _ = hangup, if !self.reloads.is_requested() => self.request_reload(),
+                () = left => {}
+                () = turn_away(self.refusing.as_ref()) => {}
             }
             self.phases.retain(|phase| !phase.is_closed());
             while self.serving.try_join_next().is_some() {}
@@ -364,10 +359,14 @@ impl Server {
     }
 
     /// Once new clients are refused: waits until the newest gateway has no session left.
-    async fn left(&self) {
-        match self.phases.last().filter(|_| self.listener.is_none()) {
-            Some(phase) => phase.closed().await,
-            None => std::future::pending().await,
+    fn left(&self) -> impl Future<Output = ()> + use<> {
+        let newest = self.phases.last().filter(|_| self.listener.is_none());
+        let newest = newest.cloned();
+        async move {
+            match newest {
+                Some(phase) => phase.closed().await,
+                None => std::future::pending().await,
+            }
         }
     }
 
@@ -382,145 +381,14 @@ impl Server {
     }
 
     /// Hands new clients to the gateway `next`, and moves its predecessor to the life cycle state
-    /// `previous`.
+    /// `previous`. Checks in flight start again, because they may describe a replaced server or
+    /// configuration.
     fn replace(&mut self, next: Arc<dyn Served>, previous: Phase) {
         self.tell(previous);
         self.gateway = next;
         self.begin();
-    }
-
-    /// Checks that the fence still holds, for backends whose fence can be changed from outside.
-    async fn look_again(&mut self) {
-        let has_no_primary = self
-            .gateway
-            .primary()
-            .is_some_and(|it| it.absence().is_some());
-        let Some(health) = self.gateway.health().filter(|_| !has_no_primary) else {
-            return;
-        };
-        let upstream = pinned(&self.config, self.following.as_ref()).upstream;
-        let found = tokio::time::timeout(RECHECK_TIMEOUT, recheck(&upstream)).await;
-        let found = found.unwrap_or_else(|_| Err(CallError::Timeout.into()));
-        match &found {
-            Err(ServeError::Upstream(error)) => health.note_connection(Some(error)),
-            _ => health.note_connection(encryption::reach_pooler(&upstream).await.err().as_ref()),
-        }
-        let failure = found.as_ref().err().map(ToString::to_string);
-        health.note_check(failure, self.gateway.telemetry());
-        // Keep the last findings: a refused login or a full server says nothing about the fence.
-        let Ok(found) = found else { return };
-        // If the fence seems not to hold, reload the configuration first: an operator may have
-        // changed the guard rules and the fence together.
-        let is_open = self.config.policy == Policy::Require && found.iter().any(|it| it.opens);
-        if !(is_open && self.renew().await) {
-            self.take_findings(found);
-        }
-    }
-
-    fn take_findings(&self, mut found: Vec<Finding>) {
-        for finding in &mut found {
-            finding.opens &= self.config.policy == Policy::Require;
-        }
-        if let Some(health) = self.gateway.health() {
-            health.update(found, self.gateway.telemetry());
-        }
-    }
-
-    /// Reloads the configuration. Returns whether it has changed and is in use now.
-    async fn renew(&mut self) -> bool {
-        let Some(file) = &self.config.file else {
-            return false;
-        };
-        let config = match Config::load(file) {
-            Ok(config) if self.config.is_equivalent(&config) => return false,
-            Ok(config) => config,
-            Err(error) => {
-                tracing::error!(
-                    %error,
-                    "cannot reload: the configuration stays as it was; correct the error, and \
-                     reload again"
-                );
-                return false;
-            }
-        };
-        if let Some(setting) = self.config.blocking_change(&config) {
-            tracing::warn!(
-                "{setting} has changed, so the configuration was not reloaded: restart the gateway \
-                 to use it"
-            );
-            return false;
-        }
-        for setting in self.config.lasting_changes(&config) {
-            tracing::warn!("{setting} has changed: restart the gateway to use it");
-        }
-        let following = Following::new(&config, Some(self)).await;
-        let at_primary = pinned(&config, following.as_ref());
-        let found = tokio::time::timeout(RECHECK_TIMEOUT, check(&at_primary.upstream)).await;
-        let found = match found.map(|found| found.and_then(insist)) {
-            Ok(Ok(found)) => found,
-            Ok(Err(error)) => {
-                tracing::error!(
-                    %error,
-                    "cannot reload: the configuration stays as it was; correct the error, and \
-                     reload again"
-                );
-                return false;
-            }
-            Err(_) => {
-                tracing::error!(
-                    "cannot reload, because the server does not answer: the configuration stays as \
-                     it was; reload again when the server is back"
-                );
-                return false;
-            }
-        };
-        let next = match self.gateway.successor(&at_primary) {
-            Some(Ok(next)) => next,
-            Some(Err(error)) => {
-                tracing::error!(
-                    %error,
-                    "cannot reload: the configuration stays as it was; correct the error, and \
-                     reload again"
-                );
-                return false;
-            }
-            None => {
-                tracing::warn!(
-                    "the reloaded configuration names another kind of database: restart the \
-                     gateway to use it"
-                );
-                return false;
-            }
-        };
-        let previous = match &config.upstream {
-            // End the old Redis sessions, because their permissions derive from the guard rules
-            // that they began with.
-            Upstream::Redis(_) => self.stopping(),
-            // Close the old gateway's HTTP connections, so that each client's next request reaches
-            // the new gateway.
-            Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
-            // End the sessions on the previous server, because its fence is not checked any more.
-            server if !self.has_fence_of(server, following.as_ref()) => self.stopping(),
-            _ => Phase::Replaced,
-        };
-        (self.config, self.following) = (config, following);
-        self.replace(next, previous);
-        self.take_findings(found);
-        tracing::info!("read the configuration again: new sessions follow it");
-        self.follow().await;
-        true
-    }
-
-    /// Returns whether another configuration leads to the database that is served now.
-    fn has_fence_of(&self, other: &Upstream, following: Option<&Following>) -> bool {
-        let (own, other) = (self.config.upstream.place(), other.place());
-        match (&self.following, following) {
-            (Some(current), Some(next)) => {
-                let [own, other] = [own, other].map(|it| it.map(|(_, _, database)| database));
-                current.incarnation() == next.incarnation() && own == other
-            }
-            _ => own == other,
-        }
+        self.rechecks.discard();
+        self.restart_reload();
     }
 
     fn stopping(&self) -> Phase {
@@ -541,8 +409,12 @@ impl Server {
             reporting,
             beside,
             cells,
+            switch,
+            rechecks,
+            reloads,
             ..
         } = self;
+        drop((switch, rechecks, reloads));
         // Close the listeners, so that another gateway can bind their addresses.
         drop((listener, metrics, status, reporting, beside));
         for phase in &phases {

@@ -1,21 +1,37 @@
 //! Checks the fence of any kind of server, and decides whether a gateway may start with it.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
 
 use super::ServeError;
 use crate::backend::{http, mysql, postgres, redis};
 use crate::config::{Config, Upstream};
-use crate::limits::RECHECK_PAUSE;
+use crate::limits::{RECHECK_PAUSE, RECHECK_TIMEOUT};
 use crate::net::topology;
+use crate::net::upstream::CallError;
 use crate::telemetry::Telemetry;
 use crate::telemetry::findings::{Finding, Severity};
 use crate::telemetry::health::FenceHealth;
+
+type Checking<'a> = Pin<Box<dyn Future<Output = Result<Vec<Finding>, ServeError>> + Send + 'a>>;
 
 /// Runs the checks of `gateway check` on a server, and returns the findings, problems first.
 ///
 /// # Errors
 /// [`ServeError`] if the server cannot be queried.
 pub async fn check(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
+    boxed_check(upstream).await
+}
+
+/// Erases the check's large future, so that it is compiled once for all callers.
+fn boxed_check(upstream: &Upstream) -> Checking<'_> {
+    Box::pin(check_primary(upstream))
+}
+
+async fn check_primary(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
     let upstream = match upstream {
         // Do not locate the primary for Redis, because its check covers the replicas as well.
         Upstream::Redis(_) => upstream.clone(),
@@ -34,12 +50,26 @@ pub async fn check(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
     Ok(findings)
 }
 
+/// Runs [`check`] for a serving gateway. `limit` does not apply to SQL servers, whose checks limit
+/// each query instead.
+pub(super) async fn check_within(
+    upstream: &Upstream,
+    limit: Duration,
+) -> Result<Vec<Finding>, ServeError> {
+    if upstream.is_sql() {
+        return check(upstream).await;
+    }
+    let found = timeout(limit, check(upstream)).await;
+    found.map_err(|_| CallError::Timeout)?
+}
+
 /// Runs the periodic check. Unlike [`check`], it fails if the gateway is not allowed to look.
 pub(super) async fn recheck(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
-    match upstream {
-        Upstream::Redis(config) => Ok(Box::pin(redis::check::recheck(config)).await?),
-        _ => Box::pin(check(upstream)).await,
-    }
+    let Upstream::Redis(config) = upstream else {
+        return check_within(upstream, RECHECK_TIMEOUT).await;
+    };
+    let found = timeout(RECHECK_TIMEOUT, Box::pin(redis::check::recheck(config))).await;
+    Ok(found.map_err(|_| CallError::Timeout)??)
 }
 
 /// Checks the fence on Redis's replicas periodically. This is a task of its own, so that a slow

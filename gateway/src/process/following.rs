@@ -1,18 +1,19 @@
 //! Moves the process to a new primary: a new generation of the gateway takes the clients, and the
 //! sessions on the previous server end.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::{ServeError, Server, check};
-use crate::config::{Config, Upstream};
+use super::checking::check_within;
+use super::{ServeError, Server};
+use crate::config::{Config, Endpoint, Upstream};
 use crate::limits::{FENCE_LOOK_TIMEOUT, SURVEY_PAUSE};
 use crate::net::phase::Phase;
 use crate::net::topology::{self, Choice, Found, Listed, Primary, Survey, Topology};
-use crate::net::upstream::CallError;
+use crate::telemetry::findings::Finding;
 
 /// Tracks which of a configuration's servers is the primary, and which one the gateway uses.
 pub(super) struct Following {
@@ -21,16 +22,32 @@ pub(super) struct Following {
     listed: Listed,
     /// The server that the newest gateway instance was built for.
     used: Option<Found>,
-    /// The state for probing the servers, until its task is started. The mutex only makes it
-    /// `Sync`.
-    survey: Option<(Mutex<Survey>, watch::Sender<Choice>)>,
+    /// The state for probing the servers, until its task is started.
+    survey: Option<(Survey, watch::Sender<Choice>)>,
     task: JoinSet<()>,
+}
+
+/// A new primary, and the result of its check.
+pub(super) struct Switch {
+    found: Found,
+    findings: Result<Vec<Finding>, ServeError>,
 }
 
 impl Following {
     /// Probes the servers once. Returns `None` for a kind of server whose failovers the gateway
     /// does not follow. At a reload, `earlier` is the running process.
-    pub(super) async fn new(config: &Config, earlier: Option<&Server>) -> Option<Following> {
+    pub(super) fn probe(
+        config: &Config,
+        earlier: Option<&Server>,
+    ) -> impl Future<Output = Option<Following>> + use<> {
+        let prepared = Following::prepare(config, earlier);
+        async move {
+            let (topology, survey) = prepared?;
+            Some(Following::new(topology, survey).await)
+        }
+    }
+
+    fn prepare(config: &Config, earlier: Option<&Server>) -> Option<(Arc<dyn Topology>, Survey)> {
         let topology = topology::of(&config.upstream)?;
         let mut survey = Survey::new(Arc::clone(&topology));
         // Redis needs no terms, because each promotion changes its replication ID.
@@ -42,20 +59,32 @@ impl Following {
         {
             survey = survey.after(&following.listed);
         }
+        Some((topology, survey))
+    }
+
+    async fn new(topology: Arc<dyn Topology>, mut survey: Survey) -> Following {
         let choice = survey.first().await;
         let used = match &choice {
             Choice::Primary(found) => Some(found.clone()),
             _ => None,
         };
         let (sender, choices) = watch::channel(choice);
-        Some(Following {
+        Following {
             topology,
             choices,
             listed: survey.listed(),
             used,
-            survey: Some((Mutex::new(survey), sender)),
+            survey: Some((survey, sender)),
             task: JoinSet::new(),
-        })
+        }
+    }
+
+    /// Probes the servers again before the task is started, because the first choice may have
+    /// become outdated during a long check.
+    pub(super) async fn refresh(&mut self) {
+        if let Some((survey, sender)) = &mut self.survey {
+            sender.send_replace(survey.first().await);
+        }
     }
 
     pub(super) fn choice(&self) -> Choice {
@@ -69,7 +98,7 @@ impl Following {
 
     /// Returns a future that completes when the probes choose another primary than the one last
     /// acted on.
-    pub(super) fn changed(following: Option<&Following>) -> impl Future<Output = ()> + use<> {
+    fn changed(following: Option<&Following>) -> impl Future<Output = ()> + use<> {
         let choices = following.map(|following| following.choices.clone());
         async move {
             if let Some(mut choices) = choices
@@ -83,7 +112,6 @@ impl Following {
 
     fn start(&mut self, primary: &Arc<Primary>) {
         if let Some((survey, sender)) = self.survey.take() {
-            let survey = survey.into_inner().unwrap_or_else(PoisonError::into_inner);
             self.task.spawn(survey.follow(sender, Arc::clone(primary)));
         }
     }
@@ -112,36 +140,32 @@ pub(super) fn pinned(config: &Config, following: Option<&Following>) -> Config {
 
 impl Server {
     /// Waits until [`Server::follow`] has something to do.
-    pub(super) async fn has_to_follow(&self) {
+    pub(super) fn has_to_follow(&self) -> impl Future<Output = ()> + use<> {
         // Retry if an earlier switch to the chosen primary has failed.
         let is_behind = self.following.as_ref().is_some_and(|it| match it.choice() {
-            Choice::Primary(found) => it.used != Some(found),
+            Choice::Primary(found) => it.used != Some(found) && self.switch.is_idle(),
             _ => false,
         });
-        tokio::select! {
-            () = Following::changed(self.following.as_ref()) => {}
-            () = tokio::time::sleep(SURVEY_PAUSE), if is_behind => {}
+        let changed = Following::changed(self.following.as_ref());
+        async move {
+            tokio::select! {
+                () = changed => {}
+                () = tokio::time::sleep(SURVEY_PAUSE), if is_behind => {}
+            }
         }
     }
 
     /// Acts on the latest choice of a primary, and starts the task that probes the servers if it is
     /// not running yet.
-    pub(super) async fn follow(&mut self) {
+    pub(super) fn follow(&mut self) {
+        self.switch.cancel();
         let (Some(following), Some(primary)) = (&mut self.following, self.gateway.primary()) else {
             return;
         };
         let primary = Arc::clone(primary);
         following.start(&primary);
+        let is_retry = !following.choices.borrow().has_changed();
         let choice = following.choices.borrow_and_update().clone();
-        let lose = |reason: &str| {
-            primary.set_assumed(false);
-            if primary.lose(reason) {
-                tracing::error!(
-                    "{reason}; new clients wait for a primary, and are refused if none appears in \
-                     time"
-                );
-            }
-        };
         let may_be_up = matches!(choice, Choice::Refused(_)) || following.used.is_none();
         match choice {
             Choice::Primary(found) => {
@@ -150,28 +174,20 @@ impl Server {
                 // may admit holders there.
                 primary.record(Some(&found.incarnation));
                 if following.incarnation() == Some(found.incarnation.as_str()) {
-                    if let Err(error) = self.change_address(found) {
-                        return lose(&format!("the primary {endpoint} cannot be used: {error}"));
-                    }
-                } else {
-                    if primary.absence().is_none() {
-                        primary.lose("the gateway is switching to a new primary");
-                    }
-                    let changed = Following::changed(Some(following));
-                    if following.used.take().is_some() {
-                        self.end_sessions();
-                    }
-                    let switched = tokio::select! {
-                        switched = self.switch(found) => switched,
-                        () = changed => return,
-                    };
-                    if let Err(error) = switched {
-                        return lose(&format!("the primary {endpoint} cannot be used: {error}"));
-                    }
+                    return conclude(&primary, &endpoint, self.change_address(found));
                 }
-                if primary.regain() {
-                    tracing::warn!("the primary is {endpoint}: clients are served");
+                // A retry keeps the reason of the last failure. Any other reason is out of date.
+                if !is_retry || primary.absence().is_none() {
+                    primary.lose("the gateway is switching to a new primary, and checks it first");
                 }
+                let upstream = following.topology.at(&endpoint);
+                if following.used.take().is_some() {
+                    self.end_sessions();
+                }
+                self.switch.start(async move {
+                    let findings = check_within(&upstream, FENCE_LOOK_TIMEOUT).await;
+                    Switch { found, findings }
+                });
             }
             Choice::Refused(reason) | Choice::Unreachable(reason)
                 if may_be_up && self.config.upstream.serves_without_account() =>
@@ -180,10 +196,10 @@ impl Server {
                 primary.lose(&format!("{reason}; has `gateway install` been run?"));
             }
             Choice::Standbys(reason) | Choice::Refused(reason) | Choice::Unreachable(reason) => {
-                lose(&reason)
+                lose(&primary, &reason)
             }
             Choice::Several(reason) => {
-                lose(&reason);
+                lose(&primary, &reason);
                 primary.record(None);
                 if following.used.take().is_some() {
                     self.end_sessions();
@@ -215,8 +231,16 @@ impl Server {
         Ok(())
     }
 
-    /// Checks the fence on a new primary, and serves new clients there.
-    async fn switch(&mut self, found: Found) -> Result<(), ServeError> {
+    /// Serves new clients on a new primary, if its fence could be checked.
+    pub(super) fn finish_switch(&mut self, Switch { found, findings }: Switch) {
+        let endpoint = found.endpoint.clone();
+        let switched = findings.and_then(|findings| self.switch_to(found, findings));
+        if let Some(primary) = self.gateway.primary() {
+            conclude(primary, &endpoint, switched);
+        }
+    }
+
+    fn switch_to(&mut self, found: Found, findings: Vec<Finding>) -> Result<(), ServeError> {
         let Some(following) = &mut self.following else {
             return Ok(());
         };
@@ -224,8 +248,6 @@ impl Server {
             upstream: following.topology.at(&found.endpoint),
             ..self.config.clone()
         };
-        let findings = tokio::time::timeout(FENCE_LOOK_TIMEOUT, check(&config.upstream)).await;
-        let findings = findings.map_err(|_| CallError::Timeout)??;
         let Some(next) = self.gateway.successor(&config).transpose()? else {
             return Ok(());
         };
@@ -253,5 +275,25 @@ impl Server {
             ),
             None => {}
         }
+    }
+}
+
+/// Publishes whether the gateway has succeeded in moving to the primary at `endpoint`.
+fn conclude(primary: &Primary, endpoint: &Endpoint, moved: Result<(), ServeError>) {
+    if let Err(error) = moved {
+        let reason = format!("the primary {endpoint} cannot be used: {error}");
+        lose(primary, &reason);
+    } else if primary.regain() {
+        tracing::warn!("the primary is {endpoint}: clients are served");
+    }
+}
+
+/// Records that there is no primary, and logs a new reason.
+fn lose(primary: &Primary, reason: &str) {
+    primary.set_assumed(false);
+    if primary.lose(reason) {
+        tracing::error!(
+            "{reason}; new clients wait for a primary, and are refused if none appears in time"
+        );
     }
 }

@@ -30,6 +30,7 @@ mod refused_connections;
 mod reload;
 mod server_tls;
 mod setup;
+mod slow_checks;
 mod slow_server;
 mod store;
 mod three_hosts;

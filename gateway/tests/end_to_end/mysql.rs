@@ -20,6 +20,7 @@ mod read_only;
 mod relay;
 mod restarts;
 mod schema;
+mod slow_checks;
 mod snapshots;
 mod sweep;
 mod tenants;

@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::limits::{RECHECK_PAUSE, RECHECK_TIMEOUT};
 use crate::process::in_use;
 
-/// The longest wait for a gateway to work. It outlasts the gateway's next periodic check.
+/// The longest wait for a gateway to work. It outlasts the next periodic check, if that is quick.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const _: () =
     assert!(REPORT_TIMEOUT.as_secs() > RECHECK_PAUSE.as_secs() + RECHECK_TIMEOUT.as_secs());

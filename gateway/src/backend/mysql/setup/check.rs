@@ -4,18 +4,18 @@
 
 mod bypasses;
 mod host_cache;
+mod queries;
+mod tables;
 
-use std::collections::HashSet;
+use mysql_async::Conn;
 
-use mysql_async::{Conn, Params, Row};
-
-use super::guard::{self, EVENTS, Trigger, is_own_schema};
 use super::script::{REVISION, VERSION, VERSION_PREFIX};
 use crate::backend::mysql::fence::primary::{self, Settings};
-use crate::backend::mysql::wire::connection::{self, field, server_error};
+use crate::backend::mysql::wire::connection::{self, field};
+use crate::backend::query_timeout::in_time;
 use crate::config::{MysqlConfig, UpstreamTls};
+use crate::net::topology::Call;
 use crate::net::upstream::CallError;
-use crate::rules::{TableRule, rule_for};
 use crate::telemetry::findings::{Finding, Severity};
 
 /// The oldest version of the fence that this gateway can serve with.
@@ -26,6 +26,9 @@ const VERSION_DESCRIBING: u32 = 4;
 
 /// The first version of the fence that works without guard rules.
 const VERSION_BINDING: u32 = 6;
+
+/// The first revision of the fence that has `fence.look_at_many`.
+const REVISION_BATCHING: u32 = 4;
 
 /// The tables of the fence, each with the schema version that introduced it.
 const FENCE_TABLES: [(&str, u32); 9] = [
@@ -42,8 +45,6 @@ const FENCE_TABLES: [(&str, u32); 9] = [
 
 const PLAIN_CLIENTS: &str = "but clients may connect to the gateway without it";
 const REQUIRE_TLS: &str = "set `required = true` in the section [tls]";
-/// The suffix of an error message that a stored procedure has raised with SIGNAL.
-const SIGNALLED: &str = "[1644]";
 
 const INSTALL: &str = "run `gateway install`";
 
@@ -57,56 +58,31 @@ const OVER_FENCE: &str = "INSERT,UPDATE,DELETE,CREATE,DROP,ALTER,TRIGGER,EXECUTE
 /// # Errors
 /// [`CallError`] if the server cannot be asked.
 pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
-    let config = &primary::locate(config).await?;
-    let mut conn = connection::connect(connection::driver_config(config)).await?;
-    let is_mariadb = connection::known_server(&mut conn).await?;
-    let mut checked = Checked {
-        conn,
-        version: 0,
-        ever_guarded: Vec::new(),
-        findings: Vec::new(),
-    };
-    if !is_mariadb && config.forbids_tls && !config.host.starts_with('/') {
-        checked.note(
-            "with mysql.tls = \"disable\", a first login with caching_sha2_password works only \
-             for clients that use no TLS and fetch the server's public key",
-            "remove mysql.tls, or set the driver's option: allowPublicKeyRetrieval=true for \
-             Connector/J, --get-server-public-key for mysql",
-        );
-    }
-    if checked.server(config).await? {
-        checked.revision(is_mariadb).await?;
-        checked.fence_rights(config).await?;
-        checked.probe_authentication(config).await?;
-        checked.host_cache().await?;
-        for row in &checked.rows("call fence.look_at_guarded()", ()).await? {
-            checked.ever_guarded.push((field(row, 0)?, field(row, 1)?));
+    boxed_check(config).await
+}
+
+/// Erases the check's large future, so that it is compiled once for all callers.
+fn boxed_check(config: &MysqlConfig) -> Call<'_, Vec<Finding>> {
+    Box::pin(async move {
+        let config = &primary::locate(config).await?;
+        let mut checked = Checked {
+            conn: connection::connect(connection::driver_config(config)).await?,
+            address: format!("{}:{}", config.host, config.port),
+            version: 0,
+            has_batches: false,
+            sees_cascades: true,
+            ever_guarded: Vec::new(),
+            findings: Vec::new(),
+        };
+        if let Err(error) = checked.all(config).await {
+            connection::cut(checked.conn).await;
+            return Err(error);
         }
-        let mut tables = Vec::new();
-        for rule in &config.guards {
-            let has_tenants = rule.has_schema_pattern();
-            for (rule, is_new) in checked.tables_of(rule, &config.guards).await? {
-                let known = checked.findings.len();
-                let is_table = checked.table(&rule, is_new).await?;
-                for finding in checked.findings.iter_mut().skip(known) {
-                    finding.tenant = (has_tenants && finding.opens).then(|| rule.schema.clone());
-                }
-                if is_table {
-                    checked.key_columns(&rule).await?;
-                    tables.push(rule);
-                }
-            }
-        }
-        if !tables.is_empty() {
-            checked.cascades(&tables, &config.guards).await?;
-            checked.table_rights(&tables).await?;
-        }
-        checked.forgotten(&config.guards).await?;
-    }
-    connection::disconnect(checked.conn).await;
-    let mut findings = checked.findings;
-    findings.sort_by_key(|finding| finding.severity == Severity::Note);
-    Ok(findings)
+        connection::disconnect(checked.conn).await;
+        let mut findings = checked.findings;
+        findings.sort_by_key(|finding| finding.severity == Severity::Note);
+        Ok(findings)
+    })
 }
 
 /// Builds the statement that revokes an excess right. For global rights it is a comment, because an
@@ -126,8 +102,14 @@ pub(crate) fn fence_version() -> String {
 
 struct Checked {
     conn: Conn,
+    /// The server's address, for errors.
+    address: String,
     /// The version of the installed fence.
     version: u32,
+    /// Whether the account can call `fence.look_at_many`.
+    has_batches: bool,
+    /// Whether the fence may read the actions of foreign keys.
+    sees_cascades: bool,
     /// Schemas and names of all tables on which the fence's triggers were ever installed, including
     /// dropped tables.
     ever_guarded: Vec<(String, String)>,
@@ -152,14 +134,30 @@ impl Checked {
         self.findings.push(Finding::note(what, Some(remedy.into())));
     }
 
-    async fn rows(&mut self, sql: &str, parameters: impl Into<Params> + Send) -> Outcome<Vec<Row>> {
-        let rows = connection::ask(&mut self.conn, sql, parameters.into()).await;
-        rows.map_err(|error| server_error(&error))
+    async fn all(&mut self, config: &MysqlConfig) -> Outcome<()> {
+        let kind = Box::pin(connection::known_server(&mut self.conn));
+        let is_mariadb = in_time(&self.address, kind).await?;
+        if !is_mariadb && config.forbids_tls && !config.host.starts_with('/') {
+            self.note(
+                "with mysql.tls = \"disable\", a first login with caching_sha2_password works \
+                 only for clients that use no TLS and fetch the server's public key",
+                "remove mysql.tls, or set the driver's option: allowPublicKeyRetrieval=true for \
+                 Connector/J, --get-server-public-key for mysql",
+            );
+        }
+        if self.server(config).await? {
+            self.revision(is_mariadb).await?;
+            self.fence_rights(config).await?;
+            self.probe_authentication(config).await?;
+            self.host_cache().await?;
+            self.tables(&config.guards).await?;
+        }
+        Ok(())
     }
 
     /// Checks the server and the fence's schema. Returns whether the rest can be checked.
     async fn server(&mut self, config: &MysqlConfig) -> Outcome<bool> {
-        let mut settings = Settings::read(&mut self.conn).await?;
+        let mut settings = in_time(&self.address, Box::pin(Settings::read(&mut self.conn))).await?;
         let rows = match self.rows("call fence.look_at_server()", ()).await {
             Err(CallError::NotInstalled { reason, .. }) => {
                 self.findings.extend(primary::problems(&settings));
@@ -209,8 +207,8 @@ impl Checked {
         Ok(self.fence_tables(&field::<Option<String>>(row, 3)?.unwrap_or_default()))
     }
 
-    /// Notes an earlier revision, and routines that ignore `read_only`. Neither lets a stale write
-    /// through.
+    /// Reports an earlier revision, and routines that ignore `read_only` or lack `PROCESS`. None of
+    /// these stops the gateway.
     async fn revision(&mut self, is_mariadb: bool) -> Outcome<()> {
         let sql = "call fence.look_at_revision()";
         let rows = self.rows_if_installed(sql, ()).await?.unwrap_or_default();
@@ -218,6 +216,14 @@ impl Checked {
             Some(row) => (field(row, 0)?, field(row, 1)?),
             None => (1, !is_mariadb),
         };
+        self.has_batches = revision >= REVISION_BATCHING;
+        // Earlier revisions do not report the privilege.
+        if rows
+            .first()
+            .is_some_and(|row| !field(row, 2).unwrap_or(true))
+        {
+            self.missing_process(is_mariadb);
+        }
         if self.version == VERSION && revision < REVISION {
             let what = format!(
                 "this gateway is for revision {REVISION} of the fence, and its account can use \
@@ -233,6 +239,20 @@ impl Checked {
             );
         }
         Ok(())
+    }
+
+    /// Reports a definer without `PROCESS`. The gateway need not stop, because the fence then
+    /// identifies no new session, and keeps the registrations of the others.
+    fn missing_process(&mut self, is_mariadb: bool) {
+        let mut what =
+            "fence_owner@localhost lacks the privilege PROCESS, so the fence cannot see \
+                        connections, and refuses tickets on new ones"
+                .to_owned();
+        if is_mariadb {
+            self.sees_cascades = false;
+            what += "; cascading foreign keys cannot be checked either";
+        }
+        self.harmless(what, "grant process on *.* to fence_owner@localhost;");
     }
 
     /// Notices a fence that only another configuration has upgraded, for its own account.
@@ -328,195 +348,4 @@ impl Checked {
         }
         Ok(())
     }
-
-    /// Expands the guard rules into one rule for each matching table. The flag marks a table that
-    /// matches a pattern and has never had the fence's triggers.
-    async fn tables_of(
-        &mut self,
-        rule: &TableRule,
-        rules: &[TableRule],
-    ) -> Outcome<Vec<(TableRule, bool)>> {
-        if !rule.has_schema_pattern() {
-            return Ok(vec![(rule.clone(), false)]);
-        }
-        let mut tables = Vec::new();
-        if self.version < VERSION_DESCRIBING {
-            self.problem(
-                format!("this fence cannot guard the pattern {rule}"),
-                INSTALL,
-            );
-            return Ok(tables);
-        }
-        let mut has_match = false;
-        for row in &self
-            .rows("call fence.look_at_schemas(?)", (&rule.table,))
-            .await?
-        {
-            let schema: String = field(row, 0)?;
-            if is_own_schema(&schema) {
-                continue;
-            }
-            has_match |= rule.matches(&schema, &rule.table);
-            if rule_for(rules, &schema, &rule.table) == Some(rule) {
-                tables.push((rule.in_schema(&schema), !field::<bool>(row, 1)?));
-            }
-        }
-        if !has_match {
-            self.findings.push(guard::unmatched_pattern(rule));
-        }
-        Ok(tables)
-    }
-
-    /// Checks a table's kind, engine and triggers. Returns whether the rest can be checked.
-    async fn table(&mut self, rule: &TableRule, is_new: bool) -> Outcome<bool> {
-        let sql = "call fence.look_at_table(?, ?)";
-        let rows = self.rows(sql, (&rule.schema, &rule.table)).await?;
-        let Some(first) = rows.first() else {
-            // Version 3 of the fence cannot tell a dropped table from a view.
-            let was_guarded = self.ever_guarded.iter().any(|table| names(rule, table));
-            if was_guarded && self.version >= VERSION_DESCRIBING {
-                let what = format!("{rule} was under guard and has been dropped or renamed");
-                self.harmless(
-                    what,
-                    "remove its guard rule, or change it and run `gateway install`",
-                );
-            } else {
-                let what = format!("there is no table {rule}, or it is not under guard");
-                self.problem(
-                    what,
-                    format!("check the name in its guard rule, and {INSTALL}"),
-                );
-            }
-            return Ok(false);
-        };
-        let triggers = Trigger::all(&rows)?;
-        let all = |is_good: fn(&Trigger, &TableRule) -> bool| {
-            let has = |event: &&str| {
-                triggers
-                    .iter()
-                    .any(|it| it.event == *event && is_good(it, rule))
-            };
-            EVENTS.iter().all(has)
-        };
-        if field::<String>(first, 5).is_ok_and(|kind| kind == "VIEW") {
-            let what = format!(
-                "{rule} is a view, which cannot have triggers, so this guard rule does not protect \
-                 writes through it"
-            );
-            self.problem(
-                what,
-                "name the table behind it in the rule, and run `gateway install`",
-            );
-            return Ok(false);
-        }
-        if is_new && !all(Trigger::enforces) {
-            // The grants that the fence can list do not prove that nobody can write the table:
-            // they omit column privileges, and views and routines with a definer's rights.
-            let what = format!(
-                "{rule} matches a pattern and is not under guard yet: it lacks the triggers that \
-                 its guard rule needs"
-            );
-            self.problem(what, INSTALL);
-            return Ok(false);
-        }
-        let engine: Option<String> = field(first, 0)?;
-        if engine.as_deref() != Some("InnoDB") {
-            let engine = engine.as_deref().unwrap_or("no engine");
-            self.problem(
-                format!(
-                    "{rule} uses the storage engine {engine}, but the fence needs InnoDB's \
-                     transactions"
-                ),
-                format!("alter table {} engine = InnoDB;", guard::quoted(rule)),
-            );
-        }
-        if !all(Trigger::enforces) {
-            let what = format!(
-                "{rule} is not under guard (by the fence's triggers), or not as its rule says"
-            );
-            self.problem(what, INSTALL);
-        } else if !all(Trigger::is_current) {
-            let what = format!(
-                "the guard of {rule} has another version, table name or migration lock than the \
-                 configuration needs: its triggers are out of date"
-            );
-            self.harmless(what, INSTALL);
-        }
-        Ok(true)
-    }
-
-    async fn key_columns(&mut self, rule: &TableRule) -> Outcome<()> {
-        for column in guard::columns(&rule.lock) {
-            let parameters = (&rule.schema, &rule.table, column);
-            let mut described = None;
-            if self.version >= VERSION_DESCRIBING {
-                described = self
-                    .rows("call fence.look_at_column(?, ?, ?)", parameters)
-                    .await?
-                    .pop();
-            }
-            if let Some(row) = &described {
-                let (data_type, collation): (String, Option<String>) =
-                    (field(row, 0)?, field(row, 1)?);
-                let note = guard::loose_collation(rule, column, &data_type, collation.as_deref());
-                self.findings.extend(note);
-                // Earlier versions of the fence do not say whether the type can name a lock.
-                if field(row, 2).unwrap_or(false) {
-                    continue;
-                }
-            }
-            match self
-                .rows("call fence.check_column(?, ?, ?)", parameters)
-                .await
-            {
-                Err(CallError::Server(reason)) if reason.ends_with(SIGNALLED) => {
-                    self.problem(
-                        reason,
-                        "use other columns for the lock's name in the guard rule",
-                    );
-                }
-                checked => drop(checked?),
-            }
-        }
-        Ok(())
-    }
-
-    /// Reports tables whose guard rule was removed from the configuration, because their triggers
-    /// still refuse writes.
-    async fn forgotten(&mut self, rules: &[TableRule]) -> Outcome<()> {
-        let named: HashSet<_> = rules.iter().map(|it| (&it.schema, &it.table)).collect();
-        for guarded in std::mem::take(&mut self.ever_guarded) {
-            if named.contains(&(&guarded.0, &guarded.1))
-                || rules.iter().any(|rule| names(rule, &guarded))
-            {
-                continue;
-            }
-            let (schema, table) = guarded;
-            let rows = self
-                .rows("call fence.look_at_table(?, ?)", (&schema, &table))
-                .await?;
-            let drop = |trigger: &Trigger| match trigger.name.as_str() {
-                "" => guard::drop_guard(&schema, &table, &trigger.event) + ";",
-                name => guard::drop_trigger(&schema, name) + ";",
-            };
-            let remedy: Vec<_> = Trigger::all(&rows)?.iter().map(drop).collect();
-            if !remedy.is_empty() {
-                let what = format!(
-                    "{schema}.{table} is under guard by no rule of this configuration: writes to \
-                     it still need a ticket; if no other gateway has a rule for it, remove the \
-                     guard:"
-                );
-                let remedy = Some(remedy.join("\n"));
-                self.findings.push(Finding::note(what, remedy));
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Whether a rule names a table. Some servers keep names in lower case.
-fn names(rule: &TableRule, (schema, table): &(String, String)) -> bool {
-    let mut lower = rule.in_schema(&rule.schema.to_lowercase());
-    lower.table = lower.table.to_lowercase();
-    lower.matches(&schema.to_lowercase(), &table.to_lowercase())
 }

@@ -13,6 +13,17 @@ begin
 end
 //
 
+-- Tests whether the fence's owner has PROCESS, which a role may supply. Without it, the list of
+-- connections is silently incomplete, whereas InnoDB's tables report an error.
+create or replace definer = fence_owner@localhost procedure fence.test_process(
+    out has_process boolean)
+  reads sql data sql security definer
+begin
+  declare exit handler for 1227 set has_process = false;
+  select count(*) >= 0 into has_process from information_schema.innodb_cmp;
+end
+//
+
 -- Kills a bound connection that a gateway has left on the server p_server at a switchover. Numbers
 -- repeat after a restart, so p_boot must be a nonce of the server's current run.
 create or replace definer = fence_owner@localhost procedure fence.end_abandoned(
@@ -22,7 +33,10 @@ begin
   declare v_started bigint;
   declare is_gone boolean;
   declare is_here boolean default p_server = fence.here();
-  select count(*) = 0 into is_gone from information_schema.processlist pr where pr.id = p;
+  declare has_process boolean;
+  call fence.test_process(has_process);
+  select has_process and count(*) = 0 into is_gone from information_schema.processlist pr
+   where pr.id = p;
   select max(b.started) into v_started from fence.boot b
    where b.nonce = p_boot and b.server = p_server;
   if is_here and not is_gone and v_started is not null then

@@ -70,6 +70,8 @@ grant execute on procedure fence.look_at_cascading to {user}@'%'
 //
 grant execute on procedure fence.look_at_table_rights to {user}@'%'
 //
+grant execute on procedure fence.look_at_many to {user}@'%'
+//
 grant execute on procedure fence.end_abandoned to {user}@'%'
 //
 grant execute on procedure fence.list_connections to {user}@'%'

@@ -230,6 +230,31 @@ begin
 end
 //
 
+-- Calls one of three procedures for each list of arguments in a JSON array, and so returns one
+-- result set for each. A join with the array would make MariaDB open all tables of the server.
+create or replace definer = fence_owner@localhost procedure fence.look_at_many(
+    p_procedure varchar(64), requests mediumtext)
+  reads sql data sql security definer
+begin
+  declare v_done int default 0;
+  declare v_request, v_schema, v_table, v_column text;
+  while v_done < json_length(requests) do
+    set v_request = json_extract(requests, concat('$[', v_done, ']'));
+    set v_schema = json_unquote(json_extract(v_request, '$[0]'));
+    set v_table = json_unquote(json_extract(v_request, '$[1]'));
+    set v_column = json_unquote(json_extract(v_request, '$[2]'));
+    if p_procedure = 'look_at_table' then
+      call fence.look_at_table(v_schema, v_table);
+    elseif p_procedure = 'look_at_column' then
+      call fence.look_at_column(v_schema, v_table, v_column);
+    elseif p_procedure = 'look_at_keys' then
+      call fence.look_at_keys(v_schema, v_table);
+    end if;
+    set v_done = v_done + 1;
+  end while;
+end
+//
+
 -- Checks that a column can be part of a row's lock name: each value must have one text form,
 -- whatever the settings are, or the lock name would be ambiguous.
 create or replace definer = fence_owner@localhost procedure fence.check_column(

@@ -97,15 +97,18 @@ begin
   declare found int;
   declare v bigint unsigned;
   declare no_more boolean default false;
+  declare has_process boolean;
   declare orphans cursor for
     select s.connection from fence.session s
      where s.connection not in (select pr.id from information_schema.processlist pr);
   declare continue handler for not found set no_more = true;
   set session innodb_lock_wait_timeout = /*M! 0 */ /*!80000 1 */, session lock_wait_timeout = 1;
+  -- Without PROCESS, live holders would lose the registrations by which successors end them.
+  call fence.test_process(has_process);
   open orphans;
   each_one: loop
     fetch orphans into v;
-    if no_more then leave each_one; end if;
+    if no_more or not has_process then leave each_one; end if;
     -- Check again that the connection has ended, because the cursor may have read the process list
     -- before the connection was opened.
     select count(*) into found from information_schema.processlist pr where pr.id = v;

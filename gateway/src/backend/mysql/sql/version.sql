@@ -3,12 +3,16 @@
 /*M! do 0 */ /*!80000 revoke connection_admin on *.* from fence_owner@localhost */
 //
 -- Returns the fence's revision, and whether its routines can write on a read-only server. The
--- `install` of 0.6.0 grants that right again, and leaves this procedure alone.
+-- `install` of 0.6.0 grants that right again, and leaves this procedure alone. The third column
+-- says whether they have PROCESS.
 create or replace definer = fence_owner@localhost procedure fence.look_at_revision()
   reads sql data sql security definer
 begin
+  declare has_process boolean;
+  call fence.test_process(has_process);
   select {revision}, /*M! false */ /*!80000 exists (select 1 from mysql.global_grants g
-    where g.user = 'fence_owner' and g.host = 'localhost' and g.priv = 'CONNECTION_ADMIN') */;
+    where g.user = 'fence_owner' and g.host = 'localhost' and g.priv = 'CONNECTION_ADMIN') */,
+    has_process;
 end
 //
 -- Records the fence's new version number, after all routines of that version are installed.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use mysql_async::prelude::{FromValue, Queryable};
 use mysql_async::{
-    ClientIdentity, Conn, DriverError, Error, IoError, Opts, OptsBuilder, Params, Row, SslOpts,
-    Value,
+    BinaryProtocol, ClientIdentity, Conn, DriverError, Error, IoError, Opts, OptsBuilder, Params,
+    QueryResult, Row, SslOpts, Value,
 };
 
 use crate::config::{MysqlConfig, UpstreamTls, current_password, machine_role};
@@ -216,26 +216,58 @@ pub(crate) fn server_error(error: &Error) -> CallError {
 /// Runs a statement and returns its rows. Fails if the answer exceeds the size limit.
 pub(crate) async fn ask(conn: &mut Conn, sql: &str, parameters: Params) -> Result<Vec<Row>, Error> {
     let mut answer = conn.exec_iter(sql, parameters).await?;
-    let (mut rows, mut bytes) = (Vec::new(), 0);
-    while let Some(row) = answer.next().await? {
-        bytes += size_of::<Row>();
-        for at in 0..row.len() {
-            bytes += match row.as_ref(at) {
-                Some(Value::Bytes(text)) => text.len(),
-                _ => size_of::<Value>(),
-            };
-        }
-        if bytes > ADMIN_REPLY_BYTES_MAX {
-            return Err(Error::Other(
-                "the server's reply to the gateway is too long; check that [mysql] names a MariaDB \
-                 or MySQL server"
-                    .into(),
-            ));
-        }
-        rows.push(row);
-    }
+    let rows = result_set(&mut answer, &mut 0).await?;
     answer.drop_result().await?;
     Ok(rows)
+}
+
+/// Calls a procedure and returns all of its result sets. The size limit applies to their sum.
+pub(crate) async fn ask_all(
+    conn: &mut Conn,
+    sql: &str,
+    parameters: Params,
+) -> Result<Vec<Vec<Row>>, Error> {
+    let mut answer = conn.exec_iter(sql, parameters).await?;
+    let (mut sets, mut bytes) = (Vec::new(), 0);
+    // The call's final status has no columns, unlike an empty result set.
+    while !answer.columns_ref().is_empty() {
+        count(&mut bytes, size_of::<Vec<Row>>())?;
+        sets.push(result_set(&mut answer, &mut bytes).await?);
+    }
+    // An error that has ended the procedure is reported by the next read.
+    answer.next().await?;
+    answer.drop_result().await?;
+    Ok(sets)
+}
+
+/// Reads the next result set, and adds its size to `bytes`.
+async fn result_set(
+    answer: &mut QueryResult<'_, 'static, BinaryProtocol>,
+    bytes: &mut usize,
+) -> Result<Vec<Row>, Error> {
+    let mut rows = Vec::new();
+    while let Some(row) = answer.next().await? {
+        let sizes = (0..row.len()).map(|at| match row.as_ref(at) {
+            Some(Value::Bytes(text)) => text.len(),
+            _ => size_of::<Value>(),
+        });
+        count(bytes, size_of::<Row>() + sizes.sum::<usize>())?;
+        rows.push(row);
+    }
+    Ok(rows)
+}
+
+/// Adds to the size of an answer, and fails beyond the limit.
+fn count(bytes: &mut usize, more: usize) -> Result<(), Error> {
+    *bytes += more;
+    if *bytes > ADMIN_REPLY_BYTES_MAX {
+        return Err(Error::Other(
+            "the server's reply to the gateway is too long; check that [mysql] names a MariaDB or \
+             MySQL server"
+                .into(),
+        ));
+    }
+    Ok(())
 }
 
 /// Reads one column of a row.

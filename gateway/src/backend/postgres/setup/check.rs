@@ -14,7 +14,10 @@ pub(crate) use self::dumps::before_install;
 use super::sql::{NAME, REVISION, VERSION, identifier};
 use crate::backend::postgres::fence::admin::{self, get, server_error};
 use crate::backend::postgres::wire::upstream;
+use crate::backend::query_timeout::in_time;
 use crate::config::{Policy, PostgresConfig};
+use crate::limits::CHECK_QUERY_TIMEOUT;
+use crate::net::topology::Call;
 use crate::net::upstream::{CallError, Target};
 use crate::telemetry::findings::{Finding, Severity};
 
@@ -104,7 +107,7 @@ pub async fn recheck(config: &PostgresConfig) -> Result<Vec<Finding>, CallError>
             break;
         }
         if std::mem::take(&mut checked.has_new_tables)
-            && let Err(error) = checked.rows("select fence.guard_new_tables()", &[]).await
+            && let Err(error) = checked.guard_new_tables().await
         {
             tracing::warn!(%error, "cannot guard newly created tables; run `gateway check`");
         }
@@ -119,7 +122,7 @@ pub(crate) async fn after_install(
     client: Client,
     config: &PostgresConfig,
 ) -> Result<Vec<Finding>, CallError> {
-    let mut checked = Checked::new(client);
+    let mut checked = Checked::new(client, config);
     let named = checked.named(&config.guards).await?;
     checked.spellings(&named).await?;
     checked.new_tables(&config.guards, &named).await?;
@@ -135,6 +138,8 @@ pub(crate) fn fence_version() -> String {
 
 pub(crate) struct Checked {
     client: Client,
+    /// The server's address, for errors.
+    address: String,
     findings: Vec<Finding>,
     /// The server's `server_version_num`.
     release: i32,
@@ -153,9 +158,10 @@ pub(crate) struct Checked {
 pub(crate) type Outcome<T> = Result<T, CallError>;
 
 impl Checked {
-    fn new(client: Client) -> Checked {
+    fn new(client: Client, config: &PostgresConfig) -> Checked {
         Checked {
             client,
+            address: format!("{}:{}", config.host, config.port),
             findings: Vec::new(),
             release: 0,
             has_functions: false,
@@ -167,9 +173,17 @@ impl Checked {
     }
 
     async fn connect(config: &PostgresConfig) -> Outcome<Checked> {
-        let client =
-            admin::connect(&upstream::server(config)?, &admin::driver_config(config)).await?;
-        Ok(Checked::new(client))
+        // The server enforces the limit too. Otherwise each abandoned check would leave a backend
+        // behind for as long as its query is blocked.
+        let mut driver_config = admin::driver_config(config);
+        let options = format!(
+            "{} -c statement_timeout={}",
+            driver_config.get_options().unwrap_or_default(),
+            CHECK_QUERY_TIMEOUT.as_millis()
+        );
+        driver_config.options(options);
+        let client = log_in(&upstream::server(config)?, &driver_config).await?;
+        Ok(Checked::new(client, config))
     }
 
     async fn all(&mut self, config: &PostgresConfig) -> Outcome<()> {
@@ -214,10 +228,22 @@ impl Checked {
         sql: &str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Outcome<Vec<tokio_postgres::Row>> {
-        self.client
-            .query(sql, parameters)
-            .await
-            .map_err(|error| server_error(&error))
+        let query = Box::pin(async {
+            let rows = self.client.query(sql, parameters).await;
+            rows.map_err(|error| server_error(&error))
+        });
+        in_time(&self.address, query).await
+    }
+
+    /// Guards new tenants and partitions. The server continues after a timeout, because a rollback
+    /// would leave the same work to every later check.
+    async fn guard_new_tables(&self) -> Outcome<()> {
+        let sql = "set local statement_timeout = 0; select fence.guard_new_tables()";
+        let query = Box::pin(async {
+            let done = self.client.batch_execute(sql).await;
+            done.map_err(|error| server_error(&error))
+        });
+        in_time(&self.address, query).await
     }
 
     /// Checks the server and the version of its fence. Returns whether the rest can be checked.
@@ -401,4 +427,12 @@ impl Checked {
             ),
         );
     }
+}
+
+/// Opens a connection within the time limit of a query.
+fn log_in<'a>(server: &'a Target, driver_config: &'a tokio_postgres::Config) -> Call<'a, Client> {
+    Box::pin(async move {
+        let login = Box::pin(admin::connect(server, driver_config));
+        in_time(&server.address(), login).await
+    })
 }

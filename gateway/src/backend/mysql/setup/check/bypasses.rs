@@ -1,14 +1,13 @@
 //! Finds the ways to change a guarded table without firing its triggers: cascading foreign keys and
 //! privileges. The server reads all of its keys or grants for any such query, so they are fetched
-//! once. An earlier version's fence can only be asked table by table.
+//! for many tables at once. An earlier version's fence can only be asked table by table.
 
 use std::collections::HashMap;
 
-use mysql_async::{Params, Row};
+use mysql_async::Row;
 
 use super::{Checked, Outcome, revocation};
 use crate::backend::mysql::wire::connection::field;
-use crate::net::upstream::CallError;
 use crate::rules::{TableLock, TableRule, rule_for};
 use crate::telemetry::findings::Finding;
 
@@ -26,28 +25,35 @@ impl Checked {
         let listed = self
             .rows_if_installed("call fence.look_at_cascading()", ())
             .await?;
+        let Some(listed) = listed else {
+            for rule in tables {
+                let name = (&rule.schema, &rule.table);
+                let keys = self.rows("call fence.look_at_cascades(?, ?)", name).await?;
+                self.parents(rule, &keys, rules)?;
+            }
+            return Ok(());
+        };
         let lower = |row: &Row, at| field::<String>(row, at).map(|name| name.to_lowercase());
         let mut cascading: HashMap<_, Vec<_>> = HashMap::new();
-        for row in listed.iter().flatten() {
+        for row in &listed {
             cascading
                 .entry((lower(row, 0)?, lower(row, 1)?))
                 .or_default()
                 .push(lower(row, 2)?);
         }
+        let (mut children, mut requests) = (Vec::new(), Vec::new());
         for rule in tables {
-            let name = (&rule.schema, &rule.table);
-            let keys = match cascading.get(&(name.0.to_lowercase(), name.1.to_lowercase())) {
-                Some(names) => {
-                    // The list has each name from its last slash on.
-                    let is_listed =
-                        |key: String| names.iter().any(|it| key.rsplit('/').next() == Some(it));
-                    let mut keys = self.rows("call fence.look_at_keys(?, ?)", name).await?;
-                    keys.retain(|key| lower(key, 0).map_or(true, is_listed));
-                    keys
-                }
-                None if listed.is_some() => continue,
-                None => self.rows("call fence.look_at_cascades(?, ?)", name).await?,
-            };
+            let name = (rule.schema.to_lowercase(), rule.table.to_lowercase());
+            if let Some(names) = cascading.get(&name) {
+                children.push((rule, names));
+                requests.push(vec![rule.schema.as_str(), &rule.table]);
+            }
+        }
+        let described = self.rows_of_each("look_at_keys", &requests).await?;
+        for ((rule, names), mut keys) in children.into_iter().zip(described) {
+            // The list has each name from its last slash on.
+            let is_listed = |key: String| names.iter().any(|it| key.rsplit('/').next() == Some(it));
+            keys.retain(|key| lower(key, 0).map_or(true, is_listed));
             self.parents(rule, &keys, rules)?;
         }
         Ok(())
@@ -104,17 +110,6 @@ impl Checked {
             }
         }
         Ok(())
-    }
-
-    pub(super) async fn rows_if_installed(
-        &mut self,
-        sql: &str,
-        parameters: impl Into<Params> + Send,
-    ) -> Outcome<Option<Vec<Row>>> {
-        match self.rows(sql, parameters).await {
-            Err(CallError::NotInstalled { .. }) => Ok(None),
-            rows => rows.map(Some),
-        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Finds rules of `pg_hba.conf` that a gateway weakens, because the server sees only the gateway's
 //! address, system user and encryption.
 
-use super::{Checked, Outcome};
+use super::{Checked, Outcome, log_in};
 use crate::backend::postgres::fence::admin::{self, get};
 use crate::backend::postgres::wire::upstream;
 use crate::config::{PostgresConfig, UpstreamTls};
@@ -65,7 +65,7 @@ impl Checked {
         let mut bare = config.clone();
         (bare.password, bare.password_file, bare.identity) = (None, None, None);
         let driver_config = admin::driver_config(&bare);
-        if admin::connect(&upstream::server(&bare)?, &driver_config)
+        if log_in(&upstream::server(&bare)?, &driver_config)
             .await
             .is_ok()
         {
@@ -75,7 +75,7 @@ impl Checked {
             bare.tls = UpstreamTls::Disable;
             // A server that allows logins without TLS asks for the password, and the driver then
             // fails by itself. An error from the server means that TLS is required.
-            let plain = admin::connect(&upstream::server(&bare)?, &driver_config).await;
+            let plain = log_in(&upstream::server(&bare)?, &driver_config).await;
             if matches!(plain, Err(CallError::Server(_))) {
                 self.unencrypted();
             }

@@ -38,7 +38,7 @@ pub(crate) async fn before_install(
     config: &PostgresConfig,
     admin_url: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
-    let mut checked = Checked::new(administrator(config, admin_url).await?);
+    let mut checked = Checked::new(administrator(config, admin_url).await?, config);
     // Without a URL, the gateway's role is the administrator's, and may well make the backups.
     let exempt = admin_url.map_or("", |_| &config.user);
     if let Err(error) = checked.readers(exempt, true).await {
