@@ -12,6 +12,7 @@ pub(crate) mod batch;
 pub(crate) mod eager;
 mod failback;
 pub(crate) mod gateway;
+pub(crate) mod hold;
 pub(crate) mod lingering;
 pub(crate) mod login;
 mod room;

@@ -59,6 +59,18 @@ pub const KEEPALIVE_PROBES: u32 = 4;
 /// How long data sent to a server may stay unacknowledged. Keepalive does not apply meanwhile.
 pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(120);
 
+/// How long an open session may be held while its server or the lock service is silent.
+pub(crate) const HOLD_MAX: Duration = Duration::from_secs(600);
+
+/// How long a session may be held while its server answers, because its row locks block others.
+pub(crate) const HOLD_ANSWERING_MAX: Duration = Duration::from_secs(60);
+
+/// Pause between two tests of a held session's limits, and between its calls to the lock service.
+pub(crate) const HOLD_PAUSE: Duration = Duration::from_millis(500);
+
+/// How long a client may take to read its last messages while its held transaction keeps row locks.
+pub(crate) const HOLD_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Pause between two warnings about a certificate that expires soon.
 pub const EXPIRY_REPORT_PAUSE: Duration = Duration::from_secs(24 * 60 * 60);
 

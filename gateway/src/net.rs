@@ -14,4 +14,5 @@ pub(crate) mod stream;
 pub mod tls;
 pub(crate) mod topology;
 pub mod upstream;
+mod window;
 pub(crate) mod wire;

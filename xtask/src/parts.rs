@@ -58,6 +58,7 @@ const BACKENDS: &[Tests] = &[Tests {
     filters: &[
         "failback::",
         "failover::",
+        "held_sessions::",
         "http::",
         "long_rollbacks::",
         "lock_service::etcd::",

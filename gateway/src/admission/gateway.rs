@@ -127,7 +127,7 @@ pub struct Gateway<S: Backend> {
     connections: usize,
     pub(crate) handshake_timeout: Duration,
     pub(crate) admission_timeout: Duration,
-    lingering_wait: Duration,
+    pub(super) lingering_wait: Duration,
     sweep_interval: Option<Duration>,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) health: Arc<FenceHealth>,

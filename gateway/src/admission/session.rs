@@ -55,7 +55,7 @@ pub(crate) struct Session<W: Writer> {
     /// Releasing tickets failed, so the session may still be able to write under them.
     unsettled: bool,
     /// The term in which the session's tickets were last checked against a failback.
-    term: Term,
+    pub(super) term: Term,
     /// The tickets that were admitted for single transactions since the session was last idle.
     local: Vec<VerifiedTicket>,
 }
@@ -181,17 +181,16 @@ impl<W: Writer> Session<W> {
         [self.set.tickets(), &self.local].concat()
     }
 
-    /// Whether [`Session::recheck`] must succeed before more of the client's input is forwarded,
+    /// Whether the tickets must be checked before more of the client's input is forwarded,
     /// because another server may have admitted a newer holder, or the fence is broken.
-    pub(crate) fn needs_recheck(&self) -> bool {
+    pub(super) fn needs_recheck(&self) -> bool {
         let primary_probe = &self.gateway.primary.primary_probe;
         let is_new_term = || primary_probe.is_required() && primary_probe.term() != Some(self.term);
         self.has_tickets() && (is_new_term() || self.gateway.health.ticket_objection().is_some())
     }
 
-    /// Checks the session's tickets in the current term. After a refusal the session must end,
-    /// because the server would still accept its writes.
-    pub(crate) async fn recheck(&mut self) -> Result<(), Refusal> {
+    /// Fails if the session must end, whatever the lock service says about its tickets.
+    pub(super) fn require_recheckable(&self) -> Result<(), Refusal> {
         if let Some(reason) = self.gateway.health.ticket_objection() {
             return Err(Refusal::Unavailable(reason));
         }
@@ -200,10 +199,6 @@ impl<W: Writer> Session<W> {
                           many tickets for the gateway to confirm them again; connect again";
             return Err(Refusal::Unavailable(reason.into()));
         }
-        let tickets = [self.set.tickets(), &self.local].concat();
-        let checked = Box::pin(self.gateway.check_for_failback(&tickets)).await;
-        let checked = checked.map_err(Refusal::from);
-        (self.term, _) = checked.inspect_err(|refusal| self.client.refused(refusal, ""))?;
         Ok(())
     }
 

@@ -12,6 +12,12 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use super::buffer::Buffer;
 use super::phase::Leave;
 use super::stream::{Stream, poll_read, written};
+use super::window::{self, Window};
+use crate::limits::UNACKNOWLEDGED_MAX;
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod stall_tests;
 
 /// The most output that is discarded for a departed client. Beyond it the session ends, so that the
 /// server does not produce a large result for nobody.
@@ -60,6 +66,9 @@ pub(crate) struct Legs {
     /// Whether the server gets its EOF without the closing message of TLS. During a statement,
     /// MariaDB takes any unread byte for a sign that its client is still there.
     pub(crate) omits_close_notify: bool,
+    /// Whether nothing may be written to the server, not even the bytes that TLS has buffered.
+    pub(crate) holds_input: bool,
+    window: Option<Window>,
     /// The number of bytes that were discarded since [`Legs::leave_client`].
     discarded: Option<usize>,
     /// The client has sent EOF. Its earlier bytes still go to the server, and the responses to the
@@ -83,6 +92,8 @@ impl Legs {
             client,
             server,
             omits_close_notify: false,
+            holds_input: false,
+            window: None,
             discarded: None,
             client_ended: false,
             server_sent: false,
@@ -90,6 +101,17 @@ impl Legs {
             flush_client: false,
             flush_server: false,
         }
+    }
+
+    /// Lets the server stop reading for any length of time, as it does while it waits for a lock.
+    pub(crate) fn tolerating_closed_window(mut self) -> Legs {
+        self.window = Some(Window::new(UNACKNOWLEDGED_MAX));
+        self
+    }
+
+    /// Whether TLS may still buffer bytes for the server.
+    pub(crate) fn has_unflushed_input(&self) -> bool {
+        self.flush_server
     }
 
     /// Whether the client has sent EOF.
@@ -119,20 +141,12 @@ impl Legs {
         allowed: Allowed,
         silent: &mut Silent,
     ) -> Poll<Result<(), End>> {
-        let mut moved = false;
-        if write(&mut self.server, cx, up).map_err(End::ServerBroke)? {
-            (moved, self.flush_server, silent.server) = (true, true, false);
-        }
+        let mut moved = !self.holds_input && self.send_input(cx, up).map_err(End::ServerBroke)?;
+        silent.server &= !moved;
         if let Some(discarded) = &mut self.discarded {
             moved |= discard(down, discarded)?;
         } else if write(&mut self.client, cx, down).map_err(End::ClientBroke)? {
             (moved, self.flush_client, silent.client) = (true, true, false);
-        }
-        if self.flush_server
-            && let Poll::Ready(flushed) = Pin::new(&mut self.server).poll_flush(cx)
-        {
-            flushed.map_err(End::ServerBroke)?;
-            (moved, self.flush_server) = (true, false);
         }
         if self.flush_client
             && let Poll::Ready(flushed) = Pin::new(&mut self.client).poll_flush(cx)
@@ -166,6 +180,11 @@ impl Legs {
                 Poll::Pending => silent.client = true,
             }
         }
+        if !moved
+            && let (Some(window), Some(stream)) = (&mut self.window, self.server.wire_mut().tcp())
+        {
+            window.watch(cx, stream).map_err(End::ServerBroke)?;
+        }
         let Some(leave) = &mut self.leave else {
             return if moved {
                 Poll::Ready(Ok(()))
@@ -198,17 +217,64 @@ impl Legs {
         outcome.await.map_err(End::ServerBroke)
     }
 
+    /// Notes the end of the session. If the server may have been replaced, arranges that dropping
+    /// the connection discards the kernel's backlog, which an ordinary close would keep sending.
+    pub(crate) fn stop_relaying(&mut self, end: &End) {
+        let is_blocked = self.window.as_ref().is_some_and(Window::is_exempt);
+        self.holds_input |= is_blocked && matches!(end, End::Stopping);
+        self.restore_limit();
+        // Prefer an ordinary close without a backlog, because a lost reset is not sent again.
+        if self.holds_input
+            && let Some(stream) = self.server.wire_mut().tcp()
+            && window::has_backlog(stream)
+            && let Err(error) = stream.set_zero_linger()
+        {
+            tracing::warn!(%error, "cannot discard an ended session's undelivered input");
+        }
+    }
+
     pub(crate) async fn close(&mut self) {
         // Ignore errors while shutting down the two connections, because the session is over.
         let _ = self.client.shutdown().await;
         let _ = poll_fn(|cx| self.poll_end_server(cx)).await;
     }
 
+    /// Writes and flushes the approved input. Returns whether either has made progress.
+    fn send_input(&mut self, cx: &mut Context<'_>, up: &mut Buffer) -> io::Result<bool> {
+        let mut moved = write(&mut self.server, cx, up)?;
+        self.flush_server |= moved;
+        if self.flush_server {
+            if let Some(window) = &mut self.window {
+                window.note_write();
+            }
+            if Pin::new(&mut self.server).poll_flush(cx)?.is_ready() {
+                (moved, self.flush_server) = (true, false);
+            }
+        }
+        Ok(moved)
+    }
+
+    /// Ends the exemption for a closed window, because the window is no longer watched.
+    fn restore_limit(&mut self) {
+        if let (Some(window), Some(stream)) = (&mut self.window, self.server.wire_mut().tcp())
+            && let Err(error) = window.set_exempt(stream, false)
+        {
+            tracing::warn!(%error, "cannot limit the retransmission of an ended session's input");
+        }
+    }
+
     fn poll_end_server(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.omits_close_notify && !self.flush_server {
+        match self.holds_input || self.omits_close_notify && !self.flush_server {
             true => Pin::new(self.server.wire_mut()).poll_shutdown(cx),
             false => Pin::new(&mut self.server).poll_shutdown(cx),
         }
+    }
+}
+
+impl Drop for Legs {
+    fn drop(&mut self) {
+        // A session's task can be aborted, as when the fence breaks.
+        self.stop_relaying(&End::Stopping);
     }
 }
 

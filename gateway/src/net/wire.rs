@@ -37,8 +37,8 @@ impl Location {
         match self {
             Location::Tcp(host, port) => {
                 let stream = connect_tcp(host, *port).await?;
-                // Limit the time that data may stay unacknowledged. Clients' connections get no
-                // such limit, because it also disconnects a peer that merely stops reading.
+                // Limit the time that data may stay unacknowledged. That also disconnects a peer
+                // that merely stops reading, so SQL sessions make an exception: see `window`.
                 if cfg!(target_os = "linux") {
                     lockd_runtime::os::limit_retransmission(&stream, UNACKNOWLEDGED_MAX)?;
                 }

@@ -14,6 +14,7 @@ mod eager;
 mod edge_cases;
 mod failback;
 mod fenced_out;
+mod held_sessions;
 mod hostile_server;
 mod http;
 mod interleavings;

@@ -3,7 +3,8 @@
 //!
 //! Neither gateway ever sees the other server accept writes, and either may be paused at any point.
 //! Probes overlap, and their answers arrive late and in any order. The production code decides
-//! when a gateway's term begins and ends.
+//! when a gateway's term begins and ends. A session's write is held until the lock service has
+//! confirmed its token, and that answer can arrive in a later term.
 
 use std::time::Duration;
 
@@ -38,6 +39,8 @@ enum Bug {
     CountsFromTheNewestRequest,
     SkipsHandoverWait,
     EndsAllSessionsInNewTerm,
+    /// Counts the lock service's answer for the term in which it arrives.
+    TrustsLateConfirmation,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -47,6 +50,8 @@ struct Session {
     term: Term,
     /// Whether the session is admitted; false while its admission is in flight to the server.
     is_admitted: bool,
+    /// The term of a confirmation for which the session's next write is held.
+    confirmed_in: Option<Term>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -153,16 +158,30 @@ impl Failback {
         let session = gateway.session.filter(|it| it.is_admitted)?;
         let term = gateway.continuity.term(time(world.now));
         let term = term.or(self.has(Bug::WritesWithoutTerm).then_some(session.term))?;
-        let is_new = term != session.term && !self.has(Bug::SkipsOpenSessions);
-        if is_new {
+        let checked_in = match session.confirmed_in {
+            Some(_) if self.has(Bug::TrustsLateConfirmation) => term,
+            asked_in => asked_in.unwrap_or(session.term),
+        };
+        let is_new = checked_in != session.term;
+        if term != checked_in && !self.has(Bug::SkipsOpenSessions) {
             let is_valid = self.check(world, at, term, session.token);
             if !is_valid || self.has(Bug::EndsAllSessionsInNewTerm) {
                 world.holder_refused |= session.token == world.granted;
                 world.gateways[at].session = None;
                 return Some(());
             }
-            world.gateways[at].session = Some(Session { term, ..session });
+            world.gateways[at].session = Some(Session {
+                term: Term::default(),
+                confirmed_in: Some(term),
+                ..session
+            });
+            return Some(());
         }
+        world.gateways[at].session = Some(Session {
+            term,
+            confirmed_in: None,
+            ..session
+        });
         if world.is_writable(at) && world.marks[at] == session.token {
             world.stale_write |= session.token < world.admitted;
             world.holder_continued |= is_new && world.switchovers == 2;
@@ -250,6 +269,7 @@ impl Model for Failback {
                     token,
                     term,
                     is_admitted: false,
+                    confirmed_in: Some(term),
                 });
             }
             Action::Admit(at) => {
@@ -312,6 +332,7 @@ fn each_planted_bug_breaks_a_rollback() {
         (Bug::CountsFromTheAnswer, NO_STALE_WRITE),
         (Bug::CountsFromTheNewestRequest, NO_STALE_WRITE),
         (Bug::SkipsHandoverWait, NO_STALE_WRITE),
+        (Bug::TrustsLateConfirmation, NO_STALE_WRITE),
         (Bug::EndsAllSessionsInNewTerm, HOLDER_IS_SERVED),
     ] {
         let path = explore(4, 2, false, Some(bug)).discovery(property);

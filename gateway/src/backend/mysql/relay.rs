@@ -32,7 +32,7 @@ use self::read_lock::ReadLockState;
 use self::scope::Scope;
 use self::tenants::Tenants;
 use super::wire::command::{Prepared, QUIT};
-use super::wire::messages::{Refused, ServerRefusal, Unwelcome};
+use super::wire::messages::{self, Refused, ServerRefusal, Unwelcome};
 use super::wire::packet::packet;
 use super::wire::response::Dialect;
 use crate::admission::login::UserName;
@@ -278,6 +278,21 @@ impl Relay {
     /// this for as long as the successor waits.
     pub(super) fn yield_to_successor(&mut self, reason: Refusal) {
         self.handle(Input::Overtaken(reason));
+    }
+
+    /// Ends a session whose input the shell has held. Discards that input, which may commit. A
+    /// client that is still sending gets no error, because its sequence number is unknown.
+    pub(super) fn refuse_held_input(&mut self, refusal: &Refusal) {
+        if let Some(entry) = self.expected.first()
+            && matches!(entry.turn, Turn::Server(_))
+            && !self.is_within_client_packet()
+            && self.down.is_between_messages()
+        {
+            self.down
+                .insert(&messages::refusal(entry.sequence, refusal));
+        }
+        self.up = Buffer::new(0);
+        self.phase = Phase::Dismissed(refusal.to_string());
     }
 
     fn handle(&mut self, input: Input<'_>) {

@@ -18,7 +18,7 @@ use self::presenting::Admission;
 use self::read_only::ReadOnly;
 use self::session_tickets::SessionTickets;
 use self::transaction::Status;
-use super::wire::messages::{BadLength, Refused};
+use super::wire::messages::{self, BadLength, Refused, Severity};
 use super::wire::statement::Quoting;
 use crate::fence::refusal::Refusal;
 use crate::limits::RELAY_BUFFER_BYTES;
@@ -276,6 +276,15 @@ impl Relay {
     /// The request still needs its answer, in which an admission may list no passes.
     pub(super) fn cancel(&mut self) {
         self.held.is_cancelled = matches!(self.phase, Phase::Asking(_));
+    }
+
+    /// Ends a session whose input the shell has held. Discards that input, which may commit.
+    pub(super) fn refuse_held_input(&mut self, refusal: &Refusal) {
+        self.up = Buffer::new(0);
+        self.dismiss(
+            &messages::refusal(Severity::Fatal, refusal),
+            refusal.to_string(),
+        );
     }
 
     pub(super) fn phase(&self) -> &Phase {

@@ -41,6 +41,14 @@ struct Seen {
     latency: Duration,
     /// The reason why the last probe failed, if it did.
     failure: Option<String>,
+    /// The time of the server's last answer, even a late one or a refusal.
+    answered: Duration,
+}
+
+/// A probe that has not found the primary writable.
+struct Failure {
+    reason: String,
+    is_answer: bool,
 }
 
 /// A probe that has found the primary writable.
@@ -70,6 +78,11 @@ impl PrimaryProbe {
             // Waiting for a change cannot fail, because `self` owns the watch channel's sender.
             let _ = probes.changed().await;
         }
+    }
+
+    /// Whether the server has recently answered a probe in any way.
+    pub(crate) fn is_answering(&self) -> bool {
+        boot_time() < self.seen.borrow().answered + UNCONFIRMED_MAX
     }
 
     /// Returns the time that the last successful probe took.
@@ -137,7 +150,7 @@ impl PrimaryProbe {
     async fn probe_repeatedly(&self, topology: &Arc<dyn Topology>, found: &Found) -> Infallible {
         // The connections without a probe in flight, each with the time of its last answer.
         let mut idle: Vec<(Box<dyn Prober>, Instant)> = Vec::new();
-        let mut probes = JoinSet::new();
+        let mut probes: JoinSet<Result<Writable, Failure>> = JoinSet::new();
         let (mut next, mut grows_from) = (Instant::now(), Instant::now());
         loop {
             tokio::select! {
@@ -149,10 +162,10 @@ impl PrimaryProbe {
                     }
                     Err(failure) => {
                         tracing::debug!(
-                            failure,
+                            failure = failure.reason,
                             "a check that the database is still the primary failed; retrying"
                         );
-                        self.seen.send_modify(|seen| seen.failure = Some(failure));
+                        self.saw_failure(failure);
                         grows_from = Instant::now() + RECONNECT_PAUSE;
                     }
                 },
@@ -170,6 +183,15 @@ impl PrimaryProbe {
         }
     }
 
+    fn saw_failure(&self, failure: Failure) {
+        self.seen.send_modify(|seen| {
+            seen.failure = Some(failure.reason);
+            if failure.is_answer {
+                seen.answered = boot_time();
+            }
+        });
+    }
+
     fn saw_writable(&self, found: &Found, asked: Duration) {
         self.seen.send_modify(|seen| {
             if seen.server != found.incarnation {
@@ -178,6 +200,7 @@ impl PrimaryProbe {
             }
             let now = boot_time();
             seen.continuity.saw_writable(asked, now);
+            seen.answered = now;
             (seen.latency, seen.failure) = (now.saturating_sub(asked), None);
             if seen.continuity.term(now).is_some() {
                 seen.confirmed = now;
@@ -206,7 +229,7 @@ async fn probe(
     topology: Arc<dyn Topology>,
     found: Found,
     kept: Option<Box<dyn Prober>>,
-) -> Result<Writable, String> {
+) -> Result<Writable, Failure> {
     let probing = async {
         let mut prober = match kept {
             Some(prober) => prober,
@@ -216,12 +239,19 @@ async fn probe(
         Ok((prober.probe().await?, Writable { prober, asked }))
     };
     let probed = timeout(SURVEY_TIMEOUT, probing).await;
+    let answer = |reason: &str| Failure {
+        reason: reason.into(),
+        is_answer: true,
+    };
     match probed.unwrap_or(Err(CallError::Timeout)) {
-        Err(error) => Err(error.to_string()),
-        Ok((probe, _)) if probe.incarnation != found.incarnation => {
-            Err("another server has answered at the primary's address".into())
-        }
-        Ok((probe, _)) if probe.role != Role::Primary => Err("the server is read-only".into()),
+        Err(error) => Err(Failure {
+            reason: error.to_string(),
+            is_answer: error.is_refusal() || error.is_tls_failure() || error.is_port_closed(),
+        }),
+        Ok((probe, _)) if probe.incarnation != found.incarnation => Err(answer(
+            "another server has answered at the primary's address",
+        )),
+        Ok((probe, _)) if probe.role != Role::Primary => Err(answer("the server is read-only")),
         Ok((_, writable)) => Ok(writable),
     }
 }

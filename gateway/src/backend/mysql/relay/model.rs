@@ -23,6 +23,7 @@ use super::lifetime::Input;
 use super::{Options, Phase, Relay, Request};
 use crate::backend::mysql::wire::packet::{self, HEADER_BYTES};
 use crate::backend::mysql::wire::response::AUTOCOMMIT;
+use crate::fence::refusal::Refusal;
 use crate::net::buffer::Buffer;
 
 /// The size of the relay's buffers, which are copied at each step.
@@ -46,6 +47,8 @@ enum Fault {
     EarlyEof,
     /// The server would not learn of its client's departure during a statement.
     HiddenEof,
+    /// A session that was ended while held has forwarded input, or has not reported an error.
+    HeldInput,
     /// The relay has given up, or has left a command unanswered.
     Broken(String),
 }
@@ -61,6 +64,8 @@ struct Instance {
     /// The number of requests that may fail because the fence is unavailable.
     outages: u8,
     is_mysql: bool,
+    /// Whether the term can end, so that the shell holds the client's commands.
+    has_stalls: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +81,12 @@ enum Action {
     Yield,
     /// The time for which a registration is kept has passed.
     Expire,
+    /// The term ends.
+    Stall,
+    /// The tickets of a held session are confirmed in a new term.
+    Confirm,
+    /// A held session reaches its limit, or is refused.
+    GiveUp,
 }
 
 #[derive(Clone)]
@@ -86,6 +97,7 @@ struct World {
     fence: Fence,
     /// Whether the relay would have forwarded an EOF that followed the client's latest command.
     would_have_closed: bool,
+    is_stalled: bool,
 }
 
 impl Instance {
@@ -131,6 +143,7 @@ impl World {
             server: Server::default(),
             fence,
             would_have_closed: true,
+            is_stalled: false,
         }
     }
 
@@ -139,8 +152,14 @@ impl World {
         if let Phase::Dismissed(_) = relay.phase {
             return Vec::new();
         }
+        let current = Locks::of(instance.contended).without(fence.raised());
+        if self.is_held() {
+            let handovers = current.each().map(Action::Overtake);
+            return handovers.chain([Action::Confirm, Action::GiveUp]).collect();
+        }
         let is_asking = matches!(relay.phase, Phase::Asking(_));
         let possible = [
+            (instance.has_stalls && !self.is_stalled, Action::Stall),
             (self.server.is_running(), Action::Resume),
             (is_asking, Action::Answer),
             (is_asking && fence.may_fail(), Action::Outage),
@@ -151,7 +170,6 @@ impl World {
             ),
         ];
         let mut actions = Vec::from_iter(possible.iter().filter(|it| it.0).map(|it| it.1));
-        let current = Locks::of(instance.contended).without(fence.raised());
         actions.extend(current.each().map(Action::Overtake));
         // A command that is sent earlier only waits in the buffer until this moment.
         if !is_asking && !self.client.is_waiting() {
@@ -172,18 +190,38 @@ impl World {
             Action::Overtake(lock) => self.fence.raise(lock),
             Action::Yield => self.relay.yield_to_successor(self.fence.notice().unwrap()),
             Action::Expire => self.relay.handle(Input::KeepingExpired),
+            Action::Stall => self.is_stalled = true,
+            Action::Confirm => self.is_stalled = false,
+            Action::GiveUp => return self.give_up(),
         }
         self.settle()?;
         let is_superseded = self.fence.admitted().intersects(self.client.login());
         match &self.relay.phase {
             Phase::Broken(reason) => Err(Fault::Broken(reason.clone())),
             Phase::Asking(_) | Phase::Dismissed(_) => Ok(()),
+            _ if self.is_held() => Ok(()),
             _ if self.server.is_running() && !self.would_have_closed => Err(Fault::HiddenEof),
             _ if is_superseded && !self.server.is_closed() => Err(Fault::SurvivingLogin),
             _ if self.client.is_waiting() && !self.server.is_running() => {
                 Err(Fault::Broken("no answer".into()))
             }
             _ => Ok(()),
+        }
+    }
+
+    fn is_held(&self) -> bool {
+        let has_input = !self.relay.up.all_sent() && self.relay.runs_clients_command();
+        self.is_stalled && has_input && !self.fence.bound().is_empty()
+    }
+
+    fn give_up(&mut self) -> Result<(), Fault> {
+        self.relay
+            .refuse_held_input(&Refusal::Unavailable("silence".into()));
+        self.relay.advance();
+        let answer = take(&mut self.relay.down);
+        match (&answer[..], self.relay.up.all_sent()) {
+            ([_, _, _, 1, packet::ERR, ..], true) => Ok(()),
+            _ => Err(Fault::HeldInput),
         }
     }
 
@@ -197,6 +235,9 @@ impl World {
                 && !self.server.is_running()
             {
                 self.client.answered(last, &mut self.server, &self.fence)?;
+            }
+            if self.is_held() {
+                return Ok(());
             }
             let commands = take(&mut self.relay.up);
             let is_clients = |command| self.client.operations_of(command).is_some();
@@ -238,6 +279,7 @@ impl World {
         )
         .hash(&mut hasher);
         (relay.up.filled(), relay.down.filled()).hash(&mut hasher);
+        (self.is_stalled, relay.up.cleared()).hash(&mut hasher);
         (&self.client, &self.server, &self.fence).hash(&mut hasher);
         (self.would_have_closed && self.client.is_waiting()).hash(&mut hasher);
         hasher.finish()

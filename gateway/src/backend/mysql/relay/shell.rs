@@ -11,6 +11,7 @@ use tokio::time::{Instant, Sleep};
 use super::lifetime::Input;
 use super::tenants::Tenants;
 use super::{Answer, Earlier, Event, Options, Phase, Registration, Relay, Request};
+use crate::admission::hold::{Budget, Hold};
 use crate::admission::login::UserName;
 use crate::backend::mysql::fence::admin::Purpose;
 use crate::backend::mysql::fence::session::{LockWait, Session};
@@ -20,7 +21,8 @@ use crate::backend::mysql::wire::packet::HEADER_BYTES;
 use crate::backend::mysql::wire::response::ok_status;
 use crate::fence::refusal::Refusal;
 use crate::limits::{
-    ADMIN_CALL_TIMEOUT, CLEAR_PAUSE_MAX, DRAIN_LOCK_TIMEOUT, MYSQL_CONTENTION_TIME, MYSQL_KEEP_TIME,
+    ADMIN_CALL_TIMEOUT, CLEAR_PAUSE_MAX, DRAIN_LOCK_TIMEOUT, HOLD_CLOSE_TIMEOUT, HOLD_PAUSE,
+    MYSQL_CONTENTION_TIME, MYSQL_KEEP_TIME,
 };
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::telemetry::Consequence;
@@ -31,6 +33,9 @@ pub(crate) struct Shell {
     legs: Legs,
     relay: Relay,
     session: Session,
+    hold: Hold,
+    /// The limits of the wait for the answer to the gateway's latest own command.
+    own_budget: Budget,
     findings: Changes,
     /// The state that the timer measures, and the timer's current pause.
     stall: Option<(Stall, Duration)>,
@@ -71,7 +76,9 @@ impl Shell {
         relay.tenants = Tenants::new(server.tenants.iter(), &authenticated.schema);
         relay.tenants.set_unguarded(&findings.open_tenants());
         Shell {
-            legs: Legs::new(authenticated.client, authenticated.server),
+            legs: Legs::new(authenticated.client, authenticated.server).tolerating_closed_window(),
+            hold: Hold::default(),
+            own_budget: Budget::new(&session.gateway),
             relay,
             session,
             findings,
@@ -89,6 +96,7 @@ impl Shell {
                 break end;
             }
         };
+        self.legs.stop_relaying(&end);
         if matches!(end, End::Server | End::ServerBroke(_))
             && !self.legs.client_ended()
             && let Some(outcome) = self.relay.consequence_of_end()
@@ -101,30 +109,34 @@ impl Shell {
         if !is_done {
             self.session.note_unfinished();
         }
-        if let Err(error) = self.finish(&end).await {
-            tracing::debug!(%error, "cannot forward the last packets to the client");
+        let is_held = self.legs.holds_input;
+        tokio::select! {
+            () = self.close(&end) => {}
+            () = tokio::time::sleep(HOLD_CLOSE_TIMEOUT), if is_held => {}
         }
-        self.legs.close().await;
         if is_done || !self.session.is_bound() {
             self.session.end();
         }
         end
     }
 
+    async fn close(&mut self, end: &End) {
+        if let Err(error) = self.finish(end).await {
+            tracing::debug!(%error, "cannot forward the last packets to the client");
+        }
+        self.legs.close().await;
+    }
+
     async fn step(&mut self) -> Result<(), End> {
-        let Some(request) = poll_fn(|cx| self.poll_relay(cx)).await? else {
-            let checked = self.session.recheck().await;
-            return checked.map_err(|refusal| End::Dismissed(refusal.to_string()));
-        };
+        let request = poll_fn(|cx| self.poll_relay(cx)).await?;
         self.legs.tell_server(&[]).await?;
         let answer = Box::pin(self.ask(request)).await;
         self.relay.answer(answer, registration(&self.session));
         Ok(())
     }
 
-    /// Moves bytes until the relay has a request for the fence. Returns `None` if the session's
-    /// tickets must be checked against a failback before more of its input reaches the server.
-    fn poll_relay(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Request>, End>> {
+    /// Moves bytes until the relay has a request for the fence.
+    fn poll_relay(&mut self, cx: &mut Context<'_>) -> Poll<Result<Request, End>> {
         let mut silent = Silent::default();
         loop {
             self.advance()?;
@@ -132,15 +144,13 @@ impl Shell {
                 ready!(self.poll_superseded(cx, &mut silent))?;
                 continue;
             }
+            let is_held = self.holds_input(cx)?;
             let (relay, session) = (&mut self.relay, &mut self.session);
             let has_input = !relay.up.all_sent();
-            if has_input && relay.expected.own().is_none() && session.needs_recheck() {
-                return Poll::Ready(Ok(None));
-            }
             let allowed = Allowed {
                 hear_client: true,
                 end_server: relay.may_close_server(),
-                at_rest: relay.is_at_rest(),
+                at_rest: !is_held && relay.is_at_rest(),
             };
             self.legs.omits_close_notify = relay.runs_clients_command();
             session.note_rest(allowed.at_rest && !relay.lifetime.transaction().has_valid_tickets());
@@ -152,10 +162,13 @@ impl Shell {
             if self.legs.client_ended() && relay.awaits_client() {
                 return Poll::Ready(Err(End::Client));
             }
+            if is_held {
+                return Poll::Pending;
+            }
             if let Phase::Asking(request) = relay.phase()
                 && !has_input
             {
-                return Poll::Ready(Ok(Some(request.clone())));
+                return Poll::Ready(Ok(request.clone()));
             }
             if relay.may_yield()
                 && let Poll::Ready(reason) =
@@ -188,6 +201,24 @@ impl Shell {
         self.session.note_rest(allowed.at_rest);
         self.legs
             .poll_move(cx, &mut relay.up, &mut relay.down, allowed, silent)
+    }
+
+    /// Returns whether the client's input must wait until its tickets are checked again.
+    fn holds_input(&mut self, cx: &mut Context<'_>) -> Result<bool, End> {
+        let has_input = !self.relay.up.all_sent() || self.legs.has_unflushed_input();
+        // The gateway's own commands commit nothing, and a successor may wait for their rollback.
+        if !self.hold.is_active() && (!has_input || self.relay.expected.own().is_some()) {
+            return Ok(false);
+        }
+        let verdict = self
+            .hold
+            .poll(cx, &mut self.session, self.legs.client_ended());
+        self.legs.holds_input = verdict != Poll::Ready(Ok(()));
+        if let Poll::Ready(Err(refusal)) = verdict {
+            self.relay.refuse_held_input(&refusal);
+            return Err(End::Dismissed(refusal.to_string()));
+        }
+        Ok(self.legs.holds_input)
     }
 
     /// Advances the relay, and handles the outputs that need no waiting.
@@ -322,10 +353,14 @@ impl Shell {
             return Poll::Pending;
         };
         if self.stall.is_none_or(|(measured, _)| measured != stall) {
+            if let Stall::OwnUnanswered(_) = stall {
+                self.own_budget = Budget::new(&self.session.gateway);
+            }
             self.stall = Some((stall, pause));
             self.timer.as_mut().reset(Instant::now() + pause);
         }
         ready!(self.timer.as_mut().poll(cx));
+        let (gateway, has_client_left) = (&self.session.gateway, self.legs.client_ended());
         match self.stall.take() {
             Some((Stall::Unanswered(_), pause)) => {
                 let pause = CLEAR_PAUSE_MAX.min(2 * pause);
@@ -334,6 +369,10 @@ impl Shell {
                 self.session.end_blockers(LockWait::Ongoing);
             }
             Some((Stall::Kept(_), _)) => relay.handle(Input::KeepingExpired),
+            _ if self.own_budget.lasts(gateway, has_client_left) => {
+                self.stall = Some((stall, HOLD_PAUSE));
+                self.timer.as_mut().reset(Instant::now() + HOLD_PAUSE);
+            }
             _ => return Poll::Ready(Err(End::ServerBroke(io::ErrorKind::TimedOut.into()))),
         }
         Poll::Ready(Ok(()))

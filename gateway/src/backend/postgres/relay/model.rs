@@ -10,7 +10,8 @@
 //! 1. no write runs or commits without its pins, and none commits after its successor's admission;
 //! 2. no ticket is pinned, registered or held against work after its end;
 //! 3. an idle holder with a table lock has its pins, so that a successor can end it;
-//! 4. the relay never gets stuck, fails its own `audit`, or refuses anything if it only observes.
+//! 4. the relay never gets stuck, fails its own `audit`, or refuses anything if it only observes;
+//! 5. a session that ends while its input is held forwards none of it, and reports the reason.
 //!
 //! Split messages, named statements, `COPY` and SQL dialects are left to the random conversations.
 
@@ -46,6 +47,11 @@ fn a_failure_in_a_pipeline_parts_no_ticket_from_its_pin() {
 #[test]
 fn a_login_or_session_ticket_fences_each_transaction() {
     instances::SESSIONS.iter().for_each(explore);
+}
+
+#[test]
+fn held_input_stays_fenced_or_is_discarded() {
+    instances::STALLS.iter().for_each(explore);
 }
 
 #[test]

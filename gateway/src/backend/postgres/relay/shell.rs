@@ -14,12 +14,15 @@ use super::audit::MISSING_PIN;
 use super::cancels::Waiting;
 use super::own_messages::TWO_PHASE;
 use super::{Answer, Event, Options, Passes, Phase, Relay, Request};
+use crate::admission::hold::Hold;
 use crate::backend::postgres::fence::replacement::REPLACED;
 use crate::backend::postgres::fence::session::Session;
 use crate::backend::postgres::wire::authentication::Authenticated;
 use crate::backend::postgres::wire::messages::{self, Severity};
 use crate::fence::refusal::Refusal;
-use crate::limits::{TRANSACTION_TICKETS_MAX, UNBLOCK_PAUSE_MAX, UNBLOCK_PAUSE_MIN};
+use crate::limits::{
+    HOLD_CLOSE_TIMEOUT, TRANSACTION_TICKETS_MAX, UNBLOCK_PAUSE_MAX, UNBLOCK_PAUSE_MIN,
+};
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
 use crate::telemetry::Consequence;
@@ -32,6 +35,7 @@ pub(crate) struct Shell {
     legs: Legs,
     relay: Relay,
     session: Session,
+    hold: Hold,
     cancel_key: Vec<u8>,
     /// The tickets whose remembered passes the session has used since it was last at rest.
     recalled: Vec<String>,
@@ -73,7 +77,8 @@ impl Shell {
         );
         relay.start_with(&session.carried, passes(&session, session.passes()));
         Shell {
-            legs: Legs::new(client, server),
+            legs: Legs::new(client, server).tolerating_closed_window(),
+            hold: Hold::default(),
             relay,
             session,
             cancel_key: authenticated.cancel_key,
@@ -91,6 +96,8 @@ impl Shell {
             () = handle.lost() => self.dismiss_as_lost(),
             end = self.relay_to_end() => end,
         };
+        self.legs.stop_relaying(&end);
+        let is_held = self.legs.holds_input;
         // Admissions wait for a lost connection, so a client that does not read cannot keep it.
         let overdue = async {
             handle.lost().await;
@@ -99,6 +106,7 @@ impl Shell {
         tokio::select! {
             () = self.close(&end) => {}
             () = overdue => {}
+            () = tokio::time::sleep(HOLD_CLOSE_TIMEOUT), if is_held => {}
         }
         self.session.end();
         end
@@ -107,12 +115,7 @@ impl Shell {
     async fn relay_to_end(&mut self) -> End {
         loop {
             match poll_fn(|cx| self.poll_relay(cx)).await {
-                Ok(Some(request)) => Box::pin(self.ask(request)).await,
-                Ok(None) => {
-                    if let Err(refusal) = self.session.recheck().await {
-                        self.dismiss(&refusal);
-                    }
-                }
+                Ok(request) => Box::pin(self.ask(request)).await,
                 Err(End::ClientBroke(_)) if self.relay.outlasts_client() => {
                     self.legs.leave_client()
                 }
@@ -142,20 +145,17 @@ impl Shell {
         self.legs.close().await;
     }
 
-    /// Moves bytes until the relay has a request for the fence. Returns `None` if the session's
-    /// tickets must be checked against a failback before more of its input reaches the server.
-    fn poll_relay(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Request>, End>> {
+    /// Moves bytes until the relay has a request for the fence.
+    fn poll_relay(&mut self, cx: &mut Context<'_>) -> Poll<Result<Request, End>> {
         let mut silent = Silent::default();
         loop {
             self.advance()?;
             let has_input = !self.relay.up.all_sent();
-            if has_input && !self.session.observes() && self.session.needs_recheck() {
-                return Poll::Ready(Ok(None));
-            }
+            let is_held = self.holds_input(cx)?;
             let allowed = Allowed {
                 hear_client: true,
                 end_server: self.relay.may_close_server(),
-                at_rest: self.relay.is_at_rest(),
+                at_rest: !is_held && self.relay.is_at_rest(),
             };
             self.session.note_rest(allowed.at_rest);
             if allowed.at_rest {
@@ -171,12 +171,30 @@ impl Shell {
                 continue;
             }
             match self.relay.phase() {
+                _ if is_held => return Poll::Pending,
                 Phase::Asking(request) if !has_input => {
-                    return Poll::Ready(Ok(Some(request.clone())));
+                    return Poll::Ready(Ok(request.clone()));
                 }
                 _ => ready!(self.poll_timer(cx)),
             }
         }
+    }
+
+    /// Returns whether the client's input must wait until its tickets are checked again.
+    fn holds_input(&mut self, cx: &mut Context<'_>) -> Result<bool, End> {
+        let has_input = !self.relay.up.all_sent() || self.legs.has_unflushed_input();
+        if !self.hold.is_active() && (!has_input || self.session.observes()) {
+            return Ok(false);
+        }
+        let verdict = self
+            .hold
+            .poll(cx, &mut self.session, self.legs.client_ended());
+        self.legs.holds_input = verdict != Poll::Ready(Ok(()));
+        if let Poll::Ready(Err(refusal)) = verdict {
+            self.relay.refuse_held_input(&refusal);
+            return Err(End::Dismissed(refusal.to_string()));
+        }
+        Ok(self.legs.holds_input)
     }
 
     /// Advances the relay, and handles the outputs that need no waiting.

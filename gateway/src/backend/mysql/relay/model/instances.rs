@@ -155,6 +155,15 @@ fn an_outage_of_the_fence_unfences_no_login() {
 }
 
 #[test]
+fn a_held_command_stays_fenced_or_is_discarded() {
+    for login in ["", "a"] {
+        let mut instance = with("a", &[ERROR]);
+        (instance.login, instance.has_stalls) = (login, true);
+        instance.check();
+    }
+}
+
+#[test]
 #[ignore = "takes several minutes"]
 fn each_kind_of_ticket_works_with_each_kind_of_statement() {
     let tickets: [(&str, &str, &[_]); 4] = [

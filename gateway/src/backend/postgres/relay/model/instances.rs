@@ -23,6 +23,8 @@ pub(super) struct Instance {
     pub(super) superseded: Option<&'static str>,
     /// Whether one statement of each flight may be cancelled.
     pub(super) has_cancels: bool,
+    /// Whether the shell may hold the input once in each flight.
+    pub(super) has_stalls: bool,
     /// Whether transactions are `REPEATABLE READ`.
     pub(super) keeps_snapshot: bool,
 }
@@ -92,6 +94,7 @@ const BROAD: Instance = Instance {
     depth: 4,
     superseded: Some("a"),
     has_cancels: false,
+    has_stalls: false,
     keeps_snapshot: false,
 };
 
@@ -265,5 +268,25 @@ pub(super) const SESSIONS: &[Instance] = &[
         depth: 3,
         superseded: Some(LOGIN),
         ..BROAD
+    },
+];
+
+const STALLED: Instance = Instance {
+    name: "stalls",
+    actions: &[BEGIN, A, WRITE, COMMIT],
+    in_pairs: &[Units],
+    depth: 3,
+    has_stalls: true,
+    ..BROAD
+};
+
+pub(super) const STALLS: &[Instance] = &[
+    STALLED,
+    Instance {
+        name: "stalls of a pooled login",
+        options: POOLED_LOGIN,
+        superseded: Some(LOGIN),
+        depth: 2,
+        ..STALLED
     },
 ];

@@ -11,6 +11,7 @@ use crate::backend::postgres::relay::conversations::model::{Level, Model, messag
 use crate::backend::postgres::relay::conversations::script::in_words;
 use crate::backend::postgres::relay::conversations::{admit, passes};
 use crate::backend::postgres::relay::{Answer, Held, Passes, Phase, Quoting, Relay, Request};
+use crate::fence::refusal::Refusal;
 use crate::limits::RELAY_BUFFER_BYTES;
 use crate::net::buffer::Buffer;
 
@@ -42,6 +43,9 @@ pub(super) struct Outcome {
     /// Whether the client got an error for a stale or refused ticket.
     pub(super) is_refused: bool,
     is_cancelled: bool,
+    was_held: bool,
+    /// Whether the session was ended while its input was held.
+    is_given_up: bool,
     /// Whether the fence or the server has acted. An earlier handover is a flight of its own.
     has_begun: bool,
     answers: Vec<String>,
@@ -123,6 +127,10 @@ impl<'a> World<'a> {
             _ => assert_eq!(self.relay.up.push(&flight.bytes), flight.bytes.len()),
         }
         self.settle(choices, &mut outcome);
+        if outcome.is_given_up {
+            assert!(outcome.has("EFN004"), "a held session ends in silence");
+            return outcome;
+        }
         outcome.is_refused = outcome.has("EFN001") || outcome.has("EFN004");
         let has_reason = tickets.iter().any(|it| admit(&self.server, it).is_err());
         assert!(
@@ -153,10 +161,15 @@ impl<'a> World<'a> {
         let (mut to_server, mut to_client) = (Vec::new(), Vec::new());
         while !self.is_closed {
             self.relay.advance();
+            let may_hold = self.instance.has_stalls && !outcome.was_held;
+            if may_hold && !self.relay.up.all_sent() && choices.happens("hold") {
+                self.hold(&mut to_server, choices, outcome);
+            }
             assert!(!self.relay.expected.lacks_pin(), "the audit has failed");
             drain(&mut self.relay.up, &mut to_server);
             drain(&mut self.relay.down, &mut to_client);
             match self.relay.phase() {
+                _ if self.is_closed => {}
                 Phase::Dismissed(_) => self.is_closed = true,
                 Phase::Asking(request) => {
                     let answer = self.answer(request.clone(), choices);
@@ -169,6 +182,30 @@ impl<'a> World<'a> {
         }
         while let Some((kind, body)) = take_message(&mut to_client) {
             outcome.answers.extend(in_words(kind, &body));
+        }
+    }
+
+    /// Holds the relay's input while the server answers the messages that were `sent` before.
+    fn hold(&mut self, sent: &mut Vec<u8>, choices: &mut Choices, outcome: &mut Outcome) {
+        (outcome.was_held, outcome.has_begun) = (true, true);
+        while !self.is_closed {
+            match self.relay.phase() {
+                Phase::Dismissed(_) => return,
+                Phase::Asking(request @ Request::Recall(_)) => {
+                    let answer = self.answer(request.clone(), choices);
+                    self.relay.answer(answer);
+                }
+                _ if sent.is_empty() => break,
+                _ => self.serve(sent, choices, outcome),
+            }
+            self.relay.advance();
+        }
+        if !self.is_closed && choices.happens("give up") {
+            self.relay
+                .refuse_held_input(&Refusal::Unavailable("silence".into()));
+            self.relay.advance();
+            assert!(self.relay.up.all_sent(), "held input outlasts its session");
+            outcome.is_given_up = true;
         }
     }
 
