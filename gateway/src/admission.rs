@@ -5,7 +5,8 @@
 //! `steps` runs one admission, and `eager` starts one as soon as a lock is granted. `batch`
 //! combines concurrent admissions into one call, and `sweep` removes old marks. `failback` checks
 //! tickets if a switchover may have been rolled back. `room` helps a holder past a connection
-//! limit that its predecessor has filled, and `lingering` lets a login outwait a long rollback.
+//! limit that its predecessor has filled, and `lingering` lets a login outwait a long rollback
+//! or a stalled server.
 
 pub(crate) mod accept;
 pub(crate) mod batch;

@@ -143,11 +143,26 @@ pub const DRAIN_LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Default timeout of a whole admission, after which the ticket is refused as unavailable.
 pub const ADMISSION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 
-/// How long a login waits for killed connections, unless one of its timeouts is configured.
+/// How long a login waits for killed connections or a stall, unless a timeout is configured.
 pub const LINGERING_WAIT: Duration = Duration::from_secs(600);
 
-/// Pause between a login's looks at killed connections that have not ended.
+/// Pause between a login's looks at killed connections that have not ended, or at a stall.
 pub const LINGERING_PAUSE: Duration = Duration::from_millis(500);
+
+/// How long the server may take over a login before that counts as a stall.
+pub(crate) const STALL_PATIENCE: Duration = Duration::from_secs(3);
+
+/// Logins that wait for a stall may take one in this many connections of a gateway or its server.
+pub(crate) const STALLED_LOGINS_DIVISOR: usize = 4;
+
+/// The server's `max_connections`, until the gateway has read it.
+pub(crate) const SERVER_CONNECTIONS_ASSUMED: usize = 100;
+
+/// The longest timeout of one call for a login that waits for a stall.
+pub(crate) const STALLED_CALL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
+
+/// Pause between the keepalive probes that show whether a silent primary is still reachable.
+pub(crate) const STALL_KEEPALIVE_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long one call on an admin connection may take.
 pub const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(10);

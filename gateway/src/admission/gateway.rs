@@ -9,18 +9,19 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
+use crate::admission::accept;
 use crate::admission::eager::EagerFence;
 use crate::admission::failback::Failback;
+use crate::admission::lingering::{self, Attended, Bounds, ServerTurn, Waiting};
 use crate::admission::steps::{self, Answer, Fence};
 use crate::admission::sweep::{self, Marks};
 use crate::admission::unconfirmed::Unconfirmed;
-use crate::admission::{accept, lingering};
 use crate::config::{Config, Policy, Upstream};
 use crate::fence::continuity::Term;
 use crate::fence::limits::TICKETS_PER_SESSION_MAX;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
-use crate::limits::PRIMARY_WAIT;
+use crate::limits::{PRIMARY_WAIT, SERVER_CONNECTIONS_ASSUMED};
 use crate::lock_service::Cell;
 use crate::lock_service::tickets::Tickets;
 use crate::net::listen::{Entrance, Peer, Serving};
@@ -80,6 +81,11 @@ pub trait Backend: Sized + Send + Sync + 'static {
         None
     }
 
+    /// Returns the server's connection limit, if the gateway has read it.
+    fn max_connections(_admin: &Self::Admin) -> Option<usize> {
+        None
+    }
+
     /// Returns the highest token admitted for each lock, sorted by lock.
     fn fences(
         admin: &Self::Admin,
@@ -129,6 +135,7 @@ pub struct Gateway<S: Backend> {
     pub(crate) admission_timeout: Duration,
     pub(super) lingering_wait: Duration,
     sweep_interval: Option<Duration>,
+    waiting: Waiting,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) health: Arc<FenceHealth>,
     pub(crate) primary: Arc<Primary>,
@@ -178,6 +185,7 @@ impl<S: Backend> Gateway<S> {
         let (tickets, cell) = (self.tickets.clone(), Arc::clone(&self.cell));
         let mut next = Gateway {
             primary: Arc::clone(&self.primary),
+            waiting: self.waiting.clone(),
             newest: Arc::clone(&self.newest),
             ..Gateway::with(config, section, tickets, cell, seen)?
         };
@@ -215,6 +223,7 @@ impl<S: Backend> Gateway<S> {
             health,
             primary: Arc::default(),
             failback: Mutex::default(),
+            waiting: Waiting::default(),
             newest: Arc::default(),
         })
     }
@@ -279,6 +288,23 @@ impl<S: Backend> Gateway<S> {
         Ok(Arc::clone(self))
     }
 
+    /// Like [`Gateway::at_primary`], but first outwaits a stall. Appends the client's early input
+    /// to `ahead`.
+    pub(crate) async fn after_stall(
+        self: &Arc<Gateway<S>>,
+        client: &mut impl Attended,
+        ahead: &mut Vec<u8>,
+    ) -> Result<Arc<Gateway<S>>, String> {
+        let (changes, outwait) = (self.primary.changes(), || lingering::outwait(&self.primary));
+        match lingering::attend(client, ahead, outwait()).await {
+            Ok(()) => {}
+            Err(why) if self.primary.changes() == changes => return Err(why),
+            // A failover stops this instance, and the client moves to the next one.
+            Err(_) => drop(timeout(PRIMARY_WAIT, outwait()).await),
+        }
+        self.at_primary(client.wire()).await
+    }
+
     /// Returns whether a client must be refused because it came over TCP without TLS.
     pub(crate) fn lacks_tls(&self, client: &Stream) -> bool {
         self.requires_tls && matches!(client, Stream::Plain(wire) if wire.tcp().is_some())
@@ -292,8 +318,15 @@ impl<S: Backend> Gateway<S> {
         beginning: impl Future<Output = Result<T, NoSession>> + Unpin,
     ) -> Option<T> {
         let beginning = lingering::timeout(self.handshake_timeout, beginning);
-        let limit = self.lingering_wait.saturating_sub(self.admission_timeout);
-        match lingering::scope(limit, beginning).await {
+        let bounds = Bounds {
+            time: self.lingering_wait.saturating_sub(self.admission_timeout),
+            primary: Arc::clone(&self.primary),
+            waiting: self.waiting.clone(),
+            connections: self.connections,
+            server_connections: S::max_connections(&self.admin)
+                .unwrap_or(SERVER_CONNECTIONS_ASSUMED),
+        };
+        match Box::pin(lingering::scope(bounds, beginning)).await {
             Ok(Ok(session)) => return Some(session),
             Ok(Err(NoSession::Quiet(reason))) => tracing::debug!(
                 %peer,
@@ -329,6 +362,14 @@ impl<S: Backend> Gateway<S> {
         reason.map_or(Ok(()), |reason| Err(Refusal::Unavailable(reason)))
     }
 
+    /// Like [`Gateway::require_fence`], but a login first outwaits a stall.
+    pub(crate) async fn await_fence(&self) -> Result<(), Refusal> {
+        if self.primary.absence().is_some() {
+            Box::pin(lingering::outwait(&self.primary)).await;
+        }
+        self.require_fence()
+    }
+
     /// Checks the tickets against a failback, and then admits them with [`steps::run`].
     pub(crate) async fn admit<A: Answer, F: Fence<A> + Sync>(
         &self,
@@ -338,11 +379,11 @@ impl<S: Backend> Gateway<S> {
         registration: i64,
     ) -> Result<A::Passes, Refusal> {
         let (cell, timeout) = (self.cell.as_ref(), self.admission_timeout);
-        self.require_fence()?;
+        self.await_fence().await?;
         let mut failback = None;
-        if self.primary.primary_probe.is_required() || self.primary.has_returned() {
+        if self.may_have_failed_back() {
             let begun = Instant::now();
-            let checked = Box::pin(self.check_for_failback(set.tickets())).await;
+            let checked = Box::pin(self.await_failback_check(set)).await;
             let (_, checked) = checked.map_err(Refusal::from).inspect_err(|refusal| {
                 let outcome = Outcome::Refused(refusal.code());
                 self.telemetry.metrics.admission(outcome, begun.elapsed());
@@ -356,6 +397,25 @@ impl<S: Backend> Gateway<S> {
             _ => {}
         }
         admitted.inspect(|_| self.health.admitted.notify_one())
+    }
+
+    pub(super) fn may_have_failed_back(&self) -> bool {
+        self.primary.primary_probe.is_required() || self.primary.has_returned()
+    }
+
+    /// Like [`Gateway::check_for_failback`], but a login outwaits a stall.
+    pub(super) async fn await_failback_check(
+        &self,
+        set: &TicketSet,
+    ) -> Result<(Term, Arc<Failback>), Unconfirmed> {
+        let probe = &self.primary.primary_probe;
+        loop {
+            let _turn = probe.is_late().then(ServerTurn::begin);
+            match self.check_for_failback(set.tickets()).await {
+                Err(Unconfirmed::SilentServer(_)) if probe.is_late() && lingering::extend() => {}
+                checked => return checked,
+            }
+        }
     }
 
     /// Waits for a term if one is required, and runs [`Failback::check`] in it. Each of the two

@@ -1,26 +1,36 @@
-//! Lets an authenticated login wait beyond its timeouts for killed connections that linger, as
-//! during a long rollback. Only extends a wait: the fence decides when a connection is gone.
+//! Lets a login wait beyond its timeouts: for killed connections that linger, as during a long
+//! rollback, and for a stalled server (`stall`). Only extends a wait, and admits nobody.
 //!
-//! A login runs in a [`scope`]. Each time its admission finds lingering connections, it calls
-//! [`pause`], which restarts every [`timeout`] of that login. So a server that stops answering
-//! still causes the usual timeout, and a client that has not authenticated gets no extension. The
-//! state belongs to the login's task, because its timeouts are nested across all layers. Outside a
-//! scope nothing is extended, as for a transaction's ticket.
+//! A login runs in a [`scope`]. Each [`pause`] for lingering connections restarts every [`timeout`]
+//! of that login, and so does a long [`ServerTurn`]. A silent client or cell, an unreachable server
+//! and a stuck writer restart nothing. The state belongs to the login's task, because its timeouts
+//! are nested across all layers. Outside a scope, as on an open connection, nothing is extended.
 
+mod stall;
+#[cfg(test)]
+mod tests;
+
+use std::cell::RefCell;
 use std::future::pending;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep};
 
-use crate::fence::refusal::Refusal;
+use self::stall::Place;
+pub(crate) use self::stall::{
+    STALL_REASON, ServerTurn, Waiting, call_timeout, extend, give_up, note_writer, outwait, repeat,
+};
 use crate::fence::set::TicketSet;
 use crate::limits::{LINGERING_PAUSE, RELAY_BUFFER_BYTES};
-use crate::net::phase;
+use crate::net::phase::{self, Phases};
 use crate::net::stream::Stream;
+use crate::net::topology::Primary;
+use crate::net::wire::Wire;
 
 /// The explanation of the wait, for the log and for a refusal.
 pub(crate) const REASON: &str = "an older holder's connection was killed and has not ended yet; \
@@ -30,22 +40,76 @@ tokio::task_local! {
     static LOGIN: Login;
 }
 
+/// The conditions under which a login may wait.
+#[derive(Clone)]
+pub(crate) struct Bounds {
+    /// The time from the login's start to the last possible restart. The admission's timeout then
+    /// still ends before the handshake's, so that the client is told the reason.
+    pub(crate) time: Duration,
+    pub(crate) primary: Arc<Primary>,
+    pub(crate) waiting: Waiting,
+    /// The connection limits of the gateway and of the server.
+    pub(crate) connections: usize,
+    pub(crate) server_connections: usize,
+}
+
 struct Login {
     begun: Instant,
-    /// The time after `begun` of the last possible restart. The admission's timeout then still
-    /// ends before the handshake's, so that the client is told the reason.
-    limit: Duration,
-    /// The last time at which the admission found lingering connections.
+    bounds: Bounds,
+    /// The last time at which the login found lingering connections or a stall.
     seen: watch::Sender<Option<Instant>>,
+    state: RefCell<State>,
 }
 
-/// Runs a login whose timeouts may be restarted until `limit` has passed.
-pub(crate) fn scope<F: Future>(limit: Duration, login: F) -> impl Future<Output = F::Output> {
-    let (begun, seen) = (Instant::now(), watch::Sender::new(None));
-    LOGIN.scope(Login { begun, limit, seen }, login)
+#[derive(Default)]
+struct State {
+    has_lingered: bool,
+    has_given_up: bool,
+    is_behind_writer: bool,
+    /// The number of live [`ServerTurn`]s, which nest.
+    server_turns: usize,
+    in_gateway: Option<Place>,
+    in_server: Option<Place>,
 }
 
-/// Like [`tokio::time::timeout`], but each [`pause`] restarts the time.
+/// A client's connection, before or after the negotiation of TLS.
+pub(crate) trait Attended: AsyncRead + Unpin {
+    fn wire(&mut self) -> &mut Wire;
+}
+
+impl Attended for Wire {
+    fn wire(&mut self) -> &mut Wire {
+        self
+    }
+}
+
+impl Attended for Stream {
+    fn wire(&mut self) -> &mut Wire {
+        self.wire_mut()
+    }
+}
+
+/// Runs a login whose timeouts may be restarted within these bounds.
+pub(crate) fn scope<F: Future>(bounds: Bounds, login: F) -> impl Future<Output = F::Output> {
+    let (begun, seen, state) = (Instant::now(), watch::Sender::new(None), RefCell::default());
+    LOGIN.scope(
+        Login {
+            begun,
+            bounds,
+            seen,
+            state,
+        },
+        async {
+            tokio::select! {
+                biased;
+                never = stall::watch() => match never {},
+                outcome = login => outcome,
+            }
+        },
+    )
+}
+
+/// Like [`tokio::time::timeout`], but each [`pause`] and each [`extend`] restarts the time.
 pub(crate) async fn timeout<F: Future + Unpin>(
     duration: Duration,
     mut work: F,
@@ -65,10 +129,13 @@ pub(crate) async fn timeout<F: Future + Unpin>(
 /// Records that killed connections keep these tickets from being admitted. A login then pauses, to
 /// leave the gateway's own connections to other locks.
 pub(crate) async fn pause(set: &TicketSet) {
-    let Ok(earlier) = LOGIN.try_with(|login| login.seen.send_replace(Some(Instant::now()))) else {
+    let Ok(has_lingered) = LOGIN.try_with(|login| {
+        login.seen.send_replace(Some(Instant::now()));
+        std::mem::replace(&mut login.state.borrow_mut().has_lingered, true)
+    }) else {
         return;
     };
-    if earlier.is_none() {
+    if !has_lingered {
         tracing::warn!(?set, "a login waits, because {REASON}");
     }
     sleep(LINGERING_PAUSE).await;
@@ -77,35 +144,74 @@ pub(crate) async fn pause(set: &TicketSet) {
 /// Whether the current login has found lingering connections.
 pub(crate) fn is_waiting() -> bool {
     LOGIN
-        .try_with(|login| login.seen.borrow().is_some())
+        .try_with(|login| login.state.borrow().has_lingered)
         .unwrap_or(false)
 }
 
-/// Runs a login's admission. From its first [`pause`] on, cancels it if the client leaves or the
-/// gateway stops. Appends the client's early input to `ahead`.
+/// Returns the age of the current login, if it has waited for lingering connections or a stall.
+pub(crate) fn waited() -> Option<Duration> {
+    let age = |login: &Login| login.seen.borrow().map(|_| login.begun.elapsed());
+    LOGIN.try_with(age).ok().flatten()
+}
+
+/// Runs a part of a login. Once the login has had to wait, cancels it with the reason if the client
+/// leaves or at an [`interruption`]. Appends the client's early input to `ahead`.
 pub(crate) async fn attend<T>(
-    client: &mut Stream,
+    client: &mut impl Attended,
     ahead: &mut Vec<u8>,
-    admission: impl Future<Output = T>,
-) -> Result<T, Refusal> {
-    let interrupted = pin!(async {
-        let mut seen = LOGIN.try_with(|login| login.seen.subscribe()).ok()?;
-        seen.wait_for(Option::is_some).await.ok()?;
-        let phases = client.wire_mut().phases()?;
-        Some(tokio::select! {
-            _ = phase::stopping(phases) => "the gateway is stopping, or has left this server",
-            () = departure(client, ahead) => "the client has left",
-        })
-    });
+    work: impl Future<Output = T>,
+) -> Result<T, String> {
+    let phases = client.wire().phases();
     tokio::select! {
         biased;
-        outcome = admission => Ok(outcome),
-        Some(why) = interrupted => Err(Refusal::Unavailable(format!("{why}, and {REASON}"))),
+        outcome = work => Ok(outcome),
+        why = interruption(phases) => Err(why),
+        () = departure(client, ahead) => Err(format!("the client has left, and {}", reason())),
     }
 }
 
+/// Returns the reason once a login that has had to wait must end, because its gateway stops or its
+/// stalled server is gone.
+pub(crate) async fn interruption(phases: Option<Phases>) -> String {
+    let (primary, Some(phases)) = (first_wait().await, phases) else {
+        return pending().await;
+    };
+    let mut stopping = pin!(phase::stopping(phases));
+    while tokio::time::timeout(LINGERING_PAUSE, &mut stopping)
+        .await
+        .is_err()
+    {
+        if let Some(outage) = primary
+            .outage()
+            .filter(|_| !primary.is_assumed() && !is_waiting())
+        {
+            return outage;
+        }
+    }
+    format!(
+        "the gateway is stopping, or has left this server, and {}",
+        reason()
+    )
+}
+
+fn reason() -> &'static str {
+    if is_waiting() { REASON } else { STALL_REASON }
+}
+
+/// Returns the state of the primary once the current login has had to wait.
+async fn first_wait() -> Arc<Primary> {
+    let login = LOGIN.try_with(|it| (it.seen.subscribe(), Arc::clone(&it.bounds.primary)));
+    let Ok((mut seen, primary)) = login else {
+        return pending().await;
+    };
+    // The sender lives as long as the login.
+    drop(seen.wait_for(Option::is_some).await);
+    primary
+}
+
 /// Waits for the end of a client's input. Never returns if a buffer's worth precedes that end.
-async fn departure(client: &mut Stream, ahead: &mut Vec<u8>) {
+async fn departure(client: &mut impl Attended, ahead: &mut Vec<u8>) {
+    first_wait().await;
     while ahead.len() < RELAY_BUFFER_BYTES {
         if !matches!(client.read_buf(ahead).await, Ok(1..)) {
             return;
@@ -115,48 +221,14 @@ async fn departure(client: &mut Stream, ahead: &mut Vec<u8>) {
 }
 
 impl Login {
-    /// Returns the rest of a timeout that was restarted at the last pause.
+    /// Returns the rest of a timeout since its last restart.
     fn left_of(&self, timeout: Duration) -> Duration {
         let Some(seen) = *self.seen.borrow() else {
             return Duration::ZERO;
         };
-        let restart = self.limit.min(seen - self.begun);
+        let restart = self.bounds.time.min(seen - self.begun);
         restart
             .saturating_add(timeout)
             .saturating_sub(self.begun.elapsed())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the seconds after which a timeout of 15 s ends an admission that pauses this often.
-    async fn times_out_after(pauses: u32) -> u64 {
-        let (begun, set) = (Instant::now(), TicketSet::default());
-        let admission = pin!(async {
-            for _ in 0..pauses {
-                pause(&set).await;
-            }
-            pending::<()>().await;
-        });
-        timeout(Duration::from_secs(15), admission)
-            .await
-            .unwrap_err();
-        begun.elapsed().as_secs()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_lingering_connections_extend_a_login_and_only_to_its_limit() {
-        for (limit, pauses, seconds) in [
-            (600, 0, 15),
-            (600, 101, 65),
-            (600, 9999, 615),
-            (0, 9999, 15),
-        ] {
-            let login = scope(Duration::from_secs(limit), times_out_after(pauses));
-            assert_eq!(login.await, seconds, "{limit} s, {pauses} pauses");
-        }
-        assert_eq!(times_out_after(9999).await, 15);
     }
 }

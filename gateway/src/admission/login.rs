@@ -17,7 +17,9 @@ use lockd_protocol::login;
 use tokio::time::timeout;
 
 use crate::admission::gateway::{Backend, Gateway};
+use crate::admission::lingering;
 use crate::admission::session::{Session, Writer};
+use crate::admission::unconfirmed::Unconfirmed;
 use crate::fence::refusal::{BadTicket, Refusal};
 use crate::fence::set::{TicketSet, VerifiedTicket};
 
@@ -91,6 +93,43 @@ impl<W: FencedLogin> Session<W> {
         }
         self.login = claimed;
         Ok(())
+    }
+
+    /// Repeats the checks of an admitted login if it has had to wait, because its grant may have
+    /// ended meanwhile. After a refusal the session must end.
+    pub(crate) async fn confirm_after_wait(&mut self) -> Result<(), Refusal> {
+        let Some(waited) = lingering::waited().filter(|_| !self.set.is_empty()) else {
+            return Ok(());
+        };
+        // Without the cell, its first answer stands after a rollback or a short wait. The relay
+        // still forwards nothing in a term in which the tickets have not been checked.
+        let needs_cell = !lingering::is_waiting() && waited > self.gateway.admission_timeout;
+        match Box::pin(self.confirm_again()).await {
+            Err(Unconfirmed::SilentCell(_)) if !needs_cell => Ok(()),
+            confirmed => Ok(confirmed?),
+        }
+    }
+
+    async fn confirm_again(&mut self) -> Result<(), Unconfirmed> {
+        let gateway = &self.gateway;
+        gateway.await_fence().await.map_err(Unconfirmed::Refused)?;
+        if gateway.may_have_failed_back() {
+            gateway.await_failback_check(&self.set).await?;
+        }
+        let of_cell = |refusal| match refusal {
+            Refusal::Unavailable(reason) => Unconfirmed::SilentCell(reason),
+            refusal => Unconfirmed::Refused(refusal),
+        };
+        for claim in self.login.tickets() {
+            gateway.confirm(claim).await.map_err(of_cell)?;
+        }
+        // Like a claim, a ticket of etcd or ZooKeeper is valid only while its lock is held.
+        gateway
+            .tickets
+            .read(&self.carried)
+            .await
+            .map(drop)
+            .map_err(of_cell)
     }
 }
 

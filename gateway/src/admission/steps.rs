@@ -3,12 +3,11 @@
 
 use std::fmt::Display;
 use std::pin::pin;
-use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::{Duration, Instant};
 
 use lockd_protocol::types::Token;
 
-use crate::admission::lingering;
+use crate::admission::lingering::{self, ServerTurn};
 use crate::fence::admission::{Admission, Admitted, Era, Event, Step};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
@@ -38,6 +37,17 @@ pub(crate) trait Fence<A: Answer = Admitted> {
         set: &TicketSet,
         registration: i64,
     ) -> impl Future<Output = Result<A, Self::Error>> + Send;
+
+    /// Whether a writer has caused the last [`Admitted::Busy`] for these tickets, and not a lock on
+    /// the fence's own tables.
+    fn is_behind_writer(&self, _set: &TicketSet) -> bool {
+        true
+    }
+
+    /// Whether an attempt for these tickets is itself waiting for an older holder's connection.
+    fn awaits_holder(&self, _set: &TicketSet) -> bool {
+        false
+    }
 
     /// Terminates the writers that block these tickets, and returns how many remain.
     fn evict(
@@ -85,6 +95,16 @@ impl Answer for Admitted {
     }
 }
 
+/// The known causes of an admission's delay.
+#[derive(Default)]
+struct Delay {
+    asks_cell: bool,
+    is_busy: bool,
+    is_behind_writer: bool,
+    /// The number of terminated sessions that have not ended.
+    still_there: i32,
+}
+
 /// Admits a session under a set of tickets, and returns their passes or the refusal. The session
 /// must be idle, and none of its input may be forwarded until this returns.
 pub(crate) async fn run<A: Answer, F: Fence<A> + Sync>(
@@ -97,8 +117,8 @@ pub(crate) async fn run<A: Answer, F: Fence<A> + Sync>(
 ) -> Result<A::Passes, Refusal> {
     let begun = Instant::now();
     let _span = Work::begin("admission", set);
-    let left = AtomicI32::new(0);
-    let steps = pin!(async {
+    let mut delay = Delay::default();
+    let steps = async {
         let (mut admission, mut step) = Admission::start();
         let (mut outcome, mut passes) = (Outcome::Admitted, A::Passes::default());
         loop {
@@ -106,7 +126,12 @@ pub(crate) async fn run<A: Answer, F: Fence<A> + Sync>(
                 Step::Admitted => return Ok((outcome, passes)),
                 Step::Refused(refusal) => return Err(refusal),
                 step => {
-                    let done = perform(fence, cell, session, set, registration, step, &left).await;
+                    delay.asks_cell = matches!(step, Step::DrawToken | Step::AskCell(_));
+                    let _turn = (!delay.asks_cell).then(ServerTurn::begin);
+                    let done =
+                        perform(fence, cell, session, set, registration, step, &mut delay).await;
+                    delay.is_behind_writer = delay.is_busy && fence.is_behind_writer(set);
+                    lingering::note_writer(delay.is_behind_writer);
                     let failed = |error| (Event::Failed(error), A::Passes::default());
                     let event;
                     (event, passes) = done.unwrap_or_else(failed);
@@ -117,16 +142,15 @@ pub(crate) async fn run<A: Answer, F: Fence<A> + Sync>(
                 }
             };
         }
-    });
-    let admitted = match lingering::timeout(timeout, steps).await {
+    };
+    let admitted = lingering::timeout(timeout, pin!(steps)).await;
+    let admitted = match admitted {
         Ok(admitted) => admitted,
         Err(_) => {
-            let waited = if lingering::is_waiting() {
-                begun.elapsed()
-            } else {
-                timeout
-            };
-            let reason = in_the_way(waited, left.load(Ordering::Relaxed));
+            lingering::give_up();
+            let waited = lingering::waited().map_or(timeout, |_| begun.elapsed());
+            delay.is_behind_writer |= fence.awaits_holder(set);
+            let reason = in_the_way(waited, &delay);
             tracing::warn!(
                 reason,
                 ?set,
@@ -146,11 +170,18 @@ pub(crate) async fn run<A: Answer, F: Fence<A> + Sync>(
 }
 
 /// Builds the message for an admission that timed out.
-fn in_the_way(timeout: Duration, still_there: i32) -> String {
+fn in_the_way(timeout: Duration, delay: &Delay) -> String {
     let within = format!("the admission timed out after {} s", timeout.as_secs());
-    match still_there {
+    match delay.still_there {
+        _ if delay.asks_cell => format!("{within}; the lock service does not answer"),
         0 if lingering::is_waiting() => format!("{within}; {}", lingering::REASON),
-        0 => format!("{within}; an older holder's transaction may still be open"),
+        0 if delay.is_behind_writer => {
+            format!("{within}; an older holder's transaction may still be open")
+        }
+        0 if delay.is_busy => {
+            format!("{within}; the fence's tables are locked, as by a backup or a slow commit")
+        }
+        0 => format!("{within}; {}", lingering::STALL_REASON),
         some => {
             format!("{within}; older sessions that were terminated, and have not ended: {some}")
         }
@@ -165,19 +196,20 @@ async fn perform<A: Answer, F: Fence<A> + Sync>(
     set: &TicketSet,
     registration: i64,
     step: Step,
-    still_there: &AtomicI32,
+    delay: &mut Delay,
 ) -> Result<(Event, A::Passes), String> {
     let by_server = |error: F::Error| error.to_string();
     let event = match step {
         Step::Admit => {
             let answer = fence.attempt(session, set, registration).await;
             let (admitted, passes) = answer.map_err(by_server)?.into_parts();
+            delay.is_busy = matches!(admitted, Admitted::Busy);
             return Ok((Event::Admit(admitted), passes));
         }
         Step::Evict => {
             let left = fence.evict(session, set).await.map_err(by_server)?;
-            still_there.store(left, Ordering::Relaxed);
-            if F::ENDS_WRITERS && !lingering::is_waiting() {
+            delay.still_there = left;
+            if F::ENDS_WRITERS && delay.is_behind_writer && !lingering::is_waiting() {
                 fence.telemetry().metrics.evictions.inc();
                 tracing::debug!(
                     left,

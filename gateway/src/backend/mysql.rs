@@ -37,11 +37,11 @@ use crate::admission::lingering;
 use crate::config::{Config, MysqlConfig, Upstream, UpstreamTls};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
-use crate::limits::FENCES_LISTED_MAX;
+use crate::limits::{FENCES_LISTED_MAX, SURVEY_PAUSE_MIN};
 use crate::net::listen::Peer;
 use crate::net::stream::Stream;
 use crate::net::tls::{OwnCertificate, TlsError};
-use crate::net::upstream::{CallError, Target};
+use crate::net::upstream::{CallError, DialError, Target};
 use crate::net::wire::Wire;
 use crate::rules::Guard;
 use crate::telemetry::{Client, LockFence, Selection, Telemetry, Who};
@@ -130,6 +130,10 @@ impl Backend for Mysql {
         Ok(Admin::for_reading(mysql, telemetry))
     }
 
+    fn max_connections(admin: &Admin) -> Option<usize> {
+        admin.max_connections()
+    }
+
     async fn fences(admin: &Admin) -> Result<Vec<LockFence>, CallError> {
         let marks = admin.marks(FENCES_LISTED_MAX as i32).await?;
         Ok(marks.into_iter().map(LockFence::from).collect())
@@ -189,22 +193,39 @@ impl Mysql {
 impl Gateway {
     /// Handles a connection from its first byte until the session is ready to be relayed.
     async fn begin(self: Arc<Gateway>, mut client: Wire, peer: Peer) -> Result<Shell, NoSession> {
-        let begun = Instant::now();
+        let (begun, mut early) = (Instant::now(), Vec::new());
         loop {
-            let gateway = match self.at_primary(&mut client).await {
+            let gateway = match self.after_stall(&mut client, &mut early).await {
                 Ok(gateway) => gateway,
                 Err(reason) => return Err(no_server(client, format!("FN004: {reason}"))),
             };
             if let Some(objection) = gateway.health.objection() {
                 return Err(no_server(client, format!("FN004: {objection}")));
             }
-            let error = match authentication::dial(&gateway.server.target).await {
-                Ok((server, port)) => {
-                    return gateway.authenticate(client, peer, server, port).await;
+            let changes = self.primary.changes();
+            let dialling = Box::pin(async {
+                let (mut server, port) = authentication::dial(&gateway.server.target).await?;
+                Ok::<_, DialError>((authentication::greeting(&mut server).await, server, port))
+            });
+            let error = match lingering::attend(&mut client, &mut early, dialling).await {
+                _ if !early.is_empty() => {
+                    let reason = "the client has sent data before the server's greeting";
+                    return Err(no_server(client, reason.into()));
                 }
-                Err(error) => error.to_string(),
+                Ok(Ok((greeted, server, port))) => {
+                    return gateway
+                        .authenticate(client, peer, greeted, server, port)
+                        .await;
+                }
+                Ok(Err(error)) => error.to_string(),
+                // The client has seen nothing of the former primary, so the new one can serve it.
+                Err(_) if self.primary.changes() != changes => continue,
+                Err(why) => return Err(no_server(client, format!("FN004: {why}"))),
             };
-            if !self.primary.is_worth_redial(begun).await {
+            // The listen queue of a stalled server may be full.
+            if self.primary.is_stalled() && lingering::extend() {
+                tokio::time::sleep(SURVEY_PAUSE_MIN).await;
+            } else if !self.primary.is_worth_redial(begun).await {
                 return Err(no_server(client, error));
             }
         }
@@ -214,10 +235,11 @@ impl Gateway {
         self: Arc<Gateway>,
         client: Wire,
         peer: Peer,
-        mut server: Wire,
+        greeted: Result<Greeted, String>,
+        server: Wire,
         port: Option<u16>,
     ) -> Result<Shell, NoSession> {
-        let greeting = match authentication::greeting(&mut server).await {
+        let greeting = match greeted {
             Ok(Greeted::Hello(greeting)) => greeting,
             Ok(Greeted::No(message)) => {
                 let reason = "the database server refuses new logins".to_owned();
@@ -243,19 +265,44 @@ impl Gateway {
         let client = Client::new(Arc::clone(&self.telemetry), who);
         let writer = Writer::new(authenticated.connection, port);
         let mut session = Session::new(Arc::clone(&self), writer, client);
-        let (server, tickets) = (&mut authenticated.server, authenticated.tickets.as_deref());
-        let welcome = session.welcome(server, authenticated.dialect, &authenticated.name, tickets);
-        let (client, ahead) = (&mut authenticated.client, &mut authenticated.client_ahead);
-        let welcome = lingering::attend(client, ahead, Box::pin(welcome)).await;
-        if let Err(unwelcome) = welcome.unwrap_or_else(|why| Err(Unwelcome::Login(why))) {
+        if let Err(unwelcome) = self.welcome(&mut session, &mut authenticated, own).await {
             session.end();
             let (message, reason) = messages::unwelcome(authenticated.sequence, &unwelcome);
             return Err(NoSession::Tell(authenticated.client, message, reason));
         }
-        if let Some(own) = own {
-            self.vouch(&mut authenticated, &own.der).await;
-        }
         Ok(Shell::new(authenticated, session))
+    }
+
+    /// Admits an authenticated login. `own` is the self-signed certificate that it was offered.
+    async fn welcome(
+        &self,
+        session: &mut Session,
+        login: &mut Authenticated,
+        own: Option<&OwnCertificate>,
+    ) -> Result<(), Unwelcome> {
+        let own = own.filter(|_| login.by_mariadb && matches!(login.client, Stream::Client(_)));
+        let welcome = Box::pin(async {
+            let (server, tickets) = (&mut login.server, login.tickets.as_deref());
+            session
+                .welcome(server, login.dialect, &login.name, tickets)
+                .await?;
+            let proof = match own {
+                Some(own) => self.vouch(login.connection, &login.scramble, own).await,
+                None => None,
+            };
+            if let Err(refusal) = session.confirm_after_wait().await {
+                session.client.refused(&refusal, "");
+                return Err(Unwelcome::Login(refusal));
+            }
+            Ok(proof)
+        });
+        let welcome = lingering::attend(&mut login.client, &mut login.client_ahead, welcome).await;
+        if let Some(proof) =
+            welcome.map_err(|why| Unwelcome::Login(Refusal::Unavailable(why)))??
+        {
+            login.prove(&proof);
+        }
+        Ok(())
     }
 
     /// Builds the answer to a failed login.
@@ -292,26 +339,22 @@ impl Gateway {
         NoSession::Tell(refused.client, refused.error, reason)
     }
 
-    /// Adds the proof that makes a MariaDB client trust the gateway's self-signed certificate.
-    async fn vouch(&self, authenticated: &mut Authenticated, certificate: &[u8]) {
-        if !authenticated.by_mariadb || !matches!(authenticated.client, Stream::Client(_)) {
-            return;
-        }
-        let connection = u64::from(authenticated.connection);
-        let digest = self
-            .admin
-            .vouch(connection, &authenticated.scramble, certificate);
-        match digest.await {
-            Ok(Some(digest)) => authenticated.prove(&digest),
-            Ok(None) => {}
-            Err(error) => {
-                tracing::warn!(
-                    %error,
-                    "cannot compute the proof of the gateway's certificate for a MariaDB login; a \
-                     client that verifies it may refuse to connect"
-                )
-            }
-        }
+    /// Returns the proof that makes a MariaDB client trust the gateway's self-signed certificate.
+    async fn vouch(
+        &self,
+        connection: u32,
+        scramble: &[u8],
+        own: &OwnCertificate,
+    ) -> Option<String> {
+        let digest = self.admin.vouch(connection.into(), scramble, &own.der);
+        digest.await.unwrap_or_else(|error| {
+            tracing::warn!(
+                %error,
+                "cannot compute the proof of the gateway's certificate for a MariaDB login; a \
+                 client that verifies it may refuse to connect"
+            );
+            None
+        })
     }
 }
 

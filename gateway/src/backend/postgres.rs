@@ -52,7 +52,7 @@ use self::wire::messages::{Severity, significant};
 use self::wire::startup::{Opening, Startup};
 use self::wire::{authentication, messages, startup, upstream};
 use crate::admission::gateway::{self, Backend, NoSession};
-use crate::admission::lingering;
+use crate::admission::lingering::{self, ServerTurn};
 use crate::config::{Config, FenceMode, Policy, PostgresConfig, Unguarded, Upstream};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
@@ -151,6 +151,10 @@ impl Backend for Postgres {
         admin.ping().await
     }
 
+    fn max_connections(admin: &Admin) -> Option<usize> {
+        admin.max_connections()
+    }
+
     async fn fences(admin: &Admin) -> Result<Vec<LockFence>, CallError> {
         let marks = admin.marks(FENCES_LISTED_MAX as i32).await?;
         Ok(marks.into_iter().map(LockFence::from).collect())
@@ -222,6 +226,7 @@ impl Gateway {
         match startup::open(stream, self.tls.as_ref()).await {
             Ok(Opening::Startup(client, startup)) => Ok(Some((client, startup))),
             Ok(Opening::Cancel(client, bytes)) => {
+                lingering::give_up();
                 self.cancel(&bytes).await.map_err(NoSession::Quiet)?;
                 // libpq reports success only if the TLS session is closed properly.
                 self.dismiss(client, &[]).await;
@@ -242,19 +247,24 @@ impl Gateway {
         let is_probe = startup.asks_for_readiness();
         if is_probe {
             startup.set_database(&self.server.database);
+            lingering::give_up();
         }
-        let (gateway, server) = match self.reach(&mut client, is_probe).await {
+        let mut ahead = Vec::new();
+        let (gateway, server) = match self.reach(&mut client, &mut ahead, is_probe).await {
             Ok(reached) => reached,
             Err(reason) => return Err(cannot_connect_now(client, &reason)),
         };
-        gateway.open_session(client, server, &startup, peer).await
+        gateway
+            .open_session(client, ahead, server, &startup, peer)
+            .await
     }
 
     /// Connects to the primary, and returns the gateway instance that serves it. Waits for a
-    /// failover in progress, unless the client is a readiness probe.
+    /// stall or a failover in progress, unless the client is a readiness probe.
     async fn reach(
         self: &Arc<Gateway>,
         client: &mut Stream,
+        ahead: &mut Vec<u8>,
         is_probe: bool,
     ) -> Result<(Arc<Gateway>, Stream), String> {
         let deadline = Instant::now() + PRIMARY_WAIT;
@@ -265,13 +275,17 @@ impl Gateway {
             return Err(reason);
         }
         loop {
-            let gateway = self.at_primary(client.wire_mut()).await?;
+            let gateway = self.after_stall(client, ahead).await?;
+            let dialling = Box::pin(upstream::dial_for(&gateway.server.target, client));
             let dialled = tokio::select! {
-                dialled = upstream::dial_for(&gateway.server.target, client) => dialled,
+                biased;
                 () = self.primary.changed() => continue,
+                dialled = lingering::attend(client, ahead, dialling) => dialled?,
             };
             match dialled {
                 Ok(server) => return Ok((gateway, server)),
+                // The listen queue of a stalled server may be full.
+                Err(_) if self.primary.is_stalled() && lingering::extend() => {}
                 Err(error) if is_probe || gateway.server.pooled || Instant::now() > deadline => {
                     return Err(error.to_string());
                 }
@@ -285,6 +299,7 @@ impl Gateway {
     async fn open_session(
         self: &Arc<Gateway>,
         mut client: Stream,
+        ahead: Vec<u8>,
         mut server: Stream,
         startup: &Startup,
         peer: Peer,
@@ -313,7 +328,7 @@ impl Gateway {
         }
         let who = Who::new(peer, startup.user(), startup.application());
         let (mut authenticated, reached) = match self
-            .relay_authentication(&mut client, &mut server, startup, &who)
+            .relay_authentication(&mut client, ahead, &mut server, startup, &who)
             .await
         {
             Ok(authenticated) => authenticated,
@@ -328,6 +343,9 @@ impl Gateway {
                 self.primary.suspect();
                 let text = format!("the PostgreSQL server broke off the login: {error}");
                 return Err(cannot_connect_now(client, &text));
+            }
+            Err(AuthenticationError::Interrupted(why)) => {
+                return Err(cannot_connect_now(client, &why));
             }
             Err(AuthenticationError::Violation(text)) => {
                 return Err(refused(
@@ -361,8 +379,11 @@ impl Gateway {
             is_in_other_database,
         };
         let mut writer = Writer::new(facts, authenticated.cancel_key.clone());
+        let ahead = &mut authenticated.client_ahead;
         if !startup.name.claims_locks()
-            && let Err((code, text)) = self.identify_at_start(&mut writer).await
+            && let Err((code, text)) = self
+                .identify_at_start(&mut client, ahead, &mut writer)
+                .await
         {
             let record = Refused {
                 code,
@@ -376,18 +397,17 @@ impl Gateway {
         }
         let seen = Client::new(Arc::clone(&self.telemetry), who);
         let mut session = Session::new(Arc::clone(self), writer, seen);
-        let mut admitted = session.log_in(&startup.name).await;
-        if admitted.is_ok() && (startup.tickets.is_some() || session.has_login()) {
-            let tickets = startup.tickets.as_deref().unwrap_or_default();
-            let (ahead, showing) = (
-                &mut authenticated.client_ahead,
-                Box::pin(session.show(tickets)),
-            );
-            admitted = lingering::attend(&mut client, ahead, showing)
-                .await
-                .unwrap_or_else(Err);
-        }
-        if let Err(refusal) = admitted {
+        let admitting = Box::pin(async {
+            session.log_in(&startup.name).await?;
+            if startup.tickets.is_some() || session.has_login() {
+                session
+                    .show(startup.tickets.as_deref().unwrap_or_default())
+                    .await?;
+            }
+            session.confirm_after_wait().await
+        });
+        let admitted = lingering::attend(&mut client, ahead, admitting).await;
+        if let Err(refusal) = admitted.unwrap_or_else(|why| Err(Refusal::Unavailable(why))) {
             session.client.refused(&refusal, "");
             if !self.server.observes {
                 session.end();
@@ -420,16 +440,19 @@ impl Gateway {
     async fn relay_authentication(
         self: &Arc<Gateway>,
         client: &mut Stream,
+        mut ahead: Vec<u8>,
         server: &mut Stream,
         startup: &Startup,
         who: &Who,
     ) -> Result<(Authenticated, Option<Reached>), AuthenticationError> {
-        let answer =
-            upstream::start_authentication(&self.server.target, server, &startup.encode()).await;
+        let packet = startup.encode();
+        let starting = upstream::start_authentication(&self.server.target, server, &packet);
+        let answer = lingering::attend(client, &mut ahead, Box::pin(starting)).await;
+        let answer = answer.map_err(AuthenticationError::Interrupted)?;
         let answer = answer.map_err(AuthenticationError::Server)?;
         let state = Authentication::new(startup.name.claims_locks());
         let mut authenticated =
-            match authentication::relay(client, server, Vec::new(), answer, state).await {
+            match authentication::relay(client, server, ahead, answer, state).await {
                 Err(AuthenticationError::OverLimit(refused)) => {
                     Box::pin(self.authenticate_over_limit(client, server, startup, who, refused))
                         .await?
@@ -441,18 +464,27 @@ impl Gateway {
             .pid
             .filter(|_| is_fenced && self.server.mode != FenceMode::Transaction);
         let (ahead, setup) = (&mut authenticated.server_ahead, pid.map(connection_check));
-        let reached = incarnation::ask(server, ahead, setup.as_deref()).await?;
+        let _turn = ServerTurn::begin();
+        let asking = incarnation::ask(server, ahead, setup.as_deref());
+        let reached = lingering::attend(client, &mut authenticated.client_ahead, asking).await;
+        let reached = reached.map_err(AuthenticationError::Interrupted)??;
         Ok((authenticated, reached))
     }
 
     /// Identifies a new session. With guard rules, fails with a code and a message if the session
     /// cannot be fenced. Without them only its tickets are refused, and each ticket tries again.
-    async fn identify_at_start(&self, writer: &mut Writer) -> Result<(), (&'static str, String)> {
+    async fn identify_at_start(
+        &self,
+        client: &mut Stream,
+        ahead: &mut Vec<u8>,
+        writer: &mut Writer,
+    ) -> Result<(), (&'static str, String)> {
         if !self.has_rules() {
             drop(tokio::time::timeout(IDENTIFY_PATIENCE, writer.identify(self)).await);
             return Ok(());
         }
-        match writer.identify(self).await {
+        let identified = lingering::attend(client, ahead, Box::pin(writer.identify(self))).await;
+        match identified.unwrap_or_else(|why| Err(Refusal::Unavailable(why))) {
             Err(refusal) if refusal == Refusal::SUPERUSER => {
                 let text = "superusers are refused here: they could switch the fence off; log in \
                             as an ordinary role, or connect to the server itself";

@@ -65,6 +65,12 @@ pub const MYSQL_DEFERRED_MAX: usize = 8;
 /// How long a MariaDB login waits before it is refused, if its own job holds the global read lock.
 pub const MYSQL_READ_LOCK_WAIT: Duration = Duration::from_secs(2);
 
+/// Maximum number of ticket sets that a gateway remembers as blocked by a writer.
+pub(crate) const MYSQL_BLOCKED_MAX: usize = 256;
+
+/// How long a gateway remembers that a writer has blocked a ticket set.
+pub(crate) const MYSQL_BLOCKED_TIME: Duration = Duration::from_secs(60);
+
 /// Maximum number of old marks that a sweep removes in one MariaDB transaction.
 pub const MYSQL_REMOVALS_MAX: usize = 200;
 

@@ -15,6 +15,7 @@ mod choice;
 mod listing;
 mod primary;
 mod primary_probe;
+mod reachability;
 mod survey;
 
 use std::pin::Pin;
@@ -41,6 +42,11 @@ pub(crate) trait Topology: Send + Sync {
 
     /// Opens a connection for probing a server's role. The connection is reused for later probes.
     fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>>;
+
+    /// Whether logins wait for a silent primary while it is reachable.
+    fn outwaits_stalls(&self) -> bool {
+        false
+    }
 }
 
 /// The hosts that may be the primary.

@@ -19,6 +19,9 @@ use crate::net::wire::{Location, Wire};
 /// The end of [`DialError::NoTls`], which suits only a configuration that the operator has written.
 pub(crate) const NO_TLS_ADVICE: &str = "; set postgres.tls = \"disable\"";
 
+/// The words by which an error reports that an unanswered call's connection has not ended.
+pub(crate) const STILL_RUNNING: &str = "is still running on the server";
+
 /// A server's address and TLS settings.
 #[derive(Clone)]
 pub(crate) struct Target {
@@ -227,6 +230,16 @@ impl CallError {
         }
     }
 
+    /// Returns whether the server has not finished this call, or the one before it, in time.
+    pub(crate) fn is_late(&self) -> bool {
+        self.is_timeout() || matches!(self, CallError::Server(text) if text.contains(STILL_RUNNING))
+    }
+
+    /// Returns whether MariaDB or MySQL has stopped waiting for a lock, such as a backup's.
+    pub(crate) fn is_lock_timeout(&self) -> bool {
+        self.has_code(1205)
+    }
+
     /// Returns whether the server has left the call or the connection attempt unanswered.
     pub(crate) fn is_timeout(&self) -> bool {
         matches!(
@@ -344,10 +357,14 @@ impl Target {
         dialled: impl Future<Output = T>,
     ) -> Result<T, DialError> {
         let dialled = tokio::time::timeout(UPSTREAM_CONNECT_TIMEOUT, dialled).await;
-        dialled.map_err(|_| DialError::Timeout {
+        dialled.map_err(|_| self.timed_out())
+    }
+
+    pub(crate) fn timed_out(&self) -> DialError {
+        DialError::Timeout {
             server: self.server,
             address: self.address(),
-        })
+        }
     }
 
     pub(crate) fn failed(&self, source: io::Error) -> DialError {

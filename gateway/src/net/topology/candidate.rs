@@ -71,6 +71,18 @@ impl Candidate {
         self.started.is_some() && !self.is_silent
     }
 
+    /// Whether the last probe has timed out, or the one in flight has taken long.
+    pub(super) fn is_overdue(&self) -> bool {
+        self.is_silent
+            && !matches!(
+                self.report,
+                Report::Late {
+                    is_overdue: false,
+                    ..
+                }
+            )
+    }
+
     /// Whether this is an address of the given host.
     pub(super) fn is_of(&self, host: &Endpoint) -> bool {
         self.endpoint.host == host.host && self.endpoint.port == host.port

@@ -19,6 +19,7 @@ use crate::limits::{
 #[derive(Debug, Default)]
 pub(crate) struct Primary {
     absence: watch::Sender<Option<Absence>>,
+    stall: Mutex<Stall>,
     suspicion: Notify,
     /// The database server instances that have been the primary, latest first. `None` records a
     /// time with several writable servers.
@@ -36,11 +37,43 @@ struct Absence {
     since: Instant,
 }
 
+#[derive(Clone, Copy, Debug, Default)]
+enum Stall {
+    #[default]
+    Never,
+    Ongoing,
+    Ended(Instant),
+}
+
 impl Primary {
     /// Returns why there is no primary, if there is none.
     pub(crate) fn absence(&self) -> Option<String> {
         let absence = self.absence.borrow();
         absence.as_ref().map(|absence| absence.reason.clone())
+    }
+
+    /// Returns why there is no primary, unless the last one is only stalled.
+    pub(crate) fn outage(&self) -> Option<String> {
+        self.absence().filter(|_| !self.is_stalled())
+    }
+
+    /// Whether the last primary is silent, but accepts TCP connections. Stays true for
+    /// [`PRIMARY_WAIT`] afterwards, in which the gateway returns to that server or to a successor.
+    pub(crate) fn is_stalled(&self) -> bool {
+        match *self.stall.lock().unwrap_or_else(PoisonError::into_inner) {
+            Stall::Never => false,
+            Stall::Ongoing => true,
+            Stall::Ended(at) => at.elapsed() < PRIMARY_WAIT,
+        }
+    }
+
+    pub(crate) fn note_stall(&self, is_stalled: bool) {
+        let mut stall = self.stall.lock().unwrap_or_else(PoisonError::into_inner);
+        *stall = match (is_stalled, *stall) {
+            (true, _) => Stall::Ongoing,
+            (false, Stall::Ongoing) => Stall::Ended(Instant::now()),
+            (false, earlier) => earlier,
+        };
     }
 
     /// Whether work without a ticket is served although no primary is known.

@@ -22,6 +22,9 @@ use crate::fence::limits::{PROBE_INTERVAL, PROBE_LATENCY_MAX, PROBES_IN_FLIGHT_M
 use crate::limits::{RECONNECT_PAUSE, SPARE_PROBER_LIFETIME, SURVEY_TIMEOUT, UNCONFIRMED_MAX};
 use crate::net::upstream::CallError;
 
+const OTHER_SERVER: &str = "another server has answered at the primary's address";
+const READ_ONLY: &str = "the server is read-only";
+
 /// Tracks whether the primary has accepted writes without interruption.
 #[derive(Debug, Default)]
 pub(crate) struct PrimaryProbe {
@@ -95,6 +98,15 @@ impl PrimaryProbe {
     pub(crate) fn why_not_ready(&self) -> Option<String> {
         let has_lapsed = boot_time() > self.seen.borrow().confirmed + UNCONFIRMED_MAX;
         (self.is_required() && has_lapsed && self.term().is_none()).then(|| self.why_no_term())
+    }
+
+    /// Whether holders lack a term, although no answer says that the server has lost its role.
+    pub(crate) fn is_late(&self) -> bool {
+        let is_deposed = matches!(
+            self.seen.borrow().failure.as_deref(),
+            Some(OTHER_SERVER | READ_ONLY)
+        );
+        self.is_required() && self.term().is_none() && !is_deposed
     }
 
     /// Explains to a client or an operator why no term is in effect.
@@ -248,10 +260,8 @@ async fn probe(
             reason: error.to_string(),
             is_answer: error.is_refusal() || error.is_tls_failure() || error.is_port_closed(),
         }),
-        Ok((probe, _)) if probe.incarnation != found.incarnation => Err(answer(
-            "another server has answered at the primary's address",
-        )),
-        Ok((probe, _)) if probe.role != Role::Primary => Err(answer("the server is read-only")),
+        Ok((probe, _)) if probe.incarnation != found.incarnation => Err(answer(OTHER_SERVER)),
+        Ok((probe, _)) if probe.role != Role::Primary => Err(answer(READ_ONLY)),
         Ok((_, writable)) => Ok(writable),
     }
 }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::candidate::{Candidate, Probed};
 use super::choice::{Choice, Found, choose};
 use super::listing::{Listed, Listing};
+use super::reachability::Reachability;
 use super::{Primary, PrimaryProbe, Topology};
 use crate::config::Endpoint;
 use crate::limits::{
@@ -96,7 +97,17 @@ impl Survey {
     }
 
     async fn repeat(mut self, choices: watch::Sender<Choice>, primary: &Primary) {
+        let (mut used, mut silent) = (None, None);
         loop {
+            match &self.last {
+                Some(Choice::Primary(found)) => used = Some(found.endpoint.clone()),
+                Some(Choice::Several(_)) => used = None,
+                _ => {}
+            }
+            silent = used
+                .as_ref()
+                .and_then(|it| self.watch_if_silent(it, silent));
+            primary.note_stall(silent.as_ref().is_some_and(Reachability::is_reachable));
             sleep(SURVEY_PAUSE_MIN).await;
             let pause = self.pause() - SURVEY_PAUSE_MIN;
             let is_suspected = timeout(pause, primary.suspected()).await.is_ok();
@@ -106,6 +117,18 @@ impl Survey {
                 choices.send_replace(choice);
             }
         }
+    }
+
+    /// Begins or continues to watch the last primary's address, unless it answers its probes.
+    fn watch_if_silent(
+        &self,
+        used: &Endpoint,
+        earlier: Option<Reachability>,
+    ) -> Option<Reachability> {
+        let candidate = self.candidates.iter().find(|it| it.endpoint == *used)?;
+        let earlier = earlier.filter(|it| it.endpoint == *used);
+        let is_watched = candidate.is_overdue() && self.topology.outwaits_stalls();
+        is_watched.then(|| earlier.unwrap_or_else(|| Reachability::watch(used)))
     }
 
     /// Tells the primary's [`PrimaryProbe`] what the last round found about the other servers.

@@ -5,12 +5,14 @@
 //! a batch with other sessions (`batches`). Each call is one statement and one transaction, so a
 //! call whose answer was lost is simply repeated. Separate connections wait for older writers, end
 //! the writers that block them, look for successors (`watches`), retry releases (`releases`), and
-//! sweep old marks (`sweeping`).
+//! sweep old marks (`sweeping`). Clients without a ticket need only `lookups`.
 
 pub(super) mod abandoned;
 mod batches;
+mod blocked;
 mod links;
 mod listing;
+mod lookups;
 mod releases;
 mod sweeping;
 mod watches;
@@ -20,12 +22,14 @@ use std::sync::Arc;
 use lockd_protocol::types::{LockName, Token};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Params, Row};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
 use self::abandoned::Abandoned;
 use self::batches::{Batches, Request};
+use self::blocked::{Blocked, Blocker};
 use self::links::{Link, Links};
+pub(crate) use self::lookups::Identity;
 use self::releases::Deferred;
 pub(crate) use self::watches::Watch;
 use self::watches::Watches;
@@ -72,27 +76,9 @@ pub(crate) enum Purpose {
     Reuse,
 }
 
-/// The server's description of a connection.
-#[derive(Clone, Debug)]
-pub(crate) struct Identity {
-    pub(crate) thread: Thread,
-    /// The connection's origin as the server sees it: `address:port`.
-    pub(crate) host: String,
-    /// Any privileges with which the connection's account could disable the fence.
-    pub(crate) excess: Option<String>,
-    /// The account's name, and the server's own name. Version 3 of the fence's schema reports
-    /// neither.
-    pub(crate) user: Option<String>,
-    pub(crate) server: Option<Vec<u8>>,
-    /// Whether the installed fence has binding registrations.
-    pub(crate) binds: bool,
-    /// False if [`Admin::has_guards`] would find no table to look at.
-    pub(crate) may_have_guards: bool,
-}
-
 /// The pool of the gateway's own connections.
 pub struct Admin {
-    /// The connections for `sessions`, `drains`, `releaser` and `watches`.
+    /// The connections for `sessions`, `newcomers`, `reads`, `drains`, `releaser` and `watches`.
     links: Arc<Links>,
     watches: Arc<Watches>,
     releaser: Mutex<Link>,
@@ -102,6 +88,11 @@ pub struct Admin {
     abandoned_turn: Mutex<()>,
     /// The sequences of calls on behalf of sessions, chosen by the session's connection number.
     sessions: Vec<Mutex<Link>>,
+    /// The sequences of calls for sessions that have never asked for admission.
+    newcomers: Vec<Mutex<Link>>,
+    /// Limits the concurrent calls that need no order.
+    reads: Semaphore,
+    blocked: Blocked,
     batches: Arc<Batches>,
     drains: Vec<Mutex<Link>>,
     evictor: Arc<Mutex<Evictor>>,
@@ -135,6 +126,9 @@ impl Admin {
             abandoned_turn: Mutex::default(),
             links,
             sessions: places().collect(),
+            newcomers: places().collect(),
+            reads: Semaphore::new(config.admin_connections),
+            blocked: Blocked::default(),
             drains: places().collect(),
             evictor: Arc::default(),
             evictions: Arc::new(Links::new(config)),
@@ -144,38 +138,8 @@ impl Admin {
         }
     }
 
-    /// Identifies the server thread with this connection number; `None` if there is none.
-    pub(crate) async fn identify(&self, connection: u64) -> Result<Option<Identity>, CallError> {
-        let sql = "call fence.identify(?)";
-        let rows = self.call(connection, sql, (connection,)).await?;
-        let Some(row) = rows.first() else {
-            return Ok(None);
-        };
-        Ok(Some(Identity {
-            host: field(row, 0)?,
-            excess: field(row, 3)?,
-            user: field(row, 4).ok(),
-            server: field(row, 5).ok(),
-            binds: field(row, 7).unwrap_or(false),
-            may_have_guards: field(row, 8).unwrap_or(true),
-            thread: Thread {
-                connection,
-                boot: field(row, 2)?,
-            },
-        }))
-    }
-
-    /// Returns the digest that proves to a MariaDB client that the server knows its password, so
-    /// that it accepts a self-signed certificate. `None` if the account has no suitable password.
-    pub(crate) async fn vouch(
-        &self,
-        connection: u64,
-        scramble: &[u8],
-        certificate: &[u8],
-    ) -> Result<Option<String>, CallError> {
-        let sql = "call fence.vouch(?, ?, ?)";
-        let parameters = (connection, scramble, certificate);
-        first(&self.call(connection, sql, parameters).await?)
+    pub(crate) fn max_connections(&self) -> Option<usize> {
+        self.links.max_connections()
     }
 
     /// Removes a session's tickets from the fence, if they were admitted under this sequence number
@@ -259,21 +223,21 @@ impl Admin {
         Ok(Token(u64::try_from(highest).unwrap_or(0)))
     }
 
-    /// Checks that the server is reachable and the fence is usable.
-    ///
-    /// # Errors
-    /// [`CallError`] with the reason.
-    pub async fn ping(&self) -> Result<(), CallError> {
-        self.marks(0).await?;
-        // Ending an older writer takes two connections at once, so the second is opened early.
-        if let Err(error) = self.evictions.reserve().await {
-            tracing::debug!(
-                %error,
-                "cannot open a spare connection for terminating old holders' sessions; the gateway \
-                 tries again when it needs one"
-            );
+    async fn try_begin_era(&self, thread: Thread) -> Result<Era, CallError> {
+        // Begin no era while XA transactions are prepared: such a transaction survives a restart,
+        // but its row lock on its registration in the fence does not.
+        if self.has_prepared(thread.connection).await? {
+            let reason = "prepared XA transactions block the admission; list them with XA RECOVER, \
+                          and commit or roll them back";
+            return Err(CallError::Server(reason.into()));
         }
-        Ok(())
+        // Pass an empty ticket set, so that every session that blocks the new era may be killed: no
+        // ticket is current before an era has begun.
+        let own = self.call_once(thread.connection, "select connection_id()", ());
+        let (own, none) = (first(&own.await?)?, TicketSet::default());
+        let rows = self.call_once(thread.connection, "call fence.begin_era()", ());
+        let (rows, _) = self.evict_for(own, &none, rows).await?;
+        Ok(Era(first(&rows?)?))
     }
 
     /// Whether any XA transaction is prepared. MySQL cannot run `XA RECOVER` as a prepared
@@ -298,7 +262,18 @@ impl Admin {
         }
     }
 
+    /// Makes the next call of a session. A login outwaits a stall.
     async fn call(
+        &self,
+        connection: u64,
+        sql: &str,
+        parameters: impl Into<Params>,
+    ) -> Result<Vec<Row>, CallError> {
+        let parameters: Params = parameters.into();
+        lingering::repeat(|| self.call_once(connection, sql, parameters.clone())).await
+    }
+
+    async fn call_once(
         &self,
         connection: u64,
         sql: &str,
@@ -332,13 +307,14 @@ impl Admin {
             ADMIT_MORE
         };
         let waiting = ask(&mut live.conn, sql, parameters);
-        let waiting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, waiting);
+        let waiting = tokio::time::timeout(lingering::call_timeout(), waiting);
         let (drained, ended) = self.evict_for(waiter, set, waiting).await?;
         let rows = drained
             .map_err(|_| CallError::Timeout)?
             .map_err(|error| server_error(&error))?;
         self.links.put(&mut link, live);
         drop(link);
+        self.blocked.note(set, rows.first().ok_or_else(no_row)?);
         if ended > 0 && first::<String>(&rows)? == "busy" {
             lingering::pause(set).await;
         }
@@ -465,6 +441,7 @@ impl Fence for Admin {
             let parameters = admit_parameters(thread, set, registration, 0);
             let rows = self.call(thread.connection, sql, parameters).await?;
             let row = rows.first().ok_or_else(no_row)?;
+            self.blocked.note(set, row);
             // Earlier versions of the fence lack this column.
             let awaits_release = field(row, 5).unwrap_or(false);
             match admitted(row)? {
@@ -476,8 +453,16 @@ impl Fence for Admin {
         }
     }
 
+    fn is_behind_writer(&self, set: &TicketSet) -> bool {
+        self.blocked.by(set) == Some(Blocker::Writer)
+    }
+
+    fn awaits_holder(&self, set: &TicketSet) -> bool {
+        self.blocked.by(set) == Some(Blocker::Holder)
+    }
+
     async fn evict(&self, applicant: Applicant, set: &TicketSet) -> Result<i32, CallError> {
-        let ended = self.drain(applicant, set).await?;
+        let ended = lingering::repeat(|| self.drain(applicant, set)).await?;
         tracing::debug!(
             ended,
             "the lock's old holders have ended, so the new ticket can be admitted"
@@ -486,20 +471,7 @@ impl Fence for Admin {
     }
 
     async fn begin_era(&self, Applicant { thread, .. }: Applicant) -> Result<Era, CallError> {
-        // Begin no era while XA transactions are prepared: such a transaction survives a restart,
-        // but its row lock on its registration in the fence does not.
-        if self.has_prepared(thread.connection).await? {
-            let reason = "prepared XA transactions block the admission; list them with XA RECOVER, \
-                          and commit or roll them back";
-            return Err(CallError::Server(reason.into()));
-        }
-        // Pass an empty ticket set, so that every session that blocks the new era may be killed: no
-        // ticket is current before an era has begun.
-        let own = self.call(thread.connection, "select connection_id()", ());
-        let (own, none) = (first(&own.await?)?, TicketSet::default());
-        let rows = self.call(thread.connection, "call fence.begin_era()", ());
-        let (rows, _) = self.evict_for(own, &none, rows).await?;
-        Ok(Era(first(&rows?)?))
+        lingering::repeat(|| self.try_begin_era(thread)).await
     }
 
     async fn set_horizon(

@@ -114,6 +114,10 @@ impl Topology for MysqlConfig {
         Box::pin(std::future::ready(Ok(self.endpoints().into())))
     }
 
+    fn outwaits_stalls(&self) -> bool {
+        true
+    }
+
     fn at(&self, endpoint: &Endpoint) -> Upstream {
         Upstream::Mysql(pinned(self, endpoint))
     }

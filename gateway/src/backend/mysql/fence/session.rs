@@ -155,7 +155,7 @@ impl Writer {
         }
         let thread = self.thread.clone()?;
         if gateway.admin.abandoned.blocks(&self.origin, set) {
-            gateway.require_fence()?;
+            gateway.await_fence().await?;
             let ending = Box::pin(gateway.admin.end_abandoned(thread, &self.origin, set));
             let ended = lingering::timeout(gateway.admission_timeout, ending).await;
             let reason = "a holder's connection from before the switchover has not ended yet";
@@ -518,7 +518,11 @@ impl Session {
         let Session {
             gateway, writer, ..
         } = self;
-        let identity = gateway.admin.identify(u64::from(writer.connection)).await;
+        let connection = u64::from(writer.connection);
+        let identity = match writer.registration {
+            REGISTRATION_BASE => gateway.admin.identify_newcomer(connection).await,
+            _ => gateway.admin.identify(connection).await,
+        };
         let identity = identity.map_err(|error| Unwelcome::Refusal(error.into()))?;
         let identity = match identity {
             Some(identity) if writer.is(&identity, server, dialect).await => identity,

@@ -13,6 +13,7 @@ use super::handshake::{Answer, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
 use super::messages::{CLIENT_UNSAFE, Unwelcome};
 use super::packet::{self, ERR, Fields, HEADER_BYTES, Header, OK};
 use super::response::{Dialect, KNOWN_PASSWORD};
+use crate::admission::lingering::{self, ServerTurn};
 use crate::admission::login::UserName;
 use crate::backend::mysql::Gateway;
 use crate::config::{MysqlConfig, UpstreamTls};
@@ -115,6 +116,7 @@ fn quiet(error: impl std::fmt::Display) -> AuthenticationError {
 }
 
 pub(crate) async fn greeting(server: &mut Wire) -> Result<Greeted, String> {
+    let _turn = ServerTurn::begin();
     let broken = |error: io::Error| format!("the MariaDB server broke off the login: {error}");
     let (header, payload) = read_packet(server).await.map_err(broken)?;
     if payload.first() == Some(&ERR) {
@@ -188,16 +190,18 @@ pub(crate) async fn relay(
         return Err(tell(client, header, reason));
     }
     let to_server = answer.for_server(over_tls);
-    let mut server = match hand_over(server, target, &to_server).await {
-        Ok(server) => server,
-        Err(error) => {
+    let (mut from_client, mut from_server) = (Vec::new(), Vec::new());
+    let handing_over = Box::pin(hand_over(server, target, &to_server));
+    let mut server = match lingering::attend(&mut client, &mut from_client, handing_over).await {
+        Ok(Ok(server)) => server,
+        Err(why) => return Err(tell(client, header, format!("FN004: {why}"))),
+        Ok(Err(error)) => {
             let reason = format!("the MariaDB server broke off the login: {error}");
             return Err(tell(client, header, reason));
         }
     };
     // How far the client's sequence numbers are ahead of the server's.
     let offset = header.sequence.wrapping_sub(if over_tls { 2 } else { 1 });
-    let (mut from_client, mut from_server) = (Vec::new(), Vec::new());
     let mut scramble = greeting.scramble.clone();
     let server_is_safe = server_by_socket || over_tls;
     // Packets that a client sends during the login without being asked are its first commands, and
@@ -265,7 +269,10 @@ pub(crate) async fn relay(
             is_asked = false;
         }
         let has_room = from_client.len() <= MYSQL_AUTHENTICATION_PACKET_BYTES_MAX + HEADER_BYTES;
+        let _turn = (!is_asked).then(ServerTurn::begin);
+        let interruption = lingering::interruption(client.wire_mut().phases());
         let read = tokio::select! {
+            why = interruption => return Err(quiet(why)),
             read = server.read_buf(&mut from_server) => read,
             read = client.read_buf(&mut from_client), if has_room => read,
         };
@@ -313,6 +320,7 @@ pub(super) async fn hand_over(
     target: &Target,
     answer: &[u8],
 ) -> io::Result<Stream> {
+    let _turn = ServerTurn::begin();
     let mut sequence = 1;
     if target.wants_tls() {
         let request = answer.get(..SSL_REQUEST_BYTES).unwrap_or_default();

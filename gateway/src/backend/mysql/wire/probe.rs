@@ -2,6 +2,7 @@
 //! query nor the answer.
 
 use std::io;
+use std::pin::pin;
 
 use tokio::io::AsyncWriteExt;
 
@@ -9,6 +10,7 @@ use super::authentication::read_packet;
 use super::command;
 use super::packet::{self, Fields};
 use super::response::{Dialect, Response, Taken};
+use crate::admission::lingering::{self, ServerTurn};
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::stream::Stream;
 
@@ -26,7 +28,8 @@ pub(crate) async fn is_at(
     connection: u64,
 ) -> io::Result<Option<bool>> {
     let expected = [name, format!(" {connection}").as_bytes()].concat();
-    let row = tokio::time::timeout(ADMIN_CALL_TIMEOUT, ask_place(server, dialect)).await??;
+    let _turn = ServerTurn::begin();
+    let row = lingering::timeout(ADMIN_CALL_TIMEOUT, pin!(ask_place(server, dialect))).await??;
     Ok(Fields(&row).counted().map(|place| place == expected))
 }
 

@@ -1,7 +1,9 @@
 //! The gateway's own connections to the server, which carry every call of the fence's functions.
 //! Handles SQL and reconnection; makes no decisions.
 //!
-//! All calls for one session, except its evictions and batches, go over one connection, in order.
+//! All calls for one session, except its identification, evictions and batches, go over one
+//! connection, in order.
+//!
 //! When a connection breaks, its backend is ended before a new one is used, so no call in flight
 //! can take effect later. Each call is one statement and one transaction, so a call whose answer
 //! was lost is simply repeated.
@@ -14,7 +16,7 @@ mod links;
 mod sweeping;
 mod values;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
@@ -27,12 +29,13 @@ use tokio_postgres::{Client, Row};
 
 use self::batches::Batches;
 pub(crate) use self::calls::Call;
-use self::links::{Lenders, Link, forsake};
+use self::links::{Lenders, Link, forsake, is_busy};
 pub(crate) use self::values::{columns, get, server_error, signed};
 use self::values::{ends_connection, mark};
 use super::incarnation::{Backend, Incarnation};
 use super::remembered::RememberedPasses;
 use super::roster::{Roster, Stamp};
+use crate::admission::lingering;
 use crate::backend::postgres::wire::binding::AsItIs;
 use crate::backend::postgres::wire::bounded_stream::Bounded;
 use crate::backend::postgres::wire::upstream;
@@ -91,6 +94,8 @@ pub struct Admin {
     pub(super) passes: RememberedPasses,
     roster: Arc<std::sync::Mutex<Roster>>,
     has_pin: AtomicBool,
+    /// The server's connection limit, or 0 before the first connection.
+    max_connections: AtomicUsize,
     target: Target,
     config: PostgresConfig,
     telemetry: Arc<Telemetry>,
@@ -100,7 +105,7 @@ impl Admin {
     pub(crate) fn new(config: &PostgresConfig, target: Target, telemetry: Arc<Telemetry>) -> Admin {
         // The gateway's own database connections are opened on demand. `Admin::link` chooses one
         // for each call.
-        let links = (0..2 * config.admin_connections + 2)
+        let links = (0..2 * config.admin_connections + 3)
             .map(|_| Mutex::default())
             .collect();
         Admin {
@@ -110,6 +115,7 @@ impl Admin {
             passes: RememberedPasses::default(),
             roster: Arc::default(),
             has_pin: AtomicBool::new(false),
+            max_connections: AtomicUsize::new(0),
             target,
             config: config.clone(),
             telemetry,
@@ -118,6 +124,10 @@ impl Admin {
 
     pub(crate) fn telemetry(&self) -> &Telemetry {
         &self.telemetry
+    }
+
+    pub(crate) fn max_connections(&self) -> Option<usize> {
+        Some(self.max_connections.load(Ordering::Relaxed)).filter(|it| *it > 0)
     }
 
     /// Shares the roster of an earlier gateway instance, whose sessions continue.
@@ -383,7 +393,7 @@ impl Admin {
         last_row(self.rows(server, pid, call, parameters).await?)
     }
 
-    /// Calls a function over the connection assigned to this session, reconnecting once.
+    /// Calls a function over the connection assigned to this session. A login outwaits a stall.
     async fn rows(
         &self,
         server: Option<Incarnation>,
@@ -392,6 +402,17 @@ impl Admin {
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<Vec<Row>, CallError> {
         let link = self.link(pid, call)?;
+        lingering::repeat(|| self.rows_over(link, server, call, parameters)).await
+    }
+
+    /// Calls a function over this link, reconnecting once.
+    async fn rows_over(
+        &self,
+        link: &Mutex<Link>,
+        server: Option<Incarnation>,
+        call: Call,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, CallError> {
         let mut failure = CallError::Broken(String::new());
         for _ in 0..2 {
             let connected = self.connected(link).await?;
@@ -437,6 +458,11 @@ impl Admin {
             Call::AdmitMany => 2 * each,
             Call::MarksAfter | Call::RaiseHorizon | Call::RemoveMarks | Call::NewestMarks => {
                 2 * each + 1
+            }
+            // Clients without a ticket need these calls too, and must not queue behind admissions.
+            // Neither call changes the rows of a live backend, so their order does not matter.
+            Call::Identify | Call::FindPin if self.links.get(own).is_some_and(is_busy) => {
+                2 * each + 2
             }
             _ => own,
         };

@@ -35,7 +35,7 @@ impl Gateway {
             return Err(Refusal::Unavailable(incarnation::UNKNOWN.into()));
         };
         if !self.has_rules() {
-            self.require_fence()?;
+            self.await_fence().await?;
         }
         if self.server.pooled {
             return Ok(None);

@@ -45,6 +45,10 @@ impl Topology for PostgresConfig {
         Box::pin(async { Ok(self.endpoints().into()) })
     }
 
+    fn outwaits_stalls(&self) -> bool {
+        true
+    }
+
     fn at(&self, endpoint: &Endpoint) -> Upstream {
         Upstream::Postgres(pinned(self, endpoint))
     }

@@ -9,11 +9,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::binding::is_bound_to_another;
 use super::messages::{self, backend};
 use super::statement::Quoting;
+use crate::admission::lingering::{self, ServerTurn};
 use crate::limits::AUTHENTICATION_MESSAGE_BYTES_MAX;
 use crate::net::stream::Stream;
 
 /// The start of the body of an AuthenticationMD5Password.
 const ASKS_FOR_MD5: &[u8] = &[0, 0, 0, 5];
+
+/// The start of the body of an AuthenticationSASLFinal, which needs no answer.
+const ENDS_SASL: &[u8] = &[0, 0, 0, 12];
 
 /// A whole AuthenticationOk.
 const AUTHENTICATED: &[u8] = b"R\0\0\0\x08\0\0\0\0";
@@ -93,6 +97,9 @@ pub(crate) enum AuthenticationError {
     Server(io::Error),
     #[error("the client's connection broke during the login: {0}")]
     Client(io::Error),
+    /// The gateway has stopped waiting for a stalled server, for this reason.
+    #[error("{0}")]
+    Interrupted(String),
     #[error("{0}")]
     Violation(String),
     /// An md5 password is salted with the user name. The client would use the name with the locks,
@@ -116,6 +123,9 @@ pub(crate) async fn relay(
     mut from_server: Vec<u8>,
     mut authentication: Authentication,
 ) -> Result<Authenticated, AuthenticationError> {
+    authentication
+        .take_from_client(&mut from_client, server)
+        .await?;
     loop {
         if authentication
             .take_from_server(&mut from_server, client)
@@ -144,7 +154,10 @@ pub(crate) async fn relay(
             })));
         }
         let may_read_client = from_client.len() < AUTHENTICATION_MESSAGE_BYTES_MAX;
+        let _turn = (!authentication.is_asked).then(ServerTurn::begin);
+        let interruption = lingering::interruption(client.wire_mut().phases());
         tokio::select! {
+            why = interruption => return Err(AuthenticationError::Interrupted(why)),
             read = server.read_buf(&mut from_server) => match read {
                 Ok(0) if authentication.said_error => return Err(AuthenticationError::Refused),
                 Ok(0) => return Err(AuthenticationError::Server(io::ErrorKind::UnexpectedEof.into())),
@@ -171,6 +184,8 @@ pub(crate) struct Authentication {
     /// Whether the server has yet to answer a proof that is bound to the gateway's certificate.
     is_misbound: bool,
     is_authenticated: bool,
+    /// Whether the server waits for the client's answer.
+    is_asked: bool,
     /// The authentication so far, while it can be repeated.
     exchange: Option<Exchange>,
     /// The fields of a withheld error about a connection limit.
@@ -240,6 +255,7 @@ impl Authentication {
                 b'R' => {
                     self.is_misbound = false;
                     self.is_authenticated = message == AUTHENTICATED;
+                    self.is_asked = !self.is_authenticated && !body.starts_with(ENDS_SASL);
                     if !self.is_authenticated && message != ASKS_FOR_PASSWORD {
                         self.exchange = None;
                     }
@@ -293,6 +309,7 @@ impl Authentication {
             let certificate = server.server_certificate();
             self.is_misbound = certificate.is_some_and(|it| is_bound_to_another(body, it));
             self.record(&[], message);
+            self.is_asked = false;
             whole += message.len();
         }
         if let Some(messages) = bytes.get(..whole).filter(|messages| !messages.is_empty()) {

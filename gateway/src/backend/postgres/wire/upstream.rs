@@ -2,10 +2,13 @@
 
 use std::io;
 use std::path::Path;
+use std::pin::pin;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::admission::lingering::{self, ServerTurn};
 use crate::config::{PostgresConfig, UpstreamTls};
+use crate::limits::UPSTREAM_CONNECT_TIMEOUT;
 use crate::net::stream::Stream;
 use crate::net::tls::{TlsError, server_name};
 use crate::net::upstream::{DialError, Target};
@@ -67,10 +70,16 @@ pub(crate) async fn dial(target: &Target) -> Result<Stream, DialError> {
 
 /// Connects for a client's session. Avoids optional TLS if the client is encrypted, because the
 /// client would bind its login to the gateway's certificate, and the server would refuse that.
-pub(crate) async fn dial_for(target: &Target, client: &Stream) -> Result<Stream, DialError> {
-    match client {
-        Stream::Client(_) if is_optional(target.tls_mode()) => connect(target, false).await,
-        _ => dial(target).await,
+pub(crate) fn dial_for<'a>(
+    target: &'a Target,
+    client: &Stream,
+) -> impl Future<Output = Result<Stream, DialError>> + use<'a> {
+    let avoids_tls = matches!(client, Stream::Client(_)) && is_optional(target.tls_mode());
+    async move {
+        match avoids_tls {
+            true => connect(target, false).await,
+            false => dial(target).await,
+        }
     }
 }
 
@@ -95,6 +104,7 @@ pub(crate) async fn start_authentication(
     server: &mut Stream,
     packet: &[u8],
 ) -> io::Result<Vec<u8>> {
+    let _turn = ServerTurn::begin();
     server.write_all(packet).await?;
     server.flush().await?;
     if !is_optional(target.tls_mode()) {
@@ -113,8 +123,9 @@ pub(crate) async fn start_authentication(
 
 async fn connect(target: &Target, asks_for_tls: bool) -> Result<Stream, DialError> {
     let failed = |source| target.failed(source);
-    let dialling = async {
-        let (mut stream, _) = target.connect().await.map_err(failed)?;
+    let dialling = pin!(async {
+        let (mut stream, _) = target.in_time(target.connect()).await?.map_err(failed)?;
+        let _turn = ServerTurn::begin();
         if !asks_for_tls {
             return Ok(Stream::Plain(stream));
         }
@@ -135,8 +146,9 @@ async fn connect(target: &Target, asks_for_tls: bool) -> Result<Stream, DialErro
             ))),
             _ => Err(DialError::NoTls(target.address())),
         }
-    };
-    target.in_time(dialling).await?
+    });
+    let dialled = lingering::timeout(UPSTREAM_CONNECT_TIMEOUT, dialling).await;
+    dialled.map_err(|_| target.timed_out())?
 }
 
 /// A host that begins with `/` is the directory of the server's socket, as everywhere with

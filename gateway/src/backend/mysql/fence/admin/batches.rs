@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::{Admin, Link, Links, Thread, signed};
 use crate::admission::batch::{self, Batching, Queue};
+use crate::admission::lingering;
 use crate::backend::mysql::wire::connection::first;
 use crate::fence::admission::Admitted;
 use crate::fence::set::VerifiedTicket;
@@ -101,7 +102,7 @@ impl Admin {
     /// Sends an admission or release with the next batch. Returns `None` if the batch did not
     /// complete the request, which then needs a separate call.
     pub(super) async fn in_batch(&self, request: Request) -> Result<Option<Admitted>, CallError> {
-        self.resolve_doubts(request.thread.connection).await?;
+        lingering::repeat(|| self.resolve_doubts(request.thread.connection)).await?;
         let mut doubt = Doubt(Some(&self.batches.doubts));
         let reply = batch::submit(&self.batches, request).await;
         if reply != Some(Reply::InDoubt) {

@@ -5,17 +5,20 @@
 //! A [`Link`] orders calls, and takes any idle connection for each. So a server that refuses new
 //! connections is served over those that are open.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, Params, Row, ServerError};
 
 use super::Thread;
+use crate::admission::lingering;
 use crate::backend::mysql::wire::connection::{
     ask, connect, cut, driver_config, ends_connection, field, first, server_error,
 };
 use crate::config::MysqlConfig;
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::pool::{Loan, Pool};
-use crate::net::upstream::CallError;
+use crate::net::upstream::{CallError, STILL_RUNNING};
 
 /// The maximum number of attempts for one call of a stored procedure.
 const ATTEMPTS_MAX: usize = 3;
@@ -29,6 +32,8 @@ pub(super) struct Links {
     pool: Pool<(Conn, Thread)>,
     /// Whether the calls only read, so that a broken connection's thread need not be ended.
     only_reads: bool,
+    /// The server's connection limit, or 0 before the first connection.
+    max_connections: AtomicUsize,
 }
 
 /// A sequence of calls that take effect in order.
@@ -60,6 +65,7 @@ impl Links {
             config: config.clone(),
             pool: Pool::default(),
             only_reads: false,
+            max_connections: AtomicUsize::new(0),
         }
     }
 
@@ -69,6 +75,10 @@ impl Links {
             only_reads: true,
             ..Links::new(config)
         }
+    }
+
+    pub(super) fn max_connections(&self) -> Option<usize> {
+        Some(self.max_connections.load(Ordering::Relaxed)).filter(|it| *it > 0)
     }
 
     /// Opens a connection if there is none, so that one is at hand when the server is full.
@@ -104,7 +114,7 @@ impl Links {
             // closes the connection.
             let mut live = self.take(link).await?;
             let answer = ask(&mut live.conn, sql, parameters.clone());
-            match tokio::time::timeout(ADMIN_CALL_TIMEOUT, answer).await {
+            match tokio::time::timeout(lingering::call_timeout(), answer).await {
                 Ok(Ok(rows)) => {
                     self.put(link, live);
                     return Ok(rows);
@@ -181,9 +191,18 @@ impl Links {
             let boot = -1;
             return Ok((conn, Thread { connection, boot }));
         }
-        let identify = "call fence.identify(connection_id())";
-        let row = conn.query_first::<Row, _>(identify).await;
-        let row = row.map_err(|error| server_error(&error))?;
+        let identifying = async {
+            let sql = "select @@max_connections; call fence.identify(connection_id())";
+            let mut answer = conn.query_iter(sql).await?;
+            let limit = answer.next().await?;
+            while answer.next().await?.is_some() {}
+            let row = answer.next().await?;
+            answer.drop_result().await.map(|()| (limit, row))
+        };
+        let (limit, row) = identifying.await.map_err(|error| server_error(&error))?;
+        let most = limit.and_then(|row| field(&row, 0).ok());
+        self.max_connections
+            .store(most.unwrap_or(0), Ordering::Relaxed);
         let boot = match &row {
             Some(row) => field(row, 2)?,
             None => {
@@ -200,7 +219,7 @@ impl Links {
 
 fn does_not_end(connection: u64) -> CallError {
     CallError::Server(format!(
-        "the gateway's earlier connection {connection} is still running on the server, and could \
+        "the gateway's earlier connection {connection} {STILL_RUNNING}, and could \
          not be terminated; if this persists, run KILL {connection} as an administrator"
     ))
 }

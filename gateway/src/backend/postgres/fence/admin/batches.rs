@@ -11,6 +11,7 @@ use tokio_postgres::types::ToSql;
 
 use super::{Admin, Call, ELSEWHERE, get, signed};
 use crate::admission::batch::{Batching, Queue};
+use crate::admission::lingering;
 use crate::backend::postgres::Gateway;
 use crate::backend::postgres::fence::incarnation::{Backend, Incarnation};
 use crate::fence::set::VerifiedTicket;
@@ -114,7 +115,7 @@ impl Admin {
         let was_there = link.lock().await.previous.iter().any(is_there);
         // Reconnecting terminates the broken connection's backend, but only if the new connection
         // reaches the same server.
-        if was_there && self.connected(link).await?.server != server {
+        if was_there && lingering::repeat(|| self.connected(link)).await?.server != server {
             return Err(CallError::Unsupported(ELSEWHERE.into()));
         }
         Ok(())

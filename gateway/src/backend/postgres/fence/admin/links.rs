@@ -4,6 +4,7 @@
 //! While the server refuses new connections, because it is full or the password has changed, a link
 //! borrows the connection of another one. Calls are pipelined, so they stay in order there too.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 
 use tokio::sync::{Mutex, OnceCell};
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::backend::postgres::fence::incarnation::{self, Incarnation};
 use crate::limits::{ADMIN_CALL_TIMEOUT, HOSTS_MAX, RECONNECT_PAUSE};
-use crate::net::upstream::CallError;
+use crate::net::upstream::{CallError, STILL_RUNNING};
 
 /// Holds one of the gateway's own connections to the server, which is opened on demand.
 #[derive(Default)]
@@ -103,9 +104,14 @@ impl Admin {
     async fn connect(&self) -> Result<(Connected, Backend), CallError> {
         let mut driver_config = driver_config(&self.config);
         let client = connect(&self.target, driver_config.options(SETTINGS)).await?;
-        let own = format!("select pg_backend_pid(), {}", incarnation::EXPRESSION);
+        let own = format!(
+            "select pg_backend_pid(), {}, current_setting('max_connections')::int",
+            incarnation::EXPRESSION
+        );
         let own = client.query_one(&own, &[]).await;
         let own = own.map_err(|error| server_error(&error))?;
+        let most = usize::try_from(get::<i32>(&own, 2)?).unwrap_or(0);
+        self.max_connections.store(most, Ordering::Relaxed);
         let server = server_in(&own, 1)?;
         let connected = Connected::new(Arc::new(client), server);
         let pid: i32 = get(&own, 0)?;
@@ -173,11 +179,21 @@ async fn retire(
     match get(&connected.ask(Call::Retire, &[pid, started]).await?, 0)? {
         true => Ok(()),
         false => Err(CallError::Server(format!(
-            "the gateway's earlier connection (backend {pid}) is still running on the server, and \
+            "the gateway's earlier connection (backend {pid}) {STILL_RUNNING}, and \
              could not be terminated; if this persists, run pg_terminate_backend({pid}) as an \
              administrator"
         ))),
     }
+}
+
+/// Whether a link is connecting, or has a call in flight.
+pub(super) fn is_busy(link: &Mutex<Link>) -> bool {
+    let Ok(link) = link.try_lock() else {
+        return true;
+    };
+    link.connected
+        .as_ref()
+        .is_some_and(|it| Arc::strong_count(it) > 1)
 }
 
 /// Takes a connection out of use, unless another task has already replaced it.

@@ -1,0 +1,110 @@
+//! The calls that clients without a ticket and health probes need. They do not queue behind
+//! admissions, which a backup can block. They share the admissions' pool of connections, so they
+//! also work on a full server.
+
+use mysql_async::{Params, Row};
+
+use super::{Admin, Link, Thread, place};
+use crate::admission::lingering;
+use crate::backend::mysql::wire::connection::{field, first};
+use crate::net::upstream::CallError;
+
+const IDENTIFY: &str = "call fence.identify(?)";
+
+/// The server's description of a connection.
+#[derive(Clone, Debug)]
+pub(crate) struct Identity {
+    pub(crate) thread: Thread,
+    /// The connection's origin as the server sees it: `address:port`.
+    pub(crate) host: String,
+    /// Any privileges with which the connection's account could disable the fence.
+    pub(crate) excess: Option<String>,
+    /// The account's name, and the server's own name. Version 3 of the fence's schema reports
+    /// neither.
+    pub(crate) user: Option<String>,
+    pub(crate) server: Option<Vec<u8>>,
+    /// Whether the installed fence has binding registrations.
+    pub(crate) binds: bool,
+    /// False if [`Admin::has_guards`] would find no table to look at.
+    pub(crate) may_have_guards: bool,
+}
+
+impl Admin {
+    /// Checks that the server is reachable and the fence is usable.
+    ///
+    /// # Errors
+    /// [`CallError`] with the reason.
+    pub async fn ping(&self) -> Result<(), CallError> {
+        self.read("call fence.marks(?)", (0,).into()).await?;
+        // Ending an older writer takes two connections at once, so the second is opened early.
+        if let Err(error) = self.evictions.reserve().await {
+            tracing::debug!(
+                %error,
+                "cannot open a spare connection for terminating old holders' sessions; the gateway \
+                 tries again when it needs one"
+            );
+        }
+        Ok(())
+    }
+
+    /// Identifies the server thread with this connection number; `None` if there is none.
+    pub(crate) async fn identify(&self, connection: u64) -> Result<Option<Identity>, CallError> {
+        identity(
+            connection,
+            &self.call(connection, IDENTIFY, (connection,)).await?,
+        )
+    }
+
+    /// Like [`Admin::identify`], for a connection that has never asked for admission. The call can
+    /// delete registrations, so an unanswered one is ended before the next, on the same link.
+    pub(crate) async fn identify_newcomer(
+        &self,
+        connection: u64,
+    ) -> Result<Option<Identity>, CallError> {
+        let link = place(&self.newcomers, connection)?;
+        let rows = lingering::repeat(|| async {
+            let mut link = link.lock().await;
+            self.links
+                .call(&mut link, IDENTIFY, (connection,).into())
+                .await
+        });
+        identity(connection, &rows.await?)
+    }
+
+    /// Returns the digest that proves to a MariaDB client that the server knows its password, so
+    /// that it accepts a self-signed certificate. `None` if the account has no suitable password.
+    pub(crate) async fn vouch(
+        &self,
+        connection: u64,
+        scramble: &[u8],
+        certificate: &[u8],
+    ) -> Result<Option<String>, CallError> {
+        let sql = "call fence.vouch(?, ?, ?)";
+        let parameters = (connection, scramble, certificate);
+        first(&lingering::repeat(|| self.read(sql, parameters.into())).await?)
+    }
+
+    /// Calls a procedure that only reads, and so needs no order.
+    async fn read(&self, sql: &str, parameters: Params) -> Result<Vec<Row>, CallError> {
+        let _permit = self.reads.acquire().await;
+        self.links.call(&mut Link::default(), sql, parameters).await
+    }
+}
+
+fn identity(connection: u64, rows: &[Row]) -> Result<Option<Identity>, CallError> {
+    let Some(row) = rows.first() else {
+        return Ok(None);
+    };
+    Ok(Some(Identity {
+        host: field(row, 0)?,
+        excess: field(row, 3)?,
+        user: field(row, 4).ok(),
+        server: field(row, 5).ok(),
+        binds: field(row, 7).unwrap_or(false),
+        may_have_guards: field(row, 8).unwrap_or(true),
+        thread: Thread {
+            connection,
+            boot: field(row, 2)?,
+        },
+    }))
+}
