@@ -23,6 +23,7 @@ mod disk;
 pub mod disk_fact;
 mod expiry;
 mod files;
+mod handshake_log;
 mod handshake_queue;
 mod incarnations;
 mod marker;

@@ -51,9 +51,11 @@ impl Core {
         let has_reserve = matches!(role, Role::Operator(_))
             && self.clients.operators() < OPERATOR_CONNECTIONS_MIN;
         let (quota, reason) = if self.clients.connections_of(&identity) >= most {
+            // A relayed client has dialled another node.
+            let node = self.settings.node;
             let reason = format!(
-                "identity {identity:?} has {most} connections to this node, the most it may have: \
-                 close some, or raise `connections_per_identity` in [quota] of the nodes"
+                "identity {identity:?} has {most} connections to node {node}, the most it may \
+                 have: close some, or raise `connections_per_identity` in [quota] of the nodes"
             );
             (QuotaKind::ConnectionsPerIdentity, reason)
         } else if is_full && !has_reserve {

@@ -147,6 +147,13 @@ impl Core {
         } = role
         else {
             if self.leading.take().is_some() {
+                if role != Role::Learner && !self.replica.can_vote() {
+                    tracing::warn!(
+                        node = %self.settings.node,
+                        "this node cannot lead, because a write to its disk has timed out or its \
+                         log is damaged; check the disk"
+                    );
+                }
                 tracing::info!(
                     node = %self.settings.node,
                     "this node is not leading any more; its clients will reconnect to the cell's \

@@ -325,9 +325,9 @@ impl Refusal {
 pub enum Quota {
     /// A client identity has reached its quota of sessions, or a quota of bytes refuses a session.
     #[error(
-        "identity {identity:?} has {limit} sessions, the most it may have: close sessions, or \
-         raise `sessions_per_identity` in [quota] of the nodes; if the leader's log names \
-         `bytes_per_identity` or `bytes_per_cell`, release locks or raise that quota"
+        "identity {identity:?} has {limit} sessions, and a quota allows no more: close sessions \
+         or release locks, or raise `sessions_per_identity`, `bytes_per_identity` or \
+         `bytes_per_cell` in [quota] of the nodes, whichever the leader's log names"
     )]
     SessionsPerIdentity {
         /// The identity that reached the quota.

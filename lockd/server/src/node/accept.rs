@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use super::clients::{FrameReader, Rejection, Verified, check_room, verify};
 use super::dial::{expired, is_of_tls};
+use super::handshake_log;
 use super::handshake_queue::{Guests, HandshakeQueue};
 use super::incarnations::Refusal;
 use super::revoked::close_when_any_is_revoked;
@@ -123,6 +124,9 @@ async fn serve_verified(shell: &Rc<Shell>, connection: &Connection) -> Result<()
 
 /// Logs a failed handshake: TLS errors as warnings, network errors at the info level.
 fn tell_failure(address: SocketAddr, error: &ConnectionError) {
+    if is_of_tls(error) && !handshake_log::is_due(address) {
+        return;
+    }
     if let Some(reason) = expired(error) {
         tracing::warn!(%address, reason, "a handshake failed on an incoming QUIC connection");
     } else if is_of_tls(error) {

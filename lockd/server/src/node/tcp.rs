@@ -29,6 +29,7 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::server::{StartHandshake, TlsStream};
 
+use super::handshake_log;
 use super::handshake_queue::Guests;
 use super::shell::Shell;
 use crate::limits::{
@@ -269,6 +270,7 @@ fn is_closed(stream: &TcpStream) -> bool {
 /// Logs a failed handshake: TLS errors as warnings, network errors at the info level.
 fn log_failure(address: SocketAddr, error: &io::Error) {
     match error.kind() {
+        io::ErrorKind::InvalidData if !handshake_log::is_due(address) => {}
         io::ErrorKind::InvalidData => {
             tracing::warn!(%address, %error, "a handshake failed on an incoming TCP connection")
         }

@@ -200,7 +200,7 @@ fn session_quota_refusal_names_limit_and_remedy() {
     let text = refused(&cell.received(&mut client));
     assert!(text.contains("\"a\" has 2 sessions"), "{text}");
     assert!(
-        text.contains("raise `sessions_per_identity` in [quota]"),
+        text.contains("raise `sessions_per_identity`, `bytes_per_identity` or"),
         "{text}"
     );
     let again = cell.ask(&mut client, cell::open(1));
