@@ -1,5 +1,6 @@
 //! A private MariaDB server, or MySQL where [`MYSQL_PROGRAM`] names its program.
 
+pub mod mysql_pair;
 pub mod replication;
 
 use std::path::{Path, PathBuf};

@@ -52,7 +52,7 @@ pub enum Database {
     Postgres,
     /// PostgreSQL under Patroni, with etcd.
     Patroni,
-    /// MariaDB with GTID replication.
+    /// MariaDB with GTID replication, or MySQL if `LOCKD_MYSQLD` names its `mysqld`.
     Mariadb,
     /// Redis monitored by three Sentinels, where the gateway fences writes through Redis's access
     /// list.
@@ -99,7 +99,7 @@ impl Database {
         self.url(login, port)
     }
 
-    fn url(self, login: &str, port: u16) -> String {
+    pub(in crate::chaos) fn url(self, login: &str, port: u16) -> String {
         let (scheme, database) = match self {
             Database::Postgres | Database::Patroni => ("postgres", "postgres"),
             Database::Mariadb => ("mysql", "shop"),

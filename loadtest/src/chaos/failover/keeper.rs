@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use lockd_harness::names::Named as _;
 use lockd_harness::terminal::print_line;
+use lockd_testbed::mariadb::MYSQL_PROGRAM;
+use lockd_testbed::mariadb::mysql_pair::MysqlPair;
 use lockd_testbed::mariadb::replication::GtidPair;
 use lockd_testbed::postgres::patroni::PatroniPair;
 use lockd_testbed::postgres::replication::StreamingPair;
@@ -32,6 +34,7 @@ pub(in crate::chaos) enum Order {
     SwitchOver,
     KillPrimary,
     Rejoin,
+    FreezePrimary,
     FreezeReplica,
     /// Freezes the Sentinel with this index.
     FreezeSentinel(usize),
@@ -101,6 +104,7 @@ pub fn keep(database: Database) -> Result<(), String> {
             Order::SwitchOver => pair.switch_over(),
             Order::KillPrimary => pair.kill_primary(),
             Order::Rejoin => pair.rejoin(),
+            Order::FreezePrimary => Frozen::new(pair.servers()[0]).map(|it| frozen.push(it)),
             Order::FreezeReplica => Frozen::new(pair.servers()[1]).map(|it| frozen.push(it)),
             Order::FreezeSentinel(index) => {
                 let sentinel = pair.sentinels().get(index).ok_or("no such Sentinel")?;
@@ -125,7 +129,10 @@ fn start(database: Database) -> Result<Box<dyn Pair>, ServerError> {
     Ok(match database {
         Database::Postgres => Box::new(StreamingPair::start()?),
         Database::Patroni => Box::new(PatroniPair::start()?),
-        Database::Mariadb => Box::new(GtidPair::start()?),
+        Database::Mariadb => match std::env::var_os(MYSQL_PROGRAM) {
+            Some(program) => Box::new(MysqlPair::start(program.as_ref())?),
+            None => Box::new(GtidPair::start()?),
+        },
         Database::Redis | Database::RedisData => Box::new(SentinelPair::start()?),
     })
 }

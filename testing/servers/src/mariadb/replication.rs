@@ -177,7 +177,7 @@ fn status(replica: &Server) -> Result<String, ServerError> {
 }
 
 /// Runs statements as `root`, and returns their rows without a header.
-fn query(server: &Server, sql: &str) -> Result<String, ServerError> {
+pub(super) fn query(server: &Server, sql: &str) -> Result<String, ServerError> {
     output_of(client(server)?.args(["--skip-column-names", "--execute", sql]))
 }
 
