@@ -94,10 +94,12 @@ pub struct ChaosArgs {
     /// Also run this shell command as a client; repeatable. loadtest/README.md has its contract
     #[arg(long = "worker", value_name = "COMMAND")]
     pub workers: Vec<String>,
-    /// How long faults are injected in each run; 6s with --availability
+    /// How long faults are injected in each run; 6s with --availability. With --stalls, the length
+    /// of each stall, and 40s
     #[arg(
         long,
         default_value = "12s",
+        default_value_if("stalls", ArgPredicate::IsPresent, "40s"),
         default_value_if("availability", ArgPredicate::IsPresent, "6s"),
         value_parser = lockd_runtime::durations::parse
     )]

@@ -9,7 +9,7 @@ use redis::{AsyncConnectionConfig, Value};
 use tokio::time::timeout;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
-/// Timeout for a login or a command. Longer than a gateway's own timeouts, so that a client
+/// Timeout for a login or a command. Longer than a gateway's `admission_timeout`, so that a client
 /// does not hide a slow gateway by reconnecting.
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -22,6 +22,11 @@ pub(crate) enum Connection {
 impl Connection {
     /// Logs in. The URL's scheme selects the protocol.
     pub(crate) async fn open(url: &str) -> Result<Connection, String> {
+        Connection::open_within(url, PATIENCE).await
+    }
+
+    /// Like [`Connection::open`], with another timeout.
+    pub(crate) async fn open_within(url: &str, patience: Duration) -> Result<Connection, String> {
         let opening = Box::pin(async {
             if url.starts_with("postgres") {
                 let connected = tokio_postgres::connect(url, NoTls).await;
@@ -40,7 +45,7 @@ impl Connection {
                 connected.await.map(Connection::Redis).map_err(text)
             }
         });
-        timeout(PATIENCE, opening).await.map_err(text)?
+        timeout(patience, opening).await.map_err(text)?
     }
 
     /// Logs out. MariaDB would otherwise log every dropped connection as aborted.
@@ -54,6 +59,15 @@ impl Connection {
     /// Runs one statement, or one Redis command whose words have no spaces. Returns the first
     /// column of each row, or the elements of the reply. An error's text contains its code.
     pub(crate) async fn run(&mut self, command: &str) -> Result<Vec<String>, String> {
+        self.run_within(command, PATIENCE).await
+    }
+
+    /// Like [`Connection::run`], with another timeout.
+    pub(crate) async fn run_within(
+        &mut self,
+        command: &str,
+        patience: Duration,
+    ) -> Result<Vec<String>, String> {
         let running = Box::pin(async {
             match self {
                 Connection::Postgres(client) => {
@@ -75,11 +89,11 @@ impl Connection {
                 }
             }
         });
-        timeout(PATIENCE, running).await.map_err(text)?
+        timeout(patience, running).await.map_err(text)?
     }
 }
 
-fn postgres_error(error: tokio_postgres::Error) -> String {
+pub(crate) fn postgres_error(error: tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("{} {}", error.code().code(), error.message()),
         None => match std::error::Error::source(&error) {

@@ -9,7 +9,7 @@ use crate::holders::HoldersArgs;
 use crate::released::clients::ReleasedArgs;
 use crate::servers::{self, Set};
 use crate::step::{self, Variable, Variables, all, run_cargo};
-use crate::suites::{SHIPPED, SIMULATED, Suite};
+use crate::suites::{SHIPPED, SIMULATED, Suite, Tests};
 use crate::versions::{NEEDS_NEWEST, of_gateway};
 use crate::workshop::Workshop;
 use crate::{
@@ -54,6 +54,7 @@ pub(crate) fn check(shipped: &Suite, variables: &Variables) -> Result<(), Failur
         }),
         times::step("ignored tests", || test_ignored(root, variables)),
         times::step("set-up on MySQL", || set_up_on_mysql(shipped, variables)),
+        times::step("chaos on MySQL", || run_chaos_on_mysql(shipped, variables)),
         // These steps are last, because they leave programs with planted bugs in `target/debug`.
         times::step("new seeds", || try_new_seeds(root, variables)),
         times::step("plain cargo test", || run_cargo(root, &["test"], &[])),
@@ -163,6 +164,17 @@ fn set_up_on_mysql(shipped: &Suite, variables: &Variables) -> Result<(), Failure
     servers::provide(Set::Mysql)?;
     let variables = [variables, &Set::Mysql.variables()].concat();
     shipped.run(&of_gateway(&TESTS), &["--ignored"], &variables)
+}
+
+/// Repeats on MySQL 8.4 the stalls and failovers that other steps run on MariaDB.
+fn run_chaos_on_mysql(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
+    const TESTS: Tests = Tests {
+        package: "loadtest",
+        filters: &["stalls::mariadb_", "failover::mariadb_"],
+    };
+    servers::provide(Set::Mysql84)?;
+    let variables = [variables, &Set::Mysql84.variables()].concat();
+    shipped.run(&TESTS, &["--include-ignored"], &variables)
 }
 
 /// Checks licences, sources and duplicates of all dependencies, as `deny.toml` says.

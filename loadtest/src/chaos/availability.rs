@@ -7,6 +7,7 @@
 //! - `clients`: the direct clients and those of the gateway.
 //! - `faults`: injects each kind of fault; `dumps`: backups and restores.
 //! - `judge`: compares the outcomes of the clients. Pure.
+//! - `stalls`: faults that make direct clients wait, with their own clients and judge.
 //! - `report`: the results.
 
 mod clients;
@@ -18,6 +19,7 @@ mod plan;
 pub mod report;
 mod resolver;
 mod stage;
+mod stalls;
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -38,7 +40,7 @@ use super::starvation::Starvation;
 use super::{ChaosArgs, jobs, reason};
 use clients::Clients;
 use faults::Injector;
-use plan::{Kind, Plan};
+use plan::{Kind, Plan, Stall};
 use report::{Report, Run};
 use resolver::Resolver;
 use stage::Stage;
@@ -68,6 +70,17 @@ pub struct AvailabilityArgs {
         requires = "availability"
     )]
     harmless: Vec<Kind>,
+    /// With --availability: inject these stalls of an SQL database instead (comma-separated), or
+    /// all if none is named
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        num_args = 0..=1,
+        requires = "availability",
+        conflicts_with = "harmless"
+    )]
+    stalls: Option<Vec<Stall>>,
     /// With --availability: test this gateway executable instead of the built-in one
     #[arg(long, value_name = "PROGRAM", requires = "availability")]
     gateway: Option<PathBuf>,
@@ -94,6 +107,7 @@ pub async fn run(arguments: &ChaosArgs, program: &Path) -> Result<Report, String
     }
     let has_redis = databases.iter().any(|it| it.is_redis());
     arguments.fence.require_sql(!has_redis)?;
+    check_stalls(arguments)?;
     let most = usize::from(arguments.jobs);
     let per_job = seeds.len().div_ceil(most.div_ceil(databases.len())).max(1);
     let shares = |it| seeds.chunks(per_job).map(move |seeds| (it, seeds));
@@ -123,6 +137,25 @@ pub async fn run(arguments: &ChaosArgs, program: &Path) -> Result<Report, String
         ended.map_err(reason)??;
     }
     Ok(Report::new(runs))
+}
+
+/// Refuses `--stalls` if a run would test nothing.
+fn check_stalls(arguments: &ChaosArgs) -> Result<(), String> {
+    if arguments.availability.stalls.is_none() {
+        return Ok(());
+    }
+    if arguments.duration < stalls::LENGTH_MIN {
+        let least = stalls::LENGTH_MIN;
+        return Err(format!("--stalls needs a --duration of at least {least:?}"));
+    }
+    let mut databases = arguments.availability.databases.iter();
+    match databases.find(|it| plan(arguments, **it, 0).stalls.is_empty()) {
+        Some(database) => Err(format!(
+            "none of these --stalls applies to {}: remove it from --availability",
+            database.name()
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Starts a child process, and passes on the result of each run that it prints.
@@ -171,7 +204,11 @@ pub async fn run_job(arguments: &ChaosArgs, program: &Path) -> Result<(), String
                 super::shell_command(words(arguments, database, seed)),
             );
             let begun = Instant::now();
-            run.failed = Box::pin(execute(&mut stage, &plan, &mut run)).await.err();
+            let executed = match plan.stalls.is_empty() {
+                true => Box::pin(execute(&mut stage, &plan, &mut run)).await,
+                false => Box::pin(stalls::execute(&mut stage, &plan, &mut run)).await,
+            };
+            run.failed = executed.err();
             run.took_s = begun.elapsed().as_secs_f64();
             match run.passed() && run.failed.is_none() {
                 true => reusable = Some(stage),
@@ -185,7 +222,7 @@ pub async fn run_job(arguments: &ChaosArgs, program: &Path) -> Result<(), String
 
 /// Starts a gateway and the clients, injects the plan's faults, and records the results in `run`.
 async fn execute(stage: &mut Stage, plan: &Plan, run: &mut Run) -> Result<(), String> {
-    let mut gateway = stage.start_gateway(plan.topology).await?;
+    let mut gateway = stage.start_gateway(plan).await?;
     let clients = Clients::start(stage, &gateway).await?;
     let site = Site {
         database: stage.database,
@@ -233,6 +270,13 @@ async fn execute(stage: &mut Stage, plan: &Plan, run: &mut Run) -> Result<(), St
 }
 
 fn plan(arguments: &ChaosArgs, database: Database, seed: u64) -> Plan {
+    if let Some(stalls) = &arguments.availability.stalls {
+        let stalls = match stalls.as_slice() {
+            [] => Stall::value_variants(),
+            some => some,
+        };
+        return Plan::of_stalls(database, seed, arguments.duration, stalls);
+    }
     let kinds = match arguments.availability.harmless.as_slice() {
         [] => Kind::value_variants(),
         some => some,
@@ -254,6 +298,11 @@ fn words(arguments: &ChaosArgs, database: Database, seed: u64) -> Vec<String> {
     if !harmless.is_empty() {
         let names: Vec<String> = harmless.iter().map(|kind| kind.name()).collect();
         add("--harmless", names.join(","));
+    }
+    let stalls = plan(arguments, database, seed).stalls;
+    if !stalls.is_empty() {
+        let names: Vec<String> = stalls.iter().map(|(stall, _)| stall.name()).collect();
+        add("--stalls", names.join(","));
     }
     if let Some(gateway) = gateway {
         add("--gateway", gateway.display().to_string());

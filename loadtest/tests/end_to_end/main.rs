@@ -17,5 +17,6 @@ mod installation;
 mod overhead;
 mod report;
 mod run;
+mod stalls;
 mod trial;
 mod trips;

@@ -293,19 +293,24 @@ pub(super) async fn check_direct_access(stage: &Stage) -> Result<(), String> {
 
 async fn watch_readiness(shared: Rc<Shared>, port: u16) {
     while !shared.is_stopping.get() {
-        let asking = async {
-            let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
-            stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await.map(|_| answer)
-        };
-        if let Ok(Ok(answer)) = timeout(READINESS_TIMEOUT, asking).await
-            && let Some((head, body)) = answer.split_once("\r\n\r\n")
-            && head.contains(" 503 ")
-        {
-            let seen = (shared.now(), body.trim().replace('\n', "; "));
+        if let Some(reason) = unreadiness(port).await {
+            let seen = (shared.now(), reason);
             shared.history.borrow_mut().unready.push(seen);
         }
         sleep(READINESS_PAUSE).await;
     }
+}
+
+/// Returns the reason with which the gateway's `/readyz` fails, if it does.
+pub(super) async fn unreadiness(port: u16) -> Option<String> {
+    let asking = async {
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
+        stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.map(|_| answer)
+    };
+    let answer = timeout(READINESS_TIMEOUT, asking).await.ok()?.ok()?;
+    let (head, body) = answer.split_once("\r\n\r\n")?;
+    head.contains(" 503 ")
+        .then(|| body.trim().replace('\n', "; "))
 }

@@ -19,7 +19,7 @@ const SLACK_S: f64 = 0.5;
 const TOO_SLOW: &str = "may have replaced it";
 
 /// Maximum number of violations that a run describes.
-const STORIES_MAX: usize = 8;
+const STORIES_MAX: usize = 24;
 
 /// A client of a run. Those named `New` log in for each attempt; the others keep their connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize)]
@@ -65,8 +65,10 @@ pub(super) struct Period {
 
 /// A situation of `docs/operate/availability.md` in which the gateway may refuse a valid client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Exception {
+pub(super) enum Exception {
     SlowPrimary,
+    NoLockService,
+    TicketDuringAStall,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -121,6 +123,15 @@ impl Attempt {
 }
 
 impl Judgement {
+    /// Adds a violation whose story precedes all others, so that no number of refusals hides it.
+    pub(super) fn add_stale_write(&mut self, story: String) {
+        self.violations += 1;
+        if !self.stories.contains(&story) {
+            self.stories.insert(0, story);
+            self.stories.truncate(STORIES_MAX);
+        }
+    }
+
     pub(super) fn add_violation(&mut self, story: String) {
         self.violations += 1;
         if self.stories.len() < STORIES_MAX {
@@ -227,6 +238,7 @@ mod tests {
             seed: 0,
             topology,
             faults: Vec::new(),
+            stalls: Vec::new(),
         };
         let fault = Period {
             kind,

@@ -49,6 +49,24 @@ pub(super) enum Kind {
     TenantRestore,
 }
 
+/// A kind of fault that a direct client outwaits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Stall {
+    /// All processes of the primary are stopped
+    ServerFrozen,
+    /// The primary is stopped for 1.5 s of every 2 s
+    ServerStuttering,
+    /// A backup holds the global read lock of MariaDB or MySQL
+    BackupLock,
+    /// A table that all writers need is locked
+    TableLocked,
+    /// Commits wait for a synchronous standby
+    StandbyLost,
+    /// All nodes of the cell are stopped, and the primary for the first 1.5 s
+    CellFrozen,
+}
+
 /// The way in which the gateway's configuration names the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -77,6 +95,8 @@ pub(super) struct Plan {
     pub(super) seed: u64,
     pub(super) topology: Topology,
     pub(super) faults: Vec<Fault>,
+    /// The stalls with their lengths. A plan has either faults or stalls.
+    pub(super) stalls: Vec<(Stall, Duration)>,
 }
 
 impl Kind {
@@ -130,6 +150,25 @@ impl Plan {
             seed,
             topology,
             faults,
+            stalls: Vec::new(),
+        }
+    }
+
+    /// Plans each of the `stalls` that applies to the database. The seed decides only the topology.
+    pub(super) fn of_stalls(
+        database: Database,
+        seed: u64,
+        length: Duration,
+        stalls: &[Stall],
+    ) -> Plan {
+        let applies = |stall: &&Stall| match stall {
+            Stall::BackupLock => database == Database::Mariadb,
+            _ => !database.is_redis(),
+        };
+        let stalls = stalls.iter().filter(applies);
+        Plan {
+            stalls: stalls.map(|stall| (*stall, length)).collect(),
+            ..Plan::draw(database, seed, length, &[])
         }
     }
 }
@@ -145,6 +184,9 @@ impl fmt::Display for Plan {
                 "\n  {kind:<18} {lasts:.3} s, strength {}",
                 fault.strength
             )?;
+        }
+        for (stall, length) in &self.stalls {
+            write!(f, "\n  {:<18} {:.3} s", stall.name(), length.as_secs_f64())?;
         }
         Ok(())
     }

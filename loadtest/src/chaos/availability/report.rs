@@ -7,7 +7,7 @@ use lockd_harness::names::Named as _;
 use serde::{Deserialize, Serialize};
 
 use super::judge::{Judgement, Period};
-use super::plan::{Plan, Topology};
+use super::plan::{Plan, Stall, Topology};
 use crate::chaos::failover::database::Database;
 use crate::chaos::handovers::Tally;
 use crate::chaos::report::STARVED_FROM;
@@ -34,6 +34,7 @@ pub(super) struct Run {
     /// The share of the time in which the gateway waited for a processor. It excuses no failure.
     pub(super) starved: Option<f64>,
     pub(super) faults: Vec<Period>,
+    pub(super) stalls: Vec<Stall>,
     #[serde(flatten)]
     pub(super) judgement: Judgement,
     /// The results of the handovers, in a run without guard rules.
@@ -78,6 +79,7 @@ impl Run {
             took_s: 0.0,
             starved: None,
             faults: Vec::new(),
+            stalls: Vec::new(),
             judgement: Judgement::default(),
             failed: None,
             handovers: None,
@@ -97,7 +99,8 @@ impl Run {
 
 impl fmt::Display for Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let faults = Vec::from_iter(self.faults.iter().map(|fault| fault.kind.name()));
+        let mut faults = Vec::from_iter(self.faults.iter().map(|fault| fault.kind.name()));
+        faults.extend(self.stalls.iter().map(|stall| stall.name()));
         write!(
             f,
             "{} seed {}, {}, {:.1} s: {}; {} writes, {} violations",
@@ -160,7 +163,7 @@ impl fmt::Display for Report {
             let sum = |count: fn(&Run) -> u64| runs.iter().copied().map(count).sum::<u64>();
             let counts = [
                 runs.len() as u64,
-                sum(|run| run.faults.len() as u64),
+                sum(|run| (run.faults.len() + run.stalls.len()) as u64),
                 sum(Run::served),
                 sum(|run| run.judgement.shared_failures),
                 sum(|run| run.judgement.excepted.values().sum()),

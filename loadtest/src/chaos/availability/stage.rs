@@ -17,7 +17,7 @@ use lockd_testbed::process::Process;
 use lockd_testbed::redis::sentinel::MASTER;
 use tempfile::TempDir;
 
-use super::plan::Topology;
+use super::plan::{Plan, Topology};
 use super::resolver::{NAME, Resolver};
 use crate::chaos::failover::database::Database;
 use crate::chaos::failover::keeper::Keeper;
@@ -38,6 +38,9 @@ const TENANTS_RULE: &str = "[[guard]]\ntable = \"tenant_*.orders\"\nlock = \"ten
 /// The number of rows of each tenant. A dump of them is larger than a pipe's buffer, so a backup
 /// whose output nobody reads keeps its transaction open.
 pub(super) const TENANT_ROWS: usize = 1000;
+
+/// The name and password of the user whose logins name a lock during stalls.
+pub(super) const JOB_USER: &str = "job";
 
 pub(super) struct Stage {
     // Field order matters here, because fields are dropped in declaration order.
@@ -100,7 +103,7 @@ impl Stage {
         }
         stage.prepare_servers().await?;
         stage.write_password("secret")?;
-        let settings = stage.settings(Topology::BothHosts);
+        let settings = stage.settings(Topology::BothHosts, false);
         stage.starter.configure(&settings).map_err(reason)?;
         let named_url = admin_url.replace("127.0.0.1", NAME);
         let installing = Box::pin(stage.starter.install(&named_url));
@@ -124,14 +127,32 @@ impl Stage {
             std::fs::write(&file, format!("{rule}\n{rules}")).map_err(reason)?;
             self.admin.run("select pg_reload_conf()").await?;
         }
-        self.create_tenants().await
-    }
-
-    /// Creates two tenants with rows, in the SQL databases.
-    async fn create_tenants(&mut self) -> Result<(), String> {
         if self.database.is_redis() {
             return Ok(());
         }
+        self.prepare_for_stalls().await?;
+        self.create_tenants().await
+    }
+
+    /// Creates the jobs' user, and an unguarded table for all writers.
+    async fn prepare_for_stalls(&mut self) -> Result<(), String> {
+        let password = match self.database {
+            Database::Mariadb => "identified by",
+            _ => "password",
+        };
+        for statement in [
+            format!("create user {JOB_USER} {password} '{JOB_USER}'"),
+            "create table imports (lane int primary key)".to_owned(),
+            format!("grant select, insert on imports to app, {JOB_USER}"),
+            format!("grant select, insert on log to {JOB_USER}"),
+        ] {
+            self.admin.run(&statement).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates two tenants with rows.
+    async fn create_tenants(&mut self) -> Result<(), String> {
         let rows = Vec::from_iter((0..TENANT_ROWS).map(|id| format!("({id}, repeat('x', 200))")));
         for tenant in ["tenant_a", "tenant_b"] {
             for statement in [
@@ -145,9 +166,10 @@ impl Stage {
         Ok(())
     }
 
-    pub(super) async fn start_gateway(&self, topology: Topology) -> Result<Gateway, String> {
+    pub(super) async fn start_gateway(&self, plan: &Plan) -> Result<Gateway, String> {
         let metrics_port = free_ports(1).map_err(reason)?[0];
-        let settings = format!("metrics = \"{metrics_port}\"\n{}", self.settings(topology));
+        let settings = self.settings(plan.topology, !plan.stalls.is_empty());
+        let settings = format!("metrics = \"{metrics_port}\"\n{settings}");
         self.starter.configure(&settings).map_err(reason)?;
         let (process, address) = self.starter.start().await.map_err(reason)?;
         Ok(Gateway {
@@ -157,7 +179,7 @@ impl Stage {
         })
     }
 
-    fn settings(&self, topology: Topology) -> String {
+    fn settings(&self, topology: Topology, has_jobs: bool) -> String {
         let ports = &self.keeper.ports;
         let named = |port: &u16| format!("{NAME}:{port}");
         let servers = match topology {
@@ -175,7 +197,10 @@ impl Stage {
             Topology::Balancer => "failover = true\n",
             _ => "",
         };
-        let access = format!("{servers}\npassword_file = {PASSWORD_FILE:?}");
+        let mut access = format!("{servers}\npassword_file = {PASSWORD_FILE:?}");
+        if has_jobs && self.has_rules {
+            access += &format!("\nfenced_users = [{JOB_USER:?}]");
+        }
         let guarded = self.has_rules.then_some("log");
         let section = self.database.gateway_section(&access, guarded);
         let tenants = match self.database.is_redis() || !self.has_rules {
