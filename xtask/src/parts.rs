@@ -64,6 +64,7 @@ const BACKENDS: &[Tests] = &[Tests {
         "lock_service::etcd::",
         "lock_service::foreign_marks::",
         "redis",
+        "slow_checks::",
         "stalled_logins::",
         "topology::",
     ],
