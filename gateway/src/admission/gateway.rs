@@ -319,6 +319,7 @@ impl<S: Backend> Gateway<S> {
     ) -> Option<T> {
         let beginning = lingering::timeout(self.handshake_timeout, beginning);
         let bounds = Bounds {
+            peer,
             time: self.lingering_wait.saturating_sub(self.admission_timeout),
             primary: Arc::clone(&self.primary),
             waiting: self.waiting.clone(),

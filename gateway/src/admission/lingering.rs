@@ -27,6 +27,7 @@ pub(crate) use self::stall::{
 };
 use crate::fence::set::TicketSet;
 use crate::limits::{LINGERING_PAUSE, RELAY_BUFFER_BYTES};
+use crate::net::listen::Peer;
 use crate::net::phase::{self, Phases};
 use crate::net::stream::Stream;
 use crate::net::topology::Primary;
@@ -43,6 +44,8 @@ tokio::task_local! {
 /// The conditions under which a login may wait.
 #[derive(Clone)]
 pub(crate) struct Bounds {
+    /// The client, for the log.
+    pub(crate) peer: Peer,
     /// The time from the login's start to the last possible restart. The admission's timeout then
     /// still ends before the handshake's, so that the client is told the reason.
     pub(crate) time: Duration,

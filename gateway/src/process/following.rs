@@ -87,6 +87,15 @@ impl Following {
         }
     }
 
+    /// Uses a primary that [`Following::refresh`] was the first to find. Returns whether it did.
+    pub(super) fn use_late_primary(&mut self) -> bool {
+        let (None, Choice::Primary(found)) = (&self.used, self.choice()) else {
+            return false;
+        };
+        self.used = Some(found);
+        true
+    }
+
     pub(super) fn choice(&self) -> Choice {
         self.choices.borrow().clone()
     }

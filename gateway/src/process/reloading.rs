@@ -12,6 +12,7 @@ use super::{ServeError, Server};
 use crate::config::{Config, Upstream};
 use crate::limits::RECHECK_TIMEOUT;
 use crate::net::phase::Phase;
+use crate::net::topology::Choice;
 use crate::net::upstream::CallError;
 use crate::telemetry::findings::Finding;
 
@@ -68,10 +69,11 @@ impl Server {
         let following = Following::probe(&config, Some(self));
         self.reloads.running.start(async move {
             let mut following = following.await;
-            let primary = pinned(&config, following.as_ref()).upstream;
-            let found = insist(check_within(&primary, RECHECK_TIMEOUT).await?)?;
-            if let Some(following) = following.as_mut().filter(|_| primary.is_sql()) {
-                following.refresh().await;
+            let mut found = check_and_refresh(&config, following.as_mut()).await?;
+            // A stall can end between the first probe and the check. Without its identity, the
+            // server would count as another one, and all sessions would end.
+            if following.as_mut().is_some_and(Following::use_late_primary) {
+                found = check_and_refresh(&config, following.as_mut()).await?;
             }
             Ok(Box::new(Checked {
                 config,
@@ -186,6 +188,22 @@ impl Server {
             _ => own == other,
         }
     }
+}
+
+/// Checks a configuration's fence, and then probes its SQL servers again.
+async fn check_and_refresh(
+    config: &Config,
+    following: Option<&mut Following>,
+) -> Result<Vec<Finding>, ServeError> {
+    let primary = pinned(config, following.as_deref()).upstream;
+    let found = insist(check_within(&primary, RECHECK_TIMEOUT).await?)?;
+    if let Some(following) = following.filter(|_| primary.is_sql()) {
+        following.refresh().await;
+        if matches!(following.choice(), Choice::Unreachable(_)) {
+            return Err(CallError::Timeout.into());
+        }
+    }
+    Ok(found)
 }
 
 fn log_failure(error: &dyn Display) {

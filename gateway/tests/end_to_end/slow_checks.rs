@@ -161,6 +161,23 @@ async fn a_slow_check_finishes_and_delays_no_reload_drain_or_stop() {
 }
 
 #[tokio::test]
+async fn a_reload_that_outlasts_a_stall_ends_no_session() {
+    let bed = Bed::new().await;
+    let site = site_of(&bed).await;
+    let session = connect(&bed.url("app", site.gateway.address)).await;
+    site.metric("fence_open").await;
+    site.forwarder.line.cut();
+    site.allow_superusers();
+    site.gateway.signal(Signal::HUP);
+    // The reload's probe times out, and its check then succeeds.
+    tokio::time::sleep(gateway::limits::SURVEY_TIMEOUT + Duration::from_secs(3)).await;
+    site.forwarder.line.heal();
+    let url = bed.url("postgres", site.gateway.address);
+    until(async || try_connect(&url).await.is_ok()).await;
+    session.batch_execute("select 1").await.unwrap();
+}
+
+#[tokio::test]
 async fn an_unanswered_login_or_query_fails_the_check() {
     let bed = Bed::new().await;
     let (forwarder, mut config) = (forwarder_to(&bed.server).await, bed.postgres());

@@ -151,7 +151,7 @@ impl Login {
                 return false;
             }
             if !state.has_lingered {
-                tracing::warn!("a login waits, because {STALL_REASON}");
+                tracing::warn!(peer = %bounds.peer, "a login waits, because {STALL_REASON}");
             }
         }
         self.seen.send_replace(Some(Instant::now()));

@@ -1,3 +1,5 @@
+//! Tests which waits extend a login, and for how long.
+
 use std::cell::Cell;
 
 use super::*;
@@ -5,6 +7,7 @@ use crate::net::upstream::CallError;
 
 fn bounds(seconds: u64) -> Bounds {
     Bounds {
+        peer: Peer::Process { uid: 0, pid: None },
         time: Duration::from_secs(seconds),
         primary: Arc::default(),
         waiting: Waiting::default(),

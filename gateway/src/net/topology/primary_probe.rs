@@ -113,6 +113,10 @@ impl PrimaryProbe {
     pub(crate) fn why_no_term(&self) -> String {
         let seen = self.seen.borrow();
         let cause = seen.failure.clone().unwrap_or_else(|| {
+            let silent = boot_time().saturating_sub(seen.answered);
+            if !seen.answered.is_zero() && silent > seen.latency + PROBE_LATENCY_MAX {
+                return format!("it has not answered for {:.1} s", silent.as_secs_f64());
+            }
             format!(
                 "its last answer took {:.2} s, and the limit is {:.2} s",
                 seen.latency.as_secs_f64(),
