@@ -75,10 +75,15 @@ async fn each_tenant_adds_the_same_work_to_a_check() {
         ];
         run_all(&mut admin, &schema).await;
         bed.install().await;
-        let before = rows_written(&mut admin).await;
-        let findings = check(&bed.mysql()).await.unwrap();
-        assert!(findings.iter().all(|it| !it.opens), "{findings:#?}");
-        costs.push(rows_written(&mut admin).await - before);
+        // The counter is global, and a closing connection adds a row to the process list.
+        let mut least = i64::MAX;
+        for _ in 0..5 {
+            let before = rows_written(&mut admin).await;
+            let findings = check(&bed.mysql()).await.unwrap();
+            assert!(findings.iter().all(|it| !it.opens), "{findings:#?}");
+            least = least.min(rows_written(&mut admin).await - before);
+        }
+        costs.push(least);
     }
     assert!(costs[3] - costs[2] <= costs[1] - costs[0], "{costs:?}");
 }
