@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::checking::check_within;
 use super::{ServeError, Server};
 use crate::config::{Config, Endpoint, Upstream};
-use crate::limits::{FENCE_LOOK_TIMEOUT, SURVEY_PAUSE};
+use crate::limits::{FENCE_LOOK_TIMEOUT, SURVEY_PAUSE, SURVEY_PAUSE_MIN, SURVEY_TIMEOUT};
 use crate::net::phase::Phase;
 use crate::net::topology::{self, Choice, Found, Listed, Primary, Survey, Topology};
 use crate::telemetry::findings::Finding;
@@ -83,7 +83,14 @@ impl Following {
     /// become outdated during a long check.
     pub(super) async fn refresh(&mut self) {
         if let Some((survey, sender)) = &mut self.survey {
-            sender.send_replace(survey.first().await);
+            // A round does not wait for a server that has been silent, so it takes several.
+            let deadline = Instant::now() + SURVEY_TIMEOUT;
+            let mut choice = survey.first().await;
+            while matches!(choice, Choice::Unreachable(_)) && Instant::now() < deadline {
+                tokio::time::sleep(SURVEY_PAUSE_MIN).await;
+                choice = survey.first().await;
+            }
+            sender.send_replace(choice);
         }
     }
 
