@@ -51,7 +51,7 @@ class ManualTest {
       Path sources = Files.createDirectories(project.resolve("src/main/java"));
       Files.writeString(sources.resolve("Ship.java"), block("java"));
       Programs.start(project, variables, "mvn", "--batch-mode", "--quiet", "compile").finish();
-      assertShips("target/classes:" + installed + "/lockd-client/0.8.0/*", "Ship");
+      assertShips("target/classes:" + installed + "/lockd-client/0.9.0/*", "Ship");
     } finally {
       Programs.run("rm", "-rf", installed);
     }
