@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rustix::net::sockopt::tcp_user_timeout;
-use socket2::{SockFilter, SockRef};
+use socket2::SockRef;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::time::timeout;
@@ -13,11 +13,15 @@ use super::*;
 const LIMIT: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// The IP time to live of the packets to the server.
+const HOPS: u32 = 64;
+
 /// Returns the legs of a client that sends without end, and the server's side.
 async fn upload(tolerates: bool) -> (Legs, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = TcpStream::connect(address).await.unwrap();
+    server.set_ttl(HOPS).unwrap();
     lockd_runtime::os::limit_retransmission(&server, LIMIT).unwrap();
     let (client, mut sender) = UnixStream::pair().unwrap();
     tokio::spawn(async move { while sender.write_all(&[0; 65536]).await.is_ok() {} });
@@ -53,11 +57,10 @@ async fn until_exempt(legs: &mut Legs) {
     }
 }
 
-/// Makes the kernel drop all packets for this socket.
+/// Makes the kernel drop all packets for this socket. A socket filter would need root on current
+/// kernels.
 fn vanish(server: &TcpStream) {
-    const RETURN: u16 = 6;
-    let drop_all = [SockFilter::new(RETURN, 0, 0, 0)];
-    SockRef::from(server).attach_filter(&drop_all).unwrap();
+    SockRef::from(server).set_min_ttl_v4(HOPS + 1).unwrap();
 }
 
 async fn expect_timeout(legs: &mut Legs) {
