@@ -36,6 +36,7 @@ use lockd_runtime::logging::{self, LogFormat, Traced};
 use lockd_runtime::manual::grouped;
 
 use crate::config::{Config, ConfigError, LockService, Parameters};
+use crate::net::tasks::Runtime;
 use crate::net::upstream::{CallError, InstallError};
 use crate::process::{self, ServeError};
 
@@ -309,11 +310,8 @@ fn nothing_to_install(file: &Path) -> Failure {
     }
 }
 
-fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    Ok(tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(ServeError::Machine)?)
+fn runtime() -> Result<Runtime, Failure> {
+    Ok(Runtime::new().map_err(ServeError::Machine)?)
 }
 
 impl From<ConfigError> for Failure {

@@ -11,6 +11,7 @@ pub(crate) mod phase;
 pub(crate) mod pool;
 pub(crate) mod proxy_protocol;
 pub(crate) mod stream;
+pub mod tasks;
 pub mod tls;
 pub(crate) mod topology;
 pub mod upstream;

@@ -43,6 +43,7 @@ use crate::config::{Config, Upstream};
 use crate::net::draining::Draining;
 use crate::net::listen::{Address, Entrance, Listener, Serving};
 use crate::net::phase::Phase;
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::topology::Choice;
 use crate::process::lock_service::Locks;
 use crate::telemetry::certificates;
@@ -244,7 +245,7 @@ impl Server {
                 phase: phase.clone(),
                 proxies: self.config.proxy_protocol_from.clone(),
             });
-            self.serving.spawn(serving);
+            self.serving.spawn_boxed(serving);
             self.phases.push(phase);
         }
 
@@ -252,26 +253,27 @@ impl Server {
         let follows = self.config.upstream.is_eager();
         self.gateway.telemetry().presented.set_eager(follows);
         if let Some(cell) = self.locks.followed.clone().filter(|_| follows) {
-            self.beside.spawn(Arc::clone(&self.gateway).follow(cell));
+            self.beside
+                .spawn_boxed(Arc::clone(&self.gateway).follow(cell));
         }
         if let Some(cell) = self.locks.followed.clone() {
-            self.beside.spawn(cell.watch_addresses());
+            self.beside.spawn_boxed(cell.watch_addresses());
         }
         if let Some(health) = self.gateway.health().cloned() {
             let (all, telemetry) = (self.config.upstream.clone(), self.gateway.telemetry());
             let replicas = watch_replicas(all, Arc::clone(&health), Arc::clone(telemetry));
-            self.beside.spawn(replicas);
+            self.beside.spawn_boxed(replicas);
             let upstream = pinned(&self.config, self.following.as_ref()).upstream;
             self.beside
-                .spawn(Arc::clone(&self.cells).run(upstream, health));
+                .spawn_boxed(Arc::clone(&self.cells).run(upstream, health));
         }
         let presented = Arc::clone(self.gateway.telemetry());
         let own = certificates::watch(self.config.clone(), Arc::clone(&presented));
-        self.beside.spawn(own);
+        self.beside.spawn_boxed(own);
         let of_servers = server_certificates::watch(self.config.clone(), Arc::clone(&presented));
-        self.beside.spawn(of_servers);
+        self.beside.spawn_boxed(of_servers);
         self.beside
-            .spawn(async move { presented.keep_logging().await });
+            .spawn_boxed(async move { presented.keep_logging().await });
         self.begin_monitoring();
     }
 
@@ -282,15 +284,17 @@ impl Server {
         let readiness = Readiness::new(gateway, Arc::clone(&self.draining));
         let has_database = !matches!(self.config.upstream, Upstream::Http(_) | Upstream::Store(_));
         if self.metrics.is_some() || has_database {
-            self.beside.spawn(Arc::clone(&readiness).watch_server());
+            self.beside
+                .spawn_boxed(Arc::clone(&readiness).watch_server());
         }
         if self.metrics.is_some() || (has_database && self.locks.followed.is_some()) {
             let cell = Arc::clone(&self.locks.cell);
-            self.beside.spawn(Arc::clone(&readiness).watch_cell(cell));
+            self.beside
+                .spawn_boxed(Arc::clone(&readiness).watch_cell(cell));
         }
         if let Some(metrics) = self.metrics.clone() {
             let pages = endpoint::serve(metrics, Arc::clone(&readiness));
-            self.beside.spawn(pages);
+            self.beside.spawn_boxed(pages);
         }
         self.reporting = JoinSet::new();
         let settings = self.settings.serving(&self.config.upstream);
@@ -298,7 +302,7 @@ impl Server {
             let (readiness, settings) = (Arc::clone(&readiness), settings.clone());
             let status = move || readiness.status(settings.borrow().clone());
             let answering = async move { socket.serve(status).await };
-            self.reporting.spawn(answering);
+            self.reporting.spawn_boxed(answering);
         }
     }
 

@@ -12,6 +12,7 @@ use crate::limits::PROXY_HEADER_TIMEOUT;
 use crate::net::listen::{self, Entrance, Peer};
 use crate::net::phase::closed;
 use crate::net::proxy_protocol;
+use crate::net::tasks::{self, SpawnBoxed as _};
 use crate::net::wire::Wire;
 use crate::telemetry::health::Changes;
 use crate::telemetry::watched::Watched;
@@ -50,7 +51,7 @@ pub(crate) async fn serve<F, Served>(
         let (place, stream, peer) = tokio::select! {
             Some((place, accepted)) = taken => match accepted {
                 Ok((stream, peer)) if is_proxy(&proxies, peer) => {
-                    proxied.spawn(async move { (place, behind_proxy(stream, peer).await) });
+                    proxied.spawn_boxed(async move { (place, behind_proxy(stream, peer).await) });
                     continue;
                 }
                 Ok((stream, peer)) => (place, stream, peer),
@@ -79,7 +80,7 @@ pub(crate) async fn serve<F, Served>(
         let stream = stream.of_client(&telemetry.metrics.traffic, phases.clone());
         // Without the box, the task would reserve space for this future twice.
         let served = Box::pin(serve_client(stream, peer));
-        let session = tokio::spawn(async move {
+        let session = tasks::spawn(async move {
             let _place = (place, counted);
             served.await;
         });

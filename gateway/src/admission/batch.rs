@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
 use crate::limits::{BATCH_QUEUE_MAX, BATCH_REQUESTS_MAX};
+use crate::net::tasks;
 
 /// A server that can handle several requests in one call.
 pub(crate) trait Batching: Sized + Send + Sync + 'static {
@@ -61,7 +62,7 @@ pub(crate) async fn submit<B: Batching>(server: &Arc<B>, request: B::Request) ->
         needs_caller
     };
     if needs_caller {
-        tokio::spawn(call_until_empty(Arc::clone(server)));
+        tasks::spawn(call_until_empty(Arc::clone(server)));
     }
     reply.await.ok()
 }

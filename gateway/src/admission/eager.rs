@@ -19,6 +19,7 @@ use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{EAGER_CLOSES_MAX, EAGER_RETRY};
 use crate::lock_service::{CellError, LockdCell};
+use crate::net::tasks::{self, SpawnBoxed as _};
 use crate::rules::LockPattern;
 use crate::telemetry::watched::Watched;
 
@@ -59,7 +60,7 @@ pub(crate) async fn follow<E: EagerFence>(upstream: Arc<E>, cell: Arc<LockdCell>
             locks: Arc::clone(&locks),
             places: Arc::clone(&places),
         });
-        watches.spawn(follower.keep_following(Arc::clone(&cell), scope));
+        watches.spawn_boxed(follower.keep_following(Arc::clone(&cell), scope));
     }
     while watches.join_next().await.is_some() {}
 }
@@ -128,7 +129,7 @@ impl<E: EagerFence> Follower<E> {
             };
             let (follower, map) = (Arc::clone(self), Arc::clone(&map));
             let is_own = move |lock: &LockName| map.cell_of(lock.as_str()) == cell;
-            watches.spawn(async move { follower.take(watch, is_own).await });
+            watches.spawn_boxed(async move { follower.take(watch, is_own).await });
         }
         match watches.join_next().await {
             Some(Ok(ended)) => ended,
@@ -188,7 +189,7 @@ impl<E: EagerFence> Follower<E> {
             lock,
             token: holder.token,
         };
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let _place = place;
             match close(upstream.as_ref(), presented.clone()).await {
                 Ok(true) => upstream.telemetry().metrics.closed_early(granted.elapsed()),

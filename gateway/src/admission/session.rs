@@ -10,6 +10,7 @@ use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{PROBE_TIMEOUT, TRANSACTION_TICKETS_MAX};
+use crate::net::tasks;
 use crate::net::upstream::CallError;
 use crate::telemetry::{Client, Consequence, Overtaken, Selection};
 
@@ -211,7 +212,7 @@ impl<W: Writer> Session<W> {
         }
         tickets.sort_unstable();
         let (gateway, who) = (Arc::clone(&self.gateway), self.client.who().clone());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let locks = Selection::Named(tickets.iter().map(|it| it.lock.clone()).collect());
             let marks = gateway::select::<W::Server>(&gateway.admin, &locks);
             let Ok(Ok(marks)) = tokio::time::timeout(PROBE_TIMEOUT, marks).await else {
@@ -247,7 +248,7 @@ impl<W: Writer> Session<W> {
     /// Removes the session's tickets from the fence in the background, after the client's
     /// connection has ended.
     pub(crate) fn end(self) {
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Err(error) = self.writer.forget(&self.gateway).await {
                 // This failure is harmless: the admission of the lock's next token also removes the
                 // session's tickets from the fence.

@@ -27,6 +27,7 @@ use tokio::task::JoinSet;
 use crate::fence::set::VerifiedTicket;
 use crate::limits::{SWEEP_FIRST_PAUSE_MAX, SWEEP_QUERIES_MAX};
 use crate::lock_service::{Cell, CellError};
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::upstream::CallError;
 use crate::telemetry::Telemetry;
 
@@ -155,7 +156,7 @@ async fn ended(
             && let Some(mark) = unsure.pop()
         {
             let cell = Arc::clone(cell);
-            queries.spawn(async move { (cell.grants(&mark.lock, mark.token).await, mark) });
+            queries.spawn_boxed(async move { (cell.grants(&mark.lock, mark.token).await, mark) });
         }
         let Some(answer) = queries.join_next().await else {
             return Ok(ended);

@@ -89,7 +89,7 @@ impl VerifyArgs {
         let lock = lock.map_err(unusable)?;
         let locks = std::slice::from_ref(&lock);
         login::check(&value, locks, Mode::Exclusive).map_err(|error| wrong(&error))?;
-        runtime()?.block_on(Box::pin(async {
+        runtime()?.block_on(async {
             let builder = Client::builder()
                 .leave_lost_sessions()
                 .cells(cells.clone())
@@ -107,7 +107,7 @@ impl VerifyArgs {
             let outcome = Box::pin(job.verify()).await;
             job.client.close().await;
             outcome
-        }))
+        })
     }
 
     fn value(&self) -> Result<String, Failure> {

@@ -20,6 +20,7 @@ use super::{Answer, Cell, CellError, Hold, ended};
 use crate::fence::refusal::{BadTicket, Refusal};
 use crate::fence::set::VerifiedTicket;
 use crate::limits::ACTIVE_TTL;
+use crate::net::tasks::SpawnBoxed as _;
 
 /// The TTL of the session that takes a throwaway lock to learn the newest token. It holds that lock
 /// for a moment only.
@@ -63,7 +64,7 @@ impl LockdCell {
                     .ttl(DRAW_TTL);
                 let client = builder.without_session().connect().await.map_err(failed)?;
                 let mut reading = JoinSet::new();
-                reading.spawn(reload(self.config.clone(), reloads, client.clone()));
+                reading.spawn_boxed(reload(self.config.clone(), reloads, client.clone()));
                 Ok((client, reading))
             })
             .await;
@@ -200,7 +201,7 @@ async fn newest(client: &Client) -> Result<Token, CellError> {
     let cells = client.cell_map().cells_under("");
     let mut drawing = JoinSet::new();
     for cell in cells.into_iter().filter_map(|cell| client.in_cell(cell)) {
-        drawing.spawn(draw(cell));
+        drawing.spawn_boxed(draw(cell));
     }
     let is_only = drawing.len() == 1;
     let mut newest = Token(0);

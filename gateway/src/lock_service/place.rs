@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 
 use super::{CellError, Hold};
 use crate::limits::{ACTIVE_TTL, HOLD_RENEWALS_PER_TTL, HOLD_WAIT_PAUSE};
+use crate::net::tasks;
 
 /// An entry in a lock's queue, which exists as long as it is renewed. Dropping the value removes
 /// the entry.
@@ -58,7 +59,7 @@ pub(super) async fn hold<P: QueuePlace>(
             return Ok(Box::new(Held {
                 token,
                 state: receiver,
-                renewing: tokio::spawn(keep(place, until, state)),
+                renewing: tasks::spawn(keep(place, until, state)),
                 late: P::LATE,
             }));
         }

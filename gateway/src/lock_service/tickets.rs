@@ -23,6 +23,7 @@ use crate::fence::tickets;
 use crate::fence::verifiers::Verifiers;
 use crate::limits::{TICKETS_CONFIRMED_TIMEOUT, VERIFIED_SETS_MAX, VERIFIED_TEXT_BYTES_MAX};
 use crate::lock_service::Witness;
+use crate::net::tasks;
 
 /// How a gateway knows that a ticket is genuine.
 #[derive(Clone)]
@@ -48,7 +49,7 @@ impl Tickets {
     pub(crate) fn signed(client_config: &Path) -> Result<Tickets, ConfigError> {
         let reloads = Reloads::of_client(client_config.to_owned());
         let (keys, known) = watch::channel(Keys::new(verifiers(client_config)?));
-        tokio::spawn(reload(client_config.to_owned(), reloads, keys));
+        tasks::spawn(reload(client_config.to_owned(), reloads, keys));
         Ok(Tickets::Signed(known))
     }
 

@@ -13,6 +13,7 @@ use crate::backend::{mysql, postgres};
 use crate::config::{Config, LockService, Upstream};
 use crate::limits::RECHECK_TIMEOUT;
 use crate::lock_service::tickets::verifiers;
+use crate::net::tasks;
 use crate::net::upstream::{CallError, InstallError};
 use crate::telemetry::findings::Finding;
 use crate::telemetry::health::FenceHealth;
@@ -56,7 +57,7 @@ impl Recorder {
             health.admitted.notified().await;
             let (recorder, upstream) = (Arc::clone(&self), upstream.clone());
             // A task of its own outlasts a reload, and the start of a shutdown.
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 let own = recorder.own.as_deref().unwrap_or_default();
                 recorder.update(&upstream, own).await;
             });

@@ -12,6 +12,7 @@ use super::{ServeError, Server};
 use crate::config::{Config, Endpoint, Upstream};
 use crate::limits::{FENCE_LOOK_TIMEOUT, SURVEY_PAUSE, SURVEY_PAUSE_MIN, SURVEY_TIMEOUT};
 use crate::net::phase::Phase;
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::topology::{self, Choice, Found, Listed, Primary, Survey, Topology};
 use crate::telemetry::findings::Finding;
 
@@ -128,7 +129,8 @@ impl Following {
 
     fn start(&mut self, primary: &Arc<Primary>) {
         if let Some((survey, sender)) = self.survey.take() {
-            self.task.spawn(survey.follow(sender, Arc::clone(primary)));
+            self.task
+                .spawn_boxed(survey.follow(sender, Arc::clone(primary)));
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::config::{
     current_password,
 };
 use crate::limits::{ADDRESSES_PER_HOST_MAX, HOSTS_MAX, SERVER_CERTIFICATE_PAUSE};
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::tls::chain::{self, Certificate};
 use crate::net::tls::credentials;
 use crate::net::topology;
@@ -165,7 +166,7 @@ impl Host {
                 endpoint,
                 ..self.clone()
             };
-            reading.spawn(async move {
+            reading.spawn_boxed(async move {
                 let chain = Box::pin(host.chain()).await;
                 Reading { server, chain }
             });

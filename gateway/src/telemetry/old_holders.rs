@@ -12,6 +12,7 @@ use super::who::shortened;
 use super::{Refused, Telemetry, Who, pattern};
 use crate::config::Policy;
 use crate::limits::FENCED_OUT_LOG_DELAY;
+use crate::net::tasks;
 
 /// A ticket that has become stale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +104,7 @@ impl Telemetry {
         }
         // If this gateway also relays a holder, the relay is about to log it with its address.
         let telemetry = Arc::clone(self);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             tokio::time::sleep(FENCED_OUT_LOG_DELAY).await;
             for record in &records {
                 let now = telemetry.begun.elapsed();

@@ -24,6 +24,7 @@ use super::sending::Sending;
 use super::upstream::Target;
 use crate::limits::{ANSWER_PIECES_AHEAD, HTTP_BODY_TIMEOUT};
 use crate::net::stream::Stream;
+use crate::net::tasks;
 use crate::net::upstream::DialError;
 use crate::telemetry::Work;
 
@@ -74,7 +75,7 @@ impl Exchange {
         let ended = lease.ended();
         let sending = Sending::new(lease.permission().clone());
         let (head, answered) = oneshot::channel();
-        tokio::spawn(self.run(ended, sending, head));
+        tasks::spawn(self.run(ended, sending, head));
         match answered.await {
             Ok(answer) => answer,
             Err(_) => Err(NotDone::unknown(
@@ -131,7 +132,7 @@ impl Exchange {
         let stream = stream.map_err(|error| not_sent(&error))?;
         let handshake = http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = handshake.map_err(|error| not_sent(&error))?;
-        let connection = Connection(tokio::spawn(async move {
+        let connection = Connection(tasks::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "a connection to the server ended");
             }

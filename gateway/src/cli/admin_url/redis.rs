@@ -3,12 +3,12 @@
 use super::require_one_of;
 use crate::backend::redis::{nodes, support};
 use crate::config::RedisConfig;
+use crate::net::tasks::Runtime;
 use crate::net::upstream::{CallError, InstallError};
 
 /// Fails unless the URL names one of the nodes, or one of their Sentinels.
 pub(super) fn require_node(url: &str, config: &RedisConfig) -> Result<(), InstallError> {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_all().build().map_err(CallError::from)?;
+    let runtime = Runtime::new().map_err(CallError::from)?;
     let nodes = runtime.block_on(nodes::listed(config))?;
     let sentinels = config.sentinel.iter().flat_map(|it| it.endpoints.clone());
     let servers = nodes.into_iter().chain(sentinels);

@@ -15,6 +15,7 @@ use super::directory::{self, DRILL_SOCKET, LOG, Server, State};
 use super::{control, failed, handshake};
 use crate::cli::{CONFIG, Failure, UNREACHABLE, output, runtime};
 use crate::config::Config;
+use crate::net::tasks;
 use crate::process::{self, Ends};
 
 /// Runs this command again in a process of its own, and returns when that process serves clients.
@@ -138,10 +139,10 @@ pub(super) fn serve(
         loop {
             tokio::select! {
                 Ok((client, _)) = listener.accept() => {
-                    tokio::spawn(forward(client, state.inner, server));
+                    tasks::spawn(forward(client, state.inner, server));
                 }
                 Ok((drill, _)) = requests.accept() => {
-                    tokio::spawn(control::serve(drill, state.inner, database.clone()));
+                    tasks::spawn(control::serve(drill, state.inner, database.clone()));
                 }
                 () = &mut serving => return Ok(()),
                 () = ends.next() => return Ok(()),

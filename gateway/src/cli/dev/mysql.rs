@@ -35,7 +35,7 @@ const EXISTING_FENCE: &str = "
 pub(super) fn add_password(administrator: &mut MysqlConfig, url: &str) -> Result<(), Failure> {
     let url = MysqlUrl::parse(url).map_err(failed)?;
     if url.inherited_password().is_some() {
-        let account = runtime()?.block_on(Box::pin(account(administrator, &url)))?;
+        let account = runtime()?.block_on(account(administrator, &url))?;
         administrator.password = account.password;
     }
     Ok(())
@@ -52,7 +52,7 @@ pub(super) fn for_gateway(administrator: &MysqlConfig) -> MysqlConfig {
 }
 
 pub(super) fn existing(administrator: &MysqlConfig) -> Result<Existing, Failure> {
-    let existing = runtime()?.block_on(Box::pin(ask(administrator, EXISTING_FENCE)));
+    let existing = runtime()?.block_on(ask(administrator, EXISTING_FENCE));
     let (is_other, has_guards): (bool, bool) = existing.map_err(failed)?;
     Ok(Existing {
         origin: Origin::new(!is_other),
@@ -84,9 +84,9 @@ pub(super) fn install(
         return Err(origin.refuse_to_replace("the server", has_guards));
     }
     let runtime = runtime()?;
-    let notes = runtime.block_on(Box::pin(survey::before_install(own, url)))?;
+    let notes = runtime.block_on(survey::before_install(own, url))?;
     report::lines(&notes).into_iter().for_each(output::warn);
-    runtime.block_on(Box::pin(install::install(own, url)))?;
+    runtime.block_on(install::install(own, url))?;
     let tables = match own.guards.is_empty() {
         true => "none of your tables was changed",
         false => "the tables of --guard have triggers",
@@ -97,7 +97,7 @@ pub(super) fn install(
          dumps of all databases now include the schema fence; schema dumps of one are unchanged",
         origin.how_to_remove()
     ));
-    let highest = runtime.block_on(Box::pin(ask(own, "call fence.highest()")));
+    let highest = runtime.block_on(ask(own, "call fence.highest()"));
     let highest = Token(highest.map_err(failed)?);
     // If other gateways use this fence, do not start above their tokens: that would make all
     // tickets of their cell stale for ever.

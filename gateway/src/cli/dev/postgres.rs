@@ -13,6 +13,7 @@ use crate::backend::postgres::sql::{OF_TRIAL, Options};
 use crate::cli::install::into_postgres;
 use crate::cli::{Failure, output, report, runtime};
 use crate::config::{PostgresConfig, UpstreamTls};
+use crate::net::tasks;
 
 /// Finds out whether the fence is a trial's or missing, whether it serves the role of another
 /// gateway, and whether it guards a table. Before revision 7 a trial left no label, and can only be
@@ -117,7 +118,7 @@ pub(super) async fn present(
     driver_config.password(server.password.clone().unwrap_or_default());
     let present = async {
         let (mut client, connection) = driver_config.connect(NoTls).await?;
-        tokio::spawn(connection);
+        tasks::spawn(connection);
         let transaction = client.transaction().await?;
         let statement = "select set_config('fence.ticket', $1, true)";
         transaction.execute(statement, &[&ticket]).await?;

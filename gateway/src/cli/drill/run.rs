@@ -25,6 +25,7 @@ use super::sockets::Socket;
 use super::tap::{Held, Observer, Report};
 use super::{mysql, postgres};
 use crate::cli::dev::directory::{Server, State};
+use crate::net::tasks::SpawnBoxed as _;
 
 /// The longest wait for processes that outlive the command. Harmless ones, such as Python's
 /// resource tracker, can take more than a second.
@@ -293,8 +294,8 @@ impl<'a> Run<'a> {
             self.seen.connections += 1;
             let observer = Arc::clone(&self.observer);
             match self.stage.gateway.server {
-                Server::Postgres => self.taps.spawn(postgres::relay(client, observer)),
-                Server::Mysql => self.taps.spawn(mysql::relay(client, observer)),
+                Server::Postgres => self.taps.spawn_boxed(postgres::relay(client, observer)),
+                Server::Mysql => self.taps.spawn_boxed(mysql::relay(client, observer)),
             };
         }
     }

@@ -206,7 +206,7 @@ impl<'a> Database<'a> {
     }
 
     fn call<T>(&self, call: impl Future<Output = Result<T, InstallError>>) -> Result<T, Failure> {
-        let result = runtime()?.block_on(Box::pin(call));
+        let result = runtime()?.block_on(call);
         result.map_err(|error| self.explain(error))
     }
 

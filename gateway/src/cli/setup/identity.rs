@@ -32,7 +32,7 @@ impl Identity {
 
 pub(super) fn test(service: &LockService) -> Result<Identity, Failure> {
     match service {
-        LockService::Lockd(file) => runtime()?.block_on(Box::pin(ask(file))),
+        LockService::Lockd(file) => runtime()?.block_on(ask(file)),
         _ => Ok(Identity::Untested(
             "the locks are in another service".into(),
         )),

@@ -15,6 +15,7 @@ use crate::backend::postgres::wire::bounded_stream::Bounded;
 use crate::backend::postgres::wire::upstream::{self, ALPN};
 use crate::config::{Endpoint, PostgresUrl, UpstreamTls, variable};
 use crate::net::stream::Stream;
+use crate::net::tasks;
 use crate::net::tls;
 use crate::net::upstream::DialError;
 
@@ -53,7 +54,7 @@ pub(super) async fn open(url: &JobUrl, at: &Endpoint, user: &str) -> Result<Conn
     driver_config.ssl_negotiation(SslNegotiation::Direct);
     driver_config.application_name("gateway verify");
     let (client, driver) = driver_config.connect_raw(stream, AsItIs).await?;
-    let task = Some(tokio::spawn(driver));
+    let task = Some(tasks::spawn(driver));
     Ok(Connection { client, task })
 }
 

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::limits::{ETCD_ANSWER_BYTES_MAX, ETCD_CONNECTION_AGE_MAX};
 use crate::lock_service::member::Member;
+use crate::net::tasks::SpawnBoxed as _;
 
 /// An etcd member and its idle connections, which never outnumber the peak of concurrent requests.
 pub(super) struct Connections {
@@ -74,7 +75,7 @@ impl Connections {
         let stream = TokioIo::new(self.member.dial().await?);
         let (sender, connection) = http1::handshake(stream).await.map_err(io::Error::other)?;
         let mut driver = JoinSet::new();
-        driver.spawn(connection);
+        driver.spawn_boxed(connection);
         Ok(Connection {
             sender,
             opened: Instant::now(),

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::message::{self, Opened, PING_XID, Refused, Reply, Request, SessionKey};
 use crate::limits::{LOCK_MEMBER_TIMEOUT, ZOOKEEPER_ANSWER_BYTES_MAX, ZOOKEEPER_QUESTIONS_MAX};
 use crate::net::stream::Stream;
+use crate::net::tasks;
 
 /// The size of a frame's length prefix, in bytes.
 const LENGTH_BYTES: usize = 4;
@@ -71,7 +72,7 @@ impl Connection {
         let opened = Opened::read(&frames.next(&mut stream).await?)?;
         let (questions, receiver) = mpsc::channel(ZOOKEEPER_QUESTIONS_MAX);
         let timeout = opened.timeout;
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Err(fault) = serve(stream, frames, receiver, timeout).await {
                 tracing::debug!(
                     %fault,

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 
 use super::{TlsError, provider, unusable};
 use crate::config::TlsFiles;
+use crate::net::tasks::SpawnBoxed as _;
 
 /// The files that were usable at some time. The configuration names all of them.
 static KEPT: Mutex<BTreeMap<Vec<PathBuf>, Kept>> = Mutex::new(BTreeMap::new());
@@ -47,7 +48,7 @@ impl<T: Send + Sync + 'static> Reloaded<T> {
         let mut reloading = JoinSet::new();
         if let Some(mut reloads) = reloads {
             let value = Arc::clone(&value);
-            reloading.spawn(async move {
+            reloading.spawn_boxed(async move {
                 loop {
                     reloads.next().await;
                     // `last_usable` logs a broken file.

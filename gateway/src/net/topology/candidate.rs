@@ -11,6 +11,7 @@ use super::choice::Report;
 use super::{Probe, Prober, Topology};
 use crate::config::Endpoint;
 use crate::limits::{ADDRESS_PATIENCE, SURVEY_PAUSE, SURVEY_TIMEOUT};
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::upstream::CallError;
 
 /// An address that may lead to the primary.
@@ -107,7 +108,8 @@ impl Candidate {
         let reconnects = is_suspected
             || matches!(self.report, Report::Lingering(_))
             || !has_primary && kept.as_ref().is_some_and(is_old);
-        probes.spawn(async move { probe(topology.as_ref(), endpoint, kept, reconnects).await });
+        probes
+            .spawn_boxed(async move { probe(topology.as_ref(), endpoint, kept, reconnects).await });
     }
 
     /// Records that the round has ended. A probe that is still in flight counts as late.

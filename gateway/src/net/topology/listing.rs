@@ -8,6 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{Hosts, Topology};
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::upstream::CallError;
 
 /// The list of hosts that is in use. It is shared, so that a reload can start from it.
@@ -48,7 +49,8 @@ impl Listing {
     ) -> Result<Hosts, CallError> {
         if self.asking.is_empty() {
             let topology = Arc::clone(topology);
-            self.asking.spawn(async move { topology.hosts().await });
+            self.asking
+                .spawn_boxed(async move { topology.hosts().await });
         }
         let answer = match timeout(patience, self.asking.join_next()).await {
             Ok(Some(Ok(answer))) => answer,

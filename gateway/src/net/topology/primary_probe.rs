@@ -20,6 +20,7 @@ use super::{Prober, Role, Topology};
 use crate::fence::continuity::{Continuity, Term};
 use crate::fence::limits::{PROBE_INTERVAL, PROBE_LATENCY_MAX, PROBES_IN_FLIGHT_MAX};
 use crate::limits::{RECONNECT_PAUSE, SPARE_PROBER_LIFETIME, SURVEY_TIMEOUT, UNCONFIRMED_MAX};
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::upstream::CallError;
 
 const OTHER_SERVER: &str = "another server has answered at the primary's address";
@@ -192,7 +193,7 @@ impl PrimaryProbe {
                         probes.len() < PROBES_IN_FLIGHT_MAX && grows_from <= Instant::now();
                     if self.is_required() && (!idle.is_empty() || probes.is_empty() || may_grow) {
                         let kept = idle.pop().map(|(prober, _)| prober);
-                        probes.spawn(probe(Arc::clone(topology), found.clone(), kept));
+                        probes.spawn_boxed(probe(Arc::clone(topology), found.clone(), kept));
                     }
                 }
             }

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::Endpoint;
 use crate::limits::{STALL_KEEPALIVE_PAUSE, SURVEY_PAUSE, UPSTREAM_CONNECT_TIMEOUT};
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::wire::connect_tcp;
 
 /// Watches one address until it is dropped.
@@ -28,7 +29,7 @@ impl Reachability {
         let (sender, is_connected) = watch::channel(is_local);
         let mut task = JoinSet::new();
         if !is_local {
-            task.spawn(stay_connected(endpoint.clone(), sender));
+            task.spawn_boxed(stay_connected(endpoint.clone(), sender));
         }
         Reachability {
             endpoint: endpoint.clone(),

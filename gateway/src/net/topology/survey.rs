@@ -19,6 +19,7 @@ use crate::limits::{
     ADDRESS_RETENTION, HOSTS_MAX, LOOKUP_PATIENCE, SURVEY_PATIENCE, SURVEY_PAUSE, SURVEY_PAUSE_MIN,
     SURVEY_TIMEOUT,
 };
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::upstream::CallError;
 
 /// The state that is kept between two rounds of probing the servers.
@@ -238,7 +239,7 @@ impl Survey {
         let mut lookups = JoinSet::new();
         for (at, host) in hosts.iter().take(HOSTS_MAX).cloned().enumerate() {
             let resolver = self.resolver.clone();
-            lookups.spawn(async move {
+            lookups.spawn_boxed(async move {
                 let found = timeout(patience, addresses_by(&resolver, &host)).await;
                 (at, found.ok().flatten().unwrap_or_else(|| vec![host]))
             });

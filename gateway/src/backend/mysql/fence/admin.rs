@@ -42,6 +42,7 @@ use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{
     ADMIN_CALL_TIMEOUT, DRAIN_LOCK_TIMEOUT, EVICT_PAUSE, EVICT_PAUSE_MAX, EVICT_WAIT_SECONDS,
 };
+use crate::net::tasks;
 use crate::net::upstream::CallError;
 pub use crate::telemetry::Mark;
 use crate::telemetry::Telemetry;
@@ -374,7 +375,7 @@ impl Admin {
         // returns. Cancelling would close a connection that the server may refuse to replace.
         let links = Arc::clone(&self.evictions);
         let telemetry = Arc::clone(&self.telemetry);
-        let call = tokio::spawn(async move {
+        let call = tasks::spawn(async move {
             let ended = links.call(&mut evictor.link, sql, parameters).await;
             evictor.looked = Some(Instant::now());
             let rows = ended?;

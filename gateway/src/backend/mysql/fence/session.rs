@@ -24,6 +24,7 @@ use crate::limits::{
     DRAIN_LOCK_TIMEOUT, MYSQL_BOUND_LOCKS_MAX, MYSQL_RELEASE_GRACE, MYSQL_UPGRADE_PAUSE,
 };
 use crate::net::stream::Stream;
+use crate::net::tasks;
 use crate::net::upstream::CallError;
 
 /// The state of a statement that has had to wait for a lock of the server.
@@ -336,7 +337,7 @@ impl Session {
         self.writer.carries = false;
         let (gateway, registration) = (Arc::clone(&self.gateway), self.writer.registration);
         let (done, released) = oneshot::channel();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             while !gateway.admin.try_release(thread, registration).await && !done.is_closed() {}
             // The session may have ended.
             let _ = done.send(());
@@ -426,7 +427,7 @@ impl Session {
             return;
         }
         let gateway = Arc::clone(&self.gateway);
-        self.writer.clearing = Some(tokio::spawn(async move {
+        self.writer.clearing = Some(tasks::spawn(async move {
             match gateway.admin.end_blockers(thread, gave_up).await {
                 Ok(0) => {}
                 Ok(ended) => {

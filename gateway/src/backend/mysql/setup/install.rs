@@ -14,6 +14,7 @@ use super::script::{self, DELIMITER, LEAVE_MEMORY, SEE_ALL_TABLES, identifier, l
 use super::{check, preflight};
 use crate::backend::mysql::wire::connection;
 use crate::config::MysqlConfig;
+use crate::net::tasks::Boxed;
 use crate::net::upstream::InstallError;
 use crate::rules::TableRule;
 use crate::telemetry::findings::{Finding, Severity};
@@ -69,10 +70,14 @@ fn guard_sql(rule: &TableRule) -> String {
 /// # Errors
 /// [`InstallError`]. Tables that had no triggers before have none afterwards, and the call may be
 /// repeated.
-pub async fn install(
-    config: &MysqlConfig,
-    admin_url: Option<&str>,
-) -> Result<Vec<Finding>, InstallError> {
+pub fn install<'a>(
+    config: &'a MysqlConfig,
+    admin_url: Option<&'a str>,
+) -> Boxed<'a, Result<Vec<Finding>, InstallError>> {
+    Box::pin(run(config, admin_url))
+}
+
+async fn run(config: &MysqlConfig, admin_url: Option<&str>) -> Result<Vec<Finding>, InstallError> {
     let config = &Administrator::locate(config, admin_url).await?;
     let mut admin = Administrator::connect(config, admin_url).await?;
     preflight::require_primary(&mut admin).await?;

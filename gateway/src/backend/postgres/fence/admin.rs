@@ -43,6 +43,7 @@ use crate::config::{PostgresConfig, current_password, machine_role};
 use crate::fence::admission::Era;
 use crate::fence::set::VerifiedTicket;
 use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::net::tasks;
 use crate::net::upstream::{CallError, Target};
 pub use crate::telemetry::Mark;
 use crate::telemetry::{Cause, Listed, Selection, Telemetry};
@@ -543,7 +544,7 @@ pub(crate) async fn connect(
         other => other,
     })?;
     crate::net::authentications::record();
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         if let Err(error) = connection.await {
             let error = server_error(&error);
             tracing::warn!(

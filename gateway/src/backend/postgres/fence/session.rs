@@ -17,6 +17,7 @@ use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
 use crate::limits::{FORGET_PAUSE_FIRST, FORGET_PAUSE_MAX};
+use crate::net::tasks;
 use crate::net::upstream::CallError;
 
 /// The fencing state of a client's session in front of PostgreSQL.
@@ -336,7 +337,7 @@ impl Session {
         }
         let (gateway, tickets) = (Arc::clone(&self.gateway), self.tickets());
         let (server, own) = (self.writer.server(), self.writer.registered());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Err(error) = gateway.admin.unblock(server, own, &tickets).await {
                 tracing::debug!(
                     %error,

@@ -11,6 +11,7 @@ use super::sql;
 use crate::backend::postgres::fence::admin::{self, server_error};
 use crate::backend::postgres::fence::primary;
 use crate::config::{Parameters, PostgresConfig, PostgresUrl, UpstreamTls};
+use crate::net::tasks::Boxed;
 use crate::net::upstream::{CallError, DialError, InstallError};
 use crate::telemetry::findings::Finding;
 
@@ -25,11 +26,11 @@ const RETRY_PAUSE_MILLIS: u64 = 300;
 ///
 /// # Errors
 /// [`InstallError`]; nothing was changed then.
-pub async fn install(
-    config: &PostgresConfig,
-    admin_url: Option<&str>,
-) -> Result<Vec<Finding>, InstallError> {
-    install_with(config, admin_url, sql::Options::default()).await
+pub fn install<'a>(
+    config: &'a PostgresConfig,
+    admin_url: Option<&'a str>,
+) -> Boxed<'a, Result<Vec<Finding>, InstallError>> {
+    Box::pin(install_with(config, admin_url, sql::Options::default()))
 }
 
 /// Like [`install`], with options.

@@ -23,6 +23,7 @@ use super::seal_user::revocation;
 use crate::backend::redis::wire::link::Link;
 use crate::config::{Endpoint, RedisConfig};
 use crate::limits::UNCONFIRMED_MAX;
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::upstream::CallError;
 
 /// Pause between two checks that the server's role and replication history are unchanged, while no
@@ -118,7 +119,7 @@ pub(crate) async fn revoke_on_replicas(
     let connected = connected.iter().map(|it| (it.clone(), REPLICA_TIMEOUT));
     for (replica, patience) in connected.chain(configured) {
         let node = config.of_node(&replica);
-        visits.spawn(async move {
+        visits.spawn_boxed(async move {
             let visit = tokio::time::timeout(patience, revoke_if_replica(&node)).await;
             if let Err(error) = visit.unwrap_or(Err(CallError::Timeout)) {
                 tracing::warn!(

@@ -21,6 +21,7 @@ use crate::backend::redis::{Gateway, Redis};
 use crate::fence::admission::Era;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
+use crate::net::tasks;
 use crate::net::upstream::CallError;
 
 /// The tickets and admission state of one client connection.
@@ -212,7 +213,7 @@ impl session::Writer for Writer {
 /// Deletes, in the background, a holder's temporary user that no connection needs any more.
 fn forget(gateway: &Arc<Gateway>, registration: Registration) {
     let gateway = Arc::clone(gateway);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         if let Err(error) = gateway.admin.forget(&registration).await {
             // A failed deletion is harmless: a later cleanup removes holders' leftover users.
             tracing::debug!(

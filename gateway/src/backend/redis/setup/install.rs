@@ -11,6 +11,7 @@ use crate::backend::redis::fence::{data, history, rule_change};
 use crate::backend::redis::wire::link::{Batch, Link, fact, field, refused};
 use crate::backend::redis::wire::resp::Value;
 use crate::config::RedisConfig;
+use crate::net::tasks::Boxed;
 use crate::net::upstream::{CallError, InstallError};
 use crate::rules::redis::FENCE_KEY;
 use crate::telemetry::findings::Finding;
@@ -111,10 +112,14 @@ pub fn text(config: &RedisConfig) -> String {
 ///
 /// # Errors
 /// [`InstallError`].
-pub async fn install(
-    config: &RedisConfig,
-    admin: Option<&str>,
-) -> Result<Vec<Finding>, InstallError> {
+pub fn install<'a>(
+    config: &'a RedisConfig,
+    admin: Option<&'a str>,
+) -> Boxed<'a, Result<Vec<Finding>, InstallError>> {
+    Box::pin(run(config, admin))
+}
+
+async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, InstallError> {
     if config.is_in_data() {
         return data::setup::install(config, admin).await;
     }

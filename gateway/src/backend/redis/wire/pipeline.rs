@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::link::{Batch, Link};
 use super::resp::{Malformed, Value};
 use crate::limits::{ADMIN_CALL_TIMEOUT, RECONNECT_PAUSE};
+use crate::net::tasks;
 use crate::net::upstream::CallError;
 
 /// Most calls in flight. Further ones wait.
@@ -44,7 +45,7 @@ impl Pipeline {
         connect: impl Future<Output = Result<Link, CallError>> + Send + 'static,
     ) -> Pipeline {
         let (sender, mut calls) = mpsc::channel(CALLS_MAX);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let serving = async {
                 let link = timeout(ADMIN_CALL_TIMEOUT, connect).await;
                 serve(link.map_err(|_| CallError::Timeout)??, &mut calls).await

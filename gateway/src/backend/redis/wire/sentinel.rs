@@ -12,6 +12,7 @@ use super::link::{self, Batch, Link, refused};
 use super::resp::Value;
 use crate::config::{Endpoint, RedisConfig, SentinelConfig};
 use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::net::tasks::SpawnBoxed as _;
 use crate::net::upstream::CallError;
 
 /// How long the other Sentinels may take after a majority has answered.
@@ -63,7 +64,7 @@ pub(crate) async fn newest_view(
     for endpoint in &sentinel.endpoints {
         let (node, sentinel) = (config.of_node(endpoint), sentinel.clone());
         let endpoint = endpoint.clone();
-        asking.spawn(async move { (endpoint, view(&node, &sentinel).await) });
+        asking.spawn_boxed(async move { (endpoint, view(&node, &sentinel).await) });
     }
     let (mut newest, mut reasons) = (None::<View>, Vec::new());
     let mut deadline = Instant::now() + ADMIN_CALL_TIMEOUT;

@@ -22,6 +22,7 @@ use crate::backend::mysql::wire::connection::field;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{MYSQL_POLL_PAUSE, MYSQL_RETRY_PAUSE};
+use crate::net::tasks;
 use crate::net::upstream::CallError;
 
 pub(super) struct Watches {
@@ -108,7 +109,7 @@ impl Watches {
         state.next_key += 1;
         state.entries.insert(key, entry);
         if !std::mem::replace(&mut state.is_polling, true) {
-            tokio::spawn(Arc::clone(self).poll_until_empty());
+            tasks::spawn(Arc::clone(self).poll_until_empty());
         }
         Watch {
             watches: Arc::clone(self),
