@@ -1,7 +1,7 @@
 //! Runs futures without showing their types to tokio.
 //!
-//! The compiler copies tokio's scheduling code for each type of future that tokio runs, which costs
-//! minutes in an optimised build. Boxed futures with the same output share one copy.
+//! The compiler copies tokio's scheduling code for each type of future that tokio runs, which
+//! lengthens every build. Boxed futures with the same output share one copy.
 
 use std::future::poll_fn;
 use std::io;
