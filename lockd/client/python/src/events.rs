@@ -5,6 +5,7 @@ use std::fmt::{Debug, Write as _};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::task::Waker;
+use std::time::UNIX_EPOCH;
 
 use lockd_client::protocol::spans::CLIENT_EVENTS;
 use pyo3::prelude::*;
@@ -24,9 +25,20 @@ const QUEUED_MAX: usize = 4096;
 /// leave a lock around a single queue locked.
 static QUEUES: OnceLock<Box<Queue>> = OnceLock::new();
 
+/// An event, which Python receives as a tuple.
+#[derive(IntoPyObject)]
+struct Queued(
+    /// Whether the event is a warning.
+    bool,
+    /// The event's text.
+    String,
+    /// The event's time, as `time.time()` would have returned it.
+    f64,
+);
+
 /// The receiving end of this process's queue. A process creates only one.
 #[pyclass(frozen)]
-pub(crate) struct Events(ProcessLocal<Mutex<Receiver<(bool, String)>>>);
+pub(crate) struct Events(ProcessLocal<Mutex<Receiver<Queued>>>);
 
 #[pymethods]
 impl Events {
@@ -48,15 +60,15 @@ impl Events {
         Events(ProcessLocal::new(Mutex::new(receiver)))
     }
 
-    /// Removes the queued events, and returns for each whether it is a warning, and its text.
-    fn take(&self) -> Result<Vec<(bool, String)>, Exception> {
+    /// Removes the queued events, and returns them.
+    fn take(&self) -> Result<Vec<Queued>, Exception> {
         let receiver = self.0.get()?.lock().unwrap_or_else(PoisonError::into_inner);
         Ok(receiver.try_iter().take(QUEUED_MAX).collect())
     }
 }
 
 struct Queue {
-    sender: ProcessLocal<SyncSender<(bool, String)>>,
+    sender: ProcessLocal<SyncSender<Queued>>,
     waker: Waker,
     next: OnceLock<Box<Queue>>,
 }
@@ -88,9 +100,10 @@ impl Subscriber for Forwarder {
             };
         });
         let is_warning = *event.metadata().level() <= Level::WARN;
+        let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
         if let Some(queue) = last_queue()
             && let Ok(sender) = queue.sender.get()
-            && sender.try_send((is_warning, text)).is_ok()
+            && sender.try_send(Queued(is_warning, text, time)).is_ok()
         {
             queue.waker.wake_by_ref();
         }

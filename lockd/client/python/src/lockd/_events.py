@@ -69,13 +69,19 @@ class _Forwarder:
 
     def _log(self) -> None:
         while self._events and (events := self._events.take()):
-            for is_warning, text in events:
-                _log(logging.WARNING if is_warning else logging.INFO, text)
+            for is_warning, text, created in events:
+                _log(logging.WARNING if is_warning else logging.INFO, text, created)
 
 
-def _log(level: int, text: str) -> None:
+def _log(level: int, text: str, created: float) -> None:
+    """Log an event with the time at which it happened, because it may have been queued for long."""
+    if not _LOGGER.isEnabledFor(level):
+        return
     try:
-        _LOGGER.log(level, text)
+        record = _LOGGER.makeRecord(_LOGGER.name, level, __file__, 0, text, (), None, "_log")
+        record.relativeCreated -= (record.created - created) * 1000
+        record.created, record.msecs = created, created % 1 * 1000 // 1
+        _LOGGER.handle(record)
     except Exception:  # noqa: BLE001 (a handler's error must not replace the result of a call)
         traceback.print_exc()
 
