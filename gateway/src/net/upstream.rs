@@ -131,7 +131,8 @@ pub enum InstallError {
     /// MariaDB or MySQL refused a statement for lack of a privilege.
     #[error(
         "this account lacks the rights to change the fence ({message}); name an administrator in \
-         --admin, as mysql://user:password@host"
+         --admin, as mysql://user@host (docs/operate/production.md lists all rights that an \
+         administrator needs)"
     )]
     Denied { code: u16, message: String },
     /// The administrator's URL names another database than the configuration.
@@ -145,7 +146,7 @@ pub enum InstallError {
     #[error("--admin: {0}")]
     Url(String),
     /// The gateway's own user cannot remove itself.
-    #[error("name an administrator in --admin, as redis://user:password@host")]
+    #[error("name an administrator in --admin, as redis://user@host")]
     NoAdministrator,
 }
 

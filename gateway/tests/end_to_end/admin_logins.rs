@@ -1,4 +1,5 @@
 //! `--admin` and `gateway dev` find passwords and TLS settings where the servers' own clients do.
+//! A login without the necessary rights is told to name an administrator.
 
 mod released;
 
@@ -9,8 +10,8 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 
 use crate::common::mysql::{MysqlBed, run_all};
-use crate::common::redis::RedisBed;
-use crate::common::{Bed, certificate, start_server_with};
+use crate::common::redis::{Client, RedisBed};
+use crate::common::{Bed, certificate, start_server, start_server_with};
 
 const GATEWAY: &str = env!("CARGO_BIN_EXE_gateway");
 
@@ -152,6 +153,58 @@ async fn a_redis_password_comes_from_the_environment() {
     let said = run(home, &[("REDISCLI_AUTH", "wrong")], &words).unwrap_err();
     assert!(said.contains("used REDISCLI_AUTH"), "{said}");
     run(home, &[("REDISCLI_AUTH", "root")], &words).unwrap();
+}
+
+/// Runs `install` without `--admin` and with each URL, and `uninstall` with the first. Each must
+/// exit with code 1, and ask for `--admin`.
+fn assert_asks_for_an_administrator(home: &Path, config: &str, urls: &[String]) {
+    write(&home.join("gateway.toml"), config, 0o600);
+    let install = [GATEWAY, "install", "--config=gateway.toml"];
+    let mut commands = vec![install.to_vec()];
+    for url in urls {
+        commands.push([&install[..], &["--admin", url]].concat());
+    }
+    commands.push(uninstall(&urls[0]).to_vec());
+    for words in commands {
+        let output = output(home, &[], &words);
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{words:?}: {message}");
+        assert!(message.contains("--admin"), "{words:?}: {message}");
+        assert!(!message.contains(":password@"), "{words:?}: {message}");
+    }
+}
+
+#[tokio::test]
+async fn a_postgres_role_without_rights_is_asked_for_an_administrator() {
+    let bed = Bed::on(Arc::new(start_server())).await;
+    let urls = [bed.server.url("app", &bed.database)];
+    assert_asks_for_an_administrator(bed.dir.path(), &bed.config_text(), &urls);
+}
+
+#[tokio::test]
+async fn a_mysql_account_without_rights_is_asked_for_an_administrator() {
+    let bed = MysqlBed::alone().await;
+    // This account can do everything except pass on its global rights.
+    let weak = [
+        "create user weak@'%'",
+        "grant all on *.* to weak@'%'",
+        "grant all on fence.* to weak@'%' with grant option",
+    ];
+    run_all(&mut bed.admin().await, &weak).await;
+    let urls = ["app", "weak"].map(|user| bed.server.url(user, ""));
+    assert_asks_for_an_administrator(bed.dir.path(), &bed.config_text(), &urls);
+}
+
+#[tokio::test]
+async fn a_redis_user_without_rights_is_asked_for_an_administrator() {
+    let bed = RedisBed::bare(&[]);
+    let mut anybody = Client::connect(bed.direct()).await;
+    for (user, rights) in [("reader", "+@read"), ("watcher", "+info")] {
+        let create = ["ACL", "SETUSER", user, "on", ">pw", "+@connection", rights];
+        assert_eq!(anybody.ask(&create).await, "+OK");
+    }
+    let urls = ["reader", "watcher"].map(|user| format!("redis://{user}:pw@127.0.0.1"));
+    assert_asks_for_an_administrator(bed.dir.path(), &bed.config_text(), &urls);
 }
 
 #[test]

@@ -17,9 +17,9 @@ use crate::net::upstream::{CallError, InstallError};
 /// The error codes that mean that another session uses the object: lock wait timeout and deadlock.
 const IN_USE: [u16; 2] = [1205, 1213];
 
-/// The error codes for a missing privilege: on a database, a table or a routine, or a global one
-/// like SUPER.
-const DENIED: [u16; 5] = [1044, 1142, 1227, 1370, 1419];
+/// The error codes for a missing privilege: on a database, a table, a column or a routine, or a
+/// global one like SUPER. A refused global `GRANT` gets 1045, the code of a wrong password.
+const DENIED: [u16; 7] = [1044, 1045, 1142, 1143, 1227, 1370, 1419];
 
 /// The error codes of a login with wrong credentials, as messages show them. The errors of several
 /// servers arrive as one text.
@@ -76,7 +76,7 @@ impl Administrator {
             Some(url) => connect_by_url(config, url).await?.1,
             None => match connection::connect(connection::driver_config(config)).await {
                 Err(CallError::Server(reason)) => {
-                    let hint = "name an administrator in --admin, as mysql://user:password@host";
+                    let hint = "name an administrator in --admin, as mysql://user@host";
                     return Err(CallError::Server(format!("{reason}; {hint}")).into());
                 }
                 connected => connected?,

@@ -115,7 +115,8 @@ impl Plan {
                     return Ok(());
                 }
                 return Err(missing(format!(
-                    "there is no table {rule}; create it first"
+                    "there is no table {rule} that this account may see; create it first, or name \
+                     an administrator in --admin, as mysql://user@host"
                 )));
             }
         }

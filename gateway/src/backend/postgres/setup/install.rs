@@ -232,7 +232,9 @@ fn refused(error: &tokio_postgres::Error, admin_url: Option<&str>) -> InstallErr
             let hint = reason.hint().map(|hint| format!(". {hint}"));
             let page = match reason.code() == &SqlState::INSUFFICIENT_PRIVILEGE {
                 true => {
-                    " (docs/gateway/postgresql.md lists all rights that an administrator needs)"
+                    " (docs/gateway/postgresql.md lists all rights that an administrator needs). \
+                     Check that --admin names an administrator, because an application's role \
+                     must not get these rights"
                 }
                 false => "",
             };

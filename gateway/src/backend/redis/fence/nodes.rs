@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::history;
-use crate::backend::redis::setup::administrator::connect_by_url;
+use crate::backend::redis::setup::administrator::{advise_administrator, connect_by_url};
 use crate::backend::redis::wire::link::Link;
 use crate::backend::redis::wire::sentinel;
 use crate::config::{Endpoint, RedisConfig, Upstream};
@@ -93,7 +93,8 @@ impl Nodes {
 
     /// Returns all nodes, or fails if one of them was not reached.
     pub(crate) fn all(mut self, config: &RedisConfig) -> Result<Vec<Node>, InstallError> {
-        match self.failed.pop() {
+        let failed = self.failed.pop();
+        match failed.map(|(endpoint, error)| (endpoint, advise_administrator(error))) {
             None => Ok(self.reached),
             Some((_, error @ InstallError::Url(_))) => Err(error),
             Some((_, error)) if !config.has_several_nodes() => Err(error),

@@ -50,6 +50,26 @@ pub(crate) async fn connect_by_url(
     }
 }
 
+/// Reports a refused login or command of `install` or `uninstall` as a missing administrator. While
+/// the gateway serves, the same refusal means that the fence is missing.
+pub(crate) fn advise_administrator(error: InstallError) -> InstallError {
+    let reason = error.causes().iter().find_map(|cause| match cause {
+        CallError::NotInstalled { reason, .. } if link::is_denied(reason) => Some(reason),
+        _ => None,
+    });
+    let Some(reason) = reason else {
+        return error;
+    };
+    let sources = match &error {
+        InstallError::Authentication { sources, .. } => sources.as_str(),
+        _ => "",
+    };
+    InstallError::Missing(format!(
+        "the server refused this user ({reason}); name an administrator in --admin, as \
+         redis://user@host, with the password in REDISCLI_AUTH{sources}"
+    ))
+}
+
 /// Returns the TLS mode of a `rediss://` URL. `redis-cli` verifies the server's authority, but not
 /// its name.
 fn rediss_mode(has_authorities: bool) -> UpstreamTls {

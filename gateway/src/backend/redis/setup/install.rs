@@ -1,5 +1,6 @@
 //! `gateway install`: creates the fence's users. It changes nothing until all checks have passed.
 
+use super::administrator::advise_administrator;
 use super::replay::{self, Replay, Rights};
 use super::{preflight, saved_users, support};
 use crate::backend::redis::fence::acl::{restricted, serves_everybody};
@@ -116,7 +117,7 @@ pub fn install<'a>(
     config: &'a RedisConfig,
     admin: Option<&'a str>,
 ) -> Boxed<'a, Result<Vec<Finding>, InstallError>> {
-    Box::pin(run(config, admin))
+    Box::pin(async move { run(config, admin).await.map_err(advise_administrator) })
 }
 
 async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, InstallError> {
@@ -128,6 +129,7 @@ async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, 
         let endpoint = node.endpoint.clone();
         plans.push(match Plan::new(node, config.has_several_nodes()).await {
             Err(error) if config.has_several_nodes() => {
+                let error = advise_administrator(error);
                 return Err(InstallError::Missing(format!("{endpoint}: {error}")));
             }
             plan => plan?,

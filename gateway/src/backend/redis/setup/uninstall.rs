@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::administrator::advise_administrator;
 use super::replay::{Replay, Rights};
 use super::saved_users::{Before, KEPT, Users};
 use crate::backend::redis::fence::acl::{REGISTRATION, restricted};
@@ -25,6 +26,10 @@ pub async fn uninstall(
     config: &RedisConfig,
     admin: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
+    run(config, admin).await.map_err(advise_administrator)
+}
+
+async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, InstallError> {
     if config.is_in_data() {
         return data::setup::uninstall(config, admin).await;
     }

@@ -284,18 +284,20 @@ pub(crate) fn is_temporary(text: &str) -> bool {
     matches!(code, "OOM" | "BUSY" | "MISCONF" | "NOREPLICAS")
 }
 
+/// Whether an error reply reports a refused login or a missing right.
+pub(crate) fn is_denied(text: &str) -> bool {
+    let code = text.split_ascii_whitespace().next().unwrap_or_default();
+    matches!(code, "NOPERM" | "WRONGPASS" | "NOAUTH")
+}
+
 /// Converts an error reply into a [`CallError`].
 pub(crate) fn refused(reply: &Value) -> Result<(), CallError> {
     match reply {
-        Value::Error(text) => Err(
-            match text.split_ascii_whitespace().next().unwrap_or_default() {
-                "NOPERM" | "WRONGPASS" | "NOAUTH" => CallError::NotInstalled {
-                    what: "the gateway's user may not use the fence",
-                    reason: text.clone(),
-                },
-                _ => CallError::Server(text.clone()),
-            },
-        ),
+        Value::Error(text) if is_denied(text) => Err(CallError::NotInstalled {
+            what: "the gateway's user may not use the fence",
+            reason: text.clone(),
+        }),
+        Value::Error(text) => Err(CallError::Server(text.clone())),
         _ => Ok(()),
     }
 }
