@@ -1,4 +1,4 @@
-//! Runs futures without showing their types to tokio.
+//! Boxes futures before tokio runs them.
 //!
 //! The compiler copies tokio's scheduling code for each type of future that tokio runs, which
 //! lengthens every build. Boxed futures with the same output share one copy.

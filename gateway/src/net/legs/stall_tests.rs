@@ -57,8 +57,8 @@ async fn until_exempt(legs: &mut Legs) {
     }
 }
 
-/// Makes the kernel drop all packets for this socket. A socket filter would need root on current
-/// kernels.
+/// Makes the kernel drop all packets for this socket, by demanding a higher time to live than the
+/// peer sends. A socket filter would need root on current kernels.
 fn vanish(server: &TcpStream) {
     SockRef::from(server).set_min_ttl_v4(HOPS + 1).unwrap();
 }
