@@ -1,6 +1,6 @@
 # Alerts for cells, gateways and agents: name this file in `rule_files` of prometheus.yml.
 # The jobs must be called `lockd`, `lockd-gateway` and `lockd-agent`. Each `runbook_url` is relative
-# to the source tree: put the address of your copy in front.
+# to the source tree, or to /usr/share/doc/lockd: put the address of your copy in front.
 groups:
   - name: lockd
     rules:

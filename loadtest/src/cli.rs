@@ -23,7 +23,9 @@ use crate::trips::TripsArgs;
     version,
     bin_name = "loadtest",
     before_help = EXAMPLES,
-    after_help = "Exit codes: 0 all checks passed; 1 a guarantee was violated, or a \
+    after_help = "The manual is loadtest/README.md in the repository. The package lockd installs \
+         it below /usr/share/doc/lockd.\n\n\
+         Exit codes: 0 all checks passed; 1 a guarantee was violated, or a \
          threshold exceeded; 2 wrong usage; 3 the command could not run; 130 \
          interrupted."
 )]
