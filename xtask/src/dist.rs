@@ -170,11 +170,16 @@ fn build_programs(root: &Path, debug: bool, libc: &str) -> Result<PathBuf, Failu
         &[],
     )?;
     // In the same command, `loadtest` would give the other programs the features of tests.
-    step::run_cargo(
-        root,
-        &["build", "--locked", profile, "--package=loadtest"],
-        &[],
-    )?;
+    let mut loadtest = vec!["build", "--locked", "--package=loadtest"];
+    // The manual's figures come from this profile, and a result should be comparable with them.
+    loadtest.extend((!debug).then_some("--release"));
+    step::run_cargo(root, &loadtest, &[])?;
+    if !debug {
+        copy(
+            &root.join("target/release/loadtest"),
+            &output.join("loadtest"),
+        )?;
+    }
     Ok(output)
 }
 
