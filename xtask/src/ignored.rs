@@ -1,12 +1,10 @@
-//! Runs the tests that are marked `#[ignore]`, for `cargo xtask test --long`.
+//! Runs the tests that are marked `#[ignore]`, for the long parts.
 //!
 //! A test's `#[ignore]` reason names the prerequisites that xtask cannot install. Such a test runs
 //! if they are there, and is reported by name otherwise.
 
-use std::ffi::OsString;
-use std::path::Path;
-
-use crate::step::{cargo_output, run_cargo};
+use crate::step::{self, Variables};
+use crate::suites::{Program, Suite};
 use crate::{Failure, packages};
 
 /// Environment variables that some ignored tests need, and that only the user can set.
@@ -15,33 +13,34 @@ const VARIABLES: [&str; 4] = ["POSTGRES_SOURCE", "PROBE", "REDIS_SOURCE", "SUITE
 /// Programs that some ignored tests need, and that xtask does not install.
 const PROGRAMS: [&str; 3] = ["helm", "kubectl", "kube-apiserver"];
 
-/// Runs the ignored tests of `selection`, a cargo command. Returns a line for each test that could
-/// not run.
-pub(crate) fn run(
-    root: &Path,
-    selection: &[&str],
-    skipped_modules: &[&str],
-    variables: &[(&str, OsString)],
-) -> Result<Vec<String>, Failure> {
-    let with = |arguments: &[&'static str]| [selection, &["--"], arguments].concat();
-    let listed = cargo_output(root, &with(&["--ignored", "--list"]), variables)?;
-    let names: Vec<&str> = listed
-        .lines()
-        .filter_map(|line| line.strip_suffix(": test"))
-        .collect();
+/// Runs the ignored tests of `suite` whose names contain none of `skipped`, and names each test
+/// that lacks a prerequisite.
+pub(crate) fn run(suite: &Suite, skipped: &[&str], variables: &Variables) -> Result<(), Failure> {
+    let run = |program| run_program(program, skipped, variables);
+    step::all(suite.programs().map(run))
+}
+
+fn run_program(program: &Program, skipped: &[&str], variables: &Variables) -> Result<(), Failure> {
+    let mut options = vec!["--ignored"];
+    options.extend(skipped.iter().flat_map(|word| ["--skip", word]));
+    let names = program.names(&options)?;
+    if names.is_empty() {
+        return Ok(());
+    }
     // Without `--ignored`, the test harness prints the reason of each test and runs none.
-    let reasons = cargo_output(root, &[&with(&["--exact"])[..], &names].concat(), variables)?;
-    let mut step = with(&["--ignored"]);
+    let reasons = step::output(program.command(&["--exact"], variables).args(&names))?;
     let mut report = Vec::new();
     for (name, reason) in reasons.lines().filter_map(name_and_reason) {
         if let Some(missing) = missing_prerequisite(reason) {
             report.push(format!("{name}: needs {missing} ({reason})"));
-            step.extend(["--skip", name]);
+            options.extend(["--skip", name]);
         }
     }
-    step.extend(skipped_modules.iter().flat_map(|module| ["--skip", module]));
-    run_cargo(root, &step, variables)?;
-    Ok(report)
+    let result = step::run_tests(&mut program.command(&options, variables));
+    for line in report {
+        println!("xtask: not run: {line}");
+    }
+    result
 }
 
 fn name_and_reason(line: &str) -> Option<(&str, &str)> {

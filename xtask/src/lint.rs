@@ -1,13 +1,14 @@
-//! `cargo xtask lint`: rustfmt, clippy, and the API documentation with its examples.
+//! `cargo xtask lint` and `cargo xtask rustdoc`: the checks of the sources, and the API
+//! documentation with its examples.
 
 use serde_json::Value;
 
 use crate::step::{self, Variables, run_cargo};
 use crate::suites::{SHIPPED, SIMULATED};
-use crate::{Failure, targets, times, workspace_root};
+use crate::{Failure, targets, tidy, times, workspace_root};
 
-/// This feature selects one import, and compiles a large C library. `cargo xtask rust` builds and
-/// tests it.
+/// This feature selects one import, and compiles a large C library. `cargo xtask long aws-lc`
+/// builds and tests it.
 const LEFT_OUT: &str = "lockd-client/aws-lc-rs";
 
 const DOC: &[&str] = &[
@@ -18,20 +19,37 @@ const DOC: &[&str] = &[
 ];
 
 pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
-    let cargo =
-        |row, step: &[&str]| times::step(row, || run_cargo(&workspace_root(), step, variables));
-    // With the same packages and features, rustdoc reuses the dependencies that clippy has checked.
-    let features = format!("--features={}", features()?.join(","));
-    let clippy = targets::ALL.map(|targets| [targets, "--", "--deny=warnings"]);
-    let on_all = |command, options| [&[command, "--workspace", &features][..], options].concat();
+    let root = &workspace_root();
+    let clippy = |targets| on_all("clippy", &[targets, "--", "--deny=warnings"], variables);
     step::all([
-        cargo("rustfmt and clippy", &["fmt", "--all", "--check"]),
-        cargo("rustfmt and clippy", &on_all("clippy", &clippy[0][..])),
-        cargo("rustfmt and clippy", &on_all("clippy", &clippy[1][..])),
-        cargo("API documentation", &on_all("doc", DOC)),
-        cargo("API documentation", &[SHIPPED, &["--doc"]].concat()),
-        cargo("API documentation", &[SIMULATED, &["--doc"]].concat()),
+        times::step("tidy", || tidy::run(root)),
+        times::step("rustfmt", || {
+            run_cargo(root, &["fmt", "--all", "--check"], variables)
+        }),
+        times::step("clippy", || step::all(targets::ALL.map(clippy))),
     ])
+}
+
+pub(crate) fn check_documentation(variables: &Variables) -> Result<(), Failure> {
+    let examples = |packages: &[&str]| {
+        run_cargo(
+            &workspace_root(),
+            &[packages, &["--doc"]].concat(),
+            variables,
+        )
+    };
+    times::step("API documentation", || {
+        let built = on_all("doc", DOC, variables);
+        step::all([built, examples(SHIPPED), examples(SIMULATED)])
+    })
+}
+
+/// Runs a cargo command on all packages. With the same packages and features, rustdoc reuses the
+/// dependencies that clippy has checked.
+fn on_all(command: &str, options: &[&str], variables: &Variables) -> Result<(), Failure> {
+    let features = format!("--features={}", features()?.join(","));
+    let step = [&[command, "--workspace", &features], options].concat();
+    run_cargo(&workspace_root(), &step, variables)
 }
 
 /// Returns each feature of the workspace's packages as `package/feature`, except [`LEFT_OUT`].

@@ -1,189 +1,255 @@
-//! The steps that only `cargo xtask test --long` runs, before a release.
+//! `cargo xtask long`: the tests that CI leaves out and a release needs, in named parts.
+//!
+//! Each part installs and builds its own prerequisites, so the parts can run alone, in any order
+//! and on different days. Split a part before it takes two hours on two cores.
 
-use std::hash::{BuildHasher as _, RandomState};
-use std::path::Path;
-use std::process::Command;
+pub(crate) mod steps;
 
-use crate::dist::{self, DistArgs};
+use std::time::Instant;
+
+use clap::ValueEnum;
+
+use crate::check::{self, Build, Job};
+use crate::dist::DistArgs;
 use crate::holders::HoldersArgs;
-use crate::released::clients::ReleasedArgs;
-use crate::servers::{self, Set};
-use crate::step::{self, Variable, Variables, all, run_cargo};
-use crate::suites::{SHIPPED, SIMULATED, Suite, Tests};
-use crate::versions::{NEEDS_NEWEST, of_gateway};
-use crate::workshop::Workshop;
-use crate::{
-    Failure, ignored, java, macos, packages, python, released, targets, times, workspace_root,
-};
+use crate::parts::Part;
+use crate::released::clients::{Language, ReleasedArgs};
+use crate::released::{self, COMMITS};
+use crate::step::{self, Variables};
+use crate::suites::{Program, Suite};
+use crate::{Failure, java, macos, packages, python, times, workspace_root};
 
-/// The modules whose ignored tests need the programs of a release.
-const UPGRADES: &str = "upgrading::";
-
-/// The prefix of the ignored tests that need the output of `cargo xtask dist`.
-const PACKAGED: &str = "packaged_";
-
-/// The number of random conversations with a real server.
-const CONVERSATIONS: &str = "5000";
-
-/// Adds the variable that makes each client's suite run more random programs.
-pub(crate) fn with_more_programs(variables: &Variables) -> Vec<Variable> {
-    [variables, &[("CONTRACT_PROGRAMS", "1000".into())]].concat()
+/// Options of `cargo xtask long`.
+#[derive(clap::Args)]
+pub(crate) struct LongArgs {
+    /// The parts to run, one after another. `cargo xtask test --long` runs them all.
+    #[arg(value_enum, value_name = "PART", required = true)]
+    pub(crate) parts: Vec<Long>,
+    /// Test upgrades and client suites only for this release's commit, which can be repeated.
+    #[arg(long, value_parser = COMMITS)]
+    release: Vec<String>,
 }
 
-pub(crate) fn check(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
-    let root = &workspace_root();
-    let provide = || packages::provide(packages::FOR_IGNORED_TESTS);
-    times::step("install packages", provide)?;
-    let floods = of_gateway(&["flood::", "row_rules::"]);
-    let longer = [variables, &[("FLOODS", "20".into())]].concat();
-    all([
-        times::step("longer floods", || shipped.run(&floods, &[], &longer)),
-        times::step("more conversations", || converse(root, variables)),
-        times::step("conversations on MySQL", || {
-            converse_on_mysql(shipped, variables)
-        }),
-        times::step("holders", || HoldersArgs::default().check(variables)),
-        times::step("trial of S3", || try_s3(root, variables)),
-        times::step("licences", || check_dependencies(root)),
-        times::step("Java's oldest libraries", || java::check_oldest(variables)),
-        times::step("macOS", macos::check),
-        test_packages(&DistArgs::default(), variables),
-        all(released::COMMITS.map(|commit| test_upgrades(root, commit, variables))),
-        times::step("released suites", || {
-            ReleasedArgs::default().check(variables)
-        }),
-        times::step("ignored tests", || test_ignored(root, variables)),
-        times::step("set-up on MySQL", || set_up_on_mysql(shipped, variables)),
-        times::step("chaos on MySQL", || run_chaos_on_mysql(shipped, variables)),
-        // These steps are last, because they leave programs with planted bugs in `target/debug`.
-        times::step("new seeds", || try_new_seeds(root, variables)),
-        times::step("plain cargo test", || run_cargo(root, &["test"], &[])),
-    ])
+/// A long part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Long {
+    /// All database tests on every version of the servers, like `test --servers all`.
+    Servers,
+    /// The floods of stale writers, 20 times as long.
+    Floods,
+    /// 5,000 random conversations with each SQL server, and 100,000 with the model.
+    Conversations,
+    /// The production set-up, stalls and failovers on MySQL.
+    Mysql,
+    /// Stale writers against an S3 server behind the gateway.
+    S3,
+    /// The tests of the benchmarks, and of the comparison with other lock services.
+    Benchmarks,
+    /// Holders in Rust, Go and Java under network faults.
+    Holders,
+    /// The Rust client with aws-lc in place of ring.
+    AwsLc,
+    /// The Python client with the lowest supported version of each library.
+    PythonLowest,
+    /// The Java client with the lowest supported version of each library.
+    JavaLowest,
+    /// The Python client's suite with 1,000 random programs.
+    PythonPrograms,
+    /// The Node.js client's suite with 1,000 random programs.
+    NodePrograms,
+    /// The Go client's suite with 1,000 random programs.
+    GoPrograms,
+    /// The Java client's suite with 1,000 random programs.
+    JavaPrograms,
+    /// The Python suites of earlier releases, with today's client.
+    PythonReleased,
+    /// The Node.js suites of earlier releases, with today's client.
+    NodeReleased,
+    /// The Go suites of earlier releases, with today's client.
+    GoReleased,
+    /// The Java suites of earlier releases, with today's client.
+    JavaReleased,
+    /// Upgrades from the newer half of the releases.
+    Upgrades,
+    /// Upgrades from the older half of the releases.
+    OldUpgrades,
+    /// The gateway's ignored tests: drivers, three hosts, large sweeps, the relays' large models.
+    IgnoredGateway,
+    /// The ignored tests of `lockd` and of the smaller packages: cron, Helm, many jobs.
+    IgnoredLockd,
+    /// The ignored tests of `loadtest`: long stalls, failovers and chaos runs.
+    IgnoredLoadtest,
+    /// The ignored tests of `paxos`: the large models of the replica, and large topologies.
+    IgnoredPaxos,
+    /// The ignored tests of `lockd-core` and the other simulated packages: large models of leases.
+    IgnoredCore,
+    /// The ignored tests of `lockd-fence`: the large models of the fence.
+    IgnoredFence,
+    /// The licences, sources and duplicates of all dependencies.
+    Licences,
+    /// The programs and client packages, compiled for macOS.
+    Macos,
+    /// The release packages, built and tested like `dist --test`.
+    Packages,
+    /// Both simulators and the random walks, from a random first seed.
+    Seeds,
+    /// A plain `cargo test`.
+    CargoTest,
 }
 
-/// Runs both simulators and the walks from a random start. The ordinary check keeps fixed seeds, so
-/// that an old fault does not fail an unrelated change.
-fn try_new_seeds(root: &Path, variables: &Variables) -> Result<(), Failure> {
-    // The shift leaves room for the range of seeds above the first.
-    let first = RandomState::new().hash_one(0) >> 16;
-    println!("xtask: the new seeds start at {first}");
-    let consensus = "--package=paxos --features=model --example=seeds --";
-    let searches = [
-        format!("{consensus} --first={first} --count=10000"),
-        format!("{consensus} --walks --first={first} --count=500000"),
-        format!("--package=loadtest --features=sim -- sim --seed={first} --count=5000"),
-    ];
-    all(searches.map(|search| {
-        let mut command = vec!["run"];
-        command.extend(SIMULATED.iter().filter(|it| it.starts_with("--config=")));
-        command.extend(search.split(' '));
-        run_cargo(root, &command, variables)
-    }))
-}
-
-/// Builds the release packages, installs them outside the checkout, and runs the examples.
-pub(crate) fn test_packages(arguments: &DistArgs, variables: &Variables) -> Result<(), Failure> {
-    times::step("build the packages", || dist::run(arguments))?;
-    times::step("test the packages", || {
-        packages::provide(&["iproute2", "postgresql"])?;
-        let step = [
-            "test",
-            "--package=xtask",
-            "--test=packaged",
-            "--",
-            "--ignored",
-        ];
-        run_cargo(&workspace_root(), &step, variables)
-    })
-}
-
-fn converse(root: &Path, variables: &Variables) -> Result<(), Failure> {
-    let targets = [("--lib", "100000"), ("--test=end_to_end", CONVERSATIONS)];
-    all(targets.map(|(target, count)| {
-        let variables = [variables, &[("CONVERSATIONS", count.into())]].concat();
-        let step = [SHIPPED, &[target, "--", "conversations::"]].concat();
-        run_cargo(root, &step, &variables)
-    }))
-}
-
-/// Repeats on MySQL 8.4 the conversations that [`converse`] runs on MariaDB.
-fn converse_on_mysql(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
-    servers::provide(Set::Mysql84)?;
-    let count = [("CONVERSATIONS", CONVERSATIONS.into())];
-    let variables = [variables, &Set::Mysql84.variables(), &count].concat();
-    shipped.run(&of_gateway(&["mysql::conversations::"]), &[], &variables)
-}
-
-/// Runs stale writers against an S3 server behind the gateway.
-fn try_s3(root: &Path, variables: &Variables) -> Result<(), Failure> {
-    let mut workshop = Workshop::new("s3", variables)?;
-    workshop.package = root.join("gateway/tests/s3");
-    let environment = workshop.directory.join("environment");
-    let run = |tool, arguments: &[&str]| {
-        let tool = environment.join("bin").join(tool);
-        workshop.run(tool, arguments, &workshop.package)
-    };
-    workshop.provide("requirements.txt", || {
-        python::make_environment(&environment)?;
-        run("pip", &["install", "--quiet", "-r", "requirements.txt"])
-    })?;
-    run("python", &["try.py"])
-}
-
-fn test_upgrades(root: &Path, commit: &str, variables: &Variables) -> Result<(), Failure> {
-    times::step("upgrades", || {
-        let released = ("LOCKD_RELEASED", released::provide(root, commit)?.into());
-        let step = [SHIPPED, &["--test=end_to_end", "--", "--ignored", UPGRADES]].concat();
-        run_cargo(root, &step, &[variables, &[released]].concat())
-    })
-}
-
-/// Runs the ignored tests that no other step runs, and names each one that lacks a prerequisite.
-fn test_ignored(root: &Path, variables: &Variables) -> Result<(), Failure> {
-    let others = [NEEDS_NEWEST.filters, &[UPGRADES, PACKAGED]].concat();
-    let simulated = [SIMULATED, &["--example=seeds"]].concat();
-    all([SHIPPED, &simulated].map(|packages| {
-        let selection = [packages, targets::TESTS].concat();
-        for line in ignored::run(root, &selection, &others, variables)? {
-            println!("xtask: not run: {line}");
+impl LongArgs {
+    pub(crate) fn all() -> LongArgs {
+        LongArgs {
+            parts: Long::value_variants().to_vec(),
+            release: Vec::new(),
         }
-        Ok(())
-    }))
-}
-
-/// Repeats the manual's tests on three hosts, which [`test_ignored`] runs on MariaDB.
-fn set_up_on_mysql(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
-    const TESTS: [&str; 2] = [
-        "three_hosts_fence_a_job_in_mariadb_or_mysql",
-        "recipes_grow_and_remove_an_installation_in_mariadb_or_mysql",
-    ];
-    if !rustix::process::geteuid().is_root() {
-        println!("xtask: not run: {}: needs root", TESTS.join(", "));
-        return Ok(());
     }
-    servers::provide(Set::Mysql)?;
-    let variables = [variables, &Set::Mysql.variables()].concat();
-    shipped.run(&of_gateway(&TESTS), &["--ignored"], &variables)
+
+    /// Runs the parts, and prints the result and the time of each.
+    pub(crate) fn run(&self, variables: &Variables) -> Result<(), Failure> {
+        let (mut results, mut lines) = (Vec::new(), Vec::new());
+        for part in &self.parts {
+            let started = Instant::now();
+            let result = part.run(&self.release, variables);
+            let verdict = if result.is_ok() { "passed" } else { "failed" };
+            let (name, time) = (part.name(), times::clock(started.elapsed()));
+            let line = format!("xtask: the long part `{name}` {verdict} in {time} (min:s)");
+            println!("{line}");
+            lines.push(line);
+            results.push(result);
+        }
+        if lines.len() > 1 {
+            println!("\n{}", lines.join("\n"));
+        }
+        step::all(results)
+    }
 }
 
-/// Repeats on MySQL 8.4 the stalls and failovers that other steps run on MariaDB.
-fn run_chaos_on_mysql(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
-    const TESTS: Tests = Tests {
-        package: "loadtest",
-        filters: &["stalls::mariadb_", "failover::mariadb_"],
-    };
-    servers::provide(Set::Mysql84)?;
-    let variables = [variables, &Set::Mysql84.variables()].concat();
-    shipped.run(&TESTS, &["--include-ignored"], &variables)
+impl Long {
+    fn name(self) -> String {
+        let value = self.to_possible_value();
+        value.map(|it| it.get_name().to_owned()).unwrap_or_default()
+    }
+
+    fn run(self, releases: &[String], variables: &Variables) -> Result<(), Failure> {
+        let root = &workspace_root();
+        // Prepares the machine as for a part of the check, and then runs one timed step.
+        let like = |part: Part, run: &dyn Fn(&Suite) -> Result<(), Failure>| {
+            let shipped = check::prepare(&part.packages(), &[part], part.build(), variables)?;
+            times::step(&self.name(), || run(&shipped))
+        };
+        let alone = |run: &dyn Fn() -> Result<(), Failure>| times::step(&self.name(), run);
+        let with_more_programs = |part| {
+            let variables = [variables, &[("CONTRACT_PROGRAMS", "1000".into())]].concat();
+            check::run_parts(&[part], &variables)
+        };
+        let released = |language| ReleasedArgs::of(language, releases).run(variables);
+        let (older, newer) = COMMITS.split_at(COMMITS.len() / 2);
+        match self {
+            Long::Servers => check::run(&[Job::AllServers], variables),
+            Long::Floods => like(Part::Backends, &|it| steps::flood_longer(it, variables)),
+            Long::Conversations => like(Part::Versions, &|shipped| {
+                let installed = steps::converse(root, variables);
+                step::all([installed, steps::converse_on_mysql(shipped, variables)])
+            }),
+            Long::Mysql => like(Part::Chaos, &|shipped| {
+                let set_up = steps::set_up_on_mysql(shipped, variables);
+                step::all([set_up, steps::run_chaos_on_mysql(shipped, variables)])
+            }),
+            Long::S3 => like(Part::Python, &|_| steps::try_s3(root, variables)),
+            Long::Benchmarks => like(Part::Peers, &|it| steps::test_benchmarks(it, variables)),
+            Long::Holders => like(Part::Chaos, &|_| HoldersArgs::default().check(variables)),
+            Long::AwsLc => like(Part::Rust, &|_| steps::test_aws_lc(root, variables)),
+            Long::PythonLowest => like(Part::Python, &|_| python::check_lowest_versions(variables)),
+            Long::JavaLowest => like(Part::Java, &|_| java::check_oldest(variables)),
+            Long::PythonPrograms => with_more_programs(Part::Python),
+            Long::NodePrograms => with_more_programs(Part::Node),
+            Long::GoPrograms => with_more_programs(Part::Go),
+            Long::JavaPrograms => with_more_programs(Part::Java),
+            Long::PythonReleased => released(Language::Python),
+            Long::NodeReleased => released(Language::Node),
+            Long::GoReleased => released(Language::Go),
+            Long::JavaReleased => released(Language::Java),
+            Long::Upgrades => like(Part::Backends, &|_| upgrade(newer, releases, variables)),
+            Long::OldUpgrades => like(Part::Backends, &|_| upgrade(older, releases, variables)),
+            Long::IgnoredGateway | Long::IgnoredLockd | Long::IgnoredLoadtest => {
+                self.run_ignored(&prepare_everything(variables)?, of_shipped, variables)
+            }
+            Long::IgnoredPaxos | Long::IgnoredCore | Long::IgnoredFence => {
+                let simulated = check::build_simulated(&[], variables)?;
+                self.run_ignored(&simulated, of_simulated, variables)
+            }
+            Long::Licences => alone(&|| steps::check_dependencies(root)),
+            Long::Macos => alone(&macos::check),
+            Long::Packages => steps::test_packages(&DistArgs::default(), variables),
+            Long::Seeds => alone(&|| steps::try_new_seeds(root, variables)),
+            Long::CargoTest => alone(&|| step::run_cargo(root, &["test"], &[])),
+        }
+    }
+
+    /// Runs the ignored tests of the programs that `owner` assigns to this part.
+    fn run_ignored(
+        self,
+        suite: &Suite,
+        owner: fn(&Program) -> Long,
+        variables: &Variables,
+    ) -> Result<(), Failure> {
+        let own = suite.only(|program| owner(program) == self);
+        times::step(&self.name(), || steps::test_ignored(&own, variables))
+    }
 }
 
-/// Checks licences, sources and duplicates of all dependencies, as `deny.toml` says.
-fn check_dependencies(root: &Path) -> Result<(), Failure> {
-    let tools = root.join("target/tools");
-    let mut install = step::cargo();
-    install.args(["install", "cargo-deny", "--locked", "--root"]);
-    step::run(install.arg(&tools))?;
-    let mut check = Command::new(tools.join("bin/cargo-deny"));
-    check.args(["check", "licenses", "bans", "sources"]);
-    step::run(check.current_dir(root))
+/// Returns the part that runs the ignored tests of a shipped package.
+fn of_shipped(program: &Program) -> Long {
+    match &*program.package_name {
+        "gateway" => Long::IgnoredGateway,
+        "loadtest" => Long::IgnoredLoadtest,
+        _ => Long::IgnoredLockd,
+    }
+}
+
+/// Returns the part that runs the ignored tests of a package with simulators or models.
+fn of_simulated(program: &Program) -> Long {
+    match &*program.package_name {
+        "paxos" => Long::IgnoredPaxos,
+        "lockd-fence" => Long::IgnoredFence,
+        _ => Long::IgnoredCore,
+    }
+}
+
+/// Installs the packages of the whole check and of the ignored tests, and builds all programs.
+fn prepare_everything(variables: &Variables) -> Result<Suite, Failure> {
+    let mut wanted = Part::ALL.map(Part::packages).concat();
+    wanted.extend(packages::FOR_IGNORED_TESTS);
+    check::prepare(&wanted, &Part::ALL, Build::WithLoadtest, variables)
+}
+
+/// Tests the upgrade from each of `commits` that the user has chosen.
+fn upgrade(commits: &[&str], named: &[String], variables: &Variables) -> Result<(), Failure> {
+    let chosen = Vec::from_iter(commits.iter().filter(|it| released::is_chosen(it, named)));
+    if chosen.is_empty() {
+        return Err(Failure(format!(
+            "--release names none of this part's releases, which are {}",
+            commits.join(", ")
+        )));
+    }
+    let root = &workspace_root();
+    step::all(
+        chosen
+            .iter()
+            .map(|it| steps::test_upgrades(root, it, variables)),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_runners_page_lists_every_long_part() {
+        let page = include_str!("../README.md");
+        for part in LongArgs::all().parts {
+            assert!(page.contains(&format!("`{}`", part.name())), "{part:?}");
+        }
+    }
 }

@@ -5,6 +5,7 @@
 
 mod apt;
 mod boot;
+mod check;
 mod dist;
 mod go;
 mod holders;
@@ -18,6 +19,7 @@ mod only;
 mod packages;
 mod parts;
 mod passed;
+mod presubmit;
 mod python;
 mod released;
 mod rights;
@@ -53,8 +55,11 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Installs the databases, and runs the tests that need only Rust and a C compiler.
+    /// Installs PostgreSQL, MariaDB and PgBouncer, and runs the unit tests, the simulators and the
+    /// main end-to-end tests. A plain `cargo test` installs nothing.
     Test(test::TestArgs),
+    /// Runs the check before a submission: `test`, `backends`, `lint` and the parts that you name.
+    Presubmit(presubmit::PresubmitArgs),
     /// Runs some tests of one package, without compiling its dependencies again.
     Only(only::OnlyArgs),
     /// Runs `loadtest chaos --holders` with holders in Rust, Go and Java.
@@ -67,6 +72,8 @@ enum Command {
     },
     #[command(flatten)]
     Part(Part),
+    /// Runs some of the long parts, which CI leaves out and a release needs.
+    Long(long::LongArgs),
     /// Runs the client suites of earlier releases against today's clients. LOCKD and GATEWAY may
     /// name programs that are already built.
     Released(released::clients::ReleasedArgs),
@@ -95,17 +102,21 @@ enum Command {
 fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         Command::Test(arguments) => test::run(&arguments),
+        Command::Presubmit(arguments) => arguments.run(),
         Command::Only(arguments) => arguments.run(),
         Command::Rest { failed: true } => parts::check_failed(),
-        Command::Rest { failed: false } => within(|variables| parts::check(&Part::ALL, variables)),
-        Command::Part(part) => within(|variables| parts::check(&[part], variables)),
-        Command::Released(arguments) => arguments.run(),
+        Command::Rest { failed: false } => {
+            within(|variables| check::run_parts(&Part::ALL, variables))
+        }
+        Command::Part(part) => within(|variables| check::run_parts(&[part], variables)),
+        Command::Long(arguments) => within(|variables| arguments.run(variables)),
+        Command::Released(arguments) => within(|variables| arguments.run(variables)),
         Command::Servers { sets } => sets.into_iter().try_for_each(servers::provide),
         Command::Holders(arguments) => within(|variables| arguments.check(variables)),
         Command::Macos => macos::check(),
         Command::Tidy => tidy::run(&workspace_root()),
         Command::Dist(arguments) if arguments.test => {
-            within(|variables| long::test_packages(&arguments, variables))
+            within(|variables| long::steps::test_packages(&arguments, variables))
         }
         Command::Dist(arguments) => dist::run(&arguments),
         Command::Seeds { arguments } => run_seeds(&arguments),

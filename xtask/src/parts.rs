@@ -4,23 +4,23 @@
 //! through the same filters that select them here, so each test runs exactly once. A test that
 //! the filters of two parts select belongs to the one that `tests()` lists first.
 
-use std::sync::{Mutex, PoisonError};
-
+use crate::check::{self, Build};
 use crate::passed::Passed;
 use crate::rights::Right;
 use crate::step::{self, Variables};
-use crate::suites::{CLIENT_FEATURES, SHIPPED, SIMULATED, Suite, Tests};
+use crate::suites::{CLIENT_FEATURES, Suite, Tests};
 use crate::versions::{self, Servers};
 use crate::{
-    Failure, go, java, lint, node, packages, python, site, surroundings, times, workshop,
-    workspace_root,
+    Failure, go, java, lint, node, packages, python, site, surroundings, times, workspace_root,
 };
 
 /// A part of the check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::Subcommand)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::Subcommand, clap::ValueEnum)]
 pub(crate) enum Part {
-    /// Runs rustfmt and clippy, and builds and tests the API documentation.
+    /// Runs rustfmt, clippy and `tidy`.
     Lint,
+    /// Builds the API documentation of the Rust crates, and runs its examples.
+    Rustdoc,
     /// Tests the fences on current PostgreSQL, MariaDB, Redis and PgBouncer, on MySQL and on
     /// Valkey.
     Versions,
@@ -34,12 +34,12 @@ pub(crate) enum Part {
     /// Floods the guard rules, explores the fence's SQL, and tests nodes with failing disks,
     /// `loadtest` with its chaos runs and counts of round trips, the demo and the trial.
     Chaos,
-    /// Tests the benchmarks, the comparison with other lock services, and the gateway with the
-    /// client libraries of etcd and ZooKeeper.
+    /// Tests `loadtest run` and its reports, and the gateway with the client libraries of etcd and
+    /// ZooKeeper.
     Peers,
     /// Runs the tests that need a browser, Prometheus, systemd or an interpreter.
     Tools,
-    /// Tests the Rust client with sqlx, tokio-postgres and aws-lc.
+    /// Tests the Rust client with sqlx and tokio-postgres.
     Rust,
     /// Builds the Python package of the client, and checks and tests it, also with ORMs.
     Python,
@@ -142,17 +142,19 @@ const PEERS: &[Tests] = &[
     },
     Tests {
         package: "loadtest",
-        filters: &[
-            "accident::",
-            "clusters::",
-            "compare::",
-            "installation::",
-            "overhead::",
-            "report::",
-            "run::",
-        ],
+        filters: &["installation::", "report::", "run::"],
     },
 ];
+
+/// The tests of the benchmarks and of the comparison with other lock services, which a long part
+/// runs.
+pub(crate) const BENCHMARKS: Tests = Tests {
+    package: "loadtest",
+    filters: &["accident::", "clusters::", "compare::", "overhead::"],
+};
+
+/// The module of the Rust client's tests that compiles aws-lc, which a long part runs.
+pub(crate) const AWS_LC: &str = "aws_lc::";
 
 const TOOLS: &[Tests] = &[
     Tests {
@@ -203,12 +205,13 @@ pub(crate) fn tests() -> Vec<&'static Tests> {
         OUTAGES,
         PEERS,
         TOOLS,
+        &[BENCHMARKS],
     ];
     all.into_iter().flatten().collect()
 }
 
 /// Returns the harness options that skip the tests which an earlier part runs.
-fn skips_for(own: &Tests) -> Vec<&'static str> {
+pub(crate) fn skips_for(own: &Tests) -> Vec<&'static str> {
     let earlier = tests().into_iter().take_while(|it| *it != own);
     let earlier = earlier.filter(|it| it.package == own.package);
     earlier.flat_map(Tests::skips).collect()
@@ -221,70 +224,17 @@ pub(crate) fn check_failed() -> Result<(), Failure> {
         Part::ALL.into_iter().partition(|it| passed.contains(*it));
     let result = match due.is_empty() {
         true => Ok(()),
-        false => surroundings::within(|variables| check(&due, variables)),
+        false => surroundings::within(|variables| check::run_parts(&due, variables)),
     };
     if !skipped.is_empty() {
-        let names = Vec::from_iter(skipped.into_iter().map(Part::name)).join(", ");
+        let names = Part::names(skipped);
         println!("xtask: not run, because they passed earlier, perhaps on other sources: {names}");
     }
     result
 }
 
-/// Installs and builds the prerequisites of `parts`, and runs these three at a time.
-pub(crate) fn check(parts: &[Part], variables: &Variables) -> Result<(), Failure> {
-    let passed = Passed::of_workspace(&workspace_root());
-    passed.forget(parts)?;
-    times::step("install packages", || prepare(parts))?;
-    let shipped = match parts {
-        [Part::Models | Part::Site] => Suite::default(),
-        // A client's suite needs only the two programs, which build much faster than all tests.
-        [Part::Rust | Part::Python | Part::Node | Part::Java | Part::Go] => {
-            times::step("build the programs", || workshop::build_programs(variables))?;
-            Suite::default()
-        }
-        _ => build_shipped(SHIPPED, variables)?,
-    };
-    let queue = Mutex::new(parts.iter());
-    let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let run = |part: &Part| {
-        part.run(&shipped, variables)?;
-        passed.insert(*part)
-    };
-    let work = || step::all(std::iter::from_fn(next).map(run));
-    let two = || step::all(<[_; 2]>::from(step::side_by_side(work, work)));
-    match parts.len() {
-        1 => work(),
-        _ => step::all(<[_; 2]>::from(step::side_by_side(work, two))),
-    }
-}
-
-/// Builds the programs as they ship, and their tests.
-pub(crate) fn build_shipped(packages: &[&str], variables: &Variables) -> Result<Suite, Failure> {
-    let build = || Suite::build(packages, variables);
-    times::step("build the programs and their tests", build)
-}
-
-/// Builds these targets of the packages with simulators and models, or all if none is named.
-pub(crate) fn build_simulated(targets: &[&str], variables: &Variables) -> Result<Suite, Failure> {
-    let build = || Suite::build(&[SIMULATED, targets].concat(), variables);
-    times::step("build simulators and models", build)
-}
-
-/// Installs the Debian packages that `parts` need, and checks their toolchains and rights.
-pub(crate) fn prepare(parts: &[Part]) -> Result<(), Failure> {
-    let wanted = Vec::from_iter(parts.iter().flat_map(|part| part.packages().concat()));
-    packages::provide(&wanted)?;
-    if wanted.contains(&"golang-go") {
-        go::check_version()?;
-    }
-    if wanted.contains(&"nodejs") {
-        node::check_version()?;
-    }
-    require_rights(parts, Right::probe)
-}
-
 /// Fails with a list of the rights that `parts` need and that `probe` finds missing.
-fn require_rights(
+pub(crate) fn require_rights(
     parts: &[Part],
     probe: impl Fn(Right) -> Result<(), String>,
 ) -> Result<(), Failure> {
@@ -313,7 +263,7 @@ impl Part {
     /// All parts, in the order in which `cargo xtask rest` starts them. Parts that do not use cargo
     /// follow `Lint`, because clippy locks the target directory for minutes. The models are last,
     /// because they use any CPU that the others leave idle.
-    pub(crate) const ALL: [Part; 14] = [
+    pub(crate) const ALL: [Part; 15] = [
         Part::Lint,
         Part::Versions,
         Part::Java,
@@ -321,6 +271,7 @@ impl Part {
         Part::Backends,
         Part::Python,
         Part::Operations,
+        Part::Rustdoc,
         Part::Node,
         Part::Go,
         Part::Rust,
@@ -335,10 +286,16 @@ impl Part {
         format!("{self:?}").to_lowercase()
     }
 
-    fn packages(self) -> &'static [&'static [&'static str]] {
+    /// Returns the names of `parts` as a list for a message.
+    pub(crate) fn names(parts: Vec<Part>) -> String {
+        Vec::from_iter(parts.into_iter().map(Part::name)).join(", ")
+    }
+
+    /// Returns the Debian packages that the part needs.
+    pub(crate) fn packages(self) -> Vec<&'static str> {
         use packages::{GO, JAVA, MORE_SERVERS, NODE, PYTHON, SERVERS};
-        match self {
-            Part::Lint | Part::Models => &[],
+        let lists: &[&[&str]] = match self {
+            Part::Lint | Part::Rustdoc | Part::Models => &[],
             Part::Rust => &[SERVERS],
             Part::Versions => &[SERVERS, MORE_SERVERS, packages::UNPACKING],
             Part::Backends | Part::Operations | Part::Chaos => &[SERVERS, MORE_SERVERS],
@@ -351,6 +308,16 @@ impl Part {
             Part::Go => &[SERVERS, MORE_SERVERS, PYTHON, GO],
             Part::Site if packages::has("mdbook") => &[],
             Part::Site => &[packages::UNPACKING],
+        };
+        lists.concat()
+    }
+
+    pub(crate) fn build(self) -> Build {
+        match self {
+            Part::Lint | Part::Rustdoc | Part::Models | Part::Site => Build::Nothing,
+            Part::Rust | Part::Python | Part::Node | Part::Java | Part::Go => Build::Programs,
+            Part::Versions | Part::Backends | Part::Operations => Build::Tests,
+            Part::Chaos | Part::Peers | Part::Tools => Build::WithLoadtest,
         }
     }
 
@@ -362,16 +329,17 @@ impl Part {
         }
     }
 
-    fn run(self, shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
+    pub(crate) fn run(self, shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
         let run_own = |tests: &Tests| shipped.run(tests, &skips_for(tests), variables);
         let run = |tests: &[Tests]| step::all(tests.iter().map(run_own));
         match self {
             Part::Lint => lint::check(variables),
+            Part::Rustdoc => lint::check_documentation(variables),
             Part::Versions => versions::check(Servers::Fences, shipped, variables),
             Part::Backends => times::step("other backends and failovers", || run(BACKENDS)),
             Part::Operations => times::step("operating gateways and cells", || run(OPERATIONS)),
             Part::Models => {
-                let all = build_simulated(&[], variables)?;
+                let all = check::build_simulated(&[], variables)?;
                 let long = all.only(|program| !SHORT_SEARCHES.contains(&&*program.selector));
                 step::all([
                     long.run_all_but(&[], "models", variables),
@@ -387,10 +355,14 @@ impl Part {
                     times::step("failing disks and outages", || run(OUTAGES)),
                 ])
             }
-            Part::Peers => times::step("benchmarks and peers", || run(PEERS)),
+            Part::Peers => times::step("load test and peers", || run(PEERS)),
             Part::Tools => times::step("browser and other tools", || run(TOOLS)),
             Part::Rust => times::step("Rust client's features", || {
-                let step = [CLIENT_FEATURES, &["--", "--include-ignored"]].concat();
+                let step = [
+                    CLIENT_FEATURES,
+                    &["--", "--include-ignored", "--skip", AWS_LC],
+                ]
+                .concat();
                 step::run_cargo(&workspace_root(), &step, variables)
             }),
             Part::Python => times::step("Python", || python::check(variables)),

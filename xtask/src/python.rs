@@ -5,7 +5,7 @@
 //! first.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::step::Variables;
@@ -24,6 +24,9 @@ const LOWEST_TESTS: &str = "lowest_versions";
 /// Django uses PyMySQL only in place of mysqlclient, so these tests need a process of their own.
 const DJANGO_WITH_PYMYSQL: &[&str] = &["--pymysql-as-mysqldb", "-k", "DjangoMariaDb"];
 
+/// The virtual environment, in the directory of a workshop.
+const ENVIRONMENT: &str = "environment";
+
 /// The example application.
 const EXAMPLE: &str = "../../../examples/python";
 
@@ -32,6 +35,23 @@ const PROGRAMS: &str = "../contract/programs.py";
 
 /// Builds and checks the Python package, with `variables` set for every child process.
 pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
+    let workshop = workshop(variables)?;
+    workshop.lint()?;
+    build(&workshop)?;
+    let run = |tool: &str, arguments: &[&str]| run_tool(&workshop, tool, arguments);
+    // Without `--config`, ruff would use its defaults for a file outside of the package.
+    let files = ["--config", "pyproject.toml", ".", PROGRAMS, EXAMPLE];
+    run("ruff", &[&["check"][..], &files].concat())?;
+    run("ruff", &[&["format", "--check"][..], &files].concat())?;
+    run("mypy", &[])?;
+    run("mypy", &[PROGRAMS, EXAMPLE])?;
+    // Checks that the type stub matches the Rust code.
+    run("stubtest", &["lockd._lockd", "--ignore-disjoint-bases"])?;
+    test(&workshop, &tools(&workshop), &[])
+}
+
+/// Returns the Python package's workshop, with all caches below its directory.
+pub(crate) fn workshop(variables: &Variables) -> Result<Workshop, Failure> {
     let mut workshop = Workshop::new("python", variables)?;
     let caches = [
         ("MYPY_CACHE_DIR", "mypy"),
@@ -47,14 +67,14 @@ pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
     workshop
         .variables
         .push(("PYTHONDONTWRITEBYTECODE", "".into()));
-    workshop.lint()?;
-    let environment = workshop.directory.join("environment");
-    let run = |tool: &str, arguments: &[&str]| {
-        let tool = environment.join("bin").join(tool);
-        workshop.run(tool, arguments, &workshop.package)
-    };
+    Ok(workshop)
+}
+
+/// Builds the package, and installs it in an environment with the tests' tools and libraries.
+pub(crate) fn build(workshop: &Workshop) -> Result<(), Failure> {
+    let run = |tool: &str, arguments: &[&str]| run_tool(workshop, tool, arguments);
     workshop.provide(REQUIREMENTS, || {
-        make_environment(&environment)?;
+        make_environment(&workshop.directory.join(ENVIRONMENT))?;
         run(
             "pip",
             &["install", "--quiet", "--no-compile", "-r", REQUIREMENTS],
@@ -68,21 +88,14 @@ pub(crate) fn check(variables: &Variables) -> Result<(), Failure> {
     run("maturin", &["build", "--locked", "--out", &wheels])?;
     let install = ["install", "--quiet", "--force-reinstall", "--no-index"];
     let package = ["--find-links", &wheels, "lockd"];
-    run("pip", &[&install[..], &package].concat())?;
-    // Without `--config`, ruff would use its defaults for a file outside of the package.
-    let files = ["--config", "pyproject.toml", ".", PROGRAMS, EXAMPLE];
-    run("ruff", &[&["check"][..], &files].concat())?;
-    run("ruff", &[&["format", "--check"][..], &files].concat())?;
-    run("mypy", &[])?;
-    run("mypy", &[PROGRAMS, EXAMPLE])?;
-    // Checks that the type stub matches the Rust code.
-    run("stubtest", &["lockd._lockd", "--ignore-disjoint-bases"])?;
-    test(&workshop, &environment.join("bin"), &[])?;
-    check_lowest_versions(&workshop, &environment.join("bin"))
+    run("pip", &[&install[..], &package].concat())
 }
 
 /// Repeats some tests with the lowest supported libraries in front of the environment's own.
-fn check_lowest_versions(newest: &Workshop, tools: &Path) -> Result<(), Failure> {
+pub(crate) fn check_lowest_versions(variables: &Variables) -> Result<(), Failure> {
+    let newest = workshop(variables)?;
+    build(&newest)?;
+    let tools = &tools(&newest);
     let mut workshop = Workshop {
         directory: newest.directory.join("lowest"),
         package: newest.package.clone(),
@@ -106,6 +119,15 @@ fn test(workshop: &Workshop, tools: &Path, selection: &[&str]) -> Result<(), Fai
         workshop.run(tools.join("pytest"), &arguments, &workshop.package)?;
     }
     Ok(())
+}
+
+/// Returns the directory with the environment's programs.
+fn tools(workshop: &Workshop) -> PathBuf {
+    workshop.directory.join(ENVIRONMENT).join("bin")
+}
+
+fn run_tool(workshop: &Workshop, tool: &str, arguments: &[&str]) -> Result<(), Failure> {
+    workshop.run(tools(workshop).join(tool), arguments, &workshop.package)
 }
 
 pub(crate) fn make_environment(environment: &Path) -> Result<(), Failure> {

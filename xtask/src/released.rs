@@ -15,6 +15,11 @@ pub(crate) const COMMITS: [&str; 9] = [
     "db466d07",
 ];
 
+/// Returns whether `commit` is among the releases that the user has named. Naming none selects all.
+pub(crate) fn is_chosen(commit: &str, named: &[String]) -> bool {
+    named.is_empty() || named.iter().any(|it| it == commit)
+}
+
 /// Builds the programs of one release below the target directory, and returns their directory.
 pub(crate) fn provide(root: &Path, commit: &str) -> Result<PathBuf, Failure> {
     let sources = root.join("target").join(format!("released-{commit}"));

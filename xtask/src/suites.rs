@@ -167,6 +167,10 @@ impl Suite {
         self.0.iter().map(|it| it.selector.clone()).collect()
     }
 
+    pub(crate) fn programs(&self) -> impl Iterator<Item = &Program> {
+        self.0.iter()
+    }
+
     /// Returns the suite's programs that `is_wanted` selects.
     pub(crate) fn only(&self, is_wanted: impl Fn(&Program) -> bool) -> Suite {
         Suite(self.0.iter().filter(|it| is_wanted(it)).cloned().collect())
@@ -283,7 +287,7 @@ impl Program {
     }
 
     /// Returns the full names of the tests that `arguments` select, including ignored ones.
-    fn names(&self, arguments: &[&str]) -> Result<Vec<String>, Failure> {
+    pub(crate) fn names(&self, arguments: &[&str]) -> Result<Vec<String>, Failure> {
         let mut command = self.command(arguments, &[]);
         // The harness refuses a repeated option.
         if !arguments.contains(&"--list") {
@@ -295,7 +299,7 @@ impl Program {
     }
 
     /// Builds a command that starts the program in its package's directory, as cargo does.
-    fn command(&self, arguments: &[&str], variables: &Variables) -> Command {
+    pub(crate) fn command(&self, arguments: &[&str], variables: &Variables) -> Command {
         let mut command = Command::new(&self.executable);
         command.args(arguments).envs(variables.iter().cloned());
         command.current_dir(workspace_root().join(&self.package));

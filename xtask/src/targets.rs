@@ -15,9 +15,6 @@ const OPT_IN: [[&str; 2]; 5] = [
 /// The options of two commands that together select every target.
 pub(crate) const ALL: [&str; 2] = ["--all-targets", "--test=*"];
 
-/// The options of one command that selects all tests, except those in examples and documentation.
-pub(crate) const TESTS: &[&str] = &["--lib", "--bins", "--test=*"];
-
 /// Returns the options for the targets that cargo would omit from `command`. There are none if
 /// the command selects its targets itself.
 pub(crate) fn omitted_from(command: &[&str]) -> Vec<&'static str> {
@@ -69,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn cargo_builds_an_omitted_target_for_suites_ignored_tests_and_lints() {
+    fn cargo_builds_an_omitted_target_for_suites_and_lints() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
         let manifest = "package = { name = 'paxos', edition = '2024' }
@@ -91,7 +88,6 @@ mod tests {
         };
         let all = ["--lib", "--test=model", "--test=replicas"];
         assert_eq!(built(&[]), all);
-        assert_eq!(built(TESTS), all);
         assert_eq!(built(&["--test", "replicas"]), ["--test=replicas"]);
         let check = |option| {
             let command = [

@@ -1,15 +1,14 @@
-//! `cargo xtask test`: the tests of the product that need only Rust and a C compiler.
+//! `cargo xtask test`: the tests of the product on the installed databases.
 //!
 //! These are the unit tests, the simulators, the relays' models, and the end-to-end tests of the
-//! cell and of the SQL fences on the installed databases. `parts.rs` has the rest of the check.
-//! None needs the rights of `rights.rs`. Each command is printed, so that anyone can repeat it
-//! by hand.
+//! cell and of the SQL fences. `parts.rs` has the rest of the check. None needs the rights of
+//! `rights.rs`.
 
-use crate::parts::{self, Part};
-use crate::step::{self, Variables};
-use crate::suites::{Suite, WITHOUT_LOADTEST};
-use crate::versions::{self, Servers};
-use crate::{Failure, long, packages, surroundings, times};
+use crate::check::{self, Job};
+use crate::long::{Long, LongArgs};
+use crate::parts::Part;
+use crate::versions::Servers;
+use crate::{Failure, step, surroundings};
 
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
@@ -20,9 +19,7 @@ pub(crate) struct TestArgs {
     /// Databases that the gateway is tested with. The default is `installed`, or `all` with --long.
     #[arg(long, value_enum)]
     servers: Option<Servers>,
-    /// Also run `cargo xtask rest`, longer floods, more random programs, new seeds, the trial of
-    /// S3, a plain `cargo test`, and every ignored test: large models, drivers, upgrades, release
-    /// packages. Takes hours.
+    /// Also run `cargo xtask rest`, and then every part of `cargo xtask long`. Takes many hours.
     #[arg(long)]
     long: bool,
 }
@@ -37,64 +34,28 @@ impl TestArgs {
 }
 
 pub(crate) fn run(arguments: &TestArgs) -> Result<(), Failure> {
-    let mut servers = packages::SERVERS.to_vec();
-    if arguments.servers() != Servers::Installed {
-        servers.extend(packages::MORE_SERVERS);
-    }
-    if arguments.long {
-        parts::prepare(&Part::ALL)?;
-    }
-    let missing = packages::Plan::new(&servers).map_err(with_alternative)?;
+    let mut jobs = check::TEST.to_vec();
     surroundings::within(|variables| {
-        // Tests start the programs of other packages too, so all are built before any test runs.
-        let (shipped, installed) = step::side_by_side(
-            || parts::build_shipped(WITHOUT_LOADTEST, variables),
-            || times::step("install packages", || missing.install()),
-        );
-        installed.map_err(with_alternative)?;
-        let shipped = shipped?;
-        // End-to-end tests mostly wait for other processes, which leaves CPU time for simulators.
-        let (tested, simulated) = step::side_by_side(
-            || shipped.run_all_but(&parts::tests(), "tests", variables),
-            || simulate(variables),
-        );
-        let mut results = vec![tested, simulated, compare_with_libpq(&shipped, variables)];
-        results.push(versions::check(arguments.servers(), &shipped, variables));
         if arguments.long {
-            let rest = Vec::from_iter(Part::ALL.into_iter().filter(|it| *it != Part::Versions));
-            results.push(parts::check(&rest, &long::with_more_programs(variables)));
-            results.push(long::check(&shipped, variables));
-            if arguments.servers() == Servers::Installed {
-                let module = versions::NEEDS_NEWEST.filters.concat();
-                println!("xtask: not run: {module}: its ignored test needs `--servers fences`");
+            jobs.extend(Part::ALL.map(Job::Part));
+            let mut long = LongArgs::all();
+            if arguments.servers() != Servers::All {
+                long.parts.retain(|part| *part != Long::Servers);
             }
-        } else {
-            println!(
-                "xtask: `cargo xtask rest` runs the other tests, including all that need \
-                 namespaces or attach strace to a running node"
-            );
+            return step::all([check::run(&jobs, variables), long.run(variables)]);
         }
-        step::all(results)
+        jobs.extend(match arguments.servers() {
+            Servers::Installed => None,
+            Servers::Fences => Some(Job::Part(Part::Versions)),
+            Servers::All => Some(Job::AllServers),
+        });
+        let result = check::run(&jobs, variables);
+        println!(
+            "xtask: `cargo xtask rest` runs the other tests, including all that need namespaces or \
+             attach strace to a running node"
+        );
+        result
     })
-}
-
-/// Adds advice to a failure to install packages, whose last line may be a command to copy.
-fn with_alternative(Failure(reason): Failure) -> Failure {
-    Failure(format!(
-        "`cargo test` runs the tests that need no packages. For the others:\n{reason}"
-    ))
-}
-
-/// Runs the gateway's unit test that is ignored because a plain `cargo test` must not need libpq.
-fn compare_with_libpq(shipped: &Suite, variables: &Variables) -> Result<(), Failure> {
-    let library = shipped.only(|it| it.package == "gateway" && it.selector == "--lib");
-    library.run_matching(&["--ignored", "parameters::libpq::"], variables)
-}
-
-fn simulate(variables: &Variables) -> Result<(), Failure> {
-    let suite = parts::build_simulated(parts::SHORT_SEARCHES, variables)?;
-    let row = "simulators, models and their tests";
-    suite.run_all_but(&parts::tests(), row, variables)
 }
 
 #[cfg(test)]

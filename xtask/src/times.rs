@@ -120,8 +120,12 @@ fn from_ticks(ticks: u64) -> Duration {
     Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
 }
 
+/// Formats a time as minutes and seconds.
+pub(crate) fn clock(time: Duration) -> String {
+    format!("{}:{:02}", time.as_secs() / 60, time.as_secs() % 60)
+}
+
 fn table(steps: &[Step], wall: Duration, machine: Duration) -> String {
-    let clock = |time: Duration| format!("{}:{:02}", time.as_secs() / 60, time.as_secs() % 60);
     let mut text = format!("\n{:<48}{:>7}{:>7}\n", "step (min:s)", "wall", "CPU");
     let rows = steps.iter().map(|step| (&*step.name, step.wall, step.cpu));
     let totals = [

@@ -5,7 +5,7 @@ piece and in several, with conditions; stale and missing tickets; and a flood, i
 all tokens so far go on writing while the lock changes hands. The bucket keeps every version of an
 object, so what took effect, and in which order, is read from there.
 
-`cargo xtask test --long` runs it, which takes a minute. It prints the writes by status, and fails
+`cargo xtask long s3` runs it, which takes a minute. It prints the writes by status, and fails
 if one took effect after a newer holder's. To run it alone:
 
     cargo build -p lockd -p gateway

@@ -10,22 +10,23 @@ use clap::ValueEnum as _;
 
 use super::COMMITS;
 use super::results::{Expected, Results};
-use crate::parts::{self, Part};
+use crate::check::{self, Build};
+use crate::parts::Part;
 use crate::step::Variables;
-use crate::workshop::{self, Workshop};
-use crate::{Failure, node, python, step, surroundings, times, workspace_root};
+use crate::workshop::Workshop;
+use crate::{Failure, node, python, step, times, workspace_root};
 
 /// The variables that name the programs which the suites start.
 const PROGRAMS: [&str; 2] = ["LOCKD", "GATEWAY"];
 
 /// Options of `cargo xtask released`.
-#[derive(Default, clap::Args)]
+#[derive(clap::Args)]
 pub(crate) struct ReleasedArgs {
     /// The client to test; all by default.
     language: Option<Language>,
-    /// The commit of one release; all by default.
+    /// The commit of a release, which can be repeated; all by default.
     #[arg(long, value_parser = COMMITS)]
-    release: Option<String>,
+    release: Vec<String>,
     /// Use this build of today's client: a Python environment, a Node.js package with its
     /// node_modules, or for Java a Maven repository.
     #[arg(long, value_name = "DIR", requires = "language")]
@@ -36,7 +37,7 @@ pub(crate) struct ReleasedArgs {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Language {
+pub(crate) enum Language {
     Python,
     Node,
     Go,
@@ -44,6 +45,16 @@ enum Language {
 }
 
 impl Language {
+    /// Returns the part of the check that tests this client.
+    pub(crate) fn part(self) -> Part {
+        match self {
+            Language::Python => Part::Python,
+            Language::Node => Part::Node,
+            Language::Go => Part::Go,
+            Language::Java => Part::Java,
+        }
+    }
+
     fn name(self) -> &'static str {
         match self {
             Language::Python => "python",
@@ -63,29 +74,38 @@ impl Language {
 }
 
 impl ReleasedArgs {
+    /// Selects the suites of one client in these releases, or in all if none is named.
+    pub(crate) fn of(language: Language, releases: &[String]) -> ReleasedArgs {
+        ReleasedArgs {
+            language: Some(language),
+            release: releases.to_vec(),
+            built: None,
+            arguments: Vec::new(),
+        }
+    }
+
     /// Builds the programs and packages that the caller has not provided, and runs the suites.
-    pub(crate) fn run(&self) -> Result<(), Failure> {
-        surroundings::within(|variables| {
-            if PROGRAMS.iter().any(|name| std::env::var_os(name).is_none()) {
-                parts::prepare(&[Part::Python, Part::Node, Part::Go, Part::Java])?;
-                times::step("build the programs", || workshop::build_programs(variables))?;
-            }
-            for language in self.languages().filter(|_| self.built.is_none()) {
-                match language {
-                    Language::Python => times::step("Python", || python::check(variables))?,
-                    Language::Node => times::step("Node.js", || node::check(variables))?,
-                    Language::Go | Language::Java => {}
-                }
-            }
-            times::step("released suites", || self.check(variables))
-        })
+    pub(crate) fn run(&self, variables: &Variables) -> Result<(), Failure> {
+        if PROGRAMS.iter().any(|name| std::env::var_os(name).is_none()) {
+            let parts = Vec::from_iter(self.languages().map(Language::part));
+            let wanted = Vec::from_iter(parts.iter().flat_map(|part| part.packages()));
+            check::prepare(&wanted, &parts, Build::Programs, variables)?;
+        }
+        for language in self.languages().filter(|_| self.built.is_none()) {
+            times::step("build the clients", || match language {
+                Language::Python => python::build(&python::workshop(variables)?),
+                Language::Node => node::build(&mut Workshop::new("node", variables)?, false),
+                Language::Go | Language::Java => Ok(()),
+            })?;
+        }
+        times::step("released suites", || self.check(variables))
     }
 
     /// Runs the suites against programs and packages that are already built.
-    pub(crate) fn check(&self, variables: &Variables) -> Result<(), Failure> {
+    fn check(&self, variables: &Variables) -> Result<(), Failure> {
         let mut results = Vec::new();
         for language in self.languages() {
-            let is_chosen = |commit: &&&str| self.release.as_ref().is_none_or(|it| it == **commit);
+            let is_chosen = |commit: &&&str| super::is_chosen(commit, &self.release);
             for commit in language.releases().iter().filter(is_chosen) {
                 let name = format!("the {} suite of {commit}", language.name());
                 let checked = self.check_one(language, commit, variables);
