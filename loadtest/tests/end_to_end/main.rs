@@ -18,5 +18,4 @@ mod overhead;
 mod report;
 mod run;
 mod stalls;
-mod trial;
 mod trips;

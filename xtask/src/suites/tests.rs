@@ -104,7 +104,7 @@ fn the_commands_of_xtask_share_one_build() {
 #[test]
 fn the_commands_of_the_first_pages_share_the_build_of_the_tests() {
     let shipped = units(SHIPPED);
-    for page in ["README.md", "docs/guide.md", "docs/trial.md"] {
+    for page in ["README.md", "docs/guide.md"] {
         let text = std::fs::read_to_string(workspace_root().join(page)).unwrap();
         let text = text.replace(" -p ", " --package=");
         let spans = text

@@ -1,8 +1,7 @@
-"""Follows the tutorial and "Make a table strict" on private servers, and checks their output.
+"""Follows the tutorial on private servers, then the pages that continue it, and checks the output.
 
 A Python or TOML block is appended to the file in its first line, and a shell block is run. A text
 block lists lines that the shell block before it must print, in that order; `..` matches any text.
-A block that begins with the name of a server runs only on that server.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import psycopg
@@ -32,8 +32,9 @@ GATEWAY_HOST = "127.0.0.77"
 
 TIME = r"\d{4}-\d\d-\d\d.\d\d:\d\d:\d\d"
 SEPARATOR = "=== next block\n"
+SHELL_BLOCK = re.compile(r"```sh\n.*?```", re.DOTALL)
 
-# The tutorial shows only the changes to a Django project. These blocks supply and run the rest.
+# Python's page shows only the changes to a Django project. These blocks supply and run the rest.
 DJANGO_PROJECT = """
 ```python
 # settings.py
@@ -57,16 +58,46 @@ gateway drill ship-all -- python -m django ship_all --settings settings
 REFUSED: UPDATE "orders" ..
 ```
 """
-
+SHIP_DRILL = """
+```sh
+export DATABASE_URL=postgresql+psycopg://app:secret@127.0.0.1:6543/shop
+gateway drill orders/42 -- python ship.py 42
+```
+```text
+lockd.LockLost: ..
+REFUSED: UPDATE orders had no effect: ..
+```
+"""
+EXPLICIT_DRILL = """
+```sh
+gateway drill orders/42 -- python explicit.py
+```
+```text
+REFUSED: UPDATE orders had no effect: ..
+```
+"""
 
 # The tutorial only describes these steps.
+SECOND_START = """
+```sh
+lockd once nightly --cron '0 3 * * *' --login DATABASE_URL -- sh job.sh
+```
+```text
+..nightly was not run again..
+```
+"""
 WITHOUT_LOGIN = """
 ```sh
-gateway drill nightly -- lockd once nightly --every 1d -- sh job.sh || echo "exit code $?"
+gateway drill nightly -- lockd once nightly --cron '0 3 * * *' -- sh job.sh || echo "exit code $?"
 ```
 ```text
 NOT FENCED: ..
 exit code 1
+```
+"""
+UNINSTALLED = """
+```text
+..uninstalled..
 ```
 """
 DROP_THE_EXAMPLE = """
@@ -76,14 +107,28 @@ psql -q postgresql://postgres@127.0.0.1:5432/postgres -c "drop database shop" -c
 """
 
 
-def tutorial(other_server: str) -> tuple[str, str, str]:
-    """Return the tutorial's first steps, its part on Django and its end, without one server."""
-    text = (DOCS / "guide.md").read_text()
-    text, dropped = re.subn(rf"```sh\n# {other_server}\n.*?```", "", text, flags=re.DOTALL)
-    assert dropped
-    steps, rest = text.split("### With Django")
-    django, cleaning = rest.split("## 6. Clean up")
-    return steps + WITHOUT_LOGIN, django, cleaning
+def tutorial(*, on_mariadb: bool) -> tuple[str, str]:
+    """Return the tutorial's steps before its clean-up, and that clean-up."""
+    text, appendix = (DOCS / "guide.md").read_text().split("## With MariaDB or MySQL")
+    for heading, described in ("## 4. ", SECOND_START), ("## 5. ", WITHOUT_LOGIN):
+        assert heading in text
+        text = text.replace(heading, described + heading)
+    if on_mariadb:
+        replaced = [it for it in SHELL_BLOCK.findall(text) if re.search("psql|--postgres", it)]
+        replacements = SHELL_BLOCK.findall(appendix)
+        assert len(replaced) == len(replacements)
+        for old, new in zip(replaced, replacements):
+            text = text.replace(old, new)
+        text = text.replace("--login DATABASE_URL", "--login DB_USER")
+    steps, cleaning = text.split("## 6. Clean up")
+    return steps, cleaning + UNINSTALLED
+
+
+def python_file(page: str, name: str) -> str:
+    """Return the block of a page whose first line names the given file."""
+    pattern = rf"```python\n# {re.escape(name)}\n.*?```"
+    (block,) = re.findall(pattern, (DOCS / page).read_text(), re.DOTALL)
+    return f"{block}\n"
 
 
 def script_and_outputs(guide: str) -> tuple[str, list[list[str]]]:
@@ -110,6 +155,8 @@ def run(script: str, directory: Path, *programs: Path) -> str:
     path = [*ours, Path(sys.executable).parent, *programs, os.environ["PATH"]]
     environment = os.environ | {"PATH": os.pathsep.join(map(str, path)), "PYTHONUNBUFFERED": "1"}
     environment.pop("LOCKD_CONFIG", None)
+    # It is noon in this zone, so all starts of the nightly job belong to the same tick.
+    environment["TZ"] = f"Etc/GMT{time.gmtime().tm_hour - 12:+d}"
     # Without cached bytecode, each of the guide's programs would compile SQLAlchemy again.
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     environment.setdefault("PYTHONPYCACHEPREFIX", str(directory / "bytecode"))
@@ -165,9 +212,12 @@ def follow(guide: str, directory: Path, *programs: Path) -> None:
 
 @pytest.mark.timeout(GUIDE_SECONDS_MAX + 120)
 def test_the_pages_lead_to_a_refused_write_a_strict_table_and_back(tmp_path: Path) -> None:
-    steps, django, cleaning = tutorial(other_server="MariaDB")
-    strict = (DOCS / "gateway/strict.md").read_text()
-    guide = steps + DJANGO_PROJECT + django + DJANGO_DRILL + cleaning + strict + DROP_THE_EXAMPLE
+    guide, cleaning = tutorial(on_mariadb=False)
+    guide += python_file("reference/connection-tickets.md", "explicit.py") + EXPLICIT_DRILL
+    guide += python_file("clients/python.md", "ship.py") + SHIP_DRILL
+    guide += DJANGO_PROJECT + python_file("clients/python.md", "settings.py")
+    guide += python_file("clients/python.md", "shop/management/commands/ship_all.py") + DJANGO_DRILL
+    guide += cleaning + (DOCS / "gateway/strict.md").read_text() + DROP_THE_EXAMPLE
     with empty_postgres() as (programs, port):
         follow(guide.replace("127.0.0.1:5432", f"127.0.0.1:{port}"), tmp_path, programs)
         with psycopg.connect(host="127.0.0.1", port=port, user="postgres") as server:
@@ -177,14 +227,17 @@ def test_the_pages_lead_to_a_refused_write_a_strict_table_and_back(tmp_path: Pat
 
 @pytest.mark.timeout(GUIDE_SECONDS_MAX + 120)
 def test_the_tutorial_leads_to_a_refused_write_and_back_on_mariadb(tmp_path: Path) -> None:
-    steps, _, cleaning = tutorial(other_server="PostgreSQL")
-    guide = (steps + cleaning).replace("postgresql+psycopg", "mysql+pymysql")
+    steps, cleaning = tutorial(on_mariadb=True)
+    service = python_file("clients/python.md", "ship.py") + SHIP_DRILL
+    guide = steps + service.replace("postgresql+psycopg", "mysql+pymysql") + cleaning
     with empty_mariadb() as port:
         root = ["mariadb", "--no-defaults", "-h", "127.0.0.1", "-P", str(port), "-u", "root"]
         subprocess.run([*root, "-e", "set password = password('secret')"], check=True)
         follow(re.sub(r"(?<=[ :])3306\b", str(port), guide), tmp_path)
         left = "show databases like 'fence'; select user from mysql.user where user like 'fence%'"
         assert subprocess.check_output([*root, "-psecret", "-e", left]) == b""
+    files_left = {it.name for it in tmp_path.iterdir()} - {"bytecode", "shell.log"}
+    assert files_left == {"job.sh", "ship.py"}
 
 
 def test_each_message_of_the_troubleshooting_page_is_in_the_source() -> None:
