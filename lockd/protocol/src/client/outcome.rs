@@ -325,9 +325,10 @@ impl Refusal {
 pub enum Quota {
     /// A client identity has reached its quota of sessions, or a quota of bytes refuses a session.
     #[error(
-        "identity {identity:?} has {limit} sessions, and a quota allows no more: close sessions \
-         or release locks, or raise `sessions_per_identity`, `bytes_per_identity` or \
-         `bytes_per_cell` in [quota] of the nodes, whichever the leader's log names"
+        "a quota of this identity or the cell is full, and the leader's log names it (identity \
+         {identity:?} has {limit} sessions): find the program that fills it with `lockd \
+         sessions`, or raise `sessions_per_identity`, `bytes_per_identity` or `bytes_per_cell` \
+         in [quota] of the nodes"
     )]
     SessionsPerIdentity {
         /// The identity that reached the quota.
@@ -350,9 +351,10 @@ pub enum Quota {
     /// A session has reached its quota of acquisitions, or a quota of bytes refuses an acquisition
     /// or longer metadata.
     #[error(
-        "the session has {limit} acquisitions, and a quota allows no more locks or metadata: \
-         release some, or raise `acquisitions_per_session`, `bytes_per_identity` or \
-         `bytes_per_cell` in [quota] of the nodes, whichever the leader's log names"
+        "a quota of this session, its identity or the cell is full, and the leader's log names it \
+         (the session has {limit} acquisitions): find the program that fills it with `lockd \
+         sessions`, or raise `acquisitions_per_session`, `bytes_per_identity` or \
+         `bytes_per_cell` in [quota] of the nodes"
     )]
     AcquisitionsPerSession {
         /// The configured limit, or the session's acquisitions if a quota of bytes is reached.

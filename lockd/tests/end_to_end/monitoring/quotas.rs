@@ -114,7 +114,14 @@ fn leaked_locks_are_refused_and_kept_and_their_program_is_found() {
     nodes.restart_all();
     leak.release_one();
     leak.assert_held(&nodes);
-    assert!(lock(&billing, "50s").one_line(123).contains("bytes_per_"));
+    // This command holds no lock, so it must not be told to release any.
+    let neighbour = lock(&billing, "50s");
+    let refusal = neighbour.one_line(123);
+    assert!(
+        refusal.contains("identity or the cell is full"),
+        "{refusal}"
+    );
+    assert!(refusal.contains("bytes_per_") && !refusal.contains("release"));
     let gateway = lock(&nodes.root().join("gateway/client.toml"), "50s");
     assert_eq!(gateway.code, 0, "{}", gateway.err);
 }
