@@ -13,7 +13,9 @@
 //! A *doubtful* machine, on which the job would probably fail, repeats step 1: for [`HEAD_START`]
 //! after a bad run, and for [`FAULT_HEAD_START`] if it has a fault now. Then it competes too, so
 //! that a failure of all machines is still recorded. Nobody can use a head start while the lock is
-//! held, so a machine with a fault watches the lock, and counts from its release.
+//! held, so a machine with a fault watches the lock, and counts from its release. If its identity
+//! may not read the lock, only its own attempts reveal a holder, and it can overlook a release
+//! during its first head start. No machine yields in the last `COMPETE_MIN` of its patience.
 //!
 //! The driver carries out each [`Action`], and passes the result to [`Once::handle`].
 

@@ -32,6 +32,11 @@ pub(super) struct Args {
     #[command(flatten)]
     config: ConfigArgs,
     /// Print one JSON object on each line
+    ///
+    /// Each object has the `time` at which this command saw it (RFC 3339, UTC). An event has
+    /// `event`, `change`, `lock`, `session`, `token`, `mode`, `slot` and `metadata`. The metadata
+    /// is null, or has a `version` and either `text` or `hex`. A state has the `change` "state",
+    /// `missed` and `holders`.
     #[arg(long)]
     json: bool,
 }

@@ -6,6 +6,28 @@
 //! signal are the job's clean-up, and get none. Unix sessions that were created after the signal
 //! are daemons that the clean-up has restarted, and are not even awaited.
 //!
+//! A *stop* is Ctrl-C, or SIGINT, SIGTERM or SIGQUIT sent to `lockd`. SIGHUP, SIGUSR1 and SIGUSR2
+//! often ask for a reload, so they count only if the command dies of them, or fails within 5 s. The
+//! keeper's `machine` applies these rules, in which "session" means a Unix session:
+//!
+//! | the command | the lock waits for | lockd's own signals |
+//! |---|---|---|
+//! | exits without a stop, or dies of SIGPIPE | nothing | none |
+//! | does so under `once --login` | all processes, for up to 5 s | none |
+//! | is killed without a stop (1) | its session, for up to 60 s | one SIGTERM after 10 s (2) |
+//! | ends after a stop | all but new sessions (3) | one SIGTERM where the stop was missed (4) |
+//! | exits with 0, over 5 s after Ctrl-C (5) | its session | as after a stop, in that session |
+//! | exceeds `--at-most` | all but new sessions (3) | SIGTERM, and SIGKILL after the grace |
+//! | is losing its lock | all processes, until the lease ends | as `--on-lost` says |
+//! | outlives a killed `lockd` | all processes, until the lease ends | SIGKILL |
+//!
+//! 1. It dies of another signal, or exits with 137 or 143. `--at-most` no longer applies then.
+//! 2. Only under `once`, or if the command itself died of SIGKILL.
+//! 3. These are the sessions created since the stop or the limit. If the command runs for more than
+//!    5 s after Ctrl-C and is then stopped again, the later stop counts.
+//! 4. A worker's own children get their SIGTERM only after the worker has exited.
+//! 5. A console does this, because Ctrl-C only cancels its current line.
+//!
 //! This module reads no clock and sends no signal. Times are those of the boot-time clock.
 
 use std::collections::BTreeSet;

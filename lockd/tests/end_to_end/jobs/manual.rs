@@ -1,4 +1,4 @@
-//! Runs the examples of the manual's page on scheduled jobs, without their schedulers.
+//! Runs the examples of the manual's pages on scheduled jobs, without their schedulers.
 
 use std::fs;
 use std::net::TcpListener;
@@ -11,6 +11,7 @@ use lockd_testbed::manual::{all_blocks, block_with};
 use crate::cli_support::{Cell, Process, Said};
 
 const PAGE: &str = include_str!("../../../../docs/scheduled-jobs.md");
+const SCHEDULERS: &str = include_str!("../../../../docs/schedulers.md");
 
 /// A time zone in which it is about noon, so that no test straddles the page's 03:00.
 static NOON: LazyLock<String> = LazyLock::new(|| {
@@ -18,9 +19,9 @@ static NOON: LazyLock<String> = LazyLock::new(|| {
     format!("NOON{}", hour - 12)
 });
 
-/// Returns the page's code blocks in this language.
+/// Returns the code blocks of both pages in this language.
 pub(crate) fn blocks(language: &str) -> Vec<&'static str> {
-    all_blocks(PAGE, language)
+    [all_blocks(PAGE, language), all_blocks(SCHEDULERS, language)].concat()
 }
 
 /// Returns the crontab's variables and its command.
@@ -81,7 +82,7 @@ fn the_script_runs_once_with_its_password_from_a_file_and_its_output_in_the_log(
             "DATABASE_URL='postgres://app:a&b@db.invalid/shop'",
         ),
         ("nightly", blocks("bash")[0]),
-        ("dump", "#!/bin/sh\necho $DATABASE_URL"),
+        ("report", "#!/bin/sh\necho $DATABASE_URL"),
         ("purge", "#!/bin/sh\necho purged >&2"),
         ("logger", "#!/bin/sh\ncat >>$2.log"),
         ("deploy", "#!/bin/sh\nlockd who nightly"),
@@ -90,14 +91,23 @@ fn the_script_runs_once_with_its_password_from_a_file_and_its_output_in_the_log(
             "cat >{name} <<'END'\n{text}\nEND\nchmod +x {name}"
         ));
     }
-    let line = blocks("crontab")[1].strip_prefix("0 3 * * *").unwrap();
+    let line = block_with(PAGE, "crontab", "logger");
+    let line = line.strip_prefix("0 3 * * *").unwrap();
     assert!(line.contains(crontab().1.trim_end()));
     for said in [line; 2].map(run) {
         assert_eq!((said.code, said.out + &said.err), (0, String::new()));
     }
-    assert!(run("zcat backup.gz").out.contains("~nightly~app:a&b@"));
+    assert!(run("zcat report.gz").out.contains("~nightly~app:a&b@"));
     assert_eq!(run("grep -c purged nightly.log").out, "1\n");
-    assert!(run(blocks("sh")[0]).out.contains("deploy"));
+    let pause = block_with(PAGE, "sh", "./deploy");
+    assert!(run(pause).out.contains("deploy"));
+    let reference = include_str!("../../../../docs/reference/cli.md");
+    let under_lock = block_with(reference, "sh", "./deploy");
+    assert!(
+        run(&under_lock.replace("lock deploy", "lock nightly"))
+            .out
+            .contains("deploy")
+    );
 }
 
 #[test]
@@ -119,7 +129,7 @@ fn a_copy_of_the_unit_repeats_a_failed_run() {
     assert_eq!(run("systemctl start nightly").code, 1);
     assert_eq!(run("echo mended >input; systemctl start nightly").code, 120);
 
-    let recipe = block_with(PAGE, "sh", "--again").replace("/run/systemd/system/", "");
+    let recipe = block_with(SCHEDULERS, "sh", "--again").replace("/run/systemd/system/", "");
     for (script, out) in [
         (recipe.as_str(), "mended\n"),
         ("systemctl start nightly", ""),

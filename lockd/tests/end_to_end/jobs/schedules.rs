@@ -101,7 +101,7 @@ fn a_skipped_start_far_from_its_tick_names_the_time_zone() {
 #[test]
 fn a_line_with_its_own_name_is_overdue_although_the_other_line_has_run() {
     let nodes = &Nodes::started_with(1);
-    let lines = crate::jobs::manual::blocks("crontab")[2].lines();
+    let lines = crate::jobs::manual::blocks("crontab")[1].lines();
     for (line, time) in lines.zip(["05 08:30", "07 10:00"]) {
         let (_, words) = line.split_once("lockd").unwrap();
         let (flags, _) = words.split_once(" -- ").unwrap();
