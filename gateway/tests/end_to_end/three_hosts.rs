@@ -1,5 +1,6 @@
-//! Runs the first part of `docs/operate/production.md` on test hosts, with the page's addresses,
-//! paths and accounts. Each test repeats itself in new namespaces, where it is the database's host.
+//! Runs `first-cell.md`, `database.md` and `production.md` of `docs/operate` on test hosts, with
+//! the manual's addresses, paths and accounts. Each test repeats itself in new namespaces, where it
+//! is the database's host.
 //!
 //! On hosts without systemd, the test runs the commands that `setup` prints. No host has cron, so
 //! the test gives the crontab's line cron's environment.
@@ -16,7 +17,8 @@ use tempfile::TempDir;
 
 use crate::common::PATIENCE;
 use crate::common::production::{
-    JOB, Kind, Site, cron_command, crontab_variables, first_way, printed, programs, retry,
+    JOB, Kind, Site, cell_commands, cron_command, crontab_variables, gateway_commands, printed,
+    programs, retry,
 };
 use crate::{mysql, postgres};
 
@@ -86,7 +88,8 @@ fn follow_page(
     writes: impl Fn() -> [u32; 3],
     empty_cache: impl Fn(),
 ) -> Installation {
-    let [init, node_setup, status, gateway_setup, verify] = first_way();
+    let [init, node_setup, status] = cell_commands();
+    let [gateway_setup, verify] = gateway_commands();
     let own = Host::start("own", "10.0.3.1", Init::Shell);
     let hosts =
         [1, 2, 3].map(|n| Host::start(&format!("node-{n}"), &format!("10.0.0.{n}"), first_process));

@@ -1,6 +1,7 @@
-//! Runs the separate gateways of `docs/operate/production.md` on one machine, with a directory for
-//! each of the page's machines. Only addresses and paths are replaced in the page's blocks. `chown`
-//! does nothing, and the test runs the `ExecStart` of each unit in place of systemd.
+//! Runs `first-cell.md`, `database.md` and the separate gateways of `grow.md`, all in
+//! `docs/operate`, on one machine, with a directory for each of the manual's machines. Only
+//! addresses and paths are replaced in the blocks. `chown` does nothing, and the test runs the
+//! `ExecStart` of each unit in place of systemd.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +18,10 @@ use tempfile::TempDir;
 
 use super::PATIENCE;
 
-const PAGE: &str = include_str!("../../../../docs/operate/production.md");
+const FIRST_CELL: &str = include_str!("../../../../docs/operate/first-cell.md");
+const DATABASE: &str = include_str!("../../../../docs/operate/database.md");
+const PRODUCTION: &str = include_str!("../../../../docs/operate/production.md");
+const GROW: &str = include_str!("../../../../docs/operate/grow.md");
 const NODE_UNIT: &str = include_str!("../../../../deploy/lockd@.service");
 const GATEWAY_UNIT: &str = include_str!("../../../../deploy/lockd-gateway.service");
 
@@ -41,7 +45,7 @@ END"#;
 
 const STAND_INS: &str = r#"chown() { :; }; systemctl() { echo "${@: -1}" >"$HOME/unit"; }"#;
 
-/// The page's addresses that get a free port each.
+/// The manual's addresses that get a free port each.
 const LISTENERS: [&str; 7] = [
     "10.0.0.1:7400",
     "10.0.0.2:7400",
@@ -52,7 +56,7 @@ const LISTENERS: [&str; 7] = [
     "10.0.0.5:9543",
 ];
 
-/// The page's networks and its addresses without a port, each with its replacement.
+/// The manual's networks and its addresses without a port, each with its replacement.
 const NETWORKS: [(&str, &str); 8] = [
     ("10.0.0.0/24", "127.0.0.1/32"),
     ("10.0.0.0/16", "127.0.0.1/32"),
@@ -66,19 +70,19 @@ const NETWORKS: [(&str, &str); 8] = [
 
 const GATEWAYS: [&str; 2] = ["gateway-1", "gateway-2"];
 
-/// Selects between the page's alternative blocks, of which PostgreSQL's comes first.
+/// Selects between the manual's alternative blocks, of which PostgreSQL's comes first.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Kind {
     Postgres,
     Mysql,
 }
 
-/// The page's machines, except those of the database.
+/// The manual's machines, except those of the database.
 pub struct Site {
     kind: Kind,
-    /// Whether the page's addresses exist, and so are not replaced.
+    /// Whether the manual's addresses exist, and so are not replaced.
     has_network: bool,
-    /// The port on 127.0.0.1 for each of the page's addresses.
+    /// The port on 127.0.0.1 for each of the manual's addresses.
     ports: BTreeMap<&'static str, u16>,
     /// The running service of each machine.
     services: BTreeMap<String, Process>,
@@ -87,8 +91,8 @@ pub struct Site {
 
 /// Returns all `N` blocks in this language under a heading, so that a new block fails the test.
 #[track_caller]
-fn documented<const N: usize>(heading: &str, language: &str) -> [&'static str; N] {
-    blocks(PAGE, heading, language).try_into().expect(heading)
+fn documented<'a, const N: usize>(page: &'a str, heading: &str, language: &str) -> [&'a str; N] {
+    blocks(page, heading, language).try_into().expect(heading)
 }
 
 /// Polls until `attempt` succeeds. Fails after a minute, with the last error.
@@ -105,12 +109,12 @@ pub fn retry<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T {
 }
 
 impl Site {
-    /// Makes the page's certificates, which the database servers need.
+    /// Makes the manual's certificates, which the database servers need.
     pub fn new(kind: Kind) -> Site {
         Site::with_certificates(kind, false)
     }
 
-    /// Like [`Site::new`], in a private network that has the page's addresses.
+    /// Like [`Site::new`], in a private network that has the manual's addresses.
     pub fn on_test_hosts(kind: Kind) -> Site {
         Site::with_certificates(kind, true)
     }
@@ -123,7 +127,7 @@ impl Site {
             services: BTreeMap::new(),
             directory: TempDir::new().unwrap(),
         };
-        let [certificates] = documented("## The database", "sh");
+        let [certificates] = documented(DATABASE, "## Certificates", "sh");
         site.run("own", certificates);
         site
     }
@@ -144,8 +148,8 @@ impl Site {
 
     /// Returns the blocks for this kind of database, whose files are in `directory`.
     pub fn database_blocks<const N: usize>(&self, language: &str, directory: &str) -> [String; N] {
-        let heading = self.choose("### PostgreSQL", "### MariaDB and MySQL");
-        let blocks = documented(heading, language);
+        let heading = self.choose("## PostgreSQL", "## MariaDB and MySQL");
+        let blocks = documented(DATABASE, heading, language);
         blocks.map(|block| self.localise("own", &block.replace("/etc/database", directory)))
     }
 
@@ -156,6 +160,7 @@ impl Site {
         self.ports.insert("10.0.1.1:5432", primary);
         self.ports.insert("10.0.1.2:5432", replica);
         self.set_up_cell();
+        self.connect_program();
         self.set_up_gateways();
         self.copy("cell/client cell/operator ca.pem", &self.home("job"));
         let job = format!("cat >nightly <<'END'\n{JOB}END\nchmod +x nightly");
@@ -165,7 +170,7 @@ impl Site {
     /// Asserts that the crontab's job writes through each gateway while the other one is down.
     /// `writes` returns the number of updates of the orders 41, 42 and 43.
     pub fn assert_job_writes(&mut self, writes: impl Fn(&Site) -> [u32; 3]) {
-        let [_, _, _, restart] = documented("### The job", "sh");
+        let [_, _, _, restart] = documented(GROW, "### The job", "sh");
         for machine in GATEWAYS {
             self.run(machine, restart);
             self.services.remove(machine).unwrap().stop();
@@ -179,10 +184,10 @@ impl Site {
         }
     }
 
-    /// Runs the page's `gateway verify`, and confirms its verdict with real writes: only the
+    /// Runs the manual's `gateway verify`, and confirms its verdict with real writes: only the
     /// holder's first one and the successor's take effect.
     pub fn assert_fenced(&self, writes: impl Fn(&Site) -> [u32; 3]) {
-        let [_, _, verify, _] = documented("### The job", "sh");
+        let [_, _, verify, _] = documented(GROW, "### The job", "sh");
         let [holder, successor, late] = writes(self);
         let said = self.run_job(verify).unwrap();
         for words in ["the old connection is", "cannot log in without a lock"] {
@@ -210,7 +215,7 @@ impl Site {
         }
     }
 
-    /// Asserts that the certificates can be renewed from the files that the page leaves in `cell`.
+    /// Asserts that the certificates can be renewed from the files that remain in `cell`.
     pub fn assert_renewable(&self) {
         let said = self.run("own", "lockd cert renew cell");
         for name in ["node-1", "node-2", "node-3", "gateway", "client"] {
@@ -227,7 +232,7 @@ impl Site {
 
     /// Runs a script on the job's machine, with the job's two variables.
     pub fn run_job(&self, script: &str) -> Result<String, String> {
-        let [postgres, mysql, verify, _] = documented("### The job", "sh");
+        let [postgres, mysql, verify, _] = documented(GROW, "### The job", "sh");
         let (url, config) = (self.choose(postgres, mysql), verify.lines().next().unwrap());
         self.try_run("job", &format!("{url}{config}\n{script}"))
     }
@@ -258,7 +263,7 @@ impl Site {
     }
 
     fn set_up_cell(&mut self) {
-        let [init, setup, status, ..] = first_way();
+        let [init, setup, status] = cell_commands();
         let setup = setup.replace("--job-user jobs", "--metrics 127.0.0.1:0");
         self.run("own", init);
         for number in 1..=3 {
@@ -270,9 +275,18 @@ impl Site {
         retry(|| self.try_run("own", status));
     }
 
+    /// Takes a lock under a new identity, as a program without a database does.
+    fn connect_program(&self) {
+        let [add, lock] = documented(FIRST_CELL, "## Connect your programs", "sh");
+        self.run("own", add);
+        self.copy("cell/payments", &self.home("service"));
+        let said = self.run("service", lock);
+        assert!(said.lines().any(|it| it.parse::<u64>().is_ok()), "{said}");
+    }
+
     fn set_up_gateways(&mut self) {
-        let [config] = documented("### The gateways", "toml");
-        let [prepare, postgres, mysql, start] = documented("### The gateways", "sh");
+        let [config] = documented(GROW, "### The gateways", "toml");
+        let [prepare, postgres, mysql, start] = documented(GROW, "### The gateways", "sh");
         let config = config.replace("[postgres]", self.choose("[postgres]", "[mysql]"));
         for (machine, address) in GATEWAYS.into_iter().zip(["10.0.0.4", "10.0.0.5"]) {
             let directory = self.home(machine).join("etc/lockd");
@@ -338,7 +352,7 @@ impl Site {
         assert!(status.unwrap().success(), "{files}");
     }
 
-    /// Replaces the page's addresses and paths by those of this test.
+    /// Replaces the manual's addresses and paths by those of this test.
     fn localise(&self, machine: &str, text: &str) -> String {
         let mut text = text.to_owned();
         if self.has_network {
@@ -378,9 +392,16 @@ pub fn counts(rows: &str) -> [u32; 3] {
     counts.try_into().expect(rows)
 }
 
-/// Returns the five commands with which the page begins.
-pub fn first_way() -> [&'static str; 5] {
-    documented("# Go to production", "sh")
+/// Returns the commands that create a cell, set up a node, and check the cell.
+pub fn cell_commands() -> [&'static str; 3] {
+    documented(FIRST_CELL, "## Start the nodes", "sh")
+}
+
+/// Returns the commands that set up and verify a gateway on loopback.
+pub fn gateway_commands() -> [&'static str; 2] {
+    let [setup] = documented(PRODUCTION, "## Start the gateways", "sh");
+    let [verify] = documented(PRODUCTION, "## Verify", "sh");
+    [setup, verify]
 }
 
 pub fn crontab_variables() -> &'static str {
@@ -393,7 +414,7 @@ pub fn cron_command() -> &'static str {
 }
 
 fn crontab() -> (&'static str, &'static str) {
-    let [crontab] = documented("# Go to production", "crontab");
+    let [crontab] = documented(PRODUCTION, "## Schedule the job", "crontab");
     crontab.trim_end().rsplit_once('\n').unwrap()
 }
 

@@ -1,4 +1,4 @@
-//! Runs `docs/operate/production.md` on MariaDB or MySQL with a replica.
+//! Runs the manual's production set-up on MariaDB or MySQL with a replica.
 
 use lockd_testbed::{Server, mariadb};
 

@@ -1,4 +1,4 @@
-//! Runs `docs/operate/production.md` on PostgreSQL with a streaming replica.
+//! Runs the manual's production set-up on PostgreSQL with a streaming replica.
 
 use lockd_testbed::Server;
 use lockd_testbed::postgres::{self, Options, replication};

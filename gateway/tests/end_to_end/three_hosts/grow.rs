@@ -1,5 +1,6 @@
 //! Runs the recipes of `docs/operate/grow.md` on the production page's hosts, with a real systemd
-//! and the packages' units and scripts. `postgres/administration.rs` runs the copy from a dump.
+//! and the packages' units and scripts. `postgres/administration.rs` runs the copy from a dump,
+//! and `common/production.rs` the separate gateways.
 
 use std::fs;
 
@@ -156,7 +157,7 @@ impl Reader {
     }
 
     fn run_in_container(&self) {
-        let [run, _] = self.commands("## A job in a container");
+        let [run] = self.commands("## A job in a container");
         let host = &self.hosts[1];
         fs::write(host.path("/usr/local/bin/docker"), script("docker.sh")).unwrap();
         let prepare = "chmod +x /usr/local/bin/docker
@@ -174,7 +175,7 @@ impl Reader {
 
     fn listen_on_late_bridge(&self) {
         let [setup, _] = self.commands("## A second database");
-        let [_, edit] = self.commands("## A job in a container");
+        let [edit] = self.commands("### On a bridge network");
         let setup = setup
             .replace("/billing", "/shop")
             .replace("billing", "containers");

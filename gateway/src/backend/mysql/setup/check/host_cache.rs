@@ -44,10 +44,10 @@ mod tests {
     use crate::telemetry::findings::Severity;
 
     #[test]
-    fn a_low_limit_is_a_note_with_the_production_pages_setting() {
+    fn a_low_limit_is_a_note_with_the_manuals_setting() {
         let found = finding(MYSQL_CONNECT_ERRORS_MIN - 1, true, "machine-1").unwrap();
         assert_eq!(found.severity, Severity::Note);
-        let page = include_str!("../../../../../../docs/operate/production.md");
+        let page = include_str!("../../../../../../docs/operate/database.md");
         let setting = page.lines().find(|it| it.starts_with("max_connect_errors"));
         assert!(found.remedy.unwrap().contains(setting.unwrap()));
     }
