@@ -86,7 +86,7 @@ async fn is_fenced(client: &Client) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_and_its_restoration_are_as_the_guide_says() {
     let shell = Shell::new().await;
-    let blocks = blocks(GUIDE, "### Backups", "sh");
+    let blocks = blocks(GUIDE, "## Backups", "sh");
     let [dump, restore] = &blocks[..] else {
         panic!("{blocks:?}")
     };
