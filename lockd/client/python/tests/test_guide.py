@@ -58,24 +58,6 @@ gateway drill ship-all -- python -m django ship_all --settings settings
 REFUSED: UPDATE "orders" ..
 ```
 """
-SHIP_DRILL = """
-```sh
-export DATABASE_URL=postgresql+psycopg://app:secret@127.0.0.1:6543/shop
-gateway drill orders/42 -- python ship.py 42
-```
-```text
-lockd.LockLost: ..
-REFUSED: UPDATE orders had no effect: ..
-```
-"""
-EXPLICIT_DRILL = """
-```sh
-gateway drill orders/42 -- python explicit.py
-```
-```text
-REFUSED: UPDATE orders had no effect: ..
-```
-"""
 
 # The tutorial only describes these steps.
 SECOND_START = """
@@ -124,11 +106,10 @@ def tutorial(*, on_mariadb: bool) -> tuple[str, str]:
     return steps, cleaning + UNINSTALLED
 
 
-def python_file(page: str, name: str) -> str:
-    """Return the block of a page whose first line names the given file."""
-    pattern = rf"```python\n# {re.escape(name)}\n.*?```"
-    (block,) = re.findall(pattern, (DOCS / page).read_text(), re.DOTALL)
-    return f"{block}\n"
+def python_section(heading: str) -> str:
+    """Return one subsection of Python's page."""
+    _, section = (DOCS / "clients/python.md").read_text().split(f"### {heading}\n")
+    return section.partition("\n##")[0]
 
 
 def script_and_outputs(guide: str) -> tuple[str, list[list[str]]]:
@@ -156,7 +137,7 @@ def run(script: str, directory: Path, *programs: Path) -> str:
     environment = os.environ | {"PATH": os.pathsep.join(map(str, path)), "PYTHONUNBUFFERED": "1"}
     environment.pop("LOCKD_CONFIG", None)
     # It is noon in this zone, so all starts of the nightly job belong to the same tick.
-    environment["TZ"] = f"Etc/GMT{time.gmtime().tm_hour - 12:+d}"
+    environment["TZ"] = f"NOON{time.gmtime().tm_hour - 12:+d}"
     # Without cached bytecode, each of the guide's programs would compile SQLAlchemy again.
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     environment.setdefault("PYTHONPYCACHEPREFIX", str(directory / "bytecode"))
@@ -213,10 +194,8 @@ def follow(guide: str, directory: Path, *programs: Path) -> None:
 @pytest.mark.timeout(GUIDE_SECONDS_MAX + 120)
 def test_the_pages_lead_to_a_refused_write_a_strict_table_and_back(tmp_path: Path) -> None:
     guide, cleaning = tutorial(on_mariadb=False)
-    guide += python_file("reference/connection-tickets.md", "explicit.py") + EXPLICIT_DRILL
-    guide += python_file("clients/python.md", "ship.py") + SHIP_DRILL
-    guide += DJANGO_PROJECT + python_file("clients/python.md", "settings.py")
-    guide += python_file("clients/python.md", "shop/management/commands/ship_all.py") + DJANGO_DRILL
+    guide += python_section("With SQLAlchemy")
+    guide += DJANGO_PROJECT + python_section("With Django") + DJANGO_DRILL
     guide += cleaning + (DOCS / "gateway/strict.md").read_text() + DROP_THE_EXAMPLE
     with empty_postgres() as (programs, port):
         follow(guide.replace("127.0.0.1:5432", f"127.0.0.1:{port}"), tmp_path, programs)
@@ -228,8 +207,8 @@ def test_the_pages_lead_to_a_refused_write_a_strict_table_and_back(tmp_path: Pat
 @pytest.mark.timeout(GUIDE_SECONDS_MAX + 120)
 def test_the_tutorial_leads_to_a_refused_write_and_back_on_mariadb(tmp_path: Path) -> None:
     steps, cleaning = tutorial(on_mariadb=True)
-    service = python_file("clients/python.md", "ship.py") + SHIP_DRILL
-    guide = steps + service.replace("postgresql+psycopg", "mysql+pymysql") + cleaning
+    service = python_section("With SQLAlchemy").replace("postgresql+psycopg", "mysql+pymysql")
+    guide = steps + service + cleaning
     with empty_mariadb() as port:
         root = ["mariadb", "--no-defaults", "-h", "127.0.0.1", "-P", str(port), "-u", "root"]
         subprocess.run([*root, "-e", "set password = password('secret')"], check=True)
