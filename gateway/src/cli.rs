@@ -399,14 +399,14 @@ mod tests {
     ];
 
     #[test]
-    fn every_command_in_the_guides_parses() {
-        let lines = GUIDES.iter().flat_map(|guide| all_blocks(guide, "sh"));
-        let lines = lines.flat_map(str::lines);
-        let commands: Vec<_> = lines.filter(|line| line.starts_with("gateway ")).collect();
-        assert!(!commands.is_empty());
+    fn every_command_in_the_manual_parses() {
+        let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+        let commands = lockd_testbed::manual::commands(&docs, "gateway");
+        assert!(commands.len() >= 10, "{commands:?}");
         for command in commands {
-            let parsed = Cli::try_parse_from(command.split(' '));
-            assert!(parsed.is_ok(), "{command}: {}", parsed.err().unwrap());
+            if let Err(error) = Cli::try_parse_from(&command) {
+                panic!("{}: {error}", command.join(" "));
+            }
         }
     }
 

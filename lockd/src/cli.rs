@@ -237,25 +237,13 @@ mod tests {
 
     #[test]
     fn every_command_of_the_documentation_is_understood() {
-        let pages = [
-            include_str!("../../docs/clients/agent.md"),
-            include_str!("../../docs/reference/cli.md"),
-            include_str!("../../docs/clients/README.md"),
-            include_str!("../../docs/operate/credentials.md"),
-            include_str!("../../docs/operate/kubernetes.md"),
-            include_str!("../../docs/operate/cell.md"),
-        ];
-        let lines = pages.iter().flat_map(|page| page.lines());
-        let commands: Vec<&str> = lines
-            .filter_map(|line| line.trim_start().strip_prefix("$ lockd "))
-            .map(|line| line.split(['#', '&']).next().unwrap_or(line))
-            .collect();
+        let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+        let commands = lockd_testbed::manual::commands(&docs, "lockd");
         assert!(commands.len() >= 10, "{commands:?}");
         for command in commands {
-            let words = command.replace('\'', "");
-            let words = std::iter::once("lockd").chain(words.split_whitespace());
-            let parsed = Cli::try_parse_from(words);
-            assert!(parsed.is_ok(), "{command}: {}", parsed.unwrap_err());
+            if let Err(error) = Cli::try_parse_from(&command) {
+                panic!("{}: {error}", command.join(" "));
+            }
         }
     }
 
