@@ -32,7 +32,7 @@ pub(crate) enum Part {
     /// Runs the model checks of the replica, of leases and of the fence, and all link topologies.
     Models,
     /// Floods the guard rules, explores the fence's SQL, and tests nodes with failing disks,
-    /// `loadtest` with its chaos runs and counts of round trips, the demo and the trial.
+    /// `loadtest` with its chaos runs and counts of round trips, and the demo.
     Chaos,
     /// Tests `loadtest run` and its reports, and the gateway with the client libraries of etcd and
     /// ZooKeeper.

@@ -10,9 +10,9 @@ use std::process::Command;
 use crate::{Failure, step};
 
 /// The commits of the releases, oldest first.
-pub(crate) const COMMITS: [&str; 9] = [
+pub(crate) const COMMITS: [&str; 10] = [
     "8254c1e", "a261fdc", "95df9fbf", "39728f5d", "3994a3c8", "447f93e3", "a9efdd46", "c24a1649",
-    "db466d07",
+    "db466d07", "fe5bc6b4",
 ];
 
 /// Returns whether `commit` is among the releases that the user has named. Naming none selects all.

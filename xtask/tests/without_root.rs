@@ -38,7 +38,7 @@ struct Run {
 }
 
 impl Run {
-    /// Runs `xtask rest`, which first installs all packages that the tests need. The command always
+    /// Runs `xtask rest`, which installs all packages that the tests need. The command always
     /// fails, at the latest after that step, because the fake `apt-get` provides no programs.
     fn with(name: &str, scripts: &[(&str, &str)]) -> Run {
         Run::of("rest", name, scripts)
@@ -111,7 +111,9 @@ fn assert_installs_all(command: &str) {
 fn one_sudo_call_installs_all_packages() {
     let run = Run::with("sudo", &[("sudo", SUDO), ("apt-get", APT_GET)]);
     assert_eq!(run.verbs(), ["--simulate", "install"]);
-    let [.., sudo, apt_get] = &run.calls[..] else {
+    // The build runs beside the installation.
+    let calls = Vec::from_iter(run.calls.iter().filter(|it| *it != "cargo"));
+    let [.., sudo, apt_get] = calls[..] else {
         panic!("{:#?}", run.calls);
     };
     assert_installs_all(apt_get);
