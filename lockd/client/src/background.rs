@@ -27,7 +27,9 @@ pub enum Background {
     /// Runs the client's background task on the runtime in which
     /// [`connect`](crate::ClientBuilder::connect) was called, which saves two thread switches per
     /// request. A program that blocks all threads of that runtime for longer than the TTL loses the
-    /// session. A guard reports the loss at its next check, because it reads the clock itself.
+    /// session. A guard reports the loss at its next check, because it reads the clock itself. A
+    /// blocked runtime also cannot release a lock at the limit of
+    /// [`at_most`](crate::LockBuilder::at_most).
     CallersRuntime,
 }
 

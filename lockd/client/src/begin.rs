@@ -30,9 +30,16 @@ const CLASSIFIERS: &[Classifier] = &[
 ];
 
 impl LockGuard {
-    /// Begins a transaction, and presents this guard's [tickets](LockGuard::tickets) in it. The
-    /// transaction cannot commit once the lock's next holder has begun one. Commit it before you
-    /// release the lock. [`Begin`] lists the types of `database`.
+    /// Begins a transaction, and presents this guard's [tickets](LockGuard::tickets) in it.
+    /// [`Begin`] lists the types of `database`, and the crate's front page has
+    /// [an example](crate#fence-a-write). Commit the transaction before you release the lock.
+    ///
+    /// The transaction cannot commit once the lock's next holder has presented its ticket to this
+    /// database, as with `begin`. Until then it can commit, even after a loss.
+    ///
+    /// Only this transaction is fenced, and other statements on the same pool are not. In MariaDB
+    /// and MySQL, DDL commits the transaction, so the statements after it are not fenced either. A
+    /// gateway that is set to only observe accepts the tickets, and refuses nothing.
     ///
     /// With a lock of the test kit, this presents nothing and needs no gateway.
     ///
@@ -60,6 +67,9 @@ impl LockGuard {
     /// The error alone does not always tell: the fence ends the connection of a stale holder that
     /// has an open transaction, which looks like a restart of the server. If that happens during a
     /// commit, the transaction may have committed before the next holder began.
+    ///
+    /// `false` does not prove that the lock is held: after a break "at once", the connection can
+    /// end before this client learns of the loss.
     #[must_use]
     pub fn is_lost_after(&self, error: &(dyn Error + 'static)) -> bool {
         self.check().is_err() || FenceRefusal::of(error) == Some(FenceRefusal::Stale)
@@ -155,6 +165,9 @@ impl BeginError {
     }
 
     /// Classifies the error. Never returns [`ErrorKind::Unknown`], because nothing was written.
+    ///
+    /// - Retry: `Database`, and `Refused { refusal: Unavailable, .. }`, which is the error FN004.
+    /// - Definite: all others.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

@@ -3,20 +3,20 @@
 //!
 //! ```
 //! use lockd_client::{Client, Wait};
-//! use std::time::Duration;
+//! use std::{path::Path, time::Duration};
 //!
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let cell = lockd::dev::DevCell::start(None)?;
-//! # let client_toml = cell.client_config();
-//! let client = Client::builder().config_file(client_toml)?.connect_blocking()?;
-//! let guard = client.lock("orders/42").wait(Wait::For(Duration::from_secs(5))).acquire()?;
-//! for _step in 0..3 {
-//!     guard.check()?; // an error once the lock must not be relied on any more
-//!     // ... a part of the work ...
+//! fn import(client_toml: &Path) -> anyhow::Result<()> {
+//!     let client = Client::builder().config_file(client_toml)?.connect_blocking()?;
+//!     let guard = client.lock("import").wait(Wait::For(Duration::from_secs(5))).acquire()?;
+//!     for file in ["a.csv", "b.csv"] {
+//!         guard.check()?; // an error once the lock is lost
+//!         println!("importing {file}");
+//!     }
+//!     guard.release()?;
+//!     Ok(())
 //! }
-//! guard.release()?;
-//! # client.close()?;
-//! # Ok(())
+//! # fn main() -> anyhow::Result<()> {
+//! #     import(&lockd::dev::DevCell::start(None)?.client_config())
 //! # }
 //! ```
 //!
@@ -245,6 +245,11 @@ impl LockBuilder {
         self.with(|lock| lock.wait(wait))
     }
 
+    /// Limits how long the lock is held. See [`crate::LockBuilder::at_most`].
+    pub fn at_most(self, limit: Duration) -> LockBuilder {
+        self.with(|lock| lock.at_most(limit))
+    }
+
     /// Applies any option of [`crate::LockBuilder`]: `.with(|lock| lock.owner("a").barging())`.
     pub fn with(
         self,
@@ -256,7 +261,7 @@ impl LockBuilder {
     /// Acquires the locks, blocking the calling thread. See [`crate::LockBuilder::acquire`].
     ///
     /// # Errors
-    /// [`AcquireError`]. After any error, nothing is held.
+    /// [`AcquireError`]. After any error, the caller holds nothing.
     pub fn acquire(self) -> Result<LockGuard, AcquireError> {
         let session = self.0.session();
         wait(&session.shared, self.0.acquire())?.map(LockGuard::from)

@@ -27,7 +27,25 @@ use crate::transport::Transport;
 const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// Settings of a client and its first session.
+/// Settings of a client and its first session. One client is enough for a whole program.
+///
+/// ```
+/// use lockd_client::Client;
+/// use std::{path::Path, time::Duration};
+///
+/// async fn connect(client_toml: &Path) -> anyhow::Result<Client> {
+///     let builder = Client::builder()
+///         .config_file(client_toml)?
+///         .ttl(Duration::from_secs(30)) // after a crash, the locks stay taken for this long
+///         .description("billing worker"); // shown by `lockd who`
+///     Ok(builder.connect().await?)
+/// }
+/// # #[tokio::main]
+/// # async fn main() -> anyhow::Result<()> {
+/// #     let cell = lockd::dev::DevCell::start(None)?;
+/// #     connect(&cell.client_config()).await.map(drop)
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use = "nothing happens until `connect`"]
 pub struct ClientBuilder {
@@ -81,7 +99,8 @@ impl ClientBuilder {
     }
 
     /// Reads the configuration from a `client.toml`, which may name several cells. The client
-    /// reads its certificate again whenever it reconnects, so a renewal needs no restart.
+    /// reads its certificate again whenever it reconnects, so a renewal needs no restart. New
+    /// addresses need [`Client::reload`] or a restart.
     ///
     /// # Errors
     /// [`ConfigError`] names the file or the field.
@@ -153,6 +172,9 @@ impl ClientBuilder {
     /// fails. Meanwhile, a call waits for its timeout, and then reports the outage or a refused
     /// certificate. With [`without_session`](ClientBuilder::without_session), the client connects
     /// at its first use instead.
+    ///
+    /// If the client has not reached the cell within the
+    /// [connect timeout](ClientBuilder::connect_timeout), it logs one warning with the cause.
     pub fn connect_in_background(mut self) -> ClientBuilder {
         self.connects_in_background = true;
         self
@@ -181,6 +203,7 @@ impl ClientBuilder {
 
     /// Replaces the real clock, network and executor with a test kit's.
     #[cfg(feature = "test-kit")]
+    #[doc(hidden)]
     pub fn edges(mut self, edges: crate::test_kit::Edges) -> ClientBuilder {
         self.place = TaskRunner::Kit(edges);
         self
@@ -247,6 +270,7 @@ impl ClientBuilder {
         let seen = dial_history.clone();
         let file = self.cells.as_ref().and_then(|cells| cells.file_of(cell));
         let expires_lost_sessions = self.expires_lost_sessions;
+        let is_unattended = self.connects_in_background && self.open_session;
         let opening = async move {
             let dialer = place.dialer(&config, transport)?.with_dial_history(seen);
             dialer.follow(file);
@@ -256,7 +280,10 @@ impl ClientBuilder {
                 true => Some(first_link(&dialer, &clock, &mut endpoints, &config, within).await?),
                 false => None,
             };
-            let task = Task::new(receiver, clock, dialer, endpoints, within);
+            let mut task = Task::new(receiver, clock, dialer, endpoints, within);
+            if is_unattended {
+                task.warn_unless_connected(within);
+            }
             Ok((task.expiring_lost_sessions(expires_lost_sessions), first))
         };
         let runtime = self.place.clone().start(Box::pin(opening)).await?;

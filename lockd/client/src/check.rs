@@ -1,10 +1,11 @@
 //! Checks the limits of an acquisition before it is sent, so that errors name the builder's
 //! methods. Also checks a break's reason, which could be too long to be sent. The cell checks both
-//! as well.
+//! as well, except for `at_most`, which is not sent.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use lockd_protocol::Mode;
 use lockd_protocol::client::{Acquire, Refusal, Want, Wants};
@@ -31,6 +32,23 @@ pub(crate) fn check(acquire: &Acquire) -> Result<(), AcquireError> {
         return Err(invalid("owner", problem));
     }
     in_range("reentrant", owner.reentries, 1..=REENTRIES_MAX)
+}
+
+/// Validates the limit of a hold, given the acquisition's `delay_after_expiry`.
+pub(crate) fn check_at_most(at_most: Duration, delay: Duration) -> Result<(), AcquireError> {
+    if at_most.is_zero() {
+        let problem = "must be greater than zero: omit it to hold the lock without a limit";
+        return Err(invalid("at_most", problem.to_owned()));
+    }
+    if !delay.is_zero() {
+        let problem = "do not go together: the limit ends with a release, which skips the delay, \
+                       so remove one of them";
+        return Err(invalid(
+            "at_most and delay_after_expiry",
+            problem.to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 /// Validates the reason given for breaking a lock, as the cell does. A very long reason could not

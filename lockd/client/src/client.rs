@@ -210,7 +210,8 @@ impl Client {
     ///
     /// By default the holder is told, and the lock moves when it has let go or its lease must
     /// have ended. With `at_once` the lock moves at once, and for the rest of its lease the old
-    /// holder may believe that it still holds it: then only the fence protects the data.
+    /// holder may believe that it still holds it. Then only the fence protects the data, and only
+    /// from the moment at which the next holder presents its ticket.
     ///
     /// # Errors
     /// [`BreakError`]; its [`kind`](BreakError::kind) tells whether the lock may have been broken.
@@ -325,7 +326,10 @@ impl Client {
 
     /// Closes the session and waits for the cell to confirm, up to the request timeout. All of the
     /// session's grants and waits end at once: its guards are lost, and later acquisitions by
-    /// clones of this client fail.
+    /// clones of this client fail. Stop all work first, because the locks pass on immediately.
+    ///
+    /// If the cell does not answer, this returns without an error, and the locks stay taken until
+    /// the session ends.
     pub async fn close(self) {
         let sessions = self.each_session().iter();
         let closing = sessions.filter_map(|session| {

@@ -39,6 +39,25 @@ pub struct LeaderInfo {
 
 impl Client {
     /// Returns a handle to the leader election that uses the lock of this name.
+    ///
+    /// ```
+    /// use lockd_client::Client;
+    ///
+    /// async fn lead(client: &Client) -> anyhow::Result<()> {
+    ///     let election = client.election("scheduler");
+    ///     let term = election.campaign("10.0.0.7:8080").await?; // waits until this client leads
+    ///
+    ///     let leader = election.leader().await?; // any client can ask
+    ///     assert!(leader.is_some_and(|leader| leader.value == b"10.0.0.7:8080"));
+    ///     term.resign().await?;
+    ///     Ok(())
+    /// }
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// #     let cell = lockd::dev::DevCell::start(None)?;
+    /// #     lead(&Client::builder().config_file(cell.client_config())?.connect().await?).await
+    /// # }
+    /// ```
     #[must_use]
     pub fn election(&self, name: impl Into<NameArg>) -> Election {
         Election {
@@ -61,8 +80,8 @@ impl Election {
     }
 
     /// Returns the lock builder that [`Election::campaign`] uses, for callers that want to wait in
-    /// another way, or to set an owner or a delay. Pass the resulting guard to
-    /// [`Leadership::from`].
+    /// another way, or to set an option such as [`at_most`](LockBuilder::at_most). Pass the
+    /// resulting guard to [`Leadership::from`].
     pub fn candidacy(&self) -> LockBuilder {
         self.client.lock(self.name.clone())
     }
@@ -103,6 +122,8 @@ impl Election {
 ///
 /// A leader that is paused past its deadline does not know that its term has ended. So the systems
 /// that it leads should check its [ticket](Leadership::ticket) or its [token](Leadership::token).
+/// Winning an election fences nobody: the old leader can write to a database until the new one has
+/// presented its ticket or [logged in](LockGuard::login) there.
 #[derive(Debug)]
 #[must_use = "dropping a leadership ends it"]
 pub struct Leadership {

@@ -12,12 +12,17 @@ pub use connect::{ConfigError, ConnectError};
 /// Whether a failed call to lockd took effect, and whether a retry of that call can help.
 ///
 /// The kind says nothing about the work under a lock. A lost lock is [`ErrorKind::Definite`], but
-/// earlier commits remain.
+/// earlier commits remain. The method `kind` of each error lists the kinds of its variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The call had no effect, and a retry would fail the same way.
+    /// The call had no effect, and would fail again until its cause has changed, such as an invalid
+    /// setting or a lost lock.
+    ///
+    /// A lock that is taken has this kind too, although a later attempt may succeed.
+    /// [`NotAcquired::is_busy`](crate::NotAcquired::is_busy) recognises that case.
     Definite,
-    /// The call had no effect, and may be retried.
+    /// The call had no lasting effect, and failed for a reason that may pass, such as an outage of
+    /// the cell. Retry it after a pause.
     Retry,
     /// The call may or may not have taken effect.
     Unknown,
@@ -41,6 +46,9 @@ pub enum LostReason {
     /// The session could not be renewed, because the nodes refuse this client's certificate, for
     /// example after its revocation or expiry.
     CertificateRefused(String),
+    /// The limit that [`at_most`](crate::LockBuilder::at_most) set has passed. The client releases
+    /// the lock, and its session continues.
+    HeldTooLong,
 }
 
 impl std::fmt::Display for LostReason {
@@ -57,6 +65,9 @@ impl std::fmt::Display for LostReason {
             LostReason::SessionEnded(_) => f.write_str("the cell does not know the session"),
             LostReason::Broken { reason } => write!(f, "broken by an operator: {reason}"),
             LostReason::CertificateRefused(refusal) => f.write_str(refusal),
+            LostReason::HeldTooLong => {
+                f.write_str("the lock was held for longer than `at_most` allows")
+            }
         }
     }
 }
@@ -88,14 +99,15 @@ pub enum CannotBlock {
 }
 
 impl CannotBlock {
-    /// Classifies the error as definite, retryable or of unknown outcome.
+    /// Returns [`ErrorKind::Definite`].
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::Definite
     }
 }
 
-/// Why a lock was not acquired. After any of these errors, no lock is held and no wait continues.
+/// Why a lock was not acquired. After any of these errors, the caller holds no lock. If the cell
+/// grants the request after all, the client releases that grant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AcquireError {
@@ -178,7 +190,9 @@ pub enum AcquireError {
 
 impl AcquireError {
     /// Returns whether the acquisition failed only because a lock was taken, at once or for the
-    /// whole wait. The cell is healthy then, and a later attempt may succeed.
+    /// whole wait. A later attempt may succeed.
+    ///
+    /// Returns `false` for [`Refusal::Busy`], which concerns the cell and not the lock.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         matches!(
@@ -189,6 +203,11 @@ impl AcquireError {
 
     /// Classifies the error. Never returns [`ErrorKind::Unknown`], because a grant that reaches no
     /// guard is released.
+    ///
+    /// - Retry: `Unavailable`, `SessionLost`, `Over`, `Paused`, `CertificateRefused`, and a
+    ///   [momentary](Refusal::is_momentary) refusal such as `Refused(Busy)`.
+    /// - Definite: all others. That includes a lock that is taken, so call
+    ///   [`is_busy`](AcquireError::is_busy) first.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -247,7 +266,11 @@ pub enum DowngradeProblem {
 }
 
 impl DowngradeProblem {
-    /// Classifies the error as definite, retryable or of unknown outcome.
+    /// Classifies the error:
+    ///
+    /// - Retry: a [momentary](Refusal::is_momentary) refusal such as `Refused(Busy)`.
+    /// - Unknown: `Closed`.
+    /// - Definite: all others.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -286,7 +309,11 @@ pub enum MetadataError {
 }
 
 impl MetadataError {
-    /// Classifies the error as definite, retryable or of unknown outcome.
+    /// Classifies the error:
+    ///
+    /// - Retry: `Refused(Busy)`.
+    /// - Unknown: `Lost` and `Closed`.
+    /// - Definite: all others.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -324,7 +351,7 @@ pub enum WatchError {
 }
 
 impl WatchError {
-    /// Classifies the error as definite, retryable or of unknown outcome.
+    /// Returns [`ErrorKind::Definite`].
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::Definite
@@ -334,17 +361,21 @@ impl WatchError {
 /// The result of a confirmed release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReleaseOutcome {
-    /// The lock was held until the release, and is now free.
+    /// The hold has ended with this release, or with the client's close. Other shared holders and
+    /// reentries may still have the lock.
     Released,
-    /// The lock was no longer held at the release, because an operator had broken it.
+    /// The lock was no longer held at the release, because an operator had broken it. Another
+    /// holder may have run meanwhile.
     NotHeld,
 }
 
-/// Why a release was not confirmed. The lock is free at the latest when the lease ends.
+/// Why a release was not confirmed. The hold ends at the latest with its session, which an outage
+/// of the cell can prolong.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReleaseError {
-    /// The session had been lost, so another client may have held the lock.
+    /// The session had been lost, or the limit of [`at_most`](crate::LockBuilder::at_most) had
+    /// passed. So another client may have held the lock.
     #[error("the lock had been lost: {0}")]
     SessionLost(LostReason),
     /// The client was closed, or the runtime it ran on is gone.
@@ -356,7 +387,10 @@ pub enum ReleaseError {
 }
 
 impl ReleaseError {
-    /// Classifies the error as definite, retryable or of unknown outcome.
+    /// Classifies the error:
+    ///
+    /// - Unknown: `Closed` and `CannotBlock`.
+    /// - Definite: `SessionLost`.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -405,7 +439,11 @@ pub enum QueryError {
 }
 
 impl QueryError {
-    /// Classifies the error as definite, retryable or of unknown outcome.
+    /// Classifies the error:
+    ///
+    /// - Retry: `Unavailable`, `CertificateRefused`, and a [momentary](Refusal::is_momentary)
+    ///   refusal such as `Refused(Busy)`.
+    /// - Definite: all others.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -432,6 +470,12 @@ pub enum ReconfigureError {
 impl ReconfigureError {
     /// Classifies the error. A retry is always safe, because a membership change names its epoch
     /// and is applied only once.
+    ///
+    /// - Retry: `Refused(InProgress)`, `Refused(NotSeen)`, `Refused(NotCaughtUp)`, and a
+    ///   [momentary](Refusal::is_momentary) refusal such as `Query(Refused(Busy))`.
+    /// - Unknown: `Query(Unavailable)`, `Query(CertificateRefused)`, `Query(Unexpected)` and
+    ///   `Query(Closed)`.
+    /// - Definite: all others.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -491,7 +535,11 @@ pub enum BreakError {
 }
 
 impl BreakError {
-    /// Classifies the error as definite, retryable or of unknown outcome.
+    /// Classifies the error:
+    ///
+    /// - Retry: a [momentary](Refusal::is_momentary) refusal such as `Refused(Busy)`.
+    /// - Unknown: `Unavailable`, `SessionLost` and `Closed`.
+    /// - Definite: all others.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

@@ -19,7 +19,8 @@ pub enum FenceRefusal {
          again"
     )]
     Stale,
-    /// `FN002`: no presented ticket covers the write.
+    /// `FN002`: a guard rule covers the data, and no presented ticket covers the write. Without
+    /// such a rule, a write without a ticket succeeds.
     #[error(
         "FN002: the write needs the ticket of a lock that covers it; acquire that lock, and \
          present its ticket first"

@@ -25,14 +25,14 @@ use crate::trace::{self, Names};
 
 /// A held lock.
 ///
-/// Not tied to a thread or a task. Dropping it hands the release to the client's background
-/// task, without waiting; [`LockGuard::release`] waits for the cell to confirm. Await that or
-/// [`Client::close`](crate::Client::close) before the program exits, or the lock may stay held for
-/// the session's TTL.
+/// A guard is not tied to a thread or a task. Dropping it hands the release to the client's
+/// background task, without waiting; [`LockGuard::release`] waits for the cell to confirm. Await
+/// that or [`Client::close`](crate::Client::close) before the program exits, or the lock may stay
+/// held for the session's TTL.
 ///
 /// A guard alone protects nothing: its holder can be paused past its deadline between a check and a
-/// write. Present the [ticket](LockGuard::ticket) to the gateway in front of the data, or compare
-/// the [token](LockGuard::token) where the data is stored.
+/// write. Fence the writes with [`begin`](LockGuard::begin) or [`login`](LockGuard::login), or
+/// compare the [token](LockGuard::token) where the data is stored.
 #[must_use = "dropping a guard releases its locks"]
 pub struct LockGuard {
     pub(crate) grant: Arc<Grant>,
@@ -60,7 +60,8 @@ impl LockGuard {
     }
 
     /// Returns the fencing token, which is higher than that of every earlier grant of any lock in
-    /// the cell. If the guard holds several locks, this is the first one's token.
+    /// the cell. A [reentry](crate::LockBuilder::reentrant) has the token of the grant that it
+    /// enters. If the guard holds several locks, this is the first one's token.
     #[must_use]
     pub fn token(&self) -> Token {
         self.first().token
@@ -88,18 +89,38 @@ impl LockGuard {
         joined_tickets(self.locks().iter().filter(|lock| lock.mode != Mode::Shared))
     }
 
-    /// Like [`tickets`](LockGuard::tickets), but includes the tickets of shared locks.
+    /// Like [`tickets`](LockGuard::tickets), but includes the tickets of shared locks, which a
+    /// gateway refuses.
     #[must_use]
     pub fn all_tickets(&self) -> String {
         joined_tickets(self.locks().iter())
     }
 
-    /// Returns a connection string whose user name also names this guard's locks, as in
-    /// `postgres://lk~17~nightly~app@gateway/shop`. The gateway fences all work of a connection
-    /// that logs in with it, and the database's own port refuses that user.
+    /// Returns a connection string whose user name also names this guard's locks. The gateway
+    /// fences the connections that log in with it, whatever the driver. The database's own port
+    /// knows no such user, so a connection that bypasses the gateway fails.
     ///
     /// `value` is a URL, a keyword string of libpq or .NET, Go's MySQL DSN, or a user name.
-    /// Close the connections before the release: an open one delays the next holder.
+    ///
+    /// ```
+    /// use lockd_client::Client;
+    ///
+    /// async fn log_in(client: &Client) -> anyhow::Result<()> {
+    ///     let guard = client.lock("nightly").await?;
+    ///     let url = guard.login("postgres://app@gateway/shop")?; // pass this to your driver
+    ///     assert_eq!(url, format!("postgres://lk~{}~nightly~app@gateway/shop", guard.token()));
+    ///     Ok(())
+    /// }
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// #     let cell = lockd::dev::DevCell::start(None)?;
+    /// #     log_in(&Client::builder().config_file(cell.client_config())?.connect().await?).await
+    /// # }
+    /// ```
+    ///
+    /// These connections can write until the lock's next holder logs in or presents its ticket,
+    /// even after a loss. A gateway that is set to only observe refuses nothing. Close the
+    /// connections before the release, because an open one delays the next holder.
     ///
     /// # Errors
     /// [`LoginError`], if a lock is shared, or `value` has no certain user or too long a one.
@@ -125,8 +146,10 @@ impl LockGuard {
         self.grant.lease.session
     }
 
-    /// Returns the time, by [`now`](crate::now), until which no other client is granted the lock,
-    /// unless it is broken "at once" or this guard releases it. Every renewal extends the deadline.
+    /// Returns the time, by [`now`](crate::now), until which the cell makes no conflicting grant,
+    /// unless this client releases the lock or closes its session. The
+    /// [exceptions for a check](crate#losing-a-lock) apply here too. Every renewal extends the
+    /// deadline, but not beyond the limit of [`at_most`](crate::LockBuilder::at_most).
     ///
     /// After a loss the deadline no longer moves: the holder of a lock that an operator breaks has
     /// until then to stop.
@@ -145,13 +168,16 @@ impl LockGuard {
     }
 
     /// Returns whether the lock is held. Reads the clock, so it never reports `Held` past the
-    /// deadline, however busy or paused this process was.
+    /// deadline, however busy or paused this process was. The crate's front page lists
+    /// [the exceptions](crate#losing-a-lock), such as a clock that has stood still.
     #[must_use]
     pub fn state(&self) -> GuardState {
         self.grant.state()
     }
 
     /// Fails once the lock must no longer be relied on. Call this between steps of work.
+    ///
+    /// `Ok` does not protect the next write, because the lock can be lost right after the check.
     ///
     /// # Errors
     /// The reason why the lock was lost.
@@ -164,9 +190,9 @@ impl LockGuard {
 
     /// Resolves when the lock must not be relied on any more. Cancel-safe.
     ///
-    /// A lock that an operator breaks passes on when this guard is dropped or released, or at the
-    /// [deadline](LockGuard::deadline). So stop the work first, then release. The same holds
-    /// after the lease has run out: the client ends that session once its last guard is gone.
+    /// Stop the work first, and then drop or release the guard, because that can pass the lock on.
+    /// Keeping the guard does not keep the lock. The next holder can start at the
+    /// [deadline](LockGuard::deadline), or earlier if an operator has broken the lock "at once".
     pub async fn lost(&self) -> LostReason {
         self.grant.lost().await
     }
@@ -179,6 +205,27 @@ impl LockGuard {
     }
 
     /// Runs `work`, and cancels it if the lock is lost.
+    ///
+    /// ```
+    /// use lockd_client::Client;
+    ///
+    /// async fn import(client: &Client) -> anyhow::Result<()> {
+    ///     let guard = client.lock("import").await?;
+    ///     let rows = guard.run(copy_rows()).await?; // an error if the lock is lost first
+    ///     guard.release().await?;
+    ///     println!("copied {rows} rows");
+    ///     Ok(())
+    /// }
+    ///
+    /// async fn copy_rows() -> usize {
+    ///     42
+    /// }
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// #     let cell = lockd::dev::DevCell::start(None)?;
+    /// #     import(&Client::builder().config_file(cell.client_config())?.connect().await?).await
+    /// # }
+    /// ```
     ///
     /// The work can be cancelled only while it waits at an `.await`. Synchronous code, and tasks
     /// that the work has spawned, continue after a loss.
@@ -208,7 +255,8 @@ impl LockGuard {
     }
 
     /// Turns an exclusive hold into a shared one in one step, under the same token: only other
-    /// shared holders can be granted the lock meanwhile.
+    /// shared holders can be granted the lock meanwhile. A shared lock fences nothing, so finish
+    /// all writes first.
     ///
     /// # Errors
     /// [`DowngradeError`], which contains the unchanged guard.
@@ -297,9 +345,11 @@ impl LockGuard {
     /// is dropped.
     ///
     /// # Errors
-    /// [`ReleaseError`] if the session was lost before, or the client is closed. After a fenced
+    /// [`ReleaseError`] if the session was lost before, the limit of
+    /// [`at_most`](crate::LockBuilder::at_most) has passed, or the client is closed. After a fenced
     /// commit, only log the error: the commit stands, and a retry would apply the work twice.
-    /// After unfenced work, report it, because another holder may have run at the same time.
+    /// After unfenced work, report it, because another holder may have run at the same time. That
+    /// also holds for [`ReleaseOutcome::NotHeld`].
     pub async fn release(mut self) -> Result<ReleaseOutcome, ReleaseError> {
         let (reply, outcome) = oneshot::channel();
         let span = trace::span!(
@@ -326,6 +376,7 @@ impl LockGuard {
     /// Asks the background task to release the lock, unless that was done before.
     pub(crate) fn hand_back(&mut self, reply: Option<ReleaseReply>) {
         if !std::mem::replace(&mut self.released, true) {
+            self.grant.cancel_limit();
             let release = Command::Release {
                 slot: self.session.slot(),
                 grant: Arc::clone(&self.grant),

@@ -13,12 +13,49 @@ use crate::lock::{LockBuilder, WantArg};
 use crate::name::NameArg;
 
 impl Client {
-    /// Starts an acquisition of the lock `name`, exclusively.
+    /// Starts an exclusive acquisition of the lock `name`. Await the result to acquire the lock.
+    ///
+    /// ```
+    /// use lockd_client::Client;
+    ///
+    /// async fn twice(client: &Client) -> anyhow::Result<()> {
+    ///     let guard = client.lock("orders/42").await?;
+    ///     let first = guard.token();
+    ///     guard.release().await?;
+    ///
+    ///     let guard = client.lock("orders/42").await?;
+    ///     assert!(guard.token() > first);
+    ///     Ok(())
+    /// }
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// #     let cell = lockd::dev::DevCell::start(None)?;
+    /// #     twice(&Client::builder().config_file(cell.client_config())?.connect().await?).await
+    /// # }
+    /// ```
     pub fn lock(&self, name: impl Into<NameArg>) -> LockBuilder {
         self.one(name.into(), Mode::Exclusive)
     }
 
     /// Returns a handle to a lock that is read by many or written by one.
+    ///
+    /// ```
+    /// use lockd_client::{Client, Wait};
+    ///
+    /// async fn read(client: &Client) -> anyhow::Result<()> {
+    ///     let report = client.rw_lock("report");
+    ///     let _readers = (report.read().await?, report.read().await?);
+    ///
+    ///     let writer = report.write().wait(Wait::Try).await;
+    ///     assert!(writer.is_err_and(|error| error.is_busy()));
+    ///     Ok(())
+    /// }
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// #     let cell = lockd::dev::DevCell::start(None)?;
+    /// #     read(&Client::builder().config_file(cell.client_config())?.connect().await?).await
+    /// # }
+    /// ```
     #[must_use]
     pub fn rw_lock(&self, name: impl Into<NameArg>) -> RwLock {
         RwLock {
@@ -27,7 +64,24 @@ impl Client {
         }
     }
 
-    /// A semaphore with `permits` permits. All concurrent users must name the same number.
+    /// Returns a handle to a semaphore with `permits` permits. All concurrent users must name the
+    /// same number.
+    ///
+    /// ```
+    /// use lockd_client::Client;
+    ///
+    /// async fn export(client: &Client) -> anyhow::Result<()> {
+    ///     let permit = client.semaphore("exports", 4).acquire().await?;
+    ///     println!("exporting as worker {} of 4", permit.slot() + 1);
+    ///     permit.release().await?;
+    ///     Ok(())
+    /// }
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// #     let cell = lockd::dev::DevCell::start(None)?;
+    /// #     export(&Client::builder().config_file(cell.client_config())?.connect().await?).await
+    /// # }
+    /// ```
     #[must_use]
     pub fn semaphore(&self, name: impl Into<NameArg>, permits: u32) -> Semaphore {
         Semaphore {
@@ -37,10 +91,28 @@ impl Client {
         }
     }
 
-    /// Starts an acquisition of all these locks, in one step: never of some of them. So callers
-    /// that take all their locks this way cannot deadlock with each other.
+    /// Starts an acquisition of all these locks in one step, never of only some. So callers that
+    /// take all their locks in one such acquisition cannot deadlock with each other.
     ///
     /// Give names, or names with a [`Mode`] each.
+    ///
+    /// ```
+    /// use lockd_client::Client;
+    ///
+    /// async fn transfer(client: &Client) -> anyhow::Result<()> {
+    ///     let guard = client.all_of(["account/1", "account/2"]).await?;
+    ///     for lock in guard.locks() {
+    ///         println!("holding {} with token {}", lock.name, lock.token);
+    ///     }
+    ///     guard.release().await?;
+    ///     Ok(())
+    /// }
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// #     let cell = lockd::dev::DevCell::start(None)?;
+    /// #     transfer(&Client::builder().config_file(cell.client_config())?.connect().await?).await
+    /// # }
+    /// ```
     pub fn all_of<W: Into<WantArg>>(&self, wants: impl IntoIterator<Item = W>) -> LockBuilder {
         self.several(wants, Wants::All)
     }
@@ -99,7 +171,8 @@ pub struct RwLock {
 }
 
 impl RwLock {
-    /// Starts a shared acquisition, which excludes writers but not other readers.
+    /// Starts a shared acquisition, which excludes writers but not other readers. A shared lock
+    /// fences nothing.
     pub fn read(&self) -> LockBuilder {
         self.client.one(self.name.clone(), Mode::Shared)
     }
@@ -114,7 +187,8 @@ impl RwLock {
 }
 
 /// A semaphore: it has at most one holder per permit. Each permit is a numbered slot with a fence
-/// of its own, so that a new holder of slot 3 fences off the old holder of slot 3, and no other.
+/// of its own: a new holder of slot 3 who presents its ticket fences off the old holder of slot 3,
+/// and no other.
 #[derive(Clone, Debug)]
 pub struct Semaphore {
     client: Client,

@@ -3,7 +3,7 @@
 //!
 //! A lease ends at the deadline by the reader's own clock, even if the task that renews is starved
 //! or gone. The first reader that finds the deadline passed makes the loss final for all: a renewal
-//! that is answered afterwards does not bring it back.
+//! that is answered afterwards does not bring it back. The limit of a grant works in the same way.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -151,6 +151,8 @@ pub(crate) struct Grant {
     pub(crate) locks: Vec<HeldLock>,
     pub(crate) acquire: Sequence,
     pub(crate) lease: Arc<Lease>,
+    /// The time at which `at_most` ends the grant, or [`Time::MAX`].
+    pub(crate) limit: Time,
     loss: Arc<Loss>,
 }
 
@@ -160,16 +162,25 @@ pub(crate) struct Grant {
 struct Loss {
     /// The reason why the grant was lost, and its last deadline.
     why: OnceLock<(LostReason, Time)>,
+    /// Whether the limit passed before the program gave up the guard. The first of these two events
+    /// to be noticed decides for all threads.
+    is_overdue: OnceLock<bool>,
     told: Notify,
     is_logged: AtomicBool,
 }
 
 impl Grant {
-    pub(crate) fn new(locks: Vec<HeldLock>, acquire: Sequence, lease: Arc<Lease>) -> Grant {
+    pub(crate) fn new(
+        locks: Vec<HeldLock>,
+        acquire: Sequence,
+        lease: Arc<Lease>,
+        limit: Time,
+    ) -> Grant {
         Grant {
             locks,
             acquire,
             lease,
+            limit,
             loss: Arc::default(),
         }
     }
@@ -180,6 +191,7 @@ impl Grant {
             locks,
             acquire: self.acquire,
             lease: Arc::clone(&self.lease),
+            limit: self.limit,
             loss: Arc::clone(&self.loss),
         }
     }
@@ -187,8 +199,30 @@ impl Grant {
     /// Marks the grant as lost, even if its session continues.
     pub(crate) fn lose(&self, reason: LostReason) {
         // If the grant was already lost, keep the first reason.
-        let _ = self.loss.why.set((reason, self.lease.last_deadline()));
+        let _ = self.loss.why.set((reason, self.deadline()));
         self.loss.told.notify_waiters();
+    }
+
+    /// Returns whether the limit has passed while the program had the guard.
+    pub(crate) fn is_overdue(&self, now: Time) -> bool {
+        now >= self.limit && *self.loss.is_overdue.get_or_init(|| true)
+    }
+
+    /// Cancels the limit, unless it has passed, because the program has given up the guard.
+    pub(crate) fn cancel_limit(&self) {
+        if self.limit != Time::MAX {
+            let has_passed = self.lease.clock.now() >= self.limit;
+            // Ignore a failure: another thread has found the limit passed.
+            let _ = self.loss.is_overdue.set(has_passed);
+        }
+    }
+
+    /// Returns `time`, or the limit if that is earlier and not cancelled.
+    fn within_limit(&self, time: Time) -> Time {
+        match self.loss.is_overdue.get() {
+            Some(false) => time,
+            _ => time.min(self.limit),
+        }
     }
 
     /// Marks the grant's loss as logged. Returns `false` if it already was.
@@ -201,18 +235,27 @@ impl Grant {
             let reason = reason.clone();
             return GuardState::Lost { reason };
         }
-        let state = self.lease.state(self.lease.clock.now());
-        if let GuardState::Lost { reason } = &state {
-            self.lose(reason.clone());
-        }
-        state
+        let now = self.lease.clock.now();
+        let reason = match self.lease.state(now) {
+            GuardState::Lost { reason } => reason,
+            _ if self.is_overdue(now) => LostReason::HeldTooLong,
+            GuardState::Held => return GuardState::Held,
+            GuardState::Jeopardy { until } => {
+                let until = self.within_limit(until);
+                return GuardState::Jeopardy { until };
+            }
+        };
+        self.lose(reason.clone());
+        GuardState::Lost { reason }
     }
 
     /// Returns the time until which the cell makes no conflicting grant. Once this grant is lost,
     /// renewals of its session no longer move that time.
     pub(crate) fn deadline(&self) -> Time {
-        let lost = self.loss.why.get();
-        lost.map_or_else(|| self.lease.last_deadline(), |(_, deadline)| *deadline)
+        match self.loss.why.get() {
+            Some((_, deadline)) => *deadline,
+            None => self.within_limit(self.lease.last_deadline()),
+        }
     }
 
     /// Resolves when the grant is lost. Reads the clock itself, so that it does not depend on the

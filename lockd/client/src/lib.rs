@@ -1,39 +1,62 @@
-//! The client SDK of lockd, a lock service whose grants carry fencing tokens.
+//! The client of lockd, a distributed lock with fencing tokens.
+//!
+//! A *cell* of lockd nodes grants locks. Each grant has a [`Token`], which is higher than all
+//! earlier ones. A *gateway* in front of your database compares these tokens, and so stops a holder
+//! that has lost its lock from overwriting its successor's work.
+//!
+//! # Take a lock
+//!
+//! Start a cell with `lockd dev --dir cell`, and set `LOCKD_CONFIG` to the path that it prints.
 //!
 //! ```
-//! use std::time::Duration;
-//! use lockd_client::{Client, GuardState, Wait};
+//! use lockd_client::Client;
 //!
-//! # #[tokio::main]
-//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let cell = lockd::dev::DevCell::start(None)?;
-//! # let client_toml = cell.client_config();
-//! // `client.toml` was written by `lockd init`, or by `lockd dev --dir cell`.
-//! let client = Client::builder()
-//!     .config_file(client_toml)?
-//!     .ttl(Duration::from_secs(10))
-//!     .connect()
-//!     .await?;
+//! # fn main() -> anyhow::Result<()> {
+//! #     let cell = lockd::dev::DevCell::start(None)?;
+//! #     // SAFETY: the only other threads are the cell's, which use `std::env` and its lock.
+//! #     unsafe { std::env::set_var("LOCKD_CONFIG", cell.client_config()) };
+//! #     unsafe { std::env::remove_var("LOCKD_IDENTITY") };
+//! #[tokio::main]
+//! async fn main() -> anyhow::Result<()> {
+//!     let client = Client::builder().config_from_env()?.connect().await?;
 //!
-//! let guard = client
-//!     .lock("orders/42")
-//!     .wait(Wait::For(Duration::from_secs(5)))
-//!     .await?; // an error unless the lock is held
-//!
-//! println!("show this to the gateway: {:?}", guard.ticket());
-//! println!("or compare this where the data is: {}", guard.token());
-//! assert_eq!(guard.state(), GuardState::Held);
-//!
-//! tokio::select! {
-//!     reason = guard.lost() => eprintln!("stop at once: {reason}"),
-//!     () = work() => {}
+//!     let guard = client.lock("orders/42").await?; // waits until the lock is free
+//!     println!("holding orders/42 with token {}", guard.token());
+//!     guard.release().await?;
+//!     Ok(())
 //! }
-//! guard.release().await?;
-//! client.close().await;
-//! # Ok(())
+//! #     main()
 //! # }
-//! # async fn work() {}
 //! ```
+//!
+//! The client renews the lock in the background for as long as the [`LockGuard`] lives, even if
+//! your code hangs. [`LockBuilder::at_most`] limits that time, and [`LockBuilder::wait`] limits the
+//! wait for a lock that is taken.
+//!
+//! # Fence a write
+//!
+//! A holder can be paused, lose its lock, and write when it wakes up. To have the database refuse
+//! that write, connect through a gateway, and begin the transaction with [`LockGuard::begin`].
+//! This example needs the feature `tokio-postgres`; sqlx works in the same way.
+//!
+//! ```no_run
+//! use lockd_client::Client;
+//!
+//! /// `database` is connected to the gateway's port.
+//! async fn ship(client: &Client, database: &mut tokio_postgres::Client) -> anyhow::Result<()> {
+//!     let guard = client.lock("orders/42").await?;
+//!
+//!     let transaction = guard.begin(database).await?; // in place of database.transaction()
+//!     transaction.batch_execute("UPDATE orders SET shipped = true WHERE id = 42").await?;
+//!     transaction.commit().await?; // fails if the lock's next holder has called `begin`
+//!
+//!     drop(guard); // releases the lock in the background
+//!     Ok(())
+//! }
+//! ```
+//!
+//! **Only that transaction is fenced.** By default, the gateway passes all other writes on
+//! unchecked. To fence whole connections instead, with any driver, use [`LockGuard::login`].
 //!
 //! # Kinds of locks
 //!
@@ -48,23 +71,37 @@
 //! | elect a leader | [`Client::election`] |
 //! | follow the holders of locks | [`Client::watch`], [`Client::watch_prefix`] |
 //!
-//! # Guarantees of a guard
+//! Programs that are not async use the module [`blocking`]. The crate `lockd-testkit` has a cell in
+//! memory, with which your tests can take a lock away from its holder.
 //!
-//! While [`LockGuard::state`] returns [`GuardState::Held`] or [`GuardState::Jeopardy`], the cell
-//! has made no conflicting grant (an operator's break "at once" excepted), given that no machine's
-//! crystal is more than 1 % fast or slow; clock slewing by a time daemon is allowed for. The
-//! deadline counts from the *send* time of the last renewal that was answered, on a clock that
-//! keeps running while the machine is suspended: see [`now`]. [`GuardState::Lost`] is final for a
-//! guard.
+//! # Losing a lock
 //!
-//! That promise holds at the moment of the check. A process can be paused between the check and a
-//! write; so let the storage refuse late writes, by ticket or by token.
+//! A client's locks belong to its *session*, which it renews on a thread of its own. A change of
+//! the cell's leader or a lost connection does not end the session: the client reconnects and
+//! repeats its unanswered requests, each of which takes effect once. If no renewal succeeds within
+//! the [TTL](ClientBuilder::ttl), all guards of the session are lost for good, and the next
+//! acquisition opens another session.
 //!
-//! # Writing through a gateway
+//! A loss does not interrupt your code. Run the work in [`LockGuard::run`], or call
+//! [`LockGuard::check`] between its steps.
 //!
-//! [`LockGuard::begin`] begins a fenced transaction of sqlx or tokio-postgres, and
-//! [`LockGuard::is_lost_after`] interprets its errors. [`LockGuard::login`] fences whole
-//! connections of any driver. A program can also present [`LockGuard::tickets`] itself.
+//! If a check succeeds, the cell had made no conflicting grant at that moment. There are three
+//! exceptions:
+//!
+//! - An operator has [broken](Client::break_lock) the lock "at once".
+//! - The crystal of a machine's clock runs more than 1 % fast or slow. A time daemon that slews or
+//!   sets the clock does no harm.
+//! - The machine's clocks have stood still, as they can in a paused virtual machine. A suspend does
+//!   no harm: see [`now`].
+//!
+//! A process can also be paused between a check and its next write. So a check saves useless work,
+//! but only a fence protects the data.
+//!
+//! # Errors
+//!
+//! An acquisition returns either a guard or an error. If [`NotAcquired::is_busy`] is true, another
+//! holder has the lock. Every error also has a `kind()`, which says whether the failed call may
+//! have taken effect: see [`ErrorKind`].
 //!
 //! # Features
 //!
@@ -77,22 +114,6 @@
 //!
 //! If the program uses rustls with its default features, turn this crate's off and choose
 //! `aws-lc-rs`. With both libraries, rustls panics where the program relies on a default provider.
-//!
-//! # Sessions
-//!
-//! A [`Client`] has a session, renewed in the background; everything it holds or waits for ends
-//! with it. Elections and lost connections do not end a session: the client finds the new
-//! leader and resends unanswered requests, each of which takes effect once. If a session is
-//! lost after all, its guards are lost, and the next acquisition opens another. Many sessions
-//! can share a connection: see [`Client::session`].
-//!
-//! Sessions are renewed on a dedicated thread, so that a program which blocks its runtime keeps its
-//! locks; see [`Background`] for the alternative. Programs that are not async use [`blocking`].
-//!
-//! # Errors
-//!
-//! Every error has a `kind()`: [`ErrorKind::Definite`], [`ErrorKind::Retry`] or
-//! [`ErrorKind::Unknown`]. Failing to acquire a lock is always an error, never an `Ok`.
 
 // `core` is the protocol without I/O, in a separate crate. This crate is the shell around it:
 //
@@ -156,13 +177,12 @@ mod session_builder;
 mod source;
 mod task;
 #[cfg(feature = "test-kit")]
+#[doc(hidden)]
 pub mod test_kit;
 mod trace;
 mod transport;
 mod watch;
 
-#[doc(hidden)]
-pub use addresses::nodes_line;
 pub use ask::Page;
 pub use awaited::NotAcquired;
 pub use background::Background;
@@ -170,10 +190,8 @@ pub use begin::{Begin, BeginError, Beginning};
 pub use builder::ClientBuilder;
 pub use cells::Cells;
 pub use client::Client;
-pub use clock::{HeldClock, boot_time, by_a_slow_clock, hold_clock, now};
+pub use clock::now;
 pub use config::ClientConfig;
-#[doc(inline)]
-pub use core::{Holders, Snapshot, Time, Update};
 pub use election::{Election, LeaderInfo, Leadership, Observer};
 pub use error::{
     AcquireError, BreakError, CannotBlock, ConfigError, ConnectError, DowngradeProblem, ErrorKind,
@@ -189,13 +207,24 @@ pub use lock::{LockBuilder, Wait, WantArg};
 /// The protocol crate, whose types appear in this crate's interface.
 pub use lockd_protocol as protocol;
 pub use lockd_protocol::client::{Change, Event, Holder, Metadata, Value};
-pub use lockd_protocol::{EventNumber, Mode};
-pub use lockd_session as core;
+pub use lockd_protocol::{EventNumber, LockName, Mode, Token};
+#[doc(inline)]
+pub use lockd_session::{Holders, Snapshot, Time, Update};
 pub use login::LoginError;
 pub use name::NameArg;
-pub use node_access::{NodeAccess, probe, probe_with_certificate};
 pub use node_reader::NodeReader;
 pub use session_builder::SessionBuilder;
 pub use source::ConfigSource;
 pub use transport::Transport;
 pub use watch::Watch;
+
+// Plumbing for lockd's own programs and for the clients in other languages. Programs written
+// against earlier releases may use these paths too.
+#[doc(hidden)]
+pub use addresses::nodes_line;
+#[doc(hidden)]
+pub use clock::{HeldClock, boot_time, by_a_slow_clock, hold_clock};
+#[doc(hidden)]
+pub use lockd_session as core;
+#[doc(hidden)]
+pub use node_access::{NodeAccess, probe, probe_with_certificate};

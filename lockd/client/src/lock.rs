@@ -72,6 +72,9 @@ impl WantArg {
 }
 
 /// The options of an acquisition. Await the builder to acquire the locks.
+///
+/// Waiters are served in the order in which their requests reached the cell. Dropping the future at
+/// any moment leaves the queue; if the lock had just been granted, it is released.
 #[derive(Clone, Debug)]
 #[must_use = "nothing happens until the builder is awaited"]
 pub struct LockBuilder {
@@ -82,6 +85,7 @@ pub struct LockBuilder {
     owner: Option<Owner>,
     barge: bool,
     delay: Duration,
+    at_most: Option<Duration>,
     metadata: Result<Value, MetadataTooLong>,
     queued: Option<Queued>,
     /// An error from invalid or conflicting builder settings, deferred until the lock is acquired.
@@ -100,6 +104,7 @@ impl LockBuilder {
             owner: None,
             barge: false,
             delay: Duration::ZERO,
+            at_most: None,
             metadata: Ok(Value::default()),
             queued: None,
             invalid: None,
@@ -130,20 +135,80 @@ impl LockBuilder {
     }
 
     /// Sets how long to wait if a lock is taken; forever by default.
+    ///
+    /// ```
+    /// use lockd_client::{Client, Wait};
+    /// use std::time::Duration;
+    ///
+    /// async fn import(client: &Client) -> anyhow::Result<()> {
+    ///     match client.lock("import").wait(Wait::For(Duration::from_secs(5))).await {
+    ///         Ok(guard) => println!("importing with token {}", guard.token()),
+    ///         Err(error) if error.is_busy() => println!("another worker is importing"),
+    ///         Err(error) => return Err(error.into()),
+    ///     }
+    ///     Ok(())
+    /// }
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// #     let cell = lockd::dev::DevCell::start(None)?;
+    /// #     import(&Client::builder().config_file(cell.client_config())?.connect().await?).await
+    /// # }
+    /// ```
     pub fn wait(mut self, wait: Wait) -> LockBuilder {
         self.wait = wait;
         self
     }
 
-    /// Omits the signed ticket, which saves the cell a signature. The gateway admits no writes
-    /// without a ticket.
+    /// Limits how long the lock is held, so that a holder that hangs is replaced. Without a limit,
+    /// the client renews the lock for as long as its guard lives.
+    ///
+    /// The time counts from the grant's arrival, and nothing extends it. When it has passed, the
+    /// guard is lost with [`LostReason::HeldTooLong`], and the client's background task releases
+    /// the lock. The client's other locks remain.
+    ///
+    /// ```
+    /// use lockd_client::{Client, LostReason};
+    /// use std::time::Duration;
+    ///
+    /// async fn hang(client: &Client) -> anyhow::Result<()> {
+    ///     let guard = client.lock("import").at_most(Duration::from_millis(100)).await?;
+    ///     let _next = client.lock("import").await?; // granted although `guard` still exists
+    ///     assert_eq!(guard.check(), Err(LostReason::HeldTooLong));
+    ///     Ok(())
+    /// }
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// #     let cell = lockd::dev::DevCell::start(None)?;
+    /// #     hang(&Client::builder().config_file(cell.client_config())?.connect().await?).await
+    /// # }
+    /// ```
+    ///
+    /// **The limit does not stop your code, so unfenced work can overlap with the next holder's.**
+    /// A [fenced transaction](LockGuard::begin) can commit until the next holder presents its
+    /// ticket, and fails from then on. A process that is paused sends no release, so its lock
+    /// passes on after the TTL.
+    ///
+    /// A [reentry](LockBuilder::reentrant) inherits the earliest limit of the owner's unreleased
+    /// guards of that lock, and its own limit does not end those guards. The acquisition fails with
+    /// [`AcquireError::Invalid`] if `limit` is zero, or if it also has a
+    /// [delay after expiry](LockBuilder::delay_after_expiry).
+    pub fn at_most(mut self, limit: Duration) -> LockBuilder {
+        self.at_most = Some(limit);
+        self
+    }
+
+    /// Omits the signed ticket, which saves the cell a signature. [`LockGuard::begin`] then fails.
+    /// [`LockGuard::login`] needs no ticket.
+    ///
+    /// **A write without a ticket or such a login is not fenced.** By default the gateway passes it
+    /// on, even after the lock is lost.
     pub fn without_ticket(mut self) -> LockBuilder {
         self.ticket = false;
         self
     }
 
     /// Acquires the lock in shared mode, which admits only other shared holders. Readers do not
-    /// overtake a writer that waits.
+    /// overtake a writer that waits. A shared lock fences nothing.
     pub fn shared(mut self) -> LockBuilder {
         let mut permit = None;
         let mut shared = |want: &mut Want| match want.mode {
@@ -201,8 +266,11 @@ impl LockBuilder {
         self
     }
 
-    /// Keeps the lock unavailable for `delay` if this session expires while holding it, so that the
-    /// holder's writes in flight can reach storage that does not check tokens. At most a minute.
+    /// Keeps the lock unavailable for `delay`, at most a minute, if this session expires while
+    /// holding it. That gives the holder's writes in flight time to reach storage that does not
+    /// check tokens. It is no fence, because a write can take longer than any delay.
+    ///
+    /// A release or [`Client::close`](crate::Client::close) frees the lock without the delay.
     pub fn delay_after_expiry(mut self, delay: Duration) -> LockBuilder {
         self.delay = delay;
         self
@@ -224,19 +292,19 @@ impl LockBuilder {
         self
     }
 
-    /// Acquires the locks. Waiters are served in the order in which their requests reached the
-    /// cell.
-    ///
-    /// Dropping the future at any moment leaves the queue; if the lock had just been granted, it is
-    /// released.
+    /// Acquires the locks, as awaiting the builder does. Prefer to await the builder, whose error
+    /// also names the locks.
     ///
     /// # Errors
-    /// [`AcquireError`]. After any error, nothing is held.
+    /// [`AcquireError`]. After any error, the caller holds nothing.
     pub async fn acquire(self) -> Result<LockGuard, AcquireError> {
         let wants = self.wants?;
         let metadata = self.metadata?;
         if let Some(invalid) = self.invalid {
             return Err(invalid);
+        }
+        if let Some(at_most) = self.at_most {
+            check::check_at_most(at_most, self.delay)?;
         }
         let span = trace::span!(
             "acquire",
@@ -262,7 +330,7 @@ impl LockBuilder {
             _ => None,
         };
         let asked = Asked::now(&self.session.shared.clock);
-        let result = submit(self.session, acquire, self.wait, self.queued);
+        let result = submit(self.session, acquire, self.wait, self.at_most, self.queued);
         let result = result.instrument(span.clone());
         let result = result.await.map(|guard| guard.owned_by(owned));
         if let Ok(guard) = &result {
@@ -284,11 +352,12 @@ async fn submit(
     session: Arc<Session>,
     acquire: Acquire,
     wait: Wait,
+    at_most: Option<Duration>,
     queued: Option<Queued>,
 ) -> Result<LockGuard, AcquireError> {
     check(&acquire)?;
     let queueing = Arc::new(Queueing::new(queued));
-    let once = || attempt(&session, &acquire, wait, &queueing);
+    let once = || attempt(&session, &acquire, wait, at_most, &queueing);
     let clock = &session.shared.clock;
     let begun = clock.now();
     let first = once().await;
@@ -327,6 +396,7 @@ async fn attempt(
     session: &Arc<Session>,
     acquire: &Acquire,
     wait: Wait,
+    at_most: Option<Duration>,
     queueing: &Arc<Queueing>,
 ) -> Result<LockGuard, AcquireError> {
     let (reply, mut answer) = oneshot::channel();
@@ -336,6 +406,7 @@ async fn attempt(
         request,
         waiter: Waiter::Acquire {
             wants: acquire.wants.clone(),
+            at_most,
             session: Arc::clone(session),
             queueing: Arc::clone(queueing),
             reply,

@@ -87,6 +87,7 @@ impl ConfigSource {
     ///
     /// # Errors
     /// [`ConfigError`] names the file, the field or the variable.
+    #[doc(hidden)]
     pub fn load_access(&self) -> Result<NodeAccess, ConfigError> {
         match self {
             ConfigSource::File(path) => {

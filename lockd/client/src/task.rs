@@ -7,6 +7,7 @@
 mod abandoned;
 mod alarm;
 mod events;
+mod hold_limits;
 mod lost_sessions;
 mod queries;
 mod search;
@@ -111,6 +112,12 @@ impl Task {
     pub(crate) fn expiring_lost_sessions(mut self, expires: bool) -> Task {
         self.sessions.expires_lost = expires;
         self
+    }
+
+    /// Makes the task log a warning if it has not found a leader `within` this time.
+    pub(crate) fn warn_unless_connected(&mut self, within: Duration) {
+        let since = self.clock.now();
+        self.log = ConnectionLog::Unattended { since, within };
     }
 
     /// Runs the background task until it is no longer needed. Without the initial connection
@@ -220,12 +227,15 @@ impl Task {
                 return None;
             }
             self.finder.set_needs_leader(self.needs_leader());
-            alarm.set(self.sessions.next_timeout());
+            alarm.set(self.sessions.next_timeout().min(self.log.next_timeout()));
             tokio::select! {
                 done = &mut work => return Some(done),
                 n = self.commands.recv_many(&mut self.inbox, COMMANDS_PER_TURN),
                     if !self.orphaned => self.take_commands(n),
-                () = alarm.rings() => self.sessions.tick(),
+                () = alarm.rings() => {
+                    self.sessions.tick();
+                    self.log.tick(self.clock.now(), self.dialer.dial_history());
+                }
             }
         }
     }

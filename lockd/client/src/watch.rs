@@ -33,7 +33,27 @@ pub struct Watch {
 }
 
 impl Client {
-    /// Watches one lock.
+    /// Watches the holders of one lock. You need no watch to wait for a lock.
+    ///
+    /// ```
+    /// use lockd_client::{Client, Holders};
+    ///
+    /// async fn observe(client: &Client) -> anyhow::Result<()> {
+    ///     let mut watch = client.watch("import");
+    ///     let guard = client.lock("import").await?;
+    ///
+    ///     let mut holders = Holders::default();
+    ///     while !holders.iter().any(|holder| holder.token == guard.token()) {
+    ///         holders.apply(&watch.next().await?);
+    ///     }
+    ///     Ok(())
+    /// }
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// #     let cell = lockd::dev::DevCell::start(None)?;
+    /// #     observe(&Client::builder().config_file(cell.client_config())?.connect().await?).await
+    /// # }
+    /// ```
     pub fn watch(&self, name: impl Into<NameArg>) -> Watch {
         match name.into().0 {
             Ok(name) => begin(self.session_of(&name), Ok(Scope::Lock(name.clone()))),

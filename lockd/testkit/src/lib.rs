@@ -15,7 +15,7 @@
 //!
 //! /// The code under test: writes one row after another while it holds the lock.
 //! async fn worker(client: Client, rows: mpsc::Sender<u32>) -> Result<(), LostReason> {
-//!     let guard = client.lock("import").acquire().await.expect("granted");
+//!     let guard = client.lock("import").await.expect("granted");
 //!     guard
 //!         .run(async {
 //!             for row in 0.. {
@@ -38,7 +38,7 @@
 //!
 //! assert_eq!(working.await.expect("no panic"), Err(LostReason::LeaseRanOut));
 //! let other = cell.client().await?;
-//! other.lock("import").acquire().await.expect("free for others");
+//! other.lock("import").await.expect("free for others");
 //! # Ok(())
 //! # }
 //! ```
@@ -55,9 +55,10 @@
 //!
 //! # Time
 //!
-//! A client's timers (leases, `Wait::For`, timeouts, retries) fire only when [`TestCell::advance`]
-//! reaches them. A program's own `tokio::time` is separate, and may be paused: it then does not
-//! jump while the cell can answer a request, but does while the program waits for a taken lock.
+//! A client's timers (leases, `Wait::For`, `at_most`, timeouts, retries) fire only when
+//! [`TestCell::advance`] reaches them. A program's own `tokio::time` is separate, and may be
+//! paused: it then does not jump while the cell can answer a request, but does while the program
+//! waits for a taken lock.
 //!
 //! While no node leads, or a client has lost its connection, requests complete only as time passes:
 //! use [`TestCell::until`]. A guard's [`remaining`](lockd_client::LockGuard::remaining) and

@@ -3,6 +3,7 @@
 use std::fs::{File, read_to_string};
 use std::time::Duration;
 
+use lockd_client::ClientBuilder;
 use lockd_client::protocol::spans::CLIENT_EVENTS;
 use lockd_testkit::TestCell;
 
@@ -30,6 +31,19 @@ async fn each_loss_is_logged_once_and_a_change_of_leader_is_no_warning() {
     cell.advance(TTL / 2).await;
     assert_logged(&[("WARN", "lost a lock locks=broken")]);
 
+    let overdue = client.lock("limited").at_most(TTL).await.expect("free");
+    let timely = client.lock("timely").at_most(TTL).await.expect("free");
+    drop(timely);
+    cell.advance(2 * TTL).await;
+    overdue.release().await.expect_err("too late");
+    assert_logged(&[("WARN", "longer than `at_most` allows")]);
+
+    let connect = || cell.client_with(ClientBuilder::connect_in_background);
+    let healthy = connect().await.expect("started");
+    cell.advance(TTL).await;
+    healthy.client().close().await;
+    assert_logged(&[]);
+
     cell.cut(&client);
     cell.advance(3 * TTL).await;
     drop(job);
@@ -52,6 +66,21 @@ async fn each_loss_is_logged_once_and_a_change_of_leader_is_no_warning() {
     let log = read_to_string(&file).expect("readable");
     assert!(
         log.contains("reconnected") && !log.contains("WARN"),
+        "{log}"
+    );
+
+    // Without a quorum, a client that connects in the background names the cause once.
+    let paused = cell.pause_leader().expect("led");
+    let waiting = connect().await.expect("started");
+    cell.advance(6 * TTL).await;
+    cell.resume(paused);
+    cell.advance(TTL).await;
+    assert!(waiting.session_id().is_some());
+    let log = read_to_string(&file).expect("readable");
+    let warnings = Vec::from_iter(log.lines().filter(|line| line.contains("cannot reach")));
+    let names_a_node = |line: &str| line.contains("WARN") && line.contains("test-node-");
+    assert!(
+        matches!(warnings[..], [line] if names_a_node(line)),
         "{log}"
     );
 }

@@ -41,7 +41,7 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// Classifies the error as definite, retryable or of unknown outcome.
+    /// Returns [`ErrorKind::Definite`].
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::Definite
@@ -189,7 +189,12 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Classifies the error as definite, retryable or of unknown outcome.
+    /// Classifies the error:
+    ///
+    /// - Retry: `Unreachable`, `Unanswered`, `NoLeader`, `LeaderUnreachable`, `TooManyConnections`,
+    ///   `Socket`, `Thread`, and a [momentary](Refusal::is_momentary) refusal such as
+    ///   `Refused(Busy)`.
+    /// - Definite: all others.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

@@ -1,40 +1,45 @@
-//! Checks each error's kind against the table in `docs/clients/rust.md`.
+//! Checks each error's kind against the list in the documentation of its method `kind`.
 
 use std::fmt::Debug;
 use std::time::Duration;
 
-use lockd_protocol::CellId;
+use lockd_protocol::{CellId, NodeId};
 
 use super::*;
 
-/// Returns whether the error table in `docs/clients/rust.md` lists the variant in its error's
-/// row, in the column for `kind`.
-fn is_in_the_guide(error: &str, variant: &str, kind: ErrorKind) -> bool {
-    let guide = include_str!("../../../../docs/clients/rust.md");
-    let begins = format!("| `{error}`");
-    let row = guide.lines().find(|line| line.starts_with(&begins));
-    let cells: Vec<&str> = row.map_or_else(Vec::new, |row| row.split('|').collect());
-    let column = match kind {
-        ErrorKind::Definite => 2,
-        ErrorKind::Retry => 3,
-        ErrorKind::Unknown => 4,
+const SOURCES: &str = concat!(
+    include_str!("../error.rs"),
+    include_str!("connect.rs"),
+    include_str!("../begin.rs"),
+    include_str!("../login.rs"),
+);
+
+/// Returns the kind that the documentation gives a value, by its `Debug` text. A variant that is
+/// listed neither under "Retry" nor under "Unknown" is definite.
+fn documented_kind(error: &str, value: &str) -> ErrorKind {
+    let (_, methods) = SOURCES
+        .split_once(&format!("impl {error} {{"))
+        .expect(error);
+    let (documentation, _) = methods.split_once("pub fn kind").expect(error);
+    let names_the_value = |variant: &str| {
+        let rest = value.strip_prefix(variant.trim_end_matches([')', '}', '.', ' ']));
+        rest.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric))
     };
-    let cell = cells.get(column).copied().unwrap_or_default();
-    cell.split(", ")
-        .any(|word| word.trim() == format!("`{variant}`"))
+    let is_listed_under = |label: &str| {
+        let mut items = documentation.split("/// - ");
+        let item = items.find(|item| item.starts_with(label));
+        item.is_some_and(|item| item.split('`').skip(1).step_by(2).any(names_the_value))
+    };
+    match (is_listed_under("Retry:"), is_listed_under("Unknown:")) {
+        (true, _) => ErrorKind::Retry,
+        (_, true) => ErrorKind::Unknown,
+        _ => ErrorKind::Definite,
+    }
 }
 
 fn check(error: &str, value: &impl Debug, kind: ErrorKind) {
-    let text = format!("{value:?}");
-    let name = text.split(['(', ' ', '{']).next().unwrap_or_default();
-    let variant = match text.contains("(Busy)") || text.contains("(InProgress)") {
-        true => text.clone(),
-        false => name.to_owned(),
-    };
-    assert!(
-        is_in_the_guide(error, &variant, kind),
-        "{error}::{variant} is {kind:?}"
-    );
+    let value = format!("{value:?}");
+    assert_eq!(documented_kind(error, &value), kind, "{error}::{value}");
 }
 
 const WITHIN: Duration = Duration::from_secs(1);
@@ -44,7 +49,7 @@ fn name() -> InvalidName {
 }
 
 #[test]
-fn guide_lists_the_kinds_of_connection_errors() {
+fn documentation_lists_the_kinds_of_connection_errors() {
     let (field, problem) = ("ttl", String::new);
     let address = String::new;
     let (ours, theirs) = (CellId([1; 16]), CellId([2; 16]));
@@ -89,6 +94,19 @@ fn guide_lists_the_kinds_of_connection_errors() {
         },
         ConnectError::NoLeader { within: WITHIN },
         ConnectError::Unanswered { within: WITHIN },
+        ConnectError::LeaderUnreachable {
+            within: WITHIN,
+            leader: address(),
+            reason: problem(),
+        },
+        ConnectError::CertificateExpired {
+            address: address(),
+            detail: problem(),
+        },
+        ConnectError::TooManyConnections {
+            address: address(),
+            reason: problem(),
+        },
         ConnectError::Refused(Refusal::NoSession),
         ConnectError::Refused(Refusal::Busy),
         ConnectError::CannotBlock(CannotBlock::InsideRuntime),
@@ -102,6 +120,7 @@ fn guide_lists_the_kinds_of_connection_errors() {
             reason: String::new(),
         },
         LostReason::Closed,
+        LostReason::HeldTooLong,
     ];
     lost.iter()
         .for_each(|error| check("LostReason", error, error.kind()));
@@ -111,7 +130,7 @@ fn guide_lists_the_kinds_of_connection_errors() {
 }
 
 #[test]
-fn guide_lists_the_kinds_of_fencing_errors() {
+fn documentation_lists_the_kinds_of_fencing_errors() {
     use crate::{BeginError, FenceRefusal, LoginError};
     for error in [
         BeginError::Lost(LostReason::Closed),
@@ -120,6 +139,10 @@ fn guide_lists_the_kinds_of_fencing_errors() {
         BeginError::Refused {
             refusal: FenceRefusal::Stale,
             source: "stale".into(),
+        },
+        BeginError::Refused {
+            refusal: FenceRefusal::Unavailable,
+            source: "later".into(),
         },
         BeginError::Database("closed".into()),
     ] {
@@ -136,7 +159,7 @@ fn guide_lists_the_kinds_of_fencing_errors() {
 }
 
 #[test]
-fn guide_lists_the_kinds_of_lock_errors() {
+fn documentation_lists_the_kinds_of_lock_errors() {
     let lock = LockName::new("a").expect("a good name");
     let all = [
         AcquireError::Name(name()),
@@ -175,10 +198,23 @@ fn guide_lists_the_kinds_of_lock_errors() {
     ];
     all.iter()
         .for_each(|error| check("DowngradeProblem", error, error.kind()));
+    let version = EventNumber(1);
+    let all = [
+        MetadataError::OtherVersion { version },
+        MetadataError::Lost(LostReason::Closed),
+        MetadataError::Refused(Refusal::NoSession),
+        MetadataError::Refused(Refusal::Busy),
+        MetadataError::Closed,
+    ];
+    all.iter()
+        .for_each(|error| check("MetadataError", error, error.kind()));
+    for error in [WatchError::Refused(Refusal::Busy), WatchError::Closed] {
+        check("WatchError", &error, error.kind());
+    }
 }
 
 #[test]
-fn guide_lists_the_kinds_of_query_and_admin_errors() {
+fn documentation_lists_the_kinds_of_query_and_admin_errors() {
     let all = [
         QueryError::Name(name()),
         QueryError::Refused(Refusal::NoSession),
@@ -206,6 +242,17 @@ fn guide_lists_the_kinds_of_query_and_admin_errors() {
     let all = [
         ReconfigureError::Refused(ReconfigureRefusal::NotOperator),
         ReconfigureError::Refused(ReconfigureRefusal::InProgress),
+        ReconfigureError::Refused(ReconfigureRefusal::NotSeen { node: NodeId(4) }),
+        ReconfigureError::Refused(ReconfigureRefusal::NotCaughtUp {
+            node: NodeId(4),
+            durable: 1,
+            decided: 2,
+        }),
+        ReconfigureError::Query(QueryError::Refused(Refusal::NoSession)),
+        ReconfigureError::Query(QueryError::Refused(Refusal::Busy)),
+        ReconfigureError::Query(QueryError::Unavailable { within: WITHIN }),
+        ReconfigureError::Query(QueryError::CertificateRefused(String::new())),
+        ReconfigureError::Query(QueryError::Unexpected),
         ReconfigureError::Query(QueryError::Closed),
     ];
     all.iter()

@@ -200,6 +200,7 @@ impl Queueing {
 pub(crate) enum Waiter {
     Acquire {
         wants: Wants,
+        at_most: Option<Duration>,
         session: Arc<Session>,
         queueing: Arc<Queueing>,
         reply: oneshot::Sender<Result<LockGuard, AcquireError>>,

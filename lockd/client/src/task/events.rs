@@ -1,12 +1,16 @@
-//! Logs a lost connection and its recovery, a lost session and a lost lock, each once.
+//! Logs an unreachable cell, a lost connection and its recovery, a lost session and a lost lock,
+//! each once.
 //!
-//! Only the last two are warnings, because every change of the leader ends a connection.
+//! A lost connection is no warning, because every change of the leader ends a connection.
+
+use std::time::Duration;
 
 use lockd_protocol::SessionId;
 use lockd_protocol::client::Answer;
 use lockd_protocol::spans::CLIENT_EVENTS;
 
 use crate::core::Time;
+use crate::dial_history::DialHistory;
 use crate::error::LostReason;
 use crate::lease::Grant;
 use crate::trace::{Names, bounded};
@@ -17,11 +21,41 @@ pub(super) enum ConnectionLog {
     /// No leader has answered yet. The call that waits for one reports the failures.
     #[default]
     Starting,
+    /// No leader has answered a client that connects in the background. No call may be waiting to
+    /// report the failures, so they are logged after `within`.
+    Unattended {
+        since: Time,
+        within: Duration,
+    },
     Served,
     LostAt(Time),
 }
 
 impl ConnectionLog {
+    /// Returns the time at which [`ConnectionLog::tick`] must be called.
+    pub(super) fn next_timeout(&self) -> Time {
+        match self {
+            ConnectionLog::Unattended { since, within } => since.after(*within),
+            _ => Time::MAX,
+        }
+    }
+
+    /// Warns if a client that connects in the background has not found a leader in time.
+    pub(super) fn tick(&mut self, now: Time, history: &DialHistory) {
+        if let ConnectionLog::Unattended { since, within } = *self
+            && now >= self.next_timeout()
+        {
+            *self = ConnectionLog::LostAt(since);
+            let reason = history.refusal().or_else(|| history.describe());
+            let reason = reason.unwrap_or_else(|| history.no_leader(within).to_string());
+            tracing::warn!(
+                target: CLIENT_EVENTS,
+                reason,
+                "cannot reach the lockd cell; still trying"
+            );
+        }
+    }
+
     /// Records that a connection has ended, or that its node does not lead.
     pub(super) fn lost(&mut self, now: Time, address: &str, reason: &str) {
         if matches!(self, ConnectionLog::Served) {

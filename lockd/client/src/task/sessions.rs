@@ -11,6 +11,7 @@ use lockd_protocol::frame;
 use lockd_protocol::{EventNumber, Nonce, SessionId};
 use tokio::sync::oneshot;
 
+use super::events;
 use super::lost_sessions::LostSessions;
 use super::queries::UNREADABLE;
 use super::slot::{Slot, failed};
@@ -165,7 +166,25 @@ impl Sessions {
                     false => Input::Tick,
                 };
                 self.drive(now, id, input);
+                self.release_overdue(now, id);
             }
+        }
+    }
+
+    /// Releases the grants that have reached the limit of `at_most`, although their guards remain.
+    /// Each is marked as lost first, so that no check succeeds once the cell can grant the lock.
+    fn release_overdue(&mut self, now: Time, id: SlotId) {
+        let Some(slot) = self.slots.get_mut(&id) else {
+            return;
+        };
+        let overdue = slot.lose_overdue(now);
+        arm(&mut self.timers, id, slot);
+        for grant in &overdue {
+            let (acquire, waiter) = (grant.acquire, Waiter::Release(None));
+            self.drive(now, id, Input::Release { acquire, waiter });
+        }
+        for grant in &overdue {
+            events::lock_lost(grant, &LostReason::HeldTooLong);
         }
     }
 
@@ -311,11 +330,13 @@ impl Sessions {
     }
 
     /// Ends a session whose lease ran out before its timer could fire, as in a process that was
-    /// frozen. A new request then opens a new session instead of failing with the old one.
+    /// frozen. A new request then opens a new session instead of failing with the old one. Grants
+    /// whose limits passed in that way are released, so that they precede the new request.
     fn end_if_expired(&mut self, now: Time, id: SlotId) {
         let armed = self.slots.get(&id).and_then(|slot| slot.armed);
         if armed.is_some_and(|due| due <= now) {
             self.drive(now, id, Input::Tick);
+            self.release_overdue(now, id);
         }
     }
 
@@ -349,16 +370,18 @@ impl Sessions {
             let lease = slot.lease.as_ref();
             let current = lease.is_some_and(|lease| Arc::ptr_eq(lease, &grant.lease));
             if current {
-                slot.grants.remove(&acquire);
+                slot.forget(grant);
             }
             current
         });
-        if current {
+        if !current {
+            self.lost.released(grant.lease.session);
+            self.expire_lost();
+        } else if !grant.is_overdue(now) {
             let waiter = Waiter::Release(reply);
             return self.drive(now, id, Input::Release { acquire, waiter });
         }
-        self.lost.released(grant.lease.session);
-        self.expire_lost();
+        // The lock has ended with its session, or `release_overdue` has released it.
         if let Some(reply) = reply {
             let reason = match grant.state() {
                 GuardState::Lost { reason } => reason,
@@ -458,7 +481,7 @@ impl Sessions {
                     sequence,
                     outcome,
                     tickets,
-                } => slot.done(waiter, sequence, outcome, tickets),
+                } => slot.done(now, waiter, sequence, outcome, tickets),
                 Output::Failed { waiter, ended } => failed(waiter, &ended, self.open_timeout),
                 Output::GrantLost { acquire, reason } => slot.grant_lost(acquire, reason),
                 Output::Suspect => self.suspect = true,

@@ -12,6 +12,7 @@ use lockd_protocol::ticket::TicketText;
 use lockd_protocol::{EventNumber, Mode, Nonce, Sequence, SessionId};
 
 use super::events;
+use super::hold_limits::HoldLimits;
 use crate::core::{Backoff, Ended, SessionCore, SessionOptions, Time};
 use crate::dial_history::DialHistory;
 use crate::error::{
@@ -34,8 +35,9 @@ pub(crate) struct Slot {
     /// The session's id, once the cell has assigned it.
     pub(crate) session: Option<SessionId>,
     pub(crate) lease: Option<Arc<Lease>>,
-    /// The grant of each guard that the program has not released or dropped.
+    /// The grant of each guard that the program has not released or dropped, even if it is lost.
     pub(crate) grants: BTreeMap<Sequence, Arc<Grant>>,
+    limits: HoldLimits,
     pub(crate) openers: Vec<Opener>,
     /// True if the session is being closed, so that its slot is removed once the session has ended.
     pub(crate) closing: bool,
@@ -58,6 +60,7 @@ impl Slot {
             closing: false,
             lease: None,
             grants: BTreeMap::new(),
+            limits: HoldLimits::default(),
             openers: Vec::new(),
             open_until: None,
             armed: None,
@@ -102,10 +105,14 @@ impl Slot {
         let Some(core) = &self.core else {
             return self.reopen_at;
         };
-        [core.next_timeout(), self.open_until]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            core.next_timeout(),
+            self.open_until,
+            self.limits.next_timeout(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Returns how long the client considers the session valid after a renewal.
@@ -132,6 +139,7 @@ impl Slot {
     pub(crate) fn ended(&mut self, ended: &Ended, history: &DialHistory, open_timeout: Duration) {
         let reason = history.explain_loss(lost_reason(ended));
         let (lease, grants) = (self.lease.take(), std::mem::take(&mut self.grants));
+        self.limits = HoldLimits::default();
         if let Some(lease) = &lease {
             lease.lose(reason.clone());
         }
@@ -158,13 +166,33 @@ impl Slot {
     }
 
     /// Marks all guards as lost at once, because the session is being closed.
-    pub(crate) fn give_up_guards(&self) {
+    pub(crate) fn give_up_guards(&mut self) {
+        self.limits = HoldLimits::default();
         if let Some(lease) = &self.lease {
             lease.lose(LostReason::Closed);
         }
         for grant in self.grants.values() {
             grant.lose(LostReason::Closed);
         }
+    }
+
+    /// Forgets a grant whose guard the program has released or dropped.
+    pub(crate) fn forget(&mut self, grant: &Grant) {
+        self.grants.remove(&grant.acquire);
+        self.limits.remove(grant);
+    }
+
+    /// Marks the grants whose limits have passed as lost, and returns them. The caller must release
+    /// them.
+    pub(crate) fn lose_overdue(&mut self, now: Time) -> Vec<Arc<Grant>> {
+        let due = std::iter::from_fn(|| self.limits.pop_due(now));
+        let due = due.filter_map(|acquire| self.grants.get(&acquire));
+        // A guard that was given up in time has sent its own release, which has yet to arrive.
+        let overdue = Vec::from_iter(due.filter(|grant| grant.is_overdue(now)).cloned());
+        for grant in &overdue {
+            grant.lose(LostReason::HeldTooLong);
+        }
+        overdue
     }
 
     /// Marks one grant as broken by an operator.
@@ -188,6 +216,7 @@ impl Slot {
     /// delivered is dropped, which releases its lock.
     pub(crate) fn done(
         &mut self,
+        now: Time,
         waiter: Waiter,
         sequence: Sequence,
         outcome: Outcome,
@@ -196,6 +225,7 @@ impl Slot {
         match waiter {
             Waiter::Acquire {
                 wants,
+                at_most,
                 session,
                 reply,
                 ..
@@ -204,7 +234,11 @@ impl Slot {
                 let lease = self.lease.clone();
                 let granted = matches!(outcome, Outcome::Granted(_));
                 let guard = lease.filter(|_| granted).map(|lease| {
-                    let grant = Arc::new(Grant::new(locks, sequence, lease));
+                    let own = at_most.map_or(Time::MAX, |span| now.after(span));
+                    let inherited = locks.iter().map(|lock| self.limits.earliest_of(lock.token));
+                    let limit = inherited.fold(own, Time::min);
+                    let grant = Arc::new(Grant::new(locks, sequence, lease, limit));
+                    self.limits.add(&grant);
                     self.grants.insert(sequence, Arc::clone(&grant));
                     LockGuard::new(grant, session)
                 });

@@ -1,5 +1,8 @@
 //! Tests of `Sessions`, in which the test plays both the user and the node.
 
+#[cfg(feature = "test-kit")]
+mod at_most;
+
 use lockd_protocol::client::{
     About, Acquire, EndReason, Grant as Granted, Outcome, Query, Wait, Want, Wants,
 };
@@ -29,8 +32,12 @@ struct Opened {
 
 impl Opened {
     fn new() -> Opened {
+        Opened::with_clock(Clock::default())
+    }
+
+    fn with_clock(clock: Clock) -> Opened {
         let (sender, commands) = unbounded_channel();
-        let (clock, dial_history) = (Clock::default(), DialHistory::default());
+        let dial_history = DialHistory::default();
         let mut sessions = Sessions::new(clock.clone(), HOUR, dial_history.clone());
         let cell = CellId([1; 16]);
         let shared = Shared::new(sender, cell, (HOUR, HOUR), clock, dial_history, None);
@@ -131,6 +138,7 @@ impl Opened {
             operation: Operation::Acquire(acquire),
             waiter: Waiter::Acquire {
                 wants,
+                at_most: None,
                 session: Arc::clone(&self.session),
                 queueing: Arc::default(),
                 reply,
