@@ -27,11 +27,14 @@ const (
 	maxDelay         = time.Minute
 )
 
+// maxLimit replaces a longer limit of [AtMost], whose deadline could overflow.
+const maxLimit = 10 * 365 * 24 * time.Hour
+
 // Lock waits for a lock, which is exclusive unless an option says otherwise. Waiters are served in
 // order. The lock is not reentrant, and goroutines of one Client exclude each other too.
 //
 // ctx bounds only the wait: the lock is held until [Lock.Unlock], or until it is lost. After an
-// error nothing is held.
+// error the caller holds nothing, and the client withdraws the request.
 func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Lock, error) {
 	return c.acquire(ctx, wire.One, []string{name}, options)
 }
@@ -41,7 +44,7 @@ func (c *Client) TryLock(ctx context.Context, name string, options ...Option) (*
 	return c.Lock(ctx, name, append(slices.Clip(options), NoWait())...)
 }
 
-// LockAll acquires up to 64 locks in one step, so two such calls cannot deadlock.
+// LockAll acquires up to 64 locks in one step, so it holds none of them while it waits.
 func (c *Client) LockAll(ctx context.Context, names []string, options ...Option) (*Lock, error) {
 	return c.acquire(ctx, wire.All, names, options)
 }
@@ -53,18 +56,26 @@ func (c *Client) LockAny(ctx context.Context, names []string, options ...Option)
 
 // An Option changes an acquisition.
 type Option struct {
-	apply func(*wire.Acquire) error
+	apply func(*acquisition) error
+}
+
+// An acquisition is the request to the cell, and the options that the client applies by itself.
+type acquisition struct {
+	wire.Acquire
+	atMost time.Duration // 0 without a limit
 }
 
 // NoWait makes an acquisition fail with [ErrLocked] instead of waiting.
 func NoWait() Option {
-	return Option{func(a *wire.Acquire) error { a.Wait = 0; return nil }}
+	return Option{func(a *acquisition) error { a.Wait = 0; return nil }}
 }
 
-// Shared acquires the named locks, or all if none is named, beside other shared holders. A shared
-// lock permits no guarded write.
+// Shared acquires the named locks, or all if none is named, beside other shared holders.
+//
+// A shared lock fences nothing. A wrapped pool skips it, so the holder's writes run unfenced,
+// unless a guard rule of the gateway refuses them.
 func Shared(names ...string) Option {
-	return Option{func(a *wire.Acquire) error {
+	return Option{func(a *acquisition) error {
 		for _, name := range names {
 			if !slices.ContainsFunc(a.Wants, func(w wire.Want) bool { return w.Lock == name }) {
 				return errorf(ErrInvalid, "the option Shared names %q, which is not being acquired", name)
@@ -78,8 +89,9 @@ func Shared(names ...string) Option {
 }
 
 // Permits acquires one permit of a semaphore that has n. All its users must give the same n.
+// Each permit is fenced by itself, so its holder shuts out only earlier holders of that permit.
 func Permits(n int) Option {
-	return Option{func(a *wire.Acquire) error {
+	return Option{func(a *acquisition) error {
 		if n < 1 || n > maxPermits {
 			return errorf(ErrInvalid, "a semaphore must have 1 to %d permits, not %d", maxPermits, n)
 		}
@@ -92,7 +104,7 @@ func Permits(n int) Option {
 
 // Metadata attaches at most 4 KiB to the grant, for operators and for [Client.Leader].
 func Metadata(value []byte) Option {
-	return Option{func(a *wire.Acquire) error {
+	return Option{func(a *acquisition) error {
 		if a.Metadata = string(value); len(value) > maxMetadataBytes {
 			return errorf(ErrInvalid, "metadata may have at most %d bytes", maxMetadataBytes)
 		}
@@ -103,7 +115,7 @@ func Metadata(value []byte) Option {
 // Owner names the sequential task that acquires. The cell then refuses a wait that would close a
 // cycle of owners with [ErrDeadlock]. Concurrent tasks of a Client need different names.
 func Owner(name string) Option {
-	return Option{func(a *wire.Acquire) error {
+	return Option{func(a *acquisition) error {
 		a.Owner = name
 		return checkName("an owner's name", name)
 	}}
@@ -111,15 +123,36 @@ func Owner(name string) Option {
 
 // Barging skips the queue if the lock is free.
 func Barging() Option {
-	return Option{func(a *wire.Acquire) error { a.Barge = true; return nil }}
+	return Option{func(a *acquisition) error { a.Barge = true; return nil }}
 }
 
 // DelayAfterExpiry keeps the lock unavailable for up to a minute if its holder's session expires,
-// so that writes in flight can reach storage that has no fence.
+// so that writes in flight can reach storage that has no fence. A release is not delayed, and a
+// holder that is paused for longer than the delay can still write late.
 func DelayAfterExpiry(delay time.Duration) Option {
-	return Option{func(a *wire.Acquire) error {
+	return Option{func(a *acquisition) error {
 		if a.Delay = delay; delay < 0 || delay > maxDelay {
 			return errorf(ErrInvalid, "the delay after expiry must be from 0 to %v", maxDelay)
+		}
+		return nil
+	}}
+}
+
+// AtMost limits how long the lock is held, so that a holder that hangs is replaced. Without a
+// limit, the client renews the lock for as long as the program runs.
+//
+// The limit counts from the grant, and nothing extends it. When it has passed, the lock is lost:
+// [Lock.Err] returns [ErrLost], and the client releases the lock, even if a fenced transaction is
+// still open. That transaction ends when the next holder presents its ticket. Work that is not
+// fenced keeps running, and can overlap with the next holder's.
+//
+// The limit must be positive. It cannot be combined with [DelayAfterExpiry], because a release
+// skips that delay. If a call takes a lock again that an open transaction still keeps, the lock
+// keeps the limit of its first acquisition, or its lack of one.
+func AtMost(limit time.Duration) Option {
+	return Option{func(a *acquisition) error {
+		if a.atMost = min(limit, maxLimit); limit <= 0 {
+			return errorf(ErrInvalid, "AtMost is %v: give a positive limit, or omit the option", limit)
 		}
 		return nil
 	}}
@@ -132,13 +165,13 @@ func (c *Client) acquire(
 	if err != nil {
 		return nil, err
 	}
-	if lock := c.retake(ctx, request); lock != nil {
+	if lock := c.retake(ctx, &request.Acquire); lock != nil {
 		return lock, nil
 	}
 	var timeout <-chan time.Time
 	if request.Wait == 0 {
 		timeout = time.After(c.config.Timeout)
-	} else if err := c.checkSelfWait(ctx, request); err != nil {
+	} else if err := c.checkSelfWait(ctx, &request.Acquire); err != nil {
 		return nil, err
 	}
 	for {
@@ -151,9 +184,10 @@ func (c *Client) acquire(
 }
 
 func (c *Client) attempt(
-	ctx context.Context, request *wire.Acquire, timeout <-chan time.Time,
+	ctx context.Context, request *acquisition, timeout <-chan time.Time,
 ) (*Lock, error) {
-	lock := newLock(ctx, c, request)
+	lock := newLock(ctx, c, &request.Acquire)
+	lock.atMost = request.atMost
 	if ctx.Err() == nil {
 		c.step(lock.submit)
 	}
@@ -161,7 +195,7 @@ func (c *Client) attempt(
 	select {
 	case <-lock.decided:
 	case <-ctx.Done():
-		err = c.interrupted(ctx, "waiting for "+quotedNames(request))
+		err = c.interrupted(ctx, "waiting for "+quotedNames(lock.request))
 	case <-timeout:
 		c.step(func(session.Time) { err = c.unavailable() })
 	}
@@ -174,11 +208,11 @@ func (c *Client) attempt(
 	return lock, nil
 }
 
-func newAcquire(kind wire.Kind, names []string, options []Option) (*wire.Acquire, error) {
+func newAcquire(kind wire.Kind, names []string, options []Option) (*acquisition, error) {
 	if len(names) < 1 || len(names) > maxWants {
 		return nil, errorf(ErrInvalid, "one call must name 1 to %d locks, not %d", maxWants, len(names))
 	}
-	request := &wire.Acquire{Kind: kind, Wait: wire.Forever, Ticket: true}
+	request := &acquisition{Acquire: wire.Acquire{Kind: kind, Wait: wire.Forever, Ticket: true}}
 	var err error
 	for _, name := range names {
 		err = cmp.Or(err, checkName("a lock's name", name))
@@ -192,6 +226,10 @@ func newAcquire(kind wire.Kind, names []string, options []Option) (*wire.Acquire
 	isShared := func(want wire.Want) bool { return want.Shared }
 	if request.Wants[0].Permits > 0 && slices.ContainsFunc(request.Wants, isShared) {
 		return nil, errorf(ErrInvalid, "the options Shared and Permits cannot be combined")
+	}
+	if request.atMost > 0 && request.Delay > 0 {
+		return nil, errorf(ErrInvalid, "the options AtMost and DelayAfterExpiry cannot be combined, "+
+			"because the release at the limit would skip the delay: omit one of them")
 	}
 	return request, err
 }

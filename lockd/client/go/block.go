@@ -29,6 +29,8 @@ var lapseWarning sync.Once
 // error of work, or else that of [Lock.Unlock]. For either, [OutcomeOf] covers all fenced work
 // under the lock, so test the error of work with [errors.Is] or [errors.As].
 //
+// Only the statements that get this context, on a wrapped pool, are fenced: see [NewConnector].
+//
 // The lock covers the call of work. If a goroutine uses the context after work has returned nil, a
 // wrapped pool runs its statements without the lock, so they are not fenced. They are refused if
 // work has failed, if the lock was lost, or if the goroutine got the lock from [Lock.Lend].

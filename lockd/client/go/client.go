@@ -1,9 +1,13 @@
-// Package lockd is the Go client of lockd, a distributed lock whose gateway makes the database
-// refuse the writes of a holder that has lost its lock.
+// Package lockd is the Go client of lockd, a distributed lock with fencing tokens.
 //
 // [Connect] returns a [Client], which is safe for concurrent use; a program needs one.
-// [Open] returns a pool that fences the work of [Client.WithLock]. docs/clients/go.md in the
-// repository is the manual.
+//
+// A lock alone cannot stop a holder that was paused and has lost it. lockd's gateway can: once a
+// newer holder has presented its ticket, the database refuses the older holder's fenced writes.
+// [Open] returns a pool that fences the statements which get the context of [Client.WithLock].
+// By default, the gateway passes all other writes unfenced.
+//
+// docs/clients/go.md in the repository is the manual.
 package lockd
 
 import (
@@ -52,18 +56,21 @@ type Config struct {
 	// default the client resolves them, and remembers their addresses for times of DNS trouble.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// Logger receives changes of the connection, lost locks, and failures of [Client.RunAsLeader].
-	// By default only repeated failures of RunAsLeader and warnings about the use of a wrapped pool
-	// are logged, to [slog.Default].
+	// Without a logger, only the following go to [slog.Default]: one warning with the cause if the
+	// cell stays out of reach for Timeout, the loss of a lock to [AtMost], repeated failures of
+	// RunAsLeader, and warnings about the use of a wrapped pool.
 	Logger *slog.Logger
 	// ConnectInBackground makes Connect return at once, so that a service can start while the cell
 	// is down. The client keeps trying without any call, and [Client.State] shows when it has
 	// succeeded. Connect still fails for invalid settings or files. A refused certificate is
-	// reported by State and by each call that needs the cell.
+	// reported by State and by each call that needs the cell. If the client has not connected after
+	// Timeout, it logs the cause once.
 	ConnectInBackground bool
 }
 
 // A Client holds locks in one cell. It renews its session in the background, follows a change of
-// leader, and opens a new session after it has lost one.
+// leader, and opens a new session after it has lost one. It also renews the locks of code that
+// hangs, unless they have a limit: see [AtMost].
 type Client struct {
 	config    Config
 	cancel    func()        // ends the connection's goroutines
@@ -83,12 +90,14 @@ type Client struct {
 	closed    bool
 	link      *link            // nil while disconnected
 	since     time.Time        // when isConnected last changed
+	warnAt    session.Time     // when to log that the cell is out of reach, or Never
 	session   *session.Session // nil until a call needs one
 	openBy    session.Time     // when a session that is still not usable is given up
 	notify    chan error       // tells Connect or Close how the session opened or ended
 	lastID    uint64
 	locks     map[session.ID]*Lock // the session's acquisitions
 	lingering map[*Lock]bool       // unlocked, but kept by a transaction of a wrapped pool
+	limits    limits
 	queries   map[uint64]query
 	epoch     uint64
 	nodes     []string // the configured addresses
@@ -124,8 +133,10 @@ func (config Config) Connect(ctx context.Context) (*Client, error) {
 	c.searchDue = make(chan struct{}, 1)
 	c.timer = time.AfterFunc(session.Never, func() { c.step(func(session.Time) {}) })
 	opened := make(chan error, 1)
-	if !config.ConnectInBackground {
-		c.notify = opened
+	if config.ConnectInBackground {
+		c.warnAt = config.Timeout // the clock starts at 0
+	} else {
+		c.notify, c.warnAt = opened, session.Never // the caller gets the cause as an error
 		c.step(c.ensureSession)
 	}
 
@@ -172,8 +183,9 @@ func (config *Config) complete() error {
 	return err
 }
 
-// Close releases all locks and ends the session. If the cell does not confirm that in time, Close
-// returns [ErrUnavailable], and the locks are free after the TTL.
+// Close releases all locks and ends the session. It does not wait for work or open transactions, so
+// stop those first. If the cell does not confirm the end in time, Close returns [ErrUnavailable],
+// and the locks are free after the TTL. Close does not wait for the end of a session that was lost.
 func (c *Client) Close() error {
 	return c.closeOnce()
 }
@@ -216,7 +228,7 @@ func (c *Client) stop() {
 }
 
 // step runs an input under the mutex, and acts on its results. Every change of the session goes
-// through here. The input sees no session or lock whose lease has run out.
+// through here. The input sees no session or lock whose lease or limit has run out.
 func (c *Client) step(input func(now session.Time)) {
 	c.mu.Lock()
 	defer c.finishStep()
@@ -225,13 +237,15 @@ func (c *Client) step(input func(now session.Time)) {
 		c.session.Tick(now)
 		c.drain(now)
 	}
+	c.enforceLimits(now)
 	input(now)
 	c.drain(now)
 	if now >= c.openBy && c.session != nil {
 		c.failOpening(c.unavailable())
 	}
+	c.warnIfOutOfReach(now)
 
-	next := min(now+maxSleep, c.sendExpiries(now))
+	next := min(now+maxSleep, c.sendExpiries(now), c.limits.next())
 	if c.link != nil {
 		next = min(next, c.watchLink(now))
 	}
@@ -331,7 +345,7 @@ func (c *Client) endSession(err error) {
 		lock.sessionEnded(err)
 	}
 	clear(c.locks)
-	c.session = nil
+	c.session, c.limits = nil, nil
 	c.tell(err)
 }
 

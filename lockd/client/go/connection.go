@@ -119,13 +119,23 @@ func (c *Client) disconnect(now session.Time, reason string) {
 }
 
 func (c *Client) noteConnected() {
-	c.since = time.Now()
+	c.since, c.warnAt = time.Now(), session.Never
 	c.log(slog.LevelInfo, "lockd: connected", "address", c.link.address, "relayed", c.link.relay)
 }
 
 func (c *Client) noteDisconnected(reason string) {
-	if c.since = time.Now(); !c.closed {
+	c.since, c.warnAt = time.Now(), c.clock.elapsed+c.config.Timeout
+	if !c.closed {
 		c.log(slog.LevelWarn, "lockd: disconnected", "address", c.link.address, "reason", reason)
+	}
+}
+
+// warnIfOutOfReach logs an outage once, when it has outlasted the timeout and an attempt to connect
+// has shown a cause. Otherwise an idle client would hide a wrong address until its first use.
+func (c *Client) warnIfOutOfReach(now session.Time) {
+	if now >= c.warnAt && !c.closed && c.describeFailures() != "" {
+		c.warnAt = session.Never
+		c.warn("lockd: cannot reach the cell, and keeps trying", "error", c.unavailable())
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"log/slog"
 	"net"
 	"strings"
 	"sync/atomic"
@@ -135,5 +136,21 @@ func TestLostSessionIsEndedBeforeTheNextOpenExceptInARestoredCell(t *testing.T) 
 		if b.connect(); bytes.HasPrefix(b.link.out, expireFrame) != want {
 			t.Errorf("epoch %d: sent %x", epoch, b.link.out)
 		}
+	}
+}
+
+func TestOutageIsDueForAWarningOnlyAfterTheTimeout(t *testing.T) {
+	b := newBench(t)
+	b.config.Logger, b.config.Timeout = slog.New(slog.DiscardHandler), 2*time.Hour
+	for range 2 {
+		b.failures = map[string]error{"node:1": errUnreachable}
+		b.step(func(session.Time) { b.noteDisconnected("test"); b.link = nil })
+		if b.passHours(1); b.warnAt == session.Never {
+			t.Fatal("warned of a short outage")
+		}
+		if b.passHours(1); b.warnAt != session.Never {
+			t.Fatal("the warning is still due")
+		}
+		b.connect()
 	}
 }

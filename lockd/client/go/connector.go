@@ -27,7 +27,12 @@ func Open(driverName, dataSourceName string) (*sql.DB, error) {
 
 // NewConnector wraps the connector of a gateway for PostgreSQL, MariaDB or MySQL; pass the result
 // to [sql.OpenDB]. Each transaction and autocommit statement then presents the tickets of the locks
-// in its context: see [Lock.Lend]. Work without a lock reaches the driver unchanged.
+// in its context: see [Lock.Lend].
+//
+// Work without a lock in its context reaches the driver unchanged. So a call that takes no context,
+// such as [sql.DB.Exec], is not fenced and gets no error, even if its caller holds a lock. A
+// statement that PostgreSQL cannot run in a transaction, such as VACUUM, runs unfenced after a
+// check of its tickets.
 //
 // Put a tracer such as otelsql around the result, where it sees no ticket.
 func NewConnector(inner driver.Connector) driver.Connector { return newConnector(inner) }
@@ -45,8 +50,9 @@ func NewTestConnector(inner driver.Connector) driver.Connector {
 	return wrapped
 }
 
-// LendTo returns a wrapped connector whose work always has this lock, for code that passes no
-// context. Pass it to [sql.OpenDB], and close that pool after the work; inner stays open.
+// LendTo returns a wrapped connector whose work has this lock, for code that passes no context.
+// Only [WithoutLocks] leaves the lock, and a shared lock is skipped. Pass the result to
+// [sql.OpenDB], and close that pool after the work; inner stays open.
 func (l *Lock) LendTo(inner driver.Connector) driver.Connector {
 	wrapped := newConnector(inner)
 	wrapped.locks, wrapped.isBorrowed = withLock(wrapped.locks, lentLock{lock: l}), true
@@ -55,7 +61,7 @@ func (l *Lock) LendTo(inner driver.Connector) driver.Connector {
 
 // DriverConn returns the driver's own connection for the argument of [sql.Conn.Raw], as pgx's
 // CopyFrom needs. If ctx has locks, the connection must be in a transaction, which DriverConn
-// fences.
+// fences. Do not keep the result: its work after that transaction is not fenced.
 func DriverConn(ctx context.Context, raw any) (any, error) {
 	wrapped, ok := belowTracers(raw).(interface {
 		expose(context.Context) (driver.Conn, error)

@@ -27,6 +27,7 @@ const (
 // as this instance's address, is published for [Client.Leader].
 //
 // The context of lead ends with ctx or when the lock is lost, and lead must then return promptly.
+// A leader that was paused can run beside its successor for a moment, so fence its writes.
 // After a loss, and while the cell is unavailable, RunAsLeader campaigns again. Otherwise it steps
 // down and returns the result of lead, or the error that ended the campaign. The context has
 // the lock as from [Lock.Lend], so a wrapped pool refuses work that outlives the term. Start a

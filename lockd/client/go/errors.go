@@ -38,7 +38,8 @@ var (
 var (
 	// ErrStale is the gateway's FN001. It is also an [ErrLost].
 	ErrStale = fmt.Errorf("%w: the fence has admitted a newer holder", ErrLost)
-	// ErrNoTicket is the gateway's FN002.
+	// ErrNoTicket is the gateway's FN002. By default the gateway requires no tickets, and passes
+	// a write that has none.
 	ErrNoTicket = errors.New("lockd: the write needs the ticket of a lock that covers it")
 	// ErrInvalidTicket is the gateway's FN003: the ticket is of a shared lock or of another cell.
 	ErrInvalidTicket = errors.New("lockd: the ticket is not valid for this gateway: " +

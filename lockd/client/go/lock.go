@@ -23,6 +23,7 @@ const reminderDelay = 3 * time.Second
 type Lock struct {
 	client  *Client
 	request *wire.Acquire
+	atMost  time.Duration // 0 without a limit
 	ctx     context.Context
 	cancel  context.CancelCauseFunc
 	decided chan struct{} // closed once grants or denial is set
@@ -42,6 +43,7 @@ type Lock struct {
 
 	// The fields below are guarded by Client.mu.
 	id       session.ID
+	limit    session.Time // when atMost has passed since the grant, or Never
 	ended    error        // why the lock must no longer be relied on
 	deadline session.Time // set together with ended
 	unlocked bool         // Unlock was called
@@ -53,7 +55,8 @@ type Lock struct {
 }
 
 // A Grant is one of the locks of an acquisition. Its ticket permits writes, so fmt, slog and
-// encoding/json leave the ticket out.
+// encoding/json leave the ticket out. But fmt does print the ticket of a Grant in an unexported
+// field, so store the [Lock] there instead.
 type Grant struct {
 	Name   string
 	Shared bool
@@ -87,8 +90,10 @@ func (l *Lock) Ticket() string { return tickets(l.Grants()) }
 // [Lock.Lend].
 func (l *Lock) Context() context.Context { return lockContext{l.Lend(l.ctx), l.cancel, l} }
 
-// Err returns nil while the lock is held, and then [ErrLost], [ErrUnlocked] or [ErrClosed]. It
-// reads the clock, so its answer is right even at the first instant after a pause.
+// Err returns nil while the client considers the lock held, and then [ErrLost], [ErrUnlocked] or
+// [ErrClosed]. It reads the clock, so the first call after a pause of the process reports a lease
+// or a limit that has run out. The exceptions of [Lock.Deadline] apply, and the process can be
+// paused again before its next write. Only a fence refuses that write.
 //
 // For a lost lock, [OutcomeOf] says whether fenced work has committed under it.
 func (l *Lock) Err() (err error) {
@@ -96,8 +101,11 @@ func (l *Lock) Err() (err error) {
 	return err
 }
 
-// Deadline returns the time until which no other client can get the lock, unless an operator uses
-// `lockd break --now`. Renewals move it forward while the lock is held.
+// Deadline returns the time until which the cell keeps this grant if the program does not release
+// it. Renewals move it forward while the lock is held, up to the limit of [AtMost].
+//
+// The lock can pass on earlier if an operator uses `lockd break --now`, or if the machine's clocks
+// stand still, as they can while a virtual machine is paused or moved.
 func (l *Lock) Deadline() (deadline time.Time) {
 	l.client.step(func(session.Time) { deadline = l.client.clock.toTime(l.heldUntil()) })
 	return deadline
@@ -109,7 +117,7 @@ func (l *Lock) Deadline() (deadline time.Time) {
 // allows a wait of [Config.Timeout].
 //
 // If a fenced transaction is using the lock, Unlock returns nil at once, and the lock is released
-// when that transaction ends.
+// when that transaction ends, or at its limit. The transaction's commit then reports any loss.
 //
 // Unlock a lost lock too, once its work has stopped. When all locks of a lost session are unlocked,
 // the client asks the cell to end that session, so that nobody waits for its TTL.
@@ -126,8 +134,8 @@ func (l *Lock) Unlock(ctx context.Context) error {
 }
 
 // UnlockNoWait is [Lock.Unlock] without the wait for the cell's confirmation, so it reports only a
-// loss that the client already knows. The release precedes this client's later acquisitions and its
-// Close, but other clients may find the lock held for a moment.
+// loss that the client already knows. Unless an open transaction delays it, the release precedes
+// this client's later acquisitions and its Close. Other clients may briefly find the lock held.
 func (l *Lock) UnlockNoWait() (err error) {
 	l.client.step(func(now session.Time) {
 		if pinned := l.requestRelease(now); !pinned && errors.Is(l.ended, ErrLost) {
@@ -138,7 +146,9 @@ func (l *Lock) UnlockNoWait() (err error) {
 }
 
 // SimulateLoss is for tests of an application. It ends the lock as `lockd break --now` would: the
-// lock's context ends, an open fenced transaction cannot commit, and the next waiter gets the lock.
+// lock's context ends, the next waiter gets the lock, and the client refuses to commit an open
+// transaction of a wrapped pool or of [Lock.Fenced]. Work under [Lock.Login] or [Lock.Ticket] can
+// still commit until the next holder presents its ticket.
 func (l *Lock) SimulateLoss() {
 	l.client.step(func(now session.Time) {
 		l.lose(errorf(ErrLost, "SimulateLoss was called"))
@@ -206,7 +216,7 @@ func (l *Lock) unpin(outcome Outcome) {
 }
 
 func newLock(ctx context.Context, client *Client, request *wire.Acquire) *Lock {
-	l := &Lock{client: client, request: request}
+	l := &Lock{client: client, request: request, limit: session.Never}
 	l.decided, l.released = make(chan struct{}), make(chan struct{})
 	l.ctx, l.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
 	return l
@@ -272,6 +282,10 @@ func (l *Lock) grant(now session.Time, grants []wire.Grant) {
 		ticketed = append(ticketed, granted)
 	}
 	l.ticketed = func() []Grant { return ticketed }
+	if l.atMost > 0 {
+		l.limit = now + l.atMost
+		l.client.limits.add(l)
+	}
 	close(l.decided)
 }
 
@@ -371,6 +385,7 @@ func (l *Lock) release(now session.Time) {
 		return
 	}
 	l.freed = true
+	l.client.limits.remove(l)
 	l.end(ErrUnlocked, now)
 	if l.deadline = min(l.deadline, now); l.inSession() && !l.client.closed {
 		l.client.session.Release(now, l.id)
@@ -406,7 +421,7 @@ func (l *Lock) heldUntil() session.Time {
 		return l.deadline
 	}
 	deadline, _ := l.client.session.Deadline()
-	return deadline
+	return min(deadline, l.limit)
 }
 
 func (l *Lock) inSession() bool {

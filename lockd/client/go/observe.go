@@ -1,4 +1,4 @@
-// The client's state and log, and the printed forms of its types, which never contain a ticket.
+// The client's state and log, and the printed forms of its types, which omit the tickets.
 
 package lockd
 
@@ -19,7 +19,8 @@ const maxQueuedRecords = 1024
 // State describes a client's connection to the cell.
 type State struct {
 	// Connected reports whether the client has a connection on which the leader answers. It is
-	// false for a moment at each change or stall of the leader, which costs no lock.
+	// false for a moment at each change or stall of the leader, which costs no lock unless it
+	// outlasts the lease.
 	Connected bool
 	// Since is the time at which Connected last changed, or else the time of [Connect].
 	Since time.Time
@@ -61,10 +62,10 @@ func (c *Client) log(level slog.Level, message string, attributes ...any) {
 	}
 }
 
-// warn logs a likely mistake of the application, even without [Config.Logger]. It does not wait,
-// because the handler may need the caller's own connection.
-func (c *Client) warn(message string) {
-	go cmp.Or(c.config.Logger, slog.Default()).Warn(message)
+// warn logs trouble that no call would report, even without [Config.Logger]. It does not wait,
+// because the handler may need c.mu or the caller's own connection.
+func (c *Client) warn(message string, attributes ...any) {
+	go cmp.Or(c.config.Logger, slog.Default()).Warn(message, attributes...)
 }
 
 // writeLog passes the queued records to the logger, until the client has stopped.

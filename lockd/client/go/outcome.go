@@ -14,7 +14,8 @@ type Outcome int
 
 // The outcomes. If the transactions under one lock differ, the lock has the latest in this list.
 const (
-	// RolledBack means that nothing was committed, so the work can be repeated.
+	// RolledBack means that no fenced work was committed, so that work can be repeated. It says
+	// nothing about other effects, such as a mail, or a statement that lacked the lock's context.
 	RolledBack Outcome = iota
 	// Committed means that a transaction under the lock has committed, but it may have been only
 	// a read. After an error, check the data before you repeat or drop the work.
@@ -36,7 +37,8 @@ func (o Outcome) String() string {
 // OutcomeOf returns the outcome that an error reports, and [Committed] for nil. The result of
 // [Lock.Fenced] and its relatives concerns that call. A loss from [Lock.Err] and an error of
 // [Lock.Unlock] concern all fenced work under the lock, as do the result of [Client.WithLock] and
-// lockd's own errors on a wrapped pool. Do not pass other errors, which carry no outcome.
+// lockd's own errors on a wrapped pool. Do not pass other errors: they carry no outcome, and
+// give [RolledBack] whatever has happened.
 //
 // If neither a wrapped pool nor Fenced has seen work under a lock, its loss is [Unknown]. The error
 // of work in WithLock is then returned unchanged unless the lock was lost, and carries no outcome.

@@ -71,7 +71,7 @@ func FencedPgxTx[Pool PgxPool[Options, Tx], Options comparable, Tx PgxTx[Row], R
 }
 
 // FencePgx adds a lock to the transaction that [FencedPgx] gave to its work, or to a savepoint of
-// it. The lock stays held until that call of FencedPgx returns, even after [Lock.Unlock].
+// it. [Lock.Unlock] does not release the lock before that call of FencedPgx returns.
 func FencePgx[Tx PgxTx[Row], Row PgxRow](ctx context.Context, lock *Lock, tx Tx) error {
 	if err := checkOpen(ctx, tx); err != nil {
 		return err

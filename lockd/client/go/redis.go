@@ -31,8 +31,10 @@ type RedisCmd interface {
 
 // FencedRedis runs work with a connection from the client's pool that presents the lock's tickets
 // to the gateway. No other code uses the connection meanwhile, and it does not reconnect. It is
-// closed afterwards. The lock is not released while work runs. The compiler infers the type
-// parameters.
+// closed afterwards. [Lock.Unlock] does not release the lock while work runs. The compiler infers
+// the type parameters.
+//
+// The gateway fences only the keys that one of its guard rules names.
 //
 // Redis has no rollback: each command takes effect at once, unless the fence refuses it. So an
 // error has the outcome [Unknown] once work has begun. Each call has a connection of its own; use

@@ -20,21 +20,23 @@ const maxWrappers = 4
 // database refuses its writes once a newer holder has been admitted. db must lead to a gateway in
 // front of PostgreSQL, MariaDB or MySQL.
 //
-// Fenced commits if work returns nil and the lock is still held, and otherwise rolls back. The
-// lock is not released before that, and the tickets end with the transaction. The context of work
-// also ends when the lock is lost. A result of nil means that the work is committed, and
-// [OutcomeOf] says what an error means. work may call Commit or Rollback itself.
+// Fenced commits if work returns nil and the lock is still held, and otherwise rolls back.
+// [Lock.Unlock] does not release the lock before that, and the tickets end with the transaction.
+// Statements that work sends through db are not part of it, and are fenced only on a wrapped pool.
+// The context of work also ends when the lock is lost. A result of nil means that the work is
+// committed, and [OutcomeOf] says what an error means. work may call Commit or Rollback itself.
 //
 // [Lock.Fence] adds further locks to the transaction. So does a call of Fenced with the context of
-// work and the same db, which is deprecated. If such a call fails, the whole transaction is rolled
-// back.
+// work and the same db, which is deprecated. Such a call commits nothing by itself, and if it
+// fails, the whole transaction is rolled back.
 func (l *Lock) Fenced(
 	ctx context.Context, db *sql.DB, work func(context.Context, *sql.Tx) error,
 ) error {
 	return l.FencedTx(ctx, db, nil, work)
 }
 
-// FencedTx is [Lock.Fenced] with options for the transaction.
+// FencedTx is [Lock.Fenced] with options for the transaction. Set the isolation level in them, even
+// if it is the server's default.
 func (l *Lock) FencedTx(
 	ctx context.Context, db *sql.DB, options *sql.TxOptions,
 	work func(context.Context, *sql.Tx) error,
@@ -74,9 +76,9 @@ type SQLTx interface {
 // [Lock.Fenced] gave to its work. Call it before the transaction's first statement, unless the
 // isolation level is READ COMMITTED.
 //
-// The lock stays held until the transaction ends, even after [Lock.Unlock]. If it is lost before,
-// Commit rolls back and returns [ErrLost]. [OutcomeOf] understands the errors of Commit, and
-// [RefusalOf] those of the statements.
+// The lock stays held until the transaction ends, even after [Lock.Unlock]. If the client learns
+// of a loss before, Commit rolls back and returns [ErrLost]. [OutcomeOf] understands the errors of
+// Commit, and [RefusalOf] those of the statements.
 //
 // On the pool of a plain [sql.Open], Fence depends on unexported fields of database/sql. That use
 // is deprecated in favour of [Open].

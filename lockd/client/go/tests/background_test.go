@@ -5,6 +5,7 @@ package tests
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 	"strings"
 	"testing"
 	"time"
@@ -29,6 +30,34 @@ func TestBackgroundClientBecomesReadyWithoutACall(t *testing.T) {
 		eventually(t, "the client is connected", func() bool { return client.State().Connected })
 	}
 	expect(t, failure(unused.TryLock(t.Context(), t.Name())))
+}
+
+func TestIdleClientLogsTheCauseOfEachOutage(t *testing.T) {
+	n, causes := &network{down: true}, make(chan string, 100)
+	logger := slog.New(handler(func(record slog.Record) {
+		if strings.Contains(record.Message, "cannot reach the cell") {
+			for attribute := range record.Attrs {
+				causes <- attribute.String()
+			}
+		}
+	}))
+	client := sharedCell().connect(t, lockd.Config{
+		ConnectInBackground: true, Dial: n.dial, Timeout: time.Millisecond, Logger: logger,
+	})
+	for range 2 {
+		// A slow machine may have caused a brief outage with another cause in between.
+		for !strings.Contains(receive(t, causes), "the test has cut the network") {
+		}
+		for range 3 {
+			client.State() // each call would log the outage again if the warning were still due
+		}
+		n.mend()
+		eventually(t, "the client is connected", func() bool { return client.State().Connected })
+		for len(causes) > 0 {
+			equal(t, strings.Contains(<-causes, "the test has cut the network"), false)
+		}
+		n.cut()
+	}
 }
 
 func TestBackgroundClientClosesWithoutTheCell(t *testing.T) {

@@ -212,6 +212,7 @@ final class Acquisition {
         engine.holds.add(created);
         hold = created;
         usage.users.add(created);
+        engine.limits.add(created);
       } else if (outcome == null) {
         // A new leader restarts the timeout of a queued acquisition, so the client tracks the
         // timeout too.

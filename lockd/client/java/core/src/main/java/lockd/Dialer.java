@@ -54,6 +54,11 @@ final class Dialer {
   private Search search;
   private Link found;
 
+  /** The start of the search, or {@link Session#NEVER} once the search has been logged. */
+  private long unreportedSince;
+
+  private long warningDelay = Session.NEVER;
+
   /** The members' numbers by their addresses. */
   private Map<String, Long> learned = Map.of();
 
@@ -85,6 +90,11 @@ final class Dialer {
     Link result = found;
     found = null;
     return result;
+  }
+
+  /** From now on, logs each search that takes this many milliseconds, once and with its cause. */
+  synchronized void warnAfter(long delay) {
+    warningDelay = delay;
   }
 
   /** Records the route of the link that the engine uses from now on. */
@@ -182,12 +192,27 @@ final class Dialer {
       // All lookups start together, so that the waits for them do not add up.
       refreshNames(true);
       search = new Search(now, System.nanoTime(), previous, this::start, this::recordFailure);
+      unreportedSince = now;
     }
+    warnIfOverdue(now);
     search.setAddresses(tls.config.nodes(), learned);
     if (linkState == LinkState.CLOSED) {
       search.disconnected(now);
     }
     return search.tick(now);
+  }
+
+  /** Without this warning, an idle client would hide a wrong address until its first use. */
+  private void warnIfOverdue(long now) {
+    String causes = now - unreportedSince >= warningDelay ? describeFailures() : "";
+    if (!causes.isEmpty()) {
+      String text =
+          "the lockd client cannot reach its cell, and keeps trying; `lockd status` shows the state"
+              + " of the nodes";
+      // A handler of the log may block, and the engine needs this object's monitor.
+      threads.execute(() -> Engine.LOG.log(System.Logger.Level.WARNING, text + causes));
+      unreportedSince = Session.NEVER;
+    }
   }
 
   private void endSearch() {

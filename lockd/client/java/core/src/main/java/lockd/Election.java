@@ -22,7 +22,8 @@ public final class Election {
 
   /**
    * Waits until the caller leads. The term lasts until the guard is closed or its lock is lost. A
-   * task that inherits this lock is refused after the term, as if the lock had been lent to it.
+   * task that inherits this lock is refused after the term, as if the lock had been lent to it. A
+   * leader that was paused can run beside its successor for a moment, so fence its writes.
    */
   public Guard campaign(String value) throws InterruptedException {
     Guard term = client.exclusive(name).withMetadata(value).acquire();

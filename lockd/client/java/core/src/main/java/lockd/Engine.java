@@ -60,6 +60,8 @@ final class Engine {
   /** The current session's acquisitions that are not released. The monitor guards the set. */
   final Set<Hold> holds = new HashSet<>();
 
+  final Limits limits = new Limits();
+
   /** The monitor guards the lost sessions, which never include those of {@link Cooldown}s. */
   final LostSessions lostSessions;
 
@@ -115,6 +117,11 @@ final class Engine {
     checkOpened(first);
   }
 
+  /** From now on, logs each search for the leader that outlasts the timeout. */
+  void warnOfOutages() {
+    dialer.warnAfter(timeout);
+  }
+
   long now() {
     return apply(now -> now);
   }
@@ -128,13 +135,17 @@ final class Engine {
     return dialer.isRejectedWhereReachable() ? ConnectionState.REFUSED : ConnectionState.CONNECTING;
   }
 
-  /** Runs an action under the monitor, with the current time. */
+  /**
+   * Runs an action under the monitor, with the current time. The outermost call first ends the
+   * holds that have passed their limit. A nested call must not, as its caller may iterate over
+   * them.
+   */
   <T> T apply(LongFunction<T> action) {
     if (Thread.holdsLock(this)) {
-      return enter(action);
+      return enter(action, false);
     }
     synchronized (turnstile) {
-      return enter(action);
+      return enter(action, true);
     }
   }
 
@@ -155,6 +166,7 @@ final class Engine {
     checkNotClosed();
     if (session == null || !session.isAlive(now)) {
       holds.clear();
+      limits.clear();
       if (usage != null) {
         lostSessions.check(now, usage);
       }
@@ -285,9 +297,13 @@ final class Engine {
     return thread;
   }
 
-  private synchronized <T> T enter(LongFunction<T> action) {
+  private synchronized <T> T enter(LongFunction<T> action, boolean isOutermost) {
     try {
-      T result = action.apply(clock.now());
+      long now = clock.now();
+      if (isOutermost) {
+        limits.enforce(now);
+      }
+      T result = action.apply(now);
       reschedule();
       return result;
     } catch (Error e) {
@@ -351,6 +367,7 @@ final class Engine {
       // end.
       boolean isUsable = session.deadline() != Session.NEVER;
       session.close(now);
+      limits.clear();
       stopAt = now + (isUsable ? timeout : 0);
     }
     if (now >= stopAt || stopAt != Session.NEVER && session.end() != null) {
@@ -382,6 +399,7 @@ final class Engine {
 
   private synchronized void tickAndSleep() throws InterruptedException {
     long now = clock.now();
+    limits.enforce(now);
     for (Session each : sessions) {
       each.tick(now);
     }
@@ -552,7 +570,7 @@ final class Engine {
   }
 
   private long due() {
-    long due = Math.min(stopAt, lostSessions.due());
+    long due = Math.min(stopAt, Math.min(lostSessions.due(), limits.due()));
     if (link != null) {
       due = Math.min(due, pingDue());
       due = isConnected ? Math.min(due, silence.silentAt()) : due;

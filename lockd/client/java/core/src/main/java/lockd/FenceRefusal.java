@@ -7,7 +7,10 @@ import java.util.Optional;
 public enum FenceRefusal {
   /** The lock is lost. Stop, and acquire it again before you repeat the work. */
   STALE("FN001"),
-  /** The thread holds no lock that covers the write. */
+  /**
+   * The thread holds no lock that covers the write. By default a gateway requires no tickets, and
+   * passes such a write.
+   */
   NO_TICKET("FN002"),
   /** The ticket is not of the cell that the gateway trusts. */
   INVALID_TICKET("FN003"),

@@ -16,13 +16,20 @@ import javax.sql.DataSource;
  *   <li>Before each statement, it checks the locks and presents any tickets that the transaction
  *       lacks. In auto-commit mode, it runs the statement in a transaction of its own.
  *   <li>The tickets end with the transaction, so the pool gets the connection back without them.
- *   <li>A lock stays held until the transactions that have run under it end.
- *   <li>Once a lock is lost, statements and the commit fail with {@link FenceRefusal#STALE}.
+ *   <li>Closing a guard does not release its lock until the transactions that have run under it
+ *       end.
+ *   <li>Once the client knows that a lock is lost, or a newer holder has presented its ticket,
+ *       statements and the commit fail with {@link FenceRefusal#STALE}. Until then, a commit in
+ *       flight can succeed although the lock is lost.
  *   <li>A commit that returns has stored the work. {@link Outcome#of} tells the effect of an error.
  * </ul>
  *
- * <p>A thread without locks presents nothing, and needs no cell. Only a guard rule refuses its
- * writes.
+ * <p>A thread without locks presents nothing, and needs no cell. Its writes are not fenced, and
+ * only a guard rule refuses them. The same holds for a thread that has only shared locks.
+ *
+ * <p>Two kinds of statements run without their tickets, after a check of those: statements that
+ * PostgreSQL cannot run in a transaction, such as {@code VACUUM}, and MariaDB's streamed reads in
+ * auto-commit mode.
  */
 public final class FencedDataSource implements DataSource, Closeable {
   private final Lockd client;
@@ -38,7 +45,8 @@ public final class FencedDataSource implements DataSource, Closeable {
   /**
    * Returns a data source for the same pool that does not rely on guard rules. It refuses a
    * holder's work that it cannot fence, as behind an older gateway, where this one only logs a
-   * warning. It ignores shared locks. From now on the client ignores {@link TimedLock#bindWhile}.
+   * warning. The two exceptions in the description of this class remain. It ignores shared locks.
+   * From now on the client ignores {@link TimedLock#bindWhile}.
    */
   public FencedDataSource strict() {
     client.isStrict = true;

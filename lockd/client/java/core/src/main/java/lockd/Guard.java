@@ -42,7 +42,11 @@ public final class Guard implements AutoCloseable {
     home.guards.add(this);
   }
 
-  /** Returns the granted locks, lowest token first. Only {@link Lockd#allOf} has more than one. */
+  /**
+   * Returns the granted locks, lowest token first. Only {@link Lockd#allOf} has more than one. To
+   * present tickets yourself, call {@link #tickets}: work under a {@link Grant#ticket} is missing
+   * from the lock's {@link Outcome}.
+   */
   public List<Grant> grants() {
     return hold.grants;
   }
@@ -80,14 +84,19 @@ public final class Guard implements AutoCloseable {
     return login;
   }
 
-  /** Returns whether the lock is held at this moment. Once false, it stays false. */
+  /**
+   * Returns whether the client considers the lock held, as {@link #check} does. Once false, it
+   * stays false.
+   */
   public boolean isHeld() {
     return !isClosed.get() && hold.loss() == null;
   }
 
   /**
-   * Checks that the lock is held at this moment. The process can still be paused between the check
-   * and a write; only a fence refuses that write.
+   * Checks that the client considers the lock held. This reads the clock, so the first call after a
+   * pause of the process reports a lease or a limit that has run out. The exceptions of {@link
+   * #remaining} apply, and the process can be paused again before its next write. Only a fence
+   * refuses that write.
    *
    * @throws LockLostException if the lock was lost or released
    */
@@ -98,7 +107,13 @@ public final class Guard implements AutoCloseable {
     hold.check();
   }
 
-  /** Returns how long the lock stays held if no further renewal succeeds. */
+  /**
+   * Returns how long the lock stays held if no further renewal succeeds, at most until its
+   * {@linkplain LockRequest#atMost limit}.
+   *
+   * <p>The lock can pass on earlier if an operator uses {@code lockd break --now}, or if the
+   * machine's clocks stand still, as they can while a virtual machine is paused or moved.
+   */
   public Duration remaining() {
     return Duration.ofMillis(isClosed.get() ? 0 : hold.remainingMillis());
   }
@@ -106,6 +121,7 @@ public final class Guard implements AutoCloseable {
   /**
    * Adds a listener for the loss of the lock, also for one that has already happened. The listener
    * runs at most once, on a thread of its own, and not for a lock that was held until its release.
+   * The next holder may have the lock before the listener runs.
    */
   public Guard onLost(Consumer<? super LockLostException> listener) {
     Objects.requireNonNull(listener);
@@ -169,7 +185,8 @@ public final class Guard implements AutoCloseable {
 
   /**
    * Takes the lock from work that is still running: releases it now, without waiting, and treats it
-   * as lost for this reason. The guard must still be closed.
+   * as lost for this reason. Work that is not fenced can then overlap with the next holder's. The
+   * guard must still be closed.
    */
   public void abandon(String reason) {
     if (!isClosed.get()) {
@@ -180,8 +197,8 @@ public final class Guard implements AutoCloseable {
   /**
    * Releases the lock, and waits until the cell confirms it or the lease ends. If an open
    * transaction has run under the lock, or the thread is in a JPA transaction, this returns at
-   * once, and the end of that transaction releases it. {@link LockRequest#releasedWithoutWaiting}
-   * omits the wait too. Further calls do nothing.
+   * once, and the end of that transaction releases it, or its {@linkplain LockRequest#atMost limit}
+   * does. {@link LockRequest#releasedWithoutWaiting} omits the wait too. Further calls do nothing.
    *
    * @throws LockLostException if the lock was lost before its release was confirmed
    */

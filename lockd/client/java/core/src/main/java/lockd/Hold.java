@@ -16,8 +16,8 @@ import lockd.Session.Loss;
 
 /**
  * A granted acquisition. It is released once its guard is closed and nothing pins it, so a
- * transaction that outlasts the guard still commits under the lock. The engine's monitor guards the
- * state.
+ * transaction that outlasts the guard still commits under the lock. Its limit ends it in any case.
+ * The engine's monitor guards the state.
  */
 final class Hold {
   static final Loss RELEASED = new Loss(Reason.RELEASED, "its guard was closed");
@@ -30,6 +30,11 @@ final class Hold {
   final Wants wants;
   final List<Grant> grants;
   final AtomicLong fencedTransactions = new AtomicLong();
+
+  /** The time at which {@link #atMost} has passed since the grant, or {@link Session#NEVER}. */
+  final long limit;
+
+  private final long atMost;
   private final Lockd client;
   private final Engine engine;
   private final Session session;
@@ -83,6 +88,8 @@ final class Hold {
     this.isKeptAtClose = request.isKeptAtClose;
     this.waitsForRelease = request.waitsForRelease;
     this.grants = grants;
+    this.atMost = request.atMost;
+    this.limit = Math.min(Session.NEVER, call.grantedAt + atMost);
   }
 
   /** Returns the reason why the locks are no longer held, or null. Reads the clock first. */
@@ -176,7 +183,8 @@ final class Hold {
   }
 
   long remainingMillis() {
-    return engine.apply(now -> loss(now) == null ? Math.max(0, session.deadline() - now) : 0);
+    return engine.apply(
+        now -> loss(now) == null ? Math.max(0, Math.min(session.deadline(), limit) - now) : 0);
   }
 
   void onLost(Consumer<LockLostException> listener) {
@@ -309,6 +317,20 @@ final class Hold {
         });
   }
 
+  /** Takes the locks from a holder that has passed its limit. A lost session is left to its TTL. */
+  void endAtLimit(long now) {
+    if (!session.isAlive(now)) {
+      return;
+    }
+    boolean wasHeld = !wasLost();
+    String text = "it was held longer than atMost (" + atMost + " ms) allows";
+    abandon(new Loss(Reason.RELEASED, text));
+    if (wasHeld) {
+      // The holder probably hangs, and so reports nothing.
+      engine.threads.execute(() -> Engine.LOG.log(WARNING, "lock " + wants + " is lost: " + text));
+    }
+  }
+
   /** Returns whether a job still works under a lock that closing the client must not release. */
   boolean outlivesClient() {
     return isKeptAtClose && !call.loss.isDone() && (hasGuard || hasTransaction());
@@ -331,6 +353,7 @@ final class Hold {
   private CompletableFuture<Frame.Outcome> release(long now) {
     released = session.release(now, call).outcome;
     engine.holds.remove(this);
+    engine.limits.remove(this);
     if (warning != null) {
       warning.cancel(false);
     }

@@ -17,7 +17,10 @@ public final class LockLostException extends LockdException {
     BROKEN,
     /** The client was closed. */
     CLIENT_CLOSED,
-    /** The program closed or abandoned the guard. */
+    /**
+     * The program closed or abandoned the guard, or the limit of {@link LockRequest#atMost} has
+     * passed. The exception's message says which.
+     */
     RELEASED
   }
 

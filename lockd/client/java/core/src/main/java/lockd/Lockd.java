@@ -18,7 +18,7 @@ import lockd.Wants.Mode;
  * A client of one cell. It is thread-safe, and a program needs only one.
  *
  * <pre>{@code
- * DataSource fenced = lockd.fence(pool);
+ * DataSource fenced = lockd.fence(pool).strict();
  * try (Guard guard = lockd.exclusive("orders/42").acquire();
  *     Connection db = fenced.getConnection()) {
  *   db.createStatement().execute("UPDATE orders SET shipped = true WHERE id = 42");
@@ -26,7 +26,8 @@ import lockd.Wants.Mode;
  * }</pre>
  *
  * <p>All locks belong to the client's session, which daemon threads renew. If the session is lost,
- * so are its locks, and the next acquisition opens a new one.
+ * so are its locks, and the next acquisition opens a new one. The client also renews the locks of
+ * code that hangs, unless they have a {@linkplain LockRequest#atMost limit}.
  */
 public final class Lockd implements AutoCloseable {
   final Engine engine;
@@ -57,12 +58,19 @@ public final class Lockd implements AutoCloseable {
     return one(name, Mode.EXCLUSIVE, 0);
   }
 
-  /** Describes a lock that readers hold together. It excludes {@link #exclusive} of that name. */
+  /**
+   * Describes a lock that readers hold together. It excludes {@link #exclusive} of that name. A
+   * shared lock fences nothing, so its holder's writes run unfenced unless a guard rule refuses
+   * them.
+   */
   public LockRequest shared(String name) {
     return one(name, Mode.SHARED, 0);
   }
 
-  /** Describes one permit of a semaphore. All its users must state the same number of permits. */
+  /**
+   * Describes one permit of a semaphore. All its users must state the same number of permits. Each
+   * permit is fenced by itself, so its holder shuts out only earlier holders of that permit.
+   */
   public LockRequest semaphore(String name, int permits) {
     if (permits < 1) {
       throw new IllegalArgumentException("a semaphore needs at least one permit");
@@ -70,7 +78,7 @@ public final class Lockd implements AutoCloseable {
     return one(name, Mode.PERMIT, permits);
   }
 
-  /** Describes exclusive locks that are granted in one step, and so without a deadlock. */
+  /** Describes exclusive locks that are granted in one step, so none is held during the wait. */
   public LockRequest allOf(String... names) {
     return allOf(Arrays.stream(names).map(this::exclusive).toList());
   }
@@ -100,7 +108,8 @@ public final class Lockd implements AutoCloseable {
   /**
    * Wraps a pool of connections to a gateway for PostgreSQL, MariaDB or MySQL. Each transaction on
    * the result presents the tickets of the locks that its thread holds from this client, and no
-   * others. New programs add {@link FencedDataSource#strict}.
+   * others. Add {@link FencedDataSource#strict}: without it, a holder's work that cannot be fenced
+   * runs anyway, after one warning.
    */
   public FencedDataSource fence(DataSource pool) {
     hasFence = true;
@@ -109,7 +118,7 @@ public final class Lockd implements AutoCloseable {
 
   /**
    * Returns a task that runs on any thread with the locks that the calling thread has now. Once one
-   * of them is lost or released, the task's statements are refused.
+   * of them is lost or released, the task's statements on a fenced data source are refused.
    */
   public <T> Callable<T> lend(Callable<T> task) {
     return withBindings(threadLocks().toLend(), task);
@@ -179,7 +188,8 @@ public final class Lockd implements AutoCloseable {
 
   /**
    * Ends all waits, and releases all locks that are not {@linkplain LockRequest#keptAtClose kept}.
-   * Their guards report a loss.
+   * Their guards report a loss. This does not wait for work or open transactions, so stop those
+   * first.
    */
   @Override
   public void close() {
@@ -219,9 +229,7 @@ public final class Lockd implements AutoCloseable {
   private LockRequest several(Kind kind, List<LockRequest> locks) {
     List<Wants.Want> each = new ArrayList<>();
     for (LockRequest lock : locks) {
-      boolean hasOptions =
-          lock.metadata.length > 0 || lock.delay > 0 || lock.isKeptAtClose || !lock.waitsForRelease;
-      if (lock.client != this || lock.wants.kind() != Kind.ONE || hasOptions) {
+      if (lock.client != this || lock.wants.kind() != Kind.ONE || lock.hasOptions()) {
         throw new IllegalArgumentException(
             "allOf and anyOf combine only single locks of this client: set options only on the"
                 + " result, not on each lock");
@@ -298,7 +306,8 @@ public final class Lockd implements AutoCloseable {
      * Makes {@link #connect} return at once, so that a service can start while the cell is down.
      * The client keeps trying without any call, and {@link Lockd#state} shows when it has
      * succeeded. An invalid configuration still fails at once. A refused certificate is reported by
-     * the state and by each call that needs the cell.
+     * the state and by each call that needs the cell. If the client has not connected after the
+     * {@link #timeout}, it logs the cause once.
      */
     public Builder connectInBackground() {
       this.connectsInBackground = true;
@@ -331,6 +340,8 @@ public final class Lockd implements AutoCloseable {
         if (!connectsInBackground) {
           engine.awaitOpened(first);
         }
+        // Until here, the caller has learnt of an unreachable cell by an exception.
+        engine.warnOfOutages();
         return new Lockd(engine);
       } catch (InterruptedException e) {
         engine.close();

@@ -1,6 +1,9 @@
 package lockd;
 
-/** A failed call. An acquisition that fails never leaves a lock held. */
+/**
+ * A failed call. After a failed acquisition the caller holds nothing, and the client withdraws the
+ * request.
+ */
 public class LockdException extends RuntimeException {
   private static final long serialVersionUID = 1;
 

@@ -5,7 +5,11 @@ import java.util.Objects;
 
 /** The fate of the work on a {@linkplain Lockd#fence fenced data source} after an error. */
 public enum Outcome {
-  /** Nothing was committed, so the work can be repeated. */
+  /**
+   * No work on a fenced data source was committed under the lock, so that work can be repeated.
+   * This says nothing about other effects, such as a mail, or a write through another pool or on a
+   * thread without the lock.
+   */
   ROLLED_BACK,
   /**
    * A transaction under the lock has committed, but it may have been only a read, such as a query

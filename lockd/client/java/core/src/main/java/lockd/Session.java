@@ -70,6 +70,9 @@ final class Session {
     /** Completes when the cell has queued the acquisition. */
     final CompletableFuture<Void> queued = new CompletableFuture<>();
 
+    /** The time at which the acquisition's grant arrived. */
+    long grantedAt;
+
     private final Kind kind;
     private final byte[] fields;
 
@@ -393,7 +396,7 @@ final class Session {
     } else {
       backoff.reset();
       if (!call.isCancelled && !call.outcome.isDone()) {
-        call.outcome.complete(call.kind == Kind.ACQUIRE ? acquired(call, outcome) : outcome);
+        call.outcome.complete(call.kind == Kind.ACQUIRE ? acquired(now, call, outcome) : outcome);
       }
       if (call.kind == Kind.CANCEL) {
         forget(call.subject);
@@ -405,9 +408,10 @@ final class Session {
   }
 
   /** Records the final outcome of an acquisition, and returns the outcome for its caller. */
-  private Outcome acquired(Call call, Outcome outcome) {
+  private Outcome acquired(long now, Call call, Outcome outcome) {
     if (outcome instanceof Frame.Granted granted) {
       call.token = granted.slots().get(0).token();
+      call.grantedAt = now;
       if (call.isTaken) {
         unsent.add(releaseOf(call));
         return Plain.OVER;

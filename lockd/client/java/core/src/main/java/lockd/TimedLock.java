@@ -14,8 +14,12 @@ import java.util.function.BooleanSupplier;
  * ShedLock is built on it. Any thread may call its methods.
  *
  * <ul>
- *   <li>After {@code atMostFor}, the lock is taken from a job that still runs.
+ *   <li>After {@code atMostFor}, the lock is taken from a job that still runs. The job is not
+ *       interrupted, so its unfenced work can overlap with the next run.
  *   <li>Before {@code atLeastFor} has passed, no other run starts, even if this process has ended.
+ *       That needs agreeing wall clocks and a record in the lock {@code NAME:at-least}; the client
+ *       warns if it cannot make one. Beyond 24 hours, it also needs a running instance that renews
+ *       the record.
  *   <li>{@link Lockd#close} does not take the lock from a running job.
  * </ul>
  */

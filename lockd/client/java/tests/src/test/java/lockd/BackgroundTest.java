@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import java.time.Duration;
+import java.util.List;
 import lockd.LockdException.Code;
 import org.junit.jupiter.api.Test;
 
@@ -26,6 +27,38 @@ class BackgroundTest {
         until(() -> timedOut.state() == ConnectionState.CONNECTED);
         unused.exclusive("a").tryAcquire().orElseThrow().close();
       }
+    }
+  }
+
+  @Test
+  void idleClientLogsTheCauseOfEachOutageOnce() throws Exception {
+    try (Cell cell = new Cell(1);
+        Warnings warnings = new Warnings()) {
+      cell.nodes.get(0).close();
+      String cause = "localhost:" + cell.ports.get(0) + ": ";
+      Lockd.Builder builder = cell.builder().timeout(Duration.ofMillis(1));
+      try (Lockd client = builder.connectInBackground().connect()) {
+        until(() -> !warnings.containing(cause).isEmpty());
+        cell.nodes.set(0, cell.serve(0));
+        until(() -> client.state() == ConnectionState.CONNECTED);
+        assertEquals(1, warnings.containing(cause).size());
+
+        cell.nodes.get(0).close();
+        until(() -> warnings.containing(cause).size() > 1);
+      }
+    }
+  }
+
+  @Test
+  void shortOutageIsNotLogged() throws Exception {
+    try (Cell cell = new Cell(1);
+        Warnings warnings = new Warnings();
+        Lockd client = cell.connect()) {
+      cell.nodes.get(0).close();
+      until(() -> client.state() != ConnectionState.CONNECTED);
+      cell.nodes.set(0, cell.serve(0));
+      until(() -> client.state() == ConnectionState.CONNECTED);
+      assertEquals(List.of(), warnings.containing("localhost:" + cell.ports.get(0) + ": "));
     }
   }
 

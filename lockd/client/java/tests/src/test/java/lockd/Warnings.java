@@ -19,6 +19,10 @@ final class Warnings extends Handler implements AutoCloseable {
     return messages.stream().filter(it -> it.startsWith("lock " + lock)).toList();
   }
 
+  List<String> containing(String text) {
+    return messages.stream().filter(it -> it.contains(text)).toList();
+  }
+
   @Override
   public void publish(LogRecord record) {
     messages.add(record.getMessage());

@@ -18,8 +18,10 @@ import net.javacrumbs.shedlock.core.SimpleLock;
  *
  * <ul>
  *   <li>{@code lockAtMostFor} takes the lock from a task that is still running, whose further
- *       statements then fail. The lock of a dead process is free after the client's TTL.
- *   <li>{@code lockAtLeastFor} keeps other runs out, also after this process has ended.
+ *       statements on a fenced data source then fail. Its other work continues. The lock of a dead
+ *       process is free after the client's TTL.
+ *   <li>{@code lockAtLeastFor} keeps other runs out, also after this process has ended. {@link
+ *       TimedLock} lists the conditions.
  *   <li>{@code extend} counts both times from now, under the same token. It fails after a loss.
  *   <li>A thread that calls {@link #lock} itself detaches the {@link #guard} before it hands the
  *       lock over or leaves it to expire.
