@@ -1,4 +1,4 @@
-// Runs the program and the install commands of docs/clients/go.md in projects outside the checkout.
+// Runs the programs and install commands of docs/clients/go.md in projects outside the checkout.
 
 package tests
 
@@ -42,17 +42,71 @@ func build(source, script string, variables ...string) string {
 	return project + "/program"
 }
 
+// fromCheckout returns the lines of the manual's first run that add the module to a project.
+func fromCheckout() string {
+	script := strings.TrimPrefix(documented("Run it"), "go mod init example\n")
+	return strings.TrimSuffix(script, "go run .\n")
+}
+
 // buildWithPgx builds a program that imports pgx, and returns its path.
 func buildWithPgx(source string) string {
 	pgx := strings.Fields(run(command("go", "list", "-m", "github.com/jackc/pgx/v5")))
 	// The pinned version and its checksums make the test independent of new releases.
 	sums := must(filepath.Abs("go.sum"))
 	pin := fmt.Sprintf("go mod edit -require %s@%s\ncp %q .\n", pgx[0], pgx[1], sums)
-	return build(source, pin+documented("From a checkout"), "CHECKOUT="+checkout)
+	return build(source, pin+fromCheckout(), "CHECKOUT="+checkout)
+}
+
+func TestFirstLockOfTheManualRunsAsWritten(t *testing.T) {
+	shell := command("sh", "-ec", documented("Run it"))
+	shell.Dir = directory()
+	check(os.WriteFile(shell.Dir+"/main.go", []byte(documented("A first lock")), 0o600))
+	sharedCell().find(t, "leader")
+	shell.Env = append(os.Environ(),
+		"CHECKOUT="+checkout, "LOCKD_CONFIG="+sharedCell().config("client"))
+	output := run(shell)
+	if !regexp.MustCompile(`^holding orders/42 with token \d+\n$`).MatchString(output) {
+		t.Fatal(output)
+	}
+}
+
+const hangs = `package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"lockd.invalid/lockd"
+)
+
+func main() {
+	ctx := context.Background()
+	client, _ := lockd.Config{TTL: time.Minute, Timeout: time.Minute}.Connect(ctx)
+	defer client.Close()
+	work := func(_ context.Context, lock *lockd.Lock) error {
+		<-lock.Context().Done()
+		return nil
+	}
+	EXAMPLE
+	fmt.Println("lost:", errors.Is(err, lockd.ErrLost))
+	select {} // the warning is logged in the background
+}
+`
+
+func TestLimitOfTheManualIsReportedAndLoggedByDefault(t *testing.T) {
+	example := strings.Replace(documented("Replace a holder that hangs"), "Minute", "Millisecond", 1)
+	source := strings.Replace(hangs, "EXAMPLE", example, 1)
+	program := command(build(source, fromCheckout(), "CHECKOUT="+checkout))
+	program.Env = append(os.Environ(), "LOCKD_CONFIG="+sharedCell().config("client"))
+	holder := start(program, syscall.SIGKILL)
+	equal(t, holder.await(`lost: (\w+)\n`), "true")
+	holder.await(`WARN lockd: lost a lock .*orders/42.*AtMost\(5ms\)`)
 }
 
 func TestProgramOfTheManualWritesThroughOneForwardedPort(t *testing.T) {
-	program := buildWithPgx(documented("Go"))
+	program := buildWithPgx(documented("Fence the work"))
 	c, d, sockets := sharedCell(), postgres(), directory()
 	_, follower := c.find(t, "follower")
 	ports := map[string]string{"7400": follower, "5432": "127.0.0.1:" + d.gateway}
@@ -160,7 +214,7 @@ func main() {
 
 func TestElectionOfTheManualOutlastsFailedWorkButNotItsClient(t *testing.T) {
 	source := failsInItsFirstTerm + documented("Elect a leader")
-	program := command(build(source, documented("From a checkout"), "CHECKOUT="+checkout))
+	program := command(build(source, fromCheckout(), "CHECKOUT="+checkout))
 	program.Env = append(os.Environ(), "LOCKD_CONFIG="+sharedCell().config("client"))
 	equal(t, run(program), "<nil> true true")
 }

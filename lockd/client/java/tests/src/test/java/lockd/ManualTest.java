@@ -13,7 +13,7 @@ import java.util.List;
 import java.util.Map;
 import org.junit.jupiter.api.Test;
 
-/** Runs the first program of docs/clients/java.md in fresh projects, through one forwarded port. */
+/** Runs the programs of docs/clients/java.md in fresh projects. */
 class ManualTest {
   private final String manual =
       Files.readString(Programs.REPOSITORY.resolve("docs/clients/java.md"));
@@ -25,7 +25,7 @@ class ManualTest {
   void programRunsWithACopyOfTheJar() throws Exception {
     Path jar = Files.copy(origin(Lockd.class), project.resolve("lockd-client.jar"));
     assertTrue(Files.isRegularFile(jar), "run `mvn verify`, which packages the client first");
-    assertShips(jar.toString(), Files.writeString(project.resolve("Ship.java"), block("java")));
+    assertShips(jar.toString(), Files.writeString(project.resolve("Ship.java"), fencedProgram()));
   }
 
   @Test
@@ -46,15 +46,44 @@ class ManualTest {
     String options = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Dmaven.repo.local=" + repository;
     var variables = Map.of("MAVEN_OPTS", options, "LOCKD_GIT_URL", origin.toUri().toString());
     try {
-      Programs.start(Programs.directory(), variables, "sh", "-ec", block("sh")).finish();
-      Files.writeString(project.resolve("pom.xml"), pom(block("xml")));
+      Programs.start(Programs.directory(), variables, "sh", "-ec", block("Install and run", "sh"))
+          .finish();
+      Files.writeString(project.resolve("pom.xml"), pom(block("Install and run", "xml")));
       Path sources = Files.createDirectories(project.resolve("src/main/java"));
-      Files.writeString(sources.resolve("Ship.java"), block("java"));
+      Files.writeString(sources.resolve("Ship.java"), fencedProgram());
+      Files.writeString(sources.resolve("FirstLock.java"), block("A first lock", "java"));
       Programs.start(project, variables, "mvn", "--batch-mode", "--quiet", "compile").finish();
-      assertShips("target/classes:" + installed + "/lockd-client/0.9.0/*", "Ship");
+      String classPath = "target/classes:" + installed + "/lockd-client/0.9.0/*";
+      assertShips(classPath, "Ship");
+      String output = run(classPath, "FirstLock");
+      assertTrue(output.contains("holding orders/42 with token "), output);
     } finally {
       Programs.run("rm", "-rf", installed);
     }
+  }
+
+  @Test
+  void limitIsReportedWhenTheGuardIsClosed() throws Exception {
+    String source =
+        """
+        import java.time.Duration;
+        import lockd.*;
+        class Hang {
+          public static void main(String[] args) throws Exception {
+            var minute = Duration.ofMinutes(1);
+            try (var client = Lockd.builder().ttl(minute).timeout(minute).connect()) {
+              Lockd.Task<InterruptedException> work = () -> Thread.sleep(10);
+              %s
+            } catch (LockLostException e) {
+              System.out.println("caught: " + e.getMessage());
+            }
+          }
+        }
+        """
+            .formatted(block("Replace a holder that hangs", "java").replace("Minutes", "Millis"));
+    Path file = Files.writeString(project.resolve("Hang.java"), source);
+    String output = run(origin(Lockd.class).toString(), file);
+    assertTrue(output.matches("(?s).*caught: lock orders/42 .*atMost \\(5 ms\\).*"), output);
   }
 
   @Test
@@ -122,9 +151,19 @@ class ManualTest {
     }
   }
 
-  /** Returns the manual's first block of code in a language. */
-  private String block(String language) {
-    return manual.split("```" + language + "\n")[1].split("```")[0];
+  private String run(String classPath, Object main) throws Exception {
+    var variables = Map.of("LOCKD_CONFIG", Cell.shared().config.toString());
+    return Programs.start(project, variables, Programs.java(classPath), main).finish();
+  }
+
+  private String fencedProgram() {
+    return block("Fence the work", "java");
+  }
+
+  /** Returns the first block of code in a language below a heading of the manual. */
+  private String block(String heading, String language) {
+    String section = manual.split("# " + heading + "\n")[1];
+    return section.split("```" + language + "\n")[1].split("```")[0];
   }
 
   private static String pom(String dependency) {
