@@ -46,6 +46,13 @@ pub const AT_MOST_GRACE: Duration = Duration::from_secs(10);
 /// The pause before `lockd lock --wait` asks an unreachable cell again.
 pub const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(250);
 
+/// A job starts only if it is safe from signals for the lease divided by this number. That exceeds
+/// the pause between two attempts to renew.
+pub const START_MARGIN_DIVISOR: u32 = 8;
+
+/// Interval for checking a nearly spent lease, while a job's start waits for a renewal.
+pub const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Timeout for the cell to say whether a command's login was used.
 pub const RECEIPT_TIMEOUT: Duration = Duration::from_secs(20);
 

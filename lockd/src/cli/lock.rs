@@ -4,6 +4,7 @@
 //! * `doubts`: finds reasons why a job would fail on this machine.
 //! * `waiting`: waits for the grant. `running`: the flags and steps that both commands share.
 //! * `outages`: asks again after an outage, until the deadline of `--wait`.
+//! * `margin`: delays the command's start while the lease is nearly spent.
 //! * `supervise`: decides when the command has to end. `signals`: handles signals to this process.
 //! * `job`: this process's handle of the command. `keeper`: the process between the two.
 //! * `exec`: executes the command. `stop`: decides whether a signal has stopped it.
@@ -18,6 +19,7 @@ mod expiry;
 mod job;
 pub(super) mod keeper;
 mod logins;
+mod margin;
 pub(super) mod once;
 mod outages;
 mod password_file;
@@ -43,6 +45,7 @@ use serde_json::Value;
 
 use self::running::{CommandArgs, Prepared};
 use self::signals::{Sent, Signals};
+use self::supervise::Terms;
 use self::ticket_fd::TicketFd;
 use self::waiting::Waited;
 use super::config::ConfigArgs;
@@ -67,6 +70,9 @@ const PGOPTIONS: &str = "PGOPTIONS";
 ///
 /// The command is run without a shell, with LOCKD_LOCK, LOCKD_TOKEN, LOCKD_TICKET, LOCKD_SESSION
 /// and LOCKD_GRANTS in its environment. The locks are released when the command has ended.
+///
+/// If an outage has nearly spent the lease when the locks are granted, the command starts only
+/// after a renewal. If the lease ends first, lockd exits with 122, or with --wait asks again.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// The name of the lock; if several are given, all are acquired in one step
@@ -142,10 +148,12 @@ impl Args {
         }
     }
 
-    /// Acquires the locks. `--wait` is counted from `began`.
+    /// Acquires the locks, with a lease on which the command can start. `--wait` is counted from
+    /// `began`.
     async fn acquire(
         &self,
         names: &[LockName],
+        terms: Terms,
         client: &Client,
         began: Instant,
     ) -> Result<LockGuard, AcquireError> {
@@ -169,12 +177,21 @@ impl Args {
             } else {
                 Wait::Forever
             };
-            return builder.wait(wait).acquire().await;
+            return await_margin(builder.wait(wait).acquire().await?, terms).await;
         };
         let cell_of = |name: &LockName| client.in_cell(client.cell_map().cell_of(name.as_str()));
         let cell = names.first().and_then(cell_of);
-        let left = limit.saturating_sub(began.elapsed());
-        outages::acquire(builder, cell.as_ref().unwrap_or(client), left).await
+        let cell = cell.as_ref().unwrap_or(client);
+        outages::acquire(builder, terms, cell, began, limit).await
+    }
+}
+
+/// Returns the guard once the command can start under it. A loss before then fails the acquisition.
+async fn await_margin(guard: LockGuard, terms: Terms) -> Result<LockGuard, AcquireError> {
+    match margin::await_ample(&guard, terms).await {
+        Ok(()) => Ok(guard),
+        Err(LostReason::CertificateRefused(why)) => Err(AcquireError::CertificateRefused(why)),
+        Err(reason) => Err(AcquireError::SessionLost(reason)),
     }
 }
 
@@ -274,7 +291,7 @@ async fn hold(
 ) -> Result<End, Failure> {
     // `--try` waits for no holder, even if the cell answers slowly.
     let awaited = if args.no_wait { &[] } else { names };
-    let acquiring = Box::pin(args.acquire(names, client, began));
+    let acquiring = Box::pin(args.acquire(names, command.terms, client, began));
     let guard = match waiting::acquire(acquiring, awaited, client, signals).await {
         Waited::Granted(guard) => guard,
         Waited::Interrupted(sent) => return Ok(End::by(sent)),

@@ -8,5 +8,6 @@ mod processes;
 pub(crate) mod runs;
 mod schedules;
 mod slow_stops;
+mod spent_leases;
 mod stopping;
 mod terminal;

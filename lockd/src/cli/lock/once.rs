@@ -27,7 +27,7 @@ use self::messages::Messages;
 use self::schedule::ScheduleArgs;
 use super::running::{CommandArgs, Finished, Prepared, host};
 use super::signals::Signals;
-use super::{End, doubts, environment, waiting, with_client};
+use super::{End, doubts, environment, margin, waiting, with_client};
 use crate::cli::config::About;
 use crate::cli::exit::{self, Failure};
 use crate::cli::run_async;
@@ -42,6 +42,10 @@ use crate::limits::{ONCE_BACKGROUND_WAIT, ONCE_RENEWAL_INTERVAL_MAX, ONCE_TTL};
 ///
 /// Pipes, `>` and `&&` belong in a script. After this command, the shell would carry them out on
 /// every machine, also where the job does not run.
+///
+/// A skipped start is silent, so that cron sends no mail. It prints one line if you may have
+/// expected it to run: on a terminal, more than --late after the run began, more than 50s after it
+/// on the same host, or with --every in another minute.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
     /// The name of the job and of its lock
@@ -165,8 +169,15 @@ impl Driver<'_> {
                 (Action::Exit(verdict), _) => return self.conclude(verdict).await,
                 (Action::RunJob, Some(guard)) => {
                     self.compare_with_earlier_runs();
-                    // This process may have been frozen since the cell's answer.
-                    if let Err(reason) = guard.check() {
+                    // An outage may have delayed the cell's answer, or this process was frozen.
+                    let held = tokio::select! {
+                        biased;
+                        result = margin::await_any(guard, self.command.terms) => result,
+                        sent = signals.next_to_end() => {
+                            return interrupted(End::by(sent)).map_err(|it| self.not_run(it));
+                        }
+                    };
+                    if let Err(reason) = held {
                         let failure = Failure::new(exit::LOST, format!("it was lost: {reason}"));
                         return Err(self.not_run(failure));
                     }
@@ -265,9 +276,10 @@ impl Driver<'_> {
     }
 
     async fn record_start(&mut self) -> Result<Event, Failure> {
-        let outcome = match self.guard.as_ref().filter(|guard| guard.check().is_ok()) {
-            None => Some(Outcome::NotHeld),
-            Some(guard) => {
+        // A loss before the record keeps the tick, so the longer wait for a renewal belongs here.
+        let terms = self.command.terms;
+        let outcome = match &self.guard {
+            Some(guard) if margin::await_ample(guard, terms).await.is_ok() => {
                 let at = SystemTime::now().into();
                 let start = JobChange::Start {
                     token: guard.token(),
@@ -279,6 +291,7 @@ impl Driver<'_> {
                 };
                 guard.record(start).await
             }
+            _ => Some(Outcome::NotHeld),
         };
         let why = match outcome {
             None => return Ok(Event::NoAnswer),

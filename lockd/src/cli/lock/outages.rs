@@ -3,32 +3,50 @@
 
 use std::time::{Duration, Instant};
 
-use lockd_client::{AcquireError, Client, GuardState, LockBuilder, LockGuard, LostReason, Wait};
+use lockd_client::{AcquireError, Client, LockBuilder, LockGuard, LostReason, Wait};
 use lockd_runtime::logging::say;
+use tokio::time::timeout;
 
+use super::supervise::Terms;
+use super::{ANSWER, await_margin};
 use crate::limits::LOCK_RETRY_PAUSE;
 
-/// Acquires the locks of `builder` within `limit`. `cell` is the client of these locks' cell.
+/// Acquires the locks of `builder` within `limit` after `began`. `cell` is the client of these
+/// locks' cell.
 ///
 /// An outage at the deadline is never reported as a busy lock, which `--conflict-exit-code 0`
 /// would hide.
 pub(super) async fn acquire(
     builder: LockBuilder,
+    terms: Terms,
     cell: &Client,
+    began: Instant,
     limit: Duration,
 ) -> Result<LockGuard, AcquireError> {
-    let began = Instant::now();
     let left = || limit.saturating_sub(began.elapsed());
+    let unavailable = || AcquireError::Unavailable { within: limit };
+    let attempt = async |wait: Wait| {
+        let guard = builder.clone().wait(wait).acquire().await?;
+        let patience = limit.saturating_add(ANSWER).saturating_sub(began.elapsed());
+        let renewed = timeout(patience, await_margin(guard, terms)).await;
+        renewed.unwrap_or_else(|_| Err(unavailable()))
+    };
     loop {
-        let outage = match attempt(&builder, Wait::For(left())).await {
-            Err(AcquireError::Over) if left().is_zero() => {
-                AcquireError::Unavailable { within: limit }
-            }
+        let outage = match attempt(Wait::For(left())).await {
+            Err(AcquireError::Over) if left().is_zero() => unavailable(),
+            // Report the user's own limit, and not the remainder that this attempt had.
+            Err(AcquireError::Unavailable { .. }) => unavailable(),
             Err(error) if is_outage(&error) => error,
             result => return result,
         };
         if !left().is_zero() {
-            say("the cell did not answer in time; asking again until --wait has passed");
+            let why = match outage {
+                AcquireError::SessionLost(LostReason::Broken { .. }) => {
+                    "an operator broke the lock before the command started"
+                }
+                _ => "the cell did not answer in time",
+            };
+            say(format_args!("{why}; asking again until --wait has passed"));
         }
         // The cell times a wait from its arrival, so a wait that is submitted during the outage
         // would outlast the deadline. Only try the locks until a new session is open.
@@ -40,22 +58,12 @@ pub(super) async fn acquire(
             if cell.session_id().is_some() {
                 break;
             }
-            match attempt(&builder, Wait::Try).await {
+            match attempt(Wait::Try).await {
                 Err(AcquireError::NotAvailable { .. } | AcquireError::Paused { .. }) => {}
                 Err(error) if is_outage(&error) => {}
                 result => return result,
             }
         }
-    }
-}
-
-async fn attempt(builder: &LockBuilder, wait: Wait) -> Result<LockGuard, AcquireError> {
-    let guard = builder.clone().wait(wait).acquire().await?;
-    match guard.state() {
-        GuardState::Lost {
-            reason: reason @ (LostReason::LeaseRanOut | LostReason::SessionEnded(_)),
-        } => Err(AcquireError::SessionLost(reason)),
-        _ => Ok(guard),
     }
 }
 

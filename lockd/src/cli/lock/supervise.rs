@@ -63,9 +63,19 @@ pub(super) struct Terms {
     pub(super) is_scheduled: bool,
 }
 
+impl Terms {
+    /// Returns whether a command gets no signal up to `until`, if its lease ends at `deadline`.
+    pub(super) fn spares(&self, state: &GuardState, until: Time, deadline: Time) -> bool {
+        let step = step(state, until, deadline, self.lease, self.on_lost, None);
+        matches!(step, Step::Wait(_))
+    }
+}
+
 /// The times at which to signal the command, counted back from the end of the lock's lease.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Lease {
+    /// The time from a renewal to the end of the lease.
+    pub(super) length: Duration,
     /// SIGTERM is sent to the command this long before the lease ends.
     terminate: Duration,
     /// SIGKILL is sent this long before the lease ends, because killed processes take a moment to
@@ -91,6 +101,7 @@ impl Lease {
         let Some(wanted) = grace else {
             let terminate = lease / 3;
             return Ok(Lease {
+                length: lease,
                 terminate,
                 kill,
                 grace,
@@ -117,6 +128,7 @@ impl Lease {
             )));
         }
         Ok(Lease {
+            length: lease,
             terminate: kill + wanted,
             kill,
             grace,

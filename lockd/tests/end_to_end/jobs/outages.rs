@@ -83,6 +83,16 @@ fn a_lasting_outage_never_gives_the_conflict_code() {
 }
 
 #[test]
+fn a_deadline_within_the_lease_is_reported_as_the_user_gave_it() {
+    let (mut nodes, _holder) = cell_with_holder();
+    let standby = start(&nodes, "5m", &["--wait=15s"]);
+    begin_outage(&mut nodes, 1);
+    let said = Said::of(standby.wait());
+    assert_eq!(said.code, 122, "{}", said.err);
+    assert!(said.err.contains("no answer within 15s:"), "{}", said.err);
+}
+
+#[test]
 fn a_lock_that_stays_taken_after_the_outage_gives_the_conflict_code() {
     let (mut nodes, _holder) = cell_with_holder();
     // A stall of the machine at the deadline is an outage too, so the trial may need repeating.
