@@ -15,10 +15,9 @@ pub(crate) struct Connected {
 }
 
 impl Connected {
-    pub(crate) fn new(client: Client) -> Result<Connected, Exception> {
+    pub(crate) fn new(client: Client) -> Result<Connected, ConnectError> {
         let waits = blocking::Client::from(client.clone());
-        let runtime = waits.wait(async { Handle::current() });
-        let runtime = runtime.map_err(ConnectError::from)?;
+        let runtime = waits.wait(async { Handle::current() })?;
         Ok(Connected { client, runtime })
     }
 

@@ -80,15 +80,6 @@ impl From<ConfigError> for Exception {
     }
 }
 
-impl From<ConnectError> for Exception {
-    fn from(error: ConnectError) -> Exception {
-        match error {
-            ConnectError::Invalid { .. } => Exception::invalid(&error),
-            _ => Exception::of_kind(error.kind(), &error),
-        }
-    }
-}
-
 impl From<AcquireError> for Exception {
     fn from(error: AcquireError) -> Exception {
         let text = error.to_string();
@@ -131,9 +122,16 @@ impl From<LoginError> for Exception {
 
 impl From<KitError> for Exception {
     fn from(error: KitError) -> Exception {
+        Exception::from(&error)
+    }
+}
+
+impl From<&KitError> for Exception {
+    fn from(error: &KitError) -> Exception {
         match error {
-            KitError::Connect(error) => error.into(),
-            _ => Exception::of_kind(ErrorKind::Definite, &error),
+            KitError::Connect(ConnectError::Invalid { .. }) => Exception::invalid(error),
+            KitError::Connect(error) => Exception::of_kind(error.kind(), error),
+            _ => Exception::of_kind(ErrorKind::Definite, error),
         }
     }
 }

@@ -6,6 +6,7 @@
 
 mod config;
 mod connected;
+mod connector;
 mod election;
 mod errors;
 mod events;
@@ -26,6 +27,8 @@ mod _lockd {
 
     #[pymodule_export]
     use super::config::{Config, Settings};
+    #[pymodule_export]
+    use super::connector::Connector;
     #[pymodule_export]
     use super::election::Observer;
     #[pymodule_export]

@@ -9,10 +9,10 @@ use tokio::runtime::Handle;
 
 use crate::config::Settings;
 use crate::connected::Connected;
+use crate::connector::Connector;
 use crate::errors::Exception;
 use crate::operation::Operation;
 use crate::process::ProcessLocal;
-use crate::session::Session;
 
 /// The in-memory cell's clock advances in steps of this length.
 const TICK: Duration = Duration::from_millis(10);
@@ -36,14 +36,19 @@ impl MemoryCell {
         Ok(MemoryCell(ProcessLocal::new((cell, handle))))
     }
 
-    fn connect(&self, settings: &Settings, program: String) -> Result<Operation, Exception> {
+    fn connect(
+        &self,
+        connector: &Connector,
+        settings: &Settings,
+        program: String,
+    ) -> Result<Operation, Exception> {
         let (cell, runtime) = self.0.get()?.clone();
         let settings = settings.clone();
-        Ok(Operation::new(Some(runtime.clone()), async move {
+        connector.join(Some(runtime.clone()), async move {
             let client = cell.client_with(|builder| settings.apply(builder, program));
             let client = client.await?.client();
-            Ok(Session::new(Connected { client, runtime }))
-        }))
+            Ok(Connected { client, runtime })
+        })
     }
 
     /// Takes a lock from its holders at once.

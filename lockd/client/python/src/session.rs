@@ -7,6 +7,7 @@ use pyo3::prelude::*;
 
 use crate::config::{Config, Settings};
 use crate::connected::Connected;
+use crate::connector::Connector;
 use crate::election::{Leader, Observer};
 use crate::errors::{Exception, TimedOut};
 use crate::held::{Held, Metadata};
@@ -39,13 +40,18 @@ impl Session {
 
 #[pymethods]
 impl Session {
-    /// Connects to the cell and opens a session.
+    /// Connects to the cell and opens a session, or joins the connector's attempt to do so.
     #[staticmethod]
-    fn connect(config: &Config, settings: &Settings, program: String) -> Operation {
+    fn connect(
+        connector: &Connector,
+        config: &Config,
+        settings: &Settings,
+        program: String,
+    ) -> Result<Operation, Exception> {
         let builder = Client::builder().cells(config.cells.clone());
         let builder = settings.clone().apply(builder, program);
-        Operation::new(None, async {
-            Ok(Session::new(Connected::new(builder.connect().await?)?))
+        connector.join(None, async {
+            Ok(Connected::new(builder.connect().await?)?)
         })
     }
 
@@ -129,8 +135,13 @@ struct Wanted {
 #[pymethods]
 impl Acquisition {
     #[pyo3(signature = (
-        *, wait=None, metadata=None, owner=None, reentries=1, barging=false, delay_after_expiry=None
+        *, wait=None, metadata=None, owner=None, reentries=1, barging=false,
+        delay_after_expiry=None, at_most=None
     ))]
+    #[allow(
+        clippy::too_many_arguments,
+        reason = "they are Python's keyword arguments"
+    )]
     fn acquire(
         &self,
         wait: Option<Seconds>,
@@ -139,6 +150,7 @@ impl Acquisition {
         reentries: u32,
         barging: bool,
         delay_after_expiry: Option<Seconds>,
+        at_most: Option<Seconds>,
     ) -> Result<Operation, Exception> {
         let Wanted {
             builder,
@@ -162,6 +174,9 @@ impl Acquisition {
         }
         if let Some(Seconds(delay)) = delay_after_expiry {
             builder = builder.delay_after_expiry(delay);
+        }
+        if let Some(Seconds(limit)) = at_most {
+            builder = builder.at_most(limit);
         }
         let (names, held_by) = (names.clone(), connected.clone());
         Ok(connected.operation(async move {

@@ -1,11 +1,14 @@
-"""Distributed locks whose late holders cannot write.
+"""Distributed locks, with which a database can refuse the writes of a late holder.
 
     import lockd
 
     client = lockd.Client()
-    lockd.fence(engine)
+    lockd.fence(engine)  # a SQLAlchemy engine that connects to a lockd gateway
     with client.lock("orders/42", wait=5):
-        ...  # the database refuses these transactions once the lock has a newer holder
+        ...  # the engine's transactions are refused once a newer holder has presented its ticket
+
+Only work that presents a ticket is fenced. By default, the gateway passes all other work unchanged:
+that of a pool which is not wrapped, of a thread without `Lock.lend`, or under a shared lock.
 
 Methods that wait have an async twin whose name begins with `a`; `with` and `async with` take the
 same locks.

@@ -59,7 +59,11 @@ class Acquisition(Fencing):
         self._actors: WeakSet[object] = WeakSet()
 
     def acquire(self) -> Lock:
-        """Acquire until `release()` is called on this object or on the result."""
+        """Acquire until `release()` is called on this object or on the result.
+
+        Unlike a `with` block, this does not bind the lock: a wrapped pool fences nothing under it
+        without `Lock.lend`. Keep a reference, because garbage collection releases the lock.
+        """
         return self._keep(self._acquire())
 
     def __await__(self) -> Generator[object, None, Lock]:

@@ -1,7 +1,8 @@
 """Tracks the open fenced transactions, and the locks whose tickets each one carries.
 
 A lock stays held until its transaction ends, also if the program releases it earlier. Otherwise the
-next holder could read before the commit, and would then have this transaction aborted.
+next holder could read before the commit, and would then have this transaction aborted. Only a loss,
+as by `at_most`, ends the lock sooner.
 """
 
 from __future__ import annotations

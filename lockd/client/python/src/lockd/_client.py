@@ -28,8 +28,26 @@ class Client:
     """A client of a cell, for any number of threads and tasks.
 
     It connects when it is first used. Each process has a session of its own, so that a client can
-    be made before a `fork`. Everything it holds is given back when it is closed, or when the
-    program ends.
+    be made before a `fork`. Its locks are released when it is closed, or when the program ends
+    normally. If the program is killed or the cell is unreachable, they expire after the `ttl`.
+
+    Its settings are `ttl` (10 s), `connect_timeout` (5 s), `request_timeout` (10 s), and for
+    operators `description` and `labels`. Times are seconds or a `timedelta`.
+
+    Each kind of lock takes these options:
+
+    - `wait` limits the wait for a lock that is taken, and then raises `TimedOut`. With 0, the error
+      is its base class `NotAvailable`. By default there is no limit.
+    - `at_most` gives the lock up this long after its grant, even if the program hangs.
+    - `owner` and `reentries` make the lock reentrant, which it otherwise is not.
+    - `metadata`, `barging`, `delay_after_expiry` and `wait_for_release`; see the manual.
+
+    The logger `lockd.client` reports an unreachable cell, and lost connections, sessions and locks.
+    A slow handler delays no renewal, but records are dropped while 4,096 wait for it.
+
+    gevent and eventlet may patch before or after the import. The client then logs only at
+    `Lock.check`, after a call that waits, and at exit. So an idle worker reports an outage late,
+    and a slow handler delays those calls.
     """
 
     def __init__(
@@ -43,12 +61,15 @@ class Client:
         self._sessions = Sessions(config or None, _lockd.Settings(**check_settings(settings)))
 
     def lock(self, name: str, *, shared: bool = False, **options: Unpack[Options]) -> Acquisition:
-        """Lock exclusively, or together with other shared holders."""
+        """Lock exclusively, or together with other shared holders. A shared lock fences nothing."""
         wanted = Wanted(lambda it, names, _: it.lock(names[0], shared), [name], [])
         return Acquisition(self._sessions, wanted, check_options(options))
 
     def semaphore(self, name: str, permits: int, **options: Unpack[Options]) -> Acquisition:
-        """Take one of so many permits. All users of a semaphore have to name the same number."""
+        """Take one of so many permits. All users of a semaphore have to name the same number.
+
+        A permit's ticket fences out only the earlier holders of the same `slot`.
+        """
         count("permits", permits)
         wanted = Wanted(
             lambda it, names, _: it.semaphore(names[0], permits), [name], [], is_any=True
@@ -87,7 +108,7 @@ class Client:
         self._sessions.reload()
 
     def close(self) -> None:
-        """Give everything back, and wait for the cell to confirm."""
+        """Release all locks, even those whose work still runs. Waits up to `request_timeout`."""
         session = self._sessions.current()
         if session is not None:
             wait(session.close())

@@ -36,8 +36,9 @@ class Election:
     def campaign(self, **options: Unpack[Options]) -> Acquisition:
         """Lead as long as the lock is held. Its `metadata` are the leader's value.
 
-        A block lends the lock, so wrapped pools refuse its tasks once the leader has stepped down.
-        Start a shared task in `without_locks`.
+        A paused leader does not know that it was replaced, so fence its writes. A block lends the
+        lock, so wrapped pools refuse its asyncio tasks once the leader has stepped down. Start a
+        shared task in `without_locks`.
         """
         wanted = Wanted(lambda it, names, _: it.lock(names[0], shared=False), [self._name], [])
         return Acquisition(self._sessions, wanted._replace(lends=True), check_options(options))
@@ -50,7 +51,11 @@ class Election:
         return _leader(await wait_async(session.leader(self._name)))
 
     def observe(self) -> Iterator[Leader | None]:
-        """Each change of the leader or of its value, from the present one on."""
+        """Yield the present leader, and then changes of the leader or of its value.
+
+        Quick changes may be skipped. In an outage nothing is yielded, so the last leader may be
+        out of date.
+        """
         observer = self._sessions.get().observe(self._name)
         while True:
             yield _leader(wait(observer.next()))

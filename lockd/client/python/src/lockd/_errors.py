@@ -6,7 +6,7 @@ import enum
 class Outcome(enum.Enum):
     """The state of the fenced work after an error."""
 
-    # Nothing was committed, so the work can be repeated.
+    # No fenced work was committed, so that work can be repeated. Unfenced writes may remain.
     ROLLED_BACK = "rolled-back"
     # A transaction under the lock has committed, but it may have been only a read. Check the data
     # before you repeat or drop the work.
@@ -22,15 +22,18 @@ class Error(Exception):
 
 
 class DefiniteError(Error):
-    """The call failed, and would fail again. Earlier work may have committed: see `outcome`."""
+    """The call failed, and would fail again until something changes, such as the lock's holder.
+
+    Earlier work may have committed: see `outcome`.
+    """
 
 
 class RetryError(Error):
-    """It was not done, and may be tried again."""
+    """The call had no effect, and may be retried. For earlier work, see `outcome`."""
 
 
 class UnknownError(Error):
-    """It may have been done or not."""
+    """The call may or may not have taken effect."""
 
     outcome = Outcome.UNKNOWN
 

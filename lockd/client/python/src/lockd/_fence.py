@@ -13,7 +13,16 @@ T = TypeVar("T")
 def fence(engine: T) -> T:
     """Make each transaction of a SQLAlchemy engine present the tickets of its caller's locks.
 
-    Changes the engine, and returns it. Work without a lock is not affected.
+    Changes the engine, and returns it. The engine must connect to a gateway. Work without a lock
+    is not fenced, and gets no error. That includes a thread which a holder starts without
+    `Lock.lend`, and work under a shared lock.
+
+    Call this while none of the engine's connections is in use. The driver can be psycopg, psycopg2,
+    asyncpg, mysqlclient, PyMySQL, asyncmy or aiomysql.
+
+    A psycopg2 connection from your own `creator`, or from before this call, gets a proxy. C
+    functions such as `quote_ident` reject the proxy, so pass them a cursor. As without lockd, a
+    signal handler's exception during a statement can break the connection.
     """
     if package_of(engine) != "sqlalchemy":
         raise TypeError(

@@ -89,6 +89,13 @@ class Fencing:
         end of the block, and rolls back on an exception. Raises `LockLost` if the lock is lost or
         the fence refuses its ticket, and `NoGateway` if the connection bypasses the gateway. The
         `outcome` of these errors says whether a transaction has committed, perhaps only a read.
+
+        Only work on the yielded object is fenced. Redis has no rollback, and fences only the keys
+        that a guard rule names.
+
+        The block joins an enclosing `atomic` or `Session.begin()`. An inner block becomes a
+        savepoint, so the inner blocks of concurrent tasks must not overlap. Set the isolation level
+        on the engine or connection, or call `session.connection(execution_options=..)` beforehand.
         """
         return Fenced(self._own_hold(), database)
 

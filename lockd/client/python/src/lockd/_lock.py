@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 class Lock(Fencing):
     """A held lock, or several that were acquired together.
 
-    The program can be paused just after any check of the lock. So write through a wrapped pool or
-    in `lock.fenced(..)`, or compare the token where the data is.
+    The program can be paused just after any check of the lock. So write through a wrapped pool, a
+    `login` or `fenced`, or compare the token where the data is. A loss interrupts no running code.
     """
 
     def __init__(self, hold: Hold) -> None:
@@ -39,12 +39,16 @@ class Lock(Fencing):
 
     @property
     def token(self) -> int:
-        """The fencing token: higher than that of every earlier grant."""
+        """The fencing token: higher than that of every earlier grant. A reentry keeps it."""
         return self._held.tokens[0][1]
 
     @property
     def ticket(self) -> str:
-        """The ticket for a gateway; of several locks, all tickets."""
+        """The ticket for a gateway; of several locks, all tickets.
+
+        Anyone who has it can write under the lock, so keep it out of logs. Reading it makes the
+        outcome of a loss unknown.
+        """
         self._hold.expose()
         return self._held.ticket
 
@@ -83,10 +87,11 @@ class Lock(Fencing):
         return login
 
     def show(self, connection: object) -> None:
-        """Present the ticket for the rest of a connection's session. Prefer `fenced`.
+        """Present the ticket for the rest of a connection's session. Prefer `login` or `fenced`.
 
-        The ticket outlasts the lock, so the connection must not be shared. Inside a transaction,
-        it lasts until that transaction ends.
+        In SQL, this fences only guarded tables, unless the gateway has `fence_connections`. The
+        ticket outlasts the lock, so the connection must not be shared. Inside a transaction, it
+        lasts until that transaction ends.
         """
         driver, is_async = _drivers.find(connection)
         if is_async:
@@ -111,7 +116,7 @@ class Lock(Fencing):
                 await driver.show_async(connection, self._hold)
 
     def check(self) -> None:
-        """Raise `LockLost` unless the lock is held: for work in steps."""
+        """Raise `LockLost` if the lock is known to be lost or released: for work in steps."""
         _events.log_unless_watched()
         self._hold.check()
 
@@ -127,9 +132,10 @@ class Lock(Fencing):
     def release(self, *, wait: bool = True) -> None:
         """Release the lock. Raises `LockLost` if another client may have had it meanwhile.
 
-        If a fenced transaction under this lock is still open, the release follows its end. With
-        `wait=False`, or the option `wait_for_release=False`, the cell's confirmation is awaited
-        only for a lock that is known to be lost.
+        If a fenced transaction under this lock is still open, the release follows its end, or the
+        limit `at_most`. With `wait=False`, or the option `wait_for_release=False`, the cell's
+        confirmation is awaited only for a lock that is known to be lost. In those cases, a loss
+        that the client has not noticed yet is not reported.
         """
         self._hold.release(waits=wait)
 

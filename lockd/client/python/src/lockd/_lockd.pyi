@@ -7,6 +7,7 @@ from typing_extensions import Self
 __all__ = [
     "Acquisition",
     "Config",
+    "Connector",
     "Events",
     "Held",
     "MemoryCell",
@@ -52,9 +53,15 @@ class Settings:
     ) -> Self: ...
 
 @final
+class Connector:
+    def __new__(cls) -> Self: ...
+
+@final
 class Session:
     @staticmethod
-    def connect(config: Config, settings: Settings, program: str) -> Operation[Session]: ...
+    def connect(
+        connector: Connector, config: Config, settings: Settings, program: str
+    ) -> Operation[Session]: ...
     def lock(self, name: str, shared: bool) -> Acquisition: ...
     def semaphore(self, name: str, permits: int) -> Acquisition: ...
     def all_of(self, exclusive: Sequence[str], shared: Sequence[str]) -> Acquisition: ...
@@ -76,6 +83,7 @@ class Acquisition:
         reentries: int = 1,
         barging: bool = False,
         delay_after_expiry: float | None = None,
+        at_most: float | None = None,
     ) -> Operation[Held]: ...
 
 @final
@@ -104,7 +112,9 @@ class Events:
 @final
 class MemoryCell:
     def __new__(cls) -> Self: ...
-    def connect(self, settings: Settings, program: str) -> Operation[Session]: ...
+    def connect(
+        self, connector: Connector, settings: Settings, program: str
+    ) -> Operation[Session]: ...
     def break_lock(self, name: str, reason: str) -> Operation[None]: ...
 
 @final

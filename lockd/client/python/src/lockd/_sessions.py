@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
 from lockd import _events, _exit, _lockd
-from lockd._errors import DefiniteError
-from lockd._lockd import Config
+from lockd._errors import DefiniteError, RetryError
+from lockd._lockd import Config, Connector
 from lockd._waiting import wait, wait_async
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from lockd._lockd import MemoryCell, Operation, Session, Settings
 
 
@@ -27,12 +30,14 @@ class TestSessions:
     def __init__(self, cell: MemoryCell) -> None:
         self.cell = cell
         self.of_clients: dict[Sessions, dict[int, Session]] = {}
+        self.connectors: dict[Sessions, Connector] = {}
 
 
 class Sessions:
     """Opens a session when a process first needs one.
 
-    A child made by `fork` finds its parent's session here, and opens another.
+    All callers in a process share one attempt to connect, and its error. A child made by `fork`
+    finds its parent's session here, and opens another.
     """
 
     def __init__(
@@ -46,6 +51,9 @@ class Sessions:
         self._has_path = path is not None
         self._config: Config | None = None
         self._of_processes: dict[int, Session] = {}
+        self._connectors: dict[int, Connector] = {}
+        # The processes that have logged a failure to connect. Threads race by `setdefault`.
+        self._logged: dict[int, object] = {}
         self._connecting: dict[asyncio.AbstractEventLoop, asyncio.Future[Session]] = {}
         if path is not None:
             self._config = Config(path)
@@ -68,12 +76,15 @@ class Sessions:
         return self._open().get(_lockd.generation())
 
     def get(self) -> Session:
-        return self.current() or self._keep(wait(self._connect()))
+        if session := self.current():
+            return session
+        with self._logging_failure():
+            return self._keep(wait(self._connect()))
 
     async def get_async(self) -> Session:
         if session := self.current():
             return session
-        # Tasks share one attempt to connect, because each attempt has a socket and a thread.
+        # The attempt has a task of its own, so that it outlasts callers with shorter timeouts.
         loop = asyncio.get_running_loop()
         if loop not in self._connecting:
             self._connecting[loop] = loop.create_task(self._keep_async(self._connect()))
@@ -88,6 +99,8 @@ class Sessions:
         if session is not None:
             session.reload(config)
         self._config = config
+        # Later callers must not join an attempt with the old configuration.
+        self._connectors.pop(_lockd.generation(), None)
 
     def _open(self) -> dict[int, Session]:
         test = self.test
@@ -95,19 +108,33 @@ class Sessions:
 
     def _connect(self) -> Operation[Session]:
         if test := self.test:
-            return test.cell.connect(self._settings, _program())
+            connector = test.connectors.setdefault(self, Connector())
+            return test.cell.connect(connector, self._settings, _program())
         if self._config is None:
             self._config = Config(None)
-        return _lockd.Session.connect(self._config, self._settings, _program())
+        connector = self._connectors.setdefault(_lockd.generation(), Connector())
+        return _lockd.Session.connect(connector, self._config, self._settings, _program())
+
+    @contextlib.contextmanager
+    def _logging_failure(self) -> Iterator[None]:
+        """Log the first failure, because a caller that retries may never show its error."""
+        try:
+            yield
+        except RetryError as error:
+            mark = object()
+            if self._logged.setdefault(_lockd.generation(), mark) is mark:
+                logging.getLogger("lockd.client").warning("cannot reach the lockd cell: %s", error)
+            raise
 
     def _keep(self, session: Session) -> Session:
         _exit.watch_this_process()
         _events.start()
-        # Of two threads that connect at the same time, both use the session of the first.
+        # Each caller has an object of its own for the shared session, and all use the first one.
         return self._open().setdefault(_lockd.generation(), session)
 
     async def _keep_async(self, connecting: Operation[Session]) -> Session:
-        return self._keep(await wait_async(connecting))
+        with self._logging_failure():
+            return self._keep(await wait_async(connecting))
 
     def _attempt_ended(self, attempt: asyncio.Future[Session]) -> None:
         del self._connecting[attempt.get_loop()]

@@ -32,8 +32,9 @@ def wait_readable(wakeups: Wakeups, seconds: float | None) -> None:
     """Return when the operation should be polled again, or earlier."""
     module = _select_module()
     if not hasattr(module, "poll"):
-        # Fall back to `select`, because `eventlet` has removed `select.poll`.
-        module.select([wakeups], [], [], seconds)
+        # Fall back to `select`, because `eventlet` has removed `select.poll`. Pass a number: its
+        # `select` leaves the argument in a reference cycle, which would keep the files open.
+        module.select([wakeups.fileno()], [], [], seconds)
         return
     readable = module.poll()
     readable.register(wakeups, select.POLLIN)

@@ -2,7 +2,7 @@
 
     from lockd.psycopg import ConnectionPool  # in place of psycopg_pool's
 
-The callbacks `configure`, `check` and `reset` get the bare connection.
+The callbacks `configure`, `check` and `reset` get the bare connection, which presents no ticket.
 """
 
 from __future__ import annotations

@@ -4,7 +4,15 @@
         with pytest.raises(lockd.LockLost):
             run_import(after_first_row=lambda: lockd_cell.lose("import"))
 
-While a cell runs, every `lockd.Client()` that was made without a file uses it.
+While a cell runs, every `lockd.Client()` that was made without a file uses it. Without pytest,
+write `with lockd.testing.Cell() as cell`. The database can be SQLite, in Django with the engine
+`lockd.django.sqlite3`.
+
+Django's `TestCase` is one transaction, which cannot present two grants of a lock. So in tests that
+use a real PostgreSQL gateway instead of this cell, the client keeps a released lock until the test
+ends, and the job's next run gets the same token. A call of `who`, or another client's request in
+the same process, ends that grant early. To run the job again after that, or to run several jobs
+through a MariaDB gateway, use `TransactionTestCase`.
 """
 
 from __future__ import annotations
@@ -37,7 +45,8 @@ class Cell:
     """Three real nodes in memory, without network, files or certificates.
 
     No gateway accepts its tickets. So wrapped pools and `lock.fenced(..)` present none, work on
-    any database, and still refuse the work of a lost lock.
+    any database, and still refuse the work of a lost lock. That tests the client's check, and not
+    the database's fence. The cell's clock, on which `at_most` counts, follows real time.
     """
 
     def __init__(self) -> None:

@@ -3,6 +3,12 @@
     DATABASES["default"]["ENGINE"] = "lockd.django.postgresql"  # or .mysql, or in tests .sqlite3
 
 For another backend, such as PostGIS, put `FenceMixin` first among a `DatabaseWrapper`'s bases.
+The driver can be psycopg, psycopg2, mysqlclient or PyMySQL.
+
+With `ATOMIC_REQUESTS`, a view's lock stays held until the request's transaction ends.
+
+To lock the command of an installed app, subclass its `Command` in a file of the same name, and call
+`super().handle` under the lock. List your own app first in `INSTALLED_APPS`.
 """
 
 from __future__ import annotations
