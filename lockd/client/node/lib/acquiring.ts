@@ -1,5 +1,6 @@
 /** How locks are acquired. */
 
+import { inspect } from 'node:util';
 import { type Acquisition, Held, type Options } from './binding.js';
 import { cancelling } from './cancelling.js';
 import { checked, InvalidArgument } from './errors.js';
@@ -11,7 +12,7 @@ import type { Wants } from './wants.js';
 import { retake } from './wrapped/retaking.js';
 
 export interface AcquireOptions extends Options {
-  /** Gives the wait up, and with it the place in the queue. */
+  /** Gives the wait up, and with it the place in the queue. Unlike `wait`, it is a strict limit. */
   signal?: AbortSignal;
   /** Whether the release waits for the cell's confirmation: true unless set. */
   waitForRelease?: boolean;
@@ -23,6 +24,7 @@ const OPTIONS = [
   'owner',
   'reentries',
   'barging',
+  'atMost',
   'delayAfterExpiry',
   'signal',
   'waitForRelease',
@@ -38,8 +40,27 @@ export function checkAcquire(call: string, options: AcquireOptions, ...more: str
       throw new InvalidArgument('`reentries` has no effect without `owner`: name the owner');
     }
   }
+  checkLimit(options);
   if (options.signal !== undefined && typeof options.signal?.throwIfAborted !== 'function') {
     throw new InvalidArgument('`signal` must be an AbortSignal');
+  }
+}
+
+function checkLimit({ atMost, delayAfterExpiry }: Options): void {
+  if (atMost === undefined) {
+    return;
+  }
+  if (typeof atMost !== 'number' || !(atMost > 0)) {
+    throw new InvalidArgument(
+      `\`atMost\` must be a number of milliseconds greater than zero, not ${inspect(atMost)}: ` +
+        'omit it to hold the lock without a limit',
+    );
+  }
+  if (delayAfterExpiry) {
+    throw new InvalidArgument(
+      '`atMost` and `delayAfterExpiry` do not go together: the limit ends with a release, which ' +
+        'skips the delay, so remove one of them',
+    );
   }
 }
 

@@ -7,7 +7,10 @@ import { createRequire } from 'node:module';
 export interface Settings {
   /** A `client.toml`. Unless set: `$LOCKD_IDENTITY` or `$LOCKD_CONFIG`, else `./client.toml`. */
   config?: string | URL;
-  /** How long the session, and with it each lock, outlives a dead client: 10,000 unless set. */
+  /**
+   * How long the session, and with it each lock, outlives a dead client: 10,000 unless set. A
+   * program that merely hangs keeps its locks, unless they have `atMost`.
+   */
   ttl?: number;
   /** What operators see of the session: the program's name and process id unless set. */
   description?: string;
@@ -18,7 +21,8 @@ export interface Settings {
   /**
    * Makes `connect` resolve without waiting for the cell, so that a service can start during an
    * outage. The client keeps trying to open a session, also after it has lost one. Invalid settings
-   * and files are still reported at once, and a refused certificate at the first use.
+   * and files are still reported at once, and a refused certificate at the first use. Each outage
+   * causes one warning with the code `LOCKD_UNREACHABLE`.
    */
   connectInBackground?: boolean;
   /** How long the cell may leave a request without an answer: 10,000 unless set. */
@@ -44,20 +48,32 @@ export interface State {
 
 /** How to acquire. Times are in milliseconds. */
 export interface Options {
-  /** How long to wait for a lock that is taken: 0 does not wait; no limit unless set. */
+  /**
+   * How long to wait for a lock that is taken: no limit unless set. It then throws `TimedOut`, or
+   * with 0 the base class `NotAvailable`. An outage of the cell can add the `requestTimeout`.
+   */
   wait?: number;
   /** For others to read while the lock is held, at most 4 KiB. */
   metadata?: string | Uint8Array;
   /**
    * The actor within this client, such as a request. A wait that would close a cycle of owners
-   * throws `Deadlock`.
+   * throws `Deadlock`. Code with the same owner and `reentries` is not kept apart.
    */
   owner?: string;
   /** How often the owner can hold the lock at the same time: once unless set. */
   reentries?: number;
-  /** Takes a lock that is free although others wait for it. */
+  /** Skips the queue if the lock is free. */
   barging?: boolean;
-  /** Keeps the lock closed for this long if its holder dies. */
+  /**
+   * Gives the lock up this long after its grant, even if the program hangs: no limit unless set.
+   * The lock is then lost, and the work is not interrupted. Unfenced work can overlap with the next
+   * holder's, and a commit in flight can take effect until that holder presents its ticket.
+   */
+  atMost?: number;
+  /**
+   * Keeps the lock unavailable for this long after its holder's session has expired. A release
+   * skips the delay, so this does not go together with `atMost`.
+   */
   delayAfterExpiry?: number;
 }
 

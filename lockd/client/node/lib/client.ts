@@ -18,6 +18,7 @@ import type { Lock } from './lock.js';
 import { type Locked, locked } from './locked.js';
 import { nestingOf } from './nesting.js';
 import { checkCount, checkFlag, checkOptions } from './options.js';
+import { warnOfOutages } from './outages.js';
 import { allOf, anyOf, permitOf } from './wants.js';
 
 /** @internal */
@@ -32,7 +33,7 @@ export const SETTINGS = [
 ];
 
 export interface LockOptions extends AcquireOptions {
-  /** Acquire in shared mode, which admits only other shared holders. */
+  /** Acquire in shared mode, which admits only other shared holders, and fences nothing. */
   shared?: boolean;
 }
 
@@ -66,6 +67,9 @@ export async function connect(
   const nesting = nestingOf(settings);
   const session = checked(await open(source, { ...settings, description }));
   closeAtExit(session);
+  if (settings.connectInBackground) {
+    void warnOfOutages(session, settings.connectTimeout);
+  }
   return new Client({ session, isTestCell: false, nesting, kept: new Set() }, source);
 }
 
@@ -90,7 +94,8 @@ function program(): string {
 /**
  * A client of a cell, with a session of its own.
  *
- * Everything it holds is given back when it is closed, or when the program ends.
+ * Its locks are released when it is closed, or when the program ends normally. If a signal kills
+ * the program or the cell is unreachable, they expire after the `ttl`.
  */
 export class Client {
   readonly #session: Session;
@@ -104,7 +109,13 @@ export class Client {
     this.#source = source;
   }
 
-  /** Locks exclusively, or together with other `shared` holders. */
+  /**
+   * Locks exclusively, or together with other `shared` holders. Unlike `withLock`, this does not
+   * bind the lock: a wrapped pool fences nothing under it without `Lock.lend`.
+   *
+   * Release the lock, also after a loss, by `Lock.release` or `await using`. End such a block with
+   * `Lock.check`, because disposal does not always report a loss.
+   */
   async lock(name: string, options: LockOptions = {}): Promise<Lock> {
     checkAcquire('lock', options, 'shared');
     const acquisition = this.#session.lock(name, options.shared ?? false);
@@ -112,7 +123,10 @@ export class Client {
     return await acquire(this.#origin, acquisition, wants, options);
   }
 
-  /** Locks as long as `work` runs, and returns its result. Wrapped pools fence the work. */
+  /**
+   * Locks until `work` has finished, and returns its result. Wrapped pools fence the statements in
+   * its async context, unless the lock is shared. A loss does not interrupt `work`.
+   */
   async withLock<T>(
     name: string,
     options: LockOptions,
@@ -138,6 +152,8 @@ export class Client {
   /**
    * Returns a wrapper, also usable as a decorator, that holds a lock during each call. The name may
    * be computed from the call's arguments. Inside, `currentLock()` returns the lock.
+   *
+   * A returned Observable runs after the release, so await it inside. Generators are refused.
    */
   locked<A extends unknown[] = []>(
     name: string | ((...values: A) => string),
@@ -149,7 +165,10 @@ export class Client {
     );
   }
 
-  /** Takes one of so many permits. All users of a semaphore have to name the same number. */
+  /**
+   * Takes one of so many permits. All users of a semaphore have to name the same number. A permit's
+   * ticket fences out only the earlier holders of the same `slot`. Wrapped pools need `Lock.lend`.
+   */
   async semaphore(name: string, permits: number, options: AcquireOptions = {}): Promise<Lock> {
     checkAcquire('semaphore', options);
     checkCount('permits', permits);
@@ -157,14 +176,20 @@ export class Client {
     return await acquire(this.#origin, acquisition, permitOf(name, permits), options);
   }
 
-  /** Locks all of these in one step: `names` exclusively, and others as `shared`. */
+  /**
+   * Locks all of these in one step: `names` exclusively, and others as `shared`. Wrapped pools need
+   * `Lock.lend`.
+   */
   async allOf(names: string[], options: SeveralOptions = {}): Promise<Lock> {
     checkAcquire('allOf', options, 'shared');
     const acquisition = this.#session.allOf(names, options.shared ?? []);
     return await acquire(this.#origin, acquisition, allOf(names, options.shared), options);
   }
 
-  /** Locks the first of these that is free. The lock's `name` says which one it is. */
+  /**
+   * Locks the first of these that is free. The lock's `name` says which one it is. Wrapped pools
+   * need `Lock.lend`.
+   */
   async anyOf(names: string[], options: SeveralOptions = {}): Promise<Lock> {
     checkAcquire('anyOf', options, 'shared');
     const acquisition = this.#session.anyOf(names, options.shared ?? []);
@@ -195,7 +220,7 @@ export class Client {
     }
   }
 
-  /** Gives everything back, and waits for the cell to confirm. */
+  /** Releases all locks, even those whose work still runs. Waits up to `requestTimeout`. */
   async close(): Promise<void> {
     await close(this.#session);
   }

@@ -19,7 +19,10 @@ export class Election {
     this.#name = name;
   }
 
-  /** Leads as long as the lock is held. Its `metadata` are the leader's value. */
+  /**
+   * Leads as long as the lock is held. Its `metadata` are the leader's value. A paused leader does
+   * not know that it was replaced, so fence its writes by `Lock.login` or `Lock.lend`.
+   */
   async campaign(options: AcquireOptions = {}): Promise<Lock> {
     checkAcquire('campaign', options);
     const acquisition = this.#origin.session.lock(this.#name, false);
@@ -30,7 +33,11 @@ export class Election {
     return checked(await this.#origin.session.leader(this.#name));
   }
 
-  /** Each change of the leader or of its value, from the present one on, until `signal` aborts. */
+  /**
+   * Yields the present leader, and then changes of the leader or of its value, until `signal`
+   * aborts. Quick changes may be skipped. In an outage nothing is yielded, so the last leader may
+   * be out of date.
+   */
   async *observe(options: { signal?: AbortSignal } = {}): AsyncGenerator<Leader | null, never> {
     checkOptions('observe', options, ['signal']);
     const { signal } = options;

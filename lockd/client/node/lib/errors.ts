@@ -5,7 +5,7 @@ import { type Code, Failure } from './binding.js';
 /**
  * What became of the fenced work.
  *
- * - `rolled-back`: the work can be repeated.
+ * - `rolled-back`: no fenced work was committed, so it can be repeated. Unfenced writes may remain.
  * - `committed`: a transaction under the lock has committed, but it may have been only a read.
  *   Check the data before you repeat or drop the work.
  * - `unknown`: a transaction may have committed, so read the data first.
@@ -22,17 +22,20 @@ export abstract class LockdError extends Error {
   }
 }
 
-/** The call failed, and would fail again. Earlier work may have committed: see `outcome`. */
+/**
+ * The call failed, and would fail again until something changes, such as the lock's holder. Earlier
+ * work may have committed: see `outcome`.
+ */
 export class DefiniteError extends LockdError {
   readonly code: Code = 'DEFINITE';
 }
 
-/** It was not done, and may be tried again. */
+/** The call had no effect, and may be retried. Earlier work may have committed: see `outcome`. */
 export class RetryError extends LockdError {
   readonly code = 'RETRY';
 }
 
-/** It may have been done or not. */
+/** The call may or may not have taken effect. */
 export class UnknownError extends LockdError {
   readonly code = 'UNKNOWN';
   override outcome: Outcome = 'unknown';

@@ -19,6 +19,10 @@ export function closeAtExit(session: Session): void {
   sessions.add(session);
 }
 
+export function isOpen(session: Session): boolean {
+  return sessions.has(session);
+}
+
 export async function close(session: Session): Promise<void> {
   await session.close();
   sessions.delete(session);

@@ -174,7 +174,7 @@ export class Grant {
   }
 
   #warnIfKept(): void {
-    if (this.keepers.size > 0 && this.origin.kept.has(this)) {
+    if (this.keepers.size > 0 && this.origin.kept.has(this) && !this.isLost) {
       const text =
         `lock ${this.name} is still held ${KEPT_WARNING_MS / 1000} s after its release, because ` +
         'a transaction that ran under it is still open: commit, roll back or close that ' +

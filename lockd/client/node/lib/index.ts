@@ -1,14 +1,18 @@
 /**
- * Distributed locks whose late holders cannot write.
+ * Distributed locks, with which a database can refuse the writes of a late holder.
  *
  *     import { connect, fence } from 'lockd';
  *
  *     const client = await connect();
- *     const pool = fence(new pg.Pool());
+ *     const pool = fence(new pg.Pool()); // must connect to a lockd gateway
  *     pool.on('error', (error) => console.warn(error.message));
  *     await client.withLock('orders/42', { wait: 5000 }, () =>
  *       pool.query('UPDATE orders SET shipped = true WHERE id = 42'),
  *     );
+ *
+ * Only work that presents a ticket is fenced. By default, the gateway passes all other work
+ * unchanged: that of a pool which is not wrapped, after `client.lock()` without `lend`, or under a
+ * shared lock.
  */
 
 export type { AcquireOptions } from './acquiring.js';

@@ -64,7 +64,8 @@ function keptAgainst(
   isSelected: (kept: Grant) => boolean,
 ): string | undefined {
   const blocked = [...wants.holders].filter(([name, holders]) => {
-    const keeps = (grant: Grant) => grant.tokens.has(name) && isSelected(grant);
+    // A lost lock passes on without its transaction, as at the limit `atMost`.
+    const keeps = (grant: Grant) => grant.tokens.has(name) && !grant.isLost && isSelected(grant);
     const kept = [...origin.kept].filter(keeps);
     return kept.length >= holders || kept.some((it) => it.wants.holders.get(name) !== holders);
   });

@@ -21,13 +21,13 @@ const held = new Set<Lock>();
 /**
  * A held lock, or several that were acquired together.
  *
- * The program can be paused right after it has checked the lock. So write through `fenced`, or
- * compare the token where the data is.
+ * The program can be paused right after it has checked the lock. So write through a wrapped pool,
+ * a `login` or `fenced`, or compare the token where the data is. A loss interrupts no running code.
  */
 export class Lock {
   /** Of several locks, the first one's. */
   readonly name: string;
-  /** The fencing token: higher than that of every earlier grant. */
+  /** The fencing token: higher than that of every earlier grant. A reentry keeps it. */
   readonly token: bigint;
   /** The fencing token of each lock. */
   readonly tokens: ReadonlyMap<string, bigint>;
@@ -101,7 +101,10 @@ export class Lock {
     return Object.assign(new (class Lock {})(), { name, token, tokens, slot });
   }
 
-  /** Aborts if the lock is lost before it is released. Its reason is the `LockLost`. */
+  /**
+   * Aborts if the lock is lost before it is released. Its reason is the `LockLost`. Listeners run
+   * on the event loop, so the next holder may have started before them.
+   */
   get lost(): AbortSignal {
     if (this.#lost === undefined) {
       const lost = new AbortController();
@@ -120,7 +123,7 @@ export class Lock {
     return this.#lost.signal;
   }
 
-  /** Throws `LockLost` unless the lock is held: for work in steps. */
+  /** Throws `LockLost` if the lock is known to be lost or released. It can be lost just after. */
   check(): void {
     this.#grant.check();
   }
@@ -131,9 +134,10 @@ export class Lock {
   }
 
   /**
-   * Binds the lock to `work` and to everything that it starts, so that wrapped pools present its
-   * ticket, and refuse that work after the release. `withLock` and `locked` bind the lock only
-   * until their function has returned; `await using` cannot bind it.
+   * Binds the lock to the async context of `work`, so that wrapped pools present its ticket, and
+   * refuse that work after the release. A shared queue or an event listener can lose the context.
+   * `withLock` and `locked` bind the lock only until their function has returned; `await using`
+   * cannot bind it.
    */
   lend<T>(work: () => T | PromiseLike<T>): Promise<T> {
     return onLoan(this.#grant, () => unlessGenerator(work()));
@@ -147,6 +151,13 @@ export class Lock {
    * Takes a pool or connection of pg or mysql2, an instance of Postgres.js, knex, Drizzle or
    * Prisma, or a client of ioredis or redis. With the object that another block got, it joins that
    * block's transaction and adds its tickets.
+   *
+   * Only work on the object that `work` gets is certain to be fenced. Redis has no rollback, and
+   * fences only the keys that a guard rule names.
+   *
+   * A failure of an inner block rolls the whole transaction back. knex, Drizzle and Prisma get the
+   * options unchanged, and Prisma works only on PostgreSQL. After the next holder has ended the
+   * connection, do not await a cursor's `close`, because pg-cursor hangs.
    */
   fenced<D extends Database, T>(
     database: D,
@@ -172,7 +183,8 @@ export class Lock {
   }
 
   /**
-   * Presents the ticket on a connection that no other code uses meanwhile. Prefer `fenced`.
+   * Presents the ticket on a connection that no other code uses meanwhile. Prefer `login` or
+   * `fenced`: in SQL, this fences only guarded tables, unless the gateway has `fence_connections`.
    *
    * Takes connections of pg and mysql2, and clients of ioredis and redis.
    */
@@ -187,7 +199,8 @@ export class Lock {
 
   /**
    * Releases the lock. Throws `LockLost` if another client may have had it meanwhile. If a fenced
-   * transaction with its ticket is open, the lock is released when that transaction ends.
+   * transaction with its ticket is open, this reports no loss, and the lock is released when that
+   * transaction ends, or at the limit `atMost`.
    */
   release(): Promise<void>;
   /** With `wait: false`, the confirmation is awaited only if the lock is known to be lost. */

@@ -6,8 +6,9 @@
  *     const lock = await client.lock('orders/42');
  *     await cell.breakLock('orders/42'); // `lock.lost` aborts
  *
- * No gateway knows this cell, so `fenced` runs its transaction without tickets, directly on a
- * test database. It still refuses to commit under a lost lock.
+ * No gateway knows this cell, so wrapped pools and `fenced` present no tickets, and work directly
+ * on a test database. They still refuse the work of a lost lock. That tests the client's check, and
+ * not the database's fence.
  */
 
 import { type Cell, type Settings, startCell as start } from './binding.js';
@@ -46,9 +47,10 @@ export class TestCell {
     Lock.noticeLosses();
   }
 
-  /** Moves the cell's clock ahead, so that a long `wait` times out without a real delay. */
+  /** Moves the cell's clock ahead, so that a long `wait` or `atMost` ends without a real delay. */
   async advance(milliseconds: number): Promise<void> {
     checked(await this.#running().advance(milliseconds));
+    Lock.noticeLosses();
   }
 
   async close(): Promise<void> {

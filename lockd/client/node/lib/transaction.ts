@@ -30,7 +30,10 @@ export class Transaction<C> {
     this.#end = end;
   }
 
-  /** Commits, and throws `LockLost` if the lock is lost. With Redis it only checks the lock. */
+  /**
+   * Commits. Throws `LockLost` if the lock is known to be lost, or the fence refuses the work. With
+   * Redis it only checks the lock.
+   */
   async commit(): Promise<void> {
     if (this.#isEnded) {
       throw new DefiniteError(

@@ -47,6 +47,11 @@ pub(crate) fn span(option: &str, milliseconds: f64) -> Result<Duration, Failure>
     })
 }
 
+/// Describes a loss, with the name that the limit's option has in JavaScript.
+pub(crate) fn loss_text(reason: impl Display) -> String {
+    reason.to_string().replace("`at_most`", "`atMost`")
+}
+
 impl Failure {
     pub(crate) fn new(code: Code, message: impl Display) -> Failure {
         let message = message.to_string();
@@ -54,7 +59,7 @@ impl Failure {
     }
 
     pub(crate) fn lost(reason: impl Display) -> Failure {
-        Failure::new(Code::LockLost, reason)
+        Failure::new(Code::LockLost, loss_text(reason))
     }
 
     /// Builds a placeholder error for a cancelled operation; the caller receives the reason of its

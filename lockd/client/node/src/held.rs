@@ -9,7 +9,7 @@ use napi::threadsafe_function::{ThreadsafeFunction, ThreadsafeFunctionCallMode};
 use napi_derive::napi;
 use tokio::sync::{RwLock, watch};
 
-use crate::failure::{Failure, outcome};
+use crate::failure::{Failure, loss_text, outcome};
 
 /// A lock's name and fencing token.
 #[napi(object, object_from_js = false)]
@@ -58,7 +58,7 @@ impl Hold {
         if let Ok(guard) = self.guard.try_read()
             && let Some(GuardState::Lost { reason }) = guard.as_ref().map(LockGuard::state)
         {
-            return Some(self.loss.get_or_init(|| reason.to_string()).clone());
+            return Some(self.loss.get_or_init(|| loss_text(reason)).clone());
         }
         self.loss.get().cloned()
     }
@@ -141,7 +141,7 @@ impl Held {
         spawn(async move {
             tokio::select! {
                 reason = lost => {
-                    tell.call(reason.to_string(), ThreadsafeFunctionCallMode::NonBlocking);
+                    tell.call(loss_text(reason), ThreadsafeFunctionCallMode::NonBlocking);
                 }
                 _ = released.wait_for(|released| *released) => {}
             }

@@ -42,6 +42,7 @@ pub struct Options {
     pub reentries: Option<u32>,
     pub barging: Option<bool>,
     pub delay_after_expiry: Option<f64>,
+    pub at_most: Option<f64>,
 }
 
 /// The source of a client's configuration: a file, or the value of `LOCKD_IDENTITY`. The JavaScript
@@ -237,6 +238,10 @@ impl Acquisition {
         }
         if let Some(delay) = options.delay_after_expiry {
             builder = builder.delay_after_expiry(span("delayAfterExpiry", delay)?);
+        }
+        if let Some(limit) = options.at_most {
+            // JavaScript has checked that the limit is positive, so only a huge one fails here.
+            builder = builder.at_most(span("atMost", limit).unwrap_or(Duration::MAX));
         }
         builder
             .acquire()

@@ -37,6 +37,23 @@ test('a client starts in an outage, and becomes ready without a call', async (te
   await until(() => !own.state().hasSession);
 });
 
+test('an outage causes one warning, which names the nodes', async (test) => {
+  const warnings: string[] = [];
+  const note = ({ code, message }: NodeJS.ErrnoException) =>
+    code === 'LOCKD_UNREACHABLE' && warnings.push(message);
+  process.on('warning', note);
+  nodes.kill('SIGSTOP');
+  test.after(() => [process.off('warning', note), nodes.kill('SIGCONT')]);
+  await (await client({ connectInBackground, connectTimeout: 100, requestTimeout: 100 })).close();
+  const own = await client({ connectInBackground, connectTimeout: 100, requestTimeout: 2500 });
+  await until(() => warnings.length > 0);
+  // The client checks its session each second while this call fails.
+  await assert.rejects(own.who('early'), { name: 'RetryError' });
+  assert.equal(warnings.length, 1);
+  assert.match(warnings[0] ?? '', /^cannot reach the lockd cell.*127\.0\.0\.1/);
+  await own.close();
+});
+
 test('local errors are reported at once', async () => {
   await assert.rejects(client({ connectInBackground, ttl: 1 }), /`ttl`/);
   await assert.rejects(client({ connectInBackground, config: 'missing.toml' }), /cannot read/);
