@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
+import signal
 import subprocess
 import sys
 import time
@@ -39,6 +41,12 @@ def recipe(title: str) -> str:
     """The first program in a part of the manual."""
     part = GUIDE.read_text().partition(f"\n## {title}")[2]
     return part.partition("```")[2].partition("\n")[2].partition("```")[0]
+
+
+def example(heading: str, page: str = "python.md") -> str:
+    """The first Python program below a heading."""
+    _, part = GUIDE.with_name(page).read_text().split(f"# {heading}\n")
+    return part.partition("```python\n")[2].partition("```")[0]
 
 
 @pytest.fixture(autouse=True)
@@ -119,6 +127,46 @@ def test_a_task_of_celery_is_tried_again_while_another_one_has_the_lock(
     assert is_shipped(port)
 
 
+def celery_task(work: Callable[[], object], settings: str = "") -> dict[str, Any]:
+    """Return the recipe's names. Its task runs in the caller, and records its retries."""
+    names: dict[str, Any] = {"work": work, "retries": []}
+    source = recipe("Celery").replace("Client()", f"Client({settings})")
+    exec(source.replace("...", "work()"), names)
+
+    def retry(exc: Exception, **_: object) -> Exception:
+        names["retries"].append(type(exc))
+        return celery.exceptions.Retry()
+
+    names["ship"].retry = retry
+    return names
+
+
+def test_a_task_of_celery_is_tried_again_while_the_cell_is_down(cell: Cell) -> None:
+    names = celery_task(pytest.fail, "connect_timeout=0.1")
+    cell.process.send_signal(signal.SIGSTOP)
+    try:
+        with pytest.raises(celery.exceptions.Retry):
+            names["ship"](42)
+    finally:
+        cell.process.send_signal(signal.SIGCONT)
+    assert names["retries"] == [lockd.RetryError]
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_a_task_of_celery_is_not_repeated_after_a_loss(
+    lockd_cell: lockd.testing.Cell, is_finished: bool
+) -> None:
+    def work() -> None:
+        lockd_cell.lose("orders/42")
+        if not is_finished:
+            raise lockd.LockLost("refused")
+
+    names = celery_task(work)
+    with contextlib.nullcontext() if is_finished else pytest.raises(lockd.LockLost):
+        names["ship"](42)
+    assert names["retries"] == []
+
+
 @pytest.fixture
 def port(servers: Callable[[str], Server], client: lockd.Client) -> int:
     """Return the port of a gateway, behind which the order 42 is not shipped."""
@@ -193,23 +241,43 @@ def test_fastapi_answers_only_after_the_commit(cell: Cell, port: int, is_lost: b
         assert (asyncio.run(post()), is_shipped(port)) == ((503, False) if is_lost else (200, True))
 
 
-def test_the_example_of_the_page_on_clients_works(here: Path, port: int) -> None:
-    page = GUIDE.with_name("README.md").read_text()
-    example = page.partition("```python\n")[2].partition("```")[0]
-    assert "app:secret@127.0.0.1:6543/shop" in example
-    (here / "ship.py").write_text(example.replace("6543/shop", f"{port}/postgres"))
+def test_the_example_of_the_page_on_fencing_works(here: Path, port: int) -> None:
+    source = example("A wrapped pool", page="fencing.md")
+    assert "app:secret@127.0.0.1:6543/shop" in source
+    (here / "ship.py").write_text(source.replace("6543/shop", f"{port}/postgres"))
     subprocess.run([sys.executable, "ship.py"], check=True)
     assert is_shipped(port)
 
 
-def test_the_examples_of_the_python_page_work(port: int) -> None:
-    page = GUIDE.with_name("python.md").read_text()
-    # `test_tickets.py` runs the last example.
-    first, _, test, _ = [it.partition("```")[0] for it in page.split("```python\n")[1:]]
-    names: dict[str, Any] = {"DATABASE_URL": conninfo(port).replace("://", "+psycopg://")}
-    exec(first, names)
+def test_the_first_examples_of_the_python_page_need_no_database(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    names: dict[str, Any] = {}
+    exec(example("A first lock") + example("Replace a worker that hangs"), names)
+    with names["client"]:
+        names["report"]("monday", [1, 2])
+    assert re.fullmatch(r"holding .* token \d+\nmonday 1\nmonday 2\n", capsys.readouterr().out)
+
+
+def test_the_example_for_redis_writes_a_guarded_key(
+    client: lockd.Client, servers: Callable[[str], Server]
+) -> None:
+    names: dict[str, Any] = {"client": client}
+    source = example("With Redis").replace("order:42", "order:manual")
+    exec(source.replace("6543", str(servers("redis").port)), names)
+    with names["store"] as store:
+        assert store.get("order:manual") == b"shipped"
+
+
+def test_the_example_for_sqlalchemy_works_and_passes_the_example_of_a_test(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DATABASE_URL", conninfo(port).replace("://", "+psycopg://"))
+    monkeypatch.setattr(sys, "argv", ["ship.py", "42"])
+    names: dict[str, Any] = {"__name__": "__main__"}
+    exec(example("With SQLAlchemy"), names)
     assert is_shipped(port)
-    exec(test, names)
+    exec(example("Testing"), names)
     names["engine"].dispose()
     names["engine"] = lockd.fence(sqlalchemy.create_engine("sqlite://"))
     with names["engine"].begin() as db:
@@ -224,9 +292,6 @@ def test_the_examples_of_the_python_page_work(port: int) -> None:
 def test_the_example_with_the_flag_hides_only_a_loss_after_the_work(
     capsys: pytest.CaptureFixture[str], is_finished: bool
 ) -> None:
-    section = GUIDE.with_name("python.md").read_text().partition("\n## Before you retry\n")[2]
-    example = section.partition("```python\n")[2].partition("```")[0]
-
     def ship(_order: int) -> None:
         # The release of a closed client's lock reports a loss.
         client.close()
@@ -235,5 +300,5 @@ def test_the_example_with_the_flag_hides_only_a_loss_after_the_work(
 
     client = lockd.Client()
     with contextlib.nullcontext() if is_finished else pytest.raises(lockd.LockLost):
-        exec(example, {"lockd": lockd, "client": client, "ship": ship})
+        exec(example("Before you retry"), {"lockd": lockd, "client": client, "ship": ship})
     assert ("the release failed" in capsys.readouterr().out) == is_finished

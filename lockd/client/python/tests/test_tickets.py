@@ -27,7 +27,6 @@ import sqlalchemy.orm
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from conftest import Cell
     from databases import Server
 
     import lockd
@@ -37,7 +36,7 @@ if TYPE_CHECKING:
     # An asyncio connection through a gateway, a function that writes on it, and one that closes it.
     OpenedAsync = tuple[Any, Callable[[], Awaitable[object]], Callable[[], Awaitable[object]]]
 
-GUIDE = Path(__file__).parents[4] / "docs/clients/python.md"
+GUIDE = Path(__file__).parents[4] / "docs/reference/connection-tickets.md"
 
 UPDATE = "update orders set shipped = true where id = 42"
 
@@ -249,17 +248,15 @@ def test_tickets_for_redis_in_asyncio(client: lockd.Client, redis_server: int) -
     asyncio.run(shows_tickets_async(client, of_async_redis, redis_server))
 
 
-def test_the_program_in_the_guide_ships_an_order(
-    cell: Cell, client: lockd.Client, postgres: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    _, _, section = GUIDE.read_text().partition("\n## One explicit transaction\n")
+def test_the_example_of_fenced_ships_an_order(client: lockd.Client, postgres: int) -> None:
+    _, _, section = GUIDE.read_text().partition("\n## `fenced`\n")
     program = section.partition("```python\n")[2].partition("```")[0]
-    monkeypatch.chdir(cell.config.parent)
     database = f"host=127.0.0.1 port={postgres} dbname=postgres user=app"
     with psycopg.connect(database, autocommit=True) as connection, client.lock("orders/42") as lock:
         lock.show(connection)
         connection.execute("update orders set shipped = false")
-    exec(program, {"DATABASE": database})
+    with psycopg.connect(database) as connection:
+        exec(program, {"client": client, "database": connection})
     with psycopg.connect(database) as connection:
         assert connection.execute("select shipped from orders").fetchall() == [(True,)]
 
