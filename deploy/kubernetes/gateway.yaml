@@ -50,7 +50,17 @@ spec:
           ports:
             - { name: database, containerPort: 6543 }
             - { name: metrics, containerPort: 9464 }
-          readinessProbe: { httpGet: { path: /readyz, port: metrics } }
+          # A gateway listens only after its first check of the fence, which can take minutes.
+          startupProbe:
+            httpGet: { path: /healthz, port: metrics }
+            periodSeconds: 2
+            failureThreshold: 900
+          # A stalled database fails this probe on all gateways at once. They stay in the service for
+          # ten minutes, which is how long a login waits for the database by default.
+          readinessProbe:
+            httpGet: { path: /readyz, port: metrics }
+            periodSeconds: 10
+            failureThreshold: 60
           livenessProbe: { httpGet: { path: /healthz, port: metrics }, failureThreshold: 6 }
           lifecycle:
             preStop:

@@ -22,6 +22,7 @@ priorityClassName: ""
 nodes:
   # One pod for each entry: the number of the node that runs in pod 1, 2 and so on.
   ids: [1, 2, 3]
+  # Kubernetes refuses to change these two after the installation.
   storage: 4Gi
   storageClassName: ""
   # No two nodes share a value of this label. Empty allows that, for a cluster of one machine.
@@ -30,6 +31,9 @@ nodes:
   # `bytes_per_cell` and `bytes_per_identity`, which replace those in node.toml. Choose them together
   # with the resources: docs/operate/kubernetes.md has sizes. Images up to 0.8.0 reject both keys.
   quota: {}
+  # The chart refuses to restart the nodes while one of them is not ready. Its error names the
+  # release's next revision. Set that number here to force this one upgrade.
+  forceRestartAtRevision: 0
   nodeSelector: {}
   tolerations: []
 
@@ -44,6 +48,9 @@ gateway:
   # The ports of `listen` and `metrics` in gateway.toml.
   port: 6543
   metricsPort: 9464
+  # How long a gateway that is being replaced keeps serving its open connections. Cover your longest
+  # job. A pool never closes its connections, so it keeps each old pod for the whole time.
+  drainSeconds: 15
   resources: { requests: { cpu: 500m, memory: 64Mi } }
   nodeSelector: {}
   tolerations: []

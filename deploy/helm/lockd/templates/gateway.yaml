@@ -1,5 +1,7 @@
 {{- if .Values.gateway.enabled -}}
 {{- $name := printf "%s-gateway" .Release.Name -}}
+{{- /* `--reuse-values` keeps the defaults of an earlier chart, which lack this value. */ -}}
+{{- $drain := int (.Values.gateway.drainSeconds | default 15) -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -32,7 +34,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: { app: {{ $name }} } }
       # Longer than the timeout of `gateway drain` plus `drain_timeout`.
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: {{ add $drain 15 }}
       containers:
         - name: gateway
           {{- include "lockd.container" . | nindent 10 }}
@@ -41,12 +43,22 @@ spec:
           ports:
             - { name: database, containerPort: {{ .Values.gateway.port }} }
             - { name: metrics, containerPort: {{ .Values.gateway.metricsPort }} }
-          readinessProbe: { httpGet: { path: /readyz, port: metrics } }
+          # A gateway listens only after its first check of the fence, which can take minutes.
+          startupProbe:
+            httpGet: { path: /healthz, port: metrics }
+            periodSeconds: 2
+            failureThreshold: 900
+          # A stalled database fails this probe on all gateways at once. They stay in the service for
+          # ten minutes, which is how long a login waits for the database by default.
+          readinessProbe:
+            httpGet: { path: /readyz, port: metrics }
+            periodSeconds: 10
+            failureThreshold: 60
           livenessProbe: { httpGet: { path: /healthz, port: metrics }, failureThreshold: 6 }
           lifecycle:
             preStop:
               exec:
-                command: [gateway, drain, --config, /etc/lockd/gateway.toml, --timeout, 15s]
+                command: [gateway, drain, --config, /etc/lockd/gateway.toml, --timeout, {{ $drain }}s]
           resources:
             {{- toYaml .Values.gateway.resources | nindent 12 }}
           volumeMounts:

@@ -1,6 +1,8 @@
 //! The Helm chart, checked by `helm` and by a real API server. conda-forge has the programs, in
 //! `kubernetes-helm`, `kubernetes-server` and `kubernetes-client`.
 
+mod restart_guard;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -8,7 +10,9 @@ use std::process::{Command, Stdio};
 use yaml_rust2::YamlLoader;
 
 use crate::cli_support::{Process, Said, wait_until};
-use crate::deploy::kubernetes::{documented, documented_commands, initial_config, search_path};
+use crate::deploy::kubernetes::{
+    documented, documented_commands, drain_and_grace, initial_config, search_path,
+};
 
 fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy")
@@ -61,6 +65,8 @@ fn the_chart_lints_and_its_rendered_copy_is_current() {
         ("nodes.storag=1Gi", "storag"),
         ("nodes.resources.limts.cpu=1", "limts"),
         ("certManager.issuerRef.nmae=own", "nmae"),
+        ("gateway.drainSeconds=2h", "drainSeconds"),
+        ("gateway.drainSeconds=0", "drainSeconds"),
     ] {
         let template = format!("helm template $DEPLOY/helm/lockd --set {setting}");
         let misspelt = run(dir, &template);
@@ -127,10 +133,25 @@ fn documented_values_set_memory_and_merge_the_quota_into_the_secret() {
 }
 
 #[test]
-#[ignore = "needs helm, kubectl and kube-apiserver on the PATH"]
-fn a_restricted_namespace_admits_the_chart() {
+#[ignore = "needs helm on the PATH"]
+fn the_grace_period_follows_the_time_of_draining() {
     let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
+    // Helm reads a file's numbers as floats, and prints large ones with an exponent. `null` removes
+    // the value, which is also absent under `--reuse-values` after an earlier chart.
+    for (value, seconds) in [("7200", 7200), ("2592000", 2_592_000), ("null", 15)] {
+        let render = format!(
+            "echo 'gateway: {{ drainSeconds: {value} }}' |
+             helm template $DEPLOY/helm/lockd --show-only templates/gateway.yaml -f -"
+        );
+        let objects = YamlLoader::load_from_str(&succeed(dir.path(), &render).out).unwrap();
+        let pod = &objects[1]["spec"]["template"]["spec"];
+        assert_eq!(drain_and_grace(pod), (format!("{seconds}s"), seconds + 15));
+    }
+}
+
+/// Starts a Kubernetes API server and its etcd, without controllers or kubelets. Commands that run
+/// in `dir` then use its namespace `locks`.
+fn start_api_server(dir: &Path) -> [Process; 2] {
     let [store, peer, api] = [(); 3].map(|()| lockd_testbed::free_address().unwrap().port());
     fs::write(dir.join("tokens"), "token,admin,1,system:masters\n").unwrap();
     succeed(dir, "openssl genrsa -out accounts.key 2048");
@@ -138,7 +159,7 @@ fn a_restricted_namespace_admits_the_chart() {
         "exec etcd --listen-client-urls http://127.0.0.1:{store} --advertise-client-urls \
          http://127.0.0.1:{store} --listen-peer-urls http://127.0.0.1:{peer} >etcd.log 2>&1"
     );
-    let _etcd = Process::start(shell(dir, &etcd));
+    let etcd = Process::start(shell(dir, &etcd));
     let server = format!(
         "exec kube-apiserver --etcd-servers http://127.0.0.1:{store} --cert-dir . \
          --bind-address 127.0.0.1 --advertise-address 127.0.0.1 --secure-port {api} \
@@ -147,7 +168,7 @@ fn a_restricted_namespace_admits_the_chart() {
          --service-account-key-file accounts.key --service-account-signing-key-file accounts.key \
          >server.log 2>&1"
     );
-    let _server = Process::start(shell(dir, &server));
+    let server = Process::start(shell(dir, &server));
     let login = format!(
         "kubectl config set-cluster c --server https://127.0.0.1:{api} --insecure-skip-tls-verify
          kubectl config set-credentials u --token token
@@ -159,10 +180,19 @@ fn a_restricted_namespace_admits_the_chart() {
         std::thread::sleep(std::time::Duration::from_secs(1));
         run(dir, "kubectl get --raw /readyz").code == 0
     });
+    succeed(dir, "kubectl create namespace locks");
+    [server, etcd]
+}
+
+#[test]
+#[ignore = "needs helm, kubectl and kube-apiserver on the PATH"]
+fn a_restricted_namespace_admits_the_chart() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let _server = start_api_server(dir);
     succeed(
         dir,
-        "kubectl create namespace locks
-         kubectl label namespace locks pod-security.kubernetes.io/enforce=restricted \
+        "kubectl label namespace locks pod-security.kubernetes.io/enforce=restricted \
              pod-security.kubernetes.io/warn=restricted",
     );
     // The Kubernetes API server warns about each workload whose pods it would refuse.
@@ -187,6 +217,6 @@ fn a_restricted_namespace_admits_the_chart() {
     assert!(!installed.err.contains("PodSecurity"), "{}", installed.err);
     succeed(
         dir,
-        "helm upgrade lockd $DEPLOY/helm/lockd --set image.tag=next",
+        "helm upgrade lockd $DEPLOY/helm/lockd --set image.tag=next,nodes.forceRestartAtRevision=2",
     );
 }

@@ -18,15 +18,17 @@ use yaml_rust2::{Yaml, YamlLoader};
 use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
 use crate::nodes::trouble::{Namespaces, wrap};
 
+const PAGE: &str = include_str!("../../../../docs/operate/kubernetes.md");
+
 /// Returns the Kubernetes page's code blocks in this language.
 pub(crate) fn documented(language: &str) -> impl Iterator<Item = &'static str> {
-    let page = include_str!("../../../../docs/operate/kubernetes.md");
-    all_blocks(page, language).into_iter()
+    all_blocks(PAGE, language).into_iter()
 }
 
 /// Returns a script with the page's commands for the installation and the CronJob.
 pub(crate) fn documented_commands() -> String {
-    let commands: String = documented("console").take(2).collect();
+    let (installation, _) = PAGE.split_once("### Long jobs").expect("a heading");
+    let commands = all_blocks(installation, "console").concat();
     let link = concat!("ln -s '", env!("CARGO_MANIFEST_DIR"), "/../deploy' deploy");
     format!("{link}\n{commands}").replace("\n$ ", "\n")
 }
@@ -421,6 +423,67 @@ fn gateway_service_matches_its_container() {
         container["ports"][0]["containerPort"]
     );
     assert_eq!(command(container, &[])[..2], ["gateway", "serve"]);
+}
+
+/// Returns a gateway pod's timeout for draining, and its grace period in seconds.
+pub(crate) fn drain_and_grace(pod: &Yaml) -> (String, i64) {
+    let words = command(&pod["containers"][0]["lifecycle"]["preStop"]["exec"], &[]);
+    let mut timeout = words.into_iter().skip_while(|word| word != "--timeout");
+    let grace = pod["terminationGracePeriodSeconds"].as_i64();
+    (timeout.nth(1).expect("a timeout"), grace.expect("seconds"))
+}
+
+#[test]
+fn a_gateway_drains_briefly_by_default() {
+    let pod = &manifest("gateway.yaml")[1]["spec"]["template"]["spec"];
+    assert_eq!(drain_and_grace(pod), ("15s".into(), 30));
+}
+
+/// Returns for how many seconds a probe must fail before Kubernetes acts on it.
+fn tolerance_seconds(probe: &Yaml) -> i64 {
+    probe["periodSeconds"].as_i64().unwrap_or(10) * probe["failureThreshold"].as_i64().unwrap_or(3)
+}
+
+#[test]
+fn a_gateway_leaves_the_service_only_after_the_longest_default_stall() {
+    let pod = &manifest("gateway.yaml")[1]["spec"]["template"]["spec"];
+    let ready = &pod["containers"][0]["readinessProbe"];
+    assert_eq!(text(&ready["httpGet"]["path"]), "/readyz");
+    assert_eq!(tolerance_seconds(ready), 10 * 60);
+}
+
+#[test]
+fn neither_a_slow_first_check_nor_a_stall_gets_a_gateway_killed() {
+    let pod = &manifest("gateway.yaml")[1]["spec"]["template"]["spec"];
+    let [started, alive] = ["startupProbe", "livenessProbe"].map(|it| &pod["containers"][0][it]);
+    assert_eq!(tolerance_seconds(started), 30 * 60);
+    assert_eq!(tolerance_seconds(alive), 60, "a hung gateway is restarted");
+    for probe in [started, alive] {
+        assert_eq!(text(&probe["httpGet"]["path"]), "/healthz");
+    }
+}
+
+#[test]
+fn the_sidecar_example_runs_the_same_job_beside_the_same_gateway() {
+    let [plain, own] = ["examples/cronjob.yaml", "examples/sidecar.yaml"].map(manifest);
+    let [plain, own] =
+        [&plain, &own].map(|it| &it[0]["spec"]["jobTemplate"]["spec"]["template"]["spec"]);
+    assert_eq!(own["containers"], plain["containers"]);
+    assert_eq!(own["initContainers"][0], plain["initContainers"][0]);
+
+    let documents = manifest("gateway.yaml");
+    let shared = &documents[1]["spec"]["template"]["spec"]["containers"][0];
+    let sidecar = &own["initContainers"][1];
+    assert_eq!(text(&sidecar["restartPolicy"]), "Always");
+    assert_eq!(sidecar["image"], plain["initContainers"][0]["image"]);
+    for key in ["command", "volumeMounts"] {
+        assert_eq!(sidecar[key], shared[key]);
+    }
+    let probed = &sidecar["startupProbe"]["httpGet"]["port"];
+    assert_eq!(*probed, shared["ports"][1]["containerPort"]);
+    let alias = &own["hostAliases"][0];
+    assert_eq!(text(&alias["ip"]), "127.0.0.1");
+    assert_eq!(alias["hostnames"][0], documents[0]["metadata"]["name"]);
 }
 
 #[test]
