@@ -254,7 +254,10 @@ final class Search {
       rejectedUntil.put(attempt.origin, now + REJECTED_RETRY_MS);
     }
     report(attempt.origin, failure);
-    nextAt = Math.min(nextAt, now + backoff.next());
+    // Once every configured address has rejected this client, quick handshakes would only cost CPU.
+    boolean isRefused =
+        failure instanceof Link.Rejected && rejectedUntil.keySet().containsAll(configured);
+    nextAt = isRefused ? now + REJECTED_RETRY_MS : Math.min(nextAt, now + backoff.next());
   }
 
   private void report(String address, IOException failure) {

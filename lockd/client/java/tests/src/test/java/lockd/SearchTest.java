@@ -85,6 +85,18 @@ class SearchTest {
     assertTrue(run(new Route("balancer", false, 1)) < 2000, now + " ms");
   }
 
+  @Test
+  void refusedClientTriesEachNodeAtOnceAndThenOnlyOneNodeASecond() {
+    Search search = new Search(0, 1, null, Call::new, (address, failure) -> {});
+    search.setAddresses(configured, Map.of());
+    for (now = 0; now < END_MS; now++) {
+      search.tick(now);
+      calls.forEach(call -> search.failed(now, call.attempt, new Link.Rejected("revoked")));
+    }
+    assertTrue(calls.get(2).start < 250, calls.get(2).start + " ms");
+    assertEquals(3 + 4, calls.size());
+  }
+
   private List<Long> startsAtLeader() {
     return calls.stream().filter(it -> it.node.equals(leader)).map(it -> it.start).toList();
   }
