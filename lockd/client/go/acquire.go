@@ -35,6 +35,9 @@ const maxLimit = 10 * 365 * 24 * time.Hour
 //
 // ctx bounds only the wait: the lock is held until [Lock.Unlock], or until it is lost. After an
 // error the caller holds nothing, and the client withdraws the request.
+//
+// In an outage of the cell, the call can wait until the session's lease ends, and then for
+// [Config.Timeout]. In a request handler, shorten that with a deadline on ctx.
 func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Lock, error) {
 	return c.acquire(ctx, wire.One, []string{name}, options)
 }

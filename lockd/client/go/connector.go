@@ -34,7 +34,20 @@ func Open(driverName, dataSourceName string) (*sql.DB, error) {
 // statement that PostgreSQL cannot run in a transaction, such as VACUUM, runs unfenced after a
 // check of its tickets.
 //
-// Put a tracer such as otelsql around the result, where it sees no ticket.
+// Put a tracer such as otelsql around the result, where it sees no ticket. For a *pgxpool.Pool,
+// wrap stdlib.GetPoolConnector(pool), and call SetMaxIdleConns(0) on the [sql.DB]. For pgx's
+// CopyFrom, see [DriverConn]. bun's NewListener and CopyFrom panic on a wrapped pool, so give bun
+// a [Lock.Login].
+//
+// Under a lock, the pool differs from a plain one in these ways:
+//   - A query outside a transaction commits before it returns. If its result exceeds 4 MiB, it
+//     commits later, so check [sql.Rows.Err].
+//   - Queries do not use a driver's RowsColumnScanner.
+//   - An open transaction keeps its lock even after [Lock.Unlock]. To take that lock again
+//     meanwhile, pass the same [Owner] to both acquisitions.
+//   - After a loss, every statement with the lock's context is refused. So with a job library, take
+//     the lock inside the job's function. Around the library's Start, a loss would also fail the
+//     library's own statements.
 func NewConnector(inner driver.Connector) driver.Connector { return newConnector(inner) }
 
 // NewDriver is [NewConnector] for libraries that take the name of a driver. Pass the result to

@@ -34,7 +34,8 @@ type RedisCmd interface {
 // closed afterwards. [Lock.Unlock] does not release the lock while work runs. The compiler infers
 // the type parameters.
 //
-// The gateway fences only the keys that one of its guard rules names.
+// The gateway fences only the keys that one of its guard rules names. The client must be of
+// go-redis 9.24 or later. Its hooks see the ticket, so set WithDBStatement(false) in redisotel.
 //
 // Redis has no rollback: each command takes effect at once, unless the fence refuses it. So an
 // error has the outcome [Unknown] once work has begun. Each call has a connection of its own; use

@@ -105,8 +105,33 @@ func TestLimitOfTheManualIsReportedAndLoggedByDefault(t *testing.T) {
 	holder.await(`WARN lockd: lost a lock .*orders/42.*AtMost\(5ms\)`)
 }
 
+const ships = `package main
+
+import (
+	"context"
+	"log"
+	"os"
+
+	_ "github.com/jackc/pgx/v5/stdlib"
+	"lockd.invalid/lockd"
+)
+
+func main() {
+	ctx := context.Background()
+	client, err := lockd.Connect(ctx)
+	if err != nil {
+		panic(err)
+	}
+	defer client.Close()
+	EXAMPLE
+	if err != nil {
+		panic(err)
+	}
+}
+`
+
 func TestProgramOfTheManualWritesThroughOneForwardedPort(t *testing.T) {
-	program := buildWithPgx(documented("Fence the work"))
+	program := buildWithPgx(strings.Replace(ships, "EXAMPLE", documented("Fence the work"), 1))
 	c, d, sockets := sharedCell(), postgres(), directory()
 	_, follower := c.find(t, "follower")
 	ports := map[string]string{"7400": follower, "5432": "127.0.0.1:" + d.gateway}

@@ -4,7 +4,10 @@ package lockd;
 public enum ConnectionState {
   /** The client is connected to the leader. */
   CONNECTED,
-  /** The client is searching for the leader. Its locks stay held until their lease runs out. */
+  /**
+   * The client is searching for the leader. Its locks stay held until their lease runs out. This is
+   * the state for a moment at each change or pause of the leader.
+   */
   CONNECTING,
   /** The nodes refuse this client, for example because its certificate is revoked or expired. */
   REFUSED,

@@ -30,6 +30,23 @@ import javax.sql.DataSource;
  * <p>Two kinds of statements run without their tickets, after a check of those: statements that
  * PostgreSQL cannot run in a transaction, such as {@code VACUUM}, and MariaDB's streamed reads in
  * auto-commit mode.
+ *
+ * <p>Under a lock, a connection differs from the driver's in these ways:
+ *
+ * <ul>
+ *   <li>After an auto-commit statement, {@code ROW_COUNT()} describes the commit, so use the update
+ *       count.
+ *   <li>After {@code setReadOnly(true)}, a write fails with 25006, although pgjdbc by default
+ *       ignores that setting in auto-commit mode.
+ *   <li>In PostgreSQL, send {@code SET TRANSACTION ISOLATION LEVEL} by itself, and before other
+ *       settings. Otherwise it fails with 25001.
+ *   <li>To {@code unwrap} a driver's class, as for {@code COPY}, open a transaction first. In
+ *       MariaDB and MySQL, roll back after an error of the unwrapped object.
+ *   <li>With {@link #strict}, you cannot cast pgjdbc's {@code Blob} and {@code Clob} to the
+ *       driver's classes.
+ *   <li>Tickets are statement parameters, which OpenTelemetry and Sentry omit by default. Keep them
+ *       out of other logs of statements.
+ * </ul>
  */
 public final class FencedDataSource implements DataSource, Closeable {
   private final Lockd client;

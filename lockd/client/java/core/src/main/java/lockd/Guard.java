@@ -131,7 +131,19 @@ public final class Guard implements AutoCloseable {
 
   /**
    * Takes this guard from the thread that acquired it, and keeps the lock. Call it before that
-   * thread turns to unrelated work, which would otherwise write under this lock's ticket.
+   * thread turns to unrelated work, which would otherwise write under this lock's ticket. The
+   * thread that takes over runs its work in {@link #call}, and closes the guard:
+   *
+   * <pre>{@code
+   * Guard guard = client.exclusive("orders/42").acquire().detach();
+   * executor.submit(() -> {
+   *   try (guard) {
+   *     return guard.call(() -> ship(42));
+   *   }
+   * });
+   * }</pre>
+   *
+   * <p>As always, {@link #close} can report a loss after the work has committed.
    */
   public Guard detach() {
     if (home.guards.remove(this)) {
@@ -199,6 +211,9 @@ public final class Guard implements AutoCloseable {
    * transaction has run under the lock, or the thread is in a JPA transaction, this returns at
    * once, and the end of that transaction releases it, or its {@linkplain LockRequest#atMost limit}
    * does. {@link LockRequest#releasedWithoutWaiting} omits the wait too. Further calls do nothing.
+   *
+   * <p>Without Spring, flush JPA's changes first. The client's own detection of a JPA transaction
+   * is deprecated.
    *
    * @throws LockLostException if the lock was lost before its release was confirmed
    */

@@ -28,6 +28,10 @@ import lockd.Wants.Mode;
  * <p>All locks belong to the client's session, which daemon threads renew. If the session is lost,
  * so are its locks, and the next acquisition opens a new one. The client also renews the locks of
  * code that hangs, unless they have a {@linkplain LockRequest#atMost limit}.
+ *
+ * <p>The client logs to the {@link System.Logger} named {@code lockd}. It uses the JVM's cache of
+ * DNS answers, whose times the security properties {@code networkaddress.cache.ttl} (30 s) and
+ * {@code networkaddress.cache.negative.ttl} (10 s) set.
  */
 public final class Lockd implements AutoCloseable {
   final Engine engine;
