@@ -34,7 +34,7 @@ pub async fn run(client_toml: PathBuf) -> Result<(), Box<dyn Error>> {
 }
 
 async fn transfer(client: &Client, accounts: [&str; 2]) -> Result<(), Box<dyn Error>> {
-    let both = client.all_of(accounts).acquire().await?;
+    let both = client.all_of(accounts).await?;
     println!("{} and {} under {}", accounts[0], accounts[1], both.token());
     // `tickets` returns the tickets of both locks, in the format that a gateway accepts.
     assert_eq!(both.tickets().split(' ').count(), 2);

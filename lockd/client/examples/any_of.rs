@@ -22,19 +22,19 @@ pub async fn run(client_toml: PathBuf) -> Result<(), Box<dyn Error>> {
         .connect()
         .await?;
 
-    let first = client.any_of(["gpu/0", "gpu/1"]).acquire().await?;
-    let second = client.any_of(["gpu/0", "gpu/1"]).acquire().await?;
+    let first = client.any_of(["gpu/0", "gpu/1"]).await?;
+    let second = client.any_of(["gpu/0", "gpu/1"]).await?;
     println!("{} and {}", first.name(), second.name());
     assert_ne!(first.name(), second.name());
 
     // Split the lock of an import into sixteen segments. A client takes any free segment, or the
     // one that belongs to a key.
     let import = client.segments("import", 16);
-    let mine = import.any().acquire().await?;
+    let mine = import.any().await?;
     assert!(mine.name().as_str().starts_with("import/"));
     mine.release().await?;
-    let once = import.of(b"customer 7").acquire().await?.name().clone();
-    let again = import.of(b"customer 7").acquire().await?.name().clone();
+    let once = import.of(b"customer 7").await?.name().clone();
+    let again = import.of(b"customer 7").await?.name().clone();
     assert_eq!(once, again);
     Ok(())
 }

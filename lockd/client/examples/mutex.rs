@@ -5,7 +5,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use lockd::dev::DevCell;
-use lockd_client::{AcquireError, Client, Wait};
+use lockd_client::{Client, Wait};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -23,15 +23,15 @@ pub async fn run(client_toml: PathBuf) -> Result<(), Box<dyn Error>> {
         .await?;
     let rival = client.session().description("rival").open().await?;
 
-    let guard = client.lock("orders/42").acquire().await?;
+    let guard = client.lock("orders/42").await?;
     println!("held under token {}", guard.token());
 
-    let tried = rival.lock("orders/42").wait(Wait::Try).acquire().await;
-    assert!(matches!(tried, Err(AcquireError::NotAvailable { .. })));
+    let tried = rival.lock("orders/42").wait(Wait::Try).await;
+    assert!(tried.is_err_and(|error| error.is_busy()));
 
     let token = guard.token();
     guard.release().await?;
-    let next = rival.lock("orders/42").acquire().await?;
+    let next = rival.lock("orders/42").await?;
     assert!(
         next.token() > token,
         "tokens rise: compare them where the data is"

@@ -28,7 +28,7 @@ pub async fn run(client_toml: PathBuf, operator_toml: PathBuf) -> Result<(), Box
         .connect()
         .await?;
 
-    let guard = client.lock("nightly").acquire().await?;
+    let guard = client.lock("nightly").await?;
     let (begun, has_begun) = oneshot::channel();
     let work = async move {
         let _ = begun.send(());
@@ -46,7 +46,7 @@ pub async fn run(client_toml: PathBuf, operator_toml: PathBuf) -> Result<(), Box
     // Release the broken lock only after the work has stopped, because the release passes it to the
     // next holder.
     guard.release().await?;
-    let moved = operator.lock("nightly").acquire().await?;
+    let moved = operator.lock("nightly").await?;
     println!("moved under token {}", moved.token());
     Ok(())
 }

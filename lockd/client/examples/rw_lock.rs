@@ -22,18 +22,15 @@ pub async fn run(client_toml: PathBuf) -> Result<(), Box<dyn Error>> {
         .await?;
     let report = client.rw_lock("report");
 
-    let (one, two) = (
-        report.read().acquire().await?,
-        report.read().acquire().await?,
-    );
-    assert!(report.write().wait(Wait::Try).acquire().await.is_err());
+    let (one, two) = (report.read().await?, report.read().await?);
+    assert!(report.write().wait(Wait::Try).await.is_err());
     one.release().await?;
     two.release().await?;
 
-    let writer = report.write().acquire().await?;
+    let writer = report.write().await?;
     println!("written under token {}", writer.token());
     let reader = writer.downgrade().await?; // no other client writes in between
-    let beside = report.read().acquire().await?;
+    let beside = report.read().await?;
     assert_ne!(reader.token(), beside.token());
     Ok(())
 }

@@ -47,7 +47,7 @@ async fn instance(config: &Path, address: &str) -> Result<(Client, LockGuard), B
         .ttl(Duration::from_secs(5));
     let client = builder.connect().await?;
     let lock = client.rw_lock(SERVICE).read().without_ticket();
-    let guard = lock.metadata(address).acquire().await?;
+    let guard = lock.metadata(address).await?;
     Ok((client, guard))
 }
 

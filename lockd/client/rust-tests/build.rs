@@ -1,24 +1,38 @@
-//! Copies each Rust block of the manual's page to `block_N.rs` in `OUT_DIR`, so that the tests
-//! compile and run the text that a reader pastes.
+//! Copies each Rust block of the manual's pages to `NAME.rs` in `OUT_DIR`, so that the tests
+//! compile and run the text that a reader pastes. Does the same for the fenced write on the crate's
+//! front page, which rustdoc cannot run without a database.
 
 use std::path::PathBuf;
 use std::{env, fs, io};
 
-const PAGE: &str = "../../../docs/clients/rust.md";
-
-/// The number of the page's Rust blocks. The first and third are examples of `lockd-client`, which
-/// tests them. This package includes the others.
-const BLOCKS: usize = 7;
+/// Each document, the language tag of its blocks, and a name for each block in order. `first_lock`
+/// and `leader_loop` are examples of `lockd-client`, which tests them. This package includes the
+/// others.
+const DOCUMENTS: [(&str, &str, &[&str]); 3] = [
+    (
+        "../../../docs/clients/rust.md",
+        "rust",
+        &["first_lock", "wait", "at_most", "leader_loop", "testing"],
+    ),
+    (
+        "../../../docs/clients/rust-fencing.md",
+        "rust",
+        &["begin", "handler", "login"],
+    ),
+    ("../src/lib.rs", "no_run", &["front_page"]),
+];
 
 fn main() -> io::Result<()> {
-    println!("cargo::rerun-if-changed={PAGE}");
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets it"));
-    let page = fs::read_to_string(PAGE)?;
-    let fenced = page.split("```").skip(1).step_by(2);
-    let blocks = Vec::from_iter(fenced.filter_map(|block| block.strip_prefix("rust")));
-    assert_eq!(blocks.len(), BLOCKS, "test each Rust block of {PAGE}");
-    for (number, block) in (1..).zip(blocks) {
-        fs::write(out.join(format!("block_{number}.rs")), block)?;
+    for (path, tag, names) in DOCUMENTS {
+        println!("cargo::rerun-if-changed={path}");
+        let text = fs::read_to_string(path)?.replace("\n//!", "\n");
+        let fenced = text.split("```").skip(1).step_by(2);
+        let blocks = Vec::from_iter(fenced.filter_map(|block| block.strip_prefix(tag)));
+        assert_eq!(blocks.len(), names.len(), "test each Rust block of {path}");
+        for (name, block) in names.iter().zip(blocks) {
+            fs::write(out.join(format!("{name}.rs")), block)?;
+        }
     }
     Ok(())
 }

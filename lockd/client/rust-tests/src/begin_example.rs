@@ -1,3 +1,3 @@
-//! The program with `guard.begin` from the manual's page on Rust.
+//! The program with `guard.begin` from the manual's page on fencing in Rust.
 
-include!(concat!(env!("OUT_DIR"), "/block_5.rs"));
+include!(concat!(env!("OUT_DIR"), "/begin.rs"));

@@ -22,6 +22,20 @@ fn connect_with(config: PathBuf) -> blocking::Client {
 }
 
 #[test]
+fn a_blocked_thread_loses_its_lock_at_the_limit() {
+    let cell = DevCell::start(None).expect("a cell");
+    let client = connect(&cell);
+    let limited = client.lock("job").at_most(Duration::from_millis(50));
+    let hung = limited.acquire().expect("free");
+    let patient = client.lock("job").wait(Wait::For(Duration::from_secs(60)));
+    let next = patient.acquire().expect("released at the limit");
+    assert_eq!(hung.check(), Err(LostReason::HeldTooLong));
+    let late = ReleaseError::SessionLost(LostReason::HeldTooLong);
+    assert_eq!(hung.release(), Err(late));
+    assert_eq!(next.release(), Ok(ReleaseOutcome::Released));
+}
+
+#[test]
 fn every_kind_of_lock_works_without_a_runtime() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell), connect(&cell));

@@ -64,7 +64,7 @@ fn services_are_discovered() {
 #[test]
 fn every_example_is_tested_and_documented() {
     let this = concat!(include_str!("examples.rs"), include_str!("manual.rs"));
-    let guide = include_str!("../../../../docs/clients/rust.md");
+    let guide = include_str!("../../README.md");
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/examples");
     for entry in std::fs::read_dir(dir).expect("readable") {
         let name = entry.expect("readable").file_name();
@@ -72,7 +72,7 @@ fn every_example_is_tested_and_documented() {
         assert!(this.contains(&format!("../examples/{name}")), "{name}");
         assert!(
             guide.contains(&format!("examples/{name}")),
-            "{name} in docs/clients/rust.md"
+            "{name} in lockd/client/README.md"
         );
     }
 }

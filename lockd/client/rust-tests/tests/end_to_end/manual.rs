@@ -1,4 +1,4 @@
-//! Runs the Rust blocks of `docs/clients/rust.md`, which `build.rs` extracts.
+//! Runs the Rust blocks of the manual and of the crate's front page, which `build.rs` extracts.
 
 use std::process::Command;
 use std::time::Duration;
@@ -58,8 +58,8 @@ async fn the_begin_example_succeeds_if_only_its_release_fails() -> anyhow::Resul
 mod handler {
     use super::{Bed, Wait, insert_blocked_order, is_shipped, until_update_is_blocked};
 
-    include!(concat!(env!("OUT_DIR"), "/block_5.rs"));
-    include!(concat!(env!("OUT_DIR"), "/block_6.rs"));
+    include!(concat!(env!("OUT_DIR"), "/begin.rs"));
+    include!(concat!(env!("OUT_DIR"), "/handler.rs"));
 
     #[tokio::test]
     async fn a_cancelled_handler_keeps_its_lock_until_the_commit() -> anyhow::Result<()> {
@@ -83,7 +83,7 @@ mod handler {
 }
 
 mod hold_a_lock {
-    include!(concat!(env!("OUT_DIR"), "/block_2.rs"));
+    include!(concat!(env!("OUT_DIR"), "/wait.rs"));
 
     #[tokio::test]
     async fn only_a_busy_lock_is_skipped() {
@@ -98,6 +98,48 @@ mod hold_a_lock {
     }
 }
 
+mod replace_a_holder_that_hangs {
+    include!(concat!(env!("OUT_DIR"), "/at_most.rs"));
+
+    #[tokio::test]
+    async fn only_an_import_that_hangs_loses_its_lock() -> anyhow::Result<()> {
+        let cell = super::TestCell::start().await?;
+        let client = cell.client().await?.client();
+        import(&client, async {}).await?;
+        let hung = tokio::spawn(async move { import(&client, std::future::pending()).await });
+        cell.wait_for_holder("import").await?;
+        cell.advance(Duration::from_secs(600)).await;
+        let error = hung.await?.expect_err("it never finishes");
+        let reason = error.downcast_ref::<lockd_client::LostReason>();
+        assert_eq!(reason, Some(&lockd_client::LostReason::HeldTooLong));
+        Ok(())
+    }
+}
+
+mod front_page {
+    use sqlx::{Executor as _, PgPool};
+
+    include!(concat!(env!("OUT_DIR"), "/front_page.rs"));
+
+    #[tokio::test]
+    async fn the_fenced_write_commits_only_through_the_gateway() -> anyhow::Result<()> {
+        let bed = super::Bed::postgres().await;
+        let client = bed.client().await;
+        let direct = PgPool::connect(&bed.direct).await?;
+        direct
+            .execute("INSERT INTO orders (id) VALUES (42)")
+            .await?;
+        for (url, is_fenced) in [(&bed.direct, false), (&bed.fenced, true)] {
+            let (mut database, connection) =
+                tokio_postgres::connect(url, tokio_postgres::NoTls).await?;
+            tokio::spawn(connection);
+            assert_eq!(ship(&client, &mut database).await.is_ok(), is_fenced);
+            assert_eq!(super::is_shipped(&direct).await?, is_fenced);
+        }
+        Ok(())
+    }
+}
+
 mod log_in_under_the_lock {
     use std::time::Duration;
 
@@ -106,7 +148,7 @@ mod log_in_under_the_lock {
 
     type Error = Box<dyn std::error::Error + Send + Sync>;
 
-    include!(concat!(env!("OUT_DIR"), "/block_4.rs"));
+    include!(concat!(env!("OUT_DIR"), "/login.rs"));
 
     #[tokio::test]
     async fn the_leader_writes_until_its_successor_logs_in() -> Result<(), Error> {
@@ -139,7 +181,7 @@ mod log_in_under_the_lock {
 }
 
 mod testing {
-    include!(concat!(env!("OUT_DIR"), "/block_7.rs"));
+    include!(concat!(env!("OUT_DIR"), "/testing.rs"));
 }
 
 /// Inserts the order 42, and returns a transaction that holds its row lock.
