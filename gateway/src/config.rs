@@ -52,7 +52,7 @@ pub use self::store::StoreConfig;
 pub(crate) use self::url::Url;
 use crate::limits::{
     ADMISSION_TIMEOUT_DEFAULT, CONNECTIONS_DEFAULT, DRAIN_TIMEOUT_DEFAULT, GUARD_RULES_MAX,
-    HANDSHAKE_TIMEOUT_DEFAULT, LINGERING_WAIT, SOCKET_MODE_DEFAULT, SWEEP_INTERVAL_DEFAULT,
+    HANDSHAKE_TIMEOUT_DEFAULT, SOCKET_MODE_DEFAULT, STALL_TIMEOUT_DEFAULT, SWEEP_INTERVAL_DEFAULT,
     SWEEP_INTERVAL_MIN,
 };
 use crate::rules::{LockPattern, TableLock};
@@ -79,9 +79,9 @@ pub struct Config {
     pub handshake_timeout: Duration,
     /// How long a ticket may wait for older writers before it is refused as not available.
     pub admission_timeout: Duration,
-    /// How long an authenticated login may wait for killed connections despite the two timeouts
-    /// above. Zero if either is configured.
-    pub lingering_wait: Duration,
+    /// How long logins and held sessions wait for a stalled server, and logins for killed
+    /// connections, despite the two timeouts above. Zero turns these waits off.
+    pub stall_timeout: Duration,
     /// How long a gateway that stops waits for open transactions.
     pub drain_timeout: Duration,
     /// The pause between two cleanups of the fence's old marks, or `None` to keep all marks.
@@ -480,8 +480,8 @@ impl Raw {
                 self.connections.unwrap_or(CONNECTIONS_DEFAULT),
                 1_000_000,
             )?,
-            lingering_wait: match (&self.handshake_timeout, &self.admission_timeout) {
-                (None, None) => LINGERING_WAIT,
+            stall_timeout: match (&self.handshake_timeout, &self.admission_timeout) {
+                (None, None) => STALL_TIMEOUT_DEFAULT,
                 _ => Duration::ZERO,
             },
             handshake_timeout: time(

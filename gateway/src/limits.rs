@@ -59,9 +59,6 @@ pub const KEEPALIVE_PROBES: u32 = 4;
 /// How long data sent to a server may stay unacknowledged. Keepalive does not apply meanwhile.
 pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(120);
 
-/// How long an open session may be held while its server or the lock service is silent.
-pub(crate) const HOLD_MAX: Duration = Duration::from_secs(600);
-
 /// How long a session may be held while its server answers, because its row locks block others.
 pub(crate) const HOLD_ANSWERING_MAX: Duration = Duration::from_secs(60);
 
@@ -143,8 +140,8 @@ pub const DRAIN_LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Default timeout of a whole admission, after which the ticket is refused as unavailable.
 pub const ADMISSION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 
-/// How long a login waits for killed connections or a stall, unless a timeout is configured.
-pub const LINGERING_WAIT: Duration = Duration::from_secs(600);
+/// How long logins and held sessions wait for a stalled server, unless configured.
+pub const STALL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
 
 /// Pause between a login's looks at killed connections that have not ended, or at a stall.
 pub const LINGERING_PAUSE: Duration = Duration::from_millis(500);

@@ -133,7 +133,7 @@ pub struct Gateway<S: Backend> {
     connections: usize,
     pub(crate) handshake_timeout: Duration,
     pub(crate) admission_timeout: Duration,
-    pub(super) lingering_wait: Duration,
+    pub(super) stall_timeout: Duration,
     sweep_interval: Option<Duration>,
     waiting: Waiting,
     pub(crate) telemetry: Arc<Telemetry>,
@@ -217,7 +217,7 @@ impl<S: Backend> Gateway<S> {
             connections: config.connections,
             handshake_timeout: config.handshake_timeout,
             admission_timeout: config.admission_timeout,
-            lingering_wait: config.lingering_wait,
+            stall_timeout: config.stall_timeout,
             sweep_interval: config.sweep_interval,
             telemetry,
             health,
@@ -320,7 +320,7 @@ impl<S: Backend> Gateway<S> {
         let beginning = lingering::timeout(self.handshake_timeout, beginning);
         let bounds = Bounds {
             peer,
-            time: self.lingering_wait.saturating_sub(self.admission_timeout),
+            time: self.stall_timeout.saturating_sub(self.admission_timeout),
             primary: Arc::clone(&self.primary),
             waiting: self.waiting.clone(),
             connections: self.connections,

@@ -17,7 +17,7 @@ use super::unconfirmed::Unconfirmed;
 use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::VerifiedTicket;
-use crate::limits::{HOLD_ANSWERING_MAX, HOLD_MAX, HOLD_PAUSE, UNCONFIRMED_MAX};
+use crate::limits::{HOLD_ANSWERING_MAX, HOLD_PAUSE, UNCONFIRMED_MAX};
 
 /// Decides whether a session's input may reach the server.
 #[derive(Default)]
@@ -157,8 +157,7 @@ impl Question {
 /// The limits of one wait of an open session.
 pub(crate) struct Budget {
     admission_timeout: Duration,
-    /// Whether the operator has configured a timeout, which replaces the longer limits.
-    is_configured: bool,
+    stall_timeout: Duration,
     begun: Instant,
     waited: Duration,
     /// The part of `waited` in which the server answered, and others may have needed the rows.
@@ -167,13 +166,13 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn new<S: Backend>(gateway: &Gateway<S>) -> Budget {
-        Budget::with(gateway.admission_timeout, gateway.lingering_wait.is_zero())
+        Budget::with(gateway.admission_timeout, gateway.stall_timeout)
     }
 
-    fn with(admission_timeout: Duration, is_configured: bool) -> Budget {
+    fn with(admission_timeout: Duration, stall_timeout: Duration) -> Budget {
         Budget {
             admission_timeout,
-            is_configured,
+            stall_timeout,
             begun: Instant::now(),
             waited: Duration::ZERO,
             answered: Duration::ZERO,
@@ -201,22 +200,22 @@ impl Budget {
         }
         self.waited = waited;
         // A client may send its last statement and close, so EOF does not end a short wait.
-        match self.is_configured || has_client_left {
-            true => waited < self.admission_timeout,
-            false => waited < HOLD_MAX && self.answered < HOLD_ANSWERING_MAX,
-        }
+        let is_over =
+            has_client_left || waited >= self.stall_timeout || self.answered >= HOLD_ANSWERING_MAX;
+        waited < self.admission_timeout || !is_over
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::STALL_TIMEOUT_DEFAULT;
 
     const NEVER: u64 = u64::MAX;
 
     /// Returns the second at which a wait ends.
-    fn end(is_configured: bool, answers_after: u64, leaves_at: u64) -> Option<u64> {
-        let mut budget = Budget::with(Duration::from_secs(15), is_configured);
+    fn end(stall_timeout: u64, answers_after: u64, leaves_at: u64) -> Option<u64> {
+        let mut budget = Budget::with(Duration::from_secs(15), Duration::from_secs(stall_timeout));
         (1..9999).find(|&at| {
             !budget.lasts_at(Duration::from_secs(at), at > answers_after, at >= leaves_at)
         })
@@ -224,23 +223,23 @@ mod tests {
 
     #[test]
     fn a_wait_ends_after_ten_minutes_or_one_minute_of_answers() {
-        assert_eq!(end(false, NEVER, NEVER), Some(600));
-        assert_eq!(end(false, 0, NEVER), Some(60));
-        assert_eq!(end(false, 300, NEVER), Some(360));
-        assert_eq!(end(false, 590, NEVER), Some(600));
+        assert_eq!(end(600, NEVER, NEVER), Some(600));
+        assert_eq!(end(600, 0, NEVER), Some(60));
+        assert_eq!(end(600, 300, NEVER), Some(360));
+        assert_eq!(end(600, 590, NEVER), Some(600));
     }
 
     #[test]
     fn a_configured_timeout_or_a_departed_client_gets_no_longer_wait() {
-        assert_eq!(end(true, NEVER, NEVER), Some(15));
-        assert_eq!(end(false, NEVER, 1), Some(15));
-        assert_eq!(end(false, NEVER, 100), Some(100));
+        assert_eq!(end(0, NEVER, NEVER), Some(15));
+        assert_eq!(end(600, NEVER, 1), Some(15));
+        assert_eq!(end(600, NEVER, 100), Some(100));
     }
 
     #[test]
     fn a_pause_of_the_gateway_counts_only_towards_the_ten_minutes() {
-        let mut budget = Budget::with(Duration::from_secs(15), false);
+        let mut budget = Budget::with(Duration::from_secs(15), STALL_TIMEOUT_DEFAULT);
         assert!(budget.lasts_at(Duration::from_secs(100), true, false));
-        assert!(!budget.lasts_at(HOLD_MAX, true, false));
+        assert!(!budget.lasts_at(STALL_TIMEOUT_DEFAULT, true, false));
     }
 }

@@ -19,7 +19,7 @@ pub(super) fn parse(text: &str) -> Result<Config, ConfigError> {
 
 #[test]
 fn a_configured_timeout_also_bounds_the_wait_for_killed_connections() {
-    let wait = |line: &str| parse(&format!("{line}{POSTGRES}")).unwrap().lingering_wait;
+    let wait = |line: &str| parse(&format!("{line}{POSTGRES}")).unwrap().stall_timeout;
     assert_eq!(wait(""), Duration::from_secs(600));
     assert_eq!(wait("handshake_timeout = '30s'"), Duration::ZERO);
     assert_eq!(wait("admission_timeout = '15s'"), Duration::ZERO);

@@ -184,7 +184,7 @@ async fn overtake_admission(site: Site) {
     let configured = |config: &mut Config| {
         talkative(config);
         config.admission_timeout = config.handshake_timeout;
-        config.lingering_wait = Duration::ZERO;
+        config.stall_timeout = Duration::ZERO;
     };
     let gateway = site.gateway(stall.address, configured).await;
     // Two locks keep the admission out of a batch.
