@@ -21,6 +21,7 @@ mod redis;
 mod server;
 mod sources;
 mod sql;
+mod stalls;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -52,8 +53,7 @@ pub use self::store::StoreConfig;
 pub(crate) use self::url::Url;
 use crate::limits::{
     ADMISSION_TIMEOUT_DEFAULT, CONNECTIONS_DEFAULT, DRAIN_TIMEOUT_DEFAULT, GUARD_RULES_MAX,
-    HANDSHAKE_TIMEOUT_DEFAULT, SOCKET_MODE_DEFAULT, STALL_TIMEOUT_DEFAULT, SWEEP_INTERVAL_DEFAULT,
-    SWEEP_INTERVAL_MIN,
+    HANDSHAKE_TIMEOUT_DEFAULT, SOCKET_MODE_DEFAULT, SWEEP_INTERVAL_DEFAULT, SWEEP_INTERVAL_MIN,
 };
 use crate::rules::{LockPattern, TableLock};
 
@@ -82,6 +82,8 @@ pub struct Config {
     /// How long logins and held sessions wait for a stalled server, and logins for killed
     /// connections, despite the two timeouts above. Zero turns these waits off.
     pub stall_timeout: Duration,
+    /// The key that has turned those waits off, in an SQL gateway's file without `stall_timeout`.
+    pub stall_timeout_off_by: Option<&'static str>,
     /// How long a gateway that stops waits for open transactions.
     pub drain_timeout: Duration,
     /// The pause between two cleanups of the fence's old marks, or `None` to keep all marks.
@@ -318,6 +320,7 @@ struct Raw {
     connections: Option<usize>,
     handshake_timeout: Option<String>,
     admission_timeout: Option<String>,
+    stall_timeout: Option<String>,
     drain_timeout: Option<String>,
     sweep_interval: Option<String>,
     failover: Option<bool>,
@@ -449,17 +452,35 @@ impl Raw {
         {
             return wrong("guard", "`path` applies only to [http]; remove it");
         }
-        if self.failover.is_some() && !upstream.is_sql() {
-            return wrong(
-                "failover",
-                "applies only to [postgres] and [mysql]; remove it",
-            );
+        for (key, is_set) in [
+            ("failover", self.failover.is_some()),
+            ("stall_timeout", self.stall_timeout.is_some()),
+        ] {
+            if is_set && !upstream.is_sql() {
+                return wrong(key, "applies only to [postgres] and [mysql]; remove it");
+            }
         }
         let time = |field: &str, text: Option<String>, default| match text {
             None => Ok(default),
             Some(text) => lockd_runtime::durations::parse(&text)
                 .or_else(|error| wrong(field, format!("{error}; write for example \"30s\""))),
         };
+        let mut timeouts = Vec::new();
+        let mut login_time = |key: &'static str, text: Option<String>, default| {
+            let is_set = text.is_some();
+            time(key, text, default).inspect(|it| timeouts.extend(is_set.then_some((key, *it))))
+        };
+        let handshake_timeout = login_time(
+            "handshake_timeout",
+            self.handshake_timeout,
+            HANDSHAKE_TIMEOUT_DEFAULT,
+        )?;
+        let admission_timeout = login_time(
+            "admission_timeout",
+            self.admission_timeout,
+            ADMISSION_TIMEOUT_DEFAULT,
+        )?;
+        let (stall_timeout, off_by) = stalls::timeout(self.stall_timeout.as_deref(), &timeouts)?;
         let locks = locks::check(dir, self.cell, self.locks, upstream.is_eager())?;
         Ok(Config {
             file: None,
@@ -480,20 +501,10 @@ impl Raw {
                 self.connections.unwrap_or(CONNECTIONS_DEFAULT),
                 1_000_000,
             )?,
-            stall_timeout: match (&self.handshake_timeout, &self.admission_timeout) {
-                (None, None) => STALL_TIMEOUT_DEFAULT,
-                _ => Duration::ZERO,
-            },
-            handshake_timeout: time(
-                "handshake_timeout",
-                self.handshake_timeout,
-                HANDSHAKE_TIMEOUT_DEFAULT,
-            )?,
-            admission_timeout: time(
-                "admission_timeout",
-                self.admission_timeout,
-                ADMISSION_TIMEOUT_DEFAULT,
-            )?,
+            handshake_timeout,
+            admission_timeout,
+            stall_timeout,
+            stall_timeout_off_by: off_by.filter(|_| upstream.is_sql()),
             drain_timeout: time("drain_timeout", self.drain_timeout, DRAIN_TIMEOUT_DEFAULT)?,
             sweep_interval: sweep_interval(self.sweep_interval.as_deref())?,
             tls: self.tls.map(|tls| TlsFiles {

@@ -149,6 +149,9 @@ pub const LINGERING_PAUSE: Duration = Duration::from_millis(500);
 /// How long the server may take over a login before that counts as a stall.
 pub(crate) const STALL_PATIENCE: Duration = Duration::from_secs(3);
 
+/// The shortest `handshake_timeout` or `admission_timeout` beside a `stall_timeout`.
+pub(crate) const TIMEOUT_BESIDE_STALL_MIN: Duration = Duration::from_secs(5);
+
 /// Logins that wait for a stall may take one in this many connections of a gateway or its server.
 pub(crate) const STALLED_LOGINS_DIVISOR: usize = 4;
 
@@ -354,6 +357,9 @@ pub(crate) const VERIFY_TTL: Duration = Duration::from_secs(30);
 /// The maximum number of marks in one listing of a fence.
 pub const FENCES_LISTED_MAX: usize = 10_000;
 
+const _: () = assert!(
+    STALL_PATIENCE.as_millis() + LINGERING_PAUSE.as_millis() < TIMEOUT_BESIDE_STALL_MIN.as_millis()
+);
 const _: () = assert!(STATEMENT_LOOK_BYTES + 1024 < RELAY_BUFFER_BYTES);
 const _: () = assert!(COMMAND_LOOK_BYTES + 1024 < RELAY_BUFFER_BYTES);
 const _: () = assert!(REPLY_LOOK_BYTES < RELAY_BUFFER_BYTES);

@@ -46,6 +46,7 @@ use crate::net::phase::Phase;
 use crate::net::tasks::SpawnBoxed as _;
 use crate::net::topology::Choice;
 use crate::process::lock_service::Locks;
+use crate::telemetry::advice;
 use crate::telemetry::certificates;
 use crate::telemetry::endpoint;
 use crate::telemetry::readiness::Readiness;
@@ -152,7 +153,8 @@ impl Server {
         config: &Config,
         forwarder: Option<SocketAddr>,
     ) -> Result<(Address, Server), ServeError> {
-        insist(crate::telemetry::advice::findings(config))?;
+        insist(advice::findings(config))?;
+        advice::log_implied_timeout(config);
         let locks = Locks::new(&config.locks)?;
         let following = Following::probe(config, None).await;
         let at_primary = pinned(config, following.as_ref());

@@ -17,12 +17,68 @@ pub(super) fn parse(text: &str) -> Result<Config, ConfigError> {
     Config::parse(Path::new("/etc/gateway/gateway.toml"), text)
 }
 
+fn stall_timeout(lines: &str) -> (u64, Option<&'static str>) {
+    let config = parse(&format!("{lines}{POSTGRES}")).unwrap();
+    (config.stall_timeout.as_secs(), config.stall_timeout_off_by)
+}
+
 #[test]
-fn a_configured_timeout_also_bounds_the_wait_for_killed_connections() {
-    let wait = |line: &str| parse(&format!("{line}{POSTGRES}")).unwrap().stall_timeout;
-    assert_eq!(wait(""), Duration::from_secs(600));
-    assert_eq!(wait("handshake_timeout = '30s'"), Duration::ZERO);
-    assert_eq!(wait("admission_timeout = '15s'"), Duration::ZERO);
+fn without_a_stall_timeout_another_timeout_turns_the_long_waits_off() {
+    assert_eq!(stall_timeout(""), (600, None));
+    assert_eq!(stall_timeout("drain_timeout = '1s'"), (600, None));
+    for key in ["handshake_timeout", "admission_timeout"] {
+        assert_eq!(stall_timeout(&format!("{key} = '15s'")), (0, Some(key)));
+        assert_eq!(stall_timeout(&format!("{key} = '1s'")), (0, Some(key)));
+    }
+}
+
+#[test]
+fn a_stall_timeout_applies_beside_other_timeouts() {
+    for (lines, seconds) in [
+        ("stall_timeout = '2m'", 120),
+        ("stall_timeout = 'off'", 0),
+        ("stall_timeout = '10m'\nadmission_timeout = '5s'", 600),
+        ("stall_timeout = 'off'\nhandshake_timeout = '1s'", 0),
+    ] {
+        assert_eq!(stall_timeout(lines), (seconds, None), "{lines}");
+    }
+}
+
+#[test]
+fn an_unusable_stall_timeout_is_refused() {
+    for (lines, named) in [
+        ("stall_timeout = 'never'", "\"off\""),
+        ("stall_timeout = '10M'", "ambiguous"),
+        (
+            "stall_timeout = '1m'\nadmission_timeout = '4s'",
+            "`admission_timeout`",
+        ),
+        (
+            "stall_timeout = '1m'\nhandshake_timeout = '4s'",
+            "`handshake_timeout`",
+        ),
+    ] {
+        let error = parse(&format!("{lines}{POSTGRES}"))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("stall_timeout") && error.contains(named),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn only_sql_servers_have_a_stall_timeout() {
+    let store = "\nlisten = '1'\n[store]\ndata = 'd'\n[[guard]]\nkey = 'a'\nlock = 'a'\n\
+                 [cell]\nclient_config = 'client.toml'";
+    let error = parse(&format!("stall_timeout = 'off'{store}")).unwrap_err();
+    assert!(
+        error.to_string().contains("stall_timeout: applies only"),
+        "{error}"
+    );
+    let config = parse(&format!("admission_timeout = '15s'{store}")).unwrap();
+    assert_eq!(config.stall_timeout_off_by, None);
 }
 
 #[test]

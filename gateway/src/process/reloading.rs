@@ -14,6 +14,7 @@ use crate::limits::RECHECK_TIMEOUT;
 use crate::net::phase::Phase;
 use crate::net::topology::Choice;
 use crate::net::upstream::CallError;
+use crate::telemetry::advice;
 use crate::telemetry::findings::Finding;
 
 /// The state of reloads.
@@ -135,6 +136,7 @@ impl Server {
         for setting in self.config.lasting_changes(&config) {
             tracing::warn!("{setting} has changed: restart the gateway to use it");
         }
+        advice::log_implied_timeout(&config);
         Some(config)
     }
 

@@ -15,6 +15,17 @@ pub(crate) fn findings(config: &Config) -> Vec<Finding> {
     stars.chain(tls.into_iter().flatten()).collect()
 }
 
+/// Warns if a timeout has shortened other waits than its own. This is no finding, so that the
+/// output of `check` stays the same for such a file.
+pub(crate) fn log_implied_timeout(config: &Config) {
+    if let Some(key) = config.stall_timeout_off_by {
+        tracing::warn!(
+            remedy = "set stall_timeout = \"10m\" to wait, or \"off\" to confirm this",
+            "`{key}` is set, which turns off the wait for a stalled database"
+        );
+    }
+}
+
 /// Returns the distinct locks of the guard rules, as they are written.
 fn rule_locks(upstream: &Upstream) -> BTreeSet<String> {
     match upstream {

@@ -55,7 +55,7 @@ async fn outwait_freeze(site: Site) {
     };
     let settings = [
         "",
-        "failover = true",
+        "failover = true\nadmission_timeout = \"15s\"\nstall_timeout = \"10m\"",
         "admission_timeout = \"15s\"",
         "drain_timeout = \"1h\"",
     ];
