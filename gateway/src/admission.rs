@@ -6,7 +6,8 @@
 //! combines concurrent admissions into one call, and `sweep` removes old marks. `failback` checks
 //! tickets if a switchover may have been rolled back. `room` helps a holder past a connection
 //! limit that its predecessor has filled, and `lingering` lets a login outwait a long rollback
-//! or a stalled server.
+//! or a stalled server. `hold` does that for an open session, and `patience` decides when these
+//! waits end.
 
 pub(crate) mod accept;
 pub(crate) mod batch;
@@ -16,6 +17,7 @@ pub(crate) mod gateway;
 pub(crate) mod hold;
 pub(crate) mod lingering;
 pub(crate) mod login;
+pub(crate) mod patience;
 mod room;
 pub(crate) mod session;
 pub(crate) mod steps;

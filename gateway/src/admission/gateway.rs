@@ -13,6 +13,7 @@ use crate::admission::accept;
 use crate::admission::eager::EagerFence;
 use crate::admission::failback::Failback;
 use crate::admission::lingering::{self, Attended, Bounds, ServerTurn, Waiting};
+use crate::admission::patience::Patience;
 use crate::admission::steps::{self, Answer, Fence};
 use crate::admission::sweep::{self, Marks};
 use crate::admission::unconfirmed::Unconfirmed;
@@ -133,7 +134,7 @@ pub struct Gateway<S: Backend> {
     connections: usize,
     pub(crate) handshake_timeout: Duration,
     pub(crate) admission_timeout: Duration,
-    pub(super) stall_timeout: Duration,
+    stall_timeout: Duration,
     sweep_interval: Option<Duration>,
     waiting: Waiting,
     pub(crate) telemetry: Arc<Telemetry>,
@@ -317,10 +318,18 @@ impl<S: Backend> Gateway<S> {
         peer: Peer,
         beginning: impl Future<Output = Result<T, NoSession>> + Unpin,
     ) -> Option<T> {
-        let beginning = lingering::timeout(self.handshake_timeout, beginning);
+        let beginning = async {
+            let begun = lingering::timeout(self.handshake_timeout, beginning).await;
+            if !matches!(begun, Ok(Ok(_)))
+                && let Some(why) = lingering::why_not_extended()
+            {
+                self.waiting.log_failure(peer, why);
+            }
+            begun
+        };
         let bounds = Bounds {
             peer,
-            time: self.stall_timeout.saturating_sub(self.admission_timeout),
+            patience: self.patience(),
             primary: Arc::clone(&self.primary),
             waiting: self.waiting.clone(),
             connections: self.connections,
@@ -344,6 +353,13 @@ impl<S: Backend> Gateway<S> {
             ),
         }
         None
+    }
+
+    pub(super) fn patience(&self) -> Patience {
+        Patience {
+            admission_timeout: self.admission_timeout,
+            stall_timeout: self.stall_timeout,
+        }
     }
 
     /// Ends a client's connection with this message.

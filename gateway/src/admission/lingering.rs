@@ -25,6 +25,7 @@ use self::stall::Place;
 pub(crate) use self::stall::{
     STALL_REASON, ServerTurn, Waiting, call_timeout, extend, give_up, note_writer, outwait, repeat,
 };
+use super::patience::{GiveUp, Patience};
 use crate::fence::set::TicketSet;
 use crate::limits::{LINGERING_PAUSE, RELAY_BUFFER_BYTES};
 use crate::net::listen::Peer;
@@ -46,9 +47,7 @@ tokio::task_local! {
 pub(crate) struct Bounds {
     /// The client, for the log.
     pub(crate) peer: Peer,
-    /// The time from the login's start to the last possible restart. The admission's timeout then
-    /// still ends before the handshake's, so that the client is told the reason.
-    pub(crate) time: Duration,
+    pub(crate) patience: Patience,
     pub(crate) primary: Arc<Primary>,
     pub(crate) waiting: Waiting,
     /// The connection limits of the gateway and of the server.
@@ -68,6 +67,8 @@ struct Login {
 struct State {
     has_lingered: bool,
     has_given_up: bool,
+    /// The reason why the latest stall has not extended the login.
+    refused: Option<GiveUp>,
     is_behind_writer: bool,
     /// The number of live [`ServerTurn`]s, which nest.
     server_turns: usize,
@@ -157,6 +158,14 @@ pub(crate) fn waited() -> Option<Duration> {
     LOGIN.try_with(age).ok().flatten()
 }
 
+/// Returns the reason why the latest stall has not extended the current login, if it has not.
+pub(crate) fn why_not_extended() -> Option<GiveUp> {
+    LOGIN
+        .try_with(|it| it.state.borrow().refused)
+        .ok()
+        .flatten()
+}
+
 /// Runs a part of a login. Once the login has had to wait, cancels it with the reason if the client
 /// leaves or at an [`interruption`]. Appends the client's early input to `ahead`.
 pub(crate) async fn attend<T>(
@@ -229,7 +238,7 @@ impl Login {
         let Some(seen) = *self.seen.borrow() else {
             return Duration::ZERO;
         };
-        let restart = self.bounds.time.min(seen - self.begun);
+        let restart = self.bounds.patience.last_restart().min(seen - self.begun);
         restart
             .saturating_add(timeout)
             .saturating_sub(self.begun.elapsed())

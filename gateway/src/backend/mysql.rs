@@ -175,8 +175,7 @@ impl Backend for Mysql {
     async fn serve_client(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
         let beginning = Box::pin(Arc::clone(&gateway).begin(stream, peer));
         if let Some(shell) = gateway.begun(peer, beginning).await {
-            let end = Box::pin(shell.run()).await;
-            tracing::debug!(%peer, %end, "a session ended");
+            Box::pin(shell.run()).await.log(peer);
         }
     }
 }

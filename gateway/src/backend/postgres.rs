@@ -189,8 +189,7 @@ impl Backend for Postgres {
             }
         });
         if let Some(relay) = gateway.begun(peer, beginning).await.flatten() {
-            let end = relay.run().await;
-            tracing::debug!(%peer, %end, "a session ended");
+            relay.run().await.log(peer);
         }
     }
 

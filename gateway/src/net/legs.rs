@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::buffer::Buffer;
+use super::listen::Peer;
 use super::phase::Leave;
 use super::stream::{Stream, poll_read, written};
 use super::window::{self, Window};
@@ -38,6 +39,22 @@ pub(crate) enum End {
     Dismissed(String),
     #[error("the gateway is stopping")]
     Stopping,
+}
+
+impl End {
+    /// Logs the end of an SQL session. A timeout gets a warning, because its client sees only a
+    /// lost connection, and the server logs no cause either.
+    pub(crate) fn log(&self, peer: Peer) {
+        match self {
+            End::ServerBroke(error) if error.kind() == io::ErrorKind::TimedOut => tracing::warn!(
+                %peer,
+                %error,
+                "a session has ended, because its connection to the server timed out; check the \
+                 server, and the network for lost packets"
+            ),
+            end => tracing::debug!(%peer, %end, "a session ended"),
+        }
+    }
 }
 
 /// The protocol's current constraints on the relay, in addition to the buffers' own.

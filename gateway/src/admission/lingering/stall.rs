@@ -1,18 +1,21 @@
-//! Decides whether a login may keep waiting for a server that is silent, slow or locked, and
-//! repeats the calls that such a server has failed. Limits the number of those logins.
+//! Extends a login while its server is silent, slow or locked, as far as `patience` allows. Repeats
+//! the calls that such a server has failed, and counts the waiting logins.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{LOGIN, Login};
+use crate::admission::patience::{Demand, GiveUp, StalledLogin};
 use crate::limits::{
-    ADMIN_CALL_TIMEOUT, LINGERING_PAUSE, STALL_PATIENCE, STALLED_CALL_TIMEOUT_MAX,
-    STALLED_LOGINS_DIVISOR,
+    ADMIN_CALL_TIMEOUT, LINGERING_PAUSE, REFUSALS_LOG_WINDOW, STALL_PATIENCE,
+    STALLED_CALL_TIMEOUT_MAX,
 };
+use crate::net::listen::Peer;
 use crate::net::topology::Primary;
 use crate::net::upstream::CallError;
 
@@ -25,14 +28,37 @@ pub(crate) struct Waiting {
     in_gateway: Arc<AtomicUsize>,
     /// The logins that take a connection from a server which could serve other clients.
     in_server: Arc<AtomicUsize>,
+    /// The time of the last warning about each reason to give up.
+    warned: Arc<Mutex<HashMap<GiveUp, Instant>>>,
 }
 
 /// Counts a login as waiting until it is dropped.
-pub(super) struct Place(Arc<AtomicUsize>);
+pub(super) struct Place {
+    count: Arc<AtomicUsize>,
+    /// The demand when the place was taken.
+    demand: Demand,
+}
 
 /// Attributes the current login's time to the server until it is dropped.
 #[must_use]
 pub(crate) struct ServerTurn(());
+
+impl Waiting {
+    /// Logs why a login has failed during a stall. A stall can fail many logins at once, so each
+    /// reason gets only one warning in a while.
+    pub(crate) fn log_failure(&self, peer: Peer, why: GiveUp) {
+        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        if warned
+            .get(&why)
+            .is_some_and(|at| at.elapsed() < REFUSALS_LOG_WINDOW)
+        {
+            tracing::info!(%peer, "a login could not wait any longer, because {why}");
+        } else {
+            warned.insert(why, Instant::now());
+            tracing::warn!(%peer, "a login could not wait any longer, because {why}");
+        }
+    }
+}
 
 impl ServerTurn {
     pub(crate) fn begin() -> ServerTurn {
@@ -133,43 +159,51 @@ impl Login {
 
     fn extend(&self) -> bool {
         let (bounds, state) = (&self.bounds, &mut *self.state.borrow_mut());
-        let is_late = self.begun.elapsed() >= bounds.time;
-        if state.has_given_up || is_late || bounds.primary.outage().is_some() {
+        if state.has_given_up {
             return false;
         }
         // A server that answers nobody has no use for free connections.
-        if state.in_server.is_none() && !bounds.primary.is_stalled() {
-            state.in_server = Place::take(&bounds.waiting.in_server, bounds.server_connections);
-            if state.in_server.is_none() {
-                return false;
-            }
+        let in_server = (state.in_server.is_none() && !bounds.primary.is_stalled())
+            .then(|| Place::take(&bounds.waiting.in_server, bounds.server_connections));
+        let in_gateway = state
+            .in_gateway
+            .is_none()
+            .then(|| Place::take(&bounds.waiting.in_gateway, bounds.connections));
+        let verdict = bounds.patience.for_login(StalledLogin {
+            waited: self.begun.elapsed(),
+            has_outage: bounds.primary.outage().is_some(),
+            in_server: in_server.as_ref().map(|it| it.demand),
+            in_gateway: in_gateway.as_ref().map(|it| it.demand),
+        });
+        state.refused = verdict.err();
+        if verdict.is_err() {
+            return false;
         }
-        if state.in_gateway.is_none() {
-            state.in_gateway = Place::take(&bounds.waiting.in_gateway, bounds.connections);
-            if state.in_gateway.is_none() {
-                state.in_server = None;
-                return false;
-            }
-            if !state.has_lingered {
-                tracing::warn!(peer = %bounds.peer, "a login waits, because {STALL_REASON}");
-            }
+        if in_gateway.is_some() && !state.has_lingered {
+            tracing::warn!(peer = %bounds.peer, "a login waits, because {STALL_REASON}");
         }
+        state.in_server = state.in_server.take().or(in_server);
+        state.in_gateway = state.in_gateway.take().or(in_gateway);
         self.seen.send_replace(Some(Instant::now()));
         true
     }
 }
 
 impl Place {
-    /// Returns `None` if the waiting logins have used up their share of these connections.
-    fn take(count: &Arc<AtomicUsize>, connections: usize) -> Option<Place> {
-        let earlier = count.fetch_add(1, Ordering::SeqCst);
-        let place = Place(Arc::clone(count));
-        (earlier < connections.div_ceil(STALLED_LOGINS_DIVISOR)).then_some(place)
+    fn take(count: &Arc<AtomicUsize>, connections: usize) -> Place {
+        let waiting = count.fetch_add(1, Ordering::SeqCst);
+        Place {
+            count: Arc::clone(count),
+            demand: Demand {
+                waiting,
+                connections,
+            },
+        }
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::SeqCst);
+        self.count.fetch_sub(1, Ordering::SeqCst);
     }
 }

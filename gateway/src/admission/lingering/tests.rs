@@ -8,7 +8,7 @@ use crate::net::upstream::CallError;
 fn bounds(seconds: u64) -> Bounds {
     Bounds {
         peer: Peer::Process { uid: 0, pid: None },
-        time: Duration::from_secs(seconds),
+        patience: Patience::of_seconds(15, seconds),
         primary: Arc::default(),
         waiting: Waiting::default(),
         connections: 8,
@@ -49,7 +49,7 @@ async fn lingering_connections_extend_a_login_only_to_its_limit() {
     for (limit, pauses, seconds) in [
         (600, 0, 15),
         (600, 101, 65),
-        (600, 9999, 615),
+        (600, 9999, 600),
         (0, 9999, 15),
     ] {
         let login = scope(bounds(limit), times_out_after(linger(pauses)));
@@ -60,10 +60,26 @@ async fn lingering_connections_extend_a_login_only_to_its_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_long_turn_of_the_server_extends_a_login_and_only_to_its_limit() {
-    for (limit, stall, seconds) in [(600, 1, 15), (600, 50, 65), (600, 9999, 614), (0, 9999, 15)] {
+    for (limit, stall, seconds) in [(600, 1, 15), (600, 50, 65), (600, 9999, 599), (0, 9999, 15)] {
         assert_eq!(stalled_login(&bounds(limit), stall).await, seconds);
     }
     assert_eq!(times_out_after(await_server(9999)).await, 15);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_login_knows_why_it_was_not_extended() {
+    for (limit, stall, why) in [
+        (600, 1, None),
+        (600, 50, None),
+        (600, 9999, Some(GiveUp::StallTimeout)),
+        (0, 9999, Some(GiveUp::TurnedOff)),
+    ] {
+        let login = scope(bounds(limit), async {
+            times_out_after(await_server(stall)).await;
+            why_not_extended()
+        });
+        assert_eq!(login.await, why, "{limit} s, a stall of {stall} s");
+    }
 }
 
 #[tokio::test(start_paused = true)]

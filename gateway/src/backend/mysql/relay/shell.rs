@@ -78,7 +78,7 @@ impl Shell {
         Shell {
             legs: Legs::new(authenticated.client, authenticated.server).tolerating_closed_window(),
             hold: Hold::default(),
-            own_budget: Budget::new(&session.gateway),
+            own_budget: Budget::start(),
             relay,
             session,
             findings,
@@ -354,7 +354,7 @@ impl Shell {
         };
         if self.stall.is_none_or(|(measured, _)| measured != stall) {
             if let Stall::OwnUnanswered(_) = stall {
-                self.own_budget = Budget::new(&self.session.gateway);
+                self.own_budget = Budget::start();
             }
             self.stall = Some((stall, pause));
             self.timer.as_mut().reset(Instant::now() + pause);
@@ -369,11 +369,17 @@ impl Shell {
                 self.session.end_blockers(LockWait::Ongoing);
             }
             Some((Stall::Kept(_), _)) => relay.handle(Input::KeepingExpired),
-            _ if self.own_budget.lasts(gateway, has_client_left) => {
+            _ => {
+                self.own_budget
+                    .check(gateway, has_client_left)
+                    .map_err(|why| {
+                        let text =
+                            format!("the gateway has stopped waiting for an answer, because {why}");
+                        End::ServerBroke(io::Error::new(io::ErrorKind::TimedOut, text))
+                    })?;
                 self.stall = Some((stall, HOLD_PAUSE));
                 self.timer.as_mut().reset(Instant::now() + HOLD_PAUSE);
             }
-            _ => return Poll::Ready(Err(End::ServerBroke(io::ErrorKind::TimedOut.into()))),
         }
         Poll::Ready(Ok(()))
     }
