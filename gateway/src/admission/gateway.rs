@@ -357,6 +357,7 @@ impl<S: Backend> Gateway<S> {
 
     pub(super) fn patience(&self) -> Patience {
         Patience {
+            handshake_timeout: self.handshake_timeout,
             admission_timeout: self.admission_timeout,
             stall_timeout: self.stall_timeout,
         }

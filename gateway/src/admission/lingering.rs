@@ -158,12 +158,14 @@ pub(crate) fn waited() -> Option<Duration> {
     LOGIN.try_with(age).ok().flatten()
 }
 
-/// Returns the reason why the latest stall has not extended the current login, if it has not.
+/// Returns the reason why the current login has got no more time, if it has had to wait.
 pub(crate) fn why_not_extended() -> Option<GiveUp> {
-    LOGIN
-        .try_with(|it| it.state.borrow().refused)
-        .ok()
-        .flatten()
+    let why = |login: &Login| {
+        // A timeout can end the login at `stall_timeout`, before it asks for more time.
+        let expiry = waited().and_then(|it| login.bounds.patience.check_age(it).err());
+        login.state.borrow().refused.or(expiry)
+    };
+    LOGIN.try_with(why).ok().flatten()
 }
 
 /// Runs a part of a login. Once the login has had to wait, cancels it with the reason if the client

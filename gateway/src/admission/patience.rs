@@ -11,6 +11,7 @@ use crate::limits::{HOLD_ANSWERING_MAX, STALLED_LOGINS_DIVISOR, UNCONFIRMED_MAX}
 /// The configured limits of a gateway's waits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Patience {
+    pub(super) handshake_timeout: Duration,
     pub(super) admission_timeout: Duration,
     /// Zero if the longer waits are off.
     pub(super) stall_timeout: Duration,
@@ -67,44 +68,47 @@ impl Patience {
     /// Decides whether a stall may restart a login's timeouts.
     pub(super) fn for_login(self, login: StalledLogin) -> Result<(), GiveUp> {
         if login.has_outage {
-            Err(GiveUp::NoPrimary)
-        } else if login.waited >= self.last_restart() {
-            Err(self.expiry())
-        } else if login.in_server.is_some_and(Demand::exceeds_share) {
-            Err(GiveUp::ServerFull)
-        } else if login.in_gateway.is_some_and(Demand::exceeds_share) {
-            Err(GiveUp::GatewayFull)
-        } else {
-            Ok(())
+            return Err(GiveUp::NoPrimary);
         }
+        self.check_age(login.waited)?;
+        if login.in_server.is_some_and(Demand::exceeds_share) {
+            return Err(GiveUp::ServerFull);
+        }
+        if login.in_gateway.is_some_and(Demand::exceeds_share) {
+            return Err(GiveUp::GatewayFull);
+        }
+        Ok(())
     }
 
     /// Decides whether a session stays held.
     pub(super) fn for_session(self, session: HeldSession) -> Result<(), GiveUp> {
         // A client may send its last statement and close, so EOF does not end a short wait.
         if session.waited < self.admission_timeout {
-            Ok(())
-        } else if session.has_client_left {
-            Err(GiveUp::ClientLeft)
-        } else if session.waited >= self.stall_timeout {
-            Err(self.expiry())
-        } else if session.answered >= HOLD_ANSWERING_MAX {
-            Err(GiveUp::BlocksOthers)
-        } else {
-            Ok(())
+            return Ok(());
         }
+        if session.has_client_left {
+            return Err(GiveUp::ClientLeft);
+        }
+        self.check_age(session.waited)?;
+        if session.answered >= HOLD_ANSWERING_MAX {
+            return Err(GiveUp::BlocksOthers);
+        }
+        Ok(())
     }
 
-    /// Returns the time from a login's start to the last restart of its timeouts. The admission's
-    /// timeout then still ends before the handshake's, so that the client is told the reason.
+    /// Returns the time from a login's start to the last restart of its timeouts. The shorter one
+    /// then ends at `stall_timeout`. By default that is the admission's, which gives a reason.
     pub(super) fn last_restart(self) -> Duration {
-        self.stall_timeout.saturating_sub(self.admission_timeout)
+        let shorter = self.admission_timeout.min(self.handshake_timeout);
+        self.stall_timeout.saturating_sub(shorter)
     }
 
-    fn expiry(self) -> GiveUp {
-        match self.stall_timeout.is_zero() {
-            true => GiveUp::TurnedOff,
-            false => GiveUp::StallTimeout,
+    /// Fails if a wait of this age has reached `stall_timeout`.
+    pub(super) fn check_age(self, waited: Duration) -> Result<(), GiveUp> {
+        match self.stall_timeout {
+            Duration::ZERO => Err(GiveUp::TurnedOff),
+            limit if waited >= limit => Err(GiveUp::StallTimeout),
+            _ => Ok(()),
         }
     }
 }
@@ -130,6 +134,7 @@ impl HeldSession {
 impl Patience {
     pub(super) fn of_seconds(admission_timeout: u64, stall_timeout: u64) -> Patience {
         Patience {
+            handshake_timeout: crate::limits::HANDSHAKE_TIMEOUT_DEFAULT,
             admission_timeout: Duration::from_secs(admission_timeout),
             stall_timeout: Duration::from_secs(stall_timeout),
         }
@@ -186,6 +191,15 @@ mod tests {
         assert_eq!(patience.for_session(session), Ok(()));
         session.advance(Duration::from_secs(600), true);
         assert_eq!(patience.for_session(session), Err(StallTimeout));
+    }
+
+    #[test]
+    fn a_long_admission_timeout_does_not_shorten_a_logins_wait() {
+        let patience = Patience::of_seconds(600, 600);
+        assert_eq!(
+            patience.last_restart() + patience.handshake_timeout,
+            patience.stall_timeout
+        );
     }
 
     #[test]

@@ -60,7 +60,7 @@ async fn lingering_connections_extend_a_login_only_to_its_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_long_turn_of_the_server_extends_a_login_and_only_to_its_limit() {
-    for (limit, stall, seconds) in [(600, 1, 15), (600, 50, 65), (600, 9999, 599), (0, 9999, 15)] {
+    for (limit, stall, seconds) in [(600, 1, 15), (600, 50, 65), (600, 9999, 600), (0, 9999, 15)] {
         assert_eq!(stalled_login(&bounds(limit), stall).await, seconds);
     }
     assert_eq!(times_out_after(await_server(9999)).await, 15);
@@ -89,6 +89,17 @@ async fn a_missing_primary_extends_a_login_only_if_it_is_stalled() {
     assert_eq!(stalled_login(&bounds, 50).await, 15);
     bounds.primary.note_stall(true);
     assert_eq!(stalled_login(&bounds, 50).await, 65);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_login_outwaits_a_missing_primary_for_the_whole_stall_timeout() {
+    for limit in [0, 20, 600] {
+        let (bounds, begun) = (bounds(limit), Instant::now());
+        bounds.primary.lose("it does not answer");
+        bounds.primary.note_stall(true);
+        scope(bounds.clone(), outwait(&bounds.primary)).await;
+        assert_eq!(begun.elapsed().as_secs(), limit);
+    }
 }
 
 #[tokio::test(start_paused = true)]
