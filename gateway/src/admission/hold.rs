@@ -18,19 +18,34 @@ use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::VerifiedTicket;
 use crate::limits::{HOLD_PAUSE, UNCONFIRMED_MAX};
+use crate::net::legs::Legs;
+use crate::net::tasks::Boxed;
 
 /// Decides whether a session's input may reach the server.
 #[derive(Default)]
 pub(crate) struct Hold(Option<Box<Wait>>);
 
 impl Hold {
-    pub(crate) fn is_active(&self) -> bool {
-        self.0.is_some()
+    /// Returns whether the session's input must wait, and keeps `legs` from writing it if so. Call
+    /// this before each write, with whether the legs have input that needs a check. After a refusal
+    /// the session must end and discard its input, which the server would still accept.
+    pub(crate) fn holds_input<W: Writer>(
+        &mut self,
+        cx: &mut Context<'_>,
+        session: &mut Session<W>,
+        legs: &mut Legs,
+        has_input: bool,
+    ) -> Result<bool, Refusal> {
+        if self.0.is_none() && !has_input {
+            return Ok(false);
+        }
+        let verdict = self.poll(cx, session, legs.client_ended());
+        legs.holds_input = verdict != Poll::Ready(Ok(()));
+        Ok(verdict?.is_pending())
     }
 
-    /// Returns `Pending` while the session's input must be held. Call this before each write. After
-    /// a refusal the session must end and discard its input, which the server would still accept.
-    pub(crate) fn poll<W: Writer>(
+    /// Returns `Pending` while the session's input must be held.
+    fn poll<W: Writer>(
         &mut self,
         cx: &mut Context<'_>,
         session: &mut Session<W>,
@@ -65,7 +80,7 @@ struct Wait {
 /// A check in flight, which returns the term in which it has asked the lock service.
 struct Question {
     tickets: Vec<VerifiedTicket>,
-    answer: Pin<Box<dyn Future<Output = Result<Term, Unconfirmed>> + Send>>,
+    answer: Boxed<'static, Result<Term, Unconfirmed>>,
 }
 
 impl Wait {

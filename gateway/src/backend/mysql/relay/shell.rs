@@ -207,18 +207,14 @@ impl Shell {
     fn holds_input(&mut self, cx: &mut Context<'_>) -> Result<bool, End> {
         let has_input = !self.relay.up.all_sent() || self.legs.has_unflushed_input();
         // The gateway's own commands commit nothing, and a successor may wait for their rollback.
-        if !self.hold.is_active() && (!has_input || self.relay.expected.own().is_some()) {
-            return Ok(false);
-        }
-        let verdict = self
+        let has_input = has_input && self.relay.expected.own().is_none();
+        let is_held = self
             .hold
-            .poll(cx, &mut self.session, self.legs.client_ended());
-        self.legs.holds_input = verdict != Poll::Ready(Ok(()));
-        if let Poll::Ready(Err(refusal)) = verdict {
+            .holds_input(cx, &mut self.session, &mut self.legs, has_input);
+        is_held.map_err(|refusal| {
             self.relay.refuse_held_input(&refusal);
-            return Err(End::Dismissed(refusal.to_string()));
-        }
-        Ok(self.legs.holds_input)
+            End::Dismissed(refusal.to_string())
+        })
     }
 
     /// Advances the relay, and handles the outputs that need no waiting.
