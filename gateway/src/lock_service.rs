@@ -19,8 +19,6 @@ pub mod tickets;
 mod zookeeper;
 
 use std::collections::HashSet;
-use std::future::Future;
-use std::pin::Pin;
 
 use lockd_protocol::types::{LockName, Token};
 use lockd_runtime::dates::in_tls_error;
@@ -32,9 +30,10 @@ pub use self::zookeeper::ZookeeperCell;
 pub(crate) use self::zookeeper::fuzz as zookeeper_fuzz;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::VerifiedTicket;
+use crate::net::tasks::Boxed;
 
 /// A pending response of the lock service.
-pub type Answer<'a, T, E = CellError> = Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'a>>;
+pub type Answer<'a, T, E = CellError> = Boxed<'a, Result<T, E>>;
 
 /// The lock service does not answer.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -100,7 +99,7 @@ pub trait Hold: Send + Sync {
     fn check(&self) -> Result<(), String>;
 
     /// Resolves with the reason once the lock can no longer be relied on.
-    fn lost(&self) -> Pin<Box<dyn Future<Output = String> + Send + '_>>;
+    fn lost(&self) -> Boxed<'_, String>;
 }
 
 /// A lock service with fixed responses, for tests.
@@ -144,7 +143,7 @@ impl Hold for StaticHold {
         Ok(())
     }
 
-    fn lost(&self) -> Pin<Box<dyn Future<Output = String> + Send + '_>> {
+    fn lost(&self) -> Boxed<'_, String> {
         Box::pin(std::future::pending())
     }
 }

@@ -5,7 +5,6 @@ mod addresses;
 
 use std::collections::HashSet;
 use std::path::PathBuf;
-use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use lockd_client::{Cells, Client, LockGuard, QueryError, Wait};
@@ -20,7 +19,7 @@ use super::{Answer, Cell, CellError, Hold, ended};
 use crate::fence::refusal::{BadTicket, Refusal};
 use crate::fence::set::VerifiedTicket;
 use crate::limits::ACTIVE_TTL;
-use crate::net::tasks::SpawnBoxed as _;
+use crate::net::tasks::{Boxed, SpawnBoxed as _};
 
 /// The TTL of the session that takes a throwaway lock to learn the newest token. It holds that lock
 /// for a moment only.
@@ -191,7 +190,7 @@ impl Hold for Held {
         self.guard.check().map_err(|reason| reason.to_string())
     }
 
-    fn lost(&self) -> Pin<Box<dyn Future<Output = String> + Send + '_>> {
+    fn lost(&self) -> Boxed<'_, String> {
         Box::pin(async { self.guard.lost().await.to_string() })
     }
 }

@@ -3,7 +3,6 @@
 //! entry cannot have expired.
 
 use std::future::Future;
-use std::pin::Pin;
 use std::time::Duration;
 
 use lockd_client::{Time, now};
@@ -14,6 +13,7 @@ use tokio::task::JoinHandle;
 use super::{CellError, Hold};
 use crate::limits::{ACTIVE_TTL, HOLD_RENEWALS_PER_TTL, HOLD_WAIT_PAUSE};
 use crate::net::tasks;
+use crate::net::tasks::Boxed;
 
 /// An entry in a lock's queue, which exists as long as it is renewed. Dropping the value removes
 /// the entry.
@@ -113,7 +113,7 @@ impl Hold for Held {
         }
     }
 
-    fn lost(&self) -> Pin<Box<dyn Future<Output = String> + Send + '_>> {
+    fn lost(&self) -> Boxed<'_, String> {
         Box::pin(async {
             let mut state = self.state.clone();
             loop {

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 
 use lockd_runtime::listen::Accepted;
 pub use lockd_runtime::listen::{Address, Listener, Socket};
@@ -13,11 +12,12 @@ use tokio::sync::watch;
 
 use crate::config::Network;
 use crate::net::phase::{Phase, Phases};
+use crate::net::tasks::Boxed;
 use crate::net::wire::{self, Wire};
 
 /// The future of a serving gateway. Boxed, so that the session code is compiled only in this crate,
 /// and not again in every program that starts a gateway.
-pub type Serving = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub type Serving = Boxed<'static, ()>;
 
 /// A gateway's listener, and the life cycle state that controls how long it accepts clients.
 pub struct Entrance {

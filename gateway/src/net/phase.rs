@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::limits::{REST, RESTLESS_MAX};
+use crate::net::tasks::Boxed;
 
 /// A gateway's stage in its life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +57,7 @@ pub(crate) struct Leave {
 
 /// A future that waits for the gateway to stop, and the waker of the session's task.
 struct Waits {
-    stopping: Pin<Box<dyn Future<Output = Instant> + Send>>,
+    stopping: Boxed<'static, Instant>,
     waker: Waker,
 }
 

@@ -18,7 +18,6 @@ mod primary_probe;
 mod reachability;
 mod survey;
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 pub(crate) use self::choice::{Choice, Found};
@@ -27,10 +26,11 @@ pub(crate) use self::primary::Primary;
 pub(crate) use self::primary_probe::PrimaryProbe;
 pub(crate) use self::survey::{Survey, addresses};
 use crate::config::{Endpoint, Upstream};
+use crate::net::tasks::Boxed;
 use crate::net::upstream::CallError;
 
 /// The future of a call to a database server.
-pub(crate) type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, CallError>> + Send + 'a>>;
+pub(crate) type Call<'a, T> = Boxed<'a, Result<T, CallError>>;
 
 /// The section of a configuration whose servers can fail over.
 pub(crate) trait Topology: Send + Sync {

@@ -1,6 +1,5 @@
 //! Checks the fence of any kind of server, and decides whether a gateway may start with it.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +9,14 @@ use super::ServeError;
 use crate::backend::{http, mysql, postgres, redis};
 use crate::config::{Config, Upstream};
 use crate::limits::{RECHECK_PAUSE, RECHECK_TIMEOUT};
+use crate::net::tasks::Boxed;
 use crate::net::topology;
 use crate::net::upstream::CallError;
 use crate::telemetry::Telemetry;
 use crate::telemetry::findings::{Finding, Severity};
 use crate::telemetry::health::FenceHealth;
 
-type Checking<'a> = Pin<Box<dyn Future<Output = Result<Vec<Finding>, ServeError>> + Send + 'a>>;
+type Checking<'a> = Boxed<'a, Result<Vec<Finding>, ServeError>>;
 
 /// Runs the checks of `gateway check` on a server, and returns the findings, problems first.
 ///

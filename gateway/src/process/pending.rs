@@ -1,11 +1,11 @@
 //! Optional work and deadlines for the process's event loop.
 
-use std::pin::Pin;
-
 use tokio::time::Instant;
 
+use crate::net::tasks::Boxed;
+
 /// A slot for one future, which keeps its progress while the loop handles other events.
-pub(super) struct Pending<T>(Option<Pin<Box<dyn Future<Output = T> + Send>>>);
+pub(super) struct Pending<T>(Option<Boxed<'static, T>>);
 
 impl<T> Default for Pending<T> {
     fn default() -> Pending<T> {

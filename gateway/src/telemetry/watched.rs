@@ -1,10 +1,10 @@
 //! The interface through which the monitoring pages and probes read a gateway.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use super::health::FenceHealth;
 use super::{LockFence, Selection, Telemetry};
+use crate::net::tasks::Boxed;
 use crate::net::topology::Primary;
 
 /// The monitoring interface of a gateway of any kind.
@@ -40,8 +40,7 @@ pub(crate) trait Watched: Send + Sync {
 }
 
 /// A pending health probe of a server.
-pub(crate) type Looking<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
+pub(crate) type Looking<'a> = Boxed<'a, Result<(), String>>;
 
 /// A pending listing of a server's fences.
-pub(crate) type Listing<'a> =
-    Pin<Box<dyn Future<Output = Result<Vec<LockFence>, String>> + Send + 'a>>;
+pub(crate) type Listing<'a> = Boxed<'a, Result<Vec<LockFence>, String>>;
