@@ -11,7 +11,8 @@
 //! 2. no ticket is pinned, registered or held against work after its end;
 //! 3. an idle holder with a table lock has its pins, so that a successor can end it;
 //! 4. the relay never gets stuck, fails its own `audit`, or refuses anything if it only observes;
-//! 5. a session that ends while its input is held forwards none of it, and reports the reason.
+//! 5. a session that ends while its input is held forwards none of it, and reports the reason;
+//! 6. no statement that was reported as refused takes effect.
 //!
 //! Split messages, named statements, `COPY` and SQL dialects are left to the random conversations.
 

@@ -100,6 +100,18 @@ impl Flight {
             framing,
         }
     }
+
+    /// Splits the bytes behind the first action's unit, if another unit follows.
+    pub(super) fn split(&self) -> Option<(&[u8], &[u8])> {
+        let ([first, _], Framing::Queries | Framing::Units) = (&self.actions[..], self.framing)
+        else {
+            return None;
+        };
+        Some(
+            self.bytes
+                .split_at(Flight::new(&[*first], self.framing).bytes.len()),
+        )
+    }
 }
 
 impl fmt::Display for Flight {

@@ -121,14 +121,18 @@ impl<'a> World<'a> {
 
     pub(super) fn run(&mut self, flight: &Flight, choices: &mut Choices) -> Outcome {
         let (mut outcome, tickets) = (Outcome::default(), self.tickets_during(flight));
+        // A stall can begin between two units of a pipeline.
+        let split = flight
+            .split()
+            .filter(|_| self.instance.has_stalls && choices.happens("split"));
+        let (first, later) = split.unwrap_or((&flight.bytes, &[]));
         match flight.actions[..] {
             [Action::Handover] => self.hand_over(),
             [Action::Pause] => self.relay.pin_idle_transaction(),
-            _ => assert_eq!(self.relay.up.push(&flight.bytes), flight.bytes.len()),
+            _ => assert_eq!(self.relay.up.push(first), first.len()),
         }
-        self.settle(choices, &mut outcome);
+        self.settle(later, choices, &mut outcome);
         if outcome.is_given_up {
-            assert!(outcome.has("EFN004"), "a held session ends in silence");
             return outcome;
         }
         outcome.is_refused = outcome.has("EFN001") || outcome.has("EFN004");
@@ -156,8 +160,9 @@ impl<'a> World<'a> {
         outcome
     }
 
-    /// Moves messages until all are answered. The relay sees each answer as early as possible.
-    fn settle(&mut self, choices: &mut Choices, outcome: &mut Outcome) {
+    /// Moves messages until all are answered. The relay sees each answer as early as possible, and
+    /// the client's `later` bytes once it has forwarded the earlier ones.
+    fn settle(&mut self, mut later: &[u8], choices: &mut Choices, outcome: &mut Outcome) {
         let (mut to_server, mut to_client) = (Vec::new(), Vec::new());
         while !self.is_closed {
             self.relay.advance();
@@ -171,6 +176,10 @@ impl<'a> World<'a> {
             match self.relay.phase() {
                 _ if self.is_closed => {}
                 Phase::Dismissed(_) => self.is_closed = true,
+                _ if !later.is_empty() => {
+                    assert_eq!(self.relay.up.push(later), later.len());
+                    later = &[];
+                }
                 Phase::Asking(request) => {
                     let answer = self.answer(request.clone(), choices);
                     self.relay.answer(answer);
@@ -183,9 +192,13 @@ impl<'a> World<'a> {
         while let Some((kind, body)) = take_message(&mut to_client) {
             outcome.answers.extend(in_words(kind, &body));
         }
+        if outcome.is_given_up {
+            self.check_last_answer(&to_server, outcome);
+        }
     }
 
-    /// Holds the relay's input while the server answers the messages that were `sent` before.
+    /// Holds the relay's input while the server answers the messages that were `sent` before. The
+    /// shell may give up before each of those answers, and after the last.
     fn hold(&mut self, sent: &mut Vec<u8>, choices: &mut Choices, outcome: &mut Outcome) {
         (outcome.was_held, outcome.has_begun) = (true, true);
         while !self.is_closed {
@@ -195,17 +208,38 @@ impl<'a> World<'a> {
                     let answer = self.answer(request.clone(), choices);
                     self.relay.answer(answer);
                 }
-                _ if sent.is_empty() => break,
+                _ if choices.happens("give up") => return self.give_up(outcome),
+                _ if sent.is_empty() => return,
                 _ => self.serve(sent, choices, outcome),
             }
             self.relay.advance();
         }
-        if !self.is_closed && choices.happens("give up") {
-            self.relay
-                .refuse_held_input(&Refusal::Unavailable("silence".into()));
-            self.relay.advance();
-            assert!(self.relay.up.all_sent(), "held input outlasts its session");
-            outcome.is_given_up = true;
+    }
+
+    fn give_up(&mut self, outcome: &mut Outcome) {
+        self.relay
+            .refuse_held_input(&Refusal::Unavailable("silence".into()));
+        self.relay.advance();
+        assert!(self.relay.up.all_sent(), "held input outlasts its session");
+        outcome.is_given_up = true;
+    }
+
+    /// Lets the server handle the input that was `sent` before the session ended, and compares the
+    /// effect with the session's last error.
+    fn check_last_answer(&mut self, sent: &[u8], outcome: &Outcome) {
+        let was_answered = sent.is_empty() && !self.server.has_half_unit;
+        self.server.receive(sent);
+        match outcome.answers.last().map(String::as_str) {
+            Some("EFN004") => assert!(
+                self.server.rows.is_empty(),
+                "a statement that was reported as refused takes effect"
+            ),
+            // In transaction mode, half a unit that has waited in the relay counts as forwarded.
+            Some("E08006") => assert!(
+                !was_answered || self.instance.options.shares_backend,
+                "a known outcome is reported as unknown"
+            ),
+            other => panic!("a held session ends with {other:?}"),
         }
     }
 
