@@ -1,6 +1,8 @@
 //! An admitted session is held while its server or the cell is silent, and ends for every other
 //! reason. Each scenario has its own gateway, lock and row, so that the long waits overlap.
 
+mod answers;
+
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;

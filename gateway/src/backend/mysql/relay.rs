@@ -288,8 +288,11 @@ impl Relay {
             && !self.is_within_client_packet()
             && self.down.is_between_messages()
         {
-            self.down
-                .insert(&messages::refusal(entry.sequence, refusal));
+            // A table without transactions keeps the rows of an upload whose end is discarded.
+            self.down.insert(&match entry.has_begun {
+                true => messages::unknown_outcome(entry.sequence, refusal),
+                false => messages::refusal(entry.sequence, refusal),
+            });
         }
         self.up = Buffer::new(0);
         self.phase = Phase::Dismissed(refusal.to_string());

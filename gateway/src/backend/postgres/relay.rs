@@ -51,6 +51,10 @@ mod ticket_portals;
 mod transaction;
 mod whole_units;
 
+/// The hint of `08006`, for a session that ends while a statement may still run.
+const UNKNOWN_OUTCOME: &str =
+    "Whether the last transaction was committed is not known. Connect again.";
+
 /// The protocol state between a session's client and its server.
 pub(super) struct Relay {
     /// The bytes on their way from the client to the server.
@@ -278,13 +282,34 @@ impl Relay {
         self.held.is_cancelled = matches!(self.phase, Phase::Asking(_));
     }
 
+    /// Records that the approved bytes may reach the server. Call this before each write.
+    pub(super) fn note_write(&mut self) {
+        self.expected.note_write();
+    }
+
     /// Ends a session whose input the shell has held. Discards that input, which may commit.
     pub(super) fn refuse_held_input(&mut self, refusal: &Refusal) {
+        let error = messages::refusal(Severity::Fatal, refusal);
+        self.discard_held_input(error, refusal.to_string());
+    }
+
+    /// Ends the session with an error which says that its statement has not run. The client takes
+    /// any error for the answer to its oldest statement, so if the server may still run that one,
+    /// the client gets `08006` instead.
+    fn discard_held_input(&mut self, mut error: Vec<u8>, reason: String) {
+        if self.expected.awaits_written() {
+            let text = "the gateway has closed this session before the server answered, so whether \
+                        the last statement took effect is not known";
+            error = messages::error(
+                Severity::Fatal,
+                "08006",
+                text,
+                Some(&reason),
+                Some(UNKNOWN_OUTCOME),
+            );
+        }
         self.up = Buffer::new(0);
-        self.dismiss(
-            &messages::refusal(Severity::Fatal, refusal),
-            refusal.to_string(),
-        );
+        self.dismiss(&error, reason);
     }
 
     pub(super) fn phase(&self) -> &Phase {

@@ -23,6 +23,8 @@ pub(super) struct Entry {
     /// The sequence number that the command's or answer's next packet must have.
     pub(super) sequence: u8,
     pub(super) results: Results,
+    /// Whether the server has asked the client for more, and so has begun to run the command.
+    pub(super) has_begun: bool,
 }
 
 /// The sender of a command, which decides where its answer goes.
@@ -86,6 +88,7 @@ impl Expected {
             turn: Turn::Server(response),
             sequence: 1,
             results: Results::default(),
+            has_begun: false,
         });
     }
 

@@ -42,6 +42,7 @@ impl Relay {
         self.forward_to_server(header);
         if let Some(entry) = self.expected.first_mut() {
             entry.turn = Turn::Server(response);
+            entry.has_begun = true;
         }
     }
 

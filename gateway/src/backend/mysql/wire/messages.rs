@@ -104,6 +104,15 @@ pub(crate) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
     packet::error(sequence, FENCE, refusal.code(), &text)
 }
 
+/// Encodes the error for a session that ends during a command which the server has begun to run.
+pub(crate) fn unknown_outcome(sequence: u8, reason: &Refusal) -> Vec<u8> {
+    let text = format!(
+        "the gateway has closed this session before the server answered, so whether the last \
+         statement took effect is not known: {reason}"
+    );
+    packet::error(sequence, FENCE, "08006", &text)
+}
+
 /// Builds the error packet for a refused command.
 pub(crate) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
     match why {

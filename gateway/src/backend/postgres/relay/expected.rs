@@ -114,6 +114,8 @@ pub(super) struct Expected {
     marks: [Position; 8],
     /// The server will send the answers before this position without a further Flush.
     flushed: Position,
+    /// The messages from this position on have not left the gateway. Earlier ones may have.
+    written: Position,
     mode: Mode,
     unit: Unit,
     /// The state as of the server's last answer.
@@ -255,6 +257,18 @@ impl Expected {
     pub(super) fn take_flush(&mut self) -> bool {
         let back = self.back();
         std::mem::replace(&mut self.flushed, back) < back
+    }
+
+    /// Records that the messages of all entries so far may have reached the server.
+    pub(super) fn note_write(&mut self) {
+        self.written = self.back();
+    }
+
+    /// Whether the server may have a message that it has not answered. A unit that is set aside
+    /// does not count, because it contains no work of the client.
+    pub(super) fn awaits_written(&self) -> bool {
+        let mut written = (self.front.0..self.written.0).zip(&self.entries);
+        written.any(|(_, entry)| entry.fate != Fate::Aside)
     }
 
     /// Records the last answer to the oldest entry, and returns its step.

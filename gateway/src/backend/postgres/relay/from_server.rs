@@ -2,7 +2,7 @@
 
 use super::expected::Fate;
 use super::transaction::{Pin, Progress, Status, Step};
-use super::{Event, Phase, Relay, ServerError, read_only};
+use super::{Event, Phase, Relay, ServerError, UNKNOWN_OUTCOME, read_only};
 use crate::backend::postgres::wire::messages::backend::{
     COPY_IN, ERROR, NOTICE, NOTIFICATION, PARAMETER_STATUS, READY_FOR_QUERY,
 };
@@ -57,8 +57,8 @@ impl Relay {
         self.report_end();
         if self.server_error == ServerError::None && !matches!(self.phase, Phase::Dismissed(_)) {
             let text = "the PostgreSQL server closed the connection";
-            let hint = "Whether the last transaction was committed is not known. Connect again.";
-            let error = messages::error(Severity::Fatal, "08006", text, None, Some(hint));
+            let error =
+                messages::error(Severity::Fatal, "08006", text, None, Some(UNKNOWN_OUTCOME));
             self.dismiss(&error, text.to_owned());
         }
     }

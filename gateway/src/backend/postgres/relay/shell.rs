@@ -19,7 +19,6 @@ use crate::backend::postgres::fence::replacement::REPLACED;
 use crate::backend::postgres::fence::session::Session;
 use crate::backend::postgres::wire::authentication::Authenticated;
 use crate::backend::postgres::wire::messages::{self, Severity};
-use crate::fence::refusal::Refusal;
 use crate::limits::{
     HOLD_CLOSE_TIMEOUT, TRANSACTION_TICKETS_MAX, UNBLOCK_PAUSE_MAX, UNBLOCK_PAUSE_MIN,
 };
@@ -152,6 +151,9 @@ impl Shell {
             self.advance()?;
             let has_input = !self.relay.up.all_sent();
             let is_held = self.holds_input(cx)?;
+            if has_input && !is_held {
+                self.relay.note_write();
+            }
             let allowed = Allowed {
                 hear_client: true,
                 end_server: self.relay.may_close_server(),
@@ -278,7 +280,7 @@ impl Shell {
             && !self.session.observes()
         {
             self.session.client.refused(refusal, "");
-            return self.dismiss(refusal);
+            return self.relay.refuse_held_input(refusal);
         }
         if waiting.finish() {
             self.relay.cancel();
@@ -315,11 +317,6 @@ impl Shell {
             Stall::IdleWithoutPin => self.relay.pin_idle_transaction(),
         }
         Poll::Ready(())
-    }
-
-    fn dismiss(&mut self, refusal: &Refusal) {
-        let error = messages::refusal(Severity::Fatal, refusal);
-        self.relay.dismiss(&error, refusal.to_string());
     }
 
     /// Forwards the last messages to the client, with the reason for an end that it does not

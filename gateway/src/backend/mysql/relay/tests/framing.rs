@@ -108,6 +108,31 @@ fn a_file_is_forwarded_until_its_empty_packet() {
 }
 
 #[test]
+fn a_held_command_is_refused_only_if_the_server_has_not_begun_it() {
+    let load = query("load data local infile 'f' into table t");
+    for (has_begun, held, code) in [
+        (false, load.clone(), "#FN004"),
+        (true, packet(3, b""), "#08006"),
+    ] {
+        let mut bench = Bench::new();
+        if has_begun {
+            bench.client(&load, 100);
+            bench.server(&packet(1, b"\xfbf"), 100);
+            bench.client(&packet(2, b"1\n"), 100);
+        }
+        bench.relay.up.push(&held);
+        bench.relay.advance();
+        bench.relay.refuse_held_input(&overtaken());
+        bench.advance();
+        let answer = String::from_utf8_lossy(&bench.to_client);
+        assert!(
+            answer.contains(code) && bench.to_server.is_empty(),
+            "{answer}"
+        );
+    }
+}
+
+#[test]
 fn a_change_of_user_is_a_login_whose_end_is_held() {
     let mut bench = Bench::new();
     let change = packet(0, b"\x11app\0");

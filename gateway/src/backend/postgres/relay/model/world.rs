@@ -171,6 +171,9 @@ impl<'a> World<'a> {
                 self.hold(&mut to_server, choices, outcome);
             }
             assert!(!self.relay.expected.lacks_pin(), "the audit has failed");
+            if !self.relay.up.all_sent() {
+                self.relay.note_write();
+            }
             drain(&mut self.relay.up, &mut to_server);
             drain(&mut self.relay.down, &mut to_client);
             match self.relay.phase() {
