@@ -495,7 +495,7 @@ impl Gateway {
     }
 
     /// Forwards a cancel request unchanged, because its key was issued by the server. Cancels a
-    /// statement itself if that still waits in the gateway.
+    /// statement itself if that still waits in the gateway, or is held there.
     async fn cancel(&self, bytes: &[u8]) -> Result<(), String> {
         const LENGTH_AND_CODE_BYTES: usize = 8;
         if bytes

@@ -51,6 +51,9 @@ mod ticket_portals;
 mod transaction;
 mod whole_units;
 
+/// The server's own message for `57014`, by which some drivers tell a cancel from a timeout.
+const CANCELLED: &str = "canceling statement due to user request";
+
 /// The hint of `08006`, for a session that ends while a statement may still run.
 const UNKNOWN_OUTCOME: &str =
     "Whether the last transaction was committed is not known. Connect again.";
@@ -291,6 +294,15 @@ impl Relay {
     pub(super) fn refuse_held_input(&mut self, refusal: &Refusal) {
         let error = messages::refusal(Severity::Fatal, refusal);
         self.discard_held_input(error, refusal.to_string());
+    }
+
+    /// Like [`Relay::refuse_held_input`], for a cancel request. The session cannot continue,
+    /// because the relay has already handled the held messages.
+    pub(super) fn cancel_held_input(&mut self) {
+        let hint =
+            "The gateway was holding the statement, and has closed the session. Connect again.";
+        let error = messages::error(Severity::Fatal, "57014", CANCELLED, None, Some(hint));
+        self.discard_held_input(error, CANCELLED.to_owned());
     }
 
     /// Ends the session with an error which says that its statement has not run. The client takes

@@ -155,6 +155,14 @@ impl Raw {
         said
     }
 
+    /// Builds the request that cancels this client's statement.
+    pub fn cancel_request(&self) -> Vec<u8> {
+        let mut request = (8 + self.key.len() as u32).to_be_bytes().to_vec();
+        request.extend_from_slice(&80_877_102_u32.to_be_bytes());
+        request.extend_from_slice(&self.key);
+        request
+    }
+
     /// Returns the client's underlying TCP stream.
     pub fn into_stream(self) -> TcpStream {
         self.stream

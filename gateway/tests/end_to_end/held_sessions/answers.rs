@@ -1,10 +1,12 @@
 //! The last answer of a held PostgreSQL session agrees with the effect of its statements.
 
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::{Job, LAPSE, Site, insert};
 use crate::common::raw::{Raw, query};
-use crate::common::{Bed, until};
+use crate::common::{Bed, in_time, until};
 
 /// A holder that sends exactly the given messages.
 struct Holder {
@@ -32,10 +34,11 @@ impl Holder {
         Holder { job, raw }
     }
 
-    /// Sends a statement, and waits until the gateway holds it.
-    async fn send_held(&mut self, sql: &str) {
-        self.raw.send(&query(sql)).await;
-        sleep(LAPSE).await;
+    /// Sends a cancel request, whose connection the gateway closes after it has forwarded that.
+    async fn cancel(&self) -> TcpStream {
+        let mut stream = TcpStream::connect(self.job.gateway.address).await.unwrap();
+        stream.write_all(&self.raw.cancel_request()).await.unwrap();
+        stream
     }
 
     async fn expect_end(&mut self, error: &str) {
@@ -49,7 +52,7 @@ impl Holder {
 
 async fn a_forwarded_commit_is_not_reported_as_refused(bed: &Bed, site: &Site) {
     let mut holder = Holder::stalled(bed, site, 20, Some("commit")).await;
-    holder.send_held(&insert(21)).await;
+    holder.raw.send(&query(&insert(21))).await;
     holder.job.guard.take().unwrap().release().await.unwrap();
     holder.job.network.line.heal();
     holder.expect_end("error 08006").await;
@@ -57,9 +60,52 @@ async fn a_forwarded_commit_is_not_reported_as_refused(bed: &Bed, site: &Site) {
     assert!(site.has_committed(&holder.job).await);
 }
 
+async fn a_cancelled_commit_never_runs(bed: &Bed, site: &Site) {
+    let mut holder = Holder::stalled(bed, site, 22, None).await;
+    holder.raw.send(&query("commit")).await;
+    let _request = holder.cancel().await;
+    holder.expect_end("error 57014").await;
+    assert!(!site.has_committed(&holder.job).await);
+}
+
+async fn a_cancel_also_stops_the_forwarded_statement(bed: &Bed, site: &Site) {
+    let mut holder = Holder::stalled(bed, site, 23, Some("select pg_sleep(600)")).await;
+    let line = holder.job.network.line.clone();
+    // The statement begins, while the server stays too slow for a term.
+    line.set_delay(LAPSE);
+    line.heal();
+    line.hold_requests(None);
+    let (admin, pid) = (bed.admin().await, holder.raw.pid);
+    let sql = "select from pg_stat_activity where pid = $1 and wait_event = 'PgSleep'";
+    until(async || !admin.query(sql, &[&pid]).await.unwrap().is_empty()).await;
+    holder.raw.send(&query("commit")).await;
+    let _request = holder.cancel().await;
+    holder.expect_end("error 08006").await;
+    assert!(!site.has_committed(&holder.job).await);
+}
+
+async fn a_cancel_after_the_hold_spares_the_session(bed: &Bed, site: &Site) {
+    let mut holder = Holder::stalled(bed, site, 24, None).await;
+    holder.raw.send(&query("select 1")).await;
+    holder.job.network.line.heal();
+    assert_eq!(holder.raw.outcome(b"", 1).await, ["done SELECT 1"]);
+    in_time(holder.cancel().await.read_to_end(&mut Vec::new()))
+        .await
+        .unwrap();
+    assert_eq!(
+        holder.raw.outcome(&query("commit"), 1).await,
+        ["done COMMIT"]
+    );
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_held_sessions_last_answer_is_true() {
     let bed = Bed::new().await;
     let site = Site::postgres(&bed);
-    Box::pin(a_forwarded_commit_is_not_reported_as_refused(&bed, &site)).await;
+    tokio::join!(
+        Box::pin(a_forwarded_commit_is_not_reported_as_refused(&bed, &site)),
+        Box::pin(a_cancelled_commit_never_runs(&bed, &site)),
+        Box::pin(a_cancel_also_stops_the_forwarded_statement(&bed, &site)),
+        Box::pin(a_cancel_after_the_hold_spares_the_session(&bed, &site)),
+    );
 }

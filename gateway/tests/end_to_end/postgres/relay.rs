@@ -187,7 +187,11 @@ async fn cancel_request_works_through_any_gateway() {
             .get::<_, bool>(0)
     })
     .await;
-    assert!(answer_to(other.address, &cancel(&raw)).await.is_empty());
+    assert!(
+        answer_to(other.address, &raw.cancel_request())
+            .await
+            .is_empty()
+    );
     let said = raw.until(1).await;
     assert!(
         said.iter().any(|word| word.starts_with("error 57014")),
@@ -203,18 +207,14 @@ async fn a_finished_cancel_spares_the_next_statement() {
     let gateway = bed.gateway().await;
     let mut raw = bed.raw(gateway.address).await;
     for _ in 0..100 {
-        assert!(answer_to(gateway.address, &cancel(&raw)).await.is_empty());
+        assert!(
+            answer_to(gateway.address, &raw.cancel_request())
+                .await
+                .is_empty()
+        );
         let said = raw.outcome(&query("select pg_sleep(0.005)"), 1).await;
         assert_eq!(said, ["done SELECT 1"]);
     }
-}
-
-/// Builds the request that cancels a client's running statement.
-fn cancel(raw: &Raw) -> Vec<u8> {
-    let mut request = (8 + raw.key.len() as u32).to_be_bytes().to_vec();
-    request.extend_from_slice(&80_877_102_u32.to_be_bytes());
-    request.extend_from_slice(&raw.key);
-    request
 }
 
 /// Sends these bytes, and returns all output until the other side closes.
@@ -338,7 +338,11 @@ async fn at_the_limit_logins_wait_and_cancel_requests_pass() {
         first.send(&query("select pg_sleep(60)")).await;
         let sleeps = "select from pg_stat_activity where pid = $1 and wait_event = 'PgSleep'";
         until(async || !admin.query(sleeps, &[&first.pid]).await.unwrap().is_empty()).await;
-        assert!(answer_to(gateway.address, &cancel(&first)).await.is_empty());
+        assert!(
+            answer_to(gateway.address, &first.cancel_request())
+                .await
+                .is_empty()
+        );
         let said = first.outcome(b"", 1).await;
         assert!(said[0].starts_with("error 57014"), "{said:?}");
     };

@@ -3,7 +3,7 @@
 
 use super::expected::{Fate, Position, Sent, Unit};
 use super::transaction::{Status, Step};
-use super::{Event, Relay, Wait};
+use super::{CANCELLED, Event, Relay, Wait};
 use crate::backend::postgres::wire::messages::{self, Header, frontend};
 use crate::backend::postgres::wire::statement::control::Kind;
 use crate::fence::refusal::Refusal;
@@ -67,7 +67,7 @@ impl Denial {
             ),
             Denial::Cancelled => messages::raising(
                 "57014",
-                "canceling statement due to user request",
+                CANCELLED,
                 None,
                 "The statement was waiting for the admission of a ticket.",
             ),

@@ -11,9 +11,9 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, Sleep};
 
 use super::audit::MISSING_PIN;
-use super::cancels::Waiting;
+use super::cancels::{Cause, Waiting};
 use super::own_messages::TWO_PHASE;
-use super::{Answer, Event, Options, Passes, Phase, Relay, Request};
+use super::{Answer, CANCELLED, Event, Options, Passes, Phase, Relay, Request};
 use crate::admission::hold::Hold;
 use crate::backend::postgres::fence::replacement::REPLACED;
 use crate::backend::postgres::fence::session::Session;
@@ -36,6 +36,8 @@ pub(crate) struct Shell {
     session: Session,
     hold: Hold,
     cancel_key: Vec<u8>,
+    /// Receives cancel requests while the input is held. No request to the fence begins meanwhile.
+    held: Option<Waiting>,
     /// The tickets whose remembered passes the session has used since it was last at rest.
     recalled: Vec<String>,
     /// The state that the timer measures, and the timer's current pause.
@@ -81,6 +83,7 @@ impl Shell {
             relay,
             session,
             cancel_key: authenticated.cancel_key,
+            held: None,
             recalled: Vec::new(),
             stall: None,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -189,10 +192,29 @@ impl Shell {
         let is_held = self
             .hold
             .holds_input(cx, &mut self.session, &mut self.legs, has_input);
+        if self.is_cancelled(cx, is_held == Ok(true)) {
+            let peer = self.session.client.who().peer;
+            tracing::info!(%peer, "closed a held session, because its statement was cancelled");
+            self.legs.holds_input = true;
+            self.relay.cancel_held_input();
+            return Err(End::Dismissed(CANCELLED.to_owned()));
+        }
         is_held.map_err(|refusal| {
             self.relay.refuse_held_input(&refusal);
             End::Dismissed(refusal.to_string())
         })
+    }
+
+    /// Returns whether a cancel request has arrived during the hold, even if that has just ended.
+    fn is_cancelled(&mut self, cx: &mut Context<'_>, is_held: bool) -> bool {
+        if !is_held {
+            return self.held.take().is_some_and(Waiting::finish);
+        }
+        let register = || Waiting::new(&self.cancel_key, Cause::Hold);
+        self.held
+            .get_or_insert_with(register)
+            .poll_cancelled(cx)
+            .is_ready()
     }
 
     /// Advances the relay, and handles the outputs that need no waiting.
@@ -256,8 +278,7 @@ impl Shell {
     }
 
     async fn ask(&mut self, request: Request) {
-        let key = self.cancel_key.clone();
-        let mut waiting = Waiting::new(&key);
+        let mut waiting = Waiting::new(&self.cancel_key, Cause::Admission);
         let answer = match request {
             Request::Recall(tickets) => self.recall(tickets),
             Request::Admit(tickets) => tokio::select! {

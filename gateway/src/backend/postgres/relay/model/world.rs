@@ -211,7 +211,7 @@ impl<'a> World<'a> {
                     let answer = self.answer(request.clone(), choices);
                     self.relay.answer(answer);
                 }
-                _ if choices.happens("give up") => return self.give_up(outcome),
+                _ if choices.happens("give up") => return self.give_up(choices, outcome),
                 _ if sent.is_empty() => return,
                 _ => self.serve(sent, choices, outcome),
             }
@@ -219,9 +219,13 @@ impl<'a> World<'a> {
         }
     }
 
-    fn give_up(&mut self, outcome: &mut Outcome) {
-        self.relay
-            .refuse_held_input(&Refusal::Unavailable("silence".into()));
+    fn give_up(&mut self, choices: &mut Choices, outcome: &mut Outcome) {
+        match choices.happens("cancel") {
+            true => self.relay.cancel_held_input(),
+            false => self
+                .relay
+                .refuse_held_input(&Refusal::Unavailable("silence".into())),
+        }
         self.relay.advance();
         assert!(self.relay.up.all_sent(), "held input outlasts its session");
         outcome.is_given_up = true;
@@ -233,7 +237,7 @@ impl<'a> World<'a> {
         let was_answered = sent.is_empty() && !self.server.has_half_unit;
         self.server.receive(sent);
         match outcome.answers.last().map(String::as_str) {
-            Some("EFN004") => assert!(
+            Some("EFN004" | "E57014") => assert!(
                 self.server.rows.is_empty(),
                 "a statement that was reported as refused takes effect"
             ),
