@@ -360,6 +360,8 @@ pub const FENCES_LISTED_MAX: usize = 10_000;
 const _: () = assert!(
     STALL_PATIENCE.as_millis() + LINGERING_PAUSE.as_millis() < TIMEOUT_BESIDE_STALL_MIN.as_millis()
 );
+// A marker is gone before a login that began after the read lock's end looks for it.
+const _: () = assert!(MYSQL_MARKER_PAUSE.as_millis() < MYSQL_READ_LOCK_WAIT.as_millis());
 const _: () = assert!(STATEMENT_LOOK_BYTES + 1024 < RELAY_BUFFER_BYTES);
 const _: () = assert!(COMMAND_LOOK_BYTES + 1024 < RELAY_BUFFER_BYTES);
 const _: () = assert!(REPLY_LOOK_BYTES < RELAY_BUFFER_BYTES);

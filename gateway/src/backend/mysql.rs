@@ -110,7 +110,7 @@ impl Backend for Mysql {
                 None => Some(OwnCertificate::new()?),
                 Some(_) => None,
             },
-            read_locks: ReadLocks::default(),
+            read_locks: ReadLocks::new(mysql),
         })
     }
 

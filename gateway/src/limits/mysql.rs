@@ -65,6 +65,9 @@ pub const MYSQL_DEFERRED_MAX: usize = 8;
 /// How long a MariaDB login waits before it is refused, if its own job holds the global read lock.
 pub const MYSQL_READ_LOCK_WAIT: Duration = Duration::from_secs(2);
 
+/// Pause after which a gateway renews or gives up the marker of a login that holds that read lock.
+pub(crate) const MYSQL_MARKER_PAUSE: Duration = Duration::from_millis(500);
+
 /// Maximum number of ticket sets that a gateway remembers as blocked by a writer.
 pub(crate) const MYSQL_BLOCKED_MAX: usize = 256;
 

@@ -473,10 +473,12 @@ impl Session {
             })
         };
         // Every refusal ends the session, so the admission may be cancelled at any point.
+        let (read_locks, admin) = (&gateway.server.read_locks, &gateway.admin);
+        let behind_itself = read_locks.refusal(&name.claims, admin, &gateway.primary);
         let welcome = tokio::select! {
             biased;
             welcome = admitting => welcome,
-            why = gateway.server.read_locks.refusal(&name.claims) => Err(Unwelcome::Login(why)),
+            why = behind_itself => Err(Unwelcome::Login(why)),
         };
         if let Err(Unwelcome::Refusal(refusal) | Unwelcome::Login(refusal)) = &welcome {
             self.client.refused(refusal, "");

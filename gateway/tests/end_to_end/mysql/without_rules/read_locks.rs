@@ -19,7 +19,7 @@ const SNAPSHOT: [&str; 3] = [
 
 struct Stage {
     bed: MysqlBed,
-    gateway: Running,
+    gateways: [Running; 2],
 }
 
 impl Stage {
@@ -30,24 +30,30 @@ impl Stage {
             false => "grant reload on *.* to native",
         };
         run_all(&mut bed.admin().await, &[rights]).await;
-        let gateway = gateway(&bed).await;
-        Stage { bed, gateway }
+        let gateways = [gateway(&bed).await, gateway(&bed).await];
+        Stage { bed, gateways }
     }
 
     async fn log_in(&self, lock: &str) -> Result<Conn, Error> {
+        self.log_in_at(0, lock).await
+    }
+
+    async fn log_in_at(&self, gateway: usize, lock: &str) -> Result<Conn, Error> {
         let user = name(&self.bed, lock, 5, USER);
-        try_connect(&self.bed.url(&user, self.gateway.address)).await
+        try_connect(&self.bed.url(&user, self.gateways[gateway].address)).await
     }
 
     async fn expect_refusal(&self) {
-        let (code, text) = refused(self.log_in("job").await);
-        let is_explained = text.contains("read lock") && text.contains("--login");
-        assert!(code == "FN004" && is_explained, "{text}");
+        let logins = tokio::join!(self.log_in_at(0, "job"), self.log_in_at(1, "job"));
+        for (code, text) in [refused(logins.0), refused(logins.1)] {
+            let is_explained = text.contains("read lock") && text.contains("--login");
+            assert!(code == "FN004" && is_explained, "{text}");
+        }
     }
 }
 
 #[tokio::test]
-async fn a_login_behind_its_own_jobs_read_lock_is_refused() {
+async fn a_login_behind_its_own_jobs_read_lock_is_refused_by_every_gateway() {
     let stage = Stage::new().await;
     let mut dump = stage.log_in("job").await.unwrap();
     run_all(&mut dump, &[&[LOCK][..], &SNAPSHOT].concat()).await;
@@ -97,6 +103,7 @@ async fn a_login_waits_for_the_read_lock_of_another_job() {
         tokio::time::sleep(MYSQL_READ_LOCK_WAIT * 3 / 2).await;
         run_all(&mut other, &[UNLOCK]).await;
     };
-    let (mut worker, ()) = tokio::join!(log_in("job"), backup);
-    run_all(&mut worker, &[WRITE]).await;
+    let (mut here, elsewhere, ()) = tokio::join!(log_in("job"), stage.log_in_at(1, "job"), backup);
+    run_all(&mut here, &[WRITE]).await;
+    run_all(&mut elsewhere.unwrap(), &[WRITE]).await;
 }

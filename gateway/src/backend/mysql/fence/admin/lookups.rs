@@ -84,8 +84,8 @@ impl Admin {
         first(&lingering::repeat(|| self.read(sql, parameters.into())).await?)
     }
 
-    /// Calls a procedure that only reads, and so needs no order.
-    async fn read(&self, sql: &str, parameters: Params) -> Result<Vec<Row>, CallError> {
+    /// Runs a statement that only reads, and so needs no order.
+    pub(crate) async fn read(&self, sql: &str, parameters: Params) -> Result<Vec<Row>, CallError> {
         let _permit = self.reads.acquire().await;
         self.links.call(&mut Link::default(), sql, parameters).await
     }
