@@ -60,7 +60,8 @@ pub const KEEPALIVE_PROBES: u32 = 4;
 pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(120);
 
 /// How long a session may be held while its server answers, because its row locks block others.
-pub(crate) const HOLD_ANSWERING_MAX: Duration = Duration::from_secs(60);
+/// By default, InnoDB fails a statement that has waited 50 s for a row.
+pub(crate) const HOLD_ANSWERING_MAX: Duration = Duration::from_secs(40);
 
 /// Pause between two tests of a held session's limits, and between its calls to the lock service.
 pub(crate) const HOLD_PAUSE: Duration = Duration::from_millis(500);

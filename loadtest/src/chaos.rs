@@ -95,11 +95,11 @@ pub struct ChaosArgs {
     #[arg(long = "worker", value_name = "COMMAND")]
     pub workers: Vec<String>,
     /// How long faults are injected in each run; 6s with --availability. With --stalls, the length
-    /// of each stall, and 40s
+    /// of each stall, and 35s
     #[arg(
         long,
         default_value = "12s",
-        default_value_if("stalls", ArgPredicate::IsPresent, "40s"),
+        default_value_if("stalls", ArgPredicate::IsPresent, "35s"),
         default_value_if("availability", ArgPredicate::IsPresent, "6s"),
         value_parser = lockd_runtime::durations::parse
     )]

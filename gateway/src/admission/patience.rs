@@ -163,8 +163,8 @@ mod tests {
     fn a_hold_ends_at_the_stall_timeout_or_earlier_if_the_server_answers() {
         let patience = Patience::of_seconds(15, 600);
         assert_eq!(end(patience, NEVER, NEVER), (600, StallTimeout));
-        assert_eq!(end(patience, 0, NEVER), (60, BlocksOthers));
-        assert_eq!(end(patience, 300, NEVER), (360, BlocksOthers));
+        assert_eq!(end(patience, 0, NEVER), (40, BlocksOthers));
+        assert_eq!(end(patience, 300, NEVER), (340, BlocksOthers));
         assert_eq!(end(patience, 590, NEVER), (600, StallTimeout));
     }
 

@@ -25,8 +25,8 @@ const LAPSE: Duration = Duration::from_millis(1200);
 /// Longer than the timeouts of an admission and of the gateway's own calls.
 const LONG: Duration = ADMISSION_TIMEOUT_DEFAULT.saturating_add(Duration::from_secs(2));
 
-/// Shorter than the minute after which a held transaction would end anyway.
-const PROMPTLY: Duration = Duration::from_secs(45);
+/// Shorter than the 40 s after which a held transaction would end anyway.
+const PROMPTLY: Duration = Duration::from_secs(30);
 
 enum Connection {
     Postgres(tokio_postgres::Client),
