@@ -67,6 +67,12 @@ impl Primary {
         }
     }
 
+    /// Like [`Primary::is_stalled`], but false as soon as the server has answered.
+    pub(super) fn is_silent(&self) -> bool {
+        let stall = self.stall.lock().unwrap_or_else(PoisonError::into_inner);
+        matches!(*stall, Stall::Ongoing)
+    }
+
     pub(crate) fn note_stall(&self, is_stalled: bool) {
         let mut stall = self.stall.lock().unwrap_or_else(PoisonError::into_inner);
         *stall = match (is_stalled, *stall) {

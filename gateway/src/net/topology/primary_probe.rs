@@ -4,6 +4,9 @@
 //! The probes have connections and a loop of their own, so that a slow standby or name service does
 //! not end a term. A server that answers in time needs one connection. A slower one gets as many as
 //! it takes to send a probe at each interval, because a probe's lifetime counts from its request.
+//!
+//! While the primary is stalled, only the survey opens connections. MariaDB counts each abandoned
+//! one towards `max_connect_errors`, and then blocks the gateway's machine.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::choice::{Choice, Found};
-use super::{Prober, Role, Topology};
+use super::{Primary, Prober, Role, Topology};
 use crate::fence::continuity::{Continuity, Term};
 use crate::fence::limits::{PROBE_INTERVAL, PROBE_LATENCY_MAX, PROBES_IN_FLIGHT_MAX};
 use crate::limits::{RECONNECT_PAUSE, SPARE_PROBER_LIFETIME, SURVEY_TIMEOUT, UNCONFIRMED_MAX};
@@ -153,18 +156,24 @@ impl PrimaryProbe {
         &self,
         topology: &Arc<dyn Topology>,
         mut choices: watch::Receiver<Choice>,
+        primary: &Primary,
     ) -> Infallible {
         let mut watched = next_primary(&mut choices, None).await;
         loop {
             self.seen.send_modify(|seen| seen.confirmed = boot_time());
             watched = tokio::select! {
-                never = self.probe_repeatedly(topology, &watched) => return never,
+                never = self.probe_repeatedly(topology, &watched, primary) => return never,
                 next = next_primary(&mut choices, Some(&watched)) => next,
             };
         }
     }
 
-    async fn probe_repeatedly(&self, topology: &Arc<dyn Topology>, found: &Found) -> Infallible {
+    async fn probe_repeatedly(
+        &self,
+        topology: &Arc<dyn Topology>,
+        found: &Found,
+        primary: &Primary,
+    ) -> Infallible {
         // The connections without a probe in flight, each with the time of its last answer.
         let mut idle: Vec<(Box<dyn Prober>, Instant)> = Vec::new();
         let mut probes: JoinSet<Result<Writable, Failure>> = JoinSet::new();
@@ -191,7 +200,8 @@ impl PrimaryProbe {
                     idle.retain(|(_, used)| used.elapsed() < SPARE_PROBER_LIFETIME);
                     let may_grow =
                         probes.len() < PROBES_IN_FLIGHT_MAX && grows_from <= Instant::now();
-                    if self.is_required() && (!idle.is_empty() || probes.is_empty() || may_grow) {
+                    let may_connect = (probes.is_empty() || may_grow) && !primary.is_silent();
+                    if self.is_required() && (!idle.is_empty() || may_connect) {
                         let kept = idle.pop().map(|(prober, _)| prober);
                         probes.spawn_boxed(probe(Arc::clone(topology), found.clone(), kept));
                     }

@@ -92,7 +92,7 @@ impl Survey {
         self.inform(&primary.primary_probe);
         let (topology, chosen) = (Arc::clone(&self.topology), choices.subscribe());
         async move {
-            let primary_probe = primary.primary_probe.keep(&topology, chosen);
+            let primary_probe = primary.primary_probe.keep(&topology, chosen, &primary);
             tokio::join!(self.repeat(choices, &primary), primary_probe);
         }
     }

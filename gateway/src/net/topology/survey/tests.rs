@@ -29,6 +29,7 @@ struct State {
     /// The answer of the name service, as the last bytes of addresses in 10.0.0.0/24.
     name: Vec<u8>,
     servers: HashMap<u8, (&'static str, Door)>,
+    dials: usize,
 }
 
 struct Connection(World, u8);
@@ -92,6 +93,7 @@ impl Topology for World {
 
     fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>> {
         Box::pin(async {
+            self.0.lock().unwrap().dials += 1;
             let address = endpoint.address.or(endpoint.host.parse().ok());
             let address = last_byte(address.unwrap());
             match self.server(address).1 {
@@ -262,4 +264,31 @@ async fn rounds_are_frequent_while_a_failover_is_in_progress() {
         assert!(matches!(survey.first().await, Choice::Primary(_)));
         assert_eq!(survey.pause(), pause);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn probes_of_a_stalled_primary_use_only_open_connections() {
+    let (world, primary) = (World::survey().0, Primary::default());
+    let (_sender, choices) = watch::channel(Choice::Primary(Found {
+        endpoint: Endpoint::new("10.0.0.1", 1),
+        incarnation: "a".into(),
+    }));
+    let (topology, probe): (Arc<dyn Topology>, _) =
+        (Arc::new(world.clone()), &primary.primary_probe);
+    probe.require(true);
+    let mut probing = std::pin::pin!(probe.keep(&topology, choices, &primary));
+    let mut dials_within = async |time, is_stalled, door| {
+        world.set(1, "a", door);
+        primary.note_stall(is_stalled);
+        timeout(time, &mut probing).await.unwrap_err();
+        std::mem::take(&mut world.0.lock().unwrap().dials)
+    };
+    assert_eq!(dials_within(SURVEY_PAUSE, false, Door::Open).await, 1);
+    assert_eq!(dials_within(SURVEY_TIMEOUT, true, Door::Down).await, 0);
+    assert!(
+        probe
+            .why_no_term()
+            .contains(&CallError::Broken(String::new()).to_string())
+    );
+    assert_eq!(dials_within(SURVEY_PAUSE, false, Door::Open).await, 1);
 }

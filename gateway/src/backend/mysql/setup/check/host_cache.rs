@@ -1,5 +1,6 @@
-//! Notes a server that would block the gateway's machine because of one client. The gateway
-//! connects before a client's handshake, so each broken-off login counts against its address.
+//! Notes a server that would block the gateway's machine because of one client or a long stall. The
+//! gateway connects before a client's handshake, so each broken-off login counts against its
+//! address. So does each of the gateway's own connections that times out.
 
 use super::{Checked, Outcome};
 use crate::backend::mysql::wire::connection::{field, no_row};
@@ -30,8 +31,9 @@ fn finding(limit: u64, counts_errors: bool, host: &str) -> Option<Finding> {
         return None;
     }
     let what = format!(
-        "max_connect_errors is {limit}: if one client breaks off that many logins in a row, the \
-         server blocks the gateway's machine, and all its clients get error 1129"
+        "max_connect_errors is {limit}: after that many broken-off logins in a row, the server \
+         blocks the gateway's machine, and all its clients get error 1129. One client can cause \
+         that, and so can a long stall of the server, sooner if gateways share an address"
     );
     let remedy = "set global max_connect_errors = 4294967295; \
                   -- and in the configuration of each server";
