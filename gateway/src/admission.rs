@@ -6,8 +6,8 @@
 //! combines concurrent admissions into one call, and `sweep` removes old marks. `failback` checks
 //! tickets if a switchover may have been rolled back. `room` helps a holder past a connection
 //! limit that its predecessor has filled, and `lingering` lets a login outwait a long rollback
-//! or a stalled server. `hold` does that for an open session, and `patience` decides when these
-//! waits end.
+//! or a stalled server. `hold` does that for an open session, `stalled_ticket` for a ticket on an
+//! open connection, and `patience` decides when these waits end.
 
 pub(crate) mod accept;
 pub(crate) mod batch;
@@ -20,6 +20,7 @@ pub(crate) mod login;
 pub(crate) mod patience;
 mod room;
 pub(crate) mod session;
+mod stalled_ticket;
 pub(crate) mod steps;
 pub(crate) mod sweep;
 pub(crate) mod unconfirmed;

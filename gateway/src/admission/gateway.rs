@@ -14,6 +14,7 @@ use crate::admission::eager::EagerFence;
 use crate::admission::failback::Failback;
 use crate::admission::lingering::{self, Attended, Bounds, ServerTurn, Waiting};
 use crate::admission::patience::Patience;
+use crate::admission::stalled_ticket;
 use crate::admission::steps::{self, Answer, Fence};
 use crate::admission::sweep::{self, Marks};
 use crate::admission::unconfirmed::Unconfirmed;
@@ -380,10 +381,14 @@ impl<S: Backend> Gateway<S> {
         reason.map_or(Ok(()), |reason| Err(Refusal::Unavailable(reason)))
     }
 
-    /// Like [`Gateway::require_fence`], but a login first outwaits a stall.
+    /// Like [`Gateway::require_fence`], but first outwaits a stall.
     pub(crate) async fn await_fence(&self) -> Result<(), Refusal> {
         if self.primary.absence().is_some() {
-            Box::pin(lingering::outwait(&self.primary)).await;
+            if lingering::is_login() {
+                Box::pin(lingering::outwait(&self.primary)).await;
+            } else if self.primary.is_stalled() {
+                Box::pin(stalled_ticket::outwait(&self.primary, self.patience())).await?;
+            }
         }
         self.require_fence()
     }

@@ -145,6 +145,11 @@ pub(crate) async fn pause(set: &TicketSet) {
     sleep(LINGERING_PAUSE).await;
 }
 
+/// Whether the caller runs in a login's [`scope`].
+pub(crate) fn is_login() -> bool {
+    LOGIN.try_with(|_| ()).is_ok()
+}
+
 /// Whether the current login has found lingering connections.
 pub(crate) fn is_waiting() -> bool {
     LOGIN

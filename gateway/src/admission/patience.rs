@@ -1,8 +1,9 @@
-//! Decides whether a login or a held session may keep waiting. Reads no clock and no shared state:
-//! `lingering` and `hold` collect the facts, and act on the verdict.
+//! Decides whether a login, a held session or a ticket may keep waiting. Reads no clock and no
+//! shared state: `lingering`, `hold` and `stalled_ticket` collect the facts, and act on the result.
 //!
-//! **Logins and held sessions wait up to `stall_timeout`.** That limit only extends the usual
-//! timeouts, and never shortens them. No verdict here admits a ticket or releases any input.
+//! **Logins and held sessions wait up to `stall_timeout`, and a ticket on an open connection waits
+//! up to `admission_timeout`.** `stall_timeout` only extends the other timeouts, and never shortens
+//! them. No decision here admits a ticket or releases any input.
 
 use std::time::Duration;
 
@@ -24,8 +25,12 @@ pub(crate) enum GiveUp {
     TurnedOff,
     #[error("`stall_timeout` has passed")]
     StallTimeout,
+    #[error("`admission_timeout` has passed")]
+    AdmissionTimeout,
     #[error("there is no reachable primary")]
     NoPrimary,
+    #[error("the server was restarted or replaced")]
+    PrimaryChanged,
     #[error("waiting logins have used up their share of the server's `max_connections`")]
     ServerFull,
     #[error("waiting logins have used up their share of the gateway's `connections`")]
@@ -64,6 +69,15 @@ pub(super) struct HeldSession {
     pub(super) has_client_left: bool,
 }
 
+/// The state of a ticket that was presented on an open connection while the primary was stalled.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StalledTicket {
+    pub(super) waited: Duration,
+    /// Whether the primary is missing for another reason than a stall.
+    pub(super) has_outage: bool,
+    pub(super) has_primary_changed: bool,
+}
+
 impl Patience {
     /// Decides whether a stall may restart a login's timeouts.
     pub(super) fn for_login(self, login: StalledLogin) -> Result<(), GiveUp> {
@@ -92,6 +106,21 @@ impl Patience {
         self.check_age(session.waited)?;
         if session.answered >= HOLD_ANSWERING_MAX {
             return Err(GiveUp::BlocksOthers);
+        }
+        Ok(())
+    }
+
+    /// Decides whether a ticket's admission may still begin. It gets no longer wait, because its
+    /// transaction may keep row locks, and the relay does not notice a departed client meanwhile.
+    pub(super) fn for_ticket(self, ticket: StalledTicket) -> Result<(), GiveUp> {
+        if ticket.has_primary_changed {
+            return Err(GiveUp::PrimaryChanged);
+        }
+        if ticket.has_outage {
+            return Err(GiveUp::NoPrimary);
+        }
+        if ticket.waited >= self.admission_timeout {
+            return Err(GiveUp::AdmissionTimeout);
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use self::site::{HANDSHAKE, READER, Site};
 use crate::common::mysql::{self, MysqlBed, is_mysql, run_all};
 use crate::common::stall::Stall;
-use crate::common::{self, in_time, login, start_gateway, until};
+use crate::common::{self, GatewayProcess, in_time, login, start_gateway, until};
 use crate::monitoring::get;
 
 const MARGIN: Duration = Duration::from_secs(2);
@@ -72,6 +72,10 @@ async fn outwait_freeze(site: Site) {
         tokio::try_join!(at(plain.0.address), at(failover.0.address)).unwrap();
     };
 
+    let ticket = guard.ticket().unwrap().to_string();
+    let borrow = |gateway: &GatewayProcess| Box::pin(site.borrow(gateway.address, &ticket));
+    let pool = (borrow(&plain.0).await, borrow(&failover.0).await);
+
     let frozen = Frozen::new(site.server()).unwrap();
     // The open connections fall silent, and the address accepts no new ones.
     network.line.cut();
@@ -99,12 +103,18 @@ async fn outwait_freeze(site: Site) {
     };
     let stall = async {
         let stopped = in_time(site.log_in(&job, stopping.0.address));
-        let timeouts = sleep(HANDSHAKE_TIMEOUT_DEFAULT + MARGIN);
+        let timeouts = sleep(HANDSHAKE_TIMEOUT_DEFAULT);
         assert_refused(
             tokio::join!(stopped, in_time(refused), timeouts).0,
             "stopping",
         );
-        drop(frozen);
+        // Tickets on open connections outwait the last seconds of the stall.
+        let thaw = async {
+            sleep(MARGIN).await;
+            drop(frozen);
+            Ok(())
+        };
+        tokio::try_join!(pool.0, pool.1, thaw).unwrap();
     };
     tokio::join!(Box::pin(clients()), Box::pin(late), stall);
 }

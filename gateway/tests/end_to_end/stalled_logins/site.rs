@@ -11,6 +11,7 @@ use gateway::config::{Config, Upstream};
 use gateway::fence::refusal::Refusal;
 use gateway::fence::set::VerifiedTicket;
 use gateway::lock_service::{Answer, Cell, Hold, StaticCell};
+use gateway::net::tasks::Boxed;
 use lockd_protocol::types::{LockName, Token};
 use lockd_testbed::Server;
 use tokio::net::TcpListener;
@@ -112,6 +113,35 @@ impl Site {
                 let url = bed.url(user, gateway);
                 let work = async { mysql::run(&mut mysql::try_connect(&url).await?, "do 1").await };
                 Box::pin(work).await.map_err(|error| error.to_string())
+            }
+        }
+    }
+
+    /// Opens a connection without a lock, and returns the future that presents a ticket on it.
+    pub(super) async fn borrow(
+        &self,
+        gateway: SocketAddr,
+        ticket: &str,
+    ) -> Boxed<'static, Result<(), String>> {
+        match self {
+            Site::Postgres(bed) => {
+                let client = common::connect(&bed.url(READER, gateway)).await;
+                let sql = format!("select set_config('fence.ticket', '{ticket}', true)");
+                Box::pin(async move {
+                    client
+                        .batch_execute(&sql)
+                        .await
+                        .map_err(|it| format!("{it:?}"))
+                })
+            }
+            Site::Mysql(bed) => {
+                let mut conn = mysql::connect(&bed.url(READER, gateway)).await;
+                let sql = format!("set @fence_transaction_ticket = '{ticket}'");
+                Box::pin(async move {
+                    mysql::run(&mut conn, &sql)
+                        .await
+                        .map_err(|it| it.to_string())
+                })
             }
         }
     }

@@ -126,7 +126,7 @@ pub(super) fn judge(
                 continue;
             }
             (Err(Failure::Error(error)), Ok(())) => {
-                if let Some(exception) = exception(stall, *work, error) {
+                if let Some(exception) = exception(stall, *work, *start >= length, error) {
                     *judgement.excepted.entry(exception.name()).or_default() += 1;
                     continue;
                 }
@@ -158,14 +158,16 @@ pub(super) fn judge(
     }
 }
 
-/// Returns the manual's exception that covers an error.
-fn exception(stall: Stall, work: Work, error: &str) -> Option<Exception> {
+/// Returns the manual's exception that covers an error. `is_after` says whether the client began at
+/// the stall's end.
+fn exception(stall: Stall, work: Work, is_after: bool, error: &str) -> Option<Exception> {
     let needs_admission = work == Work::NewTicket || (work.logs_in() && work.has_lock());
     match stall {
         _ if !needs_admission || !error.contains("FN004") => None,
         Stall::CellFrozen => Some(Exception::NoLockService),
         // The locked table is not the fence's, and so delays no admission.
         Stall::TableLocked => None,
+        Stall::ServerFrozen if is_after => None,
         _ => (work == Work::NewTicket).then_some(Exception::TicketDuringAStall),
     }
 }
@@ -217,6 +219,14 @@ mod tests {
             let found = compare(stall, work, served_at(31), failed(error.to_owned().into()));
             assert_eq!(found, (violations, true), "{stall:?}, {work:?}");
         }
+    }
+
+    #[test]
+    fn a_ticket_at_the_end_of_a_freeze_may_not_be_refused() {
+        assert_eq!(
+            exception(Stall::ServerFrozen, Work::NewTicket, true, "FN004"),
+            None
+        );
     }
 
     #[test]
