@@ -37,7 +37,7 @@ const METRICS_PORT_DEFAULT: u16 = 9543;
 const CELL_ATTEMPTS_MAX: u32 = 4;
 
 const SECOND_WAY: &str = "Use `gateway install` with a gateway.toml of your own, as for the \
-    separate gateways in docs/operate/production.md";
+    separate gateways in docs/operate/grow.md";
 
 const FURTHER_DATABASE: &str = "To add a gateway for a further database, repeat this command with \
     a new --name NAME, --listen PORT and --metrics PORT. If the database has moved, see \

@@ -120,7 +120,8 @@ impl Legs {
         }
     }
 
-    /// Lets the server stop reading for any length of time, as it does while it waits for a lock.
+    /// Lets the server stop reading, as it does while it waits for a lock. One lost probe of its
+    /// window still ends a connection that has waited for longer than [`UNACKNOWLEDGED_MAX`].
     pub(crate) fn tolerating_closed_window(mut self) -> Legs {
         self.window = Some(Window::new(UNACKNOWLEDGED_MAX));
         self

@@ -131,7 +131,7 @@ pub enum InstallError {
     /// MariaDB or MySQL refused a statement for lack of a privilege.
     #[error(
         "this account lacks the rights to change the fence ({message}); name an administrator in \
-         --admin, as mysql://user@host (docs/operate/production.md lists all rights that an \
+         --admin, as mysql://user@host (docs/operate/database.md lists all rights that an \
          administrator needs)"
     )]
     Denied { code: u16, message: String },
