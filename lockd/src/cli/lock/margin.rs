@@ -129,7 +129,7 @@ mod tests {
         for ttl in [1, 2, 10, 16, 120, 3600].map(Duration::from_secs) {
             let graces = (0..=500).map(|thousandths| Some(ttl * thousandths / 1000));
             let mut fitting = graces.filter(|it| Lease::new(ttl, OnLost::Term, *it).is_ok());
-            for grace in [None, fitting.next_back()] {
+            for grace in [None, fitting.next_back().flatten()] {
                 let terms = terms(ttl, OnLost::Term, grace);
                 let left = terms.lease.length - ttl / 3;
                 let start = Start::ample(BEGAN, terms);
