@@ -25,6 +25,13 @@ pub(super) fn explain(error: &clap::Error, words: &[OsString]) -> String {
 
 fn remedy(error: &clap::Error, words: &[OsString]) -> Option<String> {
     let is = |word: &OsString, text: &str| word == text;
+    // clap would suggest `lock`, which does the opposite.
+    let is_unlock = |word: &OsString| is(word, "unlock") || is(word, "release");
+    if words.first().is_some_and(is_unlock) {
+        let remedy = "did you mean `break`? `lockd break NAME --reason TEXT` takes a lock from its \
+                      holder";
+        return Some(remedy.to_owned());
+    }
     let of_lock = words.first().is_some_and(|word| is(word, "lock"));
     if of_lock && !words.iter().any(|word| is(word, "--")) {
         let remedy = "put the command after `--`, as in `lockd lock NAME -- COMMAND`";
@@ -105,6 +112,13 @@ mod tests {
         assert!(explained("stauts").contains("did you mean `status`?"));
         assert!(explained("lock a --tri -- true").contains("did you mean `--try`?"));
         assert!(explained("lock a --on-lost kil -- true").contains("did you mean `kill`?"));
+    }
+
+    #[test]
+    fn unlock_suggests_break() {
+        for line in ["unlock", "unlock nightly", "release nightly"] {
+            assert!(explained(line).contains("did you mean `break`?"), "{line}");
+        }
     }
 
     #[test]
