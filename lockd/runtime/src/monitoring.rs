@@ -31,6 +31,10 @@ use crate::limits::{
 use crate::listen::{self, Accepted, Address, Listener, Stream};
 use hosts::Exposure;
 
+/// The name of the Unix socket on which `gateway dev` serves its endpoint. It lies beside the
+/// `client.toml` of the gateway's own cell, where `lockd console` looks for it.
+pub const DEV_GATEWAY_SOCKET: &str = "gateway-metrics.sock";
+
 /// Pause after a failed accept, for example when there are too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 

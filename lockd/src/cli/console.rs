@@ -59,7 +59,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0", value_parser = local)]
     listen: Address,
     /// The `metrics` address of a gateway, from its gateway.toml. The console then shows which
-    /// tokens its database has admitted, and which holders were fenced out; may be repeated
+    /// tokens its database has admitted, and which holders were fenced out; may be repeated. By
+    /// default, the console asks the `gateway dev` that has written the client's configuration
     #[arg(long = "gateway", value_name = "ADDRESS", value_parser = anywhere)]
     gateways: Vec<Address>,
     #[command(flatten)]
@@ -80,7 +81,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         drawn.map_err(|_| Failure::other("the operating system provides no random numbers"))?;
         args.config.observer().await?.close().await;
         let key = HEXLOWER.encode(&random);
-        let console = Console::site(args.config.clone(), &args.gateways, &key);
+        let gateways = match args.config.file() {
+            Some(file) if args.gateways.is_empty() => Vec::from_iter(gateways::of_dev(&file)),
+            _ => args.gateways.clone(),
+        };
+        let console = Console::site(args.config.clone(), &gateways, &key);
         let cannot = |error| Failure::other(format!("cannot listen on {}: {error}", args.listen));
         let listener = Listener::bind(&args.listen, 0o600).await.map_err(cannot)?;
         let bound = listener.address().map_err(cannot)?;

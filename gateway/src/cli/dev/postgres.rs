@@ -11,7 +11,7 @@ use crate::backend::postgres::check::before_install;
 use crate::backend::postgres::install::administrator;
 use crate::backend::postgres::sql::{OF_TRIAL, Options};
 use crate::cli::install::into_postgres;
-use crate::cli::{Failure, output, report, runtime};
+use crate::cli::{Failure, output, runtime};
 use crate::config::{PostgresConfig, UpstreamTls};
 use crate::net::tasks;
 
@@ -81,8 +81,14 @@ pub(super) fn install(
         is_trial: origin == Origin::Trial,
     };
     let runtime = runtime()?;
+    // A trial needs the risks, but not yet their remedies, which `gateway install` prints.
     let notes = runtime.block_on(before_install(config, None))?;
-    report::lines(&notes).into_iter().for_each(output::warn);
+    let risks = Vec::from_iter(notes.iter().map(|it| format!("note: {}", it.what)));
+    output::warn(format_args!(
+        "{}; for backups and schema dumps (pg_dump, Rails, dbmate, Doctrine), see \
+         docs/operate/database.md",
+        risks.join("\n")
+    ));
     into_postgres(config, None, options)?;
     let client = runtime.block_on(administrator(config, None))?;
     let installed = runtime.block_on(client.query_one(INSTALLED, &[]));

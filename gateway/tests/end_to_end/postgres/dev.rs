@@ -1,12 +1,15 @@
 //! `gateway dev --postgres` without guard rules, with `psql` under `lockd lock` and the example for
 //! sqlx.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use lockd_testbed::process::Process;
 use lockd_testbed::{Server, postgres};
 
+use crate::common::trial::Trial;
 use crate::common::{Bed, PATIENCE, connect, run_gateway};
 
 const GATEWAY: &str = env!("CARGO_BIN_EXE_gateway");
@@ -122,6 +125,59 @@ async fn an_unchanged_program_is_fenced_in_each_run_and_uninstall_leaves_nothing
         .output();
     assert!(removed.unwrap().status.success());
     assert_eq!(column(&server, INVENTORY).await, before);
+}
+
+/// Returns the fence's state that `lockd console`, without flags, shows for the holder of `job`.
+fn fence_in_console(directory: &Path, config: &str) -> String {
+    let mut lockd = Command::new(Path::new(GATEWAY).with_file_name("lockd"));
+    lockd.arg("console").current_dir(directory);
+    let mut console = spawn(lockd.env("LOCKD_CONFIG", config));
+    let line = console.read_line(PATIENCE).unwrap();
+    let url = line.strip_prefix("open http://").unwrap();
+    let (address, key) = url.split_once("/#").unwrap();
+    let body = r#"{"ask":"lock","name":"job"}"#;
+    let head = format!("POST /ask HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {key}");
+    let request = format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let (mut stream, mut answer) = (TcpStream::connect(address).unwrap(), String::new());
+    stream.write_all(request.as_bytes()).unwrap();
+    stream.read_to_string(&mut answer).unwrap();
+    let (_, body) = answer.split_once("\r\n\r\n").unwrap();
+    let lock: serde_json::Value = serde_json::from_str(body).unwrap();
+    let state = lock["holders"][0]["fencing"]["state"].as_str();
+    state.expect(body).to_owned()
+}
+
+/// Starts `psql` with a login under the lock `job`, and waits until it has connected.
+fn log_in(config: &Path, url: &str) -> Process {
+    let mut lockd = Command::new(Path::new(GATEWAY).with_file_name("lockd"));
+    lockd.args(["lock", "job", "--ttl=5m", "--wait=1m", "--login=URL"]);
+    lockd.args(["--", "sh", "-c", r#"exec "$0" -XAtq "$URL""#]);
+    lockd.arg(postgres::programs().unwrap().join("psql"));
+    let mut psql = spawn(lockd.env("LOCKD_CONFIG", config).env("URL", url));
+    psql.tell("select 'connected';").unwrap();
+    assert_eq!(psql.read_line(PATIENCE).unwrap(), "connected");
+    psql
+}
+
+#[test]
+fn the_console_shows_the_fence_of_a_foreground_and_a_background_gateway() {
+    let server = postgres::start(&Default::default()).unwrap();
+    let gateway = Dev::start(&server);
+    let psql = log_in(Path::new(&gateway.cell), &gateway.url);
+    assert_eq!(fence_in_console(Path::new("/"), &gateway.cell), "admitted");
+    finish(psql, "");
+    gateway.stop();
+
+    // The socket's absolute path is too long in this directory.
+    let deep = "d".repeat(120);
+    let direct = server.url("postgres", "postgres");
+    let start = r#"gateway dev --postgres "$DIRECT" --listen 127.0.0.1:0 --background"#;
+    let start = format!("mkdir {deep}; ln -s {deep}/.lockd-dev .; cd {deep}; {start}");
+    let trial = Trial::start(server, direct, &start);
+    let home = trial.directory.path().join(deep);
+    let psql = log_in(&home.join("client.toml"), &trial.run("printf %s $FENCED").1);
+    assert_eq!(fence_in_console(&home, "client.toml"), "admitted");
+    finish(psql, "");
 }
 
 #[tokio::test]

@@ -90,18 +90,18 @@ async fn only_a_first_install_is_refused_for_a_publication_of_all_tables() {
     let mut dev = Command::new(env!("CARGO_BIN_EXE_gateway"));
     let by_dev = dev.args(["dev", "--postgres", &url]).output().unwrap();
     // Both commands have announced their effects, although they changed nothing.
-    for said in [
-        by_install.as_str(),
-        &*String::from_utf8_lossy(&by_dev.stderr),
+    let briefly = String::from_utf8_lossy(&by_dev.stderr);
+    for (said, remedy) in [
+        (by_install.as_str(), "--exclude-schema=fence"),
+        (&*briefly, "docs/operate/database.md"),
     ] {
-        for part in [
-            "except the fence's: app",
-            "--exclude-schema=fence",
-            "Doctrine",
-        ] {
+        for part in ["except the fence's: app", remedy, "Doctrine"] {
             assert!(said.contains(part), "{said}");
         }
     }
+    let notes = briefly.lines().filter(|it| it.starts_with("note: "));
+    assert_eq!(notes.count(), 2, "{briefly}");
+    assert!(!briefly.contains("--exclude-schema"), "{briefly}");
     let (_, script) = gateway(&bed, &["install", "--print"]);
     let by_script = admin.batch_execute(&script).await.unwrap_err();
     for said in [

@@ -1,5 +1,7 @@
 //! The console's requests to the monitoring addresses of gateways, new or released.
 
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
 use lockd_protocol::{LockName, Token};
@@ -40,6 +42,21 @@ struct Listed {
     token: String,
     drained: Option<bool>,
     presented: Option<bool>,
+}
+
+/// Returns the address of the `gateway dev` that has written this client configuration, if any.
+pub(super) fn of_dev(client_config: &Path) -> Option<Address> {
+    let config = client_config.canonicalize().ok()?;
+    let socket = config.with_file_name(monitoring::DEV_GATEWAY_SOCKET);
+    // In a shared directory, another user could leave a socket that reports false marks.
+    let owner = |path: &Path| path.symlink_metadata().ok().map(|it| it.uid());
+    if owner(&socket)? != owner(&config)? {
+        return None;
+    }
+    // A socket's path has only about 100 bytes, which a project's directory may exceed.
+    let here = std::env::current_dir().unwrap_or_default();
+    let relative = socket.strip_prefix(here).unwrap_or(&socket);
+    Some(Address::Unix(relative.to_owned()))
 }
 
 /// Asks each gateway for the marks of these locks.
