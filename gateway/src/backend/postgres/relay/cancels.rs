@@ -11,8 +11,13 @@ use tokio::sync::oneshot;
 
 /// The waiting sessions by their cancel keys. The map belongs to the process, because a session
 /// outlives the reload that replaces its gateway.
-static WAITING: LazyLock<DashMap<Vec<u8>, (Cause, oneshot::Sender<()>)>> =
-    LazyLock::new(DashMap::new);
+static WAITING: LazyLock<DashMap<Vec<u8>, Recipient>> = LazyLock::new(DashMap::new);
+
+/// A waiting session, as a cancel request finds it.
+struct Recipient {
+    cause: Cause,
+    sender: oneshot::Sender<()>,
+}
 
 /// The reason why a statement waits in the gateway.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,10 +38,10 @@ pub(super) struct Waiting {
 /// Cancels the waiting statement of the session with this key, if there is one. Returns `false` if
 /// the server must get the request too.
 pub(crate) fn deliver(key: &[u8]) -> bool {
-    let Some((_, (cause, session))) = WAITING.remove(key) else {
+    let Some((_, Recipient { cause, sender })) = WAITING.remove(key) else {
         return false;
     };
-    let is_delivered = session.send(()).is_ok();
+    let is_delivered = sender.send(()).is_ok();
     is_delivered && cause == Cause::Admission
 }
 
@@ -45,7 +50,7 @@ impl Waiting {
     pub(super) fn new(key: &[u8], cause: Cause) -> Waiting {
         let ((sender, cancelled), key) = (oneshot::channel(), key.to_vec());
         if !key.is_empty() {
-            WAITING.insert(key.clone(), (cause, sender));
+            WAITING.insert(key.clone(), Recipient { cause, sender });
         }
         Waiting { key, cancelled }
     }
