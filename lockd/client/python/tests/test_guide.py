@@ -59,13 +59,11 @@ REFUSED: UPDATE "orders" ..
 ```
 """
 
-# The tutorial only describes these steps.
+# The tutorial only describes these steps. Without a terminal the second start is silent, and the
+# tutorial's count of rows shows that it was skipped.
 SECOND_START = """
 ```sh
 lockd once nightly --cron '0 3 * * *' --login DATABASE_URL -- sh job.sh
-```
-```text
-..nightly was not run again..
 ```
 """
 WITHOUT_LOGIN = """
