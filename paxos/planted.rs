@@ -278,3 +278,5 @@ TakeOverUnverified in Comparison::is_faster { voters.count() >= core.quorum.peer
 }
 
 NoProbation in Monitor::new { replaces_slow_leader.then_some(now) } => { None }
+
+AsksEveryFollower in Monitor::nearest_followers { core.quorum.spare().max(1) } => { usize::MAX }

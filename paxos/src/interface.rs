@@ -210,6 +210,9 @@ pub enum Output {
     RoleChanged(Role),
     /// For the driver's log: this leader is slow, and has begun to ask for a successor.
     AskedToTakeOver(Slowness),
+    /// For the driver's log: this leader is slow, but stays, because it has replaced a slow leader
+    /// too recently.
+    SlowDuringProbation(Slowness),
     /// For the driver's log: this replica campaigns at the request of its slow leader.
     TakingOver(TakeOver),
 }

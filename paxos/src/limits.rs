@@ -100,6 +100,13 @@ pub const FASTER_FACTOR: u64 = 4;
 /// itself, in leader timeouts: 30 s by default.
 pub const PROBATION_TIMEOUTS: u64 = 60;
 
+/// The interval between the warnings of a slow leader that may not hand over, in leader timeouts:
+/// a minute by default.
+pub const PROBATION_WARNING_TIMEOUTS: u64 = 120;
+
+/// How much one answer can raise a peer's measured distance, in microseconds.
+pub const DISTANCE_STEP_MICROS: u64 = 1_000;
+
 /// Limits that a simulation may lower, so that it reaches them with little work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Bounds {

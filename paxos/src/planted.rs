@@ -162,6 +162,8 @@ planted! {
         "";
     NoProbation = "The successor of an overloaded leader hands over again.",
         "";
+    AsksEveryFollower = "A leader with a slow link also asks its distant followers to take over.",
+        "";
 }
 
 impl Planted {

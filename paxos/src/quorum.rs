@@ -37,6 +37,11 @@ impl Quorum {
         self.prepare.max(self.accept).saturating_sub(1)
     }
 
+    /// Returns how many members may be missing while the others still form both quorums.
+    pub(crate) fn spare(self) -> usize {
+        self.members.saturating_sub(self.prepare.max(self.accept))
+    }
+
     /// The highest value that an accept quorum has reached, given one value of every member.
     pub(crate) fn accepted<T: Ord + Copy>(self, mut values: Vec<T>) -> T {
         assert_eq!(values.len(), self.members, "one value of each member");

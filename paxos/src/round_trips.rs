@@ -24,7 +24,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::interface::{PeerAnswer, Timing};
-use crate::limits::{LATE_TRIPS_MAX, MEASURED_TIMEOUTS};
+use crate::limits::{DISTANCE_STEP_MICROS, LATE_TRIPS_MAX, MEASURED_TIMEOUTS};
 use crate::message::Pong;
 use crate::types::{NodeId, Time};
 
@@ -51,6 +51,9 @@ struct Peer {
     pong: Pong,
     /// The round trip without hiccups: it falls at once, and at most doubles with each answer.
     usual_micros: u64,
+    /// The round trip without congestion: it falls at once, and rises by at most 1 ms with each
+    /// answer. So a congestion keeps the peers' order, and a peer that has moved gets its new place.
+    distance_micros: u64,
 }
 
 /// A period in which the quorum's answers keep being late.
@@ -90,10 +93,14 @@ impl RoundTrips {
         let most = known.map_or(u64::MAX, |known| {
             known.usual_micros.max(1).saturating_mul(2)
         });
+        let farthest = known.map_or(u64::MAX, |known| {
+            known.distance_micros.saturating_add(DISTANCE_STEP_MICROS)
+        });
         let peer = Peer {
             latest,
             pong,
             usual_micros: latest.micros.min(most),
+            distance_micros: latest.micros.min(farthest),
         };
         self.peers.insert(from, peer);
         let answered = || self.peers.values().map(|peer| peer.latest.sent);
@@ -157,6 +164,11 @@ impl RoundTrips {
     /// Returns a node's usual round trip, if it has ever answered.
     pub(crate) fn usual(&self, node: NodeId) -> Option<u64> {
         self.peers.get(&node).map(|peer| peer.usual_micros)
+    }
+
+    /// Returns a node's round trip without congestion, if it has ever answered.
+    pub(crate) fn distance(&self, node: NodeId) -> Option<u64> {
+        self.peers.get(&node).map(|peer| peer.distance_micros)
     }
 
     pub(crate) fn last_answer(&self, node: NodeId) -> Option<PeerAnswer> {

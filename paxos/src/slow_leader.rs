@@ -4,13 +4,13 @@
 //! defaults.
 //!
 //! - **Link.** The leader cannot see the links between its followers. So after a second of late
-//!   round trips it asks them in turn, and each compares for itself (`comparison.rs`).
+//!   round trips it asks the nearest ones in turn, and each compares for itself (`comparison.rs`).
 //! - **Disk.** The leader sees how fast its followers store the same entries (`disk.rs`), so that
 //!   request is unconditional.
 //!
 //! The leader awaits no reply, and leads until it sees a higher ballot. An overloaded leader looks
 //! slow too, and the load follows the leadership. So a leader that has replaced a slow one asks
-//! nobody until it has been fast for 30 s.
+//! nobody during a *probation* of 30 s. If it would ask, it restarts the probation and warns instead.
 //!
 //! A request can only start a campaign, which is safe at any time.
 
@@ -20,7 +20,7 @@ mod disk;
 use crate::core::Core;
 use crate::interface::Output;
 use crate::leader::Leader;
-use crate::limits::{PROBATION_TIMEOUTS, SLOW_LINK_TIMEOUTS};
+use crate::limits::{PROBATION_TIMEOUTS, PROBATION_WARNING_TIMEOUTS, SLOW_LINK_TIMEOUTS};
 use crate::message::{Body, Slowness, TakeOver};
 use crate::types::{NodeId, Time};
 use disk::DiskMonitor;
@@ -28,8 +28,10 @@ use disk::DiskMonitor;
 /// A leader's measurements of itself, during one leadership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Monitor {
-    /// Since when this leader has been fast, while it has yet to prove that.
+    /// When the probation last began, if this leader has replaced a slow one.
     probation: Option<Time>,
+    /// When this leader last warned that it is slow during its probation.
+    warned: Option<Time>,
     /// Present while all of the quorum's answers are late.
     slow_link: Option<SlowLink>,
     pub(crate) disk: DiskMonitor,
@@ -53,7 +55,7 @@ impl Monitor {
     /// Judges the quorum's latest round trip, after a peer has answered a ping.
     pub(crate) fn on_pong(&mut self, core: &mut Core, leader: &Leader) {
         let round_trip_micros = core.trips.latest_micros().unwrap_or(0);
-        if !self.counts_as_late(core, round_trip_micros) {
+        if !core.timing.is_late(round_trip_micros) {
             self.slow_link = None;
             return;
         }
@@ -65,14 +67,19 @@ impl Monitor {
         if core.now < link.next_request {
             return;
         }
-        let followers = || leader.live_followers(core).map(|(node, _)| node);
-        let next = followers().find(|node| Some(*node) > link.last_asked);
-        let Some(follower) = next.or_else(|| followers().next()) else {
+        let nearest = Monitor::nearest_followers(core, leader);
+        let next = nearest.iter().find(|node| Some(**node) > link.last_asked);
+        let Some(&follower) = next.or(nearest.first()) else {
             return;
         };
         link.next_request = core.now.plus_micros(interval);
         let cause = Slowness::Link { round_trip_micros };
-        if link.last_asked.replace(follower).is_none() {
+        if self.must_stay(core, cause) {
+            return;
+        }
+        if let Some(link) = &mut self.slow_link
+            && link.last_asked.replace(follower).is_none()
+        {
             core.output(Output::AskedToTakeOver(cause));
         }
         Monitor::ask(core, leader, follower, cause);
@@ -80,23 +87,41 @@ impl Monitor {
 
     /// Judges a write of the leader that took `micros`.
     pub(crate) fn on_persisted(&mut self, core: &mut Core, leader: &Leader, micros: u64) {
-        let late = self.counts_as_late(core, micros).then_some(micros);
-        if let Some((follower, cause)) = self.disk.on_persisted(core, leader, late) {
+        let late = core.timing.is_late(micros).then_some(micros);
+        if let Some((follower, cause)) = self.disk.on_persisted(core, leader, late)
+            && !self.must_stay(core, cause)
+        {
             core.output(Output::AskedToTakeOver(cause));
             Monitor::ask(core, leader, follower, cause);
         }
     }
 
-    /// Returns whether a measurement is a reason to hand over. During the probation, a late one
-    /// restarts the probation instead.
-    fn counts_as_late(&mut self, core: &Core, micros: u64) -> bool {
-        let is_late = core.timing.is_late(micros);
-        let enough = core.timing.timeouts(PROBATION_TIMEOUTS);
-        self.probation = self
-            .probation
-            .map(|since| if is_late { core.now } else { since })
-            .filter(|since| core.now.micros_since(*since) < enough);
-        is_late && self.probation.is_none()
+    /// Returns the followers that may replace a leader with a slow link, in the order of their IDs.
+    ///
+    /// These are the nearest `members - quorum` live followers, so every quorum without the leader
+    /// contains one of them. A distant follower would keep the leadership after the congestion.
+    fn nearest_followers(core: &Core, leader: &Leader) -> Vec<NodeId> {
+        let mut followers = Vec::from_iter(leader.live_followers(core).map(|(node, _)| node));
+        followers.sort_by_key(|node| core.trips.distance(*node).unwrap_or(u64::MAX));
+        followers.truncate(core.quorum.spare().max(1));
+        followers.sort_unstable();
+        followers
+    }
+
+    /// Returns whether the probation forbids a hand-over. If so, restarts the probation, and warns.
+    fn must_stay(&mut self, core: &mut Core, cause: Slowness) -> bool {
+        let is_within = |time: Option<Time>, timeouts| {
+            time.is_some_and(|it| core.now.micros_since(it) < core.timing.timeouts(timeouts))
+        };
+        if !is_within(self.probation, PROBATION_TIMEOUTS) {
+            return false;
+        }
+        self.probation = Some(core.now);
+        if !is_within(self.warned, PROBATION_WARNING_TIMEOUTS) {
+            self.warned = Some(core.now);
+            core.output(Output::SlowDuringProbation(cause));
+        }
+        true
     }
 
     fn ask(core: &mut Core, leader: &Leader, follower: NodeId, cause: Slowness) {

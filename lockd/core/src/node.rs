@@ -427,6 +427,7 @@ impl Core {
                 }
                 Output::RoleChanged(role) => self.role_changed(now, role),
                 Output::AskedToTakeOver(cause) => succession::log_request(cause),
+                Output::SlowDuringProbation(cause) => succession::log_probation(cause),
                 Output::TakingOver(request) => succession::log_take_over(request),
                 Output::Install(meta) => work.discarded = self.install(meta),
                 Output::Membership(membership) => {

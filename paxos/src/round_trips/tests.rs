@@ -69,3 +69,20 @@ fn one_hiccup_does_not_make_a_near_node_distant() {
     patience_after(trips, 1, &[(2, 0, 1), (3, 0, 30), (2, 500, 700)]);
     assert!(trips.usual(NodeId(2)) < trips.usual(NodeId(3)));
 }
+
+#[test]
+fn distance_ignores_a_congestion_and_follows_a_node_that_has_moved() {
+    let trips = &mut RoundTrips::default();
+    patience_after(trips, 1, &[(2, 0, 1), (3, 0, 80)]);
+    let mut nearest_after = |pings: std::ops::Range<u64>, near_ms, distant_ms| {
+        for sent in pings.map(|ping| ping * 1000) {
+            let answers = [(3, sent, sent + distant_ms), (2, sent, sent + near_ms)];
+            patience_after(trips, 1, &answers);
+        }
+        let nodes = [2, 3].into_iter();
+        nodes.min_by_key(|node| trips.distance(NodeId(*node)))
+    };
+    assert_eq!(nearest_after(1..100, 600, 400), Some(2));
+    assert_eq!(nearest_after(100..101, 1, 80), Some(2));
+    assert_eq!(nearest_after(101..200, 150, 80), Some(3));
+}

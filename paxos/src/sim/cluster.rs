@@ -26,6 +26,9 @@ const SLOW_SHARE: f64 = 0.2;
 /// The share of the other runs that end with a delay in a healthy cell.
 const SLOW_NODE_SHARE: f64 = 0.25;
 
+/// The share of the remaining runs that end with a congestion beside a distant node.
+const DISTANT_NODE_SHARE: f64 = 0.15;
+
 /// A limit on the events of one simulation run, higher than any correct run reaches.
 const EVENTS_MAX: u32 = 5_000_000;
 
@@ -52,6 +55,8 @@ pub(super) struct Cluster {
     pub(super) healed: bool,
     pub(super) slowness: Slowness,
     pub(super) degradation: Option<Degradation>,
+    /// This node ignores a leader's requests for a slow link, like the nodes of version 0.8.0.
+    pub(super) old_follower: Option<usize>,
     queue: Queue<Event>,
 }
 
@@ -94,6 +99,7 @@ impl Cluster {
             healed: false,
             slowness: Slowness::default(),
             degradation: None,
+            old_follower: None,
             queue: Queue::default(),
         }
     }
@@ -112,6 +118,8 @@ impl Cluster {
             self.run_slow_period()?;
         } else if self.dice.chance(SLOW_NODE_SHARE) {
             self.run_slow_node()?;
+        } else if self.dice.chance(DISTANT_NODE_SHARE) {
+            self.run_distant_node()?;
         }
         self.report.decided = self.invariants.one_value.count();
         self.report.simulated_micros = self.now;

@@ -41,6 +41,8 @@ counted! {
     FastMajority = "one slow node does not slow a fast quorum",
     NoNeedlessHandOver = "only a faster node takes over",
     NoRotation = "a lasting overload causes no two hand-overs in a row",
+    FastAsBefore = "decisions are as fast after a passing delay as before",
+    Probation = "a slow leader that stays warns once a minute",
 }
 
 counted! {
@@ -89,6 +91,7 @@ counted! {
     Happy = "a replica told one without a leader that it has one",
     SlowLinkReplaced = "a follower took over from a leader with slow links",
     SlowDiskReplaced = "a follower took over from a leader with a slow disk",
+    SlowDuringProbation = "a slow leader stayed, because it had just replaced another",
 }
 
 /// How often a simulation injected each fault, checked each invariant, and took each branch of the

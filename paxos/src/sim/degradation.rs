@@ -4,7 +4,7 @@ use crate::sim::dice::Dice;
 
 const MS: u64 = 1_000;
 
-/// A delay that is clearly beyond a leader's threshold for handing over. Times are in microseconds.
+/// A delay that is beyond a leader's threshold for handing over. Times are in microseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Degradation {
     pub node: usize,
@@ -12,7 +12,9 @@ pub struct Degradation {
     since: u64,
     /// The time over which the delay grows to its full length.
     ramp: u64,
-    delay: u64,
+    pub(super) delay: u64,
+    /// Each message takes up to this much longer than the delay.
+    jitter: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +38,34 @@ impl Degradation {
             since: now,
             ramp: dice.pick(&[1, 3_000 * MS, 9_000 * MS]),
             delay: dice.pick(&[300, 400, 1_000, 2_500]) * MS,
+            jitter: 0,
         }
+    }
+
+    /// Draws a delay of the links of `node` that is too short to cause an election by timeout.
+    pub(super) fn draw_congestion(dice: &mut Dice, now: u64, node: usize) -> Degradation {
+        Degradation {
+            part: dice.pick(&[Part::Inbound, Part::Outbound, Part::BothWays]),
+            delay: dice.between(260, 400) * MS,
+            jitter: dice.pick(&[0, 0, 20, 80]) * MS,
+            ..Degradation::draw(dice, now, node)
+        }
+    }
+
+    /// Returns a sudden delay of the disk of `node` that makes its writes late.
+    pub(super) fn late_writes(now: u64, node: usize) -> Degradation {
+        Degradation {
+            node,
+            part: Part::Disk,
+            since: now,
+            ramp: 1,
+            delay: 300 * MS,
+            jitter: 0,
+        }
+    }
+
+    pub(super) fn sudden(self) -> Degradation {
+        Degradation { ramp: 1, ..self }
     }
 
     /// Returns the time at which the delay reaches its full length.
@@ -49,12 +78,13 @@ impl Degradation {
     #[must_use]
     pub fn of_link(self, now: u64, (from, to): (usize, usize)) -> u64 {
         let touches = |node| from == node || to == node;
+        let delay = self.at(now) + Dice::new(now + to as u64).below(self.jitter);
         match self.part {
-            Part::Inbound if to == self.node => self.at(now),
-            Part::Outbound if from == self.node => self.at(now),
-            Part::BothWays if touches(self.node) => self.at(now) / 2,
-            Part::LinkTo(peer) if touches(self.node) && touches(peer) => self.at(now) / 2,
-            Part::AllLinks => self.at(now) / 2,
+            Part::Inbound if to == self.node => delay,
+            Part::Outbound if from == self.node => delay,
+            Part::BothWays if touches(self.node) => delay / 2,
+            Part::LinkTo(peer) if touches(self.node) && touches(peer) => delay / 2,
+            Part::AllLinks => delay / 2,
             _ => 0,
         }
     }

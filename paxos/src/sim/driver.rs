@@ -146,6 +146,10 @@ impl Cluster {
                 Ok(())
             }
             Output::AskedToTakeOver(_) => Ok(()),
+            Output::SlowDuringProbation(_) => {
+                self.report.coverage.branch(Branch::SlowDuringProbation);
+                Ok(())
+            }
             Output::TakingOver(request) => {
                 self.story.landmark(self.now, || format!("{request:?}"));
                 self.report.coverage.branch(match request.cause {
@@ -241,6 +245,9 @@ impl Cluster {
         self.nodes[node].fetched |= observe::is_fetch(&message);
         let receiver = to.0 as usize - 1;
         if self.sole_candidate.is_some_and(|sole| sole != node) && observe::is_ping(&message) {
+            return Ok(());
+        }
+        if self.old_follower == Some(receiver) && observe::is_link_request(&message) {
             return Ok(());
         }
         let delay = self

@@ -55,6 +55,13 @@ struct Turns {
 }
 
 impl Slowness {
+    /// Returns a cell of `nodes` in which only the messages from and to `distant` take `link`.
+    pub(super) fn with_distant(distant: usize, link: u64, nodes: usize) -> Slowness {
+        let mut nodes = vec![Delays::default(); nodes];
+        nodes[distant].link = link;
+        Slowness { loss: 0.0, nodes }
+    }
+
     pub(super) fn of(&self, node: usize) -> Delays {
         let index = node.checked_rem(self.nodes.len());
         index.map_or(Delays::default(), |index| self.nodes[index])

@@ -16,7 +16,7 @@ const LINK_REPLACED_WITHIN: u64 = 8 * SECOND;
 const DISK_REPLACED_WITHIN: u64 = 20 * SECOND;
 
 /// The longest time for a fast decision, in microseconds.
-const FAST: u64 = SECOND / 100;
+pub(super) const FAST: u64 = SECOND / 100;
 
 impl Cluster {
     pub(super) fn run_slow_node(&mut self) -> Result<(), Violation> {
@@ -45,6 +45,7 @@ impl Cluster {
                 return self.demand_fast_decisions(slow, 0);
             }
             5 => return self.overload_each_leader(slow),
+            6 => return self.run_probation(leader),
             _ => {
                 self.demand_fast_decisions(slow, 1)?;
                 // The successor must hand over too, once it has been fast for long enough.
@@ -57,41 +58,50 @@ impl Cluster {
     }
 
     /// Runs without delays until any probation of the leader is over, and returns the leader.
-    fn stay_healthy(&mut self) -> Result<usize, Violation> {
+    pub(super) fn stay_healthy(&mut self) -> Result<usize, Violation> {
         self.degradation = None;
         self.run_for(self.plan.timing.timeouts(PROBATION_TIMEOUTS) + 5 * SECOND)?;
+        self.demand_leader()
+    }
+
+    pub(super) fn demand_leader(&self) -> Result<usize, Violation> {
         let leader = self.leader().map(|(node, _)| node);
         leader.ok_or_else(|| self.missed(Check::FastMajority, "no node led"))
     }
 
-    fn demand_fast_decisions(
+    pub(super) fn demand_fast_decisions(
         &mut self,
         slow: Degradation,
         hand_overs_max: u64,
     ) -> Result<(), Violation> {
         let allowed = self.degrade(slow) + hand_overs_max;
-        let within = match slow.part {
-            Part::Disk => DISK_REPLACED_WITHIN,
-            _ => LINK_REPLACED_WITHIN,
-        };
-        self.serve_until(slow.complete_at() + within)?;
-        for _ in 0..20 {
-            if !self.decides_fast()? {
-                return Err(self.missed(Check::FastMajority, "a decision was slow"));
-            }
-            self.run_for(SECOND / 4)?;
-        }
-        self.invariants.coverage.check(Check::FastMajority);
+        self.serve_until(noticed_at(slow))?;
+        self.demand_decisions_within(FAST, Check::FastMajority)?;
         self.limit_hand_overs(Check::NoNeedlessHandOver, allowed)
     }
 
-    /// Proposes a command. Returns whether it is soon decided, and the leader ready for the next.
-    fn decides_fast(&mut self) -> Result<bool, Violation> {
+    pub(super) fn demand_decisions_within(
+        &mut self,
+        micros: u64,
+        check: Check,
+    ) -> Result<(), Violation> {
+        for _ in 0..20 {
+            if !self.decides_within(micros)? {
+                return Err(self.missed(check, "a decision was slow"));
+            }
+            self.run_for(SECOND / 4)?;
+        }
+        self.invariants.coverage.check(check);
+        Ok(())
+    }
+
+    /// Proposes a command. Returns whether it is decided in time, and the leader ready for the next.
+    pub(super) fn decides_within(&mut self, micros: u64) -> Result<bool, Violation> {
         let Some((leader, _)) = self.leader() else {
             return Ok(false);
         };
         self.propose_at(leader, 1)?;
-        self.run_until(self.now + FAST, |cluster| {
+        self.run_until(self.now + micros, |cluster| {
             let replica = cluster.nodes[leader].replica.as_ref();
             replica.is_some_and(|it| it.idle_for_proposals() && !it.has_undecided())
         })
@@ -111,32 +121,31 @@ impl Cluster {
     /// elections by timeout. Their winners know of no earlier hand-over, so each may ask once.
     fn overload_each_leader(&mut self, mut slow: Degradation) -> Result<(), Violation> {
         let allowed = self.degrade(slow) + 1;
-        let by_timeout =
-            |it: &Cluster| it.report.coverage.taken(Branch::Campaign) - it.hand_overs();
-        let earlier = by_timeout(self);
+        let earlier = self.elections_by_timeout();
         for _ in 0..60 {
             self.serve_until(self.now + SECOND)?;
             slow.node = self.leader().map_or(slow.node, |(node, _)| node);
             self.degradation = Some(slow);
         }
-        self.limit_hand_overs(Check::NoRotation, allowed + by_timeout(self) - earlier)
+        let by_timeout = self.elections_by_timeout() - earlier;
+        self.limit_hand_overs(Check::NoRotation, allowed + by_timeout)
     }
 
     /// Begins a delay, and returns the number of hand-overs before it.
-    fn degrade(&mut self, slow: Degradation) -> u64 {
+    pub(super) fn degrade(&mut self, slow: Degradation) -> u64 {
         self.story.landmark(self.now, || format!("{slow:?}"));
         self.degradation = Some(slow);
         self.hand_overs()
     }
 
-    fn serve_until(&mut self, end: u64) -> Result<(), Violation> {
+    pub(super) fn serve_until(&mut self, end: u64) -> Result<(), Violation> {
         while self.now < end {
             self.slow_step()?;
         }
         Ok(())
     }
 
-    fn limit_hand_overs(&mut self, check: Check, allowed: u64) -> Result<(), Violation> {
+    pub(super) fn limit_hand_overs(&mut self, check: Check, allowed: u64) -> Result<(), Violation> {
         if self.hand_overs() > allowed {
             return Err(self.missed(check, "a follower took over without need"));
         }
@@ -144,8 +153,21 @@ impl Cluster {
         Ok(())
     }
 
+    pub(super) fn elections_by_timeout(&self) -> u64 {
+        self.report.coverage.taken(Branch::Campaign) - self.hand_overs()
+    }
+
     fn hand_overs(&self) -> u64 {
         let coverage = &self.report.coverage;
         coverage.taken(Branch::SlowLinkReplaced) + coverage.taken(Branch::SlowDiskReplaced)
     }
+}
+
+/// Returns the time by which a leader must have reacted to a delay.
+pub(super) fn noticed_at(slow: Degradation) -> u64 {
+    let within = match slow.part {
+        Part::Disk => DISK_REPLACED_WITHIN,
+        _ => LINK_REPLACED_WITHIN,
+    };
+    slow.complete_at() + within
 }

@@ -356,6 +356,7 @@ impl Node {
                 | Output::Membership(_)
                 | Output::Removed(_)
                 | Output::AskedToTakeOver(_)
+                | Output::SlowDuringProbation(_)
                 | Output::TakingOver(_)
                 | Output::Retired => {}
                 Output::Install(meta) => self.applied = meta.slot,

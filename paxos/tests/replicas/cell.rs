@@ -380,7 +380,8 @@ impl Node {
             Output::Repaired(slot) => self.repaired.push(slot),
             Output::Removed(epoch) => self.removed = Some(epoch),
             Output::Retired => self.retired = true,
-            Output::AskedToTakeOver(_) | Output::TakingOver(_) => {}
+            Output::AskedToTakeOver(_) | Output::SlowDuringProbation(_) | Output::TakingOver(_) => {
+            }
             Output::LoadChunk {
                 id,
                 slot,

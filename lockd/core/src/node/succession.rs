@@ -64,8 +64,8 @@ pub(super) fn log_request(cause: Slowness) {
     match cause {
         Slowness::Link { round_trip_micros } => tracing::warn!(
             round_trip_ms = round_trip_micros / 1000,
-            "this leader's round trips to its followers are slow, so it asks them to take over if \
-             they are faster; check the network and the load of this machine"
+            "this leader's round trips to its followers are slow, so it asks the nearest of them to \
+             take over if they are faster; check the network and the load of this machine"
         ),
         Slowness::Disk {
             write_micros,
@@ -79,16 +79,32 @@ pub(super) fn log_request(cause: Slowness) {
     }
 }
 
+/// Logs that this leader is slow, but may not ask for a successor.
+pub(super) fn log_probation(cause: Slowness) {
+    let (part, delay_ms) = describe(cause);
+    tracing::warn!(
+        delay_ms,
+        "this leader's {part} are slow, but it does not hand over, because it has replaced a slow \
+         leader and an overload would follow the leadership; if the cell is overloaded, reduce the \
+         load, and otherwise restart this node to move the leadership"
+    );
+}
+
 /// Logs why this follower campaigns although it has a leader.
 pub(super) fn log_take_over(request: TakeOver) {
-    let (part, micros) = match request.cause {
-        Slowness::Link { round_trip_micros } => ("round trips", round_trip_micros),
-        Slowness::Disk { write_micros, .. } => ("disk writes", write_micros),
-    };
+    let (part, delay_ms) = describe(request.cause);
     tracing::warn!(
         leader = request.ballot.node.0,
-        delay_ms = micros / 1000,
+        delay_ms,
         "this node takes over, because the leader's {part} are much slower than its own; check \
          that leader's machine"
     );
+}
+
+/// Returns the name of the slow operations, and their duration in milliseconds.
+fn describe(cause: Slowness) -> (&'static str, u64) {
+    match cause {
+        Slowness::Link { round_trip_micros } => ("round trips", round_trip_micros / 1000),
+        Slowness::Disk { write_micros, .. } => ("disk writes", write_micros / 1000),
+    }
 }

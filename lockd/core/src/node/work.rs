@@ -118,6 +118,7 @@ impl Work {
             | Output::Repaired(_)
             | Output::Removed(_)
             | Output::AskedToTakeOver(_)
+            | Output::SlowDuringProbation(_)
             | Output::TakingOver(_)
             | Output::Retired => {}
         }

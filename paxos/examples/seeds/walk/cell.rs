@@ -220,6 +220,7 @@ impl Cell {
                 | Output::Removed(_)
                 | Output::Repaired(_)
                 | Output::AskedToTakeOver(_)
+                | Output::SlowDuringProbation(_)
                 | Output::TakingOver(_) => {}
             }
         }
