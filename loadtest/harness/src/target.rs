@@ -14,6 +14,7 @@ use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::net::TcpStream;
+use tokio_postgres::types::Type;
 use tokio_postgres::{NoTls, Statement};
 
 /// Table of the demo in PostgreSQL.
@@ -40,7 +41,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Presents tickets for one transaction in PostgreSQL, as the clients' `fenced` does.
 const PRESENT_IN_TRANSACTION: &str = "SELECT set_config('fence.ticket', $1, true)";
 
-/// Whether a presented ticket applies to the whole session or to one transaction.
+/// Whether a presented ticket applies to the whole session, one transaction or one statement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TicketScope {
@@ -49,6 +50,9 @@ pub enum TicketScope {
     Session,
     /// The ticket ends with the transaction. A write is BEGIN, UPDATE and COMMIT.
     Transaction,
+    /// A write is one autocommit UPDATE, sent as Go's wrapped pool sends it. Only with a ticket,
+    /// and only in PostgreSQL, BEGIN and COMMIT surround it.
+    Statement,
 }
 
 /// The statements that make up a write.
@@ -275,8 +279,8 @@ impl Writer {
         within(write).await
     }
 
-    /// Writes in the given manner. Without a ticket, all other statements stay the same, so that
-    /// fenced and unfenced writes can be compared.
+    /// Writes in the given manner. Without a ticket, the application's own statements stay the
+    /// same, so that fenced and unfenced writes can be compared.
     ///
     /// # Errors
     /// [`TargetError`], also for a transaction in the embedded store. A failed transaction is
@@ -287,8 +291,14 @@ impl Writer {
         ticket: Option<&str>,
         value: &str,
     ) -> Result<(), TargetError> {
+        let needs_transaction = match manner.scope {
+            TicketScope::Session => false,
+            TicketScope::Transaction => true,
+            // MariaDB's gateway applies a ticket to the next statement, even in autocommit.
+            TicketScope::Statement => ticket.is_some() && !matches!(self, Writer::MariadbRow(_)),
+        };
         let write = async {
-            if manner.scope == TicketScope::Session {
+            if !needs_transaction {
                 return self.present_and_write(manner, ticket, value).await;
             }
             if let Writer::Key(key) = self {
@@ -343,6 +353,12 @@ impl Writer {
                         (TicketScope::Transaction, Some(present)) => {
                             client.execute(present, &[&ticket]).await.map(drop)
                         }
+                        // The wrapped pool does not prepare this statement, so the server parses
+                        // and plans it each time.
+                        (TicketScope::Statement, _) => client
+                            .query_typed(PRESENT_IN_TRANSACTION, &[(&ticket, Type::TEXT)])
+                            .await
+                            .map(drop),
                         _ => client.batch_execute(&set_ticket(ticket)).await,
                     };
                     presented.map_err(sql_error)

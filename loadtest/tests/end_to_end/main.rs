@@ -18,4 +18,5 @@ mod overhead;
 mod report;
 mod run;
 mod stalls;
+mod statements;
 mod trips;

@@ -197,6 +197,10 @@ fn impossible_routes_are_refused_with_the_fix() {
             "give --upstream postgres or mariadb",
         ),
         (
+            ["--upstream=redis", "--ticket-scope=statement"],
+            "redis has no statement tickets",
+        ),
+        (
             ["--upstream=redis", "--upstream=mariadb"],
             "use compare for several",
         ),

@@ -48,7 +48,7 @@ impl Row {
     ) -> Result<(), TargetError> {
         let variable = match scope {
             TicketScope::Session => "@fence_ticket",
-            TicketScope::Transaction => "@fence_transaction_ticket",
+            TicketScope::Transaction | TicketScope::Statement => "@fence_transaction_ticket",
         };
         self.run(&format!("SET {variable} = '{ticket}'")).await
     }

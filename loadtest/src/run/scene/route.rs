@@ -32,8 +32,8 @@ pub struct GatewayArgs {
     /// `redis` (private servers) or `postgres=URL`. Repeat it in `compare` to measure several.
     #[arg(long, default_value = "embedded", value_name = "WHAT")]
     pub upstream: Vec<UpstreamChoice>,
-    /// Whether a ticket is presented for a database session or for one transaction. Unfenced writes
-    /// send the same statements, without the ticket.
+    /// Whether a ticket is presented for a database session, one transaction or one autocommit
+    /// statement. Unfenced writes send the application's statements alone.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "session")]
     pub ticket_scope: Vec<TicketScope>,
     /// Send the ticket and the write in one round trip, where the driver can: PostgreSQL and Redis.
@@ -125,7 +125,7 @@ pub struct Route {
 pub struct RouteSummary {
     /// The data store that was written to: `embedded`, `postgres`, `mariadb` or `redis`.
     pub upstream: String,
-    /// The scope for which tickets were presented: `session` or `transaction`.
+    /// The scope for which tickets were presented: `session`, `transaction` or `statement`.
     pub ticket_scope: TicketScope,
     /// Whether the ticket and the write were sent in one round trip.
     pub pipelined: bool,
@@ -136,7 +136,7 @@ pub struct RouteSummary {
 
 impl GatewayArgs {
     /// Returns every combination of the options for a workload that writes. Leaves out transaction
-    /// tickets where they do not exist, unless no other kind was chosen.
+    /// and statement tickets where they do not exist, unless session tickets were not chosen.
     #[must_use]
     pub fn routes(&self, workload: Workload) -> Vec<Route> {
         let fenced = workload == Workload::FencedWrites;
@@ -175,10 +175,13 @@ impl Route {
     /// A message that names the fix.
     pub fn check(&self) -> Result<(), String> {
         match self.manner.scope {
-            TicketScope::Transaction if !self.upstream.has_transactions() => Err(format!(
-                "{} has no transaction tickets: give --upstream postgres or mariadb",
-                self.upstream.name()
-            )),
+            scope if scope != TicketScope::Session && !self.upstream.has_transactions() => {
+                Err(format!(
+                    "{} has no {} tickets: give --upstream postgres or mariadb",
+                    self.upstream.name(),
+                    scope.name()
+                ))
+            }
             _ if !self.gateway.has_rules && !self.upstream.has_transactions() => Err(format!(
                 "{} needs guard rules: give --upstream postgres or mariadb",
                 self.upstream.name()

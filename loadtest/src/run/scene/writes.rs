@@ -146,7 +146,7 @@ impl Pens {
             let guard = driver.acquire(lock).await?;
             let ticket = ticket_of(&guard)?;
             let repeated = match route.manner.scope {
-                TicketScope::Transaction => Some(ticket),
+                TicketScope::Transaction | TicketScope::Statement => Some(ticket),
                 TicketScope::Session => {
                     pen.show(&ticket).await.map_err(DriverError::new)?;
                     None
@@ -267,8 +267,8 @@ async fn writes_late(
         .write_as(manner, Some(&ticket_of(&guard)?), VALUE)
         .await;
     written.map_err(DriverError::new)?;
-    // A session still has its ticket. A transaction must present it again.
-    let repeated = (manner.scope == TicketScope::Transaction).then_some(old_ticket.as_str());
+    // A session still has its ticket. A transaction or statement must present it again.
+    let repeated = (manner.scope != TicketScope::Session).then_some(old_ticket.as_str());
     let written = late.write_as(manner, repeated, VALUE).await;
     driver.release(guard).await?;
     Ok(written.is_ok())
