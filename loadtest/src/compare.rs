@@ -59,7 +59,9 @@ pub struct CompareArgs {
     pub connections: Option<u64>,
     /// Let all clients share one connection and one session, as the tasks of a service do.
     ///
-    /// Only for `--workloads uncontended`, with lockd, etcd and ZooKeeper.
+    /// Only for the workloads `uncontended`, `fenced-writes` and `unfenced-writes`, with lockd,
+    /// etcd, ZooKeeper and `postgres-advisory`. The latter keeps a connection for each task,
+    /// because an advisory lock does not exclude the tasks of one connection from each other.
     #[arg(long, conflicts_with_all = ["connections", "accident", "failover", "takeover"])]
     pub shared_session: bool,
     /// The workloads, which determine the locks that clients request.
@@ -194,8 +196,8 @@ pub enum CompareError {
     VariantWithFaults,
     /// A shared session was chosen for a workload or a peer that cannot have one.
     #[error(
-        "--shared-session needs --workloads uncontended, and --peers with only lockd, etcd and \
-         ZooKeeper"
+        "--shared-session needs --workloads uncontended, fenced-writes or unfenced-writes, and \
+         --peers with only lockd, etcd, ZooKeeper and postgres-advisory"
     )]
     SharedSession,
     /// The database for the `--accident` comparison did not start.
@@ -223,8 +225,10 @@ impl CompareArgs {
             return Err(CompareError::VariantWithFaults);
         }
         // etcd's recipe does not exclude two tasks of one session from the same lock.
-        let can_share = self.workloads == [Workload::Uncontended]
-            && self.peers().into_iter().all(Peer::shares_sessions);
+        let has_own_locks = |it: &Workload| *it == Workload::Uncontended || it.writes();
+        let serves_tasks = |it: Peer| it.shares_sessions() || it == Peer::PostgresAdvisory;
+        let can_share =
+            self.workloads.iter().all(has_own_locks) && self.peers().into_iter().all(serves_tasks);
         if self.shared_session && !can_share {
             return Err(CompareError::SharedSession);
         }
@@ -261,9 +265,14 @@ impl CompareArgs {
         endpoints
     }
 
+    /// Returns whether the clients of one row of the result table are tasks in one session.
+    fn shares_session(&self, row: &Row) -> bool {
+        self.shared_session && row.peer.shares_sessions()
+    }
+
     /// Returns the number of connections for the clients of one row of the result table.
     fn connections(&self, row: &Row) -> u64 {
-        if self.shared_session {
+        if self.shares_session(row) {
             return 1;
         }
         let shared = self.connections.filter(|_| row.peer.shares_connections());
@@ -286,7 +295,7 @@ impl CompareArgs {
                 seed,
             },
             connections: usize::try_from(self.connections(row)).unwrap_or(usize::MAX),
-            shared_session: self.shared_session,
+            shared_session: self.shares_session(row),
             tickets: row.workload == Workload::FencedWrites || row.peer.is_variant_of_lockd(),
             transport: lockd_client::Transport::Quic,
             ttl: self.ttl,
@@ -508,6 +517,7 @@ mod tests {
     fn a_shared_session_needs_separate_locks_and_peers_with_sessions() {
         for (workloads, peers, is_valid) in [
             ("uncontended", "lockd-defaults,etcd,zookeeper-curator", true),
+            ("fenced-writes,unfenced-writes", "postgres-advisory", true),
             ("uncontended,contended", "etcd", false),
             ("uncontended", "etcd,redis", false),
         ] {

@@ -195,6 +195,10 @@ impl Row {
         self.not_measured.is_none() && rounds.all(|round| round.failure().is_none())
     }
 
+    fn shares_session(&self) -> bool {
+        self.rounds.iter().any(|round| round.shared_session)
+    }
+
     fn violations(&self) -> u64 {
         self.rounds.iter().map(|round| round.violations).sum()
     }
@@ -284,23 +288,35 @@ fn write_table(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
     let Some(first) = rows.first() else {
         return Ok(());
     };
-    let clients = several(first.clients, "client");
+    let clients = describe_clients(first.clients, rows);
     if let Some(route) = &first.route {
         let scope = route.ticket_scope.name();
         writeln!(f, "writes to {}, {scope} scope, {clients}", route.upstream)?;
         return writeln!(f, "{}", writes::table(rows));
     }
-    let session = match rows.iter().flat_map(|row| &row.rounds).next() {
-        Some(round) if round.shared_session => " in one session",
-        _ => "",
-    };
-    writeln!(f, "{}, {clients}{session}", first.workload.name())?;
+    writeln!(f, "{}, {clients}", first.workload.name())?;
     let metrics = rows.iter().map(|row| row.median().map(Report::metrics));
     let metrics: Vec<Vec<NamedValue>> = metrics.map(Option::unwrap_or_default).collect();
     if metrics.iter().any(|metrics| !metrics.is_empty()) {
         return writeln!(f, "{}", metrics_table(rows, &metrics));
     }
     writeln!(f, "{}", cycles_table(rows, first.workload.is_contended()))
+}
+
+/// Describes a table's clients. If they share a session, names the peers in which they cannot.
+fn describe_clients(count: u64, rows: &[Row]) -> String {
+    let clients = several(count, "client");
+    if !rows.iter().any(Row::shares_session) {
+        return clients;
+    }
+    let apart = rows
+        .iter()
+        .filter(|row| !row.rounds.is_empty() && !row.shares_session());
+    let apart = Vec::from_iter(apart.map(|row| row.peer.name())).join(", ");
+    match apart.is_empty() {
+        true => format!("{clients} in one session"),
+        false => format!("{clients} in one session ({apart}: a connection for each client)"),
+    }
 }
 
 /// Builds the table of a workload that has its own metrics.

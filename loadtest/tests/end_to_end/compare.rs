@@ -124,6 +124,58 @@ fn a_shared_session_lasts_until_its_last_task_ends() {
 }
 
 #[test]
+fn advisory_locks_keep_a_connection_for_each_task_of_a_shared_session() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let output = measure(&short(&[
+        "--shared-session",
+        "--peers=postgres-advisory",
+        // A private PostgreSQL server allows fewer connections unless it is told otherwise.
+        "--clients=256",
+        "--workloads=uncontended",
+        "--json",
+        file.path().to_str().unwrap(),
+    ]));
+    let text = printed(&output);
+    assert!(output.status.success(), "{text}");
+    let heading = "256 clients in one session (postgres-advisory: a connection for each client)";
+    assert!(text.contains(heading), "{text}");
+    let json: Value = serde_json::from_reader(file).unwrap();
+    for (row, shared, connections) in [(0, true, 1), (1, false, 256)] {
+        let round = &json["rows"][row]["rounds"][0];
+        assert_eq!(round["shared_session"], shared, "{text}");
+        assert_eq!(round["connections"], connections, "{text}");
+        assert_eq!(round["errors"], serde_json::json!({}), "{text}");
+    }
+}
+
+#[test]
+fn a_fenced_autocommit_statement_is_measured_and_refused_when_stale() {
+    let output = measure(&short(&[
+        "--shared-session",
+        "--peers=postgres-advisory",
+        "--clients=2",
+        "--workloads=fenced-writes,unfenced-writes",
+        "--upstream=postgres",
+        "--upstream=mariadb",
+        "--ticket-scope=statement",
+        "--gateway=no-rules",
+        "--baselines=50ms",
+        "--json=-",
+    ]));
+    assert!(output.status.success(), "{}", printed(&output));
+    let json = json(&output);
+    let rows = json["rows"].as_array().unwrap();
+    assert_eq!(rows.len(), 2 * 3);
+    for row in rows {
+        let round = &row["rounds"][0];
+        assert_eq!(row["route"]["ticket_scope"], "statement");
+        assert_eq!(round["errors"], serde_json::json!({}), "{row}");
+        let stale = round["special"]["fenced_writes"]["stale"].as_u64();
+        assert_eq!(stale, (row["workload"] == "fenced-writes").then_some(0));
+    }
+}
+
+#[test]
 fn variants_of_lockd_request_tickets() {
     let peers = "--peers=lockd-tickets,lockd-defaults";
     let output = measure(&short(&[
