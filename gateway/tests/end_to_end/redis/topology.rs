@@ -335,6 +335,31 @@ async fn install_does_not_lock_out_sentinel() {
     assert_refused(with_servers(&one, &hosts), "cannot log in to the node").await;
 }
 
+#[tokio::test]
+async fn a_node_that_refuses_the_administrator_is_named_with_advice_to_pass_admin() {
+    let (one, two) = pair(REPLICATING).await;
+    let hosts = format!("host = \"{},{}\"", one.direct(), two.direct());
+    let config = one.redis_of(&with_servers(&one, &hosts));
+    let mut anybody = Client::connect(two.direct()).await;
+    let node = two.direct();
+    // The replica first refuses a command of the checks, and then the login.
+    for (rule, beginning) in [
+        ("-acl|whoami", format!("{node}: ")),
+        ("off", format!("cannot log in to the node {node} (")),
+    ] {
+        assert_eq!(anybody.ask(&["ACL", "SETUSER", "root", rule]).await, "+OK");
+        let message = install(&config, ROOT).await.unwrap_err().to_string();
+        assert!(message.starts_with(&beginning), "{message}");
+        assert!(message.contains("administrator in --admin"), "{message}");
+        assert!(!message.contains("gateway install"), "{message}");
+    }
+    let message = uninstall(&config, ROOT).await.unwrap_err().to_string();
+    assert!(message.contains(&node.to_string()), "{message}");
+    assert!(message.contains("administrator in --admin"), "{message}");
+    let users = one.root().await.ask(&["ACL", "USERS"]).await;
+    assert_eq!(users, "[$default $root]");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn sentinel_clients_are_sent_to_the_gateway() {
     let (one, _two) = pair(REPLICATING).await;

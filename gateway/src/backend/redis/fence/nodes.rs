@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::history;
-use crate::backend::redis::setup::administrator::{advise_administrator, connect_by_url};
+use crate::backend::redis::setup::administrator::{NodeStep, SetupError, connect_by_url};
 use crate::backend::redis::wire::link::Link;
 use crate::backend::redis::wire::sentinel;
 use crate::config::{Endpoint, RedisConfig, Upstream};
@@ -92,17 +92,12 @@ impl Nodes {
     }
 
     /// Returns all nodes, or fails if one of them was not reached.
-    pub(crate) fn all(mut self, config: &RedisConfig) -> Result<Vec<Node>, InstallError> {
-        let failed = self.failed.pop();
-        match failed.map(|(endpoint, error)| (endpoint, advise_administrator(error))) {
+    pub(crate) fn all(mut self, config: &RedisConfig) -> Result<Vec<Node>, SetupError> {
+        match self.failed.pop() {
             None => Ok(self.reached),
-            Some((_, error @ InstallError::Url(_))) => Err(error),
-            Some((_, error)) if !config.has_several_nodes() => Err(error),
-            Some((endpoint, error)) => Err(InstallError::Missing(format!(
-                "cannot log in to the node {endpoint} ({error}): every node needs the same \
-                 administrator; remove a node that is gone from `host`, or with `SENTINEL RESET`; \
-                 nothing was changed"
-            ))),
+            Some((_, error @ InstallError::Url(_))) => Err(error.into()),
+            Some((_, error)) if !config.has_several_nodes() => Err(error.into()),
+            Some((endpoint, error)) => Err(SetupError::at(NodeStep::Login(endpoint), error)),
         }
     }
 }

@@ -1,8 +1,56 @@
-//! Logs in to a Redis server as the administrator that `--admin` names.
+//! Logs in to a Redis server as the administrator that `--admin` names, and words the failures of
+//! `install` and `uninstall` for the operator.
 
 use crate::backend::redis::wire::link::{self, Link};
-use crate::config::{RedisConfig, Sources, UpstreamTls, Url, variable};
+use crate::config::{Endpoint, RedisConfig, Sources, UpstreamTls, Url, variable};
 use crate::net::upstream::{CallError, InstallError};
+
+/// A failure of `install` or `uninstall`. The conversion to [`InstallError`] builds its message.
+pub(crate) struct SetupError {
+    cause: InstallError,
+    /// The failed step, if the message must name one of several nodes.
+    step: Option<Box<NodeStep>>,
+}
+
+/// A step that `install` or `uninstall` performs on each node before it changes any of them.
+pub(crate) enum NodeStep {
+    Login(Endpoint),
+    Preflight(Endpoint),
+}
+
+impl SetupError {
+    pub(crate) fn at(step: NodeStep, cause: InstallError) -> SetupError {
+        let step = Some(Box::new(step));
+        SetupError { cause, step }
+    }
+}
+
+impl From<InstallError> for SetupError {
+    fn from(cause: InstallError) -> SetupError {
+        SetupError { cause, step: None }
+    }
+}
+
+impl From<CallError> for SetupError {
+    fn from(cause: CallError) -> SetupError {
+        InstallError::Call(cause).into()
+    }
+}
+
+impl From<SetupError> for InstallError {
+    fn from(SetupError { cause, step }: SetupError) -> InstallError {
+        let error = advise_administrator(cause);
+        match step.as_deref() {
+            None => error,
+            Some(NodeStep::Login(node)) => InstallError::Missing(format!(
+                "cannot log in to the node {node} ({error}): every node needs the same \
+                 administrator; remove a node that is gone from `host`, or with `SENTINEL RESET`; \
+                 nothing was changed"
+            )),
+            Some(NodeStep::Preflight(node)) => InstallError::Missing(format!("{node}: {error}")),
+        }
+    }
+}
 
 /// Connects as an administrator, whose password may be percent-encoded, as in any URL.
 pub(crate) async fn connect_by_url(
@@ -50,9 +98,9 @@ pub(crate) async fn connect_by_url(
     }
 }
 
-/// Reports a refused login or command of `install` or `uninstall` as a missing administrator. While
-/// the gateway serves, the same refusal means that the fence is missing.
-pub(crate) fn advise_administrator(error: InstallError) -> InstallError {
+/// Advises passing `--admin` if the server has refused a login or a command. [`Link`] advises
+/// running `install` instead, which is only right while the gateway serves.
+fn advise_administrator(error: InstallError) -> InstallError {
     let reason = error.causes().iter().find_map(|cause| match cause {
         CallError::NotInstalled { reason, .. } if link::is_denied(reason) => Some(reason),
         _ => None,

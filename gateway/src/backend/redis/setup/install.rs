@@ -1,6 +1,6 @@
 //! `gateway install`: creates the fence's users. It changes nothing until all checks have passed.
 
-use super::administrator::advise_administrator;
+use super::administrator::{NodeStep, SetupError};
 use super::replay::{self, Replay, Rights};
 use super::{preflight, saved_users, support};
 use crate::backend::redis::fence::acl::{restricted, serves_everybody};
@@ -117,20 +117,19 @@ pub fn install<'a>(
     config: &'a RedisConfig,
     admin: Option<&'a str>,
 ) -> Boxed<'a, Result<Vec<Finding>, InstallError>> {
-    Box::pin(async move { run(config, admin).await.map_err(advise_administrator) })
+    Box::pin(async move { Ok(run(config, admin).await?) })
 }
 
-async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, InstallError> {
+async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, SetupError> {
     if config.is_in_data() {
-        return data::setup::install(config, admin).await;
+        return Ok(data::setup::install(config, admin).await?);
     }
     let mut plans = Vec::new();
     for node in Nodes::reach(config, admin).await?.all(config)? {
         let endpoint = node.endpoint.clone();
         plans.push(match Plan::new(node, config.has_several_nodes()).await {
             Err(error) if config.has_several_nodes() => {
-                let error = advise_administrator(error);
-                return Err(InstallError::Missing(format!("{endpoint}: {error}")));
+                return Err(SetupError::at(NodeStep::Preflight(endpoint), error));
             }
             plan => plan?,
         });

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::administrator::advise_administrator;
+use super::administrator::SetupError;
 use super::replay::{Replay, Rights};
 use super::saved_users::{Before, KEPT, Users};
 use crate::backend::redis::fence::acl::{REGISTRATION, restricted};
@@ -26,12 +26,12 @@ pub async fn uninstall(
     config: &RedisConfig,
     admin: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
-    run(config, admin).await.map_err(advise_administrator)
+    Ok(run(config, admin).await?)
 }
 
-async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, InstallError> {
+async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, SetupError> {
     if config.is_in_data() {
-        return data::setup::uninstall(config, admin).await;
+        return Ok(data::setup::uninstall(config, admin).await?);
     }
     let admin = admin.ok_or(InstallError::NoAdministrator)?;
     let mut left = Vec::new();
