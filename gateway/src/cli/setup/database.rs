@@ -4,6 +4,8 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{FURTHER_DATABASE, SECOND_WAY, unusable};
 use crate::backend::installed::Installed;
+use crate::backend::mysql::administrator::{DENIED, UNTRUSTED_CREATOR};
+use crate::backend::mysql::connection::INSECURE_TRANSPORT;
 use crate::backend::mysql::{self, survey::JobTls};
 use crate::backend::postgres::{self, sql::Options};
 use crate::cli::{CHECK_FAILED, Failure, runtime};
@@ -15,15 +17,6 @@ use crate::telemetry::findings::Finding;
 
 /// The characters of a database's name that a URL encodes.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
-
-/// The error numbers with which MariaDB and MySQL deny a grant, a column or a global operation.
-const DENIED: [u16; 3] = [1045, 1143, 1227];
-
-/// The error numbers for a routine that needs `log_bin_trust_function_creators`.
-const UNTRUSTED_CREATOR: [u16; 2] = [1418, 1419];
-
-/// The error number for a login without TLS under `require_secure_transport`.
-const INSECURE_TRANSPORT: u16 = 3159;
 
 /// The database of a configuration, with its administrator's URL.
 pub(super) struct Database<'a> {

@@ -19,7 +19,13 @@ const IN_USE: [u16; 2] = [1205, 1213];
 
 /// The error codes for a missing privilege: on a database, a table, a column or a routine, or a
 /// global one like SUPER. A refused global `GRANT` gets 1045, the code of a wrong password.
-const DENIED: [u16; 7] = [1044, 1045, 1142, 1143, 1227, 1370, 1419];
+pub(crate) const DENIED: [u16; 7] = [1044, 1045, 1142, 1143, 1227, 1370, BINLOG_NEEDS_SUPER];
+
+/// The error codes for a routine that needs `log_bin_trust_function_creators`.
+pub(crate) const UNTRUSTED_CREATOR: [u16; 2] = [1418, BINLOG_NEEDS_SUPER];
+
+/// The error code for creating a function or a trigger without SUPER while the binary log is on.
+const BINLOG_NEEDS_SUPER: u16 = 1419;
 
 /// The error codes of a login with wrong credentials, as messages show them. The errors of several
 /// servers arrive as one text.

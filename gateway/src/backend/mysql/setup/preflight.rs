@@ -14,9 +14,6 @@ use crate::net::upstream::{CallError, InstallError};
 use crate::rules::{TableRule, rule_for};
 use crate::telemetry::findings::Finding;
 
-/// The error code for a wrong password.
-const DENIED: u16 = 1045;
-
 /// Counts the threads that apply another server's changes, and the members of a replication group.
 const REPLICATION: &str = "select \
     /*M! (select count(*) from information_schema.processlist pr \
@@ -189,7 +186,7 @@ async fn has_other_password(
             connection::disconnect(conn).await;
             Ok(false)
         }
-        Ok(Err(Error::Server(ServerError { code, .. }))) => Ok(code == DENIED),
+        Ok(Err(Error::Server(ServerError { code, .. }))) => Ok(code == connection::ACCESS_DENIED),
         _ => Ok(false),
     }
 }

@@ -36,7 +36,13 @@ const ANY_NAME: &str = "NotValidForName";
 
 /// The errors that a missing account can get: access denied, no account for the host, a disabled
 /// method of authentication, and access denied without a password.
-const UNKNOWN_ACCOUNT: [u16; 4] = [1045, 1130, 1524, 1698];
+const UNKNOWN_ACCOUNT: [u16; 4] = [ACCESS_DENIED, 1130, 1524, 1698];
+
+/// The error code for a refused login, such as one with a wrong password.
+pub(crate) const ACCESS_DENIED: u16 = 1045;
+
+/// The error code for a login without TLS under `require_secure_transport`.
+pub(crate) const INSECURE_TRANSPORT: u16 = 3159;
 
 /// Builds the login settings of the gateway's own account, with its current certificates. If a file
 /// has never been usable, the driver gets its path instead of its contents, and reports the error.
