@@ -6,8 +6,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::ServeError;
+use crate::backend::mysql::connection::{ACCESS_DENIED, INSECURE_TRANSPORT};
 use crate::backend::{http, mysql, postgres, redis};
-use crate::config::{Config, Upstream};
+use crate::config::{Config, Upstream, UpstreamTls};
 use crate::limits::{RECHECK_PAUSE, RECHECK_TIMEOUT};
 use crate::net::tasks::Boxed;
 use crate::net::topology;
@@ -103,10 +104,40 @@ pub(super) async fn first_check(
             if error.is_refusal() && config.upstream.serves_without_account() =>
         {
             let what = format!("the gateway cannot use the fence, and refuses tickets: {error}");
-            let remedy = "run `gateway install`, or correct the gateway's user and password";
+            let remedy = missing_tls(&config.upstream, &error.to_string())
+                .unwrap_or("run `gateway install`, or correct the gateway's user and password");
             insist(vec![Finding::problem(what, remedy).only_for_tickets()])
         }
         found => insist(found?),
+    }
+}
+
+/// Returns the remedy if the server may have refused the gateway's login for lack of TLS. `reason`
+/// is a text, because that is all that a survey of the servers reports.
+pub(super) fn missing_tls(upstream: &Upstream, reason: &str) -> Option<&'static str> {
+    let is_plain_tcp = |tls, host: &str| tls == UpstreamTls::Disable && !host.starts_with('/');
+    let has_code = |code: u16| reason.contains(&format!("[{code}]"));
+    match upstream {
+        Upstream::Mysql(_) if has_code(INSECURE_TRANSPORT) => {
+            Some("the server demands TLS: set mysql.tls = \"require\" or stricter")
+        }
+        // MariaDB 10.11 reports missing TLS like a missing account, as does any server for an
+        // account with `REQUIRE SSL`.
+        Upstream::Mysql(it) if is_plain_tcp(it.tls, &it.host) && has_code(ACCESS_DENIED) => Some(
+            "if the server demands TLS, set mysql.tls = \"require\" or stricter; otherwise run \
+             `gateway install`, or correct the gateway's user and password",
+        ),
+        // PostgreSQL does not say whether a line would match with TLS. A line for a group also
+        // fails to match if the role is missing.
+        Upstream::Postgres(it)
+            if is_plain_tcp(it.tls, &it.host) && reason.contains("pg_hba.conf") =>
+        {
+            Some(
+                "if the server demands TLS, set postgres.tls = \"require\" or stricter; otherwise \
+                 run `gateway install`, or admit the gateway's role in pg_hba.conf",
+            )
+        }
+        _ => None,
     }
 }
 

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::checking::check_within;
+use super::checking::{check_within, missing_tls};
 use super::{ServeError, Server};
 use crate::config::{Config, Endpoint, Upstream};
 use crate::limits::{FENCE_LOOK_TIMEOUT, SURVEY_PAUSE, SURVEY_PAUSE_MIN, SURVEY_TIMEOUT};
@@ -211,7 +211,9 @@ impl Server {
                 if may_be_up && self.config.upstream.serves_without_account() =>
             {
                 primary.set_assumed(true);
-                primary.lose(&format!("{reason}; has `gateway install` been run?"));
+                let advice = missing_tls(&self.config.upstream, &reason)
+                    .unwrap_or("has `gateway install` been run?");
+                primary.lose(&format!("{reason}; {advice}"));
             }
             Choice::Standbys(reason) | Choice::Refused(reason) | Choice::Unreachable(reason) => {
                 lose(&primary, &reason)

@@ -1,9 +1,12 @@
 //! A server changes its certificate authority while a gateway serves, for each kind of server. No
 //! lock service runs, so these tests also show that readiness does not need one.
+//!
+//! A gateway without TLS names the missing setting if its server demands TLS.
 
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +20,8 @@ use crate::common::http::{HttpBed, Raw, request};
 use crate::common::mysql::{self, MysqlBed};
 use crate::common::redis::RedisBed;
 use crate::common::{
-    Bed, GatewayProcess, certificate, connect, in_time, run_gateway, show, start_gateway,
-    start_server_with, until,
+    Bed, GatewayProcess, certificate, connect, in_time, refused, run_gateway, show, start_gateway,
+    start_server_with, start_with, ticket, until,
 };
 use crate::monitoring::{get, metric};
 
@@ -234,4 +237,58 @@ async fn status(gateway: SocketAddr) -> u16 {
     let mut client = Raw::connect(gateway).await;
     assert!(client.send(request("GET", "/orders/1", &[], "")).await);
     in_time(client.reply()).await.unwrap().status
+}
+
+/// Starts a gateway without TLS and without guard rules, which serves although its own login fails.
+/// Checks that its log advises setting `tls` in `section`, and that this lets the gateway log in.
+fn start_without_tls(dir: &Path, config: &str, section: &str) -> GatewayProcess {
+    let (server, _) = config.split_once("[[guard]]").unwrap();
+    let cell = "[cell]\nclient_config = 'client.toml'";
+    let (file, log) = (dir.join("gateway.toml"), dir.join("log"));
+    fs::write(&file, format!("{server}tls = 'require'\n{cell}")).unwrap();
+    let (code, said) = run_gateway(&["check"], &file);
+    assert_eq!(code, Some(0), "{said}");
+    fs::write(&file, format!("{server}{cell}")).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
+    command.args(["serve", "--config"]).arg(&file);
+    command.stderr(fs::File::create(&log).unwrap());
+    let gateway = start_with(command);
+    assert_advises_tls(&fs::read_to_string(log).unwrap(), section);
+    gateway
+}
+
+/// Checks that a message names the TLS setting before any advice to install the fence.
+fn assert_advises_tls(text: &str, section: &str) {
+    let advice = format!("set {section}.tls = ");
+    let (before, _) = text.split_once(&advice).expect(text);
+    assert!(!before.contains("gateway install"), "{text}");
+}
+
+#[tokio::test]
+async fn a_gateway_without_tls_names_the_setting_if_postgres_demands_tls() {
+    let generations = Generations::new();
+    let server = start_server_with(|options| {
+        let tls = "ssl = on\nssl_cert_file = 'cert.pem'\nssl_key_file = 'key.pem'";
+        options.settings.push(tls.into());
+        options.files = generations.for_server();
+        options.access = vec!["hostnossl all fence_gateway all reject".into()];
+    });
+    let bed = Bed::on(Arc::new(server)).await;
+    let gateway = start_without_tls(bed.dir.path(), &bed.config_text(), "postgres");
+    let app = connect(&bed.url("app", gateway.address)).await;
+    let ticket = ticket("orders/1", 5);
+    let present = format!("select set_config('fence.ticket', '{ticket}', true)");
+    let (code, text) = refused(app.batch_execute(&present).await);
+    assert_eq!(code, "FN004");
+    assert_advises_tls(&text, "postgres");
+}
+
+#[tokio::test]
+async fn a_gateway_without_tls_names_the_setting_if_mysql_demands_tls() {
+    let flags = ["--ssl-cert={dir}/cert.pem", "--ssl-key={dir}/key.pem"];
+    let server = mysql::start_server_with(&flags, &Generations::new().for_server());
+    let bed = MysqlBed::on(Arc::new(server)).await;
+    let demand = "set global require_secure_transport = on";
+    mysql::run(&mut bed.admin().await, demand).await.unwrap();
+    start_without_tls(bed.dir.path(), &bed.config_text(), "mysql");
 }
