@@ -171,7 +171,7 @@ fn build_programs(root: &Path, debug: bool, libc: &str) -> Result<PathBuf, Failu
     )?;
     // In the same command, `loadtest` would give the other programs the features of tests.
     let mut loadtest = vec!["build", "--locked", "--package=loadtest"];
-    // The manual's figures come from this profile, and a result should be comparable with them.
+    // Build with `--release`, as for the manual's figures, so that users can compare their results.
     loadtest.extend((!debug).then_some("--release"));
     step::run_cargo(root, &loadtest, &[])?;
     if !debug {

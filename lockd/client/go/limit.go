@@ -43,7 +43,8 @@ func (c *Client) enforceLimits(now session.Time) {
 		lock := c.limits[0]
 		loss := errorf(ErrLost, "it was held longer than AtMost(%v) allows", lock.atMost)
 		if lock.ended == nil && c.config.Logger == nil {
-			// The holder probably hangs, and so reports nothing. A logger gets every loss from lose.
+			// Warn here, because a holder that exceeds its limit is probably stuck, and will not
+			// report the loss itself. With a configured logger, lock.lose logs the loss.
 			c.warn("lockd: lost a lock", "lock", lock, "error", loss)
 		}
 		lock.lose(loss)

@@ -35,7 +35,7 @@ pub(crate) struct Waiting {
 /// Counts a login as waiting until it is dropped.
 pub(super) struct Place {
     count: Arc<AtomicUsize>,
-    /// The demand when the place was taken.
+    /// The number of other logins that were waiting when this login began to wait, and their limit.
     demand: Demand,
 }
 

@@ -19,7 +19,7 @@ static NOON: LazyLock<String> = LazyLock::new(|| {
     format!("NOON{}", hour - 12)
 });
 
-/// Returns the code blocks of both pages in this language.
+/// Returns the code blocks in `language` from `scheduled-jobs.md` and `schedulers.md`.
 pub(crate) fn blocks(language: &str) -> Vec<&'static str> {
     [all_blocks(PAGE, language), all_blocks(SCHEDULERS, language)].concat()
 }

@@ -326,7 +326,8 @@ final class Hold {
     String text = "it was held longer than atMost (" + atMost + " ms) allows";
     abandon(new Loss(Reason.RELEASED, text));
     if (wasHeld) {
-      // The holder probably hangs, and so reports nothing.
+      // Warn here, because a holder that exceeds its limit is probably stuck, and will not report
+      // the loss itself.
       engine.threads.execute(() -> Engine.LOG.log(WARNING, "lock " + wants + " is lost: " + text));
     }
   }
