@@ -52,7 +52,8 @@ struct Peer {
     /// The round trip without hiccups: it falls at once, and at most doubles with each answer.
     usual_micros: u64,
     /// The round trip without congestion: it falls at once, and rises by at most 1 ms with each
-    /// answer. So a congestion keeps the peers' order, and a peer that has moved gets its new place.
+    /// answer that is not late. So a peer that has moved gets its new place, but a congestion keeps
+    /// the peers' order, even if some of them are silent.
     distance_micros: u64,
 }
 
@@ -93,9 +94,11 @@ impl RoundTrips {
         let most = known.map_or(u64::MAX, |known| {
             known.usual_micros.max(1).saturating_mul(2)
         });
-        let farthest = known.map_or(u64::MAX, |known| {
-            known.distance_micros.saturating_add(DISTANCE_STEP_MICROS)
-        });
+        let step = match timing.is_late(latest.micros) {
+            true => 0,
+            false => DISTANCE_STEP_MICROS,
+        };
+        let farthest = known.map_or(u64::MAX, |it| it.distance_micros.saturating_add(step));
         let peer = Peer {
             latest,
             pong,
@@ -169,6 +172,12 @@ impl RoundTrips {
     /// Returns a node's round trip without congestion, if it has ever answered.
     pub(crate) fn distance(&self, node: NodeId) -> Option<u64> {
         self.peers.get(&node).map(|peer| peer.distance_micros)
+    }
+
+    /// Returns whether a node has answered a ping of the last 8 s.
+    pub(crate) fn has_answered(&self, timing: &Timing, now: Time, node: NodeId) -> bool {
+        let peer = self.peers.get(&node);
+        peer.is_some_and(|peer| peer.latest.is_recent(timing, now))
     }
 
     pub(crate) fn last_answer(&self, node: NodeId) -> Option<PeerAnswer> {

@@ -98,14 +98,17 @@ impl Monitor {
 
     /// Returns the followers that may replace a leader with a slow link, in the order of their IDs.
     ///
-    /// These are the nearest `members - quorum` live followers, so every quorum without the leader
-    /// contains one of them. A distant follower would keep the leadership after the congestion.
+    /// These are the live ones among the nearest `members - quorum`, of which every quorum without
+    /// the leader contains one. A distant follower would keep the leadership after the congestion,
+    /// so it is asked only if none of the nearest has answered for 8 s.
     fn nearest_followers(core: &Core, leader: &Leader) -> Vec<NodeId> {
-        let mut followers = Vec::from_iter(leader.live_followers(core).map(|(node, _)| node));
-        followers.sort_by_key(|node| core.trips.distance(*node).unwrap_or(u64::MAX));
-        followers.truncate(core.quorum.spare().max(1));
-        followers.sort_unstable();
-        followers
+        let mut peers = core.peers.clone();
+        peers.sort_by_key(|node| core.trips.distance(*node).unwrap_or(u64::MAX));
+        peers.truncate(core.quorum.spare().max(1));
+        let has_answered = |node: &NodeId| core.trips.has_answered(&core.timing, core.now, *node);
+        let is_cut_off = !peers.iter().any(has_answered);
+        let live = leader.live_followers(core).map(|(node, _)| node);
+        Vec::from_iter(live.filter(|node| is_cut_off || peers.contains(node)))
     }
 
     /// Returns whether the probation forbids a hand-over. If so, restarts the probation, and warns.

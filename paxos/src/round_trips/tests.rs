@@ -86,3 +86,13 @@ fn distance_ignores_a_congestion_and_follows_a_node_that_has_moved() {
     assert_eq!(nearest_after(100..101, 1, 80), Some(2));
     assert_eq!(nearest_after(101..200, 150, 80), Some(3));
 }
+
+#[test]
+fn a_congestion_does_not_put_a_silent_node_first() {
+    let trips = &mut RoundTrips::default();
+    patience_after(trips, 1, &[(2, 0, 1), (3, 0, 80)]);
+    for sent in (1..200).map(|ping| ping * 1000) {
+        patience_after(trips, 1, &[(2, sent, sent + 400)]);
+    }
+    assert!(trips.distance(NodeId(2)) < trips.distance(NodeId(3)));
+}

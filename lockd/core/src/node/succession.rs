@@ -86,7 +86,8 @@ pub(super) fn log_probation(cause: Slowness) {
         delay_ms,
         "this leader's {part} are slow, but it does not hand over, because it has replaced a slow \
          leader and an overload would follow the leadership; if the cell is overloaded, reduce the \
-         load, and otherwise restart this node to move the leadership"
+         load; otherwise check with `lockd status` that all nodes run, and then restart this node to \
+         move the leadership"
     );
 }
 
