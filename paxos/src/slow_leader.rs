@@ -10,7 +10,7 @@
 //!
 //! The leader awaits no reply, and leads until it sees a higher ballot. An overloaded leader looks
 //! slow too, and the load follows the leadership. So a leader that has replaced a slow one asks
-//! nobody during a *probation* of 30 s. If it would ask, it restarts the probation and warns instead.
+//! nobody during a *probation* of 30 s. If it would ask, it warns and restarts the probation.
 //!
 //! A request can only start a campaign, which is safe at any time.
 

@@ -95,7 +95,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Proposes a command. Returns whether it is decided in time, and the leader ready for the next.
+    /// Proposes a command. Returns whether it is decided in time, and the leader is ready again.
     pub(super) fn decides_within(&mut self, micros: u64) -> Result<bool, Violation> {
         let Some((leader, _)) = self.leader() else {
             return Ok(false);

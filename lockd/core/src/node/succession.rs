@@ -64,8 +64,8 @@ pub(super) fn log_request(cause: Slowness) {
     match cause {
         Slowness::Link { round_trip_micros } => tracing::warn!(
             round_trip_ms = round_trip_micros / 1000,
-            "this leader's round trips to its followers are slow, so it asks the nearest of them to \
-             take over if they are faster; check the network and the load of this machine"
+            "this leader's round trips to its followers are slow, so it asks the nearest of them \
+             to take over if they are faster; check the network and the load of this machine"
         ),
         Slowness::Disk {
             write_micros,
@@ -86,8 +86,8 @@ pub(super) fn log_probation(cause: Slowness) {
         delay_ms,
         "this leader's {part} are slow, but it does not hand over, because it has replaced a slow \
          leader and an overload would follow the leadership; if the cell is overloaded, reduce the \
-         load; otherwise check with `lockd status` that all nodes run, and then restart this node to \
-         move the leadership"
+         load; otherwise check with `lockd status` that all nodes run, and then restart this node \
+         to move the leadership"
     );
 }
 
