@@ -12,6 +12,7 @@ set -eu
 fail() { echo "secrets.sh: $*" >&2; exit 2; }
 
 pod_of() {
+    [ -r "$1/node.toml" ] || fail "cannot read $1/node.toml: name the directory of a node"
     awk -F ' *= *' '$1 == "node" { own = $2 } $1 == "id" { id = $2 }
         $1 == "address" && id == own { gsub(/"|[.:].*/, "", $2); print $2 }' "$1/node.toml" |
         grep -E '^[a-z].*-[0-9]+$' || fail "$1: the address must look like lockd-1.lockd:7400"
@@ -60,6 +61,7 @@ data() {
     trap 'rm -f "$archive"' EXIT
     for node in "$@"; do
         pod=$(pod_of "$node")
+        [ -d "$node/data" ] || fail "$node has no initial data: name only nodes that have never run"
         COPYFILE_DISABLE=1 tar -C "$node" -czf "$archive" data
         item "$pod.tar.gz" "$archive"
     done
