@@ -156,7 +156,16 @@ impl Server {
         insist(advice::findings(config))?;
         advice::log_implied_timeout(config);
         let locks = Locks::new(&config.locks)?;
-        let following = Following::probe(config, None).await;
+        let mut following = Following::probe(config, None).await;
+        let choice = following.as_ref().map(Following::choice);
+        if config.upstream.serves_without_account()
+            && matches!(choice, Some(Choice::Unreachable(_)))
+        {
+            // A stall can end during the check. Without a second probe, the gateway would then
+            // assume that it has no account: it would be ready, but refuse the first tickets.
+            first_check(config, &config.upstream).await?;
+            following = Following::probe(config, None).await;
+        }
         let at_primary = pinned(config, following.as_ref());
         // If there is no single primary yet, postpone the check of the fence until there is one.
         let waits = matches!(

@@ -5,7 +5,7 @@ mod site;
 use std::time::Duration;
 
 use gateway::config::Config;
-use gateway::limits::{ADMIN_CALL_TIMEOUT, HANDSHAKE_TIMEOUT_DEFAULT};
+use gateway::limits::{ADMIN_CALL_TIMEOUT, HANDSHAKE_TIMEOUT_DEFAULT, SURVEY_TIMEOUT};
 use lockd::dev::DevCell;
 use lockd_testbed::Frozen;
 use lockd_testbed::forwarder::Forwarder;
@@ -127,6 +127,37 @@ async fn logins_outwait_a_frozen_postgresql_only_if_it_is_reachable() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logins_outwait_a_frozen_mysql_or_mariadb_only_if_it_is_reachable() {
     Box::pin(outwait_freeze(Site::mysql(MysqlBed::alone().await).await)).await;
+}
+
+/// Ends a stall after a starting gateway's probe has timed out, and before its check does.
+async fn start_in_freeze(site: Site) {
+    let (cell, dir) = (DevCell::start(None).unwrap(), tempfile::tempdir().unwrap());
+    let text = site.config_text(site.address());
+    let (without_rules, _) = text.split_once("[[guard]]").unwrap();
+    let (file, client) = (dir.path().join("gateway.toml"), cell.gateway_config());
+    let text = format!("{without_rules}[cell]\nclient_config = {client:?}");
+    std::fs::write(&file, text).unwrap();
+    let locks = lockd_client::Client::builder().config_file(cell.client_config());
+    let locks = locks.unwrap().connect().await.unwrap();
+    let guard = locks.lock("job").await.unwrap();
+
+    let frozen = Frozen::new(site.server()).unwrap();
+    let starting = tokio::task::spawn_blocking(move || start_gateway(&file));
+    sleep(SURVEY_TIMEOUT + MARGIN).await;
+    drop(frozen);
+    let gateway = starting.await.unwrap();
+    let job = login(&[("job", guard.token().0)], "app");
+    site.log_in(&job, gateway.address).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_gateway_that_starts_in_a_stall_of_postgresql_serves_its_first_login() {
+    Box::pin(start_in_freeze(Site::postgres().await)).await;
+}
+
+#[tokio::test]
+async fn a_gateway_that_starts_in_a_stall_of_mysql_or_mariadb_serves_its_first_login() {
+    Box::pin(start_in_freeze(Site::mysql(MysqlBed::alone().await).await)).await;
 }
 
 /// Loses the admissions' calls, as a firewall does that has forgotten their connections.
