@@ -2,7 +2,8 @@
 
 use lockd_harness::names::Named as _;
 
-use super::{Row, add_trouble};
+use super::Row;
+use super::text::add_trouble;
 use crate::run::scene::special::Special;
 use crate::run::workload::Workload;
 use crate::table::Table;
