@@ -265,12 +265,12 @@ impl CompareArgs {
         endpoints
     }
 
-    /// Returns whether the clients of one row of the result table are tasks in one session.
+    /// Returns whether all clients of a measurement share one session.
     fn shares_session(&self, row: &Row) -> bool {
         self.shared_session && row.peer.shares_sessions()
     }
 
-    /// Returns the number of connections for the clients of one row of the result table.
+    /// Returns how many connections the clients of a measurement open.
     fn connections(&self, row: &Row) -> u64 {
         if self.shares_session(row) {
             return 1;

@@ -12,7 +12,8 @@ use crate::sim::slow_node::noticed_at;
 
 impl Cluster {
     pub(super) fn run_probation(&mut self, leader: usize) -> Result<(), Violation> {
-        // Late writes cause no election by timeout, whose winner would have no probation.
+        // Only a handover puts the successor on probation. So slow down the leader's disk, because
+        // a slow network could cause an election instead.
         self.demand_fast_decisions(Degradation::late_writes(self.now, leader), 1)?;
         let successor = self.demand_leader()?;
         match self.dice.below(3) {

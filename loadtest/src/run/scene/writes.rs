@@ -267,7 +267,8 @@ async fn writes_late(
         .write_as(manner, Some(&ticket_of(&guard)?), VALUE)
         .await;
     written.map_err(DriverError::new)?;
-    // A session still has its ticket. A transaction or statement must present it again.
+    // In session scope, the connection keeps the old ticket. In the other scopes, each write
+    // must send it.
     let repeated = (manner.scope != TicketScope::Session).then_some(old_ticket.as_str());
     let written = late.write_as(manner, repeated, VALUE).await;
     driver.release(guard).await?;
