@@ -129,24 +129,29 @@ fn check_signers(dir: &Path, key: &str) -> Result<String, Failure> {
         return Ok(skipped(format!("no node answers ({advice})")));
     }
     let (mut problems, mut unchecked) = (Vec::new(), String::new());
+    let file = dir.join(TICKET_KEY_FILE);
     for node in &nodes {
         let name = node.name();
         match (&node.facts, node.ticket_key()) {
             (_, Some(used)) if used == key => {}
-            (_, Some(_)) => problems.push(format!("{name} signs with the old key")),
+            (_, Some(_)) => problems.push(format!(
+                "{name} signs with the old key: put {} beside its `node.toml`",
+                file.display()
+            )),
             (Facts::Unsupported, _) => unchecked.push_str(&format!(
                 "not checked:   {name} runs an earlier release, which needs a SIGHUP to load the \
                  new ticket key\n"
             )),
-            _ => problems.push(format!("{name} does not say which key it signs with")),
+            _ => problems.push(format!(
+                "{name} does not say which key it signs with: check that it runs and is reachable"
+            )),
         }
     }
     match problems.is_empty() {
         true => Ok(unchecked),
         false => Err(Failure::usage(format!(
-            "{}: put {} beside `node.toml` there and try again, or give --force",
-            problems.join(", "),
-            dir.join(TICKET_KEY_FILE).display()
+            "{}; then try again, or give --force",
+            problems.join("; ")
         ))),
     }
 }

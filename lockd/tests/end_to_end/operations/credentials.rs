@@ -133,9 +133,19 @@ fn commands_work_after_all_directories_have_moved() {
     });
     let refused = manage(&nodes, &["key", "rotate", "--finish"]);
     let line = refused.one_line(2);
-    assert!(line.contains("node 3 signs with the old key"), "{line}");
+    assert!(
+        line.contains("node 3 signs with the old key: put"),
+        "{line}"
+    );
 
     distribute(3);
+    let home = machine(3);
+    nodes.kill(3);
+    let refused = manage(&nodes, &["key", "rotate", "--finish"]);
+    let line = refused.one_line(2);
+    assert!(line.contains("check that it runs"), "{line}");
+    assert!(!line.contains("ticket.key"), "{line}");
+    nodes.start_at(&home, 3);
     wait_until("the nodes agree", || {
         let agrees = |node: &Value| node["revoked"] == 1 && node["warnings"][0].is_null();
         status(&nodes).iter().all(agrees)
