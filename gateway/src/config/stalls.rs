@@ -29,8 +29,8 @@ pub(super) fn timeout(
         Some((key, _)) if !stall_timeout.is_zero() => wrong(
             KEY,
             format!(
-                "`{key}` could end a login before the gateway has noticed a stall; raise it to \
-                 {TIMEOUT_BESIDE_STALL_MIN:?}, or write {KEY} = \"off\""
+                "`{key}` could end a login before the gateway has noticed a stall; raise `{key}` \
+                 to {TIMEOUT_BESIDE_STALL_MIN:?}, or write {KEY} = \"off\""
             ),
         ),
         _ => Ok((stall_timeout, None)),

@@ -20,7 +20,8 @@ pub(crate) fn findings(config: &Config) -> Vec<Finding> {
 pub(crate) fn log_implied_timeout(config: &Config) {
     if let Some(key) = config.stall_timeout_off_by {
         tracing::warn!(
-            remedy = "set stall_timeout = \"10m\" to wait, or \"off\" to confirm this",
+            remedy = "at the top of the file, set stall_timeout = \"10m\" to wait, or \"off\" to \
+                      confirm this",
             "`{key}` is set, which turns off the wait for a stalled database"
         );
     }
