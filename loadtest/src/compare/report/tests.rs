@@ -1,3 +1,5 @@
+//! Tests the verdict, the tables and the JSON of a comparison.
+
 use super::*;
 use crate::oracle::Violation;
 use crate::report::page;
