@@ -54,7 +54,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (step, now) = match (args.sign, args.finish) {
         (true, _) => (
             Step::Sign,
-            "put `ticket.key` beside `node.toml` of every node that `lockd member ls` shows; wait \
+            "put the new key beside `node.toml` of every node that `lockd member ls` shows; wait \
              until all locks granted before that are released; then continue with --finish",
         ),
         (_, true) => (
