@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 
-use crate::watchdog::{self, IGNORED_TEST_TIMEOUT, SlowTests, TEST_TIMEOUT};
+use crate::watchdog::{self, SlowTests, TEST_TIMEOUT};
 use crate::{Failure, times};
 
 /// An environment variable for child processes.
@@ -68,10 +68,7 @@ pub(crate) fn run_cargo(
 
 /// Runs `cargo test` or a test program, and gives each test a timeout.
 pub(crate) fn run_tests(command: &mut Command) -> Result<(), Failure> {
-    let timeout = match command.get_args().any(|word| word == "--ignored") {
-        true => IGNORED_TEST_TIMEOUT,
-        false => TEST_TIMEOUT,
-    };
+    let timeout = watchdog::timeout_for(command, |name| std::env::var_os(name).is_some());
     run_piped(command, timeout)
 }
 

@@ -4,7 +4,7 @@
 //! not follow within the timeout, the test program is killed, and the next program runs.
 
 use std::collections::BTreeMap;
-use std::process::Child;
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -12,8 +12,22 @@ use rustix::process::{Pid, Signal, kill_process};
 /// The time that an ordinary test may take after `cargo test` has warned that it is slow.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// The same for ignored tests, which include large models and the suites of other projects.
-pub(crate) const IGNORED_TEST_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+/// The same for long tests, such as large models and the suites of other projects.
+const LONG_TEST_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+
+/// The variables that make ordinary tests longer.
+const LENGTH_VARIABLES: [&str; 2] = ["CONVERSATIONS", "FLOODS"];
+
+/// Returns the timeout for each test that `command` runs. `is_inherited` says whether xtask's own
+/// environment has a variable.
+pub(crate) fn timeout_for(command: &Command, is_inherited: impl Fn(&str) -> bool) -> Duration {
+    let is_set = |name| is_inherited(name) || command.get_envs().any(|(key, _)| key == name);
+    let runs_ignored = command.get_args().any(|word| word == "--ignored");
+    match runs_ignored || LENGTH_VARIABLES.into_iter().any(is_set) {
+        true => LONG_TEST_TIMEOUT,
+        false => TEST_TIMEOUT,
+    }
+}
 
 /// The running tests that `cargo test` has warned about, each with the time of its warning.
 #[derive(Default)]
@@ -68,6 +82,18 @@ pub(crate) fn kill_test_program(child: &mut Child, is_cargo: bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_ignored_and_lengthened_tests_get_the_long_timeout() {
+        let tests = || Command::new("tests");
+        let timeout = |command: &Command| timeout_for(command, |_| false);
+        assert_eq!(timeout(tests().env("TMPDIR", "/tmp")), TEST_TIMEOUT);
+        assert_eq!(timeout(tests().arg("--ignored")), LONG_TEST_TIMEOUT);
+        for name in ["CONVERSATIONS", "FLOODS"] {
+            assert_eq!(timeout(tests().env(name, "20")), LONG_TEST_TIMEOUT);
+            assert_eq!(timeout_for(&tests(), |it| it == name), LONG_TEST_TIMEOUT);
+        }
+    }
 
     #[test]
     fn only_a_slow_test_without_a_result_is_overdue() {
