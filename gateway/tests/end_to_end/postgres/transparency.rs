@@ -301,7 +301,7 @@ async fn compare(suite: &str, schedule: &str, explained: &[(&str, &str)]) {
     let mut results = Vec::new();
     for side in [Side::direct(database).await, Side::guarded(database).await] {
         let output_dir = outputs(suite).join(side.name);
-        // Results of an earlier run, with another version's tests, would be compared too.
+        // Start with an empty directory, because the test compares every result file in it.
         let _ = fs::remove_dir_all(&output_dir);
         for dir in [&output_dir, &output_dir.join("results")] {
             fs::create_dir_all(dir).unwrap();

@@ -76,7 +76,8 @@ fn write_table(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
     writeln!(f, "{}", cycles_table(rows, first.workload.is_contended()))
 }
 
-/// Describes a table's clients. If they share a session, names the peers in which they cannot.
+/// Returns a heading such as `16 clients in one session`. It also names each peer that cannot share
+/// a session, and so has a connection for each client.
 fn describe_clients(count: u64, rows: &[Row]) -> String {
     let clients = several(count, "client");
     if !rows.iter().any(Row::shares_session) {
