@@ -1,8 +1,11 @@
 //! CPU and memory use of the machine and its processes, as Linux reports them, and the disk's sync
 //! latency.
 
+mod cpu;
 pub mod environment;
 
+pub(crate) use cpu::own_cpu_of;
+pub use cpu::{CpuMeter, machine_cpu, own_cpu};
 pub use environment::Machine;
 
 use std::io::Write;
@@ -10,7 +13,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use rustix::time::ClockId;
 
 /// Number of samples for the disk's sync latency.
 const SYNC_SAMPLES: usize = 200;
@@ -20,32 +22,6 @@ const LATENCY_MAX: Duration = Duration::from_secs(3600);
 
 /// Bytes of each append: about a small log record.
 const SYNC_BYTES: usize = 128;
-
-/// CPU time of this process so far, user and system.
-#[must_use]
-pub fn own_cpu() -> Duration {
-    let spent = rustix::time::clock_gettime(ClockId::ProcessCPUTime);
-    Duration::try_from(spent).unwrap_or_default()
-}
-
-/// Returns the user and system CPU time of a process and all its descendants, including exited
-/// ones. Zero if the process is gone.
-#[must_use]
-pub fn cpu_of(pid: u32) -> Duration {
-    let spent = |pid: &u32| {
-        let ended_children = ended_children_ticks(&stat_of(*pid)).unwrap_or_default();
-        own_cpu_of(*pid).unwrap_or_default() + ticks(ended_children)
-    };
-    family_of(pid).iter().map(spent).sum()
-}
-
-/// Returns the CPU time of a process without its children. Uses its CPU clock, because `/proc`
-/// rounds down to ticks, which loses most of the time of a server with one process per client.
-pub(crate) fn own_cpu_of(pid: u32) -> Option<Duration> {
-    let pid = nix::unistd::Pid::from_raw(i32::try_from(pid).ok()?);
-    let clock = nix::time::clock_getcpuclockid(pid).ok()?;
-    nix::time::clock_gettime(clock).ok().map(Duration::from)
-}
 
 /// Returns a process and all its current descendants.
 pub(crate) fn family_of(pid: u32) -> Vec<u32> {
@@ -77,45 +53,11 @@ fn parent(stat: &str) -> Option<u32> {
     stat_fields(stat)?.nth(1)?.parse().ok()
 }
 
-/// User plus system ticks of the process's children that have ended, with theirs, out of
-/// `/proc/PID/stat`.
-fn ended_children_ticks(stat: &str) -> Option<u64> {
-    let mut fields = stat_fields(stat)?.skip(13);
-    let mut next = || fields.next()?.parse::<u64>().ok();
-    Some(next()? + next()?)
-}
-
 /// The fields of `/proc/PID/stat` from the third on. The program's name may contain anything, so
 /// they are counted behind its closing parenthesis.
 fn stat_fields(stat: &str) -> Option<impl Iterator<Item = &str>> {
     let (_, fields) = stat.rsplit_once(')')?;
     Some(fields.split_whitespace())
-}
-
-/// CPU time that all processors together have spent on anything but idling.
-#[must_use]
-pub fn machine_cpu() -> Duration {
-    let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    ticks(busy_ticks(&stat).unwrap_or_default())
-}
-
-/// Busy ticks out of the first line of `/proc/stat`: user, nice, system, irq, softirq and steal.
-/// Steal is the time that the host of a virtual machine has given to other guests.
-fn busy_ticks(stat: &str) -> Option<u64> {
-    let fields: Vec<u64> = stat
-        .lines()
-        .next()?
-        .split_whitespace()
-        .skip(1)
-        .map_while(|field| field.parse().ok())
-        .collect();
-    let busy = [0, 1, 2, 5, 6, 7].iter().filter_map(|&at| fields.get(at));
-    (fields.len() > 6).then(|| busy.sum())
-}
-
-fn ticks(count: u64) -> Duration {
-    let per_second = rustix::param::clock_ticks_per_second().max(1);
-    Duration::from_secs_f64(count as f64 / per_second as f64)
 }
 
 /// Returns the proportional set size of a process and all its descendants, in bytes. Zero if the
@@ -239,113 +181,12 @@ mod tests {
         let thread = std::thread::Builder::new().name("named-for-test".into());
         assert!(thread.spawn(is_there).unwrap().join().unwrap());
     }
-    use lockd_testbed::process::Process;
-
-    /// A timeout that only a hang reaches.
-    const PATIENCE: Duration = Duration::from_secs(60);
-
-    /// A shell whose child runs each line of the input as a command, and then prints `done`. The
-    /// shell prints `ended` after the child's exit. Other tests cannot disturb this process tree.
-    struct Family {
-        shell: Process,
-        child: u32,
-        _directory: tempfile::TempDir,
-    }
-
-    impl Family {
-        fn start() -> Family {
-            let directory = tempfile::tempdir().unwrap();
-            let script = r#"(while read -r line; do eval "$line"; echo done; done)
-                echo ended; read -r forever"#;
-            let log = directory.path().join("log");
-            let mut shell = Process::start("sh", Path::new("sh"), &["-c", script], &log).unwrap();
-            shell.tell(":").unwrap();
-            assert_eq!(shell.read_line(PATIENCE).unwrap(), "done");
-            let [_, child] = family_of(shell.pid())[..] else {
-                panic!("the shell must have exactly one child");
-            };
-            Family {
-                shell,
-                child,
-                _directory: directory,
-            }
-        }
-
-        /// Makes the child run a command, and returns the next line of output.
-        fn run(&mut self, command: &str) -> String {
-            self.shell.tell(command).unwrap();
-            self.shell.read_line(PATIENCE).unwrap()
-        }
-    }
-
-    /// Polls a condition. The kernel may add a process's CPU time only when it goes to sleep.
-    #[track_caller]
-    fn until(holds: impl Fn() -> bool) {
-        let start = Instant::now();
-        while !holds() {
-            assert!(start.elapsed() < PATIENCE, "timed out");
-            std::thread::sleep(Duration::from_millis(5));
-        }
-    }
 
     #[test]
     fn stat_is_parsed_with_any_program_name() {
         let stat = "7 (a) b (c)) S 3 7 7 0 -1 4194560 100 0 0 0 20 10 31 11 20 0 1 0 5 1 1";
-        assert_eq!(ended_children_ticks(stat), Some(42));
         assert_eq!(parent(stat), Some(3));
-        assert_eq!(ended_children_ticks(""), None);
         assert_eq!(parent(""), None);
-    }
-
-    #[test]
-    fn cpu_time_has_sub_tick_resolution() {
-        let mut family = Family::start();
-        let (shell, child) = (family.shell.pid(), family.child);
-        // Only the shell's child uses CPU time. An empty command costs far less than a clock tick,
-        // so a CPU time counted in ticks could not rise after each one.
-        for _ in 0..5 {
-            let before = cpu_of(shell);
-            assert_eq!(family.run(":"), "done");
-            until(|| cpu_of(shell) > before);
-        }
-        until(|| cpu_of(shell) == own_cpu_of(shell).unwrap() + own_cpu_of(child).unwrap());
-        assert_eq!(own_cpu_of(u32::MAX), None);
-    }
-
-    #[test]
-    fn process_is_counted_with_all_its_descendants() {
-        let mut started = Family::start();
-        let own = std::process::id();
-        let family = family_of(own);
-        assert_eq!(family[0], own);
-        assert!(family.contains(&started.shell.pid()) && family.contains(&started.child));
-        assert_eq!(started.run("exit"), "ended");
-        assert!(!family_of(own).contains(&started.child));
-    }
-
-    #[test]
-    fn cpu_time_includes_exited_children() {
-        let mut family = Family::start();
-        let (shell, child) = (family.shell.pid(), family.child);
-        let count = "i=0; while [ $i -lt 20000 ]; do i=$((i+1)); done";
-        while own_cpu_of(child).unwrap() < ticks(10) {
-            assert_eq!(family.run(count), "done");
-        }
-        let with_child = cpu_of(shell);
-        assert!(with_child >= ticks(10));
-        assert_eq!(family.run("exit"), "ended");
-        assert_eq!(family_of(shell), [shell]);
-        // The kernel rounds an exited child's user time and its system time down to ticks.
-        assert!(cpu_of(shell) + ticks(2) >= with_child);
-    }
-
-    #[test]
-    fn busy_time_leaves_out_idle_and_waiting() {
-        assert_eq!(
-            busy_ticks("cpu  1 2 4 100 100 8 16 32 0 0\ncpu0 1 1"),
-            Some(63)
-        );
-        assert_eq!(busy_ticks("cpu  1 2"), None);
     }
 
     #[test]

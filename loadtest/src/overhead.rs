@@ -19,7 +19,7 @@ use lockd_harness::names::Named as _;
 use lockd_harness::upstream::Starter;
 use lockd_testbed::cell::OwnCell;
 
-use crate::machine::{self, Machine};
+use crate::machine::{CpuMeter, Machine};
 use crate::peer::servers::reason;
 use crate::run::report::several;
 use report::{Overhead, Row};
@@ -235,23 +235,16 @@ async fn one_round(
     clients: u64,
     duration: Duration,
 ) -> Result<Sample, String> {
-    let spent = || {
-        let relay = way.relay.map(machine::cpu_of).unwrap_or_default();
-        (machine::cpu_of(bed.keeper.pid()), relay)
-    };
-    let (server_before, relay_before) = spent();
+    let server = CpuMeter::start(bed.keeper.pid());
+    let relay = way.relay.map(CpuMeter::start);
     let measured = match bed.database {
         Database::Postgres => postgres::run(bed, load, way, clients, duration).await?,
         Database::Mariadb => mariadb::run(bed, load, way, clients, duration).await?,
         Database::Redis => redis::run(load, way, clients, duration).await?,
     };
     tokio::time::sleep(UNTIL_REAPED).await;
-    let (server, relay) = spent();
-    Ok(Sample::new(
-        measured,
-        server.saturating_sub(server_before),
-        relay.saturating_sub(relay_before),
-    ))
+    let relay = relay.map_or(Duration::ZERO, |relay| relay.spent());
+    Ok(Sample::new(measured, server.spent(), relay))
 }
 
 /// Creates a world-readable temporary directory, for servers that run as other users.

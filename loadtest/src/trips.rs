@@ -19,7 +19,7 @@ use lockd_harness::names::Named as _;
 use lockd_harness::target::ROWS;
 use lockd_testbed::cell::OwnCell;
 
-use crate::machine::{self, Machine};
+use crate::machine::{self, CpuMeter, Machine};
 use crate::run::scene::route::{BUILT_IN, GatewayProgram, WITHOUT_RULES};
 use client::{Client, Session, Worker};
 use report::{Cpu, Figures, Row, Trips};
@@ -267,13 +267,10 @@ async fn add_round(
 ) -> Result<(), String> {
     // During the other turns, a gateway may have released the registrations that it kept.
     client.write(session, Instant::now()).await?;
-    let (servers, worker) = (
-        [stage.keeper.pid(), stage.upstream.gateway_pid()],
-        client.pid(),
-    );
-    let client_cpu = || worker.map_or_else(machine::own_cpu, machine::cpu_of);
-    let [database_before, gateway_before] = servers.map(machine::cpu_of);
-    let client_before = client_cpu();
+    let database = CpuMeter::start(stage.keeper.pid());
+    let gateway = CpuMeter::start(stage.upstream.gateway_pid());
+    let worker = client.pid().map(CpuMeter::start);
+    let own_before = machine::own_cpu();
     let (begun, mut transactions) = (Instant::now(), 0);
     let until = match session.lock {
         Some(Lock::New) => begun,
@@ -287,16 +284,12 @@ async fn add_round(
     figures
         .per_s
         .push(transactions / begun.elapsed().as_secs_f64());
-    let client_after = client_cpu();
-    let [database_after, gateway_after] = servers.map(machine::cpu_of);
-    let us =
-        |after: Duration, before| after.saturating_sub(before).as_secs_f64() * 1e6 / transactions;
+    let own = machine::own_cpu().saturating_sub(own_before);
+    let us = |spent: Duration| spent.as_secs_f64() * 1e6 / transactions;
     figures.cpu_us.push(Cpu {
-        database: us(database_after, database_before),
-        gateway: session
-            .lock
-            .map_or(0.0, |_| us(gateway_after, gateway_before)),
-        client: us(client_after, client_before),
+        client: us(worker.map_or(own, |worker| worker.spent())),
+        database: us(database.spent()),
+        gateway: session.lock.map_or(0.0, |_| us(gateway.spent())),
     });
     Ok(())
 }

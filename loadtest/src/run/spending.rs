@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::machine;
+use crate::machine::{self, CpuMeter};
 
 /// A running measurement of resource use.
 pub struct Meter {
@@ -16,9 +16,9 @@ pub struct Meter {
 
 struct Server {
     pid: u32,
-    before: Duration,
-    /// The server process's CPU time at the last sample.
-    latest: Duration,
+    meter: CpuMeter,
+    /// The server's CPU time from the start of the measurement to the last sample.
+    spent: Duration,
 }
 
 #[derive(Clone, Debug)]
@@ -82,13 +82,10 @@ impl Meter {
     /// Starts measuring the nodes with these process IDs.
     #[must_use]
     pub fn begin(pids: &[u32]) -> Meter {
-        let server = |&pid: &u32| {
-            let before = machine::cpu_of(pid);
-            Server {
-                pid,
-                before,
-                latest: before,
-            }
+        let server = |&pid: &u32| Server {
+            pid,
+            meter: CpuMeter::start(pid),
+            spent: Duration::ZERO,
         };
         Meter {
             servers: pids.iter().map(server).collect(),
@@ -100,21 +97,20 @@ impl Meter {
     /// Samples the nodes' CPU time. Call before killing a node, whose counter disappears with it.
     pub fn look(&mut self) {
         for server in &mut self.servers {
-            server.latest = server.latest.max(machine::cpu_of(server.pid));
+            server.spent = server.spent.max(server.meter.spent());
         }
     }
 
     #[must_use]
     pub fn end(mut self) -> Spent {
         self.look();
-        let spent = |server: &Server| server.latest.saturating_sub(server.before);
-        let servers_cpu: Duration = self.servers.iter().map(spent).sum();
+        let servers_cpu: Duration = self.servers.iter().map(|it| it.spent).sum();
         let client_cpu = machine::own_cpu().saturating_sub(self.client);
         let whole = machine::machine_cpu().saturating_sub(self.machine);
         let known = !self.servers.is_empty();
         let memory = self.servers.iter().map(|s| machine::memory_of(s.pid));
         Spent {
-            cpu_by_pid: self.servers.iter().map(|it| (it.pid, spent(it))).collect(),
+            cpu_by_pid: self.servers.iter().map(|it| (it.pid, it.spent)).collect(),
             servers_cpu: known.then_some(servers_cpu),
             servers_memory: known.then(|| memory.sum()),
             client_cpu,
@@ -139,8 +135,8 @@ mod tests {
     #[test]
     fn exited_node_keeps_its_last_cpu_sample() {
         let mut meter = Meter::begin(&[std::process::id()]);
-        meter.servers[0].latest += Duration::from_secs(1000);
-        meter.servers[0].pid = u32::MAX;
+        meter.servers[0].spent += Duration::from_secs(1000);
+        meter.servers[0].meter = CpuMeter::start(u32::MAX);
         let spent = meter.end().servers_cpu.unwrap();
         assert!(spent >= Duration::from_secs(1000));
     }
