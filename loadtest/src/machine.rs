@@ -4,7 +4,7 @@
 mod cpu;
 pub mod environment;
 
-pub(crate) use cpu::own_cpu_of;
+pub(crate) use cpu::{BACKEND_EXIT_TIME, own_cpu_of};
 pub use cpu::{CpuMeter, machine_cpu, own_cpu};
 pub use environment::Machine;
 

@@ -19,7 +19,7 @@ use lockd_harness::names::Named as _;
 use lockd_harness::upstream::Starter;
 use lockd_testbed::cell::OwnCell;
 
-use crate::machine::{CpuMeter, Machine};
+use crate::machine::{BACKEND_EXIT_TIME, CpuMeter, Machine};
 use crate::peer::servers::reason;
 use crate::run::report::several;
 use report::{Overhead, Row};
@@ -30,10 +30,6 @@ const ROUNDS_MAX: u64 = 1000;
 
 /// Maximum number of clients. Our servers admit this many in addition to setup connections.
 const CLIENTS_MAX: u64 = 256;
-
-/// Pause after a run, for the server to reap its exited backends. Their CPU time is invisible until
-/// then.
-const UNTIL_REAPED: Duration = Duration::from_millis(50);
 
 /// Options of `loadtest overhead`.
 #[derive(Clone, Debug, clap::Args)]
@@ -242,7 +238,8 @@ async fn one_round(
         Database::Mariadb => mariadb::run(bed, load, way, clients, duration).await?,
         Database::Redis => redis::run(load, way, clients, duration).await?,
     };
-    tokio::time::sleep(UNTIL_REAPED).await;
+    // The exit of this round's backends must not count in the next round.
+    tokio::time::sleep(BACKEND_EXIT_TIME).await;
     let relay = relay.map_or(Duration::ZERO, |relay| relay.spent());
     Ok(Sample::new(measured, server.spent(), relay))
 }

@@ -213,6 +213,8 @@ async fn take_turns(
         turns.push((*stage, direct, &mut row.direct));
         turns.push((*stage, fenced, &mut row.fenced));
     }
+    // Counting has closed connections, whose exit would distort the first round's CPU time.
+    tokio::time::sleep(machine::BACKEND_EXIT_TIME).await;
     for _ in 0..arguments.rounds {
         for (stage, session, figures) in &mut turns {
             add_round(figures, stage, client, session, duration).await?;
