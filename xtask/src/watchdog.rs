@@ -12,7 +12,8 @@ use rustix::process::{Pid, Signal, kill_process};
 /// The time that an ordinary test may take after `cargo test` has warned that it is slow.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// The same for long tests, such as large models and the suites of other projects.
+/// The time that a long test may take after `cargo test` has warned that it is slow. Large models
+/// and the suites of other projects are long tests.
 const LONG_TEST_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// The variables that make ordinary tests longer.
