@@ -27,6 +27,7 @@ use crate::chaos::failover::database::Database;
 use crate::chaos::failover::keeper::Order;
 use crate::chaos::name_server::Answer;
 use crate::chaos::reason;
+use crate::connection::Connection;
 use verdict::{Comparison, Work};
 use work::{Route, Site};
 
@@ -44,6 +45,12 @@ const PAUSE: Duration = Duration::from_millis(1500);
 
 /// Time for which a stuttering server runs between two pauses.
 const STUTTERING_RUN: Duration = Duration::from_millis(500);
+
+/// Interval between two checks whether PostgreSQL's commits wait for the lost standby.
+const PROBE_EVERY: Duration = Duration::from_millis(10);
+
+/// Timeout for PostgreSQL to make commits wait for the lost standby.
+const IN_EFFECT_WITHIN: Duration = Duration::from_secs(60);
 
 /// Starts a gateway, injects the plan's stalls, and records the results in `run`.
 pub(super) async fn execute(stage: &mut Stage, plan: &Plan, run: &mut Run) -> Result<(), String> {
@@ -140,7 +147,38 @@ async fn set(stage: &mut Stage, stall: Stall, is_on: bool) -> Result<(), String>
             }
         }
     }
+    if is_on && (stage.database, stall) == (Database::Postgres, Stall::StandbyLost) {
+        wait_until_commits_block(stage).await?;
+    }
     Ok(())
+}
+
+/// Commits until a commit waits for the standby. `pg_reload_conf` returns before PostgreSQL applies
+/// the new setting, so the first commits after it can still succeed.
+async fn wait_until_commits_block(stage: &mut Stage) -> Result<(), String> {
+    let commit = "select pg_logical_emit_message(true, 'loadtest', 'probe')";
+    let waiters = "select pid from pg_stat_activity where wait_event = 'SyncRep'";
+    let url = stage.database.administrator(stage.keeper.ports.primary);
+    let mut probe = Connection::open(&url).await?;
+    let committing = async {
+        loop {
+            probe.run(commit).await?;
+            sleep(PROBE_EVERY).await;
+        }
+    };
+    let watching = async {
+        while stage.admin.run(waiters).await?.is_empty() {
+            sleep(PROBE_EVERY).await;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        failed = committing => failed,
+        blocked = watching => blocked,
+        () = sleep(IN_EFFECT_WITHIN) => {
+            Err("PostgreSQL's commits do not wait for the standby; see servers.log".to_owned())
+        }
+    }
 }
 
 /// Returns the administrator's statements that begin and end a stall.

@@ -95,7 +95,8 @@ impl From<String> for Failure {
 /// Adds the outcomes of one stall to `judgement`.
 ///
 /// # Errors
-/// If no direct client outwaited the stall, so that the comparison proves nothing.
+/// If no direct client outwaited the stall, or one committed although the standby was lost. The
+/// comparison then proves nothing.
 pub(super) fn judge(
     stall: Stall,
     length: Duration,
@@ -149,6 +150,12 @@ pub(super) fn judge(
         ));
     }
     let blocks = !matches!(stall, Stall::CellFrozen | Stall::ServerStuttering);
+    let has_committed = |it: &Comparison| {
+        it.work != Work::NewReader && it.direct.result.is_ok() && it.direct.ended < length
+    };
+    if stall == Stall::StandbyLost && comparisons.iter().any(has_committed) {
+        return Err("a direct client committed during the stall; see servers.log".to_owned());
+    }
     let is_control = |it: &Comparison| {
         it.start < length && it.direct.result.is_ok() && (!blocks || it.direct.ended >= length)
     };
@@ -235,6 +242,22 @@ mod tests {
         let count = |gateway| compare(Stall::ServerFrozen, Work::Successor, error(), gateway).0;
         assert_eq!(count(error()), 0);
         assert_eq!(count(failed(Failure::Unsafe("stale"))), 1);
+    }
+
+    #[test]
+    fn only_readers_may_finish_while_the_standby_is_lost() {
+        let is_valid = |work| {
+            let comparison = |work, ended| Comparison {
+                work,
+                start: Duration::ZERO,
+                direct: served_at(ended),
+                gateway: served_at(ended),
+            };
+            let both = [comparison(Work::RunningJob, 31), comparison(work, 0)];
+            judge(Stall::StandbyLost, LENGTH, &both, &mut Judgement::default()).is_ok()
+        };
+        assert!(is_valid(Work::NewReader));
+        assert!(!is_valid(Work::Unguarded));
     }
 
     #[test]
