@@ -1,6 +1,6 @@
 //! A job that is stopped or killed keeps its lock until its work has ended, and daemons survive.
 //!
-//! Tests that wait for the keeper's longer timeouts are in `cli_slow_stops`.
+//! Tests that wait for the keeper's longer timeouts are in `slow_stops`.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -50,7 +50,11 @@ impl<'a> Job<'a> {
             lockd: Process::start(command),
             directory,
         };
-        job.expect("a", "runs");
+        // The log may already have more lines, because some scripts signal the worker at once.
+        wait_until(&format!("the worker a of {name} starts"), || {
+            let log = fs::read_to_string(job.directory.path().join("a"));
+            log.is_ok_and(|log| log.starts_with("runs\n"))
+        });
         job
     }
 
