@@ -53,7 +53,8 @@ fn read(mut family: Vec<u32>, times_of: impl Fn(u32) -> Option<Times>) -> Readin
         if family.iter().all(|pid| reading.contains_key(pid)) {
             return reading;
         }
-        // A child has exited, perhaps after its parent was read. Its time is now in the parent's.
+        // A child has exited, and Linux has added its CPU time to its parent's counter. That may
+        // have happened after the parent was read, so read the remaining processes again.
         family.retain(|pid| reading.contains_key(pid));
     }
 }
@@ -183,7 +184,8 @@ mod tests {
         }
     }
 
-    /// Builds a reading from process IDs, each with its own and its exited children's milliseconds.
+    /// Builds a reading from tuples of a process ID, the process's own CPU time, and the CPU time
+    /// of its exited children. Times are in milliseconds.
     fn reading(processes: &[(u32, u64, u64)]) -> Reading {
         let entry = |&(pid, own, exited_children)| {
             let [own, exited_children] = [own, exited_children].map(Duration::from_millis);
@@ -198,7 +200,8 @@ mod tests {
 
     #[test]
     fn exit_of_a_child_does_not_hide_the_work_of_another() {
-        // Process 2 exits with 8 ms, which is less than a tick. Process 3 works for 2 ms.
+        // Process 2 exits after 8 ms of CPU time, which Linux rounds down to zero ticks. Meanwhile,
+        // process 3 uses 2 ms.
         let start = reading(&[(1, 50, 0), (2, 8, 0), (3, 5, 0)]);
         let end = reading(&[(1, 50, 0), (3, 7, 0)]);
         assert_eq!(spent_between(&start, &end).as_millis(), 2);
@@ -206,7 +209,8 @@ mod tests {
 
     #[test]
     fn only_the_time_since_the_start_counts() {
-        // Process 2 works for 300 ms more, and exits. Process 3 is new, and has had a child.
+        // Between the readings, process 2 uses 300 ms of CPU time and exits. Process 3 starts and
+        // uses 4 ms, and a child of process 3 uses 20 ms and exits.
         let start = reading(&[(1, 50, 1000), (2, 200, 100)]);
         let end = reading(&[(1, 51, 1600), (3, 4, 20)]);
         assert_eq!(spent_between(&start, &end).as_millis(), 1 + 300 + 4 + 20);

@@ -95,8 +95,8 @@ impl From<String> for Failure {
 /// Adds the outcomes of one stall to `judgement`.
 ///
 /// # Errors
-/// If no direct client outwaited the stall, or one committed although the standby was lost. The
-/// comparison then proves nothing.
+/// If the stall was not in effect, so that the comparison proves nothing. That is the case if no
+/// direct client waited for the stall's end, or if a direct client committed without the standby.
 pub(super) fn judge(
     stall: Stall,
     length: Duration,
