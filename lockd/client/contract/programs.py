@@ -23,8 +23,6 @@ WEIGHTS = {
     "nest": 10,
     "fail": 6,
     "other": 6,
-    "commit": 4,
-    "rollback": 2,
     "raise": 2,
     "deadlock": 1,
     "disconnect": 1,
@@ -46,25 +44,23 @@ class Generator:
         self.last_row = 0
         self.next_unrelated_row = FIRST_UNRELATED_ROW
 
-    def steps(self, depth: int = 0, *, in_savepoint: bool = False) -> list[str]:
+    def steps(self, depth: int = 0) -> list[str]:
         """Returns the steps of a block or a savepoint."""
         steps: list[str] = []
         count = self.random.randint(1, STEPS_MAX if depth == 0 else 3)
         for kind in self.random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=count):
-            steps += self.step(kind, depth, in_savepoint=in_savepoint)
+            steps += self.step(kind, depth)
             if kind == "raise":
                 break
         return steps
 
-    def step(self, kind: str, depth: int, *, in_savepoint: bool) -> list[str]:
+    def step(self, kind: str, depth: int) -> list[str]:
         """Returns one step, or none if this kind is not possible here."""
         if kind in ("keep", "undo", "nest", "fail"):
             if depth == DEPTH_MAX:
                 return []
-            inner = self.steps(depth + 1, in_savepoint=in_savepoint or kind != "nest")
+            inner = self.steps(depth + 1)
             return [f"{kind}(", *inner, ")"]
-        if kind in ("commit", "rollback") and in_savepoint:
-            return []
         if kind == "put":
             return [f"put:{self.row(0.03)}"]
         if kind == "try":
@@ -107,7 +103,7 @@ class PoolGenerator(Generator):
         count = self.random.randint(1, STEPS_MAX if depth == 0 else 3)
         for kind in self.random.choices(list(weights), list(weights.values()), k=count):
             if kind not in ("tx", "abort", "keep", "undo", "nest", "after"):
-                steps += self.step(kind, depth, in_savepoint=False)
+                steps += self.step(kind, depth)
             elif depth < POOL_DEPTH_MAX:
                 inner = weights if kind in ("nest", "after") else POOL_TRANSACTION
                 steps += [f"{kind}(", *self.body(inner, depth + 1), ")"]
