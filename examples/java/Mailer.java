@@ -19,7 +19,7 @@ public class Mailer {
     pool.setUrl(System.getenv("JDBC_URL"));
 
     try (var client = Lockd.connect()) {
-      DataSource database = client.fence(pool).strict();
+      DataSource database = client.fence(pool);
       if (args[0].equals("enqueue")) {
         enqueue(database, rest);
       } else {

@@ -171,7 +171,7 @@
                 <include>**/MySqlDriversTest.java</include>
                 <include>**/OutcomeTest.java</include>
                 <include>**/ShedLockTest.java</include>
-                <include>**/StrictTest.java</include>
+                <include>**/UnguardedTest.java</include>
               </testIncludes>
             </configuration>
           </plugin>

@@ -22,13 +22,11 @@ final class AutoCommit {
   private static final Set<String> NEEDS_PREPARING = Set.of("0A000", "26000");
 
   private final Transactions transactions;
-  private final Coverage coverage;
   private final Connection connection;
   private boolean isOpen;
 
-  AutoCommit(Transactions transactions, Coverage coverage, Connection connection) {
+  AutoCommit(Transactions transactions, Connection connection) {
     this.transactions = transactions;
-    this.coverage = coverage;
     this.connection = connection;
   }
 
@@ -42,7 +40,7 @@ final class AutoCommit {
     int fetchSize = statement == null ? 0 : statement.getFetchSize();
     Dialect dialect = transactions.dialect();
     boolean streams = dialect == Dialect.MYSQL && sql.kind == SqlText.Kind.QUERY && fetchSize != 0;
-    if (streams && !(coverage.isStrict() && sql.mayWrite())) {
+    if (streams && !sql.mayWrite()) {
       // A streamed result blocks the connection, so no COMMIT could follow it. Present the tickets
       // before the query instead, which shuts out earlier holders. That is enough unless the query
       // writes through a function.
@@ -68,7 +66,7 @@ final class AutoCommit {
       } else if (!SqlErrors.state(e).equals(NEEDS_AUTO_COMMIT)) {
         throw e;
       } else if (!sql.isMaintenance()) {
-        coverage.report(Coverage.Gap.OUTSIDE_TRANSACTION);
+        throw Coverage.Gap.OUTSIDE_TRANSACTION.refusal();
       }
       presentOnly();
       return transactions.executeWithoutTickets(sql, action);

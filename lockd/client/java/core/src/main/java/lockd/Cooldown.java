@@ -141,7 +141,7 @@ final class Cooldown {
     }
   }
 
-  /** Lets a job run that was allowed to run before 0.3.0, which had no records. */
+  /** Lets a job run without a record, because the lock itself still keeps other runs out. */
   private Session unrecorded(String reason) {
     String text =
         "cannot {0}, so lockAtLeastFor ends with this process, and the task may run again too soon"

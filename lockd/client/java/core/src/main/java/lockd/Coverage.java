@@ -1,7 +1,5 @@
 package lockd;
 
-import static java.lang.System.Logger.Level.WARNING;
-
 import java.sql.Connection;
 import java.sql.DatabaseMetaData;
 import java.sql.SQLException;
@@ -12,22 +10,13 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.WeakHashMap;
-import java.util.concurrent.ConcurrentHashMap;
 
 /**
- * Knows whether a data source's gateways fence whole transactions, and decides about work that
- * tickets cannot cover. Programs up to 0.3.0 rely on guard rules for such work, so only a strict
- * data source refuses it.
+ * Knows whether a data source's gateways fence whole transactions, and names the work that tickets
+ * cannot cover.
  */
 final class Coverage {
-  /** The kinds of data sources. */
-  enum Mode {
-    WARNS,
-    STRICT,
-    WITHOUT_GATEWAY
-  }
-
-  /** The reasons why work may not be fenced. */
+  /** The reasons why work cannot be fenced. */
   enum Gap {
     OLD_GATEWAY(
         "the gateway or its fence is too old to fence whole transactions: upgrade the gateway, and"
@@ -58,15 +47,17 @@ final class Coverage {
     Gap(String text) {
       this.text = text;
     }
+
+    SQLException refusal() {
+      return new SQLNonTransientException(text, SqlErrors.CANNOT_FENCE);
+    }
   }
 
-  private static final int TICKETS_MAX = 64;
+  /** The most tickets that a gateway accepts at a time. */
+  static final int TICKETS_MAX = 64;
 
   /** The most tickets of one transaction, replaced ones included, that a gateway remembers. */
   static final int TRANSACTION_TICKETS_MAX = 256;
-
-  /** The limit of gateways up to 0.3.0. */
-  static final int OLD_TICKETS_MAX = 16;
 
   private static final Map<String, int[]> OLDEST_DRIVERS =
       Map.of(
@@ -80,65 +71,45 @@ final class Coverage {
           new int[] {8, 0});
 
   final Lockd client;
-  final Mode mode;
 
-  /** For each physical connection that was asked, whether it fences whole transactions. */
-  private final Map<Connection, Boolean> answers = Collections.synchronizedMap(new WeakHashMap<>());
+  /** False for the data source of {@link FencedDataSource#forTestsWithoutGateway}. */
+  final boolean hasGateway;
 
-  private final Set<Gap> warned = ConcurrentHashMap.newKeySet();
+  /** The physical connections that are known to fence whole transactions. */
+  private final Set<Connection> checked =
+      Collections.synchronizedSet(Collections.newSetFromMap(new WeakHashMap<>()));
 
-  Coverage(Lockd client, Mode mode) {
+  Coverage(Lockd client, boolean hasGateway) {
     this.client = client;
-    this.mode = mode;
-  }
-
-  boolean isStrict() {
-    return mode != Mode.WARNS;
+    this.hasGateway = hasGateway;
   }
 
   /** Returns the bindings that the calling thread's statements depend on. */
   List<Binding> bindings() {
     List<Binding> bindings = client.threadLocks().active();
-    bindings.removeIf(binding -> isStrict() && binding.hold().countTickets() == 0);
+    bindings.removeIf(binding -> binding.hold().countTickets() == 0);
     return bindings;
   }
 
-  /** Returns the limit on tickets that holds before {@link #check}. */
-  int expectedTicketsMax() {
-    return isStrict() ? TICKETS_MAX : OLD_TICKETS_MAX;
-  }
-
-  /** Checks the driver and the gateway after a presentation. Returns the limit on tickets. */
-  int check(Connection connection, Dialect dialect) throws SQLException {
-    if (mode == Mode.WITHOUT_GATEWAY) {
-      return TICKETS_MAX;
+  /** Checks the driver and the gateway after a presentation. */
+  void check(Connection connection, Dialect dialect) throws SQLException {
+    if (!hasGateway) {
+      return;
     }
     Connection physical = physical(connection);
-    Boolean isWhole = answers.get(physical);
-    if (isWhole == null) {
+    if (!checked.contains(physical)) {
       checkDriver(connection.getMetaData());
-      isWhole = dialect.fencesWholeTransactions(connection);
-      if (!isWhole) {
-        report(Gap.OLD_GATEWAY);
+      if (!dialect.fencesWholeTransactions(connection)) {
+        throw Gap.OLD_GATEWAY.refusal();
       }
-      answers.put(physical, isWhole);
-    }
-    return isWhole ? TICKETS_MAX : OLD_TICKETS_MAX;
-  }
-
-  /** Refuses the work if the data source is strict, and otherwise warns. */
-  void report(Gap gap) throws SQLException {
-    if (isStrict()) {
-      throw new SQLNonTransientException(gap.text, SqlErrors.CANNOT_FENCE);
-    } else if (warned.add(gap)) {
-      Engine.LOG.log(WARNING, "tables without a guard rule may not be fenced, because " + gap.text);
+      checked.add(physical);
     }
   }
 
-  private void checkDriver(DatabaseMetaData driver) throws SQLException {
+  private static void checkDriver(DatabaseMetaData driver) throws SQLException {
     int[] version = {driver.getDriverMajorVersion(), driver.getDriverMinorVersion()};
     if (Arrays.compare(version, OLDEST_DRIVERS.getOrDefault(driver.getDriverName(), version)) < 0) {
-      report(Gap.OLD_DRIVER);
+      throw Gap.OLD_DRIVER.refusal();
     }
   }
 

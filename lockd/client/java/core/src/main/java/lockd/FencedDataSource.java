@@ -27,9 +27,9 @@ import javax.sql.DataSource;
  * <p>A thread without locks presents nothing, and needs no cell. Its writes are not fenced, and
  * only a guard rule refuses them. The same holds for a thread that has only shared locks.
  *
- * <p>Two kinds of statements run without their tickets, after a check of those: statements that
- * PostgreSQL cannot run in a transaction, such as {@code VACUUM}, and MariaDB's streamed reads in
- * auto-commit mode.
+ * <p>The data source refuses a holder's work that it cannot fence, with two exceptions. These run
+ * without their tickets, after a check of those: statements that PostgreSQL cannot run in a
+ * transaction, such as {@code VACUUM}, and MariaDB's streamed reads in auto-commit mode.
  *
  * <p>Under a lock, a connection differs from the driver's in these ways:
  *
@@ -42,8 +42,7 @@ import javax.sql.DataSource;
  *       settings. Otherwise it fails with 25001.
  *   <li>To {@code unwrap} a driver's class, as for {@code COPY}, open a transaction first. In
  *       MariaDB and MySQL, roll back after an error of the unwrapped object.
- *   <li>With {@link #strict}, you cannot cast pgjdbc's {@code Blob} and {@code Clob} to the
- *       driver's classes.
+ *   <li>You cannot cast pgjdbc's {@code Blob} and {@code Clob} to the driver's classes.
  *   <li>Tickets are statement parameters, which OpenTelemetry and Sentry omit by default. Keep them
  *       out of other logs of statements.
  * </ul>
@@ -53,31 +52,24 @@ public final class FencedDataSource implements DataSource, Closeable {
   private final DataSource pool;
   private final Coverage coverage;
 
-  FencedDataSource(Lockd client, DataSource pool, Coverage.Mode mode) {
-    this.coverage = new Coverage(client, mode);
+  FencedDataSource(Lockd client, DataSource pool, boolean hasGateway) {
+    this.coverage = new Coverage(client, hasGateway);
     this.client = client;
     this.pool = pool;
   }
 
-  /**
-   * Returns a data source for the same pool that does not rely on guard rules. It refuses a
-   * holder's work that it cannot fence, as behind an older gateway, where this one only logs a
-   * warning. The two exceptions in the description of this class remain. It ignores shared locks.
-   * From now on the client ignores {@link TimedLock#bindWhile}.
-   */
+  /** Returns this data source, which always refuses a holder's work that it cannot fence. */
   public FencedDataSource strict() {
-    client.isStrict = true;
-    return new FencedDataSource(client, pool, Coverage.Mode.STRICT);
+    return this;
   }
 
   /**
-   * Returns a {@link #strict} data source for tests on a database without a gateway. It refuses
-   * work after a loss and counts {@link Guard#fencedTransactions}, but sends no tickets, and so
-   * cannot stop a paused holder.
+   * Returns a data source for tests on a database without a gateway. It refuses work after a loss
+   * and counts {@link Guard#fencedTransactions}, but sends no tickets, and so cannot stop a paused
+   * holder.
    */
   public FencedDataSource forTestsWithoutGateway() {
-    client.isStrict = true;
-    return new FencedDataSource(client, pool, Coverage.Mode.WITHOUT_GATEWAY);
+    return new FencedDataSource(client, pool, false);
   }
 
   @Override

@@ -5,7 +5,6 @@ import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.Callable;
 import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 
 /**
@@ -18,9 +17,6 @@ import java.util.function.Consumer;
 public final class Guard implements AutoCloseable {
   final Hold hold;
   final ThreadLocks home;
-
-  /** Tells the acquiring thread whether it still does the work for which it took the lock. */
-  volatile BooleanSupplier scope = () -> true;
 
   /** The acquiring thread's binding. */
   final Binding binding = new Binding(this, Binding.Origin.BLOCK);
@@ -212,8 +208,8 @@ public final class Guard implements AutoCloseable {
    * once, and the end of that transaction releases it, or its {@linkplain LockRequest#atMost limit}
    * does. {@link LockRequest#releasedWithoutWaiting} omits the wait too. Further calls do nothing.
    *
-   * <p>Without Spring, flush JPA's changes first. The client's own detection of a JPA transaction
-   * is deprecated.
+   * <p>Without Spring, flush JPA's changes first. The client then recognises a JPA transaction only
+   * by the classes on the stack that borrow its connection.
    *
    * @throws LockLostException if the lock was lost before its release was confirmed
    */
@@ -222,7 +218,7 @@ public final class Guard implements AutoCloseable {
     if (!isClosed.getAndSet(true)) {
       try {
         ThreadLocks thread = client.threadLocks();
-        boolean wasBound = home.guards.remove(this) && thread == home && scope.getAsBoolean();
+        boolean wasBound = home.guards.remove(this) && thread == home;
         if (wasBound || thread.borrowed.stream().anyMatch(it -> it.guard() == this)) {
           keepForJpa(thread);
         }
@@ -240,11 +236,6 @@ public final class Guard implements AutoCloseable {
 
   boolean isClosed() {
     return isClosed.get();
-  }
-
-  /** Returns false once the acquiring thread must no longer present this guard's tickets. */
-  boolean staysWithThread() {
-    return !isClosed.get() && scope.getAsBoolean();
   }
 
   /** Closes a guard under which no work has run. */

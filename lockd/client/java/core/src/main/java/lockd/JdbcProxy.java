@@ -108,13 +108,10 @@ final class JdbcProxy implements InvocationHandler {
       case "addBatch", "clearBatch", "executeBatch", "executeLargeBatch" ->
           onBatch(method.getName(), first, call);
       case "insertRow", "updateRow", "deleteRow" -> transactions.execute(null, SqlText.WRITE, call);
-      case "refreshRow" ->
-          transactions.isStrict()
-              ? transactions.execute(null, SqlText.LOOKUP, call)
-              : transactions.watch(call);
+      case "refreshRow" -> transactions.execute(null, SqlText.LOOKUP, call);
       // pgjdbc stores the large object at once, which takes the snapshot.
       case "setBlob", "setClob", "setObject" ->
-          transactions.isStrict() && bindsLargeObject(method, arguments)
+          bindsLargeObject(method, arguments)
               ? transactions.lookUpIn(Dialect.POSTGRESQL, call)
               : transactions.watch(call);
       // Another thread cancels a statement, and must not wait for that statement.
@@ -143,9 +140,7 @@ final class JdbcProxy implements InvocationHandler {
 
   private boolean canSend() throws SQLException {
     return target instanceof ResultSet rows
-        ? transactions.isStrict()
-            && !rows.isClosed()
-            && rows.getConcurrency() == ResultSet.CONCUR_UPDATABLE
+        ? !rows.isClosed() && rows.getConcurrency() == ResultSet.CONCUR_UPDATABLE
         : parent == null || target instanceof Statement;
   }
 
@@ -225,7 +220,7 @@ final class JdbcProxy implements InvocationHandler {
   /** Returns the interface of a result's wrapper, or null if the result needs none. */
   private Class<?> wrapperType(Method method, Object result) throws SQLException {
     Class<?> type = method.getReturnType();
-    if (transactions.isStrict() && method.getName().equals("getObject")) {
+    if (method.getName().equals("getObject")) {
       type =
           result instanceof ResultSet
               ? ResultSet.class

@@ -3,9 +3,10 @@ package lockd;
 import java.util.List;
 
 /**
- * A heuristic, kept for programs of 0.3.0 that use JPA without Spring, and close a guard before
- * they flush. JPA has no public way to find a thread's entity manager, so the stack has to show
- * that a connection belongs to one. A wrong yes only keeps a lock until that transaction ends.
+ * A heuristic for programs that use JPA without Spring, and close a guard before they flush. That
+ * flush would run unfenced. JPA has no public way to find a thread's entity manager, so the stack
+ * has to show that a connection belongs to one. A wrong yes only keeps a lock until that
+ * transaction ends.
  */
 final class JpaBorrower {
   private static final List<String> PROVIDERS =

@@ -18,7 +18,7 @@ import lockd.Wants.Mode;
  * A client of one cell. It is thread-safe, and a program needs only one.
  *
  * <pre>{@code
- * DataSource fenced = lockd.fence(pool).strict();
+ * DataSource fenced = lockd.fence(pool);
  * try (Guard guard = lockd.exclusive("orders/42").acquire();
  *     Connection db = fenced.getConnection()) {
  *   db.createStatement().execute("UPDATE orders SET shipped = true WHERE id = 42");
@@ -39,9 +39,6 @@ public final class Lockd implements AutoCloseable {
 
   /** Whether any transaction can present this client's tickets. */
   volatile boolean hasFence;
-
-  /** Whether this client has a strict data source. */
-  volatile boolean isStrict;
 
   private Lockd(Engine engine) {
     this.engine = engine;
@@ -112,12 +109,11 @@ public final class Lockd implements AutoCloseable {
   /**
    * Wraps a pool of connections to a gateway for PostgreSQL, MariaDB or MySQL. Each transaction on
    * the result presents the tickets of the locks that its thread holds from this client, and no
-   * others. Add {@link FencedDataSource#strict}: without it, a holder's work that cannot be fenced
-   * runs anyway, after one warning.
+   * others. A holder's work that cannot be fenced is refused.
    */
   public FencedDataSource fence(DataSource pool) {
     hasFence = true;
-    return new FencedDataSource(this, Objects.requireNonNull(pool), Coverage.Mode.WARNS);
+    return new FencedDataSource(this, Objects.requireNonNull(pool), true);
   }
 
   /**
@@ -201,7 +197,7 @@ public final class Lockd implements AutoCloseable {
   }
 
   ThreadLocks threadLocks() {
-    return threads.get().ofRunningTask();
+    return threads.get();
   }
 
   /** Lends these guards to a task. */

@@ -39,33 +39,13 @@ final class ThreadLocks {
   /** The locks that were taken through a {@link ReentrantView}. Only the thread itself uses it. */
   final Map<Wants, ReentrantView.Entry> entered = new HashMap<>();
 
-  /** The locks of other tasks that run on this thread while it waits, by their depth. */
-  private final Map<Long, ThreadLocks> guests = new HashMap<>();
-
-  private final AtomicLong owner;
-
-  ThreadLocks() {
-    this(new AtomicLong(OWNERS.incrementAndGet()));
-  }
-
-  private ThreadLocks(AtomicLong owner) {
-    this.owner = owner;
-  }
-
-  /**
-   * Returns the locks of the running task, which may be one of the {@link ForkJoinGuests}. These
-   * tasks share the holder's owner, because a wait for the holder would be a deadlock.
-   */
-  ThreadLocks ofRunningTask() {
-    long depth = ForkJoinGuests.depth();
-    return depth == 0 ? this : guests.computeIfAbsent(depth, key -> new ThreadLocks(owner));
-  }
+  private final AtomicLong owner = new AtomicLong(OWNERS.incrementAndGet());
 
   /** Returns the bindings whose tickets this thread's transactions present. */
   List<Binding> active() {
     List<Binding> active = new ArrayList<>();
     for (Guard guard : guards) {
-      if (!guard.staysWithThread()) {
+      if (guard.isClosed()) {
         guard.detach();
       } else if (!setAside.contains(guard)) {
         active.add(guard.binding);

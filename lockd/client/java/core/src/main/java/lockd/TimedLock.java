@@ -3,11 +3,10 @@ package lockd;
 import static java.lang.System.Logger.Level.WARNING;
 
 import java.time.Duration;
-import java.util.Objects;
 import java.util.Optional;
+import java.util.concurrent.ForkJoinWorkerThread;
 import java.util.concurrent.Future;
 import java.util.concurrent.locks.ReentrantLock;
-import java.util.function.BooleanSupplier;
 
 /**
  * The lock of one run of a scheduled job, with a longest and a shortest duration. The adapter for
@@ -49,10 +48,7 @@ public final class TimedLock {
   /** Acquires the lock if it is free, and the {@code atLeastFor} of its last run has passed. */
   public static Optional<TimedLock> tryAcquire(
       Lockd client, String name, Duration atMostFor, Duration atLeastFor) {
-    // An earlier run on this thread may have left the lock to expire.
-    client.threadLocks().guards.stream()
-        .filter(earlier -> earlier.name().equals(name) && !earlier.isHeld())
-        .forEach(Guard::detach);
+    detachEndedRuns(client, name);
     long now = System.currentTimeMillis();
     long expireAt = now + millis(atMostFor);
     long keepUntil = now + millis(atLeastFor);
@@ -74,17 +70,6 @@ public final class TimedLock {
     return hasExpired;
   }
 
-  /**
-   * Prepares for a caller that may hand the lock over or never unlock it. The acquiring thread
-   * loses the ticket once the condition is false before one of its statements. Prefer {@link
-   * Guard#detach}: a client with a {@linkplain FencedDataSource#strict strict} data source ignores
-   * the condition.
-   */
-  public void bindWhile(BooleanSupplier isHoldersWork) {
-    Objects.requireNonNull(isHoldersWork);
-    guard.scope = () -> client.isStrict || isHoldersWork.getAsBoolean();
-  }
-
   /** Counts both times from now, under the same token. Returns false if the lock is not held. */
   public boolean extend(Duration atMostFor, Duration atLeastFor) {
     long now = System.currentTimeMillis();
@@ -103,7 +88,8 @@ public final class TimedLock {
     try {
       if (stopExpiry()) {
         if (guard.isHeld() && System.currentTimeMillis() < keepUntil) {
-          // Clients before 0.3.0 know only the lock itself, and not the cooldown.
+          // The cooldown may have no record, as under a restricted certificate, or one that
+          // needs renewing.
           linger(guard.hold.pin(null));
           guard.home.changeOwner();
         }
@@ -113,6 +99,19 @@ public final class TimedLock {
       Engine.LOG.log(WARNING, "a task has lost its lock before its end: {0}", e.getMessage());
     } finally {
       calls.unlock();
+    }
+  }
+
+  /**
+   * Takes from this thread the guards that earlier runs have left to expire. A fork-join thread
+   * keeps them: it runs other tasks while one waits, so the earlier run may still continue and
+   * write.
+   */
+  private static void detachEndedRuns(Lockd client, String name) {
+    if (!(Thread.currentThread() instanceof ForkJoinWorkerThread)) {
+      client.threadLocks().guards.stream()
+          .filter(earlier -> earlier.name().equals(name) && !earlier.isHeld())
+          .forEach(Guard::detach);
     }
   }
 

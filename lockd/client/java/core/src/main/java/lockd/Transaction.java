@@ -18,6 +18,12 @@ import java.util.Set;
  * <i>fenced</i> from its first statement under a lock. Not thread-safe.
  */
 final class Transaction {
+  /**
+   * The room that kept locks with earlier writes leave for locks that the transaction may still
+   * take.
+   */
+  private static final int RESERVED_TICKETS = 16;
+
   private final Coverage coverage;
   private final Connection connection;
 
@@ -47,7 +53,6 @@ final class Transaction {
   /** The reason why a pinned acquisition has no ticket, or null. */
   private Coverage.Gap gap;
 
-  private int ticketsMax;
   private boolean isChecked;
   private boolean hasPresented;
   private boolean hasRun;
@@ -73,7 +78,6 @@ final class Transaction {
 
   Transaction(Coverage coverage, Connection connection) {
     this.coverage = coverage;
-    this.ticketsMax = coverage.expectedTicketsMax();
     this.connection = connection;
   }
 
@@ -141,7 +145,7 @@ final class Transaction {
     }
   }
 
-  void checkLocks(List<Binding> bindings) throws SQLException {
+  private void checkLocks(List<Binding> bindings) throws SQLException {
     if (stale != null) {
       throw new SQLNonTransientException(stale.getMessage(), stale.getSQLState(), stale);
     }
@@ -168,15 +172,11 @@ final class Transaction {
     present();
     // The check is a query, after which a snapshot could take no further tickets.
     if (!isChecked && !counted.isEmpty() && (sql.kind == SqlText.Kind.QUERY || sql.mayWrite())) {
-      ticketsMax = coverage.check(connection, dialect);
+      coverage.check(connection, dialect);
       isChecked = true;
-      if (gap == Coverage.Gap.TOO_MANY && takesLateTickets()) {
-        addKeptTickets(sql);
-        present();
-      }
     }
     if (gap != null && sql.mayWrite() && !presentOverflow()) {
-      coverage.report(gap);
+      throw gap.refusal();
     }
   }
 
@@ -197,7 +197,7 @@ final class Transaction {
     if (tickets.equals(presented)) {
       return;
     }
-    hasPresented = coverage.mode != Coverage.Mode.WITHOUT_GATEWAY;
+    hasPresented = coverage.hasGateway;
     boolean isAccepted;
     try {
       isAccepted = !hasPresented || dialect.present(connection, tickets);
@@ -380,10 +380,9 @@ final class Transaction {
     List<Hold> kept = new ArrayList<>(withoutTicket());
     // A lock that other transactions have written under is the least likely to be needed here.
     kept.sort(Comparator.comparing(Hold::outcome));
-    // Such locks also leave room for the locks that the transaction may still take.
-    int reduced = Math.max(Coverage.OLD_TICKETS_MAX, ticketsMax - Coverage.OLD_TICKETS_MAX);
     for (Hold hold : kept) {
-      int limit = hold.outcome() == Outcome.ROLLED_BACK ? ticketsMax : reduced;
+      boolean isLikelyNeeded = hold.outcome() == Outcome.ROLLED_BACK;
+      int limit = Coverage.TICKETS_MAX - (isLikelyNeeded ? 0 : RESERVED_TICKETS);
       if (hasRun && !takesLateTickets()) {
         gap = Coverage.Gap.AFTER_SNAPSHOT;
       } else if (count + hold.countTickets() > limit) {
@@ -395,7 +394,7 @@ final class Transaction {
     }
   }
 
-  boolean takesLateTickets() throws SQLException {
+  private boolean takesLateTickets() throws SQLException {
     if (takesLateTickets == null) {
       takesLateTickets =
           connection.getTransactionIsolation() <= Connection.TRANSACTION_READ_COMMITTED;
@@ -416,15 +415,14 @@ final class Transaction {
     int total = pins.keySet().stream().mapToInt(Hold::countTickets).sum();
     // MariaDB's gateway refuses to drop a ticket after a write to a guarded table.
     if (dialect == Dialect.MYSQL && hasWritten
-        || ticketsMax == Coverage.OLD_TICKETS_MAX
         || total > Coverage.TRANSACTION_TICKETS_MAX
         || !takesLateTickets()) {
       return false;
     }
     List<Grant> grants =
         missing.stream().flatMap(hold -> hold.grants.stream()).filter(it -> !it.shared()).toList();
-    for (int first = 0; first < grants.size(); first += ticketsMax) {
-      send(Grant.tickets(grants.stream().skip(first).limit(ticketsMax)));
+    for (int first = 0; first < grants.size(); first += Coverage.TICKETS_MAX) {
+      send(Grant.tickets(grants.stream().skip(first).limit(Coverage.TICKETS_MAX)));
     }
     present();
     replaced.addAll(missing);

@@ -51,7 +51,7 @@ final class Transactions {
     this.client = coverage.client;
     this.coverage = coverage;
     this.connection = connection;
-    this.autoCommit = new AutoCommit(this, coverage, connection);
+    this.autoCommit = new AutoCommit(this, connection);
     this.open = new Transaction(coverage, connection);
     noteJpaTransaction();
   }
@@ -67,13 +67,9 @@ final class Transactions {
     return dialect;
   }
 
-  boolean isStrict() {
-    return coverage.isStrict();
-  }
-
   /** pgjdbc's large objects call the server, whereas those of the other drivers are copies. */
   boolean fencesLargeObjects() throws SQLException {
-    return isStrict() && dialect() == Dialect.POSTGRESQL;
+    return dialect() == Dialect.POSTGRESQL;
   }
 
   boolean willClearWarnings() throws SQLException {
@@ -109,7 +105,7 @@ final class Transactions {
             // SET TRANSACTION must precede every query, including the one that presents tickets.
             return action.run();
           } else if (sql.continuesAfterEnd() && dialect() == Dialect.POSTGRESQL) {
-            coverage.report(Coverage.Gap.AFTER_END);
+            throw Coverage.Gap.AFTER_END.refusal();
           } else if (sql.isOnly(SqlText.Kind.ROLLBACK_TO)) {
             return rollback(sql.parts.get(0).savepoint(), action);
           }
@@ -267,8 +263,7 @@ final class Transactions {
     return exclusively(
         () -> {
           if (canSend && isUnderLock() && connection.getAutoCommit()) {
-            coverage.report(Coverage.Gap.UNWRAPPED);
-            open.checkLocks(coverage.bindings());
+            throw Coverage.Gap.UNWRAPPED.refusal();
           }
           isUnwrapped |= canSend;
           Object own = presentIfInTransaction(SqlText.UNSEEN, action);
@@ -344,11 +339,7 @@ final class Transactions {
   }
 
   private boolean mayHaveUnseenWrites() throws SQLException {
-    return isUnwrapped
-        && !open.isFenced()
-        && isUnderLock()
-        && !connection.getAutoCommit()
-        && (coverage.isStrict() || open.takesLateTickets());
+    return isUnwrapped && !open.isFenced() && isUnderLock() && !connection.getAutoCommit();
   }
 
   private void noteJpaTransaction() throws SQLException {

@@ -45,7 +45,7 @@ class BlockTest {
     this.database = database;
     isPostgres = database == Database.POSTGRESQL;
     pool = database.pool(1);
-    fenced = client.fence(tracer.wrap(DataSource.class, pool)).strict();
+    fenced = client.fence(tracer.wrap(DataSource.class, pool));
   }
 
   @AfterEach
@@ -117,7 +117,7 @@ class BlockTest {
   void lossThatOnlyTheReleaseFindsRefusesAnInheritedTask() throws Exception {
     try (Lockd holder = Cell.shared().connect()) {
       Guard guard = holder.exclusive(name).acquire();
-      DataSource source = holder.fence(pool).strict();
+      DataSource source = holder.fence(pool);
       Callable<?> late = holder.inherit(() -> put(source, 1));
       guard.detach();
       // While this thread has the holder's monitor, the holder cannot hear from the cell.

@@ -9,6 +9,7 @@ import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Queue;
+import java.util.Random;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.CopyOnWriteArrayList;
@@ -32,6 +33,9 @@ class ContractTest {
   /** The number of programs that run at a time. */
   private static final int WORKERS = 3;
 
+  /** The only row of scenarios.txt that does not hold for MariaDB too. */
+  private static final String POSTGRESQL_ONLY = "caught error has aborted the transaction";
+
   private final List<String> differences = new CopyOnWriteArrayList<>();
   private final AtomicInteger refused = new AtomicInteger();
 
@@ -39,7 +43,7 @@ class ContractTest {
   @CsvSource({"POSTGRESQL, false", "POSTGRESQL, true", "MARIADB, false", "MARIADB, true"})
   void scenariosHaveTheirExpectedResults(Database database, boolean isSpied) throws Exception {
     try (Interpreter interpreter = new Interpreter(database, isSpied)) {
-      for (String[] row : scenarios("scenarios.txt", database)) {
+      for (String[] row : jdbcScenarios(database)) {
         Result result = interpreter.run(row[2], true);
         if (!accepts(row[3], List.of(result.ending()))
             || !accepts(row[4], result.records())
@@ -76,9 +80,13 @@ class ContractTest {
   }
 
   static List<String[]> scenarios(String file, Database database) throws Exception {
+    return scenarios(CONTRACT.resolve(file), database);
+  }
+
+  private static List<String[]> scenarios(Path file, Database database) throws Exception {
     List<String> servers = List.of("both", database == Database.MARIADB ? "mariadb" : "postgres");
     List<String[]> rows =
-        Files.readAllLines(CONTRACT.resolve(file)).stream()
+        Files.readAllLines(file).stream()
             .filter(line -> !line.isBlank() && !line.startsWith("#"))
             .map(line -> line.split(" \\| "))
             .filter(row -> servers.contains(row[1]))
@@ -97,14 +105,45 @@ class ContractTest {
     return programs;
   }
 
+  /**
+   * Returns the shared table for either server. A JDBC transaction may end in any step, so the rows
+   * with such a step come from this module's own table.
+   */
+  private static List<String[]> jdbcScenarios(Database database) throws Exception {
+    List<String[]> rows = new ArrayList<>(scenarios("scenarios.txt", Database.POSTGRESQL));
+    rows.removeIf(row -> row[2].contains("commit") || row[2].contains("rollback"));
+    rows.removeIf(row -> database == Database.MARIADB && row[0].equals(POSTGRESQL_ONLY));
+    rows.addAll(scenarios(Path.of("src/test/resources/jdbc-scenarios.txt"), database));
+    return rows;
+  }
+
+  /** Adds the steps {@code commit} and {@code rollback} after some of the outermost steps. */
+  private static String withOwnEndings(String program, Random random) {
+    if (program.equals("-")) {
+      return program;
+    }
+    List<String> steps = new ArrayList<>();
+    int depth = 0;
+    for (String step : program.split(" ")) {
+      steps.add(step);
+      depth += step.endsWith("(") ? 1 : step.equals(")") ? -1 : 0;
+      if (depth == 0 && random.nextInt(10) == 0) {
+        steps.add(random.nextInt(3) == 0 ? "rollback" : "commit");
+      }
+    }
+    return String.join(" ", steps);
+  }
+
   private void compare(Interpreter interpreter, String line) throws Exception {
-    String program = line.split(" \\| ")[1];
+    String[] columns = line.split(" \\| ");
+    String program = withOwnEndings(columns[1], new Random(Long.parseLong(columns[0])));
     Result direct = interpreter.run(program, false);
     Result fenced = interpreter.run(program, true);
     // The direct run may lose rows without an error, so equal results are not enough.
     boolean hasAllRows = fenced.rows().containsAll(fenced.acknowledged());
     if (!hasAllRows || !fenced.equals(direct) && !isRefusedAfterAbort(direct, fenced)) {
-      differences.add(line + "\n  direct: " + direct + "\n  fenced: " + fenced);
+      differences.add(
+          columns[0] + " | " + program + "\n  direct: " + direct + "\n  fenced: " + fenced);
     } else if (!fenced.equals(direct)) {
       refused.incrementAndGet();
     }

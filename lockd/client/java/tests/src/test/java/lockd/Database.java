@@ -21,8 +21,8 @@ import javax.sql.DataSource;
 /**
  * A database behind a gateway of the shared cell, started at its first use. The table {@code
  * writes} is a ledger, whose rows with id N need the lock {@code orders/N}. The table {@code
- * contract} needs any lock {@code contract/..}, and {@code unguarded} needs none. The user {@code
- * importer} can only log in with a lock.
+ * contract} needs any lock {@code contract/..}, and {@code unguarded} and the ledger {@code
+ * plain_writes} need none. The user {@code importer} can only log in with a lock.
  */
 enum Database {
   POSTGRESQL {
@@ -67,9 +67,10 @@ enum Database {
           insert into orders values (42, false);
           create table writes (
             n bigint generated always as identity primary key, id int, token bigint);
+          create table plain_writes (like writes including all);
           create table contract (id bigint primary key);
           create table unguarded (id bigint primary key, n int);
-          grant select, insert, update on orders, writes, contract, unguarded to app;
+          grant select, insert, update on orders, writes, plain_writes, contract, unguarded to app;
           grant create on schema public to app;
           create role importer login;
           grant select, insert on unguarded to importer;
@@ -116,6 +117,7 @@ enum Database {
           create database shop;
           create table shop.orders (id bigint primary key, shipped boolean);
           create table shop.writes (n bigint auto_increment primary key, id int, token bigint);
+          create table shop.plain_writes like shop.writes;
           create table shop.contract (id bigint primary key);
           create table shop.unguarded (id bigint primary key, n int);
           create user app@'%';
@@ -182,8 +184,12 @@ enum Database {
 
   /** Returns the committed tokens of an order, in the order in which they were written. */
   List<Long> ledger(int order) throws SQLException {
+    return ledger("writes", order);
+  }
+
+  List<Long> ledger(String table, int order) throws SQLException {
     try (Connection connection = DriverManager.getConnection(url(direct))) {
-      String sql = "select token from writes where id = " + order + " order by n";
+      String sql = "select token from " + table + " where id = " + order + " order by n";
       ResultSet rows = connection.createStatement().executeQuery(sql);
       List<Long> tokens = new ArrayList<>();
       while (rows.next()) {
@@ -199,8 +205,13 @@ enum Database {
   }
 
   static void append(Connection connection, int order, long token) throws SQLException {
+    append(connection, "writes", order, token);
+  }
+
+  static void append(Connection connection, String table, int order, long token)
+      throws SQLException {
     try (PreparedStatement insert =
-        connection.prepareStatement("insert into writes (id, token) values (?, ?)")) {
+        connection.prepareStatement("insert into " + table + " (id, token) values (?, ?)")) {
       insert.setInt(1, order);
       insert.setLong(2, token);
       insert.executeUpdate();

@@ -319,9 +319,7 @@ class FencedTest {
         database == Database.POSTGRESQL ? PgConnection.class : org.mariadb.jdbc.Connection.class;
     try (Guard guard = lock.acquire();
         Connection db = fenced.getConnection()) {
-      assertTrue(
-          FenceRefusal.of(assertThrows(SQLException.class, () -> append(db.unwrap(type), order, 0)))
-              .isPresent());
+      assertEquals("55000", assertThrows(SQLException.class, () -> db.unwrap(type)).getSQLState());
       db.setAutoCommit(false);
       Connection own = db.unwrap(type);
       append(own, order, 1);

@@ -2,7 +2,6 @@ package lockd;
 
 import static lockd.Interpreter.send;
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
@@ -23,10 +22,9 @@ import javax.sql.rowset.serial.SerialClob;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.function.Executable;
-import org.postgresql.jdbc.PgBlob;
 import org.postgresql.jdbc.PgResultSet;
 
-/** Tests pgjdbc's objects that a strict data source has made before the lock. */
+/** Tests pgjdbc's objects that a fenced data source has made before the lock. */
 @SuppressWarnings("try")
 class IndirectPathsTest {
   private static final String NEW_OBJECT = "select lo_from_bytea(0, 'abc')";
@@ -35,7 +33,7 @@ class IndirectPathsTest {
   private final long id = Interpreter.newRange();
   private final String name = "job/" + id;
   private final HikariDataSource pool = Database.POSTGRESQL.pool(2);
-  private final Connection db = client.fence(pool).strict().getConnection();
+  private final Connection db = client.fence(pool).getConnection();
   private int locks;
 
   IndirectPathsTest() throws Exception {}
@@ -109,13 +107,6 @@ class IndirectPathsTest {
             statement.execute();
           });
       db.commit();
-    }
-  }
-
-  @Test
-  void largeObjectIsTheDriversOwnWithoutStrict() throws Exception {
-    try (Connection lenient = client.fence(pool).getConnection()) {
-      assertInstanceOf(PgBlob.class, firstRow(lenient, NEW_OBJECT).getBlob(1));
     }
   }
 

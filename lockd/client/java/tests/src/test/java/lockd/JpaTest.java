@@ -54,7 +54,7 @@ class JpaTest {
 
   private final Lockd client = Cell.shared().connect();
   private final Lockd other = Cell.shared().connect();
-  private final FencedDataSource fenced = client.fence(Database.POSTGRESQL.pool(2)).strict();
+  private final FencedDataSource fenced = client.fence(Database.POSTGRESQL.pool(2));
   private final long order = Database.newOrder();
   private final Lock lock = client.exclusive("orders/" + order).asLock();
   private final Style kind;

@@ -47,8 +47,8 @@ class LimitTest {
   void holderThatHangsInATransactionIsReplaced(boolean hasClosedItsGuard) throws Exception {
     Guard survivor = client.exclusive(name + "/survivor").acquire().detach();
     try (Warnings warnings = new Warnings();
-        FencedDataSource fenced = client.fence(DATABASE.pool(1)).strict();
-        FencedDataSource successors = other.fence(DATABASE.pool(1)).strict();
+        FencedDataSource fenced = client.fence(DATABASE.pool(1));
+        FencedDataSource successors = other.fence(DATABASE.pool(1));
         Connection db = fenced.getConnection()) {
       db.setAutoCommit(false);
       Guard hung = limited.acquire();
@@ -110,7 +110,7 @@ class LimitTest {
 
   @Test
   void reentryAndRetakingKeepTheFirstLimit() throws Exception {
-    try (FencedDataSource fenced = client.fence(DATABASE.pool(1)).strict();
+    try (FencedDataSource fenced = client.fence(DATABASE.pool(1));
         Connection db = fenced.getConnection()) {
       db.setAutoCommit(false);
       try (Guard guard = limited.acquire()) {

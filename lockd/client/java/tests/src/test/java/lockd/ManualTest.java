@@ -101,8 +101,8 @@ class ManualTest {
             database.setUrl(args[0]);
             var minute = java.time.Duration.ofMinutes(1);
             try (var client = Lockd.builder().ttl(minute).timeout(minute).connect()) {
-              Late.ship(client, client.fence(database).strict());
-              Early.ship(client, client.fence(database).strict());
+              Late.ship(client, client.fence(database));
+              Early.ship(client, client.fence(database));
             } catch (java.sql.SQLException e) {
               System.out.println("not shipped: " + e.getSQLState());
             }

@@ -60,7 +60,7 @@ class PoolContractTest {
     direct.setJdbcUrl(database.url(database.direct));
     pool.setTransactionIsolation("TRANSACTION_READ_COMMITTED");
     direct.setTransactionIsolation("TRANSACTION_READ_COMMITTED");
-    fenced = client.fence(tracer.wrap(DataSource.class, pool)).strict();
+    fenced = client.fence(tracer.wrap(DataSource.class, pool));
   }
 
   @AfterEach

@@ -54,6 +54,7 @@ class PoolTest {
   private final Lockd client = Cell.shared().connect();
   private final Database database;
   private final HikariDataSource pool;
+  private String table = "writes";
 
   PoolTest(Database database) throws Exception {
     this.database = database;
@@ -78,13 +79,14 @@ class PoolTest {
     assertTrue(withoutLock.get() > 0);
     int entries = 0;
     for (int order : orders) {
-      entries += database.ledger(order).size();
+      entries += database.ledger(table, order).size();
     }
     assertTrue(entries >= written.get());
   }
 
   @Test
-  void bareSessionSetLetsBothThrough() throws Exception {
+  void plainPoolWithoutAGuardRuleLetsBothThrough() throws Exception {
+    table = "plain_writes";
     for (Audit audit = audit(); audit.stale() == 0 || audit.unlocked() == 0; audit = audit()) {
       int enough = broken.get() + 4;
       runUntil(pool, () -> broken.get() >= enough);
@@ -123,13 +125,10 @@ class PoolTest {
     ThreadLocalRandom random = ThreadLocalRandom.current();
     int breaksAfter = random.nextDouble() < BREAK_RATE ? random.nextInt(2) : -1;
     try (Guard guard = client.exclusive("orders/" + order).acquire()) {
-      if (source == pool) {
-        setBare(guard);
-      }
-      if (source == pool || random.nextBoolean()) {
+      if (random.nextBoolean()) {
         for (int i = 0; i < 2; i++) {
           stallIf(i == breaksAfter, guard, order);
-          append(source, order, guard.token());
+          appendAlone(source, order, guard.token());
           written.incrementAndGet();
           newest.merge(order, guard.token(), Math::max);
         }
@@ -139,7 +138,7 @@ class PoolTest {
         db.setAutoCommit(false);
         for (int i = 0; i < 2; i++) {
           stallIf(i == breaksAfter, guard, order);
-          append(db, order, guard.token());
+          append(db, table, order, guard.token());
         }
         db.commit();
         written.addAndGet(2);
@@ -154,10 +153,9 @@ class PoolTest {
     }
   }
 
-  private void setBare(Guard guard) throws SQLException {
-    String variable = database == Database.POSTGRESQL ? "fence.ticket" : "@fence_ticket";
-    try (Connection db = pool.getConnection()) {
-      db.createStatement().execute("SET " + variable + " = '" + guard.tickets() + "'");
+  private void appendAlone(DataSource source, int order, long token) throws SQLException {
+    try (Connection db = source.getConnection()) {
+      append(db, table, order, token);
     }
   }
 
@@ -174,7 +172,7 @@ class PoolTest {
 
   private void writeWithoutLock(DataSource source, int order) throws InterruptedException {
     try {
-      append(source, order, NO_LOCK);
+      appendAlone(source, order, NO_LOCK);
     } catch (SQLException e) {
       // Ignore the refusal: the audit of the ledger later counts the writes that were not refused.
     }
@@ -188,7 +186,7 @@ class PoolTest {
     int unlocked = 0;
     for (int order : orders) {
       long highest = NO_LOCK;
-      for (long token : database.ledger(order)) {
+      for (long token : database.ledger(table, order)) {
         unlocked += token == NO_LOCK ? 1 : 0;
         stale += token != NO_LOCK && token < highest ? 1 : 0;
         highest = Math.max(highest, token);

@@ -17,7 +17,7 @@ class PostgresDriverTest {
   private final Lockd client = Cell.shared().connect();
   private final int order = Database.newOrder();
   private final LockRequest lock = client.exclusive("orders/" + order);
-  private final FencedDataSource fenced = client.fence(Database.POSTGRESQL.pool(1)).strict();
+  private final FencedDataSource fenced = client.fence(Database.POSTGRESQL.pool(1));
   private final Connection db = fenced.getConnection();
 
   PostgresDriverTest() throws Exception {}

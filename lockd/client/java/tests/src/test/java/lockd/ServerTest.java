@@ -47,7 +47,7 @@ class ServerTest {
         HikariDataSource direct = database.pool(3)) {
       direct.setJdbcUrl(database.url(database.direct));
       List<Long> expected = new Server(null, direct).run();
-      Server server = new Server(client, client.fence(pool).strict());
+      Server server = new Server(client, client.fence(pool));
       assertEquals(REQUESTS * ROWS_PER_REQUEST, expected.size());
       assertEquals(expected, server.run());
       assertTrue(server.fenced.get() >= REQUESTS / 2);

@@ -19,8 +19,8 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.Callable;
-import java.util.concurrent.ExecutorService;
-import java.util.concurrent.Executors;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ForkJoinPool;
 import java.util.function.Supplier;
 import lockd.shedlock.LockdLockProvider;
 import net.javacrumbs.shedlock.core.DefaultLockingTaskExecutor;
@@ -241,18 +241,22 @@ class ShedLockTest {
     append(fenced, order, 1);
     append(fenced, order, 2);
     client.simulateLoss("orders/" + order);
-    var error = assertThrows(SQLException.class, () -> append(fenced, order, 0));
-    assertEquals(Optional.of(STALE), FenceRefusal.of(error));
+    assertIsStale();
     assertEquals(List.of(1L, 2L), Database.POSTGRESQL.ledger(order));
   }
 
   @Test
-  void lockThatAVoidMethodLeavesToExpireLeavesItsThread() throws Exception {
-    Runnable remind =
-        () -> lock(client, Duration.ZERO).orElseThrow().extend(Duration.ZERO, Duration.ZERO);
+  void lockThatIsLeftToExpireFailsItsThreadUntilItIsDetached() throws Throwable {
+    List<SimpleLock> left = new ArrayList<>();
+    Runnable remind = () -> left.add(lock(client, Duration.ZERO).orElseThrow());
     remind.run();
+    left.get(0).extend(Duration.ZERO, Duration.ZERO);
     until(this::isFree);
+    assertIsStale();
+    LockdLockProvider.guard(left.get(0)).detach();
     assertHasNoTicket();
+    run(configuration(LONG, Duration.ZERO), () -> append(fenced, order, 1));
+    assertEquals(List.of(1L), Database.POSTGRESQL.ledger(order));
   }
 
   @Test
@@ -260,16 +264,14 @@ class ShedLockTest {
     SimpleLock lock = provider.lock(configuration(LONG, Duration.ZERO)).orElseThrow();
     lock.extend(Duration.ofMillis(1), Duration.ZERO);
     until(() -> !LockdLockProvider.guard(lock).isHeld());
-    var error = assertThrows(SQLException.class, () -> append(fenced, order, 0));
-    assertEquals(Optional.of(STALE), FenceRefusal.of(error));
+    assertIsStale();
   }
 
   @Test
-  void strictClientKeepsTheTicketUntilTheNextRunOrDetach() throws Exception {
-    FencedDataSource strict = fenced.strict();
+  void threadKeepsTheTicketUntilTheNextRunOrDetach() throws Exception {
     List<SimpleLock> locks = new ArrayList<>();
     handleRequest(locks);
-    append(strict, order, 2);
+    append(fenced, order, 2);
     client.simulateLoss("orders/" + order);
     handleRequest(locks);
     LockdLockProvider.guard(locks.get(1)).detach();
@@ -278,42 +280,37 @@ class ShedLockTest {
   }
 
   @Test
-  void nextTaskOfAPoolHasNoTicket() throws Exception {
-    ExecutorService requests = Executors.newSingleThreadExecutor();
-    SimpleLock lock = requests.submit(() -> lock(client, Duration.ZERO).orElseThrow()).get();
-    requests.submit(this::assertHasNoTicket).get();
-    requests.shutdown();
-    lock.unlock();
+  void nextRunOnAForkJoinThreadLeavesAStaleRunItsTicket() throws Exception {
+    Runnable nextRun = () -> lock(client, Duration.ZERO).orElseThrow().unlock();
+    Runnable staleRun =
+        () -> {
+          lock(client, Duration.ZERO).orElseThrow();
+          client.simulateLoss("orders/" + order);
+          // The pool makes this call if the stale run waits for a future.
+          nextRun.run();
+          assertIsStale();
+        };
+    ForkJoinPool pool = new ForkJoinPool(1);
+    CompletableFuture.runAsync(staleRun, pool).whenComplete((none, error) -> pool.shutdown()).get();
   }
 
   @Test
-  void lockThatIsHandedToAWorkerLeavesItsThread() throws Exception {
+  void lockThatIsHandedToAWorkerStaysWithItsThreadUntilItIsDetached() throws Exception {
     List<SimpleLock> handed = new ArrayList<>();
-    // The second request finds the lock taken, in the same method as the first.
-    for (int request = 0; request < 2; request++) {
-      handleRequest(handed);
-    }
-    assertHasNoTicket();
+    handleRequest(handed);
+    append(fenced, order, 2);
+    Guard guard = LockdLockProvider.guard(handed.get(0)).detach();
+    // The second request finds the lock taken.
+    handleRequest(handed);
     Callable<Void> work =
         () -> {
-          append(fenced, order, 2);
+          append(fenced, order, 3);
           return null;
         };
-    spawn(() -> LockdLockProvider.guard(handed.get(0)).call(work)).get();
+    spawn(() -> guard.call(work)).get();
     handed.get(0).unlock();
-    handleRequest(handed);
     assertHasNoTicket();
-    assertEquals(List.of(1L, 2L, 1L), Database.POSTGRESQL.ledger(order));
-  }
-
-  @Test
-  void lockThatIsLeftToExpireDoesNotFailLaterTasks() throws Throwable {
-    var reminder =
-        new LockConfiguration(Instant.now(), "r" + order, Duration.ofSeconds(1), Duration.ZERO);
-    Guard guard = LockdLockProvider.guard(provider.lock(reminder).orElseThrow());
-    until(() -> !guard.isHeld());
-    run(configuration(LONG, Duration.ZERO), () -> append(fenced, order, 1));
-    assertEquals(List.of(1L), Database.POSTGRESQL.ledger(order));
+    assertEquals(List.of(1L, 2L, 3L), Database.POSTGRESQL.ledger(order));
   }
 
   /** Takes a lock for a week, and runs until it is killed. */
@@ -336,6 +333,11 @@ class ShedLockTest {
     } else {
       assertHasNoTicket();
     }
+  }
+
+  private void assertIsStale() {
+    var error = assertThrows(SQLException.class, () -> append(fenced, order, 0));
+    assertEquals(Optional.of(STALE), FenceRefusal.of(error));
   }
 
   private void assertHasNoTicket() {

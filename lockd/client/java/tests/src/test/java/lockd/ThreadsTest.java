@@ -36,7 +36,7 @@ class ThreadsTest {
   ThreadsTest() throws Exception {}
 
   @Test
-  void otherTasksOfAForkJoinPoolNeverHaveTheHoldersTicket() throws Exception {
+  void clientRunsNoOtherForkJoinTaskAndTheHolderStaysFenced() throws Exception {
     int order = Database.newOrder();
     String url = Database.POSTGRESQL.url();
     // The JDK helps only the common pool, and uses that pool only with several processors.
@@ -227,7 +227,8 @@ class ThreadsTest {
                   if (Thread.currentThread() == own) {
                     assertFalse(isInClient.get(), "the client ran another task");
                     helped.incrementAndGet();
-                    assertFalse(writes(fenced, order, 0));
+                    // Leaving the locks must not take the ticket from the waiting holder.
+                    assertFalse(client.withoutLocks(() -> writes(fenced, order, 0)));
                   }
                 };
             try (Guard guard = client.exclusive("orders/" + order).tryAcquire().orElseThrow()) {

@@ -24,7 +24,8 @@ import net.javacrumbs.shedlock.core.SimpleLock;
  *       TimedLock} lists the conditions.
  *   <li>{@code extend} counts both times from now, under the same token. It fails after a loss.
  *   <li>A thread that calls {@link #lock} itself detaches the {@link #guard} before it hands the
- *       lock over or leaves it to expire.
+ *       lock over or leaves it to expire. Otherwise the thread keeps the ticket, and its statements
+ *       fail once the lock has expired.
  * </ul>
  */
 public final class LockdLockProvider implements ExtensibleLockProvider {
@@ -56,7 +57,6 @@ public final class LockdLockProvider implements ExtensibleLockProvider {
   @Override
   public Optional<SimpleLock> lock(LockConfiguration configuration) {
     String name = prefix + configuration.getName();
-    Caller caller = Caller.find(name);
     Instant now = ClockProvider.now();
     Optional<TimedLock> lock =
         TimedLock.tryAcquire(
@@ -64,7 +64,6 @@ public final class LockdLockProvider implements ExtensibleLockProvider {
             name,
             Duration.between(now, configuration.getLockAtMostUntil()),
             Duration.between(now, configuration.getLockAtLeastUntil()));
-    lock.ifPresent(caller::watch);
     return lock.map(TaskLock::new);
   }
 

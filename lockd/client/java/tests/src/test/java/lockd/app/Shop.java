@@ -53,7 +53,7 @@ public class Shop {
   @Bean
   @Primary
   DataSource dataSource(Lockd lockd, HikariDataSource pool) {
-    return lockd.fence(pool).strict();
+    return lockd.fence(pool);
   }
 
   @Bean

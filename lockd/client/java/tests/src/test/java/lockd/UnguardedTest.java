@@ -5,6 +5,7 @@ import static lockd.Interpreter.send;
 import static lockd.Programs.spawn;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -32,11 +33,11 @@ import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.EnumSource;
 
-/** Tests a strict data source with one connection, on a table without a guard rule. */
+/** Tests a fenced data source with one connection, on a table without a guard rule. */
 @SuppressWarnings("try")
 @ParameterizedClass
 @EnumSource(Database.class)
-class StrictTest {
+class UnguardedTest {
   /** A mapper of MyBatis. */
   interface Rows {
     @Insert("insert into unguarded (id) values (#{id})")
@@ -50,20 +51,23 @@ class StrictTest {
   private final Tracer tracer = new Tracer();
   private final Database database;
   private final HikariDataSource pool;
-  private final FencedDataSource lenient;
   private final FencedDataSource fenced;
 
-  StrictTest(Database database) throws Exception {
+  UnguardedTest(Database database) throws Exception {
     this.database = database;
     pool = database.pool(1);
-    lenient = client.fence(tracer.wrap(DataSource.class, pool));
-    fenced = lenient.strict();
+    fenced = client.fence(tracer.wrap(DataSource.class, pool));
   }
 
   @AfterEach
   void close() {
     pool.close();
     client.close();
+  }
+
+  @Test
+  void strictReturnsTheSamePool() {
+    assertSame(fenced, fenced.strict());
   }
 
   @Test
@@ -90,7 +94,7 @@ class StrictTest {
 
   @ParameterizedTest
   @CsvSource({"true, gateway install", "false, JDBC driver"})
-  void oldGatewayOrDriverIsRefusedOnlyIfStrict(boolean isGateway, String text) throws Exception {
+  void oldGatewayOrDriverIsRefusedOnlyUnderALock(boolean isGateway, String text) throws Exception {
     tracer.hasOldGateway = isGateway;
     tracer.hasOldDriver = !isGateway;
     try (Guard guard = lock.acquire()) {
@@ -98,10 +102,10 @@ class StrictTest {
         assertFails(text, () -> send(db, insert(1)));
         assertFails(text, () -> send(db, insert(2)));
       }
-      put(lenient, 3);
+      assertFails(text, () -> put(fenced, 3));
     }
     put(fenced, 4);
-    assertEquals(List.of(3L, 4L), rows());
+    assertEquals(List.of(4L), rows());
   }
 
   @Test
@@ -205,7 +209,7 @@ class StrictTest {
   @Test
   void testNeedsNoGateway() throws Exception {
     pool.setJdbcUrl(database.url(database.direct));
-    DataSource tested = lenient.forTestsWithoutGateway();
+    DataSource tested = fenced.forTestsWithoutGateway();
     Guard guard = lock.acquire();
     assertFails("no gateway", () -> put(fenced, 0));
     put(tested, 1);
