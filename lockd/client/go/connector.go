@@ -8,7 +8,6 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"io"
-	"sync/atomic"
 )
 
 // Open is [sql.Open] for a wrapped pool: see [NewConnector].
@@ -85,9 +84,6 @@ func DriverConn(ctx context.Context, raw any) (any, error) {
 	return wrapped.expose(ctx)
 }
 
-// hasConnectors spares programs without a wrapped pool the statement with which Fence detects one.
-var hasConnectors atomic.Bool
-
 type connector struct {
 	driver.Connector
 	locks      []lentLock
@@ -96,7 +92,6 @@ type connector struct {
 }
 
 func newConnector(inner driver.Connector) *connector {
-	hasConnectors.Store(true)
 	if wrapped, ok := inner.(*connector); ok {
 		copied := *wrapped
 		return &copied
@@ -168,6 +163,9 @@ func (c namedConnector) Connect(context.Context) (driver.Conn, error) {
 }
 
 func (c namedConnector) Driver() driver.Driver { return c.driver }
+
+// maxWrappers bounds the search for the connection below tracers.
+const maxWrappers = 4
 
 // belowTracers unwraps the connections of otelsql, and of other wrappers with its method Raw.
 func belowTracers(conn any) any {

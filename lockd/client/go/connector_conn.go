@@ -22,9 +22,6 @@ type wrappedConn struct {
 func (c *wrappedConn) ExecContext(
 	ctx context.Context, text string, values []driver.NamedValue,
 ) (driver.Result, error) {
-	if c.serveRequest(ctx) {
-		return driver.ResultNoRows, nil
-	}
 	if !c.passes(ctx, text) {
 		return c.exec(ctx, text, func() (driver.Result, error) {
 			return driverExec(ctx, c.inner, text, values...)
@@ -124,10 +121,9 @@ func (c *wrappedConn) BeginTx(ctx context.Context, options driver.TxOptions) (dr
 		return nil, err
 	}
 	c.transactionState = transactionState{
-		phase: inTransaction, owner: ownedByApplication, level: options.Isolation,
-		scope: c.scope, earlier: c.earlier,
+		phase: inTransaction, hasTx: true, scope: c.scope, earlier: c.earlier,
 	}
-	wrapped := c.adopt(ctx, tx)
+	wrapped := wrappedTx{ctx, c, tx}
 	if _, err := c.join(ctx); err != nil {
 		err = c.explain(ctx, err)
 		wrapped.Rollback()

@@ -12,6 +12,9 @@ import (
 	"lockd.invalid/lockd/internal/sqltext"
 )
 
+// anyWork stands for the statements to come, and is never sent.
+const anyWork = "SELECT"
+
 // passes reports whether a statement concerns no lock, and goes straight to the driver.
 func (c *wrappedConn) passes(ctx context.Context, text string) bool {
 	if c.condition == closed || c.scope != nil || len(c.locksOf(ctx)) > 0 {
@@ -115,12 +118,7 @@ func (c *wrappedConn) drop(added []*Lock) {
 // refresh asks the server if the phase is in doubt.
 func (c *wrappedConn) refresh(ctx context.Context) error {
 	if c.phase.isInDoubt() {
-		if err := c.server.refresh(ctx); err != nil {
-			return err
-		}
-	}
-	if c.phase == aborted {
-		return errServerRollback
+		return c.server.refresh(ctx)
 	}
 	return nil
 }
@@ -141,7 +139,7 @@ func (c *wrappedConn) present(ctx context.Context, sparesSnapshot bool) error {
 
 // settle lets the locks go if no transaction remains after a statement.
 func (c *wrappedConn) settle(ctx context.Context) {
-	if c.scope == nil || c.owner != noOwner || c.phase == alone {
+	if c.scope == nil || c.hasTx || c.phase == alone {
 		return
 	}
 	err := errInterrupted

@@ -6,8 +6,8 @@ import (
 	"cmp"
 	"context"
 	"database/sql/driver"
+	"errors"
 	"fmt"
-	"strings"
 
 	"lockd.invalid/lockd/internal/sqltext"
 )
@@ -28,11 +28,12 @@ type server interface {
 	endAlone(ctx context.Context, kind sqltext.Kind, err error) error
 }
 
-// PostgreSQL's SQLSTATEs for an unknown setting, and for a procedure that commits in a transaction.
-const (
-	undefinedObject    = "42704"
-	invalidTermination = "2D000"
-)
+// invalidTermination is PostgreSQL's SQLSTATE for a procedure that commits in a transaction.
+const invalidTermination = "2D000"
+
+// setProbe takes no snapshot. MySQL knows no such variable, and the error does not affect its
+// transaction.
+const setProbe = "SET LOCAL lockd.probe = 'on'"
 
 func identify(ctx context.Context, c *wrappedConn) (server, error) {
 	if c.connector.isForTests {
@@ -46,12 +47,13 @@ func identify(ctx context.Context, c *wrappedConn) (server, error) {
 	postgres := pgx != nil || module == pqModule
 	if !postgres && module != mysqlModule {
 		_, err := driverExec(ctx, untraced, setProbe)
-		if postgres, err = answersLikePostgres(err); err != nil {
+		code := errorCode(err)
+		if postgres = code != "HY000" && code != "42000"; postgres && err != nil {
 			return nil, err
 		}
 	}
 	if postgres {
-		return &postgresServer{conn: c, untraced: untraced, pgx: pgx}, nil
+		return &postgresServer{conn: c, postgresLink: postgresLink{untraced: untraced, pgx: pgx}}, nil
 	}
 	return &mysqlServer{conn: c, untraced: untraced}, nil
 }
@@ -66,10 +68,8 @@ func checkScope(answer string, err error) error {
 }
 
 type postgresServer struct {
+	postgresLink
 	conn       *wrappedConn
-	untraced   driver.Conn
-	pgx        pgConn // nil for other drivers
-	passes     string // the gateway's answer to the last tickets
 	isVerified bool
 }
 
@@ -78,7 +78,7 @@ func (*postgresServer) classify(text string) sqltext.Kind { return sqltext.OfPos
 func (p *postgresServer) unsettles(kind sqltext.Kind, err error) bool {
 	mayReset := kind == sqltext.Setting && p.conn.tickets != ""
 	// The application's own *sql.Tx reports the effect of an error by itself.
-	mayBeBroken := err != nil && p.conn.phase.isOpen() && p.conn.owner != ownedByApplication
+	mayBeBroken := err != nil && p.conn.phase.isOpen() && !p.conn.hasTx
 	return mayReset || mayBeBroken || !kind.KeepsTransaction()
 }
 
@@ -109,25 +109,6 @@ func (p *postgresServer) refresh(ctx context.Context) (err error) {
 	return err
 }
 
-func (p *postgresServer) present(
-	ctx context.Context, tickets string, sparesSnapshot bool,
-) (err error) {
-	switch {
-	case sparesSnapshot:
-		if err = p.exec(ctx, setLocalTickets(tickets)); err == nil {
-			p.passes, err = p.text(ctx, showPasses)
-		}
-	case p.pgx != nil:
-		p.passes, err = pgConnText(ctx, p.pgx, setTickets, tickets)
-	default:
-		p.passes, err = p.text(ctx, inlineTickets(tickets))
-	}
-	if err == nil && !strings.HasPrefix(p.passes, "{") {
-		return ErrNoGateway
-	}
-	return err
-}
-
 func (p *postgresServer) verify(ctx context.Context) (err error) {
 	if !p.isVerified {
 		err = checkScope(p.text(ctx, "SELECT current_setting('fence.scope', true)"))
@@ -150,7 +131,7 @@ func (p *postgresServer) endAlone(ctx context.Context, _ sqltext.Kind, err error
 		if _, err = driverExec(ctx, p.untraced, "COMMIT"); endingOfCommit(err).outcome != Unknown {
 			return err
 		}
-		if isBadConn(err) {
+		if errors.Is(err, driver.ErrBadConn) {
 			err = fmt.Errorf("%v", err) // database/sql would repeat the statement
 		}
 		err = errorf(ErrCommitUnknown, "%w", err)
@@ -159,31 +140,6 @@ func (p *postgresServer) endAlone(ctx context.Context, _ sqltext.Kind, err error
 	if code := errorCode(err); code == activeTransaction || code == invalidTermination {
 		return errorf(ErrInvalid, "a wrapped pool cannot fence a statement that must run outside its "+
 			"transaction, such as a procedure that commits: %s; cause: %w", useALogin, err)
-	}
-	return err
-}
-
-// show returns a setting. Behind a pooler, another backend may answer that does not know it.
-func (p *postgresServer) show(ctx context.Context, statement string) (string, error) {
-	value, err := p.text(ctx, statement)
-	if errorCode(err) == undefinedObject {
-		return "", nil
-	}
-	return value, err
-}
-
-func (p *postgresServer) text(ctx context.Context, query string) (string, error) {
-	if p.pgx != nil {
-		return pgConnText(ctx, p.pgx, query)
-	}
-	return driverText(ctx, p.untraced, query)
-}
-
-func (p *postgresServer) exec(ctx context.Context, statement string) (err error) {
-	if p.pgx != nil {
-		_, err = pgConnText(ctx, p.pgx, statement)
-	} else {
-		_, err = driverExec(ctx, p.untraced, statement)
 	}
 	return err
 }
@@ -213,7 +169,7 @@ func (m *mysqlServer) refresh(ctx context.Context) error {
 	switch {
 	case err == nil || errorCode(err) == noSuchSavepoint:
 		c.confirm(err == nil)
-	case RefusalOf(err) == nil || c.owner == ownedByFenced:
+	case RefusalOf(err) == nil:
 		return err
 	}
 	return nil // after a refusal, the gateway waits for tickets or the end of the transaction
@@ -245,7 +201,7 @@ func (*mysqlServer) beginAlone(context.Context) error { return nil }
 // endAlone clears tickets that the statement may not have used, unless it has begun a transaction.
 func (m *mysqlServer) endAlone(ctx context.Context, kind sqltext.Kind, err error) error {
 	c := m.conn
-	if c.owner == noOwner && c.condition != closed && (err != nil || kind != sqltext.Work) {
+	if !c.hasTx && c.condition != closed && (err != nil || kind != sqltext.Work) {
 		ctx, cancel := forCleanup(ctx)
 		defer cancel()
 		if m.refresh(ctx); !c.phase.isOpen() {

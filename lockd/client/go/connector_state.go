@@ -2,31 +2,18 @@
 
 package lockd
 
-import "database/sql/driver"
-
 // A transactionState describes a connection's current transaction or autocommit statement.
 type transactionState struct {
 	phase phase
-	owner owner
-	level driver.IsolationLevel // of the owner's *sql.Tx
+	// hasTx reports that the connection has a *sql.Tx, until whose end the locks stay in the scope.
+	// Without one, SQL text may still have begun a transaction.
+	hasTx bool
 
 	scope      *scope  // nil while no lock has joined
 	tickets    string  // the tickets that the server's transaction has
 	earlier    Outcome // of the statements that may have committed before the scope's end
 	hasWritten bool
 }
-
-// An owner says who has begun the connection's *sql.Tx. The locks stay in the scope until that
-// *sql.Tx ends.
-type owner int
-
-const (
-	// noOwner means that there is no *sql.Tx. SQL text may still have begun a transaction.
-	noOwner owner = iota
-	ownedByApplication
-	// ownedByFenced is the transaction of Fenced, which promises that all of it commits or none.
-	ownedByFenced
-)
 
 // A phase is the wrapper's knowledge of the server's transaction. A statement's keywords or its
 // failure can only put the phase in doubt. The server is asked when a lock next needs the answer.
@@ -44,20 +31,15 @@ const (
 	// wasInTransaction follows inTransaction after a statement that may have ended the transaction
 	// or its tickets.
 	wasInTransaction
-	// mayBeAborted is wasInTransaction after a ROLLBACK or a failed statement.
-	mayBeAborted
-	// aborted means that the server has rolled back the transaction of Fenced. It lasts until the
-	// *sql.Tx ends, so that no later statement commits by itself.
-	aborted
 )
 
 // isOpen reports whether the application had a transaction when the phase was last certain.
 func (p phase) isOpen() bool {
-	return p == inTransaction || p == wasInTransaction || p == mayBeAborted
+	return p == inTransaction || p == wasInTransaction
 }
 
 func (p phase) isInDoubt() bool {
-	return p == wasIdle || p == wasInTransaction || p == mayBeAborted
+	return p == wasIdle || p == wasInTransaction
 }
 
 // doubted returns the phase after a statement that may have begun or ended a transaction.
@@ -71,29 +53,10 @@ func (p phase) doubted() phase {
 	return p
 }
 
-// after returns the phase after a statement that has run under a lock.
-func (p phase) after(raisesDoubt, mayRollBack bool) phase {
-	if raisesDoubt {
-		p = p.doubted()
-	}
-	switch {
-	case !p.isOpen() || !p.isInDoubt():
-		return p
-	case mayRollBack:
-		return mayBeAborted
-	}
-	return wasInTransaction
-}
-
 // confirm records the server's answer to the question whether it has a transaction.
 func (t *transactionState) confirm(isOpen bool) {
-	switch {
-	case isOpen:
+	if t.phase = idle; isOpen {
 		t.phase = inTransaction
-	case t.phase == mayBeAborted && t.owner == ownedByFenced:
-		t.phase = aborted
-	default:
-		t.phase = idle
 	}
 }
 

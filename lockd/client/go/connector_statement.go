@@ -168,7 +168,9 @@ func (s *statement) record(err error) error {
 	if c.phase == alone {
 		c.phase = s.resumes
 	}
-	c.phase = c.phase.after(c.server.unsettles(s.kind, err), err != nil || s.kind == sqltext.Rollback)
+	if c.server.unsettles(s.kind, err) {
+		c.phase = c.phase.doubted()
+	}
 	c.hasWritten = c.hasWritten || (err == nil && sqltext.IsWrite(s.text))
 	if s.isAlone {
 		err = s.endAlone(err)

@@ -56,8 +56,7 @@ var (
 	// ErrCommitUnknown reports a commit that was not confirmed, and may have taken effect.
 	ErrCommitUnknown = errors.New(
 		"lockd: the commit may or may not have happened, so read the data before you repeat the work")
-	// ErrRolledBack reports work that returned nil although its transaction had been rolled back,
-	// by the server or by the work itself.
+	// ErrRolledBack reports work that returned nil although the server had rolled it back.
 	ErrRolledBack = errors.New("lockd: the transaction was rolled back")
 )
 

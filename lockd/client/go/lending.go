@@ -45,9 +45,10 @@ func lend(ctx context.Context, added lentLock) context.Context {
 
 // WithoutLocks returns a context whose work is not fenced, for recording a failure or for unrelated
 // background work. ctx may have ended with its lock, so the result is never cancelled, like that of
-// [context.WithoutCancel]. A transaction that a lock has joined stays fenced.
+// [context.WithoutCancel]. A transaction that a lock has joined stays fenced. With this context,
+// [FencedPgx] begins a transaction of its own.
 func WithoutLocks(ctx context.Context) context.Context {
-	ctx = context.WithValue(context.WithoutCancel(ctx), scopeKey{}, nil)
+	ctx = context.WithValue(context.WithoutCancel(ctx), transactionKey{}, nil)
 	return context.WithValue(ctx, loanKey{}, loan{hasLeft: true})
 }
 

@@ -38,7 +38,7 @@ type Lock struct {
 	presentations atomic.Int64 // see FencedTransactions
 	commits       atomic.Int64 // that wrapped pools have attempted
 	hasJoined     atomic.Bool  // whether an open transaction of a wrapped pool has used the lock
-	hasWork       atomic.Bool  // whether a wrapped pool or Fenced has run or refused its work
+	hasWork       atomic.Bool  // whether a wrapped pool or a fenced call has run or refused its work
 	isExposed     atomic.Bool  // whether the application has a ticket, whose commits are not seen
 
 	// The fields below are guarded by Client.mu.
@@ -81,7 +81,7 @@ func (l *Lock) Grants() []Grant {
 	return slices.Clone(l.ticketed())
 }
 
-// Ticket returns the text to present to a gateway. [Lock.Fenced] does that for SQL databases. The
+// Ticket returns the text to present to a gateway. A wrapped pool does that for SQL databases. The
 // client does not see the work under that text, so the lock's outcome is never [RolledBack] again.
 func (l *Lock) Ticket() string { return tickets(l.Grants()) }
 
@@ -147,7 +147,7 @@ func (l *Lock) UnlockNoWait() (err error) {
 
 // SimulateLoss is for tests of an application. It ends the lock as `lockd break --now` would: the
 // lock's context ends, the next waiter gets the lock, and the client refuses to commit an open
-// transaction of a wrapped pool or of [Lock.Fenced]. Work under [Lock.Login] or [Lock.Ticket] can
+// transaction of a wrapped pool or of [FencedPgx]. Work under [Lock.Login] or [Lock.Ticket] can
 // still commit until the next holder presents its ticket.
 func (l *Lock) SimulateLoss() {
 	l.client.step(func(now session.Time) {
@@ -454,9 +454,6 @@ func (c lockContext) Done() <-chan struct{} {
 	c.Err()
 	return c.Context.Done()
 }
-
-// String describes the chain of contexts, as the contexts of the standard library do.
-func (c lockContext) String() string { return describeContext(c.Context) }
 
 func (c lockContext) Err() error {
 	if cause := c.lock.Err(); cause != nil {

@@ -1,124 +1,110 @@
-// Calls that fenced work makes with its context: which of them join its transaction, and which
-// would wait for it for ever.
-//
-// This file guesses, from a goroutine's number and a context's description, because released
-// programs nest Fenced implicitly. That form is deprecated. In doubt, a call from another goroutine
-// gets a transaction of its own.
+// Calls that the work of FencedPgx makes with its context: which of them join its transaction, and
+// which would wait for it for ever. Only the context decides.
 
 package lockd
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"fmt"
-	"regexp"
-	"runtime"
 	"slices"
-	"strings"
+	"sync"
 
 	"lockd.invalid/lockd/internal/session"
 	"lockd.invalid/lockd/internal/wire"
 )
 
-// scopeKey is the context key of the innermost scope.
-type scopeKey struct{}
+// transactionKey is the context key of the innermost *pgxTransaction.
+type transactionKey struct{}
 
-// attach returns the context for the scope's work.
-func (s *scope) attach(ctx context.Context) context.Context {
-	s.parent, _ = ctx.Value(scopeKey{}).(*scope)
-	return context.WithValue(ctx, scopeKey{}, s)
+// A nesting is the state of the calls that share a transaction.
+type nesting struct {
+	parent *pgxTransaction // whose work has begun this one
+
+	calls  sync.Mutex
+	open   bool  // whether the outermost work is running
+	nested int   // joined calls that are running
+	doom   error // the error of a joined call, which prevents the commit
 }
 
-// String identifies the scope in the description of a context.
-func (s *scope) String() string { return fmt.Sprintf("lockd transaction %p", s) }
-
-// enclosing returns the innermost scope on a pool whose work the caller is part of, or nil.
-func enclosing(ctx context.Context, pool any) *scope {
-	for s, _ := ctx.Value(scopeKey{}).(*scope); s != nil; s = s.parent {
-		if s.pool == pool && s.includes(ctx) {
-			return s
-		}
-	}
-	return nil
+func innermost(ctx context.Context) *pgxTransaction {
+	t, _ := ctx.Value(transactionKey{}).(*pgxTransaction)
+	return t
 }
 
-// includes reports whether a caller, whose context derives from that of the scope's work, is part
-// of the work. A goroutine with a context from [context.WithoutCancel] or [Lock.Context] is not: it
-// has inherited the scope with the other values, and is meant to be independent of the work.
-func (s *scope) includes(ctx context.Context) bool {
-	if s.goroutine != "" && goroutineID() == s.goroutine {
-		return true
+// enclosing returns the innermost transaction of a pool in the context, or nil.
+func enclosing(ctx context.Context, pool any) *pgxTransaction {
+	t := innermost(ctx)
+	for t != nil && t.pool != pool {
+		t = t.parent
 	}
-	// Only its description shows a WithoutCancel that is followed by a timeout. A context of another
-	// type may hide one, so every step since the work's context must be known.
-	_, steps, found := strings.Cut(describeContext(ctx), s.String()+")")
-	for innermostArguments.MatchString(steps) {
-		steps = innermostArguments.ReplaceAllString(steps, "")
-	}
-	return found && attachedSteps.MatchString(steps) && ctx.Done() != nil
+	return t
 }
 
-var (
-	innermostArguments = regexp.MustCompile(`\([^()]*\)`)
-	attachedSteps      = regexp.MustCompile(`^(\.With(Cancel|Deadline|Value))*$`)
-)
+// isDetached recognises a context of [context.WithoutCancel], because that of the work can end.
+func isDetached(ctx context.Context) bool { return ctx.Done() == nil }
 
-// perform runs the function that began a fenced transaction. Meanwhile, nested calls can join the
-// transaction.
-func (s *scope) perform(ctx context.Context, run func(context.Context, *scope) error) (err error) {
-	s.mu.Lock()
-	s.open = true
-	s.mu.Unlock()
+// perform runs the outermost work. Meanwhile, nested calls can join the transaction.
+func (t *pgxTransaction) perform(ctx context.Context, run pgxWork) (err error) {
+	t.parent, t.open = innermost(ctx), true
 	defer func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		if s.doom != nil && err != nil && followsFailure(err) {
-			err = fmt.Errorf("%w: %w", s.doom, err)
+		t.calls.Lock()
+		defer t.calls.Unlock()
+		if t.doom != nil && err != nil && followsFailure(err) {
+			err = fmt.Errorf("%w: %w", t.doom, err)
 		}
-		s.open, err = false, cmp.Or(err, s.doom)
-		if err == nil && s.nested > 0 {
-			err = errorf(ErrInvalid, "a nested Fenced outlives the one around it: wait for the inner "+
-				"call before the outer function returns")
+		t.open, err = false, cmp.Or(err, t.doom)
+		if err == nil && t.nested > 0 {
+			err = errorf(ErrInvalid, "a nested FencedPgx outlives the one around it: wait for the "+
+				"inner call, or give it the context of lockd.WithoutLocks")
 		}
 	}()
-	return run(ctx, s)
+	return run(context.WithValue(ctx, transactionKey{}, t), t)
 }
 
-// enter begins a nested call that joins the transaction, unless the transaction has already ended.
-func (s *scope) enter() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.open || s.over {
-		return false
+// enter begins a nested call that joins the transaction, unless the outermost work has returned.
+func (t *pgxTransaction) enter() bool {
+	t.calls.Lock()
+	defer t.calls.Unlock()
+	if t.open {
+		t.nested++
 	}
-	s.nested++
-	return true
+	return t.open
 }
 
-func (s *scope) join(
-	ctx context.Context, lock *Lock, hasOptions bool, run func(context.Context, *scope) error,
+// join runs a nested call after enter.
+func (t *pgxTransaction) join(
+	ctx context.Context, lock *Lock, hasOptions bool, run pgxWork,
 ) (err error) {
 	// Set the error in advance: if run panics, the deferred function records it and so prevents
 	// the commit. A normal return overwrites it.
-	err = errorf(ErrInvalid, "a nested Fenced has panicked, so its transaction cannot commit")
+	err = errorf(ErrInvalid, "a nested FencedPgx has panicked, so its transaction cannot commit")
 	defer func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.nested, s.doom = s.nested-1, cmp.Or(s.doom, err)
-		if tx, ok := s.tx.(interface{ abort(context.Context) }); ok && err != nil && s.open {
-			tx.abort(ctx)
-		}
+		t.calls.Lock()
+		defer t.calls.Unlock()
+		t.nested, t.doom = t.nested-1, cmp.Or(t.doom, err)
 	}()
-	if hasOptions {
-		return errorf(ErrInvalid, "a nested Fenced joins a transaction, and takes no options: "+
+	switch {
+	case hasOptions:
+		return errorf(ErrInvalid, "a nested FencedPgx joins a transaction, and takes no options: "+
 			"pass them to the outermost call")
+	case isDetached(ctx):
+		// Such a context usually belongs to another goroutine, which must not share the connection.
+		return errorf(ErrInvalid, "a nested FencedPgx got the result of context.WithoutCancel: pass "+
+			"the context of the work to join its transaction, or lockd.WithoutLocks(ctx) to begin another")
 	}
-	if err := s.add(ctx, lock); err != nil {
+	ctx, cancel := lock.bind(ctx)
+	defer cancel(nil)
+	if err := t.add(ctx, lock, t.query); err != nil {
 		return err
 	}
-	if err := run(ctx, s); err != nil {
-		return s.report(ctx, err, nil, ending{outcome: s.outcomeSoFar()})
+	if err := run(ctx, t); err != nil {
+		cleanup, cancel := forCleanup(ctx)
+		defer cancel()
+		if t.check(cleanup, t.query) == errEndedByWork {
+			return t.report(ctx, err, ending{outcome: Unknown, err: errEndedByWork})
+		}
+		return t.report(ctx, err, ending{outcome: RolledBack})
 	}
 	return nil
 }
@@ -127,10 +113,8 @@ func (s *scope) join(
 // which its own transaction keeps until the caller returns.
 func (c *Client) checkSelfWait(ctx context.Context, request *wire.Acquire) error {
 	var kept []Grant
-	for s, _ := ctx.Value(scopeKey{}).(*scope); s != nil; s = s.parent {
-		if grants := s.unlockedGrants(c); len(grants) > 0 && s.includes(ctx) {
-			kept = append(kept, grants...)
-		}
+	for t := innermost(ctx); t != nil && !isDetached(ctx); t = t.parent {
+		kept = append(kept, t.unlockedGrants(c)...)
 	}
 	var blocked []string
 	for _, want := range request.Wants {
@@ -164,20 +148,4 @@ func (s *scope) unlockedGrants(c *Client) (grants []Grant) {
 		}
 	})
 	return grants
-}
-
-// describeContext returns the chain of derivations that a context of the standard library reports.
-func describeContext(ctx context.Context) string {
-	if described, ok := ctx.(fmt.Stringer); ok {
-		return described.String()
-	}
-	return fmt.Sprintf("%T", ctx)
-}
-
-// goroutineID returns the number in the first words of the caller's stack trace, "goroutine 7".
-func goroutineID() string {
-	var trace [32]byte
-	_, rest, _ := bytes.Cut(trace[:runtime.Stack(trace[:], false)], []byte(" "))
-	id, _, _ := bytes.Cut(rest, []byte(" "))
-	return string(id)
 }

@@ -35,13 +35,14 @@ func (o Outcome) String() string {
 }
 
 // OutcomeOf returns the outcome that an error reports, and [Committed] for nil. The result of
-// [Lock.Fenced] and its relatives concerns that call. A loss from [Lock.Err] and an error of
+// [FencedPgx] or [FencedRedis] concerns that call. A loss from [Lock.Err] and an error of
 // [Lock.Unlock] concern all fenced work under the lock, as do the result of [Client.WithLock] and
 // lockd's own errors on a wrapped pool. Do not pass other errors: they carry no outcome, and
 // give [RolledBack] whatever has happened.
 //
-// If neither a wrapped pool nor Fenced has seen work under a lock, its loss is [Unknown]. The error
-// of work in WithLock is then returned unchanged unless the lock was lost, and carries no outcome.
+// If neither a wrapped pool nor these two have seen work under a lock, its loss is [Unknown]. The
+// error of work in WithLock is then returned unchanged unless the lock was lost, and carries no
+// outcome.
 func OutcomeOf(err error) Outcome {
 	var marked *outcomeError
 	switch {

@@ -5,6 +5,7 @@ package lockd
 import (
 	"context"
 	"reflect"
+	"strings"
 )
 
 // A pgConn is the *pgconn.PgConn below a connection of pgx.
@@ -34,6 +35,21 @@ func pgConnText(ctx context.Context, conn pgConn, text string, values ...string)
 		return string(rows[0][0]), err
 	}
 	return "", err
+}
+
+// pgxExec calls Tx.Exec, which prepares no statement, and so takes a text of several.
+func pgxExec(ctx context.Context, tx any, text string) error {
+	results := call(tx, "Exec", ctx, text)
+	if len(results) == 0 {
+		return notPgx(tx)
+	}
+	err, _ := results[len(results)-1].Interface().(error)
+	return err
+}
+
+// isTxClosed recognises pgx.ErrTxClosed.
+func isTxClosed(err error) bool {
+	return err != nil && strings.Contains(err.Error(), "tx is closed")
 }
 
 // call returns the results of a method, or nil if there is no such method.

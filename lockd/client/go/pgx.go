@@ -1,13 +1,12 @@
-// Fenced transactions for pgx, which this module does not import.
+// Fenced transactions for pgx, which this module does not import. pgx_transaction.go has their
+// statements, and nesting.go the calls that join one.
 
 package lockd
 
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"fmt"
-	"strings"
 	"sync"
 )
 
@@ -29,7 +28,22 @@ type PgxRow interface {
 	Scan(...any) error
 }
 
-// FencedPgx is [Lock.Fenced] for pgx. The compiler infers the type parameters.
+// FencedPgx runs work in a transaction of pgx that presents the lock's tickets, so that the
+// database refuses it once a newer holder has been admitted. Work does not run unless a gateway has
+// answered the tickets. The compiler infers the type parameters. For database/sql, use [Open].
+//
+// FencedPgx commits if work returns nil and the lock is still held, and otherwise rolls back.
+// [Lock.Unlock] does not release the lock before that. Only the statements on the given transaction
+// are fenced. The context of work also ends when the lock is lost. A result of nil means that the
+// work is committed, and [OutcomeOf] says what an error means.
+//
+// Work must not commit or roll back, by a method or in SQL text, because its later statements would
+// have no ticket. The result is then [ErrCommitUnknown].
+//
+// [FencePgx] adds a further lock to the transaction. So does a call of FencedPgx with the same pool
+// and a context that derives from that of work. Such a call commits nothing by itself, and if it
+// fails, the whole transaction is rolled back. For a transaction of its own, as in another
+// goroutine, give it the context of [WithoutLocks].
 func FencedPgx[Pool PgxPool[Options, Tx], Options comparable, Tx PgxTx[Row], Row PgxRow](
 	ctx context.Context, lock *Lock, pool Pool, work func(context.Context, Tx) error,
 ) error {
@@ -37,190 +51,91 @@ func FencedPgx[Pool PgxPool[Options, Tx], Options comparable, Tx PgxTx[Row], Row
 	return FencedPgxTx(ctx, lock, pool, defaults, work)
 }
 
-// FencedPgxTx is [FencedPgx] with a pgx.TxOptions. Under REPEATABLE READ and SERIALIZABLE, the
-// outcome is [Unknown] if work calls Commit or Rollback itself.
+// FencedPgxTx is [FencedPgx] with a pgx.TxOptions. Set the isolation level in them, even if it is
+// the server's default.
 func FencedPgxTx[Pool PgxPool[Options, Tx], Options comparable, Tx PgxTx[Row], Row PgxRow](
 	ctx context.Context, lock *Lock, pool Pool, options Options,
 	work func(context.Context, Tx) error,
 ) error {
 	var defaults Options
-	begin := func(ctx context.Context, s *scope) (transaction, error) {
-		tx, err := pool.BeginTx(ctx, options)
-		if err != nil {
-			return nil, err
-		}
-		t := &pgxTransaction[Tx, Row]{scope: s, tx: tx, conn: pgConnOf(tx)}
-		t.another = func(ctx context.Context) (Tx, error) { return pool.BeginTx(ctx, defaults) }
-		t.tickets = postgresTickets{
-			exec: func(ctx context.Context, statement string) error {
-				if t.conn == nil {
-					return pgxExec(ctx, tx, statement)
-				}
-				_, err := pgConnText(ctx, t.conn, statement)
-				return err
-			},
-			text:          t.text,
-			keepsSnapshot: options != defaults && keepsSnapshot(fmt.Sprint(options)),
-		}
-		if t.conn != nil {
-			pgxScopes.Store(t.conn, s)
-		}
-		return t, nil
+	run := func(ctx context.Context, t *pgxTransaction) error { return work(ctx, t.tx.(Tx)) }
+	if outer := enclosing(ctx, pool); outer != nil && outer.enter() {
+		return outer.join(ctx, lock, options != defaults, run)
 	}
-	return fenced(ctx, lock, pool, options != defaults, work, begin)
+
+	ctx, cancel := lock.bind(ctx)
+	defer cancel(nil)
+	t := &pgxTransaction{scope: &scope{cancel: cancel}, pool: pool}
+	if err := t.keep(lock); err != nil {
+		return withOutcome(err, RolledBack)
+	}
+	defer t.letGo(RolledBack) // this and rollBack have an effect only if the work has not run
+	tx, err := pool.BeginTx(ctx, options)
+	if err != nil {
+		return withOutcome(t.explain(ctx, err, false), RolledBack)
+	}
+	t.tx, t.query, t.keepsSnapshot = tx, queryOf(tx), keepsSnapshot(fmt.Sprint(options))
+	defer t.rollBack(ctx)
+	if err := t.start(ctx); err != nil {
+		return withOutcome(t.explain(ctx, err, false), RolledBack)
+	}
+	pgxTransactions.Store(t.link.pgx, t)
+	defer pgxTransactions.CompareAndDelete(t.link.pgx, t)
+
+	commits := lock.commits.Load()
+	err = t.complete(ctx, run)
+	if OutcomeOf(err) == RolledBack && lock.commits.Load() != commits {
+		return withOutcome(err, Unknown) // the work may have committed through a wrapped pool
+	}
+	return err
 }
 
 // FencePgx adds a lock to the transaction that [FencedPgx] gave to its work, or to a savepoint of
-// it. [Lock.Unlock] does not release the lock before that call of FencedPgx returns.
+// it. Call it before the first statement, unless the isolation level is READ COMMITTED.
+// [Lock.Unlock] does not release the lock before that call of FencedPgx returns.
 func FencePgx[Tx PgxTx[Row], Row PgxRow](ctx context.Context, lock *Lock, tx Tx) error {
-	if err := checkOpen(ctx, tx); err != nil {
-		return err
+	conn := pgConnOf(tx)
+	if conn == nil {
+		return notPgx(tx)
 	}
-	s, ok := pgxScopes.Load(pgConnOf(tx))
+	t, ok := pgxTransactions.Load(conn)
 	if !ok {
 		return errorf(ErrInvalid, "pgx does not report the end of a transaction, so its lock "+
 			"could not be kept until then: begin the transaction with FencedPgx")
 	}
-	return s.(*scope).add(ctx, lock)
+	return t.(*pgxTransaction).add(ctx, lock, queryOf(tx))
 }
 
-// pgxScopes maps a pgConn to the scope of its fenced transaction.
-var pgxScopes sync.Map
+// pgxTransactions maps a pgConn to its fenced transaction.
+var pgxTransactions sync.Map
 
-type pgxTransaction[Tx PgxTx[Row], Row PgxRow] struct {
-	scope   *scope
-	tx      Tx
-	conn    pgConn                            // nil if a wrapper hides it
-	another func(context.Context) (Tx, error) // begins a transaction on the same pool
-	tickets postgresTickets
-	receipt receipt // empty until the first tickets are accepted
-	// id and server let the server say later how the work has ended the transaction. They are empty
-	// if the query for them would have taken the transaction's snapshot.
-	id, server string
-}
-
-// serverStart tells servers apart, because a new primary may give the same id to other work.
-const serverStart = "extract(epoch from pg_postmaster_start_time())::text"
-
-func (t *pgxTransaction[Tx, Row]) handle() any { return t.tx }
-
-func (t *pgxTransaction[Tx, Row]) present(ctx context.Context, tickets string) error {
-	const identify = "SELECT pg_current_xact_id()::text, " + serverStart +
-		", set_config('lockd.receipt', $1, false)"
-	if t.tickets.tickets != "" {
-		if err := checkOpen(ctx, t.tx); err != nil {
-			return err
+// complete runs the work, ends the transaction, and lets its locks go, also after a panic.
+func (t *pgxTransaction) complete(ctx context.Context, run pgxWork) (err error) {
+	mayCommit, interruption := false, error(nil)
+	defer func() {
+		ended := ending{outcome: Unknown} // if the driver panics
+		defer func() { t.letGo(ended.outcome) }()
+		ended = t.end(ctx, mayCommit)
+		if ended.outcome != Unknown {
+			err = cmp.Or(err, interruption)
 		}
-	}
-	if err := t.tickets.present(ctx, tickets); err != nil || t.receipt != "" {
-		return err
-	}
-	if t.receipt = receipt(rand.Text()); t.tickets.keepsSnapshot {
-		return t.tickets.exec(ctx, t.receipt.statement())
-	}
-	return t.tx.QueryRow(ctx, identify, string(t.receipt)).Scan(&t.id, &t.server, new(string))
-}
-
-func (t *pgxTransaction[Tx, Row]) text(
-	ctx context.Context, query string, values ...string,
-) (text string, err error) {
-	if t.conn != nil {
-		return pgConnText(ctx, t.conn, query, values...)
-	}
-	err = t.tx.QueryRow(ctx, query, asArguments(values)...).Scan(&text)
-	return text, err
-}
-
-func (t *pgxTransaction[Tx, Row]) end(ctx context.Context, commit bool) (ended ending) {
-	defer pgxScopes.CompareAndDelete(t.conn, t.scope)
-	if !commit {
-		var cancel func()
-		ctx, cancel = forCleanup(ctx)
-		defer cancel()
-	}
-	hasEnded, failed := t.receipt.check(
-		func(statement string) error { return pgxExec(ctx, t.tx, statement) },
-		func(query string) (text string, err error) {
-			err = t.tx.QueryRow(ctx, query).Scan(&text)
-			return text, err
-		})
-	if isTxClosed(failed) {
-		return t.endingByWork(ctx)
-	}
-	if (hasEnded && t.receipt != "") || (t.conn != nil && t.conn.TxStatus() == idleStatus) {
-		defer func() { ended = afterEndByStatement(ended) }()
-	}
-	if commit && failed == nil {
-		return endingOfCommit(t.tx.Commit(ctx))
-	}
-	if commit && errorCode(failed) == inFailedTransaction {
-		// Callers test for pgx.ErrTxCommitRollback, so the check's empty transaction has to fail too.
-		t.abort(ctx)
-		return endingOfCheck(cmp.Or(t.tx.Commit(ctx), failed))
-	}
-	err := t.tx.Rollback(ctx)
-	if commit {
-		return endingOfCheck(failed)
-	}
-	return ending{err: err, disconnected: err != nil}
-}
-
-// abort makes the server refuse the commit, because pgx has no hook for the work's own Commit.
-func (t *pgxTransaction[Tx, Row]) abort(ctx context.Context) {
-	ctx, cancel := forCleanup(ctx)
-	defer cancel()
-	pgxExec(ctx, t.tx, "SHOW lockd.transaction_has_failed")
-}
-
-// endingByWork asks the server how the work has ended the transaction.
-func (t *pgxTransaction[Tx, Row]) endingByWork(ctx context.Context) ending {
-	if t.id == "" {
-		return ending{outcome: Unknown, err: errorf(ErrCommitUnknown,
-			"under REPEATABLE READ and SERIALIZABLE your function must not call Commit or Rollback")}
-	}
-	ctx, cancel := forCleanup(ctx)
-	defer cancel()
-	var status string
-	tx, err := t.another(ctx)
-	if err == nil {
-		defer tx.Rollback(ctx)
-		const query = "SELECT CASE WHEN " + serverStart + " = $2 " +
-			"THEN pg_xact_status($1::text::xid8) ELSE 'on another server' END"
-		err = tx.QueryRow(ctx, query, t.id, t.server).Scan(&status)
-	}
-	switch {
-	case status == "committed":
-		return ending{outcome: Committed}
-	case status == "aborted":
-		return ending{err: errorf(ErrRolledBack, "your function called Rollback, or its own Commit "+
-			"failed; Fenced needs no `defer tx.Rollback()`")}
-	case err == nil:
-		err = fmt.Errorf("the transaction's status is: %s", status)
-	}
-	const text = "your function ended the transaction itself, and asking for the result failed: %v"
-	return ending{outcome: Unknown, err: errorf(ErrCommitUnknown, text, err)}
-}
-
-// checkOpen fails if a pgx.Tx is broken or has ended. It precedes each use of the pgConn, which may
-// serve another goroutine after the end.
-func checkOpen(ctx context.Context, tx any) error {
-	err := pgxExec(ctx, tx, ";")
-	if isTxClosed(err) {
-		return errTransactionOver
-	}
+		err = t.report(ctx, err, ended)
+	}()
+	err = t.perform(ctx, run)
+	interruption = cmp.Or(t.lost(), ctx.Err())
+	mayCommit = err == nil && interruption == nil
 	return err
 }
 
-func isTxClosed(err error) bool {
-	return err != nil && strings.Contains(err.Error(), "tx is closed")
+func queryOf[Tx PgxTx[Row], Row PgxRow](tx Tx) pgxQuery {
+	return func(ctx context.Context, query string) (text string, err error) {
+		err = tx.QueryRow(ctx, query).Scan(&text)
+		return text, err
+	}
 }
 
-// pgxExec calls Tx.Exec, which prepares no statement.
-func pgxExec(ctx context.Context, tx any, statement string) error {
-	results := call(tx, "Exec", ctx, statement)
-	if len(results) == 0 {
-		return errorf(ErrInvalid, "%T has no method Exec: the pool must return a pgx.Tx", tx)
-	}
-	err, _ := results[len(results)-1].Interface().(error)
-	return err
+func notPgx(tx any) error {
+	const text = "%T is not a transaction of pgx: use a wrapped pool (lockd.Open), " +
+		"or connect with lock.Login(url)"
+	return errorf(ErrInvalid, text, tx)
 }

@@ -9,6 +9,7 @@ import (
 	"io"
 	"net"
 	"reflect"
+	"slices"
 	"strings"
 	"sync/atomic"
 )
@@ -33,6 +34,9 @@ type RedisCmd interface {
 // to the gateway. No other code uses the connection meanwhile, and it does not reconnect. It is
 // closed afterwards. [Lock.Unlock] does not release the lock while work runs. The compiler infers
 // the type parameters.
+//
+// A command that may have run is not repeated. go-redis's MaxRetries applies only to a single
+// command that Redis has answered with an error such as LOADING.
 //
 // The gateway fences only the keys that one of its guard rules names. The client must be of
 // go-redis 9.24 or later. Its hooks see the ticket, so set WithDBStatement(false) in redisotel.
@@ -65,7 +69,7 @@ func FencedRedis[
 	}
 	defer conn.Close()
 	outcome = Unknown
-	watch := new(refusalWatch[Dial, Process, Pipeline, Cmder])
+	watch := &refusalWatch[Dial, Process, Pipeline, Cmder]{conn: conn}
 	conn.AddHook(any(watch).(Hook))
 	if err := cmp.Or(work(ctx, conn), s.noteRefusal(watch.refusal()), s.lost()); err != nil {
 		return withOutcome(s.explain(ctx, err, false), outcome)
@@ -79,7 +83,10 @@ func FencedRedis[
 func presentInRedis[Pool RedisClient[Conn], Conn RedisConn[Cmd], Cmd RedisCmd](
 	ctx context.Context, client Pool, tickets string,
 ) (Conn, error) {
-	command := asArguments(strings.Fields("FENCE TICKET " + tickets))
+	command := []any{"FENCE", "TICKET"}
+	for ticket := range strings.FieldsSeq(tickets) {
+		command = append(command, ticket)
+	}
 	for retries := idleConnections(client); ; retries-- {
 		conn := client.EphemeralConn()
 		err := conn.Do(ctx, command...).Err()
@@ -119,12 +126,16 @@ type redisHook[Dial, Process, Pipeline any] interface {
 }
 
 // A refusalWatch is the redis.Hook that notices refusals which the work may overlook. A pipeline
-// returns only its first error, which is often a harmless redis.Nil.
+// returns only its first error, which is often a harmless redis.Nil. The hook also keeps go-redis
+// from repeating a pipeline.
 type refusalWatch[
 	Dial any,
 	Process ~func(context.Context, Cmder) error, Pipeline ~func(context.Context, []Cmder) error,
 	Cmder RedisCmd,
-] struct{ last atomic.Pointer[error] }
+] struct {
+	conn any
+	last atomic.Pointer[error]
+}
 
 func (w *refusalWatch[_, _, _, _]) refusal() error { return *cmp.Or(w.last.Load(), new(error)) }
 
@@ -142,7 +153,7 @@ func (w *refusalWatch[_, Process, _, Cmder]) ProcessHook(next Process) Process {
 
 func (w *refusalWatch[_, _, Pipeline, Cmder]) ProcessPipelineHook(next Pipeline) Pipeline {
 	return func(ctx context.Context, cmds []Cmder) error {
-		first := next(ctx, cmds)
+		first := next(ctx, w.withoutRetry(ctx, cmds))
 		if RefusalOf(first) == ErrFenceUnavailable {
 			return first // the work may retry
 		}
@@ -153,4 +164,16 @@ func (w *refusalWatch[_, _, Pipeline, Cmder]) ProcessPipelineHook(next Pipeline)
 		}
 		return first
 	}
+}
+
+// withoutRetry adds a PING whose method NoRetry returns true. go-redis would otherwise repeat a
+// whole pipeline whose first command gets an error such as LOADING, although later ones have run.
+// It never repeats a transaction after an answer, and needs EXEC to be the last command there.
+func (w *refusalWatch[_, _, _, Cmder]) withoutRetry(ctx context.Context, cmds []Cmder) []Cmder {
+	if len(cmds) < 2 || get(cmds[0], "Name") == "multi" {
+		return cmds
+	}
+	// The pipeline only builds the command, and is never executed.
+	ping := call(get(w.conn, "Pipeline"), "DoRawWriteTo", ctx, io.Discard, "PING")
+	return append(slices.Clip(cmds), ping[0].Interface().(Cmder))
 }

@@ -3,7 +3,6 @@
 package lockd
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -29,47 +28,17 @@ var maybeFenced = []string{"57P01", "40001", "25P02", "70100"}
 const activeTransaction = "25001"
 
 var errTransactionOver = errorf(ErrInvalid,
-	"the transaction has ended, so no lock can join it: begin another with Fenced")
+	"the transaction has ended, so no lock can join it: begin another")
 
-// A scope is a fenced transaction, and the locks of all calls that have joined it.
+// A scope has the locks of a transaction, or of a Redis block.
 type scope struct {
-	tx        transaction
-	pool      any
-	parent    *scope                  // the scope whose work began this one
-	goroutine string                  // runs the outermost work
-	cancel    context.CancelCauseFunc // nil if the application began the transaction itself
-
-	presenting sync.Mutex // orders the calls of add
+	cancel context.CancelCauseFunc // ends the context of the work; nil on a wrapped pool
 
 	mu      sync.Mutex
 	locks   []*Lock
 	stops   []func() bool // for each lock, ends the watch for its loss
 	counted []*Lock       // the locks whose FencedTransactions include this one
 	over    bool          // whether the transaction has ended
-	result  Outcome       // set together with over
-	open    bool          // whether the outermost work is running
-	nested  int           // joined calls that are running
-	doom    error         // the error of a joined call, which prevents the commit
-}
-
-// add presents a lock's tickets together with the transaction's earlier tickets.
-func (s *scope) add(ctx context.Context, lock *Lock) error {
-	s.presenting.Lock()
-	defer s.presenting.Unlock()
-	isNew := !slices.Contains(s.currentLocks(), lock)
-	if isNew {
-		if err := s.keep(lock); err != nil {
-			return withOutcome(err, RolledBack)
-		}
-	}
-	err := s.noteAnswer(s.tx.present(ctx, s.tickets()))
-	if err == nil {
-		return nil
-	}
-	if err = s.explain(ctx, err, false); isNew {
-		s.drop(lock)
-	}
-	return withOutcome(err, RolledBack)
 }
 
 // keep delays a lock's release until letGo, and makes its loss cancel the transaction.
@@ -127,21 +96,13 @@ func (s *scope) letGo(outcome Outcome) {
 	if s.over {
 		return
 	}
-	s.over, s.result = true, outcome
+	s.over = true
 	for _, stop := range s.stops {
 		stop()
 	}
 	for _, lock := range s.locks {
 		lock.unpin(outcome)
 	}
-}
-
-// outcomeSoFar returns the outcome of a transaction that has ended, and otherwise RolledBack, which
-// is the outcome after an error.
-func (s *scope) outcomeSoFar() Outcome {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.result
 }
 
 func (s *scope) currentLocks() []*Lock {
@@ -160,14 +121,6 @@ func (s *scope) lost() (err error) {
 		}
 	}
 	return err
-}
-
-// veto returns the reason for which the transaction must not commit, or nil.
-func (s *scope) veto() error {
-	lost := s.lost()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return cmp.Or(s.doom, lost)
 }
 
 // noteAnswer records the gateway's answer to the tickets of an SQL transaction.
@@ -195,7 +148,7 @@ func (s *scope) noteRefusal(err error) error {
 	return err
 }
 
-// explain is addCause with hints for the work of Fenced.
+// explain is addCause with hints for the work of FencedPgx and FencedRedis.
 func (s *scope) explain(ctx context.Context, err error, disconnected bool) error {
 	code, locks := errorCode(err), s.currentLocks()
 	if refusals[code] == ErrNoTicket && !errors.Is(err, ErrNoTicket) {
@@ -211,7 +164,7 @@ func (s *scope) explain(ctx context.Context, err error, disconnected bool) error
 	}
 	if code == activeTransaction && strings.Contains(err.Error(), "SET TRANSACTION") {
 		const hint = "%w; lockd has presented the tickets by a query, so SET TRANSACTION comes too " +
-			"late: set this in the options of FencedTx or FencedPgxTx, or before Fence"
+			"late: set this in the options of FencedPgxTx"
 		err = fmt.Errorf(hint, err)
 	}
 	return s.addCause(ctx, err, disconnected)

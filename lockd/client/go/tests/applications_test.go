@@ -58,7 +58,7 @@ func TestPausedJobOfTheExampleCannotOverwriteItsSuccessor(t *testing.T) {
 }
 
 func TestLowestVersionsOfTheDriversWorkAndOlderOnesAreRefused(t *testing.T) {
-	const module, forms = "testdata/oldest", 4
+	const module, forms = "testdata/oldest", 3
 	write := func(program, driver string, d *database) (results string, written int) {
 		order, name := newOrder()
 		results = run(command(program, sharedCell().config("client"), driver,

@@ -55,7 +55,7 @@ func TestWorkAfterANormalEndRunsWithoutTheLock(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
 		var inFenced context.Context
 		j.expectUnfenced(t, j.inherit(t.Context(), func(ctx context.Context, lock *lockd.Lock) error {
-			return lock.Fenced(ctx, j.db, func(ctx context.Context, _ *sql.Tx) error {
+			return pgxPool(t).fenced(ctx, lock, func(ctx context.Context, _ executor) error {
 				inFenced = context.WithoutCancel(ctx)
 				return nil
 			})

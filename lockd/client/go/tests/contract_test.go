@@ -8,23 +8,11 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
-
-	"lockd.invalid/lockd"
 )
 
 var contract = checkout + "/lockd/client/contract/"
-
-// endingsInGo replaces endings of the table. `defer tx.Rollback()` is a habit in Go, and Fenced
-// must not report success for the writes that it discards. pgx.BeginFunc and GORM fail here too.
-var endingsInGo = map[string]string{"own rollback is the last step": "rolled-back"}
-
-// hidesStatus has the subjects whose broken connections do not tell whether a statement committed.
-var hidesStatus = map[string]bool{
-	"pq": true, "traced pgx": true, "mysql": true, "traced mysql": true,
-}
 
 func columns(line string) []string {
 	fields := strings.Split(line, "|")
@@ -62,38 +50,21 @@ func randomPrograms(count string, flags ...string) string {
 }
 
 func TestScenariosOfTheContractHold(t *testing.T) {
-	for _, s := range subjects {
-		t.Run(s.name, func(t *testing.T) {
-			i := newInterpreter(t, s)
-			for _, row := range scenarios(t, "scenarios.txt", i.database) {
-				got, ending := i.run(row[2], true), cmp.Or(endingsInGo[row[0]], row[3])
-				if got.mustBeUnknown {
-					ending = "unknown"
-				}
-				if !accepts(ending, got.ending) || !accepts(row[4], list(got.records)) ||
-					!accepts(row[5], list(got.rows)) {
-					t.Errorf("%s: got %v (%v), want %s %q", row[0], got.result, got.err, ending, row[4:])
-				}
-			}
-		})
+	i := newInterpreter(t)
+	for _, row := range scenarios(t, "scenarios.txt", i.database) {
+		got := i.run(row[2], true)
+		if !accepts(row[3], got.ending) || !accepts(row[4], list(got.records)) ||
+			!accepts(row[5], list(got.rows)) {
+			t.Errorf("%s: got %v (%v), want %q", row[0], got.result, got.err, row[3:])
+		}
 	}
 }
 
 func TestRandomProgramsHaveTheSameResultsWithAndWithoutLockd(t *testing.T) {
-	var interpreters []*interpreter
-	for _, s := range subjects {
-		interpreters = append(interpreters, newInterpreter(t, s))
-	}
-	counts := map[string]int{}
+	i, counts := newInterpreter(t), map[string]int{}
 	for line := range strings.Lines(randomPrograms("135")) {
 		row := columns(line)
-		turn := must(strconv.Atoi(row[0])) % len(interpreters)
-		direct, fenced := interpreters[turn].run(row[1], false), interpreters[turn].run(row[1], true)
-		if fenced.mustBeUnknown {
-			equal(t, lockd.OutcomeOf(fenced.err), lockd.Unknown)
-			// The rows must still be those of a rollback.
-			fenced.ending = strings.Replace(fenced.ending, "unknown", "rolled-back", 1)
-		}
+		direct, fenced := i.run(row[1], false), i.run(row[1], true)
 		switch {
 		case direct.String() == fenced.String():
 			counts["equal"]++
@@ -101,8 +72,8 @@ func TestRandomProgramsHaveTheSameResultsWithAndWithoutLockd(t *testing.T) {
 			counts["excused"]++
 		default:
 			counts["different"]++
-			t.Errorf("seed %s with %s: %s\ndirect: %v (%v)\nfenced: %v (%v)",
-				row[0], subjects[turn].name, row[1], direct.result, direct.err, fenced.result, fenced.err)
+			t.Errorf("seed %s: %s\ndirect: %v (%v)\nfenced: %v (%v)",
+				row[0], row[1], direct.result, direct.err, fenced.result, fenced.err)
 		}
 	}
 	t.Log(counts)
@@ -110,19 +81,12 @@ func TestRandomProgramsHaveTheSameResultsWithAndWithoutLockd(t *testing.T) {
 }
 
 // isExcused reports whether a difference is one of the contract's exceptions. The fenced run
-// must have failed, and have committed nothing but its own commit and the unrelated requests.
+// must have failed, and have committed nothing but the unrelated requests.
 func isExcused(direct, fenced *execution) bool {
 	at := fenced.excusedAt
 	if at < 0 || at > len(direct.records) || !slices.Equal(direct.records[:at], fenced.records[:at]) {
 		return false
 	}
-	var rows []int
-	ending := "rolled-back"
-	if fenced.committed {
-		ending = "committed"
-		isUnrelated := func(row int) bool { return row >= firstUnrelatedRow }
-		rows = slices.DeleteFunc(slices.Clone(direct.rows), isUnrelated)
-	}
-	return (fenced.ending == ending || fenced.ending == "raised") &&
-		slices.Equal(fenced.rows, append(rows, fenced.unrelated...))
+	return (fenced.ending == "rolled-back" || fenced.ending == "raised") &&
+		slices.Equal(fenced.rows, fenced.unrelated)
 }

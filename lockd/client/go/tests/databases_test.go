@@ -28,14 +28,13 @@ import (
 )
 
 // A database has a table ledger, whose rows are guarded by the locks orders/{order_id}, and a table
-// items, guarded by items/%. Its tables plain_items and counters have no guard. The user importer
-// logs in only with a lock.
+// items, guarded by items/%. Its tables plain_ledger, plain_items and counters have no guard. The
+// user importer logs in only with a lock.
 type database struct {
 	port, gateway string
 	driver        string // of database/sql
 	dsn           string // has a %s for the port
 	admin         string // a DSN of the administrator, which leads to the server itself
-	bareSet       string // presents a session ticket, which is unsafe in a pool
 }
 
 const guards = `
@@ -69,16 +68,18 @@ var postgres = sync.OnceValue(func() *database {
 		create table orders (id bigint primary key, shipped boolean);
 		insert into orders values (42, false);
 		create table ledger (position int generated always as identity, order_id int, token bigint);
+		create table plain_ledger (like ledger including all);
 		create table items (id bigint primary key);
 		create table plain_items (id bigint primary key);
 		create table counters (id int primary key, n int);
 		insert into counters select generate_series(1, 300), 0;
 		alter role app set deadlock_timeout = '20ms';
-		grant select, insert, update on orders, ledger, items, plain_items, counters to app`))
+		grant select, insert, update on orders, ledger, plain_ledger, items, plain_items, counters
+			to app`))
 	upstream := "[postgres]\nurl = 'postgres://gateway:secret@127.0.0.1:" + port + "/postgres'"
 	return &database{
 		port, startGateway(upstream+fmt.Sprintf(guards, "public."), admin), "pgx",
-		"postgres://app@127.0.0.1:%s/postgres?sslmode=disable", admin, "SET fence.ticket = '%s'",
+		"postgres://app@127.0.0.1:%s/postgres?sslmode=disable", admin,
 	}
 })
 
@@ -94,6 +95,7 @@ var mariadb = sync.OnceValue(func() *database {
 		create database shop;
 		create table shop.orders (id bigint primary key, shipped boolean);
 		create table shop.ledger (position serial primary key, order_id int, token bigint);
+		create table shop.plain_ledger like shop.ledger;
 		create table shop.items (id bigint primary key);
 		create table shop.plain_items (id bigint primary key);
 		create table shop.counters (id int primary key, n int);
@@ -108,7 +110,6 @@ var mariadb = sync.OnceValue(func() *database {
 	return &database{
 		port, startGateway(upstream+fmt.Sprintf(guards, ""), admin), "mysql",
 		"app@tcp(127.0.0.1:%s)/shop", "root@tcp(127.0.0.1:" + port + ")/shop",
-		"SET @fence_ticket = '%s'",
 	}
 })
 
@@ -148,10 +149,6 @@ func (d *database) open(t *testing.T, dsn string) *sql.DB {
 	return db
 }
 
-func (d *database) openGateway(t *testing.T) *sql.DB {
-	return d.open(t, fmt.Sprintf(d.dsn, d.gateway))
-}
-
 func (d *database) placeholder() string {
 	if d.driver == "mysql" {
 		return "?"
@@ -160,10 +157,12 @@ func (d *database) placeholder() string {
 }
 
 // ledger returns the committed tokens of an order, in the order of their writes.
-func (d *database) ledger(order int) (tokens []uint64) {
+func (d *database) ledger(order int) []uint64 { return d.tokensIn("ledger", order) }
+
+func (d *database) tokensIn(table string, order int) (tokens []uint64) {
 	db := must(sql.Open(d.driver, fmt.Sprintf(d.dsn, d.port)))
 	defer db.Close()
-	rows := must(db.Query(fmt.Sprint("SELECT token FROM ledger WHERE order_id = ", order,
+	rows := must(db.Query(fmt.Sprint("SELECT token FROM ", table, " WHERE order_id = ", order,
 		" ORDER BY position")))
 	for rows.Next() {
 		var token uint64
@@ -182,10 +181,17 @@ func newOrder() (int, string) {
 	return order, lockOf(order)
 }
 
+func lockOrder(t *testing.T, client *lockd.Client) (int, *lockd.Lock) {
+	order, name := newOrder()
+	return order, must(client.Lock(t.Context(), name))
+}
+
 func lockOf(order int) string { return fmt.Sprint("orders/", order) }
 
-func entry(order int, token uint64) string {
-	return fmt.Sprintf("INSERT INTO ledger (order_id, token) VALUES (%d, %d)", order, token)
+func entry(order int, token uint64) string { return entryIn("ledger", order, token) }
+
+func entryIn(table string, order int, token uint64) string {
+	return fmt.Sprintf("INSERT INTO %s (order_id, token) VALUES (%d, %d)", table, order, token)
 }
 
 // An executor runs a statement, in a transaction or on any connection of a pool.
@@ -209,15 +215,15 @@ type library struct {
 	open     func(t *testing.T, dsn string) pool
 }
 
-var libraries = []library{
-	{"pgxpool", postgres, openPgx},
-	{"pgx stdlib", postgres, openSQL("pgx", inTx)},
-	{"pq", postgres, openSQL("postgres", inTx)},
-	{"gorm", postgres, openSQL("pgx", inGorm)},
-	{"mysql", mariadb, openSQL("mysql", inTx)},
-	{"wrapped pgx", postgres, openSQL(wrapped("pgx"), inTx)},
-	{"wrapped mysql", mariadb, openSQL(wrapped("mysql"), inTx)},
-}
+var (
+	nativePgx = library{"pgxpool", postgres, openPgx}
+	libraries = []library{
+		nativePgx,
+		{"wrapped pgx", postgres, openSQL("pgx")},
+		{"wrapped pq", postgres, openSQL("postgres")},
+		{"wrapped mysql", mariadb, openSQL("mysql")},
+	}
+)
 
 // wrapped registers lockd's wrapper around a driver, and returns the new name.
 func wrapped(driver string) string {
@@ -243,6 +249,14 @@ func forEachLibrary(t *testing.T, test func(*testing.T, pool)) {
 	}
 }
 
+func forEachServer(t *testing.T, test func(*testing.T, *database)) {
+	t.Run("postgres", func(t *testing.T) { test(t, postgres()) })
+	t.Run("mariadb", func(t *testing.T) { test(t, mariadb()) })
+}
+
+// pgxPool returns a pool of native pgx that leads to a gateway.
+func pgxPool(t *testing.T) pool { return nativePgx.openAt(t, postgres().gateway) }
+
 func openPgx(t *testing.T, dsn string) pool {
 	db := must(pgxpool.New(t.Context(), dsn+"&pool_max_conns=2"))
 	t.Cleanup(db.Close)
@@ -263,41 +277,29 @@ func openPgx(t *testing.T, dsn string) pool {
 	}
 }
 
-type sqlWork = func(context.Context, *sql.Tx) error
-
-func openSQL(driver string, adapt func(*sql.DB, work) sqlWork) func(*testing.T, string) pool {
+// openSQL returns wrapped pools, on which fenced is a transaction with the lock's context.
+func openSQL(driver string) func(*testing.T, string) pool {
 	return func(t *testing.T, dsn string) pool {
-		db := must(sql.Open(driver, dsn))
+		db := must(lockd.Open(driver, dsn))
 		db.SetMaxOpenConns(2)
 		t.Cleanup(func() { db.Close() })
-		return pool{
-			execute: func(statement string) error { return failure(db.Exec(statement)) },
-			fenced: func(ctx context.Context, lock *lockd.Lock, w work) error {
-				return lock.Fenced(ctx, db, adapt(db, w))
-			},
-			serializable: func(ctx context.Context, lock *lockd.Lock, w work) error {
-				options := &sql.TxOptions{Isolation: sql.LevelSerializable}
-				return lock.FencedTx(ctx, db, options, adapt(db, w))
-			},
+		with := func(options *sql.TxOptions) func(context.Context, *lockd.Lock, work) error {
+			return func(ctx context.Context, lock *lockd.Lock, w work) error {
+				ctx = lock.Lend(ctx)
+				return transact(ctx, db, options, func(tx *sql.Tx) error {
+					return w(ctx, func(text string) error { return failure(tx.ExecContext(ctx, text)) })
+				})
+			}
 		}
-	}
-}
-
-func inTx(_ *sql.DB, w work) sqlWork {
-	return func(ctx context.Context, tx *sql.Tx) error {
-		return w(ctx, func(text string) error { return failure(tx.ExecContext(ctx, text)) })
+		return pool{
+			execute:      func(statement string) error { return failure(db.Exec(statement)) },
+			fenced:       with(nil),
+			serializable: with(&sql.TxOptions{Isolation: sql.LevelSerializable}),
+		}
 	}
 }
 
 func openGorm(db *sql.DB) *gorm.DB {
 	config := &gorm.Config{Logger: logger.Discard, DisableAutomaticPing: true}
 	return must(gorm.Open(gormpostgres.New(gormpostgres.Config{Conn: db}), config))
-}
-
-func inGorm(db *sql.DB, w work) sqlWork {
-	return func(ctx context.Context, tx *sql.Tx) error {
-		inTx := openGorm(db).WithContext(ctx)
-		inTx.Statement.ConnPool = tx
-		return w(ctx, func(statement string) error { return inTx.Exec(statement).Error })
-	}
 }

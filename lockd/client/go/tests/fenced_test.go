@@ -9,7 +9,6 @@ import (
 	"net"
 	"os"
 	"slices"
-	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -55,7 +54,9 @@ func TestFencedCommitsOnlyWorkThatSucceedsAndLeavesNoTicket(t *testing.T) {
 			})
 		}
 		expect(t, after(func() error { return errWork }), errWork)
-		expect(t, after(nil), context.Canceled)
+		// database/sql may have rolled back by the time of the commit.
+		cancelled := after(nil)
+		equal(t, errors.Is(cancelled, context.Canceled) || cancelled == sql.ErrTxDone, true)
 		func() {
 			defer func() { equal[any](t, recover(), errWork) }()
 			after(func() error { panic(errWork) })
@@ -71,61 +72,51 @@ func TestFencedCommitsOnlyWorkThatSucceedsAndLeavesNoTicket(t *testing.T) {
 }
 
 func TestRefusalsOfTheGatewayWorkWithErrorsIs(t *testing.T) {
-	forEachLibrary(t, func(t *testing.T, p pool) {
-		client, ctx := connect(t), t.Context()
-		order, name := newOrder()
-		other, otherName := newOrder()
-		both := must(client.LockAll(ctx, []string{name, otherName}, lockd.Shared(otherName)))
-		expect(t, p.fenced(ctx, both, writing(order, both)))
-		expect(t, p.fenced(ctx, both, writing(other, both)), lockd.ErrNoTicket)
-		shared := must(client.Lock(ctx, otherName, lockd.Shared()))
-		expect(t, p.fenced(ctx, shared, writing(other, shared)), lockd.ErrInvalidTicket)
+	p := pgxPool(t)
+	client, ctx := connect(t), t.Context()
+	order, name := newOrder()
+	other, otherName := newOrder()
+	both := must(client.LockAll(ctx, []string{name, otherName}, lockd.Shared(otherName)))
+	expect(t, p.fenced(ctx, both, writing(order, both)))
+	expect(t, p.fenced(ctx, both, writing(other, both)), lockd.ErrNoTicket)
+	shared := must(client.Lock(ctx, otherName, lockd.Shared()))
+	expect(t, p.fenced(ctx, shared, writing(other, shared)), lockd.ErrInvalidTicket)
 
-		inner := must(client.Lock(ctx, lockOf(-order)))
-		expect(t, p.serializable(ctx, both, func(ctx context.Context, execute executor) error {
-			check(execute("SELECT count(*) FROM ledger"))
-			return p.fenced(ctx, inner, writing(-order, inner))
-		}), lockd.ErrMisplacedTicket)
-	})
+	inner := must(client.Lock(ctx, lockOf(-order)))
+	expect(t, p.serializable(ctx, both, func(ctx context.Context, execute executor) error {
+		check(execute("SELECT count(*) FROM ledger"))
+		return p.fenced(ctx, inner, writing(-order, inner))
+	}), lockd.ErrMisplacedTicket)
 }
 
-func TestIgnoredErrorOfAStatementIsADefiniteRollbackInPostgres(t *testing.T) {
-	order, name := newOrder()
-	lock := must(connect(t).Lock(t.Context(), name))
-	for _, l := range libraries {
-		if l.database() != postgres() {
-			continue
-		}
-		p := l.openAt(t, postgres().gateway)
-		err := p.fenced(t.Context(), lock, func(_ context.Context, execute executor) error {
-			check(execute(entry(order, lock.Token())))
-			contains(t, execute("SELECT 1/0"), "division by zero")
-			return nil
-		})
-		contains(t, err, "ignored a statement's error")
-		equal(t, errors.Is(err, lockd.ErrCommitUnknown), false)
-	}
+func TestIgnoredErrorOfAStatementIsADefiniteRollback(t *testing.T) {
+	order, lock := lockOrder(t, connect(t))
+	err := pgxPool(t).fenced(t.Context(), lock, func(_ context.Context, execute executor) error {
+		check(execute(entry(order, lock.Token())))
+		contains(t, execute("SELECT 1/0"), "division by zero")
+		return nil
+	})
+	expect(t, err, lockd.ErrRolledBack, pgx.ErrTxCommitRollback)
+	contains(t, err, "ignored a statement's error")
+	equal(t, lockd.OutcomeOf(err), lockd.RolledBack)
 	expectLedger(t, postgres(), order)
 }
 
 func TestWriteThroughThePoolIsRefusedWithAHint(t *testing.T) {
-	forEachLibrary(t, func(t *testing.T, p pool) {
-		order, name := newOrder()
-		lock := must(connect(t).Lock(t.Context(), name))
-		err := p.fenced(t.Context(), lock, func(context.Context, executor) error {
-			return p.execute(entry(order, lock.Token()))
-		})
-		expect(t, err, lockd.ErrNoTicket)
-		contains(t, err, fmt.Sprintf("[%q], and a write through the pool has none", name))
+	p := pgxPool(t)
+	order, name := newOrder()
+	lock := must(connect(t).Lock(t.Context(), name))
+	err := p.fenced(t.Context(), lock, func(context.Context, executor) error {
+		return p.execute(entry(order, lock.Token()))
 	})
+	expect(t, err, lockd.ErrNoTicket)
+	contains(t, err, fmt.Sprintf("[%q], and a write through the pool has none", name))
 }
 
 func TestWorkDoesNotRunWithoutAGateway(t *testing.T) {
 	lock := must(connect(t).Lock(t.Context(), t.Name()))
-	for _, l := range libraries {
-		err := l.openAt(t, l.database().port).fenced(t.Context(), lock, nil)
-		expect(t, err, lockd.ErrNoGateway)
-	}
+	err := nativePgx.openAt(t, postgres().port).fenced(t.Context(), lock, nil)
+	expect(t, err, lockd.ErrNoGateway)
 }
 
 func TestHolderThatHasNotHeardOfItsLossIsRefusedAsStale(t *testing.T) {
@@ -154,10 +145,10 @@ func TestConnectionThatTheFenceEndsIsReportedAsALoss(t *testing.T) {
 		expect(t, p.fenced(t.Context(), old, func(_ context.Context, execute executor) error {
 			check(execute(entry(order, old.Token())))
 			network.cut()
-			defer network.mend()
 			check(breakLock(name, "--now"))
 			next = must(connect(t).Lock(t.Context(), name))
 			check(p.fenced(t.Context(), next, writing(order, next)))
+			network.mend()
 			return execute(entry(order, old.Token()))
 		}), lockd.ErrLost)
 		expectLedger(t, p.database, order, next)
@@ -165,52 +156,46 @@ func TestConnectionThatTheFenceEndsIsReportedAsALoss(t *testing.T) {
 }
 
 func TestLossDuringTheWorkEndsItsContextAndPreventsTheCommit(t *testing.T) {
-	forEachLibrary(t, func(t *testing.T, p pool) {
-		order, name := newOrder()
-		lock := must(connect(t).Lock(t.Context(), name))
-		expect(t, p.fenced(t.Context(), lock, func(ctx context.Context, execute executor) error {
-			check(execute(entry(order, lock.Token())))
-			check(breakLock(name, "--now"))
-			receive(t, ctx.Done())
-			return nil
-		}), lockd.ErrLost)
-		expectLedger(t, p.database, order)
-	})
+	p := pgxPool(t)
+	order, name := newOrder()
+	lock := must(connect(t).Lock(t.Context(), name))
+	expect(t, p.fenced(t.Context(), lock, func(ctx context.Context, execute executor) error {
+		check(execute(entry(order, lock.Token())))
+		check(breakLock(name, "--now"))
+		receive(t, ctx.Done())
+		return nil
+	}), lockd.ErrLost)
+	expectLedger(t, p.database, order)
 }
 
 func TestNestedLockJoinsTheTransactionAndIsKeptUntilItsEnd(t *testing.T) {
-	forEachLibrary(t, func(t *testing.T, p pool) {
-		client := connect(t)
-		order, name := newOrder()
-		stock, stockName := newOrder()
-		outer := must(client.Lock(t.Context(), name))
-		var inner *lockd.Lock
-		nest := func(result error) error {
-			return p.fenced(t.Context(), outer, func(ctx context.Context, execute executor) error {
-				inner = must(client.Lock(ctx, stockName))
-				p.fenced(ctx, inner, func(_ context.Context, execute executor) error {
-					check(execute(entry(stock, inner.Token())))
-					return result
-				})
-				expect(t, inner.Unlock(ctx))
-				expect(t, failure(client.TryLock(ctx, stockName)), lockd.ErrLocked)
-				return execute(entry(order, outer.Token()))
+	p := pgxPool(t)
+	client := connect(t)
+	order, name := newOrder()
+	stock, stockName := newOrder()
+	outer := must(client.Lock(t.Context(), name))
+	var inner *lockd.Lock
+	nest := func(result error) error {
+		return p.fenced(t.Context(), outer, func(ctx context.Context, execute executor) error {
+			inner = must(client.Lock(ctx, stockName))
+			p.fenced(ctx, inner, func(_ context.Context, execute executor) error {
+				check(execute(entry(stock, inner.Token())))
+				return result
 			})
-		}
-		expect(t, nest(errWork), errWork) // although the outer work ignores it
-		expect(t, nest(nil))
-		expectLedger(t, p.database, order, outer)
-		expectLedger(t, p.database, stock, inner)
+			expect(t, inner.Unlock(ctx))
+			expect(t, failure(client.TryLock(ctx, stockName)), lockd.ErrLocked)
+			return execute(entry(order, outer.Token()))
+		})
+	}
+	expect(t, nest(errWork), errWork) // although the outer work ignores it
+	expect(t, nest(nil))
+	expectLedger(t, p.database, order, outer)
+	expectLedger(t, p.database, stock, inner)
 
-		// The inner lock's context has outlived its transaction, so this call begins a new transaction.
-		late := context.WithoutCancel(inner.Context())
-		if strings.HasPrefix(p.library, "wrapped") {
-			expect(t, p.fenced(late, outer, nil), lockd.ErrUnlocked)
-			late = lockd.WithoutLocks(late)
-		}
-		expect(t, p.fenced(late, outer, writing(order, outer)))
-		expect(t, failure(client.Lock(t.Context(), stockName)))
-	})
+	// The inner lock's context has outlived its transaction, so this call begins a new transaction.
+	late := context.WithoutCancel(inner.Context())
+	expect(t, p.fenced(late, outer, writing(order, outer)))
+	expect(t, failure(client.Lock(t.Context(), stockName)))
 }
 
 func TestConnectionThatBreaksAtTheCommitGivesAnUnknownOutcome(t *testing.T) {
@@ -229,14 +214,11 @@ func TestConnectionThatBreaksAtTheCommitGivesAnUnknownOutcome(t *testing.T) {
 	var cause *pgconn.PgError
 	equal(t, errors.As(err, &cause) && cause.Code == "FN002", true)
 
-	db := stdlib.OpenDB(*config)
-	defer db.Close()
+	db := openConnector(t, lockd.NewConnector(stdlib.GetConnector(*config)))
 	for _, err := range []error{
 		lockd.FencedPgx(t.Context(), lock, conn, func(context.Context, pgx.Tx) error { return nil }),
-		lock.Fenced(t.Context(), db, func(context.Context, *sql.Tx) error { return nil }),
-		lock.Fenced(t.Context(), db, func(_ context.Context, tx *sql.Tx) error {
-			tx.Commit()
-			return nil
+		transact(lock.Lend(t.Context()), db, nil, func(tx *sql.Tx) error {
+			return failure(tx.Exec("SELECT 1"))
 		}),
 	} {
 		expect(t, err, lockd.ErrCommitUnknown)
@@ -256,26 +238,6 @@ func (c breakingAtCommit) Write(data []byte) (int, error) {
 	return c.Conn.Write(data)
 }
 
-func TestGormModelsWriteInTheFencedTransaction(t *testing.T) {
-	type Order struct {
-		ID      int
-		Shipped bool
-	}
-	id, name := newOrder()
-	lock, d, order := must(connect(t).Lock(t.Context(), name)), postgres(), Order{ID: id}
-	db := must(sql.Open("pgx", fmt.Sprintf(d.dsn, d.gateway)))
-	defer db.Close()
-	orm := openGorm(db)
-	expect(t, lock.Fenced(t.Context(), db, func(ctx context.Context, tx *sql.Tx) error {
-		inTx := orm.WithContext(ctx)
-		inTx.Statement.ConnPool = tx
-		check(inTx.Create(&order).Error)
-		return inTx.Model(&order).Update("shipped", true).Error
-	}))
-	contains(t, orm.Model(&order).Update("shipped", false).Error, "FN002")
-	equal(t, orm.First(&Order{}, "id = ? AND shipped", id).Error, nil)
-}
-
 func TestPausedHolderIsRefusedByTheGatewayAndKnowsItsLoss(t *testing.T) {
 	order, name := newOrder()
 	d := postgres()
@@ -286,7 +248,7 @@ func TestPausedHolderIsRefusedByTheGatewayAndKnowsItsLoss(t *testing.T) {
 	holder.await("holding")
 	check(holder.Process.Signal(syscall.SIGSTOP))
 	next := must(connect(t).Lock(t.Context(), name))
-	expect(t, libraries[0].openAt(t, d.gateway).fenced(t.Context(), next, writing(order, next)))
+	expect(t, pgxPool(t).fenced(t.Context(), next, writing(order, next)))
 
 	check(input.Close())
 	check(holder.Process.Signal(syscall.SIGCONT))

@@ -46,8 +46,7 @@ func (c countedConn) Write(data []byte) (int, error) {
 
 func TestFencedWriteTakesTheDocumentedRoundTrips(t *testing.T) {
 	documented := map[string]int32{
-		"pgxpool": 6, "pgx stdlib": 6, "pq": 6, "gorm": 6, "mysql": 9,
-		"wrapped pgx": 4, "wrapped mysql": 4,
+		"pgxpool": 6, "wrapped pgx": 4, "wrapped pq": 4, "wrapped mysql": 4,
 	}
 	for _, l := range libraries {
 		t.Run(l.name, func(t *testing.T) {

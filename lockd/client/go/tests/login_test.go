@@ -11,7 +11,7 @@ import (
 	"lockd.invalid/lockd"
 )
 
-func TestLoginFencesAPoolThatIsNotWrapped(t *testing.T) {
+func TestLoginFencesWorkWithoutTheLocksContext(t *testing.T) {
 	forEachLibrary(t, func(t *testing.T, p pool) {
 		client := connect(t)
 		order, lock := lockOrder(t, client)

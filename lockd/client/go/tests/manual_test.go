@@ -164,6 +164,37 @@ func playLaptop() {
 	run(command(os.Args[2]))
 }
 
+const shipsWithPgx = `package main
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"lockd.invalid/lockd"
+)
+
+func main() {
+	ctx := context.Background()
+	client, _ := lockd.Config{TTL: time.Minute, Timeout: time.Minute}.Connect(ctx)
+	defer client.Close()
+	lock, _ := client.Lock(ctx, "orders/42")
+	pool, _ := pgx.Connect(ctx, os.Args[1])
+	EXAMPLE
+	fmt.Print(err, lock.FencedTransactions())
+}
+`
+
+func TestPgxBlockOfTheManualCommitsUnderItsLock(t *testing.T) {
+	example := strings.Replace(documented("pgx without `database/sql`"), "42", "-42", 1)
+	source := strings.Replace(shipsWithPgx, "EXAMPLE", example, 1)
+	program := command(buildWithPgx(source), fmt.Sprintf(postgres().dsn, postgres().gateway))
+	program.Env = append(os.Environ(), "LOCKD_CONFIG="+sharedCell().config("client"))
+	equal(t, run(program), "<nil> 1")
+}
+
 const shipsTwice = `package main
 
 import (

@@ -24,7 +24,7 @@ var poolWrites = must(strconv.Atoi(cmp.Or(os.Getenv("LOCKD_POOL_WRITES"), "80"))
 
 func TestFencedLetsNoStaleOrUnlockedWriteThroughAPool(t *testing.T) {
 	forEachLibrary(t, func(t *testing.T, p pool) {
-		w := newWorkload(t, p)
+		w := newWorkload(t, p, "ledger")
 		w.runUntil(func(c counts) bool {
 			return (c.Written >= poolWrites && c.Lost >= 2) || c.Other > poolWrites
 		})
@@ -38,17 +38,13 @@ func TestFencedLetsNoStaleOrUnlockedWriteThroughAPool(t *testing.T) {
 	})
 }
 
-func TestBareSessionTicketLetsBothThroughAPool(t *testing.T) {
+func TestPlainPoolWithoutAGuardRuleLetsBothThrough(t *testing.T) {
 	forEachServer(t, func(t *testing.T, d *database) {
-		p := openSQL(d.driver, inTx)(t, fmt.Sprintf(d.dsn, d.gateway))
-		p.database = d
-		p.fenced = func(ctx context.Context, lock *lockd.Lock, w work) error {
-			if err := p.execute(fmt.Sprintf(p.bareSet, lock.Ticket())); err != nil {
-				return err
-			}
-			return w(ctx, p.execute)
-		}
-		w := newWorkload(t, p)
+		db := d.open(t, fmt.Sprintf(d.dsn, d.gateway))
+		db.SetMaxOpenConns(2)
+		p := pool{database: d, execute: func(text string) error { return failure(db.Exec(text)) }}
+		p.fenced = func(ctx context.Context, _ *lockd.Lock, w work) error { return w(ctx, p.execute) }
+		w := newWorkload(t, p, "plain_ledger")
 		eventually(t, "the audit finds both kinds of write", func() bool {
 			broken := w.Broken + 4
 			w.runUntil(func(c counts) bool { return c.Broken >= broken })
@@ -67,6 +63,7 @@ type workload struct {
 	t      *testing.T
 	client *lockd.Client
 	pool   pool
+	table  string
 	orders [3]int
 
 	mu sync.Mutex
@@ -74,8 +71,8 @@ type workload struct {
 	newest map[int]uint64 // the highest token that was written to each order
 }
 
-func newWorkload(t *testing.T, p pool) *workload {
-	w := &workload{t: t, client: connect(t), pool: p, newest: map[int]uint64{}}
+func newWorkload(t *testing.T, p pool, table string) *workload {
+	w := &workload{t: t, client: connect(t), pool: p, table: table, newest: map[int]uint64{}}
 	for i := range w.orders {
 		w.orders[i], _ = newOrder()
 	}
@@ -116,7 +113,7 @@ func (w *workload) writeUnderLock(order int) {
 			if rand.Float64() < breakRate/2 {
 				w.stall(lock, order)
 			}
-			if err := execute(entry(order, lock.Token())); err != nil {
+			if err := execute(entryIn(w.table, order, lock.Token())); err != nil {
 				return err
 			}
 			w.locked(func() { w.newest[order] = max(w.newest[order], lock.Token()) })
@@ -151,7 +148,7 @@ func (w *workload) stall(lock *lockd.Lock, order int) {
 
 func (w *workload) writeWithoutLock(order int) {
 	w.locked(func() { w.WithoutLock++ })
-	w.pool.execute(entry(order, noLock))
+	w.pool.execute(entryIn(w.table, order, noLock))
 	time.Sleep(5 * time.Millisecond)
 }
 
@@ -159,7 +156,7 @@ func (w *workload) writeWithoutLock(order int) {
 func (w *workload) audit() (found findings) {
 	for _, order := range w.orders {
 		var highest uint64
-		for _, token := range w.pool.ledger(order) {
+		for _, token := range w.pool.tokensIn(w.table, order) {
 			if found.Entries++; token == noLock {
 				found.Unlocked++
 			} else if token < highest {

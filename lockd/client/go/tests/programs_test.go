@@ -59,22 +59,20 @@ type result struct {
 
 func (r result) String() string { return fmt.Sprint(r.ending, " ", r.records, " ", r.rows) }
 
-// An interpreter runs programs with one library.
+// An interpreter runs programs.
 type interpreter struct {
 	t      *testing.T
 	client *lockd.Client
 	*database
 	admin         *sql.DB
 	direct, gated blocks
-	hidesStatus   bool
 }
 
-func newInterpreter(t *testing.T, s subject) *interpreter {
-	d := s.database()
+func newInterpreter(t *testing.T) *interpreter {
+	d := postgres()
 	return &interpreter{
 		t, connect(t), d, d.open(t, d.admin),
-		s.open(t, fmt.Sprintf(d.dsn, d.port)), s.open(t, fmt.Sprintf(d.dsn, d.gateway)),
-		hidesStatus[s.name],
+		pgxBlocks(t, fmt.Sprintf(d.dsn, d.port)), pgxBlocks(t, fmt.Sprintf(d.dsn, d.gateway)),
 	}
 }
 
@@ -94,13 +92,11 @@ type execution struct {
 
 	result
 	unrelated []int // the rows of the unrelated requests that the program has reached
-	committed bool  // the program's own commit has succeeded
-	troubled  bool  // the program has ended its transaction, or caught an error
+	hasEnded  bool  // the program has ended its transaction
+	troubled  bool  // the program has caught an error
 	// excusedAt is the number of records at the point from which the contract lets the fenced run
 	// differ, or -1.
 	excusedAt int
-	// mustBeUnknown reports that a fenced run has lost a connection that hides its status.
-	mustBeUnknown bool
 }
 
 func (i *interpreter) run(program string, isFenced bool) *execution {
@@ -141,14 +137,12 @@ func (e *execution) classify() string {
 	case e.err == nil:
 		return "ok"
 	case errors.Is(e.err, errWork):
-		if e.lock != nil && (lockd.OutcomeOf(e.err) == lockd.Committed) != e.committed {
+		if e.lock != nil && (lockd.OutcomeOf(e.err) == lockd.Unknown) != e.hasEnded {
 			return "raised with the outcome " + lockd.OutcomeOf(e.err).String()
 		}
 		return "raised"
 	case e.lock != nil:
 		return strings.ReplaceAll(lockd.OutcomeOf(e.err).String(), " ", "-")
-	case e.committed:
-		return "committed"
 	}
 	return "rolled-back"
 }
@@ -197,18 +191,12 @@ func (e *execution) step(tx txn, s step) error {
 		return tx.savepoint(s.kind == "keep", func(tx txn) error { return e.steps(tx, s.inner) })
 	case "nest":
 		return e.nest(tx, s.inner)
-	case "commit":
-		err := tx.commit()
-		e.troubled, e.committed = true, e.committed || err == nil
-		return err
-	case "rollback":
-		e.troubled = true
-		return tx.rollback()
+	case "commit", "rollback":
+		e.hasEnded = true
+		return tx.exec(s.kind)
 	case "deadlock":
 		e.troubled = true
-		if e.loseDeadlock(e.t, e.admin, tx.exec) && e.driver == "mysql" {
-			e.excuse()
-		}
+		e.loseDeadlock(e.t, e.admin, tx.exec)
 	case "disconnect":
 		e.troubled = true
 		e.disconnect(tx)
@@ -320,7 +308,6 @@ func (e *execution) disconnect(tx txn) {
 	eventually(e.t, "the connection has ended", func() bool {
 		return must(number(e.admin.QueryRow(fmt.Sprintf(count, id)))) == 0
 	})
-	e.mustBeUnknown = e.hidesStatus && e.lock != nil
 	tx.exec("SELECT 1")
 }
 

@@ -6,6 +6,7 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 
@@ -217,4 +218,39 @@ func TestRedisBlockDoesNotRetryANewConnectionThatBreaks(t *testing.T) {
 	err := lockd.FencedRedis(t.Context(), must(connect(t).Lock(t.Context(), "stock/11")), pool, nil)
 	equal(t, lockd.OutcomeOf(err), lockd.RolledBack)
 	equal(t, len(dialer.conns), 1)
+}
+
+func TestRedisCommandWhoseAnswerIsLostIsNotRepeated(t *testing.T) {
+	var isLossy atomic.Bool
+	pool := openRedis(t, redisServer().gateway, func(options *redis.Options) {
+		options.Dialer = func(ctx context.Context, kind, address string) (net.Conn, error) {
+			conn, err := new(net.Dialer).DialContext(ctx, kind, address)
+			return lossyConn{conn, func() bool { return isLossy.Swap(false) && conn.Close() == nil }}, err
+		}
+	})
+	ctx := t.Context()
+	lock := must(connect(t).Lock(ctx, "stock/12"))
+	err := lockd.FencedRedis(ctx, lock, pool, func(ctx context.Context, conn *redis.Conn) error {
+		isLossy.Store(true)
+		return conn.Incr(ctx, "stock:12").Err()
+	})
+	equal(t, lockd.OutcomeOf(err), lockd.Unknown)
+	equal(t, pool.Get(ctx, "stock:12").Val(), "1")
+}
+
+func TestRedisPipelineIsNotRepeatedAfterATransientErrorOfItsFirstCommand(t *testing.T) {
+	pool, ctx := openRedis(t, redisServer().gateway), t.Context()
+	lock := must(connect(t).Lock(ctx, "stock/13"))
+	expect(t, lockd.FencedRedis(ctx, lock, pool, func(ctx context.Context, conn *redis.Conn) error {
+		pipe := conn.Pipeline()
+		pipe.Eval(ctx, "return redis.error_reply('LOADING the data set')", nil)
+		pipe.Incr(ctx, "stock:13")
+		cmds, err := pipe.Exec(ctx)
+		contains(t, err, "LOADING")
+		equal(t, len(cmds), 2)
+		pipe.Get(ctx, "stock:13")
+		pipe.Incr(ctx, "stock:13")
+		return failure(pipe.Exec(ctx))
+	}))
+	equal(t, pool.Get(ctx, "stock:13").Val(), "2")
 }

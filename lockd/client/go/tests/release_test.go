@@ -4,7 +4,6 @@ package tests
 
 import (
 	"context"
-	"database/sql"
 	"testing"
 
 	"lockd.invalid/lockd"
@@ -30,12 +29,12 @@ func TestUnlockNoWaitPrecedesTheNextAcquisitionAndClose(t *testing.T) {
 }
 
 func TestUnlockNoWaitFollowsTheOpenTransaction(t *testing.T) {
-	client, db := connect(t), postgres().openGateway(t)
+	client := connect(t)
 	order, lock := lockOrder(t, client)
-	expect(t, lock.Fenced(t.Context(), db, func(ctx context.Context, tx *sql.Tx) error {
+	expect(t, pgxPool(t).fenced(t.Context(), lock, func(ctx context.Context, execute executor) error {
 		expect(t, lock.UnlockNoWait())
 		expect(t, failure(client.TryLock(ctx, lock.Name())), lockd.ErrLocked)
-		return failure(tx.Exec(entry(order, lock.Token())))
+		return execute(entry(order, lock.Token()))
 	}))
 	expect(t, failure(client.TryLock(t.Context(), lock.Name())))
 }

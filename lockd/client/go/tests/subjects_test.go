@@ -1,38 +1,17 @@
-// The libraries as the interpreter of programs uses them.
+// Native pgx as the interpreter of programs uses it.
 
 package tests
 
 import (
 	"context"
-	"database/sql"
 	"fmt"
 	"testing"
 
-	"github.com/XSAM/otelsql"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
-	"gorm.io/gorm"
 
 	"lockd.invalid/lockd"
 )
-
-type subject struct {
-	name     string
-	database func() *database
-	open     func(t *testing.T, dsn string) blocks
-}
-
-var subjects = []subject{
-	{"pgxpool", postgres, pgxBlocks},
-	{"pgx stdlib", postgres, sqlBlocks("pgx", false)},
-	{"pq", postgres, sqlBlocks("postgres", false)},
-	{"gorm", postgres, sqlBlocks("pgx", true)},
-	{"traced pgx", postgres, sqlBlocks(must(otelsql.Register("pgx")), false)},
-	{"mysql", mariadb, sqlBlocks("mysql", false)},
-	{"traced mysql", mariadb, sqlBlocks(must(otelsql.Register("mysql")), false)},
-	{"wrapped pq", postgres, sqlBlocks(wrapped("postgres"), false)},
-	{"wrapped mysql", mariadb, sqlBlocks(wrapped("mysql"), false)},
-}
 
 // blocks runs work on one pool.
 type blocks struct {
@@ -43,13 +22,12 @@ type blocks struct {
 
 // A txn is the transaction of a block.
 type txn struct {
-	exec             executor
-	execWith         func(statement string, arguments []any) error
-	number           func(query string) (int64, error)
-	batch            func(insert func(rows ...int) string, rows []int) error
-	savepoint        func(keep bool, work func(txn) error) error
-	commit, rollback func() error
-	join             func(*lockd.Lock) error
+	exec      executor
+	execWith  func(statement string, arguments []any) error
+	number    func(query string) (int64, error)
+	batch     func(insert func(rows ...int) string, rows []int) error
+	savepoint func(keep bool, work func(txn) error) error
+	join      func(*lockd.Lock) error
 	// nested runs work in an inner block, which joins through the context of the outer one.
 	nested func(*lockd.Lock, func() error) error
 }
@@ -57,22 +35,6 @@ type txn struct {
 func (tx txn) nesting(nested func(*lockd.Lock, func() error) error) txn {
 	tx.nested = nested
 	return tx
-}
-
-// ordinary runs work in a transaction without lockd. Like pgx.BeginFunc, it fails if the work has
-// rolled the transaction back and returns nil.
-func ordinary(tx txn, work func(txn) error) error {
-	defer tx.rollback()
-	commit, committed := tx.commit, false
-	tx.commit = func() error {
-		err := commit()
-		committed = committed || err == nil
-		return err
-	}
-	if err := work(tx); err != nil || committed {
-		return err
-	}
-	return commit()
 }
 
 func pgxBlocks(t *testing.T, dsn string) blocks {
@@ -83,7 +45,7 @@ func pgxBlocks(t *testing.T, dsn string) blocks {
 		execute: func(statement string) error { return failure(pool.Exec(ctx, statement)) },
 		block: func(lock *lockd.Lock, work func(txn) error) error {
 			if lock == nil {
-				return ordinary(pgxTxn(ctx, must(pool.Begin(ctx))), work)
+				return pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error { return work(pgxTxn(ctx, tx)) })
 			}
 			return lockd.FencedPgx(ctx, lock, pool, func(ctx context.Context, tx pgx.Tx) error {
 				return work(pgxTxn(ctx, tx).nesting(func(lock *lockd.Lock, work func() error) error {
@@ -120,9 +82,7 @@ func pgxTxn(ctx context.Context, tx pgx.Tx) txn {
 			}
 			return inner.Rollback(ctx)
 		},
-		commit:   func() error { return tx.Commit(ctx) },
-		rollback: func() error { return tx.Rollback(ctx) },
-		join:     func(lock *lockd.Lock) error { return lockd.FencePgx(ctx, lock, tx) },
+		join: func(lock *lockd.Lock) error { return lockd.FencePgx(ctx, lock, tx) },
 	}
 }
 
@@ -132,66 +92,6 @@ func live(ctx context.Context) context.Context {
 		return context.Background()
 	}
 	return ctx
-}
-
-func sqlBlocks(driver string, usesGorm bool) func(*testing.T, string) blocks {
-	return func(t *testing.T, dsn string) blocks {
-		db := must(sql.Open(driver, dsn))
-		db.SetMaxOpenConns(2)
-		t.Cleanup(func() { db.Close() })
-		adapt := sqlTxn
-		if usesGorm {
-			adapt = gormTxn(db)
-		}
-		ctx, options := t.Context(), &sql.TxOptions{Isolation: sql.LevelReadCommitted}
-		return blocks{
-			execute: func(statement string) error { return failure(db.Exec(statement)) },
-			block: func(lock *lockd.Lock, work func(txn) error) error {
-				if lock == nil {
-					return ordinary(adapt(ctx, must(db.BeginTx(ctx, options))), work)
-				}
-				return lock.FencedTx(ctx, db, options, func(ctx context.Context, tx *sql.Tx) error {
-					return work(adapt(ctx, tx).nesting(func(lock *lockd.Lock, work func() error) error {
-						return lock.Fenced(ctx, db, func(context.Context, *sql.Tx) error { return work() })
-					}))
-				})
-			},
-		}
-	}
-}
-
-func sqlTxn(ctx context.Context, tx *sql.Tx) txn {
-	return withStatements(txn{
-		exec:     func(text string) error { return failure(tx.ExecContext(live(ctx), text)) },
-		number:   func(query string) (int64, error) { return number(tx.QueryRowContext(ctx, query)) },
-		execWith: func(text string, values []any) error { return failure(tx.Exec(text, values...)) },
-		commit:   tx.Commit,
-		rollback: tx.Rollback,
-		join:     func(lock *lockd.Lock) error { return lock.Fence(ctx, tx) },
-	}, 0)
-}
-
-func gormTxn(db *sql.DB) func(context.Context, *sql.Tx) txn {
-	orm := openGorm(db)
-	return func(ctx context.Context, tx *sql.Tx) txn {
-		// GORM keeps the error of a Commit or Rollback in its handle, so each call gets a new one.
-		inTx := func() *gorm.DB {
-			inTx := orm.WithContext(live(ctx))
-			inTx.Statement.ConnPool = tx
-			return inTx
-		}
-		return withStatements(txn{
-			exec:     func(statement string) error { return inTx().Exec(statement).Error },
-			execWith: func(text string, values []any) error { return inTx().Exec(text, values...).Error },
-			number: func(query string) (value int64, err error) {
-				err = inTx().Raw(query).Scan(&value).Error
-				return value, err
-			},
-			commit:   func() error { return inTx().Commit().Error },
-			rollback: func() error { return inTx().Rollback().Error },
-			join:     func(lock *lockd.Lock) error { return lock.Fence(ctx, inTx().Statement.ConnPool) },
-		}, 0)
-	}
 }
 
 // withStatements adds batches and savepoints as SQL text.

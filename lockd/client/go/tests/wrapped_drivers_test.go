@@ -287,9 +287,6 @@ func (j *job) writeInEachWay(db *sql.DB) string {
 	options := &sql.TxOptions{Isolation: sql.LevelSerializable}
 	must(db.ExecContext(j.ctx, j.write))
 	check(transact(j.ctx, db, options, write))
-	check(j.lock.FencedTx(j.ctx, db, options, func(_ context.Context, tx *sql.Tx) error {
-		return write(tx)
-	}))
 	return j.lock.Ticket()[:20]
 }
 
@@ -309,7 +306,7 @@ func TestSpansHaveNoTicketOnEitherSideOfTheWrapper(t *testing.T) {
 					recorded += attribute.Value.AsString()
 				}
 			}
-			equal(t, strings.Count(recorded, j.write), 3)
+			equal(t, strings.Count(recorded, j.write), 2)
 			equal(t, strings.Contains(recorded, ticket), false)
 		}
 	})
@@ -329,7 +326,7 @@ func TestTracerOfPgxSeesNoTicket(t *testing.T) {
 	check(lockd.FencedPgxTx(j.ctx, j.lock, pool, pgx.TxOptions{IsoLevel: pgx.Serializable},
 		func(ctx context.Context, tx pgx.Tx) error { return failure(tx.Exec(ctx, j.write)) }))
 	ticket := j.writeInEachWay(openConnector(t, lockd.NewConnector(stdlib.GetPoolConnector(pool))))
-	equal(t, strings.Count(recorded, j.write), 4)
+	equal(t, strings.Count(recorded, j.write), 3)
 	equal(t, strings.Contains(recorded, ticket), false)
 }
 
@@ -353,4 +350,19 @@ func TestCopyThatBeganWithoutTheLockIsRefusedUnderIt(t *testing.T) {
 	stmt := must(tx.Prepare("COPY copied FROM STDIN"))
 	defer stmt.Close()
 	contains(t, failure(stmt.ExecContext(j.ctx, 1)), "already a query")
+}
+
+// A plainConnector hides the optional interfaces of a driver's connections, except for BeginTx.
+type plainConnector struct{ driver.Connector }
+
+func (c plainConnector) Connect(ctx context.Context) (driver.Conn, error) {
+	type plain interface {
+		driver.Conn
+		driver.ExecerContext
+	}
+	conn, err := c.Connector.Connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return struct{ plain }{conn.(plain)}, nil
 }

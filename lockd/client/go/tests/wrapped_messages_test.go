@@ -50,9 +50,8 @@ func TestUnavailableFenceDistinguishesRefusedWorkFromCommittedWork(t *testing.T)
 
 func TestRefusedUpdateAfterAReadIsNotToldToDropItsWork(t *testing.T) {
 	j := newJob(t, "pgx")
-	db := postgres().openGateway(t)
-	check(j.lock.Fenced(t.Context(), db, func(_ context.Context, tx *sql.Tx) error {
-		return failure(tx.Exec("SELECT n FROM counters"))
+	check(pgxPool(t).fenced(t.Context(), j.lock, func(_ context.Context, execute executor) error {
+		return execute("SELECT n FROM counters")
 	}))
 	j.lock.SimulateLoss()
 	err := j.exec(j.write)

@@ -243,7 +243,7 @@ func TestHolderThatBecomesStaleBeforeTheRepetitionIsRefused(t *testing.T) {
 
 func TestStatementsThatLookLikeDDLKeepTheTicketsOfMariaDB(t *testing.T) {
 	j := newJob(t, "mysql")
-	err := j.lock.Fenced(t.Context(), j.db, func(_ context.Context, tx *sql.Tx) error {
+	err := transact(j.ctx, j.db, nil, func(tx *sql.Tx) error {
 		for _, statement := range []string{
 			"CREATE OR REPLACE TEMPORARY TABLE scratch.t (a int)", "DROP TEMPORARY TABLE scratch.t",
 			"ANALYZE UPDATE counters SET n = n WHERE id = 0",
@@ -253,6 +253,8 @@ func TestStatementsThatLookLikeDDLKeepTheTicketsOfMariaDB(t *testing.T) {
 		}
 		return errWork
 	})
-	equal(t, lockd.OutcomeOf(err), lockd.RolledBack)
+	expect(t, err, errWork)
+	j.lock.SimulateLoss()
+	equal(t, lockd.OutcomeOf(j.lock.Err()), lockd.RolledBack)
 	equal(t, j.written(), 0)
 }

@@ -127,19 +127,15 @@ func TestWithLockReportsTheOutcomeOfAllItsWork(t *testing.T) {
 	})
 }
 
-func TestFencedPresentsTheContextsLocksAndLendsItsOwn(t *testing.T) {
+func TestFencedPgxLendsItsLockToAWrappedPoolAndReportsThatCommit(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
-		j.db.SetMaxOpenConns(2)
-		order, inner := lockOrder(t, j.client)
-		err := inner.Fenced(j.ctx, j.db, func(ctx context.Context, tx *sql.Tx) error {
-			must(j.db.ExecContext(ctx, entry(order, inner.Token())))
-			must(tx.Exec(j.write))
+		err := pgxPool(t).fenced(t.Context(), j.lock, func(ctx context.Context, _ executor) error {
+			must(j.db.ExecContext(ctx, j.write))
 			return errWork
 		})
 		expect(t, err, errWork)
 		equal(t, lockd.OutcomeOf(err), lockd.Unknown)
-		expectLedger(t, j.database, order, inner)
-		equal(t, j.written(), 0)
+		equal(t, j.written(), 1)
 	})
 }
 
@@ -188,7 +184,7 @@ func TestLockCannotJoinATransactionWithAnOldSnapshot(t *testing.T) {
 		contains(t, err, fmt.Sprintf("lock %q cannot join", j.lock.Name()))
 		contains(t, err, "first read, or use READ COMMITTED")
 		expect(t, transact(t.Context(), j.db, options, func(tx *sql.Tx) error {
-			return errors.Join(j.lock.Fence(t.Context(), tx), failure(tx.Exec(j.write)))
+			return errors.Join(failure(tx.ExecContext(j.ctx, "SELECT 1")), failure(tx.Exec(j.write)))
 		}))
 		j.expectClean(t)
 	})

@@ -61,17 +61,14 @@ func withSQL(ctx context.Context, address string) writer {
 		// Without interpolation, the driver prepares each statement in a round trip of its own.
 		address = fmt.Sprintf("%s@tcp(%s)%s?interpolateParams=true", u.User, u.Host, u.Path)
 	}
-	db := must(sql.Open(driver, address))
+	plain, wrapped := must(sql.Open(driver, address)), must(lockd.Open(driver, address))
 	return func(lock *lockd.Lock, table string) error {
-		work := func(ctx context.Context, tx *sql.Tx) error {
-			_, err := tx.ExecContext(ctx, update(table, placeholder), time.Now().String())
-			return err
-		}
+		ctx, db := ctx, plain
 		if lock != nil {
-			return lock.Fenced(ctx, db, work)
+			ctx, db = lock.Lend(ctx), wrapped
 		}
 		tx := must(db.BeginTx(ctx, nil))
-		must(0, work(ctx, tx))
+		must(tx.ExecContext(ctx, update(table, placeholder), time.Now().String()))
 		return tx.Commit()
 	}
 }

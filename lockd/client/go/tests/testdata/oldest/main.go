@@ -1,12 +1,11 @@
 // Command oldest is built with the lowest supported version of each driver. It runs statements in
-// each fenced form, and prints the four results of each.
+// each fenced form, and prints the three results of each.
 //
 // Its arguments are a client.toml, a driver, a DSN, a lock, and the statements.
 package main
 
 import (
 	"context"
-	"database/sql"
 	"fmt"
 	"os"
 	"time"
@@ -23,11 +22,15 @@ func main() {
 	client := must(lockd.Config{File: os.Args[1], TTL: time.Hour, Timeout: time.Hour}.Connect(ctx))
 	defer client.Close()
 	lock := must(client.Lock(ctx, os.Args[4]))
-	plain, wrapped := must(sql.Open(driver, dsn)), must(lockd.Open(driver, dsn))
+	wrapped := must(lockd.Open(driver, dsn))
 	for _, statement := range os.Args[5:] {
-		work := func(_ context.Context, tx *sql.Tx) error { return failure(tx.Exec(statement)) }
-		report(lock.Fenced(ctx, plain, work))
-		report(lock.Fenced(ctx, wrapped, work))
+		tx := must(wrapped.BeginTx(lock.Context(), nil))
+		if _, err := tx.Exec(statement); err != nil {
+			report(err)
+			tx.Rollback()
+		} else {
+			report(tx.Commit())
+		}
 		report(failure(must(wrapped.Prepare(statement)).ExecContext(lock.Context())))
 		if driver != "pgx" {
 			report(failure(wrapped.ExecContext(lock.Context(), statement)))
