@@ -27,16 +27,7 @@ export interface Settings {
   connectInBackground?: boolean;
   /** How long the cell may leave a request without an answer: 10,000 unless set. */
   requestTimeout?: number;
-  /** When a `fenced` on a pool joins the transaction of an outer one: `awaited` unless set. */
-  nesting?: Nesting;
 }
-
-/**
- * A `fenced` that gets the outer block's object always joins its transaction. One that gets the
- * same pool joins under `awaited` if the outer block awaits it, under `explicit` never, and under
- * `context` whenever it runs in the async context of the outer block.
- */
-export type Nesting = 'awaited' | 'explicit' | 'context';
 
 /** The state of a client's session. */
 export interface State {

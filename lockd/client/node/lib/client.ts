@@ -16,7 +16,6 @@ import { close, closeAtExit } from './exit.js';
 import type { Origin } from './grant.js';
 import type { Lock } from './lock.js';
 import { type Locked, locked } from './locked.js';
-import { nestingOf } from './nesting.js';
 import { checkCount, checkFlag, checkOptions } from './options.js';
 import { warnOfOutages } from './outages.js';
 import { allOf, anyOf, permitOf } from './wants.js';
@@ -29,7 +28,6 @@ export const SETTINGS = [
   'connectTimeout',
   'connectInBackground',
   'requestTimeout',
-  'nesting',
 ];
 
 export interface LockOptions extends AcquireOptions {
@@ -64,13 +62,12 @@ export async function connect(
   checkFlag('connectInBackground', settings.connectInBackground);
   const source = sourceOf(isPath ? (first as string | URL) : settings.config);
   const description = settings.description ?? program();
-  const nesting = nestingOf(settings);
   const session = checked(await open(source, { ...settings, description }));
   closeAtExit(session);
   if (settings.connectInBackground) {
     void warnOfOutages(session, settings.connectTimeout);
   }
-  return new Client({ session, isTestCell: false, nesting, kept: new Set() }, source);
+  return new Client({ session, isTestCell: false, kept: new Set() }, source);
 }
 
 function sourceOf(config: string | URL | undefined): Source {

@@ -1,8 +1,7 @@
-/** The state of a granted lock, which `Lock`, `fenced` and `show` share. */
+/** The state of a granted lock, which `Lock`, `fenced` and the wrapped pools share. */
 
-import { Failure, type Held, type Nesting, type Session } from './binding.js';
+import { Failure, type Held, type Session } from './binding.js';
 import { checked, LockdError, LockLost, type Outcome } from './errors.js';
-import type { Frame } from './nesting.js';
 import { isRefusal, mayBeFencing } from './refusals.js';
 import type { Wants } from './wants.js';
 
@@ -21,7 +20,6 @@ export interface Origin {
   session: Session;
   /** Whether the cell is the one of `lockd/testing`. */
   isTestCell: boolean;
-  nesting: Nesting;
   /** The locks that the program has released, and that open transactions still keep. */
   kept: Set<Grant>;
 }
@@ -31,6 +29,14 @@ export interface Keeper {
   keep(grant: Grant): void;
   mayCommit(): boolean;
   idleMs(): number;
+}
+
+/** A `fenced` block, which keeps its locks held until it ends. */
+export interface Pin {
+  /** The outcome of the block's work if it failed now. */
+  readonly outcome: Outcome;
+  /** Whether the block may be waiting for the running code. */
+  mayAwaitCaller(): boolean;
 }
 
 export class Grant {
@@ -62,10 +68,8 @@ export class Grant {
   readonly origin: Origin;
   readonly wants: Wants;
   /** The blocks whose open transactions carry the tickets. */
-  readonly pins = new Set<Frame>();
+  readonly pins = new Set<Pin>();
   readonly keepers = new Set<Keeper>();
-  /** Called once, when the program releases the lock. */
-  readonly onRelease = new Set<() => void>();
   #keptWarning: NodeJS.Timeout | undefined;
 
   constructor(held: Held, origin: Origin, wants: Wants) {
@@ -93,7 +97,8 @@ export class Grant {
   /** Returns the outcome for an error, which must allow for transactions that are still open. */
   outcomeSoFar(): Outcome {
     const mayCommit = [...this.keepers].some((it) => it.mayCommit());
-    return this.outcome === 'rolled-back' && mayCommit ? 'unknown' : this.outcome;
+    const outcome = [...this.pins].map((it) => it.outcome).reduce(combined, this.outcome);
+    return outcome === 'rolled-back' && mayCommit ? 'unknown' : outcome;
   }
 
   check(outcome = this.outcomeSoFar()): void {
@@ -127,10 +132,6 @@ export class Grant {
   /** Releases the lock, or leaves that to the last open transaction. */
   async release(): Promise<void> {
     this.isReleased = true;
-    for (const tell of this.onRelease) {
-      tell();
-    }
-    this.onRelease.clear();
     if (this.isTakenAgain) {
       return;
     }
@@ -154,8 +155,8 @@ export class Grant {
     }
   }
 
-  async unpin(frame: Frame): Promise<void> {
-    this.pins.delete(frame);
+  async unpin(pin: Pin): Promise<void> {
+    this.pins.delete(pin);
     await this.releaseIfUnused();
   }
 

@@ -16,16 +16,15 @@
  */
 
 export type { AcquireOptions } from './acquiring.js';
-export type { Code, Holder, Leader, Nesting, Settings, State, Waiter, Who } from './binding.js';
+export type { Code, Holder, Leader, Settings, State, Waiter, Who } from './binding.js';
 export { type Client, connect, type LockOptions, type SeveralOptions } from './client.js';
 export { withoutLocks } from './context.js';
-export type { TransactionOptions } from './drivers/driver.js';
-export type { Database, Fenced } from './drivers/index.js';
 export type { Election } from './election.js';
 export * from './errors.js';
+export type { Database, Fenced } from './fenced/index.js';
+export type { TransactionOptions } from './fenced/scope.js';
+export type { Transaction } from './fenced/transaction.js';
 export type { Lock } from './lock.js';
 export { currentLock, type Locked } from './locked.js';
-export type { Connection } from './tickets.js';
-export type { Transaction } from './transaction.js';
 export { fence, type Wrappable } from './wrapped/index.js';
 export { prismaLocks } from './wrapped/prisma.js';

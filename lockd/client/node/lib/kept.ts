@@ -3,14 +3,14 @@
  * lock, but it stays held until the commit, which waits for the waiter.
  *
  * This is a heuristic, because Node.js cannot tell whose transaction it is. A wrong guess fails the
- * wait with `Deadlock`, and never grants a lock. Only `fenced` blocks are sought in stack traces.
+ * wait with `Deadlock`, and never grants a lock.
  */
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Acquisition, Failure, type Options } from './binding.js';
 import { Deadlock } from './errors.js';
+import { scopesInContext } from './fenced/scope.js';
 import type { Grant, Origin } from './grant.js';
-import { awaitingNow, framesInContext } from './nesting.js';
 import type { Wants } from './wants.js';
 import { hasWrappedPool } from './wrapped/retaking.js';
 
@@ -18,7 +18,7 @@ const CHECK_INTERVAL_MS = 100;
 
 /**
  * After this many checks, a wait without a limit fails although the transaction may be another
- * request's. The owner of an `await using` transaction, for example, cannot be identified.
+ * request's.
  */
 const DOUBTFUL_CHECKS_MAX = 100;
 
@@ -28,12 +28,12 @@ export async function unlessKept<T>(
   acquisition: Acquisition,
   { origin, wants, options }: { origin: Origin; wants: Wants; options: Options },
 ): Promise<T> {
-  const inContext = framesInContext();
-  if (inContext.length === 0 && origin.kept.size === 0 && !hasWrappedPool()) {
+  const mayBeKept = scopesInContext().length > 0 || origin.kept.size > 0 || hasWrappedPool();
+  if (options.wait !== undefined || !mayBeKept) {
     return await waiting;
   }
   const mayBeOwn = ({ pins, keepers }: Grant) =>
-    [...pins].some((it) => it.isSuspended || inContext.includes(it)) ||
+    [...pins].some((it) => it.mayAwaitCaller()) ||
     [...keepers].some((it) => it.idleMs() > CHECK_INTERVAL_MS);
   const over = new AbortController();
   const stop = () => over.abort(null);
@@ -42,9 +42,7 @@ export async function unlessKept<T>(
   while (await sleep(CHECK_INTERVAL_MS, true, { signal: over.signal }).catch(() => false)) {
     const name = keptAgainst(origin, wants, mayBeOwn);
     doubts = name === undefined ? 0 : doubts + 1;
-    const isOwn = ({ pins }: Grant) => pins.size > 0 && awaitingNow([...pins]) !== undefined;
-    const isTooLong = options.wait === undefined && doubts > DOUBTFUL_CHECKS_MAX;
-    if (name !== undefined && (isTooLong || keptAgainst(origin, wants, isOwn) !== undefined)) {
+    if (doubts > DOUBTFUL_CHECKS_MAX) {
       acquisition.cancel();
       if ((await waiting) instanceof Failure) {
         throw new Deadlock(

@@ -1,18 +1,15 @@
 /** A lock that is held, and its loss. */
 
 import { setMaxListeners } from 'node:events';
-import { isPromise } from 'node:util/types';
 import type { Session } from './binding.js';
 import { inBlock, onLoan } from './context.js';
-import type { TransactionOptions } from './drivers/driver.js';
-import type { Database, Fenced } from './drivers/index.js';
 import { checked, InvalidArgument, LockdError, LockLost } from './errors.js';
-import { fenced, placeOf } from './fenced.js';
+import { type Database, type Fenced, fenced } from './fenced/index.js';
+import type { TransactionOptions, Work } from './fenced/scope.js';
+import { OpenTransactions, type Transaction } from './fenced/transaction.js';
 import { combined, type Grant } from './grant.js';
 import { unlessGenerator } from './options.js';
-import { unwrapped, type Work } from './scope.js';
-import { type Connection, show } from './tickets.js';
-import { OpenTransactions, type Transaction } from './transaction.js';
+import { unwrapped } from './wrapped/refusing.js';
 import { hasWrappedPool } from './wrapped/retaking.js';
 
 /** A lock is held until it is released, not until the garbage collector finds it. */
@@ -144,20 +141,17 @@ export class Lock {
   }
 
   /**
-   * Runs `work` in a transaction that carries the lock's tickets, on a connection of its own.
-   * Commits if `work` resolves, and rolls back if it rejects. Throws `LockLost` if the fence
-   * refuses the work.
+   * Runs `work` under the lock's tickets, with Postgres.js 4.3.0 or later, ioredis or redis. For
+   * other SQL libraries, wrap the pool with `fence`, or use `login`.
    *
-   * Takes a pool or connection of pg or mysql2, an instance of Postgres.js, knex, Drizzle or
-   * Prisma, or a client of ioredis or redis. With the object that another block got, it joins that
-   * block's transaction and adds its tickets.
+   * With Postgres.js, `work` gets a transaction, which commits if `work` resolves, and otherwise
+   * rolls back. Do not end it yourself. With Redis, `work` gets a client of its own, which is closed
+   * afterwards. Redis has no rollback, and fences only the keys that a guard rule names.
    *
-   * Only work on the object that `work` gets is certain to be fenced. Redis has no rollback, and
-   * fences only the keys that a guard rule names.
+   * Only work on the object that `work` gets is fenced. Throws `LockLost` if the fence refuses it.
    *
-   * A failure of an inner block rolls the whole transaction back. knex, Drizzle and Prisma get the
-   * options unchanged, and Prisma works only on PostgreSQL. After the next holder has ended the
-   * connection, do not await a cursor's `close`, because pg-cursor hangs.
+   * With the object that another block got, it joins that block and adds its tickets. A failure of
+   * the inner block then rolls the whole transaction back.
    */
   fenced<D extends Database, T>(
     database: D,
@@ -175,21 +169,9 @@ export class Lock {
       throw new InvalidArgument('`fenced` takes the function before the options');
     }
     const options = optionsOf(hasWork ? third : second);
-    const found = placeOf(this.#grant, database);
-    const place = isPromise(found) ? await found : found;
     return await (hasWork
-      ? fenced(this.#grant, place, second as Work<unknown>, options)
-      : this.#transactions.begin(place, options));
-  }
-
-  /**
-   * Presents the ticket on a connection that no other code uses meanwhile. Prefer `login` or
-   * `fenced`: in SQL, this fences only guarded tables, unless the gateway has `fence_connections`.
-   *
-   * Takes connections of pg and mysql2, and clients of ioredis and redis.
-   */
-  async show(connection: Connection): Promise<void> {
-    await show(this.#grant, connection);
+      ? fenced(this.#grant, { target: database, work: second as Work, options })
+      : this.#transactions.begin(database, options));
   }
 
   /** Replaces the metadata that others can read. Returns its version. */

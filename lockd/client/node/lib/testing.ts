@@ -15,7 +15,6 @@ import { type Cell, type Settings, startCell as start } from './binding.js';
 import { Client, SETTINGS } from './client.js';
 import { checked, DefiniteError } from './errors.js';
 import { Lock } from './lock.js';
-import { nestingOf } from './nesting.js';
 import { checkOptions } from './options.js';
 
 export async function startCell(): Promise<TestCell> {
@@ -34,9 +33,8 @@ export class TestCell {
   /** Connects a client with a session of its own, which is closed with the cell. */
   async connect(settings: Omit<Settings, 'config'> = {}): Promise<Client> {
     checkOptions('connect', settings, SETTINGS);
-    const nesting = nestingOf(settings);
     const session = checked(await this.#running().connect(settings));
-    const client = new Client({ session, isTestCell: true, nesting, kept: new Set() });
+    const client = new Client({ session, isTestCell: true, kept: new Set() });
     this.#clients.push(client);
     return client;
   }

@@ -5,9 +5,10 @@ import { once } from 'node:events';
 import { writeFile } from 'node:fs/promises';
 import { join } from 'node:path';
 import { test } from 'node:test';
-import { currentLock } from 'lockd';
+import { currentLock, fence } from 'lockd';
 import { startCell } from 'lockd/testing';
 import pg from 'pg';
+import postgresJs from 'postgres';
 import { client, config, directory } from './cell.js';
 import { postgres } from './databases.js';
 import { start } from './programs.js';
@@ -63,10 +64,10 @@ for (const [item, moment] of ['before the release', 'after the release'].entries
     await writeFile(file, HOLDER);
     const command = [process.execPath, file, config, database, `${item}`, moment, resume];
     const { running } = await start(command, /^hangs$/m, { signal: 'SIGKILL' });
-    const pool = new pg.Pool({ connectionString: database });
+    const pool = fence(new pg.Pool({ connectionString: database }));
     // The insertion waits for the holder's transaction, and fails if that commits.
-    await own.withLock(`items/${item}`, { wait: 100_000 }, (lock) =>
-      lock.fenced(pool, (db) => db.query('INSERT INTO items VALUES ($1)', [item])),
+    await own.withLock(`items/${item}`, { wait: 100_000 }, () =>
+      pool.query('INSERT INTO items VALUES ($1)', [item]),
     );
     await pool.end();
     await assert.rejects(own.lock(`other/${item}`, { wait: 0 }), { name: 'NotAvailable' });
@@ -127,15 +128,16 @@ test('`locked` limits each call, and a timely one reports no loss', async () => 
 test('a wait is no deadlock once the limit has freed the lock from a transaction', async () => {
   await using cell = await startCell();
   const [holder, successor] = [await cell.connect(), await cell.connect()];
-  const pool = new pg.Pool({ connectionString: database });
+  const pool = postgresJs(database);
   const lock = await holder.lock('kept', { atMost: 120_000 });
   const work = lock.fenced(pool, async () => {
     await lock.release();
     await cell.advance(120_000);
     await successor.lock('kept', { wait: 0 });
-    await holder.lock('kept', { wait: 500 });
+    // Longer than the 10 s after which a wait for a kept lock fails.
+    await holder.lock('kept', { signal: AbortSignal.timeout(12_000) });
   });
-  await assert.rejects(work, { name: 'TimedOut' });
+  await assert.rejects(work, { name: 'TimeoutError' });
   await pool.end();
 });
 

@@ -1,46 +1,46 @@
 /**
- * The table and the random programs of `lockd/client/contract`, with each SQL library.
- * `CONTRACT_FIRST` and `CONTRACT_PROGRAMS` choose the seeds, which the libraries divide among them.
+ * The table and the random programs of `lockd/client/contract`, with Postgres.js.
+ * `CONTRACT_FIRST` and `CONTRACT_PROGRAMS` choose the seeds, which its versions divide among them.
  */
 
-import './tracing.js';
 import assert from 'node:assert/strict';
+import { subscribe } from 'node:diagnostics_channel';
 import { describe, type TestContext, test } from 'node:test';
 import { inspect, isDeepStrictEqual } from 'node:util';
+import postgresJs from 'postgres';
 import { client } from './cell.js';
 import { Run, type Setting } from './contract/interpreter.js';
-import { LIBRARIES } from './contract/libraries.js';
+import { erased, ofPostgresJs } from './contract/libraries.js';
 import { Rival } from './contract/rival.js';
 import { generate, mismatch, readScenarios } from './contract/tables.js';
-import { behind, mariadb, postgres } from './databases.js';
-import { presentations } from './tracing.js';
+import { behind, postgres } from './databases.js';
+import { postgresUrl } from './libraries.js';
+import { lowest } from './lowest.js';
 
 const own = await client();
-const [ofPostgres, ofMariadb] = await Promise.all([postgres(), mariadb()]);
-const ports = { postgres: ofPostgres, mariadb: ofMariadb };
+const server = 'postgres';
+const gateway = await postgres();
+
+/** The statements and errors that a tracer sees. */
+const traced = new Set<string>();
+subscribe('tracing:postgres:query:asyncEnd', (message) => {
+  const { query, parameters, error } = Object(message);
+  traced.add(JSON.stringify([query, parameters, error?.message]));
+});
 
 const programs = generate(200);
 
 describe('the contract of fenced', { concurrency: true }, () => {
-  const libraries = Object.entries(LIBRARIES);
-  for (const [at, [name, [server, connect]]] of libraries.entries()) {
+  const libraries = Object.entries({ newest: postgresJs, lowest: lowest.postgres });
+  for (const [at, [version, create]] of libraries.entries()) {
+    const name = `the ${version} Postgres.js`;
     const open = async (test: TestContext, isFenced: boolean): Promise<Setting> => {
-      const direct = behind.get(ports[server]) as number;
-      const library = connect(isFenced ? ports[server] : direct);
+      const direct = behind.get(gateway) as number;
+      const pool = create(postgresUrl(isFenced ? gateway : direct), { max: 2, onnotice() {} });
+      const library = erased(ofPostgresJs(pool));
       const rival = await Rival.connect(server, direct);
       test.after(() => Promise.all([library.close(), rival.close()]));
       return { server, library, rival, ...(isFenced && { client: own }) };
-    };
-
-    // Postgres.js reports the error that ended a connection again on the slot's next connection,
-    // also without lockd. So the program after a `disconnect` gets a new pool.
-    const renewPool = async (test: TestContext, setting: Setting, program: string) => {
-      if (name.startsWith('Postgres.js') && program.includes('disconnect')) {
-        await setting.library.close();
-        const library = connect(ports[server]);
-        test.after(() => library.close());
-        setting.library = library;
-      }
     };
 
     test(`${name} gives the results of the table`, async (test) => {
@@ -50,7 +50,6 @@ describe('the contract of fenced', { concurrency: true }, () => {
       for (const [title, , program = '', ...expected] of rows) {
         const run = new Run(setting);
         const found = mismatch(await run.perform(program), expected);
-        await renewPool(test, setting, program);
         if (found !== undefined) {
           wrong.push(`${title}: ${found}: ${run.error}`);
         }
@@ -65,7 +64,6 @@ describe('the contract of fenced', { concurrency: true }, () => {
       const wrong = [];
       for (const [seed, program = ''] of share) {
         const difference = await compare(program, settings.direct, settings.fenced);
-        await renewPool(test, settings.fenced, program);
         if (difference !== undefined) {
           wrong.push(`seed ${seed}: ${program}: ${difference}`);
         }
@@ -76,10 +74,9 @@ describe('the contract of fenced', { concurrency: true }, () => {
   }
 });
 
-test('OpenTelemetry has traced the presentations without their tickets', () => {
-  const spans = [...presentations].join();
+test('a tracer has seen the presentations without their tickets', () => {
+  const spans = [...traced].join();
   assert.match(spans, /fence\.ticket/);
-  assert.match(spans, /@fence_transaction_ticket/);
   assert.doesNotMatch(spans, /lk1\./);
 });
 
@@ -96,14 +93,12 @@ async function compare(program: string, ofDirect: Setting, ofFenced: Setting) {
       return undefined;
     }
   }
-  // A program that continues after the server's rollback may fail, but must commit nothing more.
+  // A program that continues after the server's rollback may fail, but must commit nothing.
   const before = run.recordsAtFailure;
   const isExcused =
     before !== undefined &&
-    (fenced.ending === 'rolled-back' ||
-      (fenced.ending === 'committed' && run.commits.length > 0)) &&
+    fenced.ending === 'rolled-back' &&
     isDeepStrictEqual(fenced.records.slice(0, before), direct.records.slice(0, before)) &&
-    isDeepStrictEqual(run.commits, plain.commits.slice(0, run.commits.length)) &&
-    isDeepStrictEqual(fenced.rows, [...(run.commits.at(-1) ?? []), ...run.others]);
+    isDeepStrictEqual(fenced.rows, run.others);
   return isExcused ? undefined : `${inspect({ direct, fenced })} ${run.error}`;
 }

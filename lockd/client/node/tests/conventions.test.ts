@@ -1,15 +1,16 @@
-/** The calling conventions of each library, and its lowest version, inside `fenced`. */
+/** The calling conventions of each library, and its lowest version, under a lock. */
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { setImmediate as nextTurn } from 'node:timers/promises';
-import { sql as drizzleSql } from 'drizzle-orm';
 import { Redis } from 'ioredis';
 import knex, { type Knex } from 'knex';
 import { fence, type Lock } from 'lockd';
 import mysqlOfCallbacks from 'mysql2';
 import mysql from 'mysql2/promise';
+import pg from 'pg';
 import postgres from 'postgres';
+import postgresTooOld from 'postgres-too-old';
+import postgres3 from 'postgres3';
 import { breakLock, client } from './cell.js';
 import { servers } from './databases.js';
 import { mysqlOptions, pgPool, postgresUrl } from './libraries.js';
@@ -19,9 +20,10 @@ import { atEnd } from './programs.js';
 const own = await client();
 const ports = await servers();
 const url = postgresUrl(ports.postgres);
-const [pool, mysqlPool] = [pgPool(ports.postgres), mysql.createPool(mysqlOptions(ports.mariadb))];
+const mysqlPool = fence(mysql.createPool(mysqlOptions(ports.mariadb)));
 const orm = knex({ client: 'pg', connection: url, log: { warn() {} } });
-atEnd(() => Promise.all([pool.end(), mysqlPool.end(), orm.destroy()]));
+orm.client.driver = fence(pg);
+atEnd(() => Promise.all([mysqlPool.end(), orm.destroy()]));
 let lastItem = 0;
 
 const locked = <T>(work: (lock: Lock) => Promise<T>) =>
@@ -39,7 +41,8 @@ test('a waiting statement keeps the values that it was called with', async () =>
     }
   }
   const [day, bytes, list, counter] = [new Date(2030, 0, 1), Buffer.from('a'), [1], new Counter()];
-  const work = async (db: mysql.PoolConnection) => {
+  const work = async () => {
+    await using db = await mysqlPool.getConnection();
     const sql = 'SELECT DAY(?), HEX(?), ?, ?';
     const options = { sql, values: [day, bytes, list, counter], rowsAsArray: true };
     const results = Promise.all([db.query('DO 0'), db.query(options)]);
@@ -50,11 +53,11 @@ test('a waiting statement keeps the values that it was called with', async () =>
     options.sql = 'SELECT 0';
     return (await results)[1][0];
   };
-  assert.deepEqual(await locked((lock) => lock.fenced(mysqlPool, work)), [[1, '61', 1, 1]]);
+  assert.deepEqual(await locked(work), [[1, '61', 1, 1]]);
 });
 
 test('Postgres.js runs a returned array of queries, also in an inner block', async (test) => {
-  for (const sql of [postgres(url), lowest.postgres(url) as never]) {
+  for (const sql of [postgres(url), lowest.postgres(url)]) {
     test.after(() => sql.end());
     const [outer, inner] = [++lastItem, ++lastItem];
     const put = (id: number) => (tx: postgres.TransactionSql) => [
@@ -85,7 +88,7 @@ const CHAINS: Record<string, (trx: Knex.Transaction, id: number) => unknown> = {
 for (const [how, chain] of Object.entries(CHAINS)) {
   test(`knex reports the commit or rollback of a chain that ${how}`, async () => {
     const id = ++lastItem;
-    const put = () => locked((lock) => lock.fenced(orm, (trx) => chain(trx, id)));
+    const put = () => locked(() => orm.transaction((trx) => chain(trx, id) as never));
     assert.deepEqual(await put(), [{ id }]);
     await assert.rejects(put, { code: '23505' });
   });
@@ -95,7 +98,7 @@ test('a timeout of knex ends the block while its row is still locked', async () 
   const select = (trx: Knex) => trx('counters').where({ id: 1 }).forUpdate();
   await orm.transaction(async (rival) => {
     await select(rival);
-    const job = locked((lock) => lock.fenced(orm, (trx) => select(trx).timeout(50)));
+    const job = locked(() => orm.transaction((trx) => select(trx).timeout(50, { cancel: true })));
     await assert.rejects(job, { name: 'KnexTimeoutError' });
     assert.deepEqual((await own.who(`items/${lastItem}`)).holders, []);
   });
@@ -104,21 +107,19 @@ test('a timeout of knex ends the block while its row is still locked', async () 
 test('a timeout of mysql2 reaches the work while the server is still busy', async () => {
   const [rival, sql] = [await mysqlPool.getConnection(), "DO GET_LOCK('busy', 3600)"];
   await rival.query(sql);
-  await locked((lock) =>
-    lock.fenced(mysqlPool, async (db) => {
-      await assert.rejects(db.query({ sql, timeout: 50 }), /inactivity timeout/);
-      rival.destroy();
-    }),
-  );
+  await locked(async () => {
+    await assert.rejects(mysqlPool.query({ sql, timeout: 50 }), /inactivity timeout/);
+    rival.destroy();
+  });
 });
 
-test('the first statement of a block can set the isolation level', async () => {
+test('the first statement of a transaction can set the isolation level', async () => {
   const work = async (trx: Knex) => {
     await trx.raw('SET TRANSACTION ISOLATION LEVEL SERIALIZABLE');
     await trx('items').insert({ id: lastItem });
     return (await trx.raw('SHOW transaction_isolation')).rows[0].transaction_isolation;
   };
-  assert.equal(await locked((lock) => lock.fenced(orm, work)), 'serializable');
+  assert.equal(await locked(() => orm.transaction(work)), 'serializable');
 });
 
 test('a refused pipeline is not reported as committed', async (test) => {
@@ -143,28 +144,23 @@ test('the lowest versions of the Redis clients write once and return', async (te
   assert.equal(await lock.fenced(redis, (db) => db.incr('order:2')), 2);
 });
 
-test("the lowest version of pg does not commit the caller's transaction", async (test) => {
-  const single = new lowest.pg.Client(url);
-  await single.connect();
-  test.after(() => single.end());
-  const job = () => locked((lock) => lock.fenced(single, () => {}));
-  await job();
-  await single.query('BEGIN');
-  await assert.rejects(job, /already in one/);
-});
-
-test('the lowest version of Drizzle commits and rolls back', async () => {
-  for (const commits of [true, false]) {
-    const job = locked((lock) =>
-      lock.fenced(lowest.drizzle(pool), async (tx) => {
-        await tx.execute(drizzleSql.raw(`INSERT INTO items VALUES (${lastItem})`));
-        return commits || tx.rollback();
-      }),
+for (const [version, create] of Object.entries({ '3.4': postgres3, '4.2': postgresTooOld })) {
+  test(`Postgres.js ${version} is refused before it sends a statement`, async (test) => {
+    const sent: string[] = [];
+    const sql = (create as typeof postgresTooOld)(url, { debug: (_, text) => sent.push(text) });
+    test.after(() => sql.end());
+    const job = locked((lock) => lock.fenced(sql as object, () => assert.fail('it ran')));
+    await assert.rejects(job, {
+      name: 'InvalidArgument',
+      message: /4\.3\.0 or later.*lock\.login/,
+    });
+    await sql.unsafe('SELECT 1');
+    assert.deepEqual(
+      sent.filter((it) => !it.includes('pg_catalog')),
+      ['SELECT 1'],
     );
-    await (commits ? job : assert.rejects(job, /Rollback/));
-    assert.equal(await isStored(lastItem), commits);
-  }
-});
+  });
+}
 
 test('a library without a member of its lowest version is refused before a write', async (test) => {
   const without = <T extends object>(library: T, member: string) =>
@@ -173,10 +169,6 @@ test('a library without a member of its lowest version is refused before a write
   const connect = oldPool.connect.bind(oldPool);
   Object.assign(oldPool, { connect: async () => without(await connect(), 'unref') });
   test.after(() => oldPool.end());
-  for (const old of [oldPool, without(orm, 'fromRaw'), without(postgres(url), 'reserve')]) {
-    const job = locked((lock) => lock.fenced(old as object, () => assert.fail('it ran')));
-    await assert.rejects(job, /lockd needs \d/);
-  }
   const write = () => fence(oldPool).query(`INSERT INTO items VALUES (${lastItem})`);
   await assert.rejects(locked(write), /lockd needs 8.7/);
   assert.equal(await isStored(lastItem), false);
@@ -193,20 +185,4 @@ test('a generator is refused, also behind another decorator', async () => {
     /generator/,
   );
   await assert.rejects(own.withLock('rows', {}, rows), /generator/);
-});
-
-test('each place that splits a transaction gets one warning', async () => {
-  const warnings: string[] = [];
-  process.on('warning', (it) => warnings.push(it.message));
-  const places = [
-    (lock: Lock) => lock.fenced(pool, () => 1),
-    (lock: Lock) => lock.fenced(pool, () => 2),
-  ];
-  for (const place of [...places, ...places]) {
-    // Code that is compiled for ES2016 awaits in this way.
-    const work = () => new Promise((resolve) => locked(place).then((it) => resolve(it)));
-    await locked((lock) => lock.fenced(pool, work));
-  }
-  await nextTurn();
-  assert.equal(warnings.filter((it) => it.includes("nesting: 'context'")).length, 2);
 });

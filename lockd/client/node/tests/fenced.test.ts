@@ -3,18 +3,25 @@
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { describe, type TestContext, test } from 'node:test';
+import { PrismaPg } from '@prisma/adapter-pg';
+import { PrismaClient } from '@prisma/client';
+import { drizzle } from 'drizzle-orm/node-postgres';
+import { drizzle as drizzleOfPostgresJs } from 'drizzle-orm/postgres-js';
 import { Redis } from 'ioredis';
-import { currentLock, InvalidArgument, type Lock, LockLost, NoGateway } from 'lockd';
+import knex from 'knex';
+import { currentLock, fence, type Lock, LockLost, NoGateway } from 'lockd';
 import { startCell } from 'lockd/testing';
 import mysql from 'mysql2';
 import pg from 'pg';
+import postgresJs from 'postgres';
+import { createClient } from 'redis';
 import { breakLock, client } from './cell.js';
-import { behind, servers } from './databases.js';
-import { LIBRARIES, type Library, mysqlOptions, pgPool, postgresUrl } from './libraries.js';
+import { behind, postgres, redis } from './databases.js';
+import { LIBRARIES, type Library, mysqlOptions, postgresUrl } from './libraries.js';
 
 const own = await client();
-const ports = await servers();
-const READ_COMMITTED = { isolationLevel: 'read committed' };
+const [ofPostgres, ofRedis] = await Promise.all([postgres(), redis()]);
+const ports = { postgres: ofPostgres, redis: ofRedis };
 let lastOrder = 0;
 
 /** Locks an order that no other test uses. */
@@ -123,17 +130,17 @@ for (const [name, [server, connect]] of Object.entries(LIBRARIES)) {
 
     test('a nested lock adds its ticket and is held until the commit', async (test) => {
       const [library, outer, inner] = [await open(test), await lockOrder(), await lockOrder()];
-      const options = name.includes('MariaDB') || name === 'mysql2' ? READ_COMMITTED : {};
-      const work = async (connection: unknown) => {
+      const work = async (connection: object) => {
         await library.appendOn(connection)(outer.order, 1n);
-        await library.fenced(inner.lock, async (append) => {
+        await inner.lock.fenced(connection, async (joined) => {
+          const append = library.appendOn(joined);
           await append(inner.order, 2n);
           await append(outer.order, 3n);
         });
         await inner.lock.release();
         assert.equal((await own.who(inner.lock.name)).holders.length, 1);
       };
-      await outer.lock.fenced(library.target, work, options);
+      await outer.lock.fenced(library.target, work);
       assert.equal((await own.who(inner.lock.name)).holders.length, 0);
       assert.deepEqual(await library.ledger(outer.order), [1n, 3n]);
       assert.deepEqual(await library.ledger(inner.order), [2n]);
@@ -162,126 +169,130 @@ for (const [name, [server, connect]] of Object.entries(LIBRARIES)) {
           await append(order, 1n);
           await assert.rejects(append(-order, 1n));
         });
-        await assert.rejects(swallowing);
+        await assert.rejects(swallowing, { code: 'FN002' });
       });
     }
   });
 }
 
+function openPool(test: TestContext, port = ports.postgres): postgresJs.Sql {
+  const pool = postgresJs(postgresUrl(port), { max: 2 });
+  test.after(() => pool.end());
+  return pool;
+}
+
 const insert = (order: number) => `INSERT INTO ledger (order_id, token) VALUES (${order}, 1)`;
 
-test('a released lock is refused before a connection is taken', async () => {
+test('a released lock is refused before a connection is taken', async (test) => {
+  const pool = openPool(test);
   const { lock } = await lockOrder();
   await lock.release();
   await assert.rejects(
-    lock.fenced(new pg.Pool(), () => assert.fail('it ran')),
+    lock.fenced(pool, () => assert.fail('it ran')),
     LockLost,
   );
+  assert.equal(pool.stats.connections, 0);
 });
 
-test('a connection is useless after its block', async (test) => {
-  const [pool, { order, lock }] = [pgPool(ports.postgres), await lockOrder()];
-  test.after(() => pool.end());
-  const kept = await lock.fenced(pool, (connection) => {
-    assert.throws(() => connection.release(), InvalidArgument);
-    return { connection };
-  });
-  assert.throws(() => kept.connection.query(insert(order)), /block of this connection has ended/);
+test('the objects of a block and its savepoints are useless afterwards', async (test) => {
+  const [pool, { lock }] = [openPool(test), await lockOrder()];
+  const kept = await lock.fenced(pool, async (sql) => [sql, await sql.savepoint((it) => it)]);
+  for (const sql of kept) {
+    await assert.rejects(sql`INSERT INTO plain_items VALUES (1)`, { code: 'UNSAFE_TRANSACTION' });
+    await assert.rejects(
+      lock.fenced(sql, () => assert.fail('it ran')),
+      /has ended/,
+    );
+  }
+});
+
+test('a Redis client is closed after its block, also for keys without a guard', async (test) => {
+  const ioredis = new Redis(ports.redis, '127.0.0.1');
+  const nodeRedis = await createClient({ url: `redis://127.0.0.1:${ports.redis}` }).connect();
+  test.after(() => Promise.all([ioredis.disconnect(), nodeRedis.destroy()]));
+  const { lock } = await lockOrder();
+  for (const shared of [ioredis, nodeRedis] as {
+    set(key: string, to: string): Promise<unknown>;
+  }[]) {
+    const kept = await lock.fenced(shared, (it) => it);
+    await assert.rejects(kept.set('late', '1'), /is closed/);
+  }
+  assert.equal(await ioredis.get('late'), null);
 });
 
 test('a failure of a nested block rolls everything back', async (test) => {
-  const [pool, outer, inner] = [pgPool(ports.postgres), await lockOrder(), await lockOrder()];
-  test.after(() => pool.end());
+  const [pool, outer, inner] = [openPool(test), await lockOrder(), await lockOrder()];
   const work = outer.lock.fenced(pool, async (connection) => {
-    await connection.query(insert(outer.order));
+    await connection.unsafe(insert(outer.order));
     await inner.lock.fenced(connection, () => Promise.reject(new Error('no disk'))).catch(() => {});
   });
   await assert.rejects(work, /no disk/);
-  const { rows } = await pool.query('SELECT 1 FROM ledger WHERE order_id = $1', [outer.order]);
-  assert.deepEqual(rows, []);
+  assert.equal((await pool`SELECT 1 FROM ledger WHERE order_id = ${outer.order}`).count, 0);
 });
 
 test('a nested block leaves the enclosing transaction open', async (test) => {
-  const [pool, { lock }, inner] = [pgPool(ports.postgres), await lockOrder(), ++lastOrder];
-  test.after(() => pool.end());
+  const [pool, { lock }, inner] = [openPool(test), await lockOrder(), ++lastOrder];
   const name = `orders/${inner}`;
   await using transaction = await lock.fenced(pool);
   await own.withLock(name, {}, async (nested) => {
     await using joined = await nested.fenced(transaction.connection);
-    await joined.connection.query(insert(inner));
+    await joined.connection.unsafe(insert(inner));
     await joined.commit();
   });
   assert.equal((await own.who(name)).holders.length, 1);
   await transaction.commit();
   assert.equal((await own.who(name)).holders.length, 0);
-  assert.equal((await pool.query('SELECT 1 FROM ledger WHERE order_id = $1', [inner])).rowCount, 1);
+  assert.equal((await pool.unsafe('SELECT 1 FROM ledger WHERE order_id = $1', [inner])).count, 1);
 });
 
 test('a nested transaction left open prevents the commit', async (test) => {
-  const [pool, { lock }] = [pgPool(ports.postgres), await lockOrder()];
-  test.after(() => pool.end());
+  const [pool, { lock }] = [openPool(test), await lockOrder()];
   const name = `orders/${++lastOrder}`;
-  const leak = () => own.withLock(name, {}, (nested) => nested.fenced(pool));
-  const work = lock.fenced(pool, () => assert.rejects(leak, /still open/));
+  const leak = (sql: postgresJs.TransactionSql) => own.withLock(name, {}, (it) => it.fenced(sql));
+  const work = lock.fenced(pool, (sql) => assert.rejects(leak(sql), /still open/));
   await assert.rejects(work, /nested `fenced` block was rolled back/);
   assert.deepEqual((await own.who(name)).holders, []);
 });
 
 test('a transaction that begins after its lock ends rolls back', async (test) => {
-  const [pool, { lock }] = [pgPool(ports.postgres), await lockOrder()];
-  test.after(() => pool.end());
-  const occupied = [await pool.connect(), await pool.connect()];
+  const [pool, { lock }] = [openPool(test), await lockOrder()];
+  const occupied = [await pool.reserve(), await pool.reserve()];
   const late = assert.rejects(lock.fenced(pool), /still open/);
   await assert.rejects(lock[Symbol.asyncDispose](), /still open/);
   for (const connection of occupied) {
     connection.release();
   }
   await late;
-  assert.equal(pool.idleCount, 2);
+  assert.equal(pool.stats.idle, 2);
   assert.deepEqual((await own.who(lock.name)).holders, []);
 });
 
-test('a statement in `await using` throws LockLost', async (test) => {
-  const [pool, { order, lock }] = [pgPool(ports.postgres), await lockOrder()];
-  test.after(() => pool.end());
+test('the commit of an overtaken `await using` block throws LockLost', async (test) => {
+  const [pool, { order, lock }] = [openPool(test), await lockOrder()];
   await using transaction = await lock.fenced(pool);
   await breakLock(lock.name, '--now');
-  await own.withLock(lock.name, {}, (next) => next.fenced(pool, (it) => it.query(insert(order))));
-  await assert.rejects(transaction.connection.query(insert(order)), lostWithCause);
-  await assert.rejects(transaction.commit(), LockLost);
+  await own.withLock(lock.name, {}, (next) => next.fenced(pool, (it) => it.unsafe(insert(order))));
+  await assert.rejects(transaction.connection.unsafe(insert(order)));
+  await assert.rejects(transaction.commit(), { name: 'LockLost', outcome: 'rolled-back' });
 });
 
-test('a single connection serves one transaction at a time', async (test) => {
-  const postgres = new pg.Client(postgresUrl(ports.postgres));
-  await postgres.connect();
-  const mariadb = mysql.createConnection(mysqlOptions(ports.mariadb));
-  test.after(() => Promise.all([postgres.end(), mariadb.promise().end()]));
-  type Queries = { query(text: string): Promise<unknown> };
-  for (const connection of [postgres, mariadb.promise()] as Queries[]) {
-    const { order, lock } = await lockOrder();
-    const first = lock.fenced(connection, (it) => it.query(insert(order)));
-    await assert.rejects(
-      lock.fenced(connection, () => {}),
-      /pass a pool/,
+test("the application's own transaction or reserved connection is refused", async (test) => {
+  const [pool, { lock }] = [openPool(test), await lockOrder()];
+  const refused = (sql: postgresJs.TransactionSql | postgresJs.ReservedSql) =>
+    assert.rejects(
+      lock.fenced(sql, () => assert.fail('it ran')),
+      /pass the pool/,
     );
-    await first;
-    await connection.query('BEGIN');
-    await assert.rejects(
-      lock.fenced(connection, () => {}),
-      /already in one/,
-    );
-    await connection.query('ROLLBACK');
-  }
-  const { order, lock } = await lockOrder();
-  await lock.fenced(mariadb, async (connection) => await connection.query(insert(order)));
+  await pool.begin(refused);
+  using reserved = await pool.reserve();
+  await refused(reserved);
 });
 
 test('shared locks beside an exclusive one do not spoil the set', async (test) => {
-  const pool = pgPool(ports.postgres);
-  test.after(() => pool.end());
+  const pool = openPool(test);
   const order = ++lastOrder;
   await using lock = await own.allOf([`orders/${order}`], { shared: ['rates'] });
-  await lock.fenced(pool, (it) => it.query(insert(order)), { isolationLevel: 'serializable' });
+  await lock.fenced(pool, (it) => it.unsafe(insert(order)), { isolationLevel: 'serializable' });
 });
 
 test('the Redis connection does not reconnect without its ticket', async (test) => {
@@ -306,23 +317,41 @@ test('a refusal inside MULTI throws LockLost', async (test) => {
   await assert.rejects(work, lostWithCause);
 });
 
-test('wrong targets and options are reported', async () => {
+test('another SQL library is refused, with the ways to fence it', async (test) => {
   const { lock } = await lockOrder();
-  await assert.rejects(
-    // @ts-expect-error
-    lock.fenced(new Map(), () => {}),
-    /does not know a Map/,
-  );
-  await assert.rejects(lock.fenced(new pg.Pool(), { isolation: 'x' }), /`isolation` is not/);
-  await assert.rejects(lock.fenced(new pg.Pool(), { isolationLevel: 'x' }), /one of/);
+  const pool = new pg.Pool({ connectionString: postgresUrl(ports.postgres) });
+  const ofMysql = mysql.createPool(mysqlOptions(ports.postgres));
+  const targets: object[] = [
+    ...[pool, fence(pool), new pg.Client(), ofMysql, ofMysql.promise(), knex({ client: 'pg' })],
+    ...[drizzle(pool), drizzleOfPostgresJs(openPool(test)), new Map()],
+    new PrismaClient({ adapter: new PrismaPg(pool) }),
+  ];
+  const refusal = { name: 'InvalidArgument', message: /fence\(pool\).*lock\.login/ };
+  for (const target of targets) {
+    await assert.rejects(
+      lock.fenced(target, () => assert.fail('it ran')),
+      refusal,
+    );
+    await assert.rejects(lock.fenced(target), refusal);
+  }
+  assert.equal(pool.totalCount, 0);
+  await lock.release();
+  assert.deepEqual((await own.who(lock.name)).holders, []);
+});
+
+test('wrong options are reported', async (test) => {
+  const [pool, { lock }] = [openPool(test), await lockOrder()];
+  // @ts-expect-error
+  await assert.rejects(lock.fenced(pool, { isolation: 'x' }), /`isolation` is not/);
+  await assert.rejects(lock.fenced(pool, { isolationLevel: 'x' }), /one of/);
+  await assert.rejects(client({ nesting: 'context' } as object), /`nesting` is not an option/);
 });
 
 test('a lock of the test cell works on a database without a gateway', async (test) => {
   await using cell = await startCell();
   const lock = await (await cell.connect()).lock('orders/42');
-  const pool = pgPool(behind.get(ports.postgres) as number);
-  test.after(() => pool.end());
-  await lock.fenced(pool, (connection) => connection.query('SELECT 1'));
+  const pool = openPool(test, behind.get(ports.postgres));
+  await lock.fenced(pool, (connection) => connection.unsafe('SELECT 1'));
   await assert.rejects(
     lock.fenced(pool, () => cell.breakLock('orders/42')),
     LockLost,

@@ -2,28 +2,25 @@
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
-import { describe, type TestContext, test } from 'node:test';
+import { writeFileSync } from 'node:fs';
+import { connect, type Socket } from 'node:net';
+import { join } from 'node:path';
+import { type TestContext, test } from 'node:test';
 import { inspect } from 'node:util';
-import { drizzle } from 'drizzle-orm/node-postgres';
-import { integer, pgTable } from 'drizzle-orm/pg-core';
 import { Redis } from 'ioredis';
-import knex from 'knex';
-import type { Database, Lock } from 'lockd';
-import mysql from 'mysql2/promise';
-import pg from 'pg';
-import Cursor from 'pg-cursor';
-import postgres3 from 'postgres3';
-import { breakLock, client } from './cell.js';
-import { servers } from './databases.js';
+import type { Lock } from 'lockd';
+import postgresJs, { type TransactionSql } from 'postgres';
+import { breakLock, client, directory } from './cell.js';
+import { postgres, redis as startRedis } from './databases.js';
 import { countFlights } from './flights.js';
-import { LIBRARIES, mysqlOptions, pgPool, postgresUrl } from './libraries.js';
+import { LIBRARIES, postgresUrl } from './libraries.js';
 import { atEnd } from './programs.js';
 
 const own = await client();
-const ports = await servers();
-const pool = pgPool(ports.postgres);
-const mysqlPool = mysql.createPool({ ...mysqlOptions(ports.mariadb), connectionLimit: 1 });
-atEnd(() => Promise.all([pool.end(), mysqlPool.end()]));
+const [ofPostgres, ofRedis] = await Promise.all([postgres(), startRedis()]);
+const ports = { postgres: ofPostgres, redis: ofRedis };
+const pool = postgresJs(postgresUrl(ports.postgres), { max: 2, onnotice() {} });
+atEnd(() => pool.end());
 let lastItem = 0;
 
 const locked = <T>(work: (lock: Lock, item: number) => Promise<T>) => {
@@ -32,10 +29,8 @@ const locked = <T>(work: (lock: Lock, item: number) => Promise<T>) => {
 };
 
 const insert = (item: number) => `INSERT INTO items VALUES (${item})`;
-const select = (item: number) => `SELECT id FROM items WHERE id = ${item}`;
-const inPostgres = async (item: number) => (await pool.query(select(item))).rowCount === 1;
-const inMariadb = async (item: number) =>
-  (await mysqlPool.query<mysql.RowDataPacket[]>(select(item)))[0].length === 1;
+const inPostgres = async (item: number) =>
+  (await pool`SELECT FROM items WHERE id = ${item}`).count === 1;
 
 async function lose(lock: Lock): Promise<void> {
   await Promise.all([once(lock.lost, 'abort'), breakLock(lock.name, '--now')]);
@@ -50,7 +45,7 @@ function redis(test: TestContext): Redis {
 test('a failed acquisition after a commit is not reported as rolled back', async () => {
   const other = await client();
   const job = locked(async (lock, item) => {
-    await lock.fenced(pool, (db) => db.query(insert(item)));
+    await lock.fenced(pool, (db) => db.unsafe(insert(item)));
     await other.withLock(lock.name, { wait: 0 }, async () => {});
   });
   await assert.rejects(job, { code: 'NOT_AVAILABLE', outcome: 'committed' });
@@ -58,7 +53,7 @@ test('a failed acquisition after a commit is not reported as rolled back', async
 
 test('the outcome of a loss covers the work in the blocks that the error has left', async () => {
   const job = locked(async (lock, item) => {
-    await lock.fenced(pool, (db) => db.query(insert(item)));
+    await lock.fenced(pool, (db) => db.unsafe(insert(item)));
     await lock
       .fenced(pool, () => lose(lock))
       .catch((error) => {
@@ -69,15 +64,29 @@ test('the outcome of a loss covers the work in the blocks that the error has lef
   await assert.rejects(job, { name: 'LockLost', outcome: 'committed' });
 });
 
-test('a connection that breaks during the commit has an unknown outcome', async () => {
-  const job = locked((lock, item) =>
-    lock.fenced(pool, async (db) => {
-      await db.query(insert(item));
-      const { stream } = (db as unknown as pg.Client).connection;
-      stream.write = () => Boolean(stream.destroy());
-    }),
-  );
-  await assert.rejects(job, { name: 'UnknownError', outcome: 'unknown' });
+test('a connection that breaks during the commit has an unknown outcome', async (test) => {
+  let socket: Socket | undefined;
+  const options = {
+    socket() {
+      socket = connect(ports.postgres, '127.0.0.1');
+      return socket;
+    },
+    debug: (_: number, text: string) => text === 'commit' && socket?.destroy(),
+  };
+  const sql = postgresJs(postgresUrl(ports.postgres), options);
+  test.after(() => sql.end());
+  const job = locked((lock, item) => lock.fenced(sql, (db) => db.unsafe(insert(item))));
+  await assert.rejects(job, { name: 'UnknownError', message: /the commit/, outcome: 'unknown' });
+});
+
+test('a commit that the server refuses is rolled back', async () => {
+  await pool`CREATE TABLE deferred (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)`;
+  const job = locked(async (lock) => {
+    const twice = lock.fenced(pool, (db) => db`INSERT INTO deferred VALUES (1), (1)`);
+    await assert.rejects(twice, { code: '23505' });
+    await lose(lock);
+  });
+  await assert.rejects(job, { name: 'LockLost', outcome: 'rolled-back' });
 });
 
 test('a loss is never reported as rolled back after Redis commands', async (test) => {
@@ -85,144 +94,23 @@ test('a loss is never reported as rolled back after Redis commands', async (test
     lock.fenced(redis(test), async (db) => {
       await db.set('free', 1);
       await lose(lock);
+      assert.equal(lock.lost.reason.outcome, 'unknown');
     }),
   );
-  await assert.rejects(job, { name: 'LockLost', outcome: 'committed' });
+  await assert.rejects(job, { name: 'LockLost', outcome: 'unknown' });
 });
 
-test('a defined command of ioredis works in the block', async (test) => {
-  const shared = redis(test);
-  shared.defineCommand('take', { numberOfKeys: 1, lua: "return redis.call('decr', KEYS[1])" });
+test('a command from the option `scripts` of ioredis works in the block', async (test) => {
+  const take = { numberOfKeys: 1, lua: "return redis.call('decr', KEYS[1])" };
+  const shared = new Redis(ports.redis, '127.0.0.1', { scripts: { take } });
+  test.after(() => shared.disconnect());
   const scripted = shared as Redis & { take(key: string): Promise<number> };
   const job = (lock: Lock) => lock.fenced(scripted, (db) => db.take('order:7'));
   assert.equal(await own.withLock('orders/7', {}, job), -1);
 });
 
-describe('MariaDB', () => {
-  test('a write after DDL has the ticket, and belongs to a transaction', async () => {
-    const [kept, undone] = [++lastItem, ++lastItem];
-    const work = async (db: mysql.PoolConnection) => {
-      await db.query(insert(kept));
-      await db.query('CREATE TABLE notes (id int)');
-      await db.query(insert(undone));
-      throw new RangeError('declined');
-    };
-    await assert.rejects(
-      locked((lock) => lock.fenced(mysqlPool, work)),
-      RangeError,
-    );
-    assert.deepEqual([await inMariadb(kept), await inMariadb(undone)], [true, false]);
-  });
-
-  test('the work may begin and commit a transaction itself', async () => {
-    await locked(async (lock, item) => {
-      await lock.fenced(mysqlPool, async (db) => {
-        await db.beginTransaction();
-        await db.execute('INSERT INTO items VALUES (?)', [item]);
-        await db.commit();
-      });
-      assert(await inMariadb(item));
-    });
-  });
-
-  test('a prepared statement cannot write under the next holder', async () => {
-    const [early, late] = [++lastItem, ++lastItem];
-    const prepare = async (db: mysql.PoolConnection) => {
-      const statement = await db.prepare('INSERT INTO items VALUES (?)');
-      await statement.execute([early]);
-      return statement;
-    };
-    const statement = await locked((lock) => lock.fenced(mysqlPool, prepare));
-    const reuse = () => assert.rejects(statement.execute([late]), /has ended/);
-    await locked((lock) => lock.fenced(mysqlPool, reuse));
-    assert.deepEqual([await inMariadb(early), await inMariadb(late)], [true, false]);
-  });
-
-  test('a stream works, and does not delay the rollback if it is left open', async (test) => {
-    const orm = knex({ client: 'mysql2', connection: mysqlOptions(ports.mariadb) });
-    test.after(() => orm.destroy());
-    const work = async (transaction: knex.Knex.Transaction) => {
-      const few = await transaction('counters').where('id', '<', 3).stream().toArray();
-      assert.equal(few.length, 3);
-      await once(transaction('counters').stream(), 'readable');
-      throw new RangeError('a bad row');
-    };
-    await assert.rejects(
-      locked((lock) => lock.fenced(orm, work)),
-      RangeError,
-    );
-  });
-});
-
-for (const fails of [false, true]) {
-  test(`an open cursor does not delay the end of the block (error: ${fails})`, async () => {
-    const item = ++lastItem;
-    const work = async (db: pg.PoolClient) => {
-      await db.query(insert(item));
-      assert.equal((await db.query(new Cursor('SELECT * FROM counters')).read(2)).length, 2);
-      if (fails) {
-        throw new RangeError('a bad row');
-      }
-    };
-    const job = locked((lock) => lock.fenced(pool, work));
-    await (fails ? assert.rejects(job, RangeError) : job);
-    assert.equal(await inPostgres(item), !fails);
-  });
-}
-
-test('a prepared statement of Drizzle cannot write under the next holder', async (test) => {
-  const orm = drizzle(new pg.Pool({ connectionString: postgresUrl(ports.postgres), max: 1 }));
-  test.after(() => orm.$client.end());
-  const [items, id] = [pgTable('items', { id: integer() }), ++lastItem];
-  const { statement } = await locked((lock) =>
-    lock.fenced(orm, (tx) => ({ statement: tx.insert(items).values({ id }).prepare('late') })),
-  );
-  await locked((lock) => lock.fenced(orm, () => assert.rejects(statement.execute())));
-  assert.equal(await inPostgres(id), false);
-});
-
-test('other code cannot use a single connection during a block', async (test) => {
-  const ofPg = new pg.Client(postgresUrl(ports.postgres));
-  await ofPg.connect();
-  const ofMysql = await mysql.createConnection(mysqlOptions(ports.mariadb));
-  test.after(() => Promise.all([ofPg.end(), ofMysql.end()]));
-  const orm = drizzle(ofPg);
-  const uses: [Database, (text: string) => Promise<unknown>, typeof inPostgres][] = [
-    [ofPg, (text) => ofPg.query(text), inPostgres],
-    [orm, async (text) => await orm.execute(text), inPostgres],
-    [ofMysql, (text) => ofMysql.query(text), inMariadb],
-  ];
-  for (const [target, query, isStored] of uses) {
-    const [inside, outside, events] = [++lastItem, ++lastItem, new EventTarget()];
-    const work = async () => {
-      await query(insert(inside));
-      events.dispatchEvent(new Event('begun'));
-      await once(events, 'tried');
-    };
-    const holder = locked((lock) => lock.fenced(target, work));
-    await once(events, 'begun');
-    await assert.rejects(query(insert(outside)), (error) => /pass a pool/.test(inspect(error)));
-    events.dispatchEvent(new Event('tried'));
-    await holder;
-    await query('SELECT 1');
-    assert.deepEqual([await isStored(inside), await isStored(outside)], [true, false]);
-  }
-});
-
-test('Postgres.js 3 sends nothing after a savepoint has ignored a disconnection', async (test) => {
-  const sent: string[] = [];
-  const sql = postgres3(postgresUrl(ports.postgres), { debug: (_, text) => sent.push(text) });
-  test.after(() => sql.end({ timeout: 0 }));
-  const disconnect = 'SELECT pg_terminate_backend(pg_backend_pid())';
-  const job = locked((lock) =>
-    lock.fenced(sql, (tx) => tx.savepoint((inner) => inner.unsafe(disconnect).catch(() => {}))),
-  );
-  await assert.rejects(job);
-  assert.equal(sent.at(-1), disconnect);
-});
-
-test('a stalled holder of Postgres.js 3 cannot use the next connection of its slot', async (test) => {
-  const sql = postgres3(postgresUrl(ports.postgres), { max: 1 });
+test('a stalled holder cannot use the next connection of its slot', async (test) => {
+  const sql = postgresJs(postgresUrl(ports.postgres), { max: 1 });
   test.after(() => sql.end({ timeout: 0 }));
   const [first, stale, next] = [++lastItem, ++lastItem, ++lastItem];
   const lock = await own.lock('items/stalled');
@@ -274,46 +162,70 @@ test('an unawaited release follows the open transaction', async () => {
 });
 
 const DISCONNECT = 'SELECT pg_terminate_backend(pg_backend_pid())';
-for (const [outcome, texts] of Object.entries({
-  committed: ['COMMIT', DISCONNECT],
-  unknown: [`COMMIT; ${DISCONNECT}`],
-})) {
-  test(`a COMMIT statement before a broken connection is ${outcome}`, async () => {
+const file = join(directory, 'commit.sql');
+writeFileSync(file, 'COMMIT');
+
+const ENDS: Record<string, (db: TransactionSql) => Promise<unknown>> = {
+  'a COMMIT': (db) => db`COMMIT`,
+  'an END': (db) => db`END`,
+  'a chained commit': (db) => db.unsafe('COMMIT AND CHAIN'),
+  'a COMMIT in a file': (db) => db.file(file),
+  "a COMMIT in a fragment of the pool's `sql`": (db) => db`${pool`COMMIT AND CHAIN`}`,
+  'a COMMIT and an error in one text': (db) => db.unsafe('COMMIT; BEGIN; SELECT 1 / 0'),
+  'a COMMIT and a broken connection in one text': (db) => db.unsafe(`COMMIT; ${DISCONNECT}`),
+  'a file with a COMMIT, and a broken connection': (db) =>
+    db.file(file).then(() => db.unsafe(DISCONNECT)),
+};
+for (const [what, end] of Object.entries(ENDS)) {
+  test(`the outcome after ${what} is unknown`, async () => {
     const job = locked((lock, item) =>
-      lock.fenced(pool, async (db) => {
-        for (const text of [insert(item), ...texts]) {
-          await db.query(text).catch(() => lose(lock));
-        }
-      }),
+      lock.fenced(pool, (db) => db.unsafe(insert(item)).then(() => end(db))),
     );
-    await assert.rejects(job, { outcome });
+    await assert.rejects(job, { name: 'UnknownError', outcome: 'unknown' });
     assert(await inPostgres(lastItem));
   });
 }
 
-const FLIGHTS = {
-  pg: 4,
-  mysql2: 4,
-  'knex on PostgreSQL': 4,
-  'knex on MariaDB': 4,
-  'Drizzle on PostgreSQL': 4,
-  'Drizzle on MariaDB': 4,
-  'Postgres.js 3': 4,
-  'Postgres.js 4': 4,
-  Prisma: 5,
-};
-for (const [name, expected] of Object.entries(FLIGHTS)) {
-  test(`${name}: a fenced write takes ${expected} round trips`, async (test) => {
-    const [server, connect] = LIBRARIES[name] ?? assert.fail(name);
-    const counter = await countFlights(ports[server]);
-    const library = await connect(counter.port);
-    test.after(() => library.close());
-    const order = ++lastItem;
-    await using lock = await own.lock(`orders/${order}`);
+test('a write after a COMMIT statement is refused, also without a guard rule', async () => {
+  const job = locked((lock) =>
+    lock.fenced(pool, async (db) => {
+      await db`COMMIT`;
+      await db`INSERT INTO plain_items VALUES (1)`;
+    }),
+  );
+  await assert.rejects(job, { outcome: 'unknown', message: /ended the transaction/ });
+  assert.equal((await pool`SELECT FROM plain_items`).count, 0);
+});
+
+test('a file, and a fragment that looks like an end, do not prevent the commit', async () => {
+  const harmless = join(directory, 'select.sql');
+  writeFileSync(harmless, 'SELECT 1');
+  await locked((lock, item) =>
+    lock.fenced(pool, async (db) => {
+      await db.file(harmless);
+      await db`INSERT INTO items VALUES (CASE WHEN true THEN ${item}::int ${db`END`})`;
+    }),
+  );
+  assert(await inPostgres(lastItem));
+});
+
+test("a block that calls the library's `rollback` fails", async () => {
+  const job = locked((lock, item) =>
+    lock.fenced(pool, (db) => db.unsafe(insert(item)).then(() => db.rollback())),
+  );
+  await assert.rejects(job, { code: 'TRANSACTION_ROLLED_BACK' });
+  assert.equal(await inPostgres(lastItem), false);
+});
+
+test('a fenced write of Postgres.js takes 5 round trips', async (test) => {
+  const counter = await countFlights(ports.postgres);
+  const sql = postgresJs(postgresUrl(counter.port), { max: 1 });
+  test.after(() => sql.end());
+  await locked(async (lock) => {
     for (let round = 0; round < 3; round++) {
       counter.flights = 0;
-      await library.fenced(lock, (append) => append(order, lock.token));
+      await lock.fenced(sql, (db) => db`INSERT INTO items VALUES (${++lastItem})`);
     }
-    assert.equal(counter.flights, expected);
   });
-}
+  assert.equal(counter.flights, 5);
+});

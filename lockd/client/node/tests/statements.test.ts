@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { readLines } from './contract/tables.js';
 
-const { Script } = await import(new URL('drivers/script.js', import.meta.resolve('lockd')).href);
+const { Script } = await import(new URL('script.js', import.meta.resolve('lockd')).href);
 
 const rows = readLines('statements.txt').map((line) => {
   const [, servers, effects = '', text = ''] = /^(\S+) +(\S+) +\S+ +(.*)$/.exec(line) ?? [];
@@ -27,10 +27,14 @@ for (const isMysql of [false, true]) {
       }
       assert.deepEqual(script.effects, effects, sql);
       assert.equal(script.isDdl, effects.join() === 'ddl', sql);
-      for (const kind of ['begin', 'commit', 'rollback']) {
-        assert.equal(script.kind === kind, effects.join() === kind, sql);
-      }
-      assert.equal(script.kind === 'definition', isMysql && effects[0] === 'ddl', sql);
+      assert(!script.hasCertainEnd || script.has('commit', 'rollback', 'committing'), sql);
     }
   });
 }
+
+test('only a whole COMMIT, ROLLBACK or ABORT is a certain end', () => {
+  const isCertain = (sql: string) => new Script(sql, false).hasCertainEnd;
+  const ends = ['COMMIT', 'select 1; /* a */ rollback work;', 'ABORT', 'commit and chain'];
+  const others = ['END', 'commit = ?', 'ROLLBACK TO a', "SELECT ';commit;'"];
+  assert.deepEqual([...ends, ...others].filter(isCertain), ends);
+});

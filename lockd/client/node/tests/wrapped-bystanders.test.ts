@@ -12,10 +12,11 @@ import { fence, type Lock } from 'lockd';
 import mysql from 'mysql2/promise';
 import PQueue from 'p-queue';
 import pg from 'pg';
+import postgresJs from 'postgres';
 import { breakLock, client } from './cell.js';
 import { lose } from './contract/interpreter.js';
 import { behind, mariadb, postgres } from './databases.js';
-import { mysqlOptions, pgPool, postgresUrl } from './libraries.js';
+import { pgPool, postgresUrl } from './libraries.js';
 import { lowest } from './lowest.js';
 import { atEnd } from './programs.js';
 import { capture, loseUnnoticed, type Resume } from './wrapped/interpreter.js';
@@ -24,6 +25,8 @@ import { ORMS } from './wrapped/orms.js';
 const own = await client();
 const [ofPostgres, ofMariadb] = await Promise.all([postgres(), mariadb()]);
 const ports = { postgres: ofPostgres, mariadb: ofMariadb };
+const sql = postgresJs(postgresUrl(ofPostgres));
+atEnd(() => sql.end());
 let lastItem = 0;
 
 /** `items` has a guard rule, so a successful insert proves that a ticket was presented. */
@@ -69,7 +72,7 @@ for (const name of ['pg', 'mysql2']) {
     const { pool, send, transaction } = await open(name, 1);
 
     test('inherited work has no ticket after its block, also that of `fenced`', async () => {
-      const inFenced = (lock: Lock) => lock.fenced(pool, capture);
+      const inFenced = (lock: Lock) => lock.fenced(sql, capture);
       const taken = await own.lock(`items/${++lastItem}`);
       const contexts = [await locked(capture), await locked(inFenced), await inFenced(taken)];
       await taken.release();
@@ -84,7 +87,7 @@ for (const name of ['pg', 'mysql2']) {
 
     test('a leader lends its lock to `fenced`, and `campaign` binds nothing', async () => {
       const leader = await own.election(`items/${++lastItem}`).campaign();
-      const [outside, inFenced] = [capture(), await leader.fenced(pool, capture)];
+      const [outside, inFenced] = [capture(), await leader.fenced(sql, capture)];
       await leader.release();
       const write = () => send(insert('plain_items'));
       await assert.rejects(inFenced(write), /it was released/);
@@ -92,7 +95,7 @@ for (const name of ['pg', 'mysql2']) {
     });
 
     test('work is refused after a loan to `fenced`, and after an early release', async () => {
-      const resume = await locked((lock) => lock.lend(() => lock.fenced(pool, capture)));
+      const resume = await locked((lock) => lock.lend(() => lock.fenced(sql, capture)));
       const write = () => send(insert('plain_items'));
       await assert.rejects(resume(write), /it was released/);
       await assert.rejects(
@@ -351,8 +354,7 @@ test('a migration of knex creates an index concurrently', async (test) => {
 
 test('a loss has an unknown outcome unless lockd has seen the work', async (test) => {
   const [plain, wrapped] = [pgPool(ofPostgres), fence(pgPool(ofPostgres))];
-  const single = await mysql.createConnection(mysqlOptions(ofMariadb));
-  test.after(() => Promise.all([plain.end(), wrapped.end(), single.end()]));
+  test.after(() => Promise.all([plain.end(), wrapped.end()]));
   const refused = () => wrapped.query(insert()).catch(() => {});
   const jobs: [string, (lock: Lock) => Promise<unknown>][] = [
     ['unknown', (lock) => lose(lock).then(() => plain.query(insert('plain_items')))],
@@ -368,20 +370,12 @@ test('a loss has an unknown outcome unless lockd has seen the work', async (test
     [
       'unknown',
       (lock) =>
-        lock
-          .show(single)
-          .then(() => lose(lock))
-          .then(refused),
-    ],
-    [
-      'unknown',
-      (lock) =>
         lose(lock)
           .then(() => lock.login('app'))
           .then(refused),
     ],
     ['rolled-back', (lock) => lose(lock).then(refused)],
-    ['rolled-back', (lock) => lose(lock).then(() => lock.fenced(plain, () => {}))],
+    ['rolled-back', (lock) => lose(lock).then(() => lock.fenced(sql, () => {}))],
   ];
   for (const [outcome, job] of jobs) {
     await assert.rejects(locked(job), { name: 'LockLost', outcome }, String(job));
@@ -413,13 +407,3 @@ for (const name of ['pg', 'mysql2'] as const) {
     await successor.query(`INSERT INTO plain_items VALUES (${lastItem})`);
   });
 }
-
-test('`fenced` discards a pooled connection after a loss', async (test) => {
-  const pool = pgPool(ofPostgres);
-  test.after(() => pool.end());
-  await assert.rejects(
-    locked((lock) => lock.fenced(pool, () => lose(lock))),
-    { name: 'LockLost' },
-  );
-  assert.equal(pool.totalCount, 0);
-});

@@ -125,13 +125,23 @@ for (const name of ['pg', 'pg, lowest version', 'mysql2']) {
       await locked(() => transaction(work));
     });
 
-    test('`fenced` presents the bound locks beside its own', async () => {
+    test("the bound locks are presented beside the application's own ticket", async () => {
       const [outer, inner] = [++lastItem, ++lastItem];
       const text = `INSERT INTO ledger (order_id, token) VALUES (${outer}, 1), (${inner}, 1)`;
       await using lock = await own.lock(`orders/${inner}`);
+      const set =
+        server === 'postgres' ? 'SET LOCAL fence.ticket' : 'SET @fence_transaction_ticket';
       await own.withLock(`orders/${outer}`, {}, () =>
-        lock.fenced(pool, (on) => send(text, on as object), { isolationLevel: 'repeatable read' }),
+        transaction(async (on) => {
+          await send(`${set} = '${lock.ticket}'`, on);
+          await send(text, on);
+        }),
       );
+    });
+
+    test('`fenced` refuses a wrapped pool, and names the way', async () => {
+      const job = locked((lock) => lock.fenced(pool, () => assert.fail('it ran')));
+      await assert.rejects(job, { name: 'InvalidArgument', message: /fence\(pool\).*lock\.login/ });
     });
 
     test('a loss after a commit has the outcome committed', async () => {
@@ -200,7 +210,7 @@ for (const name of ['pg', 'pg, lowest version', 'mysql2']) {
   });
 }
 
-test('a wait for a lock that a wrapped pool keeps reads no stack trace', async (test) => {
+test('a limited wait for a lock that a wrapped pool keeps times out', async (test) => {
   const pool = fence(pgPool(ofPostgres));
   const db = await pool.connect();
   test.after(() => pool.end());
@@ -208,11 +218,9 @@ test('a wait for a lock that a wrapped pool keeps reads no stack trace', async (
   const request = AsyncResource.bind(() => own.lock(name, { wait: 300 }));
   await db.query('BEGIN');
   await own.withLock(name, {}, () => db.query(insert()));
-  const set = test.mock.method(Reflect, 'set');
   await assert.rejects(request, { code: 'TIMED_OUT' });
   await db.query('COMMIT');
   db.release();
-  assert(set.mock.calls.every((it) => it.arguments[0] !== Error));
 });
 
 for (const [version, module] of Object.entries({ newest: pg, lowest: lowest.pg })) {

@@ -6,7 +6,7 @@ import { combined, type Grant, type Keeper, ticketsOf } from '../grant.js';
 
 export class Joined implements Keeper {
   readonly grants = new Set<Grant>();
-  /** The tickets that `fenced` or the application has presented itself. */
+  /** The tickets that the application has presented itself. */
   explicit: string[] = [];
   /** The locks that were already released at `BEGIN`. They refuse the whole transaction. */
   readonly released: Binding[] = [];

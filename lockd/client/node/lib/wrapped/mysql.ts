@@ -5,27 +5,23 @@
 
 import type { EventEmitter } from 'node:events';
 import { callDriver, locksOfStatement } from '../context.js';
-import { captured, capturedStatement } from '../drivers/captured.js';
-import { type Method, unsupported } from '../drivers/driver.js';
-import type { Run } from '../drivers/gate.js';
+import { InvalidArgument } from '../errors.js';
+import { captured, capturedStatement } from './captured.js';
 import {
   call,
   gated,
   isOpenAfter,
   type MysqlCore,
-  PRESENT,
+  mysqlAccepted,
   presenting,
   refuseEvents,
   stream,
   textOf,
   viewOf,
-} from '../drivers/mysql.js';
-import { mysqlAccepted } from '../drivers/sql.js';
-import { overriding } from '../drivers/transact.js';
-import { InvalidArgument } from '../errors.js';
-import { refusalOfBegin } from './refusing.js';
-import { Session, type Wire } from './session.js';
-import { addedMethods, memoized, moduleWith } from './views.js';
+} from './mysql-calls.js';
+import { refusalOfBegin, unsupported } from './refusing.js';
+import { type Run, Session, type Wire } from './session.js';
+import { addedMethods, type Method, memoized, moduleWith, overriding } from './views.js';
 
 type Core = MysqlCore & EventEmitter & Record<'execute' | 'connect' | 'ping' | 'end', Method>;
 
@@ -136,9 +132,6 @@ const connectionOf = memoized((core: Core): Core => {
       const text = fixedText ?? String(textOf(values[0]));
       if (session.letsPass(text)) {
         return callDriver(method, values);
-      }
-      if (text === PRESENT) {
-        values[1] = { tickets: session.widen(Object(values[1]).tickets) };
       }
       const run: Run = (_, send) => session.run(text, send, { values: values[1] });
       const streamed = () => (method === query ? stream(core, query, values, run) : refuseEvents());

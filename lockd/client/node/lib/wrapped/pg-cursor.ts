@@ -6,11 +6,10 @@
  */
 
 import { promisify } from 'node:util';
-import type { Method } from '../drivers/driver.js';
-import { type Submittable, submit } from '../drivers/pg-submittable.js';
-import { overriding } from '../drivers/transact.js';
 import { InvalidArgument } from '../errors.js';
+import { type Submittable, submit } from './pg-submittable.js';
 import type { Session } from './session.js';
+import { type Method, overriding } from './views.js';
 
 interface Cursor extends Submittable {
   values?: unknown;

@@ -2,17 +2,14 @@
 
 import type { EventEmitter } from 'node:events';
 import { callDriver, locksInForce, locksOfStatement, withCallersLocks } from '../context.js';
-import { captured, capturedStatement } from '../drivers/captured.js';
-import type { Method } from '../drivers/driver.js';
-import { gated, inspectPg, inTransaction, type PgClient, presentLocally } from '../drivers/pg.js';
-import { presentInPostgres } from '../drivers/sql.js';
-import { overriding } from '../drivers/transact.js';
 import { InvalidArgument } from '../errors.js';
 import { isRefusal } from '../refusals.js';
+import { captured, capturedStatement } from './captured.js';
+import { gated, inspectPg, inTransaction, type PgClient, presentLocally } from './pg-calls.js';
 import { isCursor, startCursor } from './pg-cursor.js';
 import { refusalOfBegin } from './refusing.js';
 import { Session, type Wire } from './session.js';
-import { addedMethods, construct, memoized, moduleWith } from './views.js';
+import { addedMethods, construct, type Method, memoized, moduleWith, overriding } from './views.js';
 
 type Client = PgClient & EventEmitter & { connect: Method };
 type Class<T> = new (options?: { Client?: unknown }) => T;
@@ -109,11 +106,7 @@ const pgClient = memoized((client: Client): Client => {
       if (isCursor(given)) {
         return startCursor(given, send, session);
       }
-      let values = Array.isArray(rest[0]) ? rest[0] : Object(given).values;
-      if (textOf(given) === presentInPostgres('$1')) {
-        values = [session.widen(values?.[0])];
-        rest.splice(0, Number(typeof rest[0] !== 'function'), values);
-      }
+      const values = Array.isArray(rest[0]) ? rest[0] : Object(given).values;
       const options = { values, isRepeatable: Object(given).submit === undefined };
       return gated(send, (text, sending) => session.run(text, sending, options))(given, ...rest);
     },

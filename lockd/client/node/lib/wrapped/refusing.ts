@@ -1,10 +1,10 @@
 /** The errors of a wrapped pool, each with its remedy. */
 
-import { NO_GATEWAY } from '../drivers/driver.js';
-import { Script } from '../drivers/script.js';
 import { DefiniteError, InvalidArgument, LockdError, NoGateway } from '../errors.js';
 import { type Grant, lossBehind } from '../grant.js';
+import { NO_GATEWAY } from '../presenting.js';
 import { isRefusal } from '../refusals.js';
+import { Script } from '../script.js';
 import { outcomeOf, refusal } from './joined.js';
 
 /** PostgreSQL's SQLSTATE for a statement that cannot run in a transaction block. */
@@ -48,6 +48,11 @@ export function requireWholeTransactions(scope: unknown): void {
   }
 }
 
+/** Reports a library that is too old. */
+export function unsupported(library: string, member: string, lowest: string): DefiniteError {
+  return new DefiniteError(`this ${library} has no \`${member}\`: lockd needs ${lowest} or later`);
+}
+
 export function unfenceable(what: string, options?: ErrorOptions): InvalidArgument {
   return new InvalidArgument(
     `${what} cannot be fenced by a wrapped pool: run it on a connection that logs in with ` +
@@ -77,4 +82,11 @@ export async function explain(call: Failed, cause: unknown, grants: Grant[]): Pr
     error = new DefiniteError(text, { cause });
   }
   return error instanceof LockdError ? Object.assign(error, { outcome: outcomeOf(grants) }) : error;
+}
+
+/** Returns this package's error if an ORM has wrapped it in the error of a query. */
+export function unwrapped(error: unknown): unknown {
+  const { query, sql, cause, driverError, original } = Object(error) as Record<string, unknown>;
+  const inner = driverError ?? original ?? cause;
+  return (query ?? sql) !== undefined && inner instanceof LockdError ? inner : error;
 }

@@ -8,11 +8,8 @@
 
 import { type EventEmitter, errorMonitor } from 'node:events';
 import { type Binding, bindings, locksInForce, locksOfStatement } from '../context.js';
-import { Watch } from '../drivers/driver.js';
-import type { Report } from '../drivers/gate.js';
-import { Script } from '../drivers/script.js';
 import { LockdError, LockLost, type Outcome } from '../errors.js';
-import { type Grant, ticketsOf } from '../grant.js';
+import type { Grant } from '../grant.js';
 import {
   isDisconnection,
   isReadTimeout,
@@ -21,6 +18,8 @@ import {
   TICKET,
   withoutTickets,
 } from '../refusals.js';
+import { Script } from '../script.js';
+import { Watch } from '../watch.js';
 import { Joined } from './joined.js';
 import {
   explain,
@@ -44,6 +43,17 @@ export interface Wire {
   inspect(result: unknown): Report;
   destroy(): void;
 }
+
+/** The state of a transaction, as a statement's result shows it. */
+export interface Report {
+  /** Whether the connection is in a transaction; missing if the library does not tell. */
+  isOpen?: boolean | undefined;
+  /** PostgreSQL's command tags. */
+  commands?: unknown[];
+}
+
+/** Calls `send` when the statement with this text may run. */
+export type Run = <T>(text: string, send: () => Promise<T>) => Promise<T>;
 
 interface RunOptions {
   /** The statement's parameters, which are searched for explicit tickets. */
@@ -136,12 +146,6 @@ export class Session {
         this.#pending -= 1;
       });
     });
-  }
-
-  /** Adds the caller's other tickets to those of a `fenced` block, which would replace them. */
-  widen(tickets: unknown): string {
-    const others = ticketsOf([...this.#joined.grants, ...locksInForce().map((it) => it.grant)]);
-    return [...new Set([...String(tickets).split(' '), ...others])].join(' ').trim();
   }
 
   /** Calls `action` when all statements so far have finished. */

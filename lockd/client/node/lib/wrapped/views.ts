@@ -1,8 +1,44 @@
 /** Helpers for the views of both drivers. */
 
 import { locksInForce } from '../context.js';
-import type { Around } from '../drivers/transact.js';
 import type { Session } from './session.js';
+
+export type Method = (...values: unknown[]) => unknown;
+
+/** Runs a method of a view. With `isOnView`, its `this` is the view instead of the target. */
+export type Around = (call: (isOnView?: boolean) => unknown, name: PropertyKey) => unknown;
+
+/** Returns a view of `target` with these `members`. Other methods run through `around`. */
+export function overriding<T extends object>(
+  target: T,
+  members: object,
+  around: Around = (call) => call(),
+): T {
+  const view: T = new Proxy(target, {
+    // An application may replace a method by one that calls it, for example to log statements.
+    set: (_, name, value) =>
+      (Object.hasOwn(members, name) && Reflect.set(members, name, value)) ||
+      Reflect.set(target, name, value),
+    get(_, name) {
+      if (Object.hasOwn(members, name)) {
+        return Reflect.get(members, name);
+      }
+      const value: unknown = Reflect.get(target, name);
+      if (typeof value !== 'function' || name === 'constructor') {
+        return value;
+      }
+      return function (...values: unknown[]) {
+        if (new.target) {
+          return Reflect.construct(value, values);
+        }
+        const call = (isOnView = false) => Reflect.apply(value, isOnView ? view : target, values);
+        const result = around(call, name);
+        return result === target ? view : result;
+      };
+    },
+  });
+  return view;
+}
 
 /** The objects that a wrapped class has constructed. Their subclasses have only seen the view. */
 const constructed = new WeakSet<object>();

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
-import { type Client, type Database, type Lock, LockdError } from 'lockd';
+import { type Client, type Lock, LockdError } from 'lockd';
 import { breakLock } from '../cell.js';
 import { type Library, reuse, type Server } from './libraries.js';
 import type { Rival } from './rival.js';
@@ -39,8 +39,6 @@ let lastLock = 0;
 export class Run {
   /** The number of records when the server first rolled back under the program. */
   recordsAtFailure: number | undefined;
-  /** The committed rows of the block after each of its own commits. */
-  readonly commits: number[][] = [];
   /** The rows of the unrelated requests that have finished. */
   readonly others: number[] = [];
   error: unknown;
@@ -84,22 +82,22 @@ export class Run {
     const end = steps.findIndex((step) => step.name === 'end');
     await this.#locked(async (lock) => {
       this.#lock = lock;
-      const work = async (on: unknown) => {
-        await this.#steps(end < 0 ? steps : steps.slice(0, end), on as Database);
-        return { on: on as Database };
+      const work = async (on: object) => {
+        await this.#steps(end < 0 ? steps : steps.slice(0, end), on);
+        return { on };
       };
-      const { on } = await lock.fenced(library.pool, work, library.options);
+      const { on } = await lock.fenced(library.pool, work, { isolationLevel: 'read committed' });
       await this.#steps(end < 0 ? [] : steps.slice(end + 1), on);
     });
   }
 
-  async #steps(steps: Step[], on: Database): Promise<void> {
+  async #steps(steps: Step[], on: object): Promise<void> {
     for (const step of steps) {
       await this.#step(step, on);
     }
   }
 
-  async #step({ name, rows, inner }: Step, on: Database): Promise<unknown> {
+  async #step({ name, rows, inner }: Step, on: object): Promise<unknown> {
     const { client, library, rival } = this.#setting;
     switch (name) {
       case 'put':
@@ -133,10 +131,10 @@ export class Run {
       case 'nest':
         return await (client === undefined
           ? this.#steps(inner, on)
-          : this.#locked((lock) => lock.fenced(on, (it) => this.#steps(inner, it as Database))));
+          : this.#locked((lock) => lock.fenced(on, (it) => this.#steps(inner, it))));
       case 'commit':
       case 'rollback':
-        return await this.#end(on, name);
+        return await this.#query(on, name);
       case 'deadlock':
         this.recordsAtFailure ??= this.#records.length;
         return await rival.deadlock((text) => this.#query(on, text));
@@ -160,14 +158,14 @@ export class Run {
       () => false,
     );
     this.#records.push(isStored ? 'ok' : 'failed');
-    if (!isStored && this.#setting.server === 'postgres') {
+    if (!isStored) {
       this.recordsAtFailure ??= this.#records.length;
     }
   }
 
-  async #savepoint(on: Database, steps: Step[], undoes: boolean): Promise<void> {
+  async #savepoint(on: object, steps: Step[], undoes: boolean): Promise<void> {
     this.#checkConnection();
-    const work = async (inside: Database) => {
+    const work = async (inside: object) => {
       await this.#steps(steps, inside);
       this.#checkConnection();
       if (undoes) {
@@ -181,14 +179,14 @@ export class Run {
     });
   }
 
-  async #fail(on: Database, steps: Step[]): Promise<void> {
+  async #fail(on: object, steps: Step[]): Promise<void> {
     // The direct run's savepoint fails in a transaction that has failed or ended.
-    if (this.recordsAtFailure !== undefined || this.#setting.library.isOverAfterEnd) {
+    if (this.recordsAtFailure !== undefined) {
       await this.#query(on, 'SELECT 1');
     }
     const failure = new Error('the inner block fails');
-    const work = async (inside: unknown) => {
-      await this.#steps(steps, inside as Database);
+    const work = async (inside: object) => {
+      await this.#steps(steps, inside);
       this.recordsAtFailure ??= this.#records.length;
       throw failure;
     };
@@ -197,24 +195,8 @@ export class Run {
     );
   }
 
-  async #end(on: Database, how: 'commit' | 'rollback'): Promise<void> {
-    const { client, library } = this.#setting;
-    this.#checkConnection();
-    // Without lockd, the program has to begin its next transaction itself.
-    const chains = client === undefined && !library.isOverAfterEnd;
-    await (chains
-      ? this.#query(on, `${how} and chain`)
-      : (library.end?.(on, how) ?? this.#query(on, how)));
-    if (how === 'commit') {
-      this.commits.push((await this.#committed()).filter((row) => row < 100));
-    }
-  }
-
-  /**
-   * The direct run only pretends, and fails all later statements. Without lockd, Drizzle and
-   * Postgres.js 3 end the process when they lose a connection in a transaction.
-   */
-  async #disconnect(on: Database): Promise<void> {
+  /** The direct run only pretends, and fails all later statements. */
+  async #disconnect(on: object): Promise<void> {
     const { client, rival } = this.#setting;
     this.recordsAtFailure ??= this.#records.length;
     const id = await rival.idOf((text) => this.#query(on, text)).catch(() => undefined);
@@ -228,8 +210,8 @@ export class Run {
 
   async #request(rows: number[]): Promise<unknown> {
     const { client, library } = this.#setting;
-    const work = async (on: unknown) => {
-      await library.query(on as Database, this.#insertion(rows));
+    const work = async (on: object) => {
+      await library.query(on, this.#insertion(rows));
     };
     return await (client === undefined
       ? library.transaction(work)
@@ -240,7 +222,7 @@ export class Run {
     return (this.#setting.client as Client).withLock(`items/${++lastLock}`, {}, work);
   }
 
-  #insert(on: Database, rows: number[]): Promise<unknown> {
+  #insert(on: object, rows: number[]): Promise<unknown> {
     return this.#query(on, this.#insertion(rows));
   }
 
@@ -248,7 +230,7 @@ export class Run {
     return `INSERT INTO ${this.#table} VALUES ${rows.map((row) => `(${this.#base + row})`)}`;
   }
 
-  async #query(on: Database, text: string) {
+  async #query(on: object, text: string) {
     this.#checkConnection();
     return await this.#setting.library.query(on, text);
   }

@@ -2,25 +2,17 @@
 
 import { PrismaPg } from '@prisma/adapter-pg';
 import { PrismaClient } from '@prisma/client';
-import { drizzle as drizzleOfMysql } from 'drizzle-orm/mysql2';
-import { drizzle as drizzleOfPg } from 'drizzle-orm/node-postgres';
-import { drizzle as drizzleOfPostgresJs } from 'drizzle-orm/postgres-js';
-import knex from 'knex';
-import type { Database, TransactionOptions } from 'lockd';
-import mysql from 'mysql2/promise';
-import pg from 'pg';
-import postgres from 'postgres';
-import postgres3 from 'postgres3';
-import { mysqlOptions, postgresUrl } from '../libraries.js';
-import { lowest } from '../lowest.js';
+import type knex from 'knex';
+import type mysql from 'mysql2/promise';
+import type pg from 'pg';
+import type postgres from 'postgres';
 
 export type Server = 'postgres' | 'mariadb';
 export type Rows = Record<string, unknown>[];
 
 /** A library's pool. `C` is its connection or transaction. */
-export interface Library<C = Database> {
-  pool: Database;
-  options: TransactionOptions;
+export interface Library<C = object> {
+  pool: object;
   /** Runs `work` in a transaction, without lockd. */
   transaction(work: (connection: C) => Promise<void>): Promise<unknown>;
   query(on: C, text: string): Promise<Rows>;
@@ -30,64 +22,10 @@ export interface Library<C = Database> {
   expire?(text: string, timeoutMs: number): Promise<unknown>;
   /** Releases the savepoint if `work` resolves, and otherwise rolls back to it. */
   savepoint(on: C, work: (connection: C) => Promise<void>): Promise<unknown>;
-  /** Missing if the library ends a transaction in the middle only by SQL. */
-  end?(on: C, how: 'commit' | 'rollback'): Promise<unknown>;
-  /** Whether the library refuses all statements after `end`. */
-  isOverAfterEnd?: boolean;
   close(): unknown;
 }
 
 const READ_COMMITTED = { isolationLevel: 'read committed' } as const;
-
-export const LIBRARIES: Record<string, [Server, (port: number) => Library]> = {
-  pg: ['postgres', (port) => erased(ofPg(pgPool(port)))],
-  mysql2: ['mariadb', (port) => erased(ofMysql(mysqlPool(port)))],
-  'knex on PostgreSQL': ['postgres', (port) => erased(ofKnex(knexPool('pg', postgresUrl(port))))],
-  'knex on MariaDB': ['mariadb', (port) => erased(ofKnex(knexPool('mysql2', mysqlOptions(port))))],
-  'Drizzle on PostgreSQL': [
-    'postgres',
-    (port) => ofDrizzle(drizzleOfPg(pgPool(port)), (result) => (result as pg.QueryResult).rows),
-  ],
-  'Drizzle on MariaDB': [
-    'mariadb',
-    (port) => ofDrizzle(drizzleOfMysql(mysqlPool(port)), (result) => (result as [Rows])[0]),
-  ],
-  'Drizzle on Postgres.js': [
-    'postgres',
-    (port) =>
-      ofDrizzle(drizzleOfPostgresJs(postgres(postgresUrl(port), QUIET)), (rows) => rows as Rows),
-  ],
-  Prisma: ['postgres', (port) => erased(ofPrisma(pgPool(port)))],
-  'Postgres.js 4': ['postgres', (port) => erased(ofPostgresJs(postgres(postgresUrl(port), QUIET)))],
-  'Postgres.js 3': [
-    'postgres',
-    (port) => erased(ofPostgresJs(postgres3(postgresUrl(port), QUIET) as never)),
-  ],
-  'pg, lowest version': ['postgres', (port) => erased(ofPg(pgPool(port, lowest.pg)))],
-  'mysql2, lowest version': ['mariadb', (port) => erased(ofMysql(mysqlPool(port, lowest.mysql)))],
-  'knex, lowest version': [
-    'postgres',
-    (port) => erased(ofKnex(knexPool('pg', postgresUrl(port), lowest.knex))),
-  ],
-};
-
-const QUIET = { max: 2, onnotice() {} };
-
-function pgPool(port: number, { Pool }: Pick<typeof pg, 'Pool'> = pg): pg.Pool {
-  return new Pool({ connectionString: postgresUrl(port), max: 2 }).on('error', () => {});
-}
-
-function mysqlPool(
-  port: number,
-  { createPool }: Pick<typeof mysql, 'createPool'> = mysql,
-): mysql.Pool {
-  const pool = createPool({ ...mysqlOptions(port), connectionLimit: 2 });
-  // The direct run's transactions after an own commit need this level too.
-  pool.pool.on('connection', (connection) => {
-    connection.query('SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED', () => {});
-  });
-  return pool;
-}
 
 export function ofPg(pool: pg.Pool): Library<pg.PoolClient> {
   const query = async (on: pg.PoolClient, text: string) => (await on.query(text)).rows;
@@ -110,13 +48,8 @@ export function ofMysql(pool: mysql.Pool): Library<mysql.PoolConnection> {
     pool,
     start: (on, text, values) => on.query(text, values),
     expire: (sql, timeout) => pool.query({ sql, timeout }),
-    end: (on, how) => on[how](),
     close: () => pool.end(),
   };
-}
-
-function knexPool(client: string, connection: string | object, create = knex): knex.Knex {
-  return create({ client, connection, pool: { min: 0, max: 2 }, log: { warn() {} } });
 }
 
 export function ofKnex(pool: knex.Knex): Library<knex.Knex.Transaction> {
@@ -132,12 +65,9 @@ export function ofKnex(pool: knex.Knex): Library<knex.Knex.Transaction> {
   };
   return {
     pool,
-    options: READ_COMMITTED,
     transaction: (work) => whole(pool, work),
     query: (on, text) => on.raw(text).then((result) => result.rows ?? result[0]),
     savepoint: whole,
-    end: (on, how) => Promise.resolve(on[how]()).then(() => on.executionPromise),
-    isOverAfterEnd: true,
     close: () => pool.destroy(),
   };
 }
@@ -153,7 +83,6 @@ export function ofDrizzle(
 ) {
   return erased<Drizzle>({
     pool,
-    options: READ_COMMITTED,
     transaction: (work) => pool.transaction(work),
     query: async (on, text) => rows(await on.execute(text)),
     savepoint: (on, work) => on.transaction(work),
@@ -169,7 +98,6 @@ export function ofPrisma(below: pg.Pool): Library<Pick<PrismaClient, '$queryRawU
     on.$queryRawUnsafe<Rows>(text);
   return {
     pool,
-    options: { isolationLevel: 'ReadCommitted' },
     transaction: (work) => pool.$transaction(work),
     query,
     savepoint: savepointBy(query),
@@ -177,10 +105,9 @@ export function ofPrisma(below: pg.Pool): Library<Pick<PrismaClient, '$queryRawU
   };
 }
 
-function ofPostgresJs(pool: postgres.Sql): Library<postgres.TransactionSql> {
+export function ofPostgresJs(pool: postgres.Sql): Library<postgres.TransactionSql> {
   return {
     pool,
-    options: READ_COMMITTED,
     transaction: (work) => pool.begin(work),
     query: (on, text) => on.unsafe(text),
     savepoint: (on, work) => on.savepoint(work),
@@ -190,7 +117,6 @@ function ofPostgresJs(pool: postgres.Sql): Library<postgres.TransactionSql> {
 
 function bySql<C extends { release(): void }>(take: () => Promise<C>, query: Library<C>['query']) {
   return {
-    options: READ_COMMITTED,
     query,
     savepoint: savepointBy(query),
     async transaction(work: (connection: C) => Promise<void>) {
@@ -233,7 +159,7 @@ export function erased<C>(library: Library<C>): Library {
 /** Inserts each id by a statement of its own, from one array that is overwritten after the call. */
 export async function reuse(
   { library, server }: { library: Library; server: Server },
-  on: Database,
+  on: object,
   table: string,
   ids: number[],
 ): Promise<void> {

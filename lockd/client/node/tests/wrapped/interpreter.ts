@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { AsyncResource } from 'node:async_hooks';
 import { setImmediate as nextTurn } from 'node:timers/promises';
-import { type Client, type Database, type Lock, withoutLocks } from 'lockd';
+import { type Client, type Lock, withoutLocks } from 'lockd';
 import { breakLock } from '../cell.js';
 import { lose, parse, type Result, type Setting, type Step } from '../contract/interpreter.js';
 import { reuse } from '../contract/libraries.js';
@@ -71,18 +71,18 @@ export class PoolRun {
     return { ending, records: this.#records, rows: await this.#committed() };
   }
 
-  async #steps(steps: Step[], on: Database): Promise<void> {
+  async #steps(steps: Step[], on: object): Promise<void> {
     for (const step of steps) {
       await this.#step(step, on);
     }
   }
 
-  async #step({ name, rows, inner }: Step, on: Database): Promise<unknown> {
+  async #step({ name, rows, inner }: Step, on: object): Promise<unknown> {
     const { library } = this.#setting;
     const ids = rows.map((row) => this.#base + row);
     const insert = (into = on) =>
       library.query(into, `INSERT INTO plain_items VALUES ${ids.map((id) => `(${id})`)}`);
-    const body = async (inside: Database) => {
+    const body = async (inside: object) => {
       await this.#steps(inner, inside);
       if (name === 'abort' || name === 'undo') {
         throw new Undo();

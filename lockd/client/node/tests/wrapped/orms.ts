@@ -143,6 +143,6 @@ async function mikroOrm({ port, max, wrap }: Place): Promise<Library> {
   });
 }
 
-function library<C>(pool: C, calls: Omit<Library<C>, 'pool' | 'options'>): Library {
-  return erased({ ...calls, pool: pool as object, options: {} });
+function library<C>(pool: C, calls: Omit<Library<C>, 'pool'>): Library {
+  return erased({ ...calls, pool: pool as object });
 }

@@ -1,122 +1,45 @@
-/** mysql2: a pool or one connection, with callbacks or with promises. */
+/** The calls of a mysql2 connection that a wrapped pool makes or intercepts. */
 
 import { AsyncResource } from 'node:async_hooks';
 import { EventEmitter, errorMonitor } from 'node:events';
 import { InvalidArgument } from '../errors.js';
-import { checkOptions } from '../options.js';
+import type { Emitter } from '../watch.js';
 import { captured, capturedStatement } from './captured.js';
-import type { Driver, Emitter, Method } from './driver.js';
-import type { Run } from './gate.js';
-import { alreadyInTransaction, mysqlAccepted, presentInMysql } from './sql.js';
-import { type Around, type Checkout, overriding, transact } from './transact.js';
-
-/** A connection of `mysql2/promise`. */
-export interface MysqlConnection {
-  connection: MysqlCore;
-  query(text: string): Promise<[{ serverStatus: number }, unknown]>;
-  release?(): void;
-}
+import type { Run } from './session.js';
+import { type Around, type Method, overriding } from './views.js';
 
 /** A connection of `mysql2`, which each connection of `mysql2/promise` wraps. */
 export interface MysqlCore extends Emitter {
   config: { queryFormat?: unknown };
   query: Method;
-  /** Missing in the older package `mysql`, which knex can use. */
-  execute?: Method;
   prepare(options: unknown, done: (error: unknown, statement?: object) => void): unknown;
-  promise(): MysqlConnection;
-  resume(): void;
+  promise(): object;
   destroy(): void;
   release?(): void;
-  /** Set while the connection belongs to a pool. */
-  _pool?: { releaseConnection(connection: MysqlCore): void } | null;
 }
-
-interface MysqlPool {
-  /** The pool of `mysql2` that this pool of `mysql2/promise` wraps. */
-  pool?: object;
-  getConnection(): Promise<MysqlConnection>;
-}
-
-export type Mysql = MysqlPool | MysqlConnection | { promise(): MysqlPool | MysqlConnection };
 
 /** A statement whose rows arrive as events. */
 interface Command extends EventEmitter {
   sql: string;
 }
 
-export const PRESENT = 'SET @fence_transaction_ticket = :tickets';
+const PRESENT = 'SET @fence_transaction_ticket = :tickets';
 
 /** `SERVER_STATUS_IN_TRANS` of the protocol. */
 const IN_TRANSACTION = 1;
 
-export function mysql(given: Mysql): Driver {
-  const target = 'promise' in given ? given.promise() : given;
-  const isPool = 'getConnection' in target;
-  return {
-    kind: 'plain',
-    source: (isPool ? target.pool : target.connection) ?? target,
-    isSingle: !isPool,
-    async run(options, block) {
-      checkOptions('fenced', options, ['isolationLevel']);
-      return await transact(() => takeFromMysql(target), { options, block, isMysql: true });
-    },
-  };
-}
-
-/** Returns a checkout whose view has promises. */
-export async function takeFromMysql(given: Mysql): Promise<Checkout> {
-  const target = 'promise' in given ? given.promise() : given;
-  const isPool = 'getConnection' in target;
-  const connection = isPool ? await target.getConnection() : target;
-  const core = connection?.connection;
-  if (core?.promise === undefined) {
-    if (isPool) {
-      connection?.release?.();
-    }
-    throw new InvalidArgument(
-      'for MariaDB and MySQL, `fenced` takes the objects of mysql2: pass its pool or connection',
-    );
-  }
-  // `BEGIN` would silently commit the caller's transaction.
-  if (!isPool && (await connection.query('DO 0'))[0].serverStatus & IN_TRANSACTION) {
-    throw alreadyInTransaction();
-  }
-  const giveBack = (isClean: boolean) => (isClean ? isPool && core.release?.() : core.destroy());
-  const checkout = checkoutOfMysql(core, giveBack, !isPool);
-  const view = (run: Run) =>
-    Object.create(connection, { connection: { value: checkout.view(run) } });
-  return { ...checkout, view };
-}
-
-export function checkoutOfMysql(
-  core: MysqlCore,
-  release: Checkout['release'],
-  isShared = false,
-): Checkout {
-  const [query, execute] = [core.query.bind(core), core.execute?.bind(core)];
-  const methodsOf = (run: Run) => ({
-    query: gated(query, run, (values) => stream(core, query, values, run)),
-    execute: execute && gated(execute, run, refuseEvents),
-  });
-  const link: Checkout['link'] = {
-    isMysql: true,
-    send: (text) => call(query, [text]),
-    present: async (tickets) => mysqlAccepted(await call(query, presenting(core, tickets))),
-    inspect: (result) => ({ isOpen: isOpenAfter(result as unknown[] | undefined) }),
-  };
-  const view = (run: Run) =>
-    viewOf(core, methodsOf(run), (method, text) =>
-      gated(method, (_, send) => run(text, send), refuseEvents),
-    );
-  return { connection: core, isShared, link, methodsOf, view, release };
-}
-
 /** Returns the arguments of `query`. Tracers fill in `?`, but record a named placeholder as it is. */
 export function presenting(core: MysqlCore, tickets: string[]): [unknown, unknown?] {
-  return core.config.queryFormat || core.execute === undefined
-    ? [presentInMysql(tickets)]
+  // Tickets consist of base64url and a dot, so they need no escaping.
+  return core.config.queryFormat
+    ? [`SET @fence_transaction_ticket = '${tickets.join(' ')}'`]
     : [{ sql: PRESENT, namedPlaceholders: true }, { tickets: tickets.join(' ') }];
+}
+
+/** A gateway reports the number of accepted locks as affected rows. A bare server reports 0. */
+export function mysqlAccepted(result: unknown): boolean {
+  const [header] = result as [{ affectedRows?: number }?];
+  return (header?.affectedRows ?? 0) > 0;
 }
 
 /** `route` returns the replacement of a method that runs the statement `text`. */
@@ -124,7 +47,7 @@ export function viewOf(
   core: MysqlCore,
   methods: { query: Method },
   route: (method: Method, text: string) => Method,
-  around?: Around,
+  around: Around,
 ): MysqlCore {
   const through = (owner: object, name: string, text: string) =>
     route(Reflect.get(owner, name).bind(owner), text);
@@ -225,12 +148,7 @@ export function stream(
       query(command);
       isSent = true;
     });
-  // A stream that nobody reads has paused the connection.
-  const stop = () => {
-    command.removeAllListeners('result');
-    core.resume();
-  };
-  run(command.sql, send, stop).catch((error) => {
+  run(command.sql, send).catch((error) => {
     if (!isSent) {
       command.emit('error', error);
       command.emit('end');

@@ -1,10 +1,9 @@
 /** `fenced` for `await using`: the callback form, suspended until the block decides. */
 
-import type { TransactionOptions } from './drivers/driver.js';
-import { DefiniteError, InvalidArgument } from './errors.js';
-import { fenced } from './fenced.js';
-import type { Grant } from './grant.js';
-import type { Place } from './scope.js';
+import { DefiniteError, InvalidArgument } from '../errors.js';
+import type { Grant } from '../grant.js';
+import { driverOf, fenced } from './index.js';
+import type { TransactionOptions } from './scope.js';
 
 /** Ends the suspended callback. An enclosing transaction throws it instead of committing. */
 class RolledBack extends DefiniteError {}
@@ -16,7 +15,7 @@ let hasWarned = false;
  * `commit` was called.
  */
 export class Transaction<C> {
-  /** The connection, or the ORM's transaction object. */
+  /** The transaction's `sql`, or the block's own Redis client. */
   readonly connection: C;
 
   readonly #entry: Entry;
@@ -79,8 +78,8 @@ export class OpenTransactions {
     this.#grant = grant;
   }
 
-  begin<C>(place: Place, options: TransactionOptions): Promise<Transaction<C>> {
-    const entry: Entry = { lock: this.#grant.name, transactional: place.driver.kind !== 'redis' };
+  begin<C>(target: object, options: TransactionOptions): Promise<Transaction<C>> {
+    const entry: Entry = { lock: this.#grant.name, transactional: driverOf(target).hasRollback };
     this.#open.add(entry);
     return new Promise((begun, failed) => {
       const suspend = (connection: object) =>
@@ -92,7 +91,8 @@ export class OpenTransactions {
             this.#open.delete(entry);
             if (commits) {
               commit();
-              return await running;
+              await running;
+              return;
             }
             rollBack(
               new RolledBack(
@@ -108,7 +108,7 @@ export class OpenTransactions {
           entry.transaction = transaction;
           begun(transaction);
         });
-      const running = fenced(this.#grant, { ...place, isSuspended: true }, suspend, options);
+      const running = fenced(this.#grant, { target, work: suspend, options, isSuspended: true });
       running.catch((error) => {
         this.#open.delete(entry);
         failed(error);

@@ -7,9 +7,8 @@
 import { EventEmitter } from 'node:events';
 import { Readable } from 'node:stream';
 import { isDisconnection } from '../refusals.js';
-import type { Method } from './driver.js';
-import type { Run } from './gate.js';
-import { overriding } from './transact.js';
+import type { Run } from './session.js';
+import { type Method, overriding } from './views.js';
 
 /** A query that writes its own messages. */
 export interface Submittable {
@@ -22,7 +21,6 @@ export interface Submittable {
   handleError(error: unknown, ...rest: unknown[]): void;
   handleReadyForQuery(...values: unknown[]): void;
   close?(done: () => void): void;
-  destroy?(): void;
 }
 
 /** Gives pg a view of the query, which reports success to `run` before the query learns of it. */
@@ -38,7 +36,7 @@ export function submit(own: Submittable, query: Method, run: Run): void {
           const error = own.submit(wire);
           // A stream that was destroyed while it waited could not close its cursor.
           if (own.destroyed) {
-            stop(false);
+            closeCursor();
           }
           return error;
         },
@@ -52,7 +50,7 @@ export function submit(own: Submittable, query: Method, run: Run): void {
           reject(error);
           if (rows && endsSession(error)) {
             // With an open cursor, `destroy` would wait for the server forever.
-            stop(true);
+            closeCursor();
             // A stream that has no reader yet must not crash the process.
             rows.on('error', () => {});
             failClosed(error);
@@ -63,13 +61,7 @@ export function submit(own: Submittable, query: Method, run: Run): void {
       });
       query(view);
     });
-  const stop = (hasFailed: boolean) => {
-    if (cursor.close !== undefined) {
-      cursor.close(() => {});
-    } else if (hasFailed) {
-      own.destroy?.();
-    }
-  };
+  const closeCursor = () => cursor.close?.(() => {});
   // A closed cursor ignores `handleError`, and a cursor closes itself after its last row.
   const failClosed = (error: Error) => {
     if (rows) {
@@ -79,7 +71,7 @@ export function submit(own: Submittable, query: Method, run: Run): void {
       own.emit('error', error);
     }
   };
-  run(cursor.text ?? '', send, stop).then(
+  run(cursor.text ?? '', send).then(
     (wire) => own.handleReadyForQuery(wire),
     (error) => isTold || (isComplete && cursor.close ? failClosed(error) : own.handleError(error)),
   );

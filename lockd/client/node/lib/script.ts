@@ -4,7 +4,7 @@
  * `lockd/client/contract/statements.txt` defines the effects for all clients.
  */
 
-/** `ticket` is a presentation of tickets by `fenced` or by the application. */
+/** `ticket` is a presentation of tickets by the application. */
 export type Effect =
   | 'work'
   | 'setting'
@@ -24,19 +24,6 @@ export type Effect =
  * transaction. `lock` is only PostgreSQL's, which must precede the snapshot that the tickets take.
  */
 export type Step = Exclude<Effect, 'ddl' | 'mode' | 'opaque'> | 'committing';
-
-/** The meaning of a whole text for a `fenced` block. */
-export type Kind =
-  | 'begin'
-  | 'commit'
-  | 'rollback'
-  /** `SET TRANSACTION`, which precedes `BEGIN` in MySQL, and the first query in PostgreSQL. */
-  | 'setup'
-  /** A statement before which MySQL commits. */
-  | 'definition'
-  /** MySQL's `LOCK TABLES`, which commits, and whose locks the next `BEGIN` would release. */
-  | 'table-lock'
-  | 'other';
 
 /** The number of characters that are read of a statement, without its comments. */
 const HEAD_MAX = 200;
@@ -76,8 +63,8 @@ const OF_MYSQL: [RegExp, Effect][] = [
   [/^(do|analyze|explain|desc|describe|checksum|handler|prepare|xa)\b/, 'work'],
 ];
 
-/** A commit or rollback without further clauses, which a driver may replace by its own. */
-const BARE_END = /^(commit|end|rollback|abort)( work| transaction)?( and( no)? chain)?$/;
+/** A whole statement that ends a transaction. A lone `END` may be a fragment of a `CASE`. */
+const CERTAIN_END = /^(commit|rollback|abort)( work| transaction)?( and( no)? chain)?$/;
 
 /** Semicolons, and the beginnings of comments and quoted text. */
 const POSTGRES_MARK =
@@ -88,13 +75,11 @@ export class Script {
   readonly heads: string[];
   readonly effects: Effect[];
   readonly steps: Step[];
-  readonly #isMysql: boolean;
 
   constructor(text: string, isMysql: boolean) {
     const [patterns, unknown] = isMysql
       ? [OF_MYSQL, 'opaque' as const]
       : [OF_POSTGRES, 'work' as const];
-    this.#isMysql = isMysql;
     this.heads = headsOf(text, isMysql);
     this.effects = this.heads.map((head) => patterns.find(([it]) => it.test(head))?.[1] ?? unknown);
     this.steps = this.effects.map((it, at) => stepOf(it, this.heads[at] ?? '', isMysql));
@@ -104,21 +89,9 @@ export class Script {
     }
   }
 
-  get kind(): Kind {
-    const [[first, ...others], [head = '']] = [this.effects, this.heads];
-    if (this.#isMysql && (first === 'ddl' || first === 'lock')) {
-      return first === 'ddl' ? 'definition' : 'table-lock';
-    }
-    if (others.length > 0) {
-      return 'other';
-    }
-    if (
-      first === 'begin' ||
-      ((first === 'commit' || first === 'rollback') && BARE_END.test(head))
-    ) {
-      return first;
-    }
-    return head.startsWith('set transaction ') ? 'setup' : 'other';
+  /** Whether the text ends a transaction, and cannot be a fragment of another statement. */
+  get hasCertainEnd(): boolean {
+    return this.heads.some((head) => CERTAIN_END.test(head));
   }
 
   /** Whether the text is a single statement of DDL or maintenance. */

@@ -1,0 +1,61 @@
+/** The calls of a node-postgres client that a wrapped pool makes or intercepts. */
+
+import { PRESENT_IN_POSTGRES, postgresAccepted } from '../presenting.js';
+import type { Emitter } from '../watch.js';
+import { captured, capturedStatement } from './captured.js';
+import { type Submittable, submit } from './pg-submittable.js';
+import { unsupported } from './refusing.js';
+import type { Report, Run } from './session.js';
+import type { Method } from './views.js';
+
+export interface PgClient extends Emitter {
+  query(text: string, values?: string[]): Promise<{ command: string; rows: unknown[] }>;
+  end(): Promise<void>;
+  /** Missing in older versions. */
+  getTransactionStatus?(): string | null;
+  /** Present while the client is checked out of a pool. */
+  release?(destroy?: unknown): void;
+}
+
+export function inTransaction(client: PgClient): boolean {
+  return (client.getTransactionStatus?.() ?? 'I') !== 'I';
+}
+
+/** Replaces the transaction's tickets. Returns whether a gateway accepted them. */
+export async function presentLocally(client: PgClient, tickets: string[]): Promise<boolean> {
+  if ('escapeIdentifier' in client && !Reflect.has(client, 'unref')) {
+    throw unsupported('pg', 'unref', '8.7');
+  }
+  return postgresAccepted((await client.query(PRESENT_IN_POSTGRES, [tickets.join(' ')])).rows);
+}
+
+export function inspectPg(client: PgClient, result: unknown): Report {
+  return {
+    isOpen: client.getTransactionStatus && inTransaction(client),
+    commands: [result].flat().map((it) => (it as { command?: string } | undefined)?.command),
+  };
+}
+
+/** Returns pg's `query`, in all its forms, with each statement passing through `run`. */
+export function gated(query: Method, run: Run): Method {
+  return (given, ...rest) => {
+    const config = (typeof given === 'string' ? { text: given } : given) as Submittable | null;
+    if (config == null) {
+      return query(given, ...rest);
+    }
+    const callback = [...rest, config.callback].find((it) => typeof it === 'function');
+    if ('submit' in (config as object)) {
+      config.callback ??= callback;
+      submit(config, query, run);
+      return config;
+    }
+    const values = typeof rest[0] === 'function' ? undefined : captured(rest[0]);
+    const own = capturedStatement(given);
+    const sent = run(config.text ?? '', async () => await query(own, values));
+    if (callback === undefined) {
+      return sent;
+    }
+    sent.then((result) => callback(null, result), callback as Method);
+    return undefined;
+  };
+}
