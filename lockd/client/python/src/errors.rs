@@ -98,7 +98,7 @@ impl From<AcquireError> for Exception {
 impl From<ReleaseError> for Exception {
     fn from(error: ReleaseError) -> Exception {
         match error {
-            ReleaseError::SessionLost(_) => Exception::lost(error),
+            ReleaseError::SessionLost(_) | ReleaseError::HeldTooLong => Exception::lost(error),
             _ => Exception::of_kind(error.kind(), &error),
         }
     }

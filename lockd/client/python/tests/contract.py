@@ -66,13 +66,9 @@ class Result:
     ending: str = "ok"
     records: list[str] = field(default_factory=list)
     rows: list[int] = field(default_factory=list)
-    # The committed rows of the block after each of its own commits.
-    commits: list[list[int]] = field(default_factory=list, compare=False)
     unrelated: list[int] = field(default_factory=list, compare=False)
     # Whether the run had a step after which `fenced` may raise an error of its own.
     is_excused: bool = field(default=False, compare=False)
-    # Whether the block has ended a transaction in a way that `fenced` cannot intercept.
-    has_unseen_end: bool = field(default=False, compare=False)
     error: str = field(default="", compare=False)
 
 
@@ -95,23 +91,16 @@ class Administrator:
         return [key - base for (key,) in found]
 
     def disconnect(self, session: int) -> None:
-        if self.is_postgres:
-            self._execute(self._own, f"select pg_terminate_backend({session})")
-            self._wait(f"select count(*) = 0 from pg_stat_activity where pid = {session}")
-        else:
-            self._execute(self._own, f"kill {session}")
-            self._wait(
-                f"select count(*) = 0 from information_schema.processlist where id = {session}"
-            )
+        self._execute(self._own, f"select pg_terminate_backend({session})")
+        self._wait(f"select count(*) = 0 from pg_stat_activity where pid = {session}")
 
     @asynccontextmanager
     async def waiting_for_first_counter(self) -> AsyncIterator[None]:
-        """Lock the other counters meanwhile. MariaDB aborts the transaction with fewer writes."""
+        """Lock the second counter meanwhile."""
         self._execute(self._rival, "begin")
-        self._execute(self._rival, "update counters set n = n + 1 where id > 1")
+        self._execute(self._rival, lock_counter(2))
         waiting = self._thread.submit(self._execute, self._rival, lock_counter(1))
-        if self.is_postgres:
-            self._wait(f"select pg_blocking_pids({self._rival.info.backend_pid}) <> '{{}}'")
+        self._wait(f"select pg_blocking_pids({self._rival.info.backend_pid}) <> '{{}}'")
         yield
         waiting.result(PATIENCE)
         self._execute(self._rival, "commit")
@@ -150,7 +139,6 @@ class DirectRun:
         self.base = next(_RUNS) * ROWS_PER_RUN
         self.result = Result()
         self.handle: Any = None
-        self.has_ended_transaction = False
 
     async def run(self, program: str) -> Result:
         result = self.result
@@ -206,10 +194,6 @@ class DirectRun:
     async def step_try(self, step: Step) -> None:
         async with self.catching() as caught:
             await self.insert(self.handle, step)
-        if caught and self.has_ended_transaction and "needs a ticket" in str(caught[0]):
-            # This refusal is the error with which such a library reports that it cannot continue.
-            assert not self.library.can_continue
-            raise caught[0]
         self.record(caught)
         if caught and self.administrator.is_postgres:
             self.excuse()
@@ -254,19 +238,9 @@ class DirectRun:
 
     async def step_commit(self, _: Step) -> None:
         await self.library.commit(self.handle)
-        rows = self.administrator.rows(self.table, self.base)
-        self.result.commits.append([row for row in rows if row < FIRST_UNRELATED_ROW])
-        self.ended_transaction()
 
     async def step_rollback(self, _: Step) -> None:
         await self.library.rollback(self.handle)
-        self.ended_transaction()
-
-    def ended_transaction(self) -> None:
-        self.has_ended_transaction = True
-        if not self.library.can_continue:
-            self.result.has_unseen_end = True
-            self.excuse()
 
     async def step_deadlock(self, _: Step) -> None:
         self.excuse()
@@ -278,9 +252,8 @@ class DirectRun:
 
     async def step_disconnect(self, _: Step) -> None:
         self.excuse()
-        function = "pg_backend_pid" if self.administrator.is_postgres else "connection_id"
         async with self.catching():
-            session = await self.library.value(self.handle, f"select {function}()")
+            session = await self.library.value(self.handle, "select pg_backend_pid()")
             self.administrator.disconnect(session)
             await self.library.value(self.handle, "select 1")
             raise AssertionError("the connection has survived")
@@ -353,6 +326,9 @@ class FencedRun(DirectRun):
         await self.library.unrelated(request())
 
     async def step_late(self, step: Step) -> None:
-        async with self.catching() as caught, self.library.committing(self.handle):
-            await self.insert(self.handle, step)
+        async with self.catching() as caught:
+            try:
+                await self.insert(self.handle, step)
+            except RuntimeError as error:
+                caught.append(error)
         self.record(caught)

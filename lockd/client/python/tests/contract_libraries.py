@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 import django.db
 import django.db.transaction
 import libraries
-import sqlalchemy
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from tracers import tracing
@@ -25,10 +24,6 @@ _SAVEPOINTS = itertools.count()
 
 class Steps:
     """The steps for a DB-API connection. `ordinary` yields a transaction without lockd."""
-
-    # Whether the library lets a block end its transaction, and `fenced` can fence the next one.
-    can_commit = True
-    can_continue = True
 
     async def result(self, returned: Any) -> Any:
         return await returned if isinstance(self, libraries.Async) else returned
@@ -81,7 +76,7 @@ class Steps:
             contextvars.Context().run(libraries.finish, request)
 
 
-class Psycopg(Steps, libraries.Psycopg):
+class Psycopg(Steps, libraries.Sync):
     @asynccontextmanager
     async def ordinary(self) -> AsyncIterator[Any]:
         with self.pool.connection() as connection:
@@ -90,14 +85,7 @@ class Psycopg(Steps, libraries.Psycopg):
                 yield connection
 
 
-class PsycopgAsync(Steps, libraries.PsycopgAsync):
-    @asynccontextmanager
-    async def ordinary(self) -> AsyncIterator[Any]:
-        async with self.pool.connection() as connection:
-            await connection.set_autocommit(False)
-            async with self.committing(connection):
-                yield connection
-
+class PsycopgAsync(Steps, libraries.Async):
     async def value(self, handle: Any, query: str) -> Any:
         return (await (await handle.execute(query)).fetchone())[0]
 
@@ -109,23 +97,8 @@ class PsycopgAsync(Steps, libraries.PsycopgAsync):
             await cursor.executemany(f"insert into {table} values (%s)", [[row] for row in rows])
 
 
-class Psycopg2(Steps, libraries.Psycopg2):
-    can_continue = False
-
-    @asynccontextmanager
-    async def ordinary(self) -> AsyncIterator[Any]:
-        connection = self.pool.getconn()
-        try:
-            async with self.committing(connection):
-                yield connection
-        finally:
-            self.pool.putconn(connection)
-
-
 class Asyncpg(Steps, libraries.Asyncpg):
     """asyncpg has no calls that end a transaction from within, so these are statements."""
-
-    can_continue = False
 
     @asynccontextmanager
     async def ordinary(self) -> AsyncIterator[Any]:
@@ -142,33 +115,19 @@ class Asyncpg(Steps, libraries.Asyncpg):
         await handle.executemany(f"insert into {table} values ($1)", [[row] for row in rows])
 
     async def commit(self, handle: Any) -> None:
-        await handle.execute("commit and chain")
+        await handle.execute("commit")
 
     async def rollback(self, handle: Any) -> None:
-        await handle.execute("rollback and chain")
+        await handle.execute("rollback")
 
     def savepoint(self, handle: Any) -> Any:
         return handle.transaction()
 
 
-class PyMySql(Steps, libraries.PyMySql):
-    @asynccontextmanager
-    async def ordinary(self) -> AsyncIterator[Any]:
-        with self.autocommit() as connection:
-            connection.autocommit(False)
-            try:
-                async with self.committing(connection):
-                    yield connection
-            finally:
-                with suppress(connection.Error):
-                    connection.autocommit(True)
-
-
-class Mysqlclient(PyMySql, libraries.Mysqlclient):
-    pass
-
-
 class SqlAlchemySteps(Steps):
+    async def execute(self, handle: Any, statement: Any) -> None:
+        await self.result(handle.execute(text(statement)))
+
     async def value(self, handle: Any, query: str) -> Any:
         return await self.result(handle.scalar(text(query)))
 
@@ -191,31 +150,13 @@ class SqlAlchemySteps(Steps):
                 yield session
 
 
-class SqlAlchemy(SqlAlchemySteps, libraries.SqlAlchemy):
-    pass
+class SqlAlchemy(SqlAlchemySteps, libraries.Sync):
+    url = "postgresql+psycopg://app@127.0.0.1:{}/postgres"
 
 
-class SqlAlchemyConnection(SqlAlchemySteps, libraries.SqlAlchemy):
-    url = libraries.SqlAlchemySession.url
+class SqlAlchemyAsync(SqlAlchemySteps, libraries.Async):
+    url = "postgresql+asyncpg://app@127.0.0.1:{}/postgres"
 
-    def source(self) -> Any:
-        return self.pool.connect()
-
-    @asynccontextmanager
-    async def ordinary(self) -> AsyncIterator[Any]:
-        with self.pool.connect() as connection:
-            async with self.committing(connection):
-                yield connection
-
-
-class SqlAlchemyMariaDb(SqlAlchemySteps, libraries.SqlAlchemyMariaDb):
-    def open(self) -> None:
-        options = {"isolation_level": "READ COMMITTED", "connect_args": {"ssl_disabled": True}}
-        self.pool = sqlalchemy.create_engine(self.url.format(self.port), **options)
-        self.closing.callback(self.pool.dispose)
-
-
-class SqlAlchemyAsync(SqlAlchemySteps, libraries.SqlAlchemyAsync):
     @asynccontextmanager
     async def ordinary(self) -> AsyncIterator[Any]:
         async with AsyncSession(self.pool) as session, self.committing(session):
@@ -226,10 +167,6 @@ class SqlAlchemyAsync(SqlAlchemySteps, libraries.SqlAlchemyAsync):
 
 
 class Django(Steps, libraries.Sync):
-    """Django refuses a commit or rollback in an atomic block, with lockd as without it."""
-
-    can_commit = False
-
     def database(self) -> dict[str, Any]:
         return {}
 
@@ -264,40 +201,9 @@ class Django(Steps, libraries.Sync):
         self.other_thread.submit(libraries.finish, request).result()
 
 
-class DjangoMariaDb(Django):
-    kind = "mariadb"
-    database = libraries.DjangoMariaDb.database
-
-
-class Traced:
-    """Runs a library under OpenTelemetry, which replaces the driver's cursors or connections."""
+class TracedAsyncpg(Asyncpg):
+    """Runs under OpenTelemetry, which replaces the methods of asyncpg's connections."""
 
     def run(self, *scenarios: Coroutine[Any, Any, None]) -> None:
         with tracing():
             super().run(*scenarios)
-
-
-class TracedSqlAlchemy(Traced, SqlAlchemy):
-    pass
-
-
-class TracedPyMySql(Traced, PyMySql):
-    pass
-
-
-TRACED = [TracedSqlAlchemy, TracedPyMySql]
-
-ALL = [
-    Psycopg,
-    PsycopgAsync,
-    Psycopg2,
-    Asyncpg,
-    PyMySql,
-    Mysqlclient,
-    SqlAlchemy,
-    SqlAlchemyConnection,
-    SqlAlchemyMariaDb,
-    SqlAlchemyAsync,
-    Django,
-    DjangoMariaDb,
-]

@@ -47,7 +47,7 @@ def postgres(cell: Path) -> Iterator[Server]:
             create table entries (id bigint primary key);
             create table unguarded_entries (id bigint primary key);
             create table counters (id int primary key, n int);
-            insert into counters select generate_series(1, 300), 0;
+            insert into counters select generate_series(1, 2), 0;
             grant select, insert, update on entries, unguarded_entries, counters to app;
             create role importer login in role app;
             alter role app set deadlock_timeout = '10ms';
@@ -100,8 +100,6 @@ def mariadb(cell: Path) -> Iterator[Server]:
             create table shop.writes (n serial, id int, token bigint);
             create table shop.entries (id bigint primary key);
             create table shop.unguarded_entries (id bigint primary key);
-            create table shop.counters (id int primary key, n int);
-            insert into shop.counters select seq, 0 from shop.seq_1_to_300;
             grant select, insert, update on shop.* to app@'%';
             create user importer@'%';
             grant insert on shop.* to importer@'%';

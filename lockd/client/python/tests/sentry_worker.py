@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import sentry_sdk
 import wrapped_libraries as wrapped
-from libraries import unaware
+from libraries import FENCED, unaware
 
 import lockd
 
@@ -27,7 +26,7 @@ class Memory(sentry_sdk.Transport):
 def main(client: lockd.Client, ports: dict[str, int], order: int) -> None:
     memory = Memory()
     sentry_sdk.init(transport=memory, traces_sample_rate=1)
-    for kind in wrapped.ALL:
+    for kind in [*wrapped.ALL, *FENCED]:
         library, memory.sent = kind(ports[kind.kind]), ""
         library.run(scenario(library, client, order))
         sentry_sdk.flush()
@@ -36,7 +35,10 @@ def main(client: lockd.Client, ports: dict[str, int], order: int) -> None:
 
 async def scenario(library: Any, client: lockd.Client, order: int) -> None:
     async def write(lock: lockd.Lock) -> None:
-        for block in (library.statement, library.ordinary, partial(library.fenced, lock)):
+        is_wrapped = isinstance(library, wrapped.Wrapped)
+        for block in (
+            (library.statement, library.ordinary) if is_wrapped else [lambda: library.fenced(lock)]
+        ):
             try:
                 with sentry_sdk.start_span(name="job"), lock.lend():
                     async with block() as handle:

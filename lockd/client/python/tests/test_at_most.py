@@ -10,10 +10,10 @@ from datetime import timedelta
 from subprocess import PIPE
 from typing import TYPE_CHECKING, Any
 
-import psycopg
 import pytest
 import sqlalchemy
 from libraries import ORDERS, PATIENCE, conninfo
+from wrapped_libraries import presenting
 
 import lockd
 import lockd.testing
@@ -85,11 +85,11 @@ def test_a_holder_that_hangs_in_a_fenced_transaction_is_replaced(
         try:
             assert holder.stdout
             token = int(holder.stdout.readline())
-            with psycopg.connect(database) as connection:
-                with client.lock(f"orders/{order}", wait=PATIENCE) as lock, lock.fenced(connection):
-                    assert lock.token > token
+            with client.lock(f"orders/{order}", wait=PATIENCE) as lock:
+                assert lock.token > token
+                with presenting(servers("postgres"), lock) as cursor:
                     # This waits for the holder's transaction, and fails if that commits.
-                    connection.execute("insert into entries values (%s)", [order])
+                    cursor.execute("insert into entries values (%s)", [order])
             with pytest.raises(lockd.NotAvailable):
                 client.lock(f"other/{order}", wait=0).acquire()
             output, _ = holder.communicate("\n", timeout=PATIENCE)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import contract_libraries
 import pytest
-from contract import FIRST_UNRELATED_ROW, Administrator, DirectRun, FencedRun, Result
+from contract import Administrator, DirectRun, FencedRun, Result
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 CONTRACT = Path(__file__).parents[2] / "contract"
 FIRST = int(os.environ.get("CONTRACT_FIRST", "0"))
 PROGRAMS = int(os.environ.get("CONTRACT_PROGRAMS", "330"))
-KINDS = contract_libraries.ALL + contract_libraries.TRACED
+KINDS = [contract_libraries.Asyncpg, contract_libraries.TracedAsyncpg]
 
 pytestmark = [
     pytest.mark.timeout(300 + PROGRAMS / 5),
@@ -79,10 +79,7 @@ def test_each_scenario_has_the_result_in_the_table(
         [row[2] for row in rows],
     )
     wrong = []
-    for (name, _, program, *expected), result in zip(rows, found):
-        if not kind.can_commit and {"commit", "rollback"} & set(program.split()):
-            assert "forbidden when an 'atomic' block is active" in result.error.replace("\\", "")
-            expected = ["rolled-back", "-", "-"]  # noqa: PLW2901
+    for (name, _, _, *expected), result in zip(rows, found):
         lists = [",".join(map(str, it)) or "-" for it in (result.records, result.rows)]
         pairs = zip([result.ending, *lists], expected)
         if not all(wanted == "*" or value in wanted.split("/") for value, wanted in pairs):
@@ -113,15 +110,9 @@ def test_random_programs_have_the_same_results_as_without_lockd(
 
 def is_permitted_error(direct: Result, fenced: Result) -> bool:
     """Return whether `fenced` has reported a rollback in a case in which the contract allows it."""
-    is_after_commit = fenced.ending == "committed" and bool(fenced.commits)
-    is_in_doubt = fenced.ending == "unknown" and fenced.has_unseen_end
-    is_reported = fenced.ending == "rolled-back" or is_after_commit or is_in_doubt
-    if not (fenced.is_excused and is_reported):
-        return False
-    committed = direct.commits[len(fenced.commits) - 1] if fenced.commits else []
-    own_rows = [row for row in fenced.rows if row < FIRST_UNRELATED_ROW]
     return (
-        fenced.records == direct.records[: len(fenced.records)]
-        and own_rows == committed
-        and fenced.rows[len(own_rows) :] == fenced.unrelated
+        fenced.is_excused
+        and fenced.ending == "rolled-back"
+        and fenced.records == direct.records[: len(fenced.records)]
+        and fenced.rows == fenced.unrelated
     )

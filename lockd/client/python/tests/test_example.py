@@ -9,7 +9,7 @@ from subprocess import PIPE, Popen, check_call
 from typing import TYPE_CHECKING
 
 import psycopg
-from libraries import SqlAlchemy
+from wrapped_libraries import SqlAlchemy
 
 if TYPE_CHECKING:
     from collections.abc import Callable

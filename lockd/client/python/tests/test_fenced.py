@@ -1,14 +1,16 @@
-"""The behaviour of `lock.fenced` that is the same for all libraries."""
+"""The behaviour of `lock.fenced` that is the same for asyncpg and redis-py."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import libraries
 import pytest
-from libraries import ORDERS, POOL_SIZE, written
+from libraries import ORDERS, POOL_SIZE, unaware, written
+from tracers import assert_has_no_ticket
 
 import lockd
 
@@ -18,12 +20,10 @@ if TYPE_CHECKING:
     from conftest import Cell
     from databases import Server
 
-SQL = [kind for kind in libraries.ALL if kind.kind != "redis"]
-POSTGRES = [kind for kind in libraries.ALL if kind.kind == "postgres"]
-ASYNC = [kind for kind in libraries.ALL if issubclass(kind, libraries.Async)]
+pytestmark = pytest.mark.lowest_versions
 
 
-@pytest.fixture(params=libraries.ALL)
+@pytest.fixture(params=libraries.FENCED)
 def kind(request: pytest.FixtureRequest) -> Any:
     return request.param
 
@@ -36,6 +36,18 @@ def server(servers: Callable[[str], Server], kind: Any) -> Server:
 @pytest.fixture
 def library(server: Server, kind: Any) -> Any:
     return kind(server.port)
+
+
+def take_over(cell: Cell, client: lockd.Client, server: Server, order: int) -> None:
+    """Break the lock of an order, and write the token 2 as its next holder."""
+    successor = (libraries.Redis if server.kind == "redis" else libraries.Asyncpg)(server.port)
+
+    async def write() -> None:
+        async with successor.lock(client, order) as lock, successor.fenced(lock) as handle:
+            await successor.execute(handle, successor.insert(order, 2))
+
+    cell.break_lock(f"orders/{order}", "--now")
+    successor.run(write())
 
 
 async def assert_no_ticket_is_left(library: Any, order: int) -> None:
@@ -75,7 +87,7 @@ def test_an_exception_rolls_back(client: lockd.Client, server: Server, library: 
     assert written(server, order) == ([1] if server.kind == "redis" else [])
 
 
-@pytest.mark.parametrize("kind", ASYNC)
+@pytest.mark.parametrize("kind", [libraries.Asyncpg, libraries.RedisAsync])
 def test_cancellation_leaves_no_ticket(client: lockd.Client, library: Any) -> None:
     order = next(ORDERS)
 
@@ -104,25 +116,17 @@ def test_a_newer_holder_raises_lock_lost(
     cell: Cell, client: lockd.Client, server: Server, library: Any, has_written: bool
 ) -> None:
     order = next(ORDERS)
-    successor = {
-        "postgres": libraries.Psycopg2,
-        "mariadb": libraries.PyMySql,
-        "redis": libraries.Redis,
-    }[server.kind](server.port)
-
-    async def take_over() -> None:
-        cell.break_lock(f"orders/{order}", "--now")
-        async with successor.lock(client, order) as lock, successor.fenced(lock) as handle:
-            await successor.execute(handle, successor.insert(order, 2))
 
     async def scenario() -> None:
         with pytest.raises(lockd.LockLost, match="the fence has") as caught:
             async with library.lock(client, order) as lock, library.fenced(lock) as handle:
                 if has_written:
                     await library.execute(handle, library.insert(order, 1))
-                await library.call(successor.run, take_over())
+                await library.call(take_over, cell, client, server, order)
                 await library.execute(handle, library.insert(order, 3))
         assert not isinstance(caught.value.__cause__, (lockd.Error, type(None)))
+        is_undone = caught.value.outcome is lockd.Outcome.ROLLED_BACK
+        assert is_undone is (server.kind == "postgres")
         await assert_no_ticket_is_left(library, order)
 
     library.run(scenario())
@@ -140,103 +144,122 @@ def test_a_bare_server_raises_no_gateway(client: lockd.Client, server: Server, k
     library.run(scenario())
 
 
-def test_a_nested_lock_adds_its_ticket(
-    cell: Cell, client: lockd.Client, server: Server, library: Any
+@pytest.mark.parametrize("lost", [0, 1], ids=["outer", "inner"])
+def test_a_nested_block_presents_both_tickets(
+    cell: Cell, client: lockd.Client, server: Server, library: Any, lost: int
 ) -> None:
     first, second = next(ORDERS), next(ORDERS)
-    successor = type(library)(server.port)
-
-    async def take_over() -> None:
-        cell.break_lock(f"orders/{first}", "--now")
-        async with successor.lock(client, first) as lock, successor.fenced(lock):
-            pass
 
     async def scenario() -> None:
         with pytest.raises(lockd.LockLost, match="the fence has"):
             async with library.lock(client, first) as outer, library.fenced(outer) as handle:
                 async with library.lock(client, second) as inner:
-                    async with library.fenced(inner, handle) as same:
-                        assert same is handle
-                        await library.call(successor.run, take_over())
-                        await library.execute(handle, library.insert(first, 1))
+                    async with library.fenced(inner, handle) as both:
+                        await library.call(take_over, cell, client, server, (first, second)[lost])
+                        await library.execute(both, library.insert(first, 1))
 
     library.run(scenario())
-    assert written(server, first) == []
+    assert 1 not in written(server, first)
 
 
-@pytest.mark.parametrize("kind", [it for it in SQL if it is not libraries.SqlAlchemyMariaDb])
-def test_a_nested_lock_is_kept_until_the_commit(
-    client: lockd.Client, server: Server, library: Any
+def test_a_stale_second_lock_leaves_the_first_its_block(
+    cell: Cell, client: lockd.Client, server: Server, library: Any
 ) -> None:
-    first, second, third = next(ORDERS), next(ORDERS), next(ORDERS)
+    first, second = next(ORDERS), next(ORDERS)
 
     async def scenario() -> None:
         async with library.lock(client, first) as outer, library.fenced(outer) as handle:
-            async with library.lock(client, second) as inner, library.fenced(inner, handle):
-                await library.execute(handle, library.insert(second, 2))
-            assert client.who(inner.name) is not None
-            with pytest.raises(lockd.Deadlock, match="enclosing transaction"):
-                async with library.lock(client, second):
-                    pass
-            with pytest.raises(KeyError):
-                async with library.lock(client, third) as failing, library.fenced(failing, handle):
-                    await library.execute(handle, library.insert(third, 3))
-                    raise KeyError
             await library.execute(handle, library.insert(first, 1))
-        assert client.who(inner.name) is client.who(failing.name) is None
+            with pytest.raises(lockd.LockLost, match="stale ticket") as caught, unaware():
+                async with library.lock(client, second) as inner:
+                    await library.call(take_over, cell, client, server, second)
+                    await library.fenced(inner, handle).__aenter__()
+            assert_has_no_ticket(caught.value, inner)
+            await library.execute(handle, library.insert(first, 2))
 
     library.run(scenario())
-    assert [written(server, order) for order in (first, second, third)] == [[1], [2], []]
+    assert written(server, first) == [1, 2]
 
 
-@pytest.mark.parametrize("kind", POSTGRES)
-def test_an_ignored_error_is_reported(client: lockd.Client, server: Server, library: Any) -> None:
-    order = next(ORDERS)
-    aborted = pytest.raises(lockd.DefiniteError, match="ignored the error")
+def test_the_pool_is_refused_inside_its_own_block(client: lockd.Client, library: Any) -> None:
+    async def scenario() -> None:
+        async with library.lock(client, next(ORDERS)) as lock:
+            async with library.fenced(lock):
+                with pytest.raises(lockd.InvalidArgument, match="the outer block has yielded"):
+                    await library.fenced(lock).__aenter__()
+            async with library.fenced(lock):
+                pass
 
-    async def ignore_an_error(lock: lockd.Lock, outer: object = None) -> None:
-        with aborted:
-            async with library.fenced(lock, outer) as handle:
-                await library.execute(handle, library.insert(order, 1))
-                with pytest.raises(Exception, match="division by zero"):
-                    await library.execute(handle, "select 1 / 0")
+    library.run(scenario())
+
+
+def test_the_object_is_unusable_after_its_block(
+    client: lockd.Client, server: Server, library: Any
+) -> None:
+    order, ended = next(ORDERS), pytest.raises(RuntimeError, match="has ended")
 
     async def scenario() -> None:
-        async with library.lock(client, order) as lock:
-            await ignore_an_error(lock)
-            async with library.fenced(lock) as handle:
-                await ignore_an_error(lock, handle)
-                await library.execute(handle, library.insert(order, 2))
+        async with library.lock(client, order) as lock, library.fenced(lock) as outer:
+            async with library.fenced(lock, outer) as inner:
+                pass
+            with ended:
+                await library.execute(inner, library.insert(order, 0))
+            with ended:
+                await library.fenced(lock, inner).__aenter__()
+            await library.execute(outer, library.insert(order, 1))
 
     library.run(scenario())
-    assert written(server, order) == [2]
+    assert written(server, order) == [1]
 
 
-@pytest.mark.parametrize("kind", [it for it in ASYNC if it in SQL])
-def test_a_child_task_joins_only_by_the_handle(
+def test_a_release_inside_the_block_waits_for_its_end(client: lockd.Client, library: Any) -> None:
+    async def scenario() -> None:
+        lock = client.lock(f"orders/{next(ORDERS)}").acquire()
+        async with library.fenced(lock):
+            lock.release()
+            assert client.who(lock.name) is not None
+        assert client.who(lock.name) is None
+
+    library.run(scenario())
+
+
+def test_shared_locks_do_not_stop_the_exclusive_ones(
     client: lockd.Client, server: Server, library: Any
 ) -> None:
     order = next(ORDERS)
 
-    async def write(lock: lockd.Lock, token: int, outer: object = None) -> None:
-        async with library.fenced(lock, outer) as handle:
-            await library.execute(handle, library.insert(order, token))
-
-    async def write_later(lock: lockd.Lock, has_ended: asyncio.Event) -> None:
-        await has_ended.wait()
-        await write(lock, 3)
-
     async def scenario() -> None:
-        has_ended = asyncio.Event()
-        async with library.lock(client, order) as lock:
-            with pytest.raises(KeyError):
-                async with library.fenced(lock) as handle:
-                    await asyncio.create_task(write(lock, 1))
-                    await asyncio.create_task(write(lock, 2, handle))
-                    background = asyncio.create_task(write_later(lock, has_ended))
-                    raise KeyError
-            has_ended.set()
-            await background
+        with client.all_of([f"orders/{order}"], shared=["prices"]) as lock:
+            async with library.fenced(lock) as handle:
+                with client.lock("rates", shared=True) as rates:
+                    async with library.fenced(rates, handle) as both:
+                        await library.execute(both, library.insert(order, 1))
 
     library.run(scenario())
-    assert written(server, order) == [1, 3]
+    assert written(server, order) == [1]
+
+
+def test_debug_logs_contain_no_ticket(
+    client: lockd.Client, library: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    order = next(ORDERS)
+    caplog.set_level(logging.DEBUG)
+
+    async def scenario() -> None:
+        async with library.lock(client, order) as lock, library.fenced(lock) as handle:
+            await library.execute(handle, library.insert(order, 1))
+            logging.getLogger().info("%r %s %r %r", lock, lock.fenced(handle), vars(lock), handle)
+
+    library.run(scenario())
+    assert "lockd.Lock" in caplog.text
+    assert "lk1." not in caplog.text
+
+
+def test_the_wrong_kind_of_with_is_refused(client: lockd.Client, library: Any) -> None:
+    async def scenario() -> None:
+        async with library.lock(client, next(ORDERS)) as lock:
+            block, is_async = lock.fenced(library.pool), isinstance(library, libraries.Async)
+            with pytest.raises(TypeError, match="use `async with" if is_async else "use `with"):
+                await (block.__enter__ if is_async else block.__aenter__)()
+
+    library.run(scenario())

@@ -6,10 +6,10 @@ import re
 import threading
 from typing import TYPE_CHECKING, Any
 
-import contract_libraries as sql
 import pytest
-from libraries import ORDERS, POOL_SIZE, Redis
-from test_fenced_ended import Proxy
+import wrapped_libraries as sql
+from libraries import FENCED, ORDERS, POOL_SIZE, Asyncpg, Redis, RedisAsync
+from relay import Proxy
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,31 +18,23 @@ if TYPE_CHECKING:
 
     import lockd
 
-KEYWORD = re.compile(rb"BEGIN|SELECT|INSERT|COMMIT|ROLLBACK|SHOW|SAVEPOINT|SET @?\w+|RPUSH|\nFENCE")
+KEYWORD = re.compile(rb"BEGIN|SELECT|INSERT|COMMIT\b|ROLLBACK|SHOW|SET @?\w+|RPUSH|\nFENCE")
 TICKET = "SET @FENCE_TRANSACTION_TICKET"
 AUTOCOMMIT = "SET AUTOCOMMIT"
 
 # A prepared statement is sent without its text.
 FLIGHTS = {
-    sql.Psycopg2: ["BEGIN", "SELECT", "INSERT", "COMMIT"],
     sql.Psycopg: ["BEGIN", "SELECT", "INSERT", "COMMIT"],
-    sql.Asyncpg: ["BEGIN", "", "INSERT", "", "COMMIT"],
     sql.SqlAlchemy: ["BEGIN", "SELECT", "INSERT", "COMMIT"],
-    sql.SqlAlchemyAsync: ["BEGIN", "", "", "", "COMMIT"],
+    sql.SqlAlchemyPsycopg2: ["BEGIN", "SELECT", "INSERT", "COMMIT"],
+    sql.SqlAlchemyAsyncpg: ["BEGIN", "", "", "COMMIT"],
     sql.Django: ["BEGIN", "SELECT", "INSERT", "COMMIT"],
-    sql.PyMySql: [AUTOCOMMIT, TICKET, "SAVEPOINT", "INSERT", "SAVEPOINT", "COMMIT", AUTOCOMMIT],
     # The ROLLBACK is the reset by SQLAlchemy's pool.
-    sql.SqlAlchemyMariaDb: [TICKET, "SAVEPOINT", "INSERT", "SAVEPOINT", "COMMIT", "ROLLBACK"],
-    sql.DjangoMariaDb: [
-        AUTOCOMMIT,
-        TICKET,
-        "SAVEPOINT",
-        "INSERT",
-        "SAVEPOINT",
-        "COMMIT",
-        AUTOCOMMIT,
-    ],
+    sql.SqlAlchemyMariaDb: [TICKET, "INSERT", "COMMIT", "ROLLBACK"],
+    sql.DjangoMariaDb: [AUTOCOMMIT, TICKET, "INSERT", "COMMIT", AUTOCOMMIT],
+    Asyncpg: ["BEGIN", "", "", "INSERT", "", "COMMIT"],
     Redis: ["FENCE", "RPUSH", "FENCE"],
+    RedisAsync: ["FENCE", "RPUSH", "FENCE"],
 }
 
 
@@ -56,7 +48,7 @@ def test_a_write_takes_the_documented_round_trips(
         async with library.lock(client, order) as lock:
             for _ in range(POOL_SIZE + 1):
                 first = len(proxy.flights)
-                async with library.fenced(lock) as handle:
+                async with library.fenced(lock) if kind in FENCED else library.ordinary() as handle:
                     await library.execute(handle, library.insert(order, 1))
         sent = [re.sub(rb"lk1\.[\w.-]+", b"", it).upper() for it in proxy.flights[first:]]
         flights = [b" ".join(KEYWORD.findall(it)).decode().strip() for it in sent]

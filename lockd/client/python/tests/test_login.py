@@ -9,8 +9,8 @@ import pytest
 import sqlalchemy
 import wrapped_libraries as wrapped
 from libraries import ORDERS, written
+from orders import insert
 from test_contract import CONTRACT
-from test_fenced_postgres import insert
 
 import lockd
 import lockd.testing

@@ -12,16 +12,18 @@ import random
 import re
 import threading
 import time
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any
 
+import django.db.transaction
 import libraries
 import pytest
+import wrapped_libraries as wrapped
 
 import lockd
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator, Callable, Iterator
 
     from conftest import Cell
     from databases import Server
@@ -32,11 +34,18 @@ LOCKS = 3
 BREAKS_MIN = 2
 SECONDS_MAX = 100 + WRITES / 5
 
-pytestmark = [pytest.mark.timeout(SECONDS_MAX + 60), pytest.mark.parametrize("kind", libraries.ALL)]
+pytestmark = pytest.mark.timeout(SECONDS_MAX + 60)
+
+
+class DjangoAtomicRequests(wrapped.DjangoPool):
+    @contextmanager
+    def request(self) -> Iterator[None]:
+        with self.source(), django.db.transaction.atomic(self.alias):
+            yield
 
 
 class Run:
-    """Writes through `lock.fenced`. Each write records its token, or 0 without a lock."""
+    """Each write records its token, or 0 without a lock."""
 
     # Each break starts a process, so a long run breaks a smaller share of its locks.
     break_chance = max(0.01, min(0.1, 10 / WRITES))
@@ -70,14 +79,17 @@ class Run:
 
     @asynccontextmanager
     async def protected(self, lock: lockd.Lock) -> AsyncIterator[Callable[[Any], Any]]:
-        async with self.library.fenced(lock) as handle:
+        is_wrapped = isinstance(self.library, wrapped.Wrapped)
+        async with self.library.ordinary() if is_wrapped else self.library.fenced(lock) as handle:
             yield lambda statement: self.library.execute(handle, statement)
 
     def run(self, client: lockd.Client) -> tuple[int, int]:
         """Return the number of stale writes and of writes without a lock in the database."""
         steps = [lambda: self.locked_request(client)] * WORKERS + [self.unlocked_request]
         began = time.monotonic()
-        self.library.run(*map(self.repeat, steps))
+        # Leave the refusals to the fence: a wrapped pool would not send a lost lock's write.
+        with libraries.unaware():
+            self.library.run(*map(self.repeat, steps))
         logs = [libraries.written(self.server, order) for order in self.orders]
         unlocked = sum(log.count(0) for log in logs)
         stale = sum(
@@ -148,34 +160,39 @@ class Run:
         await execute(write)
         self.events["late"].append(None)
 
+    async def plain(self, statement: Any) -> None:
+        await self.library.plain(statement)
+
     async def unlocked_request(self) -> None:
         self.events["tries without lock"].append(None)
         try:
-            await self.library.plain(self.library.insert(random.choice(self.orders), 0))
+            await self.plain(self.library.insert(random.choice(self.orders), 0))
             self.events["without lock"].append(None)
         except Exception as error:
             if not is_refusal(error):
                 raise
 
 
-class RunWithSessionTickets(Run):
-    """The negative control: a bare session `SET`, and then writes through the same pool."""
+class RunUnderAnotherLock(Run):
+    """The negative control: all writes present a lock that is never lost, and no other."""
 
     break_chance = 1
 
     def is_done(self) -> bool:
         return self.count("late") > 0 and self.count("without lock") > 0
 
-    def is_expected(self, error: Exception, *, is_broken: bool) -> bool:
-        return super().is_expected(error, is_broken=is_broken) or is_refusal(error)
+    def run(self, client: lockd.Client) -> tuple[int, int]:
+        with client.lock(f"orders/{next(libraries.ORDERS)}") as self.spare:
+            return super().run(client)
 
-    def request(self) -> Any:
-        return libraries.Library.request(self.library)
+    async def plain(self, statement: Any) -> None:
+        with lockd.without_locks(), self.spare.lend():
+            async with super().protected(self.spare) as execute:
+                await execute(statement)
 
     @asynccontextmanager
-    async def protected(self, lock: lockd.Lock) -> AsyncIterator[Callable[[Any], Any]]:
-        await self.library.plain(self.library.session_set(lock.ticket))
-        yield self.library.plain
+    async def protected(self, _: lockd.Lock) -> AsyncIterator[Callable[[Any], Any]]:
+        yield self.plain
 
 
 def is_refusal(error: Exception) -> bool:
@@ -183,21 +200,24 @@ def is_refusal(error: Exception) -> bool:
     return bool(re.search("ticket|terminating connection|Lost connection|was killed", str(error)))
 
 
-def test_fenced_admits_no_stale_or_unlocked_write(
+@pytest.mark.parametrize(
+    "kind", [*wrapped.ALL, wrapped.DjangoPool, DjangoAtomicRequests, *libraries.FENCED]
+)
+def test_no_stale_or_unlocked_write_is_admitted(
     cell: Cell, client: lockd.Client, servers: Callable[[str], Server], kind: Any
 ) -> None:
     server = servers(kind.kind)
     run = Run(cell, server, kind(server.port))
     assert run.run(client) == (0, 0)
-    # The fence itself refused the late and the unlocked writes: the client's check at the end of
-    # the block was not needed.
+    # The fence has refused each late or unlocked statement, and not only its commit.
     assert (run.count("late"), run.count("without lock")) == (0, 0)
 
 
-def test_a_session_ticket_admits_both(
+@pytest.mark.parametrize("kind", [wrapped.SqlAlchemy, wrapped.SqlAlchemyMariaDb, *libraries.FENCED])
+def test_the_ticket_of_another_lock_admits_both(
     cell: Cell, client: lockd.Client, servers: Callable[[str], Server], kind: Any
 ) -> None:
     server = servers(kind.kind)
-    stale, unlocked = RunWithSessionTickets(cell, server, kind(server.port)).run(client)
+    stale, unlocked = RunUnderAnotherLock(cell, server, kind(server.port)).run(client)
     assert stale > 0
     assert unlocked > 0

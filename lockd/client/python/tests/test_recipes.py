@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import asyncpg
 import celery.exceptions
 import httpx
 import psycopg
@@ -22,6 +23,7 @@ import sqlalchemy
 from celery.contrib.testing.worker import start_worker
 from libraries import PATIENCE, conninfo
 from programs import program
+from wrapped_libraries import presenting
 
 import lockd
 import lockd.psycopg
@@ -170,11 +172,10 @@ def test_a_task_of_celery_is_not_repeated_after_a_loss(
 @pytest.fixture
 def port(servers: Callable[[str], Server], client: lockd.Client) -> int:
     """Return the port of a gateway, behind which the order 42 is not shipped."""
-    port = servers("postgres").port
-    with psycopg.connect(conninfo(port)) as connection:
-        with client.lock("orders/42") as lock, lock.fenced(connection):
-            connection.execute("update orders set shipped = false")
-    return port
+    server = servers("postgres")
+    with client.lock("orders/42") as lock, presenting(server, lock) as cursor:
+        cursor.execute("update orders set shipped = false")
+    return server.port
 
 
 def is_shipped(port: int) -> bool:
@@ -267,6 +268,17 @@ def test_the_example_for_redis_writes_a_guarded_key(
     exec(source.replace("6543", str(servers("redis").port)), names)
     with names["store"] as store:
         assert store.get("order:manual") == b"shipped"
+
+
+def test_the_example_for_asyncpg_ships_an_order(client: lockd.Client, port: int) -> None:
+    async def main() -> None:
+        async with asyncpg.create_pool(conninfo(port), min_size=1) as pool:
+            await names["ship"](pool, 42)
+
+    names: dict[str, Any] = {"client": client}
+    exec(example("With asyncpg"), names)
+    asyncio.run(main())
+    assert is_shipped(port)
 
 
 def test_the_example_for_sqlalchemy_works_and_passes_the_example_of_a_test(

@@ -44,9 +44,11 @@ def test_it_precedes_the_next_acquisition_and_the_close(
 
 
 def test_it_follows_an_open_transaction(lockd_cell: lockd.testing.Cell) -> None:
-    client, engine = lockd_cell.client(), sqlalchemy.create_engine("sqlite://")
+    client, engine = lockd_cell.client(), lockd.fence(sqlalchemy.create_engine("sqlite://"))
     lock = client.lock("job").acquire()
-    with lock.fenced(engine):
+    with lock.lend(), engine.begin() as connection:
+        connection.exec_driver_sql("create table jobs (id)")
+        connection.exec_driver_sql("delete from jobs")
         lock.release(wait=False)
         with pytest.raises(lockd.NotAvailable):
             client.any_of(["job"], wait=0).acquire()

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
 import pytest
+import redis
 import sqlalchemy
 import sqlalchemy.orm
 
@@ -17,6 +18,10 @@ import lockd
 import lockd.testing
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from databases import Server
+
     from lockd.testing import Cell
 
 # Create the client as an application's module would: at import time, without a configuration.
@@ -42,18 +47,6 @@ def test_lose_notifies_the_holder_and_frees_the_lock_at_once(lockd_cell: Cell) -
             assert successor.token > lock.token
     with pytest.raises(lockd.DefiniteError, match="nobody holds it"):
         lockd_cell.lose("job")
-
-
-def test_fenced_needs_no_gateway_and_rolls_back(lockd_cell: Cell) -> None:
-    engine = sqlalchemy.create_engine("sqlite://")
-    with client.lock("job") as lock, lock.fenced(engine) as session:
-        session.execute(sqlalchemy.text("create table jobs as select 1 as id"))
-    with pytest.raises(lockd.LockLost), client.lock("job") as lock, lock.fenced(engine) as session:
-        session.execute(sqlalchemy.text("delete from jobs"))
-        lockd_cell.lose("job")
-    with engine.connect() as connection:
-        assert connection.exec_driver_sql("select id from jobs").all() == [(1,)]
-    engine.dispose()
 
 
 def test_who_lists_holders_and_waiters(lockd_cell: Cell) -> None:
@@ -114,32 +107,34 @@ def test_the_testing_module_loads_on_first_use() -> None:
 
 
 def test_another_client_finds_a_kept_lock_taken(lockd_cell: Cell) -> None:
-    engine = sqlalchemy.create_engine("sqlite://")
+    engine = lockd.fence(sqlalchemy.create_engine("sqlite://"))
     with sqlalchemy.orm.Session(engine) as session, session.begin():
-        with client.lock("job") as lock, lock.fenced(session):
-            pass
+        with client.lock("job"):
+            session.execute(sqlalchemy.text("create table jobs as select 1 as id"))
+            session.execute(sqlalchemy.text("delete from jobs"))
         with pytest.raises(lockd.NotAvailable):
             lockd_cell.client().lock("job", wait=0).acquire()
     engine.dispose()
 
 
-def test_an_acquisition_fences_with_its_own_lock(lockd_cell: Cell) -> None:
-    engine, lock = sqlalchemy.create_engine("sqlite://"), client.lock("job")
-    with lock, lock.fenced(engine) as session:
-        session.execute(sqlalchemy.text("create table jobs as select 1 as id"))
+def test_an_acquisition_fences_with_its_own_lock(
+    lockd_cell: Cell, servers: Callable[[str], Server]
+) -> None:
+    store, lock = redis.Redis(port=servers("redis").port), client.lock("job")
+    with lock, lock.fenced(store) as fenced:
+        fenced.set("job", 1)
     with pytest.raises(RuntimeError, match="does not hold the lock"):
-        lock.fenced(engine)
+        lock.fenced(store)
     lock.acquire()
-    with lock.fenced(engine) as session:
-        assert session.scalar(sqlalchemy.text("select id from jobs")) == 1
+    with lock.fenced(store) as fenced:
+        assert fenced.get("job") == b"1"
     lockd_cell.lose("job")
     with ThreadPoolExecutor(1) as successor:
         with pytest.raises(RuntimeError, match="does not hold the lock"):
-            successor.submit(lock.fenced, engine).result()
+            successor.submit(lock.fenced, store).result()
         successor.submit(lock.acquire).result()
-        with pytest.raises(lockd.LockLost), lock.fenced(engine):
+        with pytest.raises(lockd.LockLost), lock.fenced(store):
             pytest.fail("the block has run")
         successor.submit(lock.release).result()
     with pytest.raises(lockd.LockLost):
         lock.release()
-    engine.dispose()

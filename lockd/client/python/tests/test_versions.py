@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 import sqlalchemy
 
 import lockd
-from lockd._drivers.versions import LOWEST
+from lockd._libraries import LOWEST
 
 
 def test_the_declared_versions_are_the_tested_ones() -> None:
@@ -21,6 +22,9 @@ def test_the_declared_versions_are_the_tested_ones() -> None:
 
 def test_an_older_library_is_refused(lockd_cell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlalchemy, "__version__", "1.4.54")
+    monkeypatch.setattr(redis, "VERSION", (4, 5, 0))
+    with pytest.raises(lockd.InvalidArgument, match=r"sqlalchemy 1\.4: upgrade it to 2\.0"):
+        lockd.fence(sqlalchemy.create_engine("sqlite://"))
     with lockd_cell.client().lock("job") as lock:
-        with pytest.raises(lockd.InvalidArgument, match=r"sqlalchemy 1\.4: upgrade it to 2\.0"):
-            lock.fenced(sqlalchemy.create_engine("sqlite://")).__enter__()
+        with pytest.raises(lockd.InvalidArgument, match=r"redis 4\.5: upgrade it to 4\.6"):
+            lock.fenced(redis.ConnectionPool())

@@ -13,9 +13,9 @@ import libraries
 import pytest
 import wrapped_libraries as wrapped
 from libraries import ORDERS, unaware, written
+from orders import insert, order  # noqa: F401
+from relay import Proxy, breaking, proxy  # noqa: F401
 from test_contract import server  # noqa: F401
-from test_fenced_ended import Proxy, breaking, proxy  # noqa: F401
-from test_fenced_postgres import insert, order  # noqa: F401
 from tracers import tracing
 
 import lockd
@@ -220,20 +220,22 @@ def test_a_connection_without_a_gateway_writes_nothing(
 
 
 @everywhere
-def test_fenced_presents_the_bound_locks_too(
+def test_a_lent_lock_is_presented_with_the_bound_locks(
     cell: Cell, client: lockd.Client, server: Server, order: int, kind: Any
 ) -> None:
     library = kind(server.port)
 
     async def scenario() -> None:
         unbound = client.lock(f"orders/{order}").acquire()
-        async with library.fenced(unbound) as handle:
-            with client.lock(f"job/{order}") as job:
-                await library.execute(handle, insert(order, 1))
+        with unbound.lend():
+            async with library.ordinary() as handle:
+                with client.lock(f"job/{order}") as job:
+                    await library.execute(handle, insert(order, 1))
         assert (unbound.fenced_transactions, job.fenced_transactions) == (1, 1)
         with pytest.raises(lockd.LockLost, match="stale"), unaware(), client.lock(job.name):
             wrapped.succeed(cell, client, server, job.name)
-            await send(library, lambda: library.fenced(unbound), insert(order, 0))
+            with unbound.lend():
+                await send(library, library.ordinary, insert(order, 0))
         unbound.release()
 
     library.run(scenario())
@@ -308,16 +310,21 @@ def test_sentry_sees_no_ticket(
 ) -> None:
     monkeypatch.chdir(Path(__file__).parent)
     monkeypatch.setenv("LOCKD_CONFIG", str(cell.config))
-    ports = {kind: servers(kind).port for kind in ("postgres", "mariadb")}
+    ports = {kind: servers(kind).port for kind in ("postgres", "mariadb", "redis")}
     source = f"import sentry_worker; sentry_worker.main(client, {ports}, {next(ORDERS)})"
     with cell.python(source) as process:
         output = process.communicate()[0]
     assert process.returncode == 0, output
     reports = dict(map(json.loads, output.splitlines()))
-    assert len(reports) == len(wrapped.ALL)
+    assert len(reports) == len(wrapped.ALL + libraries.FENCED)
     for name, report in reports.items():
-        # Sentry has no integration for psycopg, so it records only the errors there.
-        queries = [] if name.startswith("Psycopg") else ['"category":"query"', '"db.query.text"']
+        # Sentry has no integration for psycopg, so it records only the errors there. It does not
+        # record Redis's commands as queries.
+        queries = (
+            []
+            if name.startswith(("Psycopg", "Redis"))
+            else ['"category":"query"', '"db.query.text"']
+        )
         expected = ["stale ticket", '"vars"', *queries]
         assert [it for it in expected if it not in report] == [], name
     assert [name for name, report in reports.items() if "lk1." in report] == []

@@ -17,8 +17,8 @@ import django.test
 import pytest
 import sqlalchemy
 from libraries import PATIENCE, django_alias
+from orders import Base, Order
 from sqlalchemy import orm, text
-from test_fenced_postgres import Base, Order
 
 import lockd
 from lockd._context import Binding

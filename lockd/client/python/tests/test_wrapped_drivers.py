@@ -7,7 +7,7 @@ import gc
 import io
 import unittest
 import weakref
-from contextlib import closing, nullcontext
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import django.db
@@ -20,7 +20,7 @@ import pytest
 import sqlalchemy
 import wrapped_libraries as wrapped
 from libraries import ORDERS, PATIENCE, conninfo, django_alias, written
-from test_fenced_postgres import Order, insert, order, server  # noqa: F401
+from orders import Order, insert, order, server  # noqa: F401
 
 import lockd
 import lockd.psycopg
@@ -66,18 +66,15 @@ def test_django_fences_raw_calls_callbacks_and_reconnects(
 
 
 @pytest.mark.lowest_versions
-@pytest.mark.parametrize("way", ["wrapped", "fenced", "both"])
 def test_a_django_test_case_runs_a_job_twice_through_a_gateway(
-    cell: Cell, client: lockd.Client, server: Server, order: int, way: str
+    cell: Cell, client: lockd.Client, server: Server, order: int
 ) -> None:
-    engine = {} if way == "fenced" else {"ENGINE": "lockd.django.postgresql"}
-    alias = django_alias(server.port, **engine)
+    alias = django_alias(server.port, ENGINE="lockd.django.postgresql")
     connection, tokens = django.db.connections[alias], []
 
     def job(name: str = f"orders/{order}") -> None:
         with client.lock(name, wait=0) as lock:
-            with nullcontext() if way == "wrapped" else lock.fenced(connection):
-                connection.cursor().execute(insert(order))
+            connection.cursor().execute(insert(order))
         tokens.append(lock.token)
 
     class Case(django.test.TestCase):
@@ -169,26 +166,16 @@ def test_psycopg_results_are_fenced_cursors(
     assert written(server, order) == [1]
 
 
-def test_fenced_sees_the_commit_of_a_wrapped_connections_block(
-    client: lockd.Client, server: Server, order: int
-) -> None:
-    pool = lockd.psycopg.ConnectionPool(conninfo(server.port), min_size=1, open=False)
-    with pool, client.lock(f"orders/{order}") as lock, lock.fenced(pool) as connection:
-        with connection:
-            connection.execute(insert(order, 1))
-        assert connection.info.transaction_status == psycopg.pq.TransactionStatus.INTRANS
-        connection.execute(insert(order, 2))
-    assert written(server, order) == [1, 2]
-
-
-def test_a_wrapped_connection_is_collected_after_fenced(
+def test_a_wrapped_connection_is_collected_after_its_transaction(
     client: lockd.Client, server: Server, order: int
 ) -> None:
     made: weakref.WeakSet[Any] = weakref.WeakSet()
     options = {"configure": made.add, "min_size": 1, "open": False}
     with lockd.psycopg.ConnectionPool(conninfo(server.port), **options) as pool:
-        with client.lock(f"orders/{order}") as lock, lock.fenced(pool):
-            assert made
+        with client.lock(f"orders/{order}") as lock, pool.connection() as connection:
+            connection.execute(insert(order))
+            assert (len(made), lock.fenced_transactions) == (1, 1)
+    del connection
     gc.collect()
     assert not made
 

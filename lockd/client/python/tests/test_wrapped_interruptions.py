@@ -14,8 +14,8 @@ import wrapped_libraries as wrapped
 from contract import DirectRun, is_database_error
 from interruptions import TimeLimit, interrupt
 from libraries import ORDERS, PATIENCE, written
+from orders import insert
 from test_contract import administrator, server  # noqa: F401
-from test_fenced_postgres import insert
 
 import lockd
 from lockd._wrapper.fence import Fence

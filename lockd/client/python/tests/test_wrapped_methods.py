@@ -22,7 +22,7 @@ import pytest
 import sqlalchemy.ext.asyncio
 import wrapped_libraries as wrapped
 from libraries import PATIENCE, connect_mariadb, conninfo, written
-from test_fenced_postgres import insert, order, server  # noqa: F401
+from orders import insert, order, server  # noqa: F401
 
 import lockd
 import lockd.psycopg

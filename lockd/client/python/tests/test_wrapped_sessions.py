@@ -5,14 +5,13 @@ from __future__ import annotations
 from contextlib import ExitStack, closing, nullcontext
 from typing import TYPE_CHECKING, Any
 
-import django.db
 import libraries
 import psycopg
 import pytest
 import wrapped_libraries as wrapped
 from libraries import ORDERS, PATIENCE, unaware, written
+from orders import insert, order  # noqa: F401
 from test_contract import server  # noqa: F401
-from test_fenced_postgres import insert, order  # noqa: F401
 from test_wrapped import on_postgres, send
 
 import lockd
@@ -24,16 +23,6 @@ if TYPE_CHECKING:
 
 # The fixtures above are parameters of the tests below.
 # ruff: noqa: F811
-
-
-class DjangoPool(wrapped.Django):
-    def open(self) -> None:
-        pool = {"min_size": 1, "max_size": 1, "timeout": PATIENCE}
-        self.alias = libraries.django_alias(self.port, OPTIONS={"pool": pool}, **self.database())
-        self.closing.callback(django.db.connections[self.alias].close_pool)
-
-    def source(self) -> Any:
-        return libraries.DjangoPool.autocommit(self)
 
 
 def as_administrator(server: Server, statement: str) -> list[Any]:
@@ -116,7 +105,7 @@ def test_no_other_text_is_repeated_without_its_ticket(
     assert as_administrator(server, f"select from {table}") == []
 
 
-@pytest.mark.parametrize("kind", [*wrapped.ALL, DjangoPool])
+@pytest.mark.parametrize("kind", [*wrapped.ALL, wrapped.DjangoPool])
 @pytest.mark.parametrize("is_known", [True, False])
 def test_a_connection_is_discarded_at_its_return_after_a_loss(  # noqa: PLR0913, PLR0917
     cell: Cell, client: lockd.Client, server: Server, monkeypatch: Any, kind: Any, is_known: bool

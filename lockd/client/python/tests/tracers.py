@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
@@ -16,6 +17,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    import lockd
 
 DRIVERS = [AsyncPGInstrumentor, PsycopgInstrumentor, Psycopg2Instrumentor, PyMySQLInstrumentor]
 
@@ -37,3 +40,9 @@ def tracing() -> Iterator[None]:
     recorded = [span.to_json(indent=None) for span in spans.get_finished_spans()]
     assert recorded
     assert not [it for it in recorded if "lk1." in it]
+
+
+def assert_has_no_ticket(error: BaseException, lock: lockd.Lock) -> None:
+    report = "".join(traceback.format_exception(type(error), error, None)) + repr(error)
+    parts = [lock.ticket[at : at + 12] for at in range(len(lock.ticket) - 11)]
+    assert not any(part in report for part in parts), report

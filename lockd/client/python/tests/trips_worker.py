@@ -1,24 +1,27 @@
 """A worker for `loadtest trips`, whose contract is in loadtest/README.md."""
 
+import atexit
 import sys
 import time
+from contextlib import nullcontext
 from functools import cache
 
-import psycopg
 import redis
 import sqlalchemy
 from sqlalchemy.orm import sessionmaker
 
 import lockd
+import lockd.psycopg
 
 LOCK = "orders/python"
 
 
 def with_psycopg(url):
-    connection = psycopg.connect(url)
+    pool = lockd.psycopg.ConnectionPool(url, min_size=1, open=True)
+    atexit.register(pool.close)
 
     def write(lock, table, value):
-        with lock.fenced(connection) if lock else connection.transaction():
+        with lock.lend() if lock else nullcontext(), pool.connection() as connection:
             connection.execute(f"UPDATE {table} SET state = %s WHERE id = 1", [value])
 
     return write
@@ -26,11 +29,11 @@ def with_psycopg(url):
 
 def with_sqlalchemy(url):
     url = url.replace("postgresql:", "postgresql+psycopg:").replace("mysql:", "mysql+pymysql:")
-    sessions = sessionmaker(sqlalchemy.create_engine(url))
+    sessions = sessionmaker(lockd.fence(sqlalchemy.create_engine(url)))
 
     def write(lock, table, value):
         update = sqlalchemy.text(f"UPDATE {table} SET state = :value WHERE id = 1")
-        with lock.fenced(sessions) if lock else sessions.begin() as session:
+        with lock.lend() if lock else nullcontext(), sessions.begin() as session:
             session.execute(update, {"value": value})
 
     return write

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import contract_libraries as bare
+import django.core.signals
+import django.db
 import libraries
+import MySQLdb
+import psycopg
+import psycopg_pool
+import pymysql
 import sqlalchemy.ext.asyncio
 from libraries import PATIENCE, conninfo
 
@@ -14,7 +20,7 @@ import lockd
 import lockd.psycopg
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Iterator
 
     from conftest import Cell
     from databases import Server
@@ -24,6 +30,11 @@ class Wrapped:
     def __init__(self, port: int, *, is_wrapped: bool = True) -> None:
         super().__init__(port)
         self.is_wrapped = is_wrapped
+
+    async def plain(self, statement: Any) -> None:
+        """Run one statement on any connection of the pool, and commit it."""
+        async with self.statement() as handle:
+            await self.execute(handle, statement)
 
 
 def pool_options() -> dict[str, Any]:
@@ -38,7 +49,7 @@ def engine_options(library: Any) -> dict[str, Any]:
 
 class Psycopg(Wrapped, bare.Psycopg):
     def open(self) -> None:
-        module = lockd.psycopg if self.is_wrapped else libraries.psycopg_pool
+        module = lockd.psycopg if self.is_wrapped else psycopg_pool
         pool = module.ConnectionPool(conninfo(self.port), **pool_options())
         self.pool = self.closing.enter_context(pool)
 
@@ -53,7 +64,7 @@ class PsycopgAsync(Wrapped, bare.PsycopgAsync):
     """Uses `transaction()` blocks, where the synchronous class calls `commit()`."""
 
     def opened(self) -> Any:
-        module = lockd.psycopg if self.is_wrapped else libraries.psycopg_pool
+        module = lockd.psycopg if self.is_wrapped else psycopg_pool
         options = pool_options() | {"kwargs": {"autocommit": True}}
         return module.AsyncConnectionPool(conninfo(self.port), **options)
 
@@ -77,16 +88,16 @@ class SqlAlchemy(Wrapped, bare.SqlAlchemy):
 
     @asynccontextmanager
     async def statement(self) -> AsyncIterator[Any]:
-        with self.autocommit() as connection:
+        with self.pool.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
             yield connection
 
 
 class SqlAlchemyPsycopg2(SqlAlchemy):
-    url = libraries.SqlAlchemySession.url
+    url = "postgresql+psycopg2://app@127.0.0.1:{}/postgres"
 
 
 class SqlAlchemyMariaDb(SqlAlchemy):
-    kind, url = "mariadb", libraries.SqlAlchemyMariaDb.url
+    kind, url = "mariadb", "mysql+pymysql://app@127.0.0.1:{}/shop"
 
 
 class SqlAlchemyMysqlclient(SqlAlchemy):
@@ -108,11 +119,11 @@ class SqlAlchemyAsyncpg(Wrapped, bare.SqlAlchemyAsync):
 
 
 class SqlAlchemyAsyncPsycopg(SqlAlchemyAsyncpg):
-    url = libraries.SqlAlchemy.url
+    url = SqlAlchemy.url
 
 
 class SqlAlchemyAsyncMariaDb(SqlAlchemyAsyncpg):
-    kind, url = "mariadb", libraries.SqlAlchemyAsyncMariaDb.url
+    kind, url = "mariadb", "mysql+asyncmy://app@127.0.0.1:{}/shop"
 
 
 class Django(Wrapped, bare.Django):
@@ -125,25 +136,53 @@ class Django(Wrapped, bare.Django):
             yield connection
 
 
+class DjangoPool(Django):
+    def open(self) -> None:
+        size = libraries.POOL_SIZE
+        pool = {"min_size": size, "max_size": size, "timeout": PATIENCE}
+        self.alias = libraries.django_alias(self.port, OPTIONS={"pool": pool}, **self.database())
+        self.closing.callback(django.db.connections[self.alias].close_pool)
+
+    @contextmanager
+    def source(self) -> Iterator[Any]:
+        connection = django.db.connections[self.alias]
+        try:
+            yield connection
+        finally:
+            if not connection.in_atomic_block:
+                django.core.signals.request_finished.send(None)
+
+
 class DjangoMariaDb(Django):
+    """Uses mysqlclient, or PyMySQL with the option `--pymysql-as-mysqldb`."""
+
     kind = "mariadb"
 
     def database(self) -> dict[str, Any]:
-        engine = {"ENGINE": "lockd.django.mysql"} if self.is_wrapped else {}
-        return libraries.DjangoMariaDb.database(self) | engine
+        engine = "lockd.django.mysql" if self.is_wrapped else "django.db.backends.mysql"
+        options = {"ssl_disabled": True} if MySQLdb is pymysql else {}
+        return {"ENGINE": engine, "NAME": "shop", "OPTIONS": options}
+
+
+@contextmanager
+def presenting(server: Server, lock: lockd.Lock) -> Iterator[Any]:
+    """Yield a cursor in a transaction that has presented a lock's ticket, and then commit."""
+    if server.kind == "postgres":
+        connection = psycopg.connect(conninfo(server.port))
+        statement = "SELECT set_config('fence.ticket', %s, true)"
+    else:
+        connection = libraries.connect_mariadb(server.port)
+        statement = "SET @fence_transaction_ticket = %s"
+    with connection, connection.cursor() as cursor:
+        cursor.execute(statement, [lock.ticket])
+        yield cursor
+        connection.commit()
 
 
 def succeed(cell: Cell, client: lockd.Client, server: Server, name: str) -> None:
     """Break a lock, and have the gateway admit its next holder."""
-    is_postgres = server.kind == "postgres"
-    port = server.port
-    own = (
-        libraries.psycopg.connect(conninfo(port))
-        if is_postgres
-        else libraries.connect_mariadb(port)
-    )
     cell.break_lock(name, "--now")
-    with own, client.lock(name, wait=PATIENCE) as lock, lock.fenced(own):
+    with client.lock(name, wait=PATIENCE) as lock, presenting(server, lock):
         pass
 
 

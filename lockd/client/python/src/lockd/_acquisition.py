@@ -120,7 +120,7 @@ class Acquisition(Fencing):
             return
         widen_outcome(error, hold.outcome)
         try:
-            if hold.is_shown and (
+            if hold.has_joined_pool and (
                 is_stale(error) or (may_be_fence(error) and hold.is_taken_away())
             ):
                 raise lock_lost_and_driver_error(hold, error) from error
@@ -144,7 +144,7 @@ class Acquisition(Fencing):
             return
         widen_outcome(error, hold.outcome)
         try:
-            if hold.is_shown and (
+            if hold.has_joined_pool and (
                 is_stale(error) or (may_be_fence(error) and await hold.is_taken_away_async())
             ):
                 raise lock_lost_and_driver_error(hold, error) from error

@@ -40,7 +40,7 @@ class Joined:
         for hold in holds:
             if hold not in self.holds:
                 self.holds.append(hold)
-                hold.is_shown = True
+                hold.has_joined_pool = True
                 if pins and not hold.is_inherited:
                     hold.pin(self)
 
@@ -65,7 +65,7 @@ class Joined:
 
 
 class Guest(Protocol):
-    """A source of locks besides the context: a `fenced` block, or a session's unflushed changes."""
+    """A source of locks besides the context: a session's unflushed changes."""
 
     @property
     def holds(self) -> list[Hold]: ...

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TypeVar
 
-from lockd._drivers import package_of
+from lockd._libraries import package_of
 
 T = TypeVar("T")
 

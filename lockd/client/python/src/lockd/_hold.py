@@ -59,8 +59,8 @@ class Hold:
         self.is_test = sessions.test is not None
         self.is_released = False
         self.waits_for_release = True
-        # Whether `show` or a wrapped pool has presented the ticket on some connection.
-        self.is_shown = False
+        # Whether a wrapped pool has used the lock, so that a driver's error may mean its loss.
+        self.has_joined_pool = False
         self._outcome = Outcome.ROLLED_BACK
         # Whether a wrapped pool or `fenced` has run or refused work under this lock.
         self.has_seen_work = False
@@ -165,7 +165,7 @@ class Hold:
             raise lock_lost(f"lock {self.name}: {reason}", outcome)
 
     def expose(self) -> None:
-        """Note that the ticket may be used outside of `fenced`, where no commit is observed."""
+        """Note that the ticket may be used on a connection where no commit is observed."""
         if self._outcome is Outcome.ROLLED_BACK:
             self.outcome = Outcome.UNKNOWN
 

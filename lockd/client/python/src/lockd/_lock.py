@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, overload
 
-from lockd import _drivers, _events
-from lockd._context import F, lending, without_locks
+from lockd import _events
+from lockd._context import F, lending
 from lockd._decorator import run_within
 from lockd._fencing import Fencing
-from lockd._refusals import hiding_tickets
 from lockd._waiting import wait, wait_async
 
 if TYPE_CHECKING:
@@ -85,35 +84,6 @@ class Lock(Fencing):
         login = self._held.login(url)
         self._hold.expose()
         return login
-
-    def show(self, connection: object) -> None:
-        """Present the ticket for the rest of a connection's session. Prefer `login` or `fenced`.
-
-        In SQL, this fences only guarded tables, unless the gateway has `fence_connections`. The
-        ticket outlasts the lock, so the connection must not be shared. Inside a transaction, it
-        lasts until that transaction ends.
-        """
-        driver, is_async = _drivers.find(connection)
-        if is_async:
-            raise TypeError(f"{type(connection)} belongs to asyncio: use `await lock.ashow(..)`")
-        self.check()
-        if not self._hold.is_test:
-            self._hold.is_shown = True
-            self._hold.expose()
-            with hiding_tickets(), without_locks():
-                driver.show(connection, self._hold)
-
-    async def ashow(self, connection: object) -> None:
-        """Do the same as `show` for asyncpg, or the asyncio classes of the other libraries."""
-        driver, is_async = _drivers.find(connection)
-        if not is_async:
-            raise TypeError(f"{type(connection)} does not belong to asyncio: use `lock.show(..)`")
-        self.check()
-        if not self._hold.is_test:
-            self._hold.is_shown = True
-            self._hold.expose()
-            with hiding_tickets(), without_locks():
-                await driver.show_async(connection, self._hold)
 
     def check(self) -> None:
         """Raise `LockLost` if the lock is known to be lost or released: for work in steps."""

@@ -7,8 +7,8 @@ import traceback
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from lockd import _drivers
-from lockd._errors import Error, LockLost, Outcome, UnknownError, lock_lost
+from lockd._errors import Error, LockLost, NoGateway, Outcome, UnknownError, lock_lost
+from lockd._libraries import MYSQL, package_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -36,7 +36,7 @@ _POSTGRES_CLOSED = (
 # interrupted, killed, server gone, and lost during a query.
 _MYSQL_ENDED = (0, 1020, 1317, 1927, 2006, 2013)
 _MYSQL_REFUSED = 1644
-_MYSQL = (*_drivers.MYSQL, "asyncmy", "mysql")
+_MYSQL = (*MYSQL, "asyncmy")
 
 # The beginnings of the SQLSTATEs that leave the result of a COMMIT open: a broken connection, a
 # shutdown, a system or internal error, "completion unknown", and a gateway without its server.
@@ -77,6 +77,15 @@ def outcome_of_failed_commit(error: BaseException) -> Outcome:
     return Outcome.ROLLED_BACK if is_refused else Outcome.UNKNOWN
 
 
+def no_gateway(database: str = "this database") -> NoGateway:
+    return NoGateway(
+        f"no gateway has accepted the lock's ticket, so nothing would fence the writes to "
+        f"{database}: connect to a current lockd gateway instead of the database. If this is a "
+        "replica, which may miss the previous holder's writes, read from the primary, or leave the "
+        "locks with `with lockd.without_locks()`"
+    )
+
+
 def stopped_by_fence(holds: list[Hold], error: BaseException, outcome: Outcome) -> LockLost:
     names = ", ".join(dict.fromkeys(hold.name for hold in holds))
     what = "refused a stale ticket" if is_stale(error) else "ended the session of an earlier holder"
@@ -86,7 +95,8 @@ def stopped_by_fence(holds: list[Hold], error: BaseException, outcome: Outcome) 
 def lock_lost_and_driver_error(hold: Hold, error: BaseException) -> BaseException:
     """Return a `LockLost` that handlers of the driver's exception class catch as well.
 
-    Programs that call `show` may have such a handler around the lock's `with` block.
+    A wrapped pool passes the driver's errors on, so the program may have such a handler around the
+    lock's `with` block.
     """
     return _combine(stopped_by_fence([hold], error, hold.outcome_of_loss), error)
 
@@ -122,21 +132,17 @@ def _combine(own: Error, error: BaseException) -> BaseException:
 
 
 @contextmanager
-def hiding_tickets(*, clears_frames: bool = False) -> Iterator[None]:
+def hiding_tickets() -> Iterator[None]:
     """Remove tickets from a library's errors, which may quote a statement and its parameters.
 
-    `clears_frames` also clears the driver's local variables, which crash reporters record.
+    This also clears the driver's local variables, which crash reporters record.
     """
     try:
         yield
     except Exception as error:
         for found in _driver_errors(error):
-            if clears_frames:
-                traceback.clear_frames(found.__traceback__)
+            traceback.clear_frames(found.__traceback__)
             found.args = _hide(found.args)
-            # SQLAlchemy builds its message from these attributes.
-            for name in vars(found).keys() & {"statement", "params"}:
-                setattr(found, name, _hide(getattr(found, name)))
         raise
 
 
@@ -145,8 +151,6 @@ def _hide(value: Any) -> Any:
         return _TICKET.sub("<hidden>", value)
     if type(value) is tuple:
         return tuple(map(_hide, value))
-    if type(value) is dict:
-        return {key: _hide(it) for key, it in value.items()}
     return value
 
 
@@ -167,9 +171,8 @@ def _is_stale(error: BaseException) -> bool:
     if package == "redis":
         return "FENCED FN001" in str(error)
     if package in _MYSQL:
-        # These drivers drop the SQLSTATE, and gateways up to 0.3.0 leave the code out of the text.
-        is_named = "(FN001)" in str(error) or "stale ticket" in str(error)
-        return error.args[:1] == (_MYSQL_REFUSED,) and is_named
+        # These drivers drop the SQLSTATE.
+        return error.args[:1] == (_MYSQL_REFUSED,) and "(FN001)" in str(error)
     return sqlstate_of(error) == "FN001"
 
 
@@ -196,12 +199,10 @@ def _is_refused_commit(error: BaseException) -> bool:
 
 
 def sqlstate_of(error: BaseException) -> str | None:
-    if _package(error) == "pg8000" and error.args and isinstance(error.args[0], dict):
-        return error.args[0].get("C")
     return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
 
 
 def _package(error: BaseException) -> str | None:
     """Return the library of an error, including the drivers that work only below SQLAlchemy."""
     own = type(error).__module__.partition(".")[0]
-    return own if own in ("pg8000", *_MYSQL) else _drivers.package_of(error)
+    return own if own in _MYSQL else package_of(error)

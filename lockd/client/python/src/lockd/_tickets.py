@@ -1,15 +1,19 @@
-"""Builds the set of tickets that is presented to a gateway."""
+"""Builds the set of tickets that is presented to a gateway, and judges PostgreSQL's answer."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from lockd._hold import is_shared
+from lockd._refusals import no_gateway
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from lockd._hold import Hold
+
+# Presents tickets for one transaction of PostgreSQL, through the driver's placeholder.
+SET_CONFIG = "SELECT set_config('fence.ticket', {}, true)"
 
 
 class Secret(str):
@@ -20,18 +24,24 @@ class Secret(str):
     def __repr__(self) -> str:
         return "<hidden>"
 
-
-def ticket_set(holds: Iterable[Hold]) -> Secret:
-    """Join the tickets that permit writes, because a gateway refuses a set with a shared ticket.
-
-    If all tickets are shared they stay in the set, so that the gateway's refusal names the cause.
-    """
-    tickets = [ticket for hold in holds for ticket in hold.held.ticket.split()]
-    return Secret(" ".join([it for it in tickets if not is_shared(it)] or tickets))
+    # Sentry records asyncpg's parameters as strings, unless their class has this hook.
+    __sentry_repr__ = __repr__
 
 
 def presentable(holds: Iterable[Hold]) -> Secret:
-    """Return the tickets for a transaction. They are empty for the locks of a test cell."""
+    """Join the tickets that permit writes, because a gateway refuses a set with a shared ticket.
+
+    If all tickets are shared they stay in the set, so that the gateway's refusal names the cause.
+    The locks of a test cell have no tickets to present.
+    """
     # A reentrant lock has the same token in each of its holds.
     real = {(hold.name, hold.tokens[hold.name]): hold for hold in holds if not hold.is_test}
-    return ticket_set(real.values())
+    tickets = [ticket for hold in real.values() for ticket in hold.held.ticket.split()]
+    return Secret(" ".join([it for it in tickets if not is_shared(it)] or tickets))
+
+
+def accepted_passes(setting: str) -> Secret:
+    """Return the value of `fence.ticket`, if a gateway has replaced the tickets by an array."""
+    if not setting.startswith("{"):
+        raise no_gateway()
+    return Secret(setting)

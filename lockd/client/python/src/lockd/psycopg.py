@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import psycopg_pool
 
-from lockd._drivers.versions import require_supported
+from lockd._libraries import require_supported
 from lockd._proxy import Proxy
 from lockd._wrapper.drivers import wrap
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from lockd._drivers.link import Status, status_of_asyncpg
 from lockd._errors import LockLost
 from lockd._proxy import Proxy
 from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import StandIn, sending_async
 from lockd._wrapper.statements import Kind
-from lockd._wrapper.wire import Wire
+from lockd._wrapper.wire import Status, Wire, status_of_asyncpg
 
 if TYPE_CHECKING:
     from lockd._carried import Carried

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypeVar
 
 from lockd._carried import Joined
-from lockd._drivers.link import run
+from lockd._coroutines import run
 from lockd._errors import InvalidArgument
 from lockd._refusals import is_interruption, is_stale
 

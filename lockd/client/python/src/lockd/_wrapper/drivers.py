@@ -5,9 +5,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Any
 
-from lockd import _drivers
-from lockd._drivers.versions import require_supported
 from lockd._errors import InvalidArgument
+from lockd._libraries import MYSQL, package_of, require_supported
 from lockd._wrapper import dbapi
 from lockd._wrapper.fence import Fence
 from lockd._wrapper.mysql import MysqlFence
@@ -18,11 +17,11 @@ def wrap(connection: Any) -> Any:
     """Return the object to use in place of a connection. Its `lockd_fence` is the `Fence`."""
     if hasattr(connection, "lockd_fence"):
         return connection
-    package = _drivers.package_of(connection)
+    package = package_of(connection)
     require_supported(package)
     if package in ("psycopg", "psycopg2"):
         return import_module(f"lockd._wrapper.{package}").wrap(connection)
-    if package in _drivers.MYSQL:
+    if package in MYSQL:
         return dbapi.MysqlConnection(connection, MysqlFence(Wire(connection)))
     if hasattr(connection, "executescript"):
         return dbapi.Connection(connection, Fence(SqliteWire(connection)))

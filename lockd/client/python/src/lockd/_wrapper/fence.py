@@ -1,7 +1,7 @@
 """Decides what precedes and follows each call on a wrapped connection.
 
-The steps are coroutines for the reason that `link` gives. The driver's errors pass unchanged,
-because pools and ORMs recognize a broken connection by them.
+The steps are coroutines for the reason that `_coroutines` gives. The driver's errors pass
+unchanged, because pools and ORMs recognize a broken connection by them.
 """
 
 from __future__ import annotations
@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING
 
 from lockd._carried import Carried, refusal
 from lockd._context import bound, outlived
-from lockd._drivers import sql
-from lockd._drivers.link import Status
 from lockd._errors import InvalidArgument, LockLost, NoGateway, Outcome
 from lockd._hold import due_releases
 from lockd._refusals import (
@@ -22,11 +20,13 @@ from lockd._refusals import (
     is_interruption,
     is_misplaced,
     is_stale,
+    no_gateway,
     outcome_of_failed_commit,
 )
 from lockd._tickets import presentable
 from lockd._wrapper.call import Call
 from lockd._wrapper.statements import COMMITS, HARMLESS, POSTGRES, Kind, combined
+from lockd._wrapper.wire import Status
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -187,7 +187,7 @@ class Fence:
         is_new = not set(holds) <= set(carried.presented)
         if is_new or carried.is_in_doubt or not self._is_verified(holds):
             try:
-                with hiding_tickets(clears_frames=True):
+                with hiding_tickets():
                     await self._present(call, presentable(holds), is_new=is_new)
             except Exception as error:
                 carried.is_in_doubt = True
@@ -287,7 +287,7 @@ class Fence:
 
     async def _present(self, call: Call, tickets: str, *, is_new: bool) -> None:  # noqa: ARG002
         if tickets:
-            raise sql.no_gateway("SQLite")
+            raise no_gateway("SQLite")
 
 
 def cannot_fence(what: str, kind: type[InvalidArgument] = InvalidArgument) -> InvalidArgument:

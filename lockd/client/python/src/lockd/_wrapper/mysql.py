@@ -10,13 +10,12 @@ import re
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from lockd._drivers import sql
-from lockd._drivers.link import Status
 from lockd._errors import Outcome
-from lockd._refusals import is_interruption
-from lockd._tickets import presentable
+from lockd._refusals import is_interruption, no_gateway
+from lockd._tickets import Secret, presentable
 from lockd._wrapper.fence import Fence, cannot_fence
 from lockd._wrapper.statements import MYSQL, Kind, combined
+from lockd._wrapper.wire import Status
 
 if TYPE_CHECKING:
     from lockd._wrapper.call import Call
@@ -103,8 +102,7 @@ class MysqlFence(Fence):
         if not tickets:
             return
         try:
-            rows = await self.wire.execute(sql.mysql_for_transaction(tickets))
-            sql.require(sql.mysql_accepted(rows))
+            _require_gateway(await self.wire.execute(_presentation(tickets)))
             await self._verify("SELECT @fence_scope")
         except Exception as error:
             # After a refusal, the gateway would refuse the connection's other work too.
@@ -114,7 +112,17 @@ class MysqlFence(Fence):
 
     async def _restore(self, tickets: str) -> None:
         try:
-            await self.wire.execute(sql.mysql_for_transaction(tickets))
+            await self.wire.execute(_presentation(tickets))
         except Exception as error:
             if is_interruption(error):
                 raise
+
+
+def _presentation(tickets: str) -> str:
+    return Secret(f"SET @fence_transaction_ticket = '{tickets}'")
+
+
+def _require_gateway(rowcount: int) -> None:
+    """Judge the result of the `SET`. A gateway reports the number of locks as affected rows."""
+    if rowcount <= 0:
+        raise no_gateway()

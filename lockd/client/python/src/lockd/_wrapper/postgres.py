@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from lockd._drivers import sql
-from lockd._drivers.link import Status
 from lockd._errors import Outcome
 from lockd._refusals import sqlstate_of
-from lockd._tickets import Secret
+from lockd._tickets import SET_CONFIG, Secret, accepted_passes
 from lockd._wrapper.call import Call, NeedsAutocommit
 from lockd._wrapper.fence import Fence, cannot_fence
 from lockd._wrapper.statements import Kind
+from lockd._wrapper.wire import Status
 
 # The SQLSTATEs of a statement such as VACUUM, and of a procedure that commits, in a transaction.
 _IN_TRANSACTION = "25001"
@@ -61,14 +60,13 @@ class PostgresFence(Fence):
             return
         # The gateway refuses to accept tickets again after a snapshot, so look before presenting.
         if is_new or await wire.execute("SHOW fence.ticket") != carried.passes:
-            query = sql.postgres_for_transaction(wire.placeholder(1))
+            query = SET_CONFIG.format(wire.placeholder(1))
             passes = Secret(await wire.execute(query, tickets))
             if wire.status() is Status.IDLE:
                 # Some drivers overlook a COMMIT statement, and then begin no transaction.
                 await self._begin_short(call)
                 passes = Secret(await wire.execute(query, tickets))
-            sql.require(sql.postgres_accepted(passes))
-            carried.passes = passes
+            carried.passes = accepted_passes(passes)
         await self._verify("SELECT current_setting('fence.scope', true)")
 
     async def _begin_short(self, call: Call) -> None:

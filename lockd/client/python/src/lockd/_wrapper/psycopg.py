@@ -16,18 +16,27 @@ import weakref
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from psycopg import AsyncConnection, BaseConnection, Connection, OperationalError, Rollback
+from psycopg import (
+    AsyncConnection,
+    AsyncCursor,
+    BaseConnection,
+    Connection,
+    Cursor,
+    OperationalError,
+    Rollback,
+)
 from psycopg.pq import ExecStatus, PipelineStatus
+from psycopg.rows import tuple_row
 
 from lockd._carried import Carried
-from lockd._drivers.link import is_active, run
-from lockd._drivers.psycopg import PsycopgLink
+from lockd._coroutines import result_of, run
+from lockd._errors import DefiniteError
 from lockd._proxy import Proxy, unwrapped
 from lockd._wrapper import dbapi
 from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import sending_async, statement_in
 from lockd._wrapper.statements import Kind
-from lockd._wrapper.wire import Wire
+from lockd._wrapper.wire import Wire, is_active
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -54,8 +63,38 @@ def wrap(connection: Any, carried: Carried | None = None) -> Any:
     return kind(connection, PostgresFence(wire, carried))
 
 
-class _Wire(PsycopgLink, Wire):
+class _Wire(Wire):
+    """A connection for threads or for asyncio."""
+
     reports_failure = True
+
+    def __init__(self, connection: Any) -> None:
+        super().__init__(connection)
+        self.is_async = isinstance(connection, AsyncConnection)
+
+    async def execute(self, statement: str, *parameters: str) -> Any:
+        self._check_not_streaming()
+        # The connection's own factories may trace, or use other placeholders and row types.
+        kind: Any = AsyncCursor if self.is_async else Cursor
+        cursor = kind(unwrapped(self.connection), row_factory=tuple_row)
+        await result_of(cursor.execute(statement, parameters or None, prepare=False))
+        await self.synchronize()
+        return (await result_of(cursor.fetchone()))[0] if cursor.description else None
+
+    async def synchronize(self) -> None:
+        self._check_not_streaming()
+        if self.connection.closed or not self.is_pipelining():
+            return
+        # The end of a nested pipeline waits for all answers.
+        if self.is_async:
+            async with self.connection.pipeline():
+                return
+        with self.connection.pipeline():
+            return
+
+    async def rollback(self) -> None:
+        self._check_not_streaming()
+        await result_of(self.connection.rollback())
 
     def is_pipelining(self) -> bool:
         return bool(self.connection.pgconn.pipeline_status != PipelineStatus.OFF)
@@ -81,7 +120,16 @@ class _Wire(PsycopgLink, Wire):
 
     def close(self) -> None:
         _DISCARDED.add(self.connection)
-        super().close()
+        # `close()` may return a pooled connection to its pool instead.
+        self.connection.pgconn.finish()
+
+    def _check_not_streaming(self) -> None:
+        """Refuse a statement that would wait for ever, behind an unfinished `stream()`."""
+        if not (self.connection.closed or self.is_pipelining()) and self.is_busy():
+            raise DefiniteError(
+                "lockd cannot use the connection while a statement is running on it: finish or "
+                "close `stream()` and `copy()` first"
+            )
 
 
 def _is_unexpected(record: logging.LogRecord) -> bool:

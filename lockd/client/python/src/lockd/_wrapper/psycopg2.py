@@ -9,12 +9,12 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
-from lockd._drivers.link import Status, run
+from lockd._coroutines import run
 from lockd._wrapper import dbapi
 from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import statement_in
 from lockd._wrapper.statements import Kind
-from lockd._wrapper.wire import Wire
+from lockd._wrapper.wire import Status, Wire
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -18,8 +18,8 @@ from sqlalchemy.engine import Engine
 from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
 
 from lockd._context import bound
-from lockd._drivers.versions import require_supported
 from lockd._errors import InvalidArgument
+from lockd._libraries import require_supported
 from lockd._wrapper import drivers, sqlalchemy_async, sqlalchemy_sessions
 
 _DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pymysql", "mysqldb", "asyncmy", "aiomysql")

@@ -5,13 +5,12 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from lockd._drivers.link import Status, is_active, status_of, status_of_asyncpg
 from lockd._wrapper import dbapi
 from lockd._wrapper.fence import Fence
 from lockd._wrapper.mysql import MysqlFence
 from lockd._wrapper.postgres import PostgresFence
 from lockd._wrapper.stand_in import SENDING, StandIn
-from lockd._wrapper.wire import Wire
+from lockd._wrapper.wire import Status, Wire, is_active, status_of, status_of_asyncpg
 
 if TYPE_CHECKING:
     from collections.abc import Generator

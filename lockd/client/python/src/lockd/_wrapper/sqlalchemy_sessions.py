@@ -11,7 +11,7 @@ from sqlalchemy import event, orm
 
 from lockd._carried import Joined
 from lockd._context import on_unbind
-from lockd._drivers.link import run
+from lockd._coroutines import run
 from lockd._hold import release_all
 from lockd._waiting import current_actor
 

@@ -7,7 +7,7 @@ import re
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
-from lockd._drivers.link import run
+from lockd._coroutines import run
 from lockd._errors import InvalidArgument
 from lockd._proxy import Proxy
 from lockd._wrapper.subclasses import (

@@ -1,23 +1,91 @@
-"""The operations that a `Fence` needs from a driver's own connection, beyond those of `Link`."""
+"""The operations that a `Fence` needs from a driver's own connection."""
 
 from __future__ import annotations
 
 import asyncio
+import enum
 import threading
 from contextlib import suppress
 from functools import cached_property
-from typing import Any
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
-from lockd._drivers.link import Link, Status
+from lockd._hold import release_all, release_all_async
+from lockd._libraries import MYSQL, package_of
+from lockd._proxy import unwrapped
+
+if TYPE_CHECKING:
+    from lockd._hold import Hold
 
 
-class Wire(Link):
+class Status(enum.Enum):
+    """The state of a connection, as far as its driver reports it."""
+
+    IDLE = enum.auto()
+    OPEN = enum.auto()
+    # PostgreSQL's transaction can only roll back.
+    FAILED = enum.auto()
+    CLOSED = enum.auto()
+    # Only a statement can tell whether the transaction has failed.
+    UNREPORTED = enum.auto()
+
+
+# The values of libpq's `PGTransactionStatusType`, except for a statement in flight.
+_LIBPQ = {0: Status.IDLE, 2: Status.OPEN, 3: Status.FAILED, 4: Status.CLOSED}
+_LIBPQ_ACTIVE = 1
+
+_NOTES: WeakKeyDictionary[object, dict[Any, Any]] = WeakKeyDictionary()
+
+
+class Wire:
+    """A synchronous DB-API connection. Subclasses adapt the other kinds."""
+
+    is_async = False
     # Whether a COMMIT without an error has committed, unless the status was `FAILED`.
     reports_failure = False
 
     def __init__(self, connection: Any) -> None:
-        super().__init__(connection)
+        self.connection = connection
         self.thread_turn = threading.RLock()
+
+    def status(self) -> Status:
+        return status_of(self.connection)
+
+    def driver_connection(self) -> Any:
+        """Return the driver's own connection, or `None` if the library has discarded it."""
+        return self.connection
+
+    def notes(self) -> dict[Any, Any]:
+        """Return a dictionary that lives as long as the connection."""
+        return _NOTES.setdefault(self.connection, {})
+
+    def placeholder(self, position: int) -> str:  # noqa: ARG002
+        return "%s"
+
+    async def execute(self, statement: str, *parameters: str) -> Any:
+        """Return a statement's first value, or else its number of affected rows."""
+        cursor = _plain_cursor(self.connection)
+        try:
+            cursor.execute(statement, *([parameters] if parameters else []))
+            return cursor.fetchone()[0] if cursor.description else cursor.rowcount
+        finally:
+            cursor.close()
+
+    async def synchronize(self) -> None:
+        """Wait for the statements in flight, so that `status` is current."""
+
+    async def rollback(self) -> None:
+        self.connection.rollback()
+
+    def close(self) -> None:
+        self.connection.close()
+
+    async def release(self, holds: list[Hold]) -> None:
+        if self.is_async:
+            await release_all_async(holds)
+        else:
+            release_all(holds)
 
     def is_autocommit(self) -> bool:
         # The MySQL drivers have methods where the others have an attribute.
@@ -70,3 +138,40 @@ class SqliteWire(Wire):
 
     def notes(self) -> dict[Any, Any]:
         return {}
+
+
+def status_of(connection: Any) -> Status:
+    """Return the status of a driver's own connection."""
+    package = package_of(connection)
+    if package in MYSQL:
+        return Status.UNREPORTED if connection.open else Status.CLOSED
+    if package not in ("psycopg", "psycopg2"):
+        return Status.UNREPORTED
+    if connection.closed:
+        return Status.CLOSED
+    return _LIBPQ.get(connection.info.transaction_status, Status.OPEN)
+
+
+def is_active(connection: Any) -> bool:
+    """Return whether a statement is in flight on a connection of psycopg."""
+    return bool(connection.info.transaction_status == _LIBPQ_ACTIVE)
+
+
+def status_of_asyncpg(connection: Any) -> Status:
+    if connection.is_closed():
+        return Status.CLOSED
+    return Status.UNREPORTED if connection.is_in_transaction() else Status.IDLE
+
+
+def _plain_cursor(connection: Any) -> Any:
+    """Return a cursor that yields tuples, and that tracers and the program's factories miss."""
+    connection = unwrapped(connection)
+    package = package_of(connection)
+    if package == "psycopg":
+        rows = import_module("psycopg.rows").tuple_row
+        return import_module("psycopg").Cursor(connection, row_factory=rows)
+    if package == "psycopg2":
+        return import_module("psycopg2.extensions").cursor(connection)
+    if package in MYSQL:
+        return import_module(f"{package}.cursors").Cursor(connection)
+    return connection.cursor()

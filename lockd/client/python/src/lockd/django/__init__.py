@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 from lockd._context import bound, without_locks
 from lockd._django_tests import KeptGrants
-from lockd._drivers.versions import require_supported
 from lockd._errors import LockLost
+from lockd._libraries import require_supported
 from lockd._proxy import Proxy, unwrapped
 from lockd._wrapper import drivers
 

@@ -1,12 +1,13 @@
-"""Refuses the versions of database libraries that the adapters were not written for."""
+"""Recognizes the supported database libraries, and refuses their unsupported versions."""
 
 from __future__ import annotations
 
 import re
 import sys
-from typing import Any
 
 from lockd._errors import InvalidArgument
+
+MYSQL = ("pymysql", "MySQLdb")
 
 # `tests/requirements-lowest.txt` installs these versions.
 LOWEST = {
@@ -21,6 +22,13 @@ LOWEST = {
 }
 
 
+def package_of(value: object) -> str | None:
+    """Return the supported library that the class of a connection or error comes from."""
+    # Unlike `type`, `__class__` sees through the proxies of tracers.
+    packages = (kind.__module__.partition(".")[0] for kind in value.__class__.__mro__)
+    return next((it for it in packages if it in LOWEST or it in MYSQL), None)
+
+
 def require_supported(package: str | None) -> None:
     if package is None or package not in LOWEST:
         return
@@ -31,13 +39,3 @@ def require_supported(package: str | None) -> None:
     if found < LOWEST[package]:
         has, needs = (".".join(map(str, it)) for it in (found, LOWEST[package]))
         raise InvalidArgument(f"lockd cannot fence {package} {has}: upgrade it to {needs} or later")
-
-
-def private_field(owner: object, name: str) -> Any:
-    """Read a field that `fenced` needs and that its library does not promise."""
-    if not hasattr(owner, name):
-        raise InvalidArgument(
-            f"`fenced` does not support this version of {type(owner)}, which has no `{name}`: "
-            "upgrade lockd, or use a wrapped pool"
-        )
-    return getattr(owner, name)
