@@ -29,10 +29,10 @@ WEIGHTS = {
 }
 
 POOL_STATEMENTS = {"put": 24, "try": 12, "batch": 6, "reuse": 6, "read": 8, "nest": 8}
-POOL_BYSTANDERS = {"other": 4, "bare": 6, "free": 4}
+POOL_BYSTANDERS = {"other": 4, "bare": 6, "free": 4, "forget": 5, "outlive": 4, "audit": 4}
 POOL_ANYWHERE = {**POOL_STATEMENTS, **POOL_BYSTANDERS}
-POOL_AUTOCOMMIT = {**POOL_ANYWHERE, "tx": 30, "abort": 8, "raise": 1, "after": 8, "interrupt": 12}
-POOL_TRANSACTION = {**POOL_ANYWHERE, "free": 0, "keep": 8, "undo": 10, "after": 4}
+POOL_AUTOCOMMIT = {**POOL_ANYWHERE, "tx": 30, "abort": 8, "raise": 1, "interrupt": 12}
+POOL_TRANSACTION = {**POOL_ANYWHERE, "free": 0, "keep": 8, "undo": 10}
 POOL_DEPTH_MAX = 3
 
 
@@ -102,10 +102,10 @@ class PoolGenerator(Generator):
         steps: list[str] = []
         count = self.random.randint(1, STEPS_MAX if depth == 0 else 3)
         for kind in self.random.choices(list(weights), list(weights.values()), k=count):
-            if kind not in ("tx", "abort", "keep", "undo", "nest", "after"):
+            if kind not in ("tx", "abort", "keep", "undo", "nest"):
                 steps += self.step(kind, depth)
             elif depth < POOL_DEPTH_MAX:
-                inner = weights if kind in ("nest", "after") else POOL_TRANSACTION
+                inner = weights if kind == "nest" else POOL_TRANSACTION
                 steps += [f"{kind}(", *self.body(inner, depth + 1), ")"]
         return steps
 
