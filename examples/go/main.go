@@ -26,7 +26,7 @@ func run(ctx context.Context, arguments []string) error {
 	defer db.Close()
 	switch {
 	case len(arguments) == 2 && arguments[0] == "enqueue":
-		return enqueue(ctx, db, arguments[1])
+		return enqueue(lockd.WithoutLocks(ctx), db, arguments[1])
 	case len(arguments) != 1 || arguments[0] != "drain":
 		return errors.New("usage: outbox enqueue URL | outbox drain")
 	}

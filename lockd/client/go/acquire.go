@@ -34,7 +34,8 @@ const maxLimit = 10 * 365 * 24 * time.Hour
 // order. The lock is not reentrant, and goroutines of one Client exclude each other too.
 //
 // ctx bounds only the wait: the lock is held until [Lock.Unlock], or until it is lost. After an
-// error the caller holds nothing, and the client withdraws the request.
+// error the caller holds nothing, the client withdraws the request, and the outcome is
+// [RolledBack].
 //
 // In an outage of the cell, the call can wait until the session's lease ends, and then for
 // [Config.Timeout]. In a request handler, shorten that with a deadline on ctx.
@@ -75,7 +76,7 @@ func NoWait() Option {
 
 // Shared acquires the named locks, or all if none is named, beside other shared holders.
 //
-// A shared lock fences nothing. A wrapped pool skips it, so the holder's writes run unfenced,
+// A shared lock fences nothing. While it is held, a wrapped pool runs the holder's writes unfenced,
 // unless a guard rule of the gateway refuses them.
 func Shared(names ...string) Option {
 	return Option{func(a *acquisition) error {
@@ -144,14 +145,14 @@ func DelayAfterExpiry(delay time.Duration) Option {
 // AtMost limits how long the lock is held, so that a holder that hangs is replaced. Without a
 // limit, the client renews the lock for as long as the program runs.
 //
-// The limit counts from the grant, and nothing extends it. When it has passed, the lock is lost:
-// [Lock.Err] returns [ErrLost], and the client releases the lock, even if a fenced transaction is
-// still open. That transaction ends when the next holder presents its ticket. Work that is not
-// fenced keeps running, and can overlap with the next holder's.
+// The limit counts from the grant. When it has passed, the lock is lost: [Lock.Err] returns
+// [ErrHeldTooLong], and the client releases the lock, even if a fenced transaction is still open.
+// That transaction ends when the next holder presents its ticket. Work that is not fenced keeps
+// running, and can overlap with the next holder's.
 //
 // The limit must be positive. It cannot be combined with [DelayAfterExpiry], because a release
 // skips that delay. If a call takes a lock again that an open transaction still keeps, the lock
-// keeps the limit of its first acquisition, or its lack of one.
+// gets that call's limit, counted from the call, or none.
 func AtMost(limit time.Duration) Option {
 	return Option{func(a *acquisition) error {
 		if a.atMost = min(limit, maxLimit); limit <= 0 {
@@ -163,12 +164,13 @@ func AtMost(limit time.Duration) Option {
 
 func (c *Client) acquire(
 	ctx context.Context, kind wire.Kind, names []string, options []Option,
-) (*Lock, error) {
+) (_ *Lock, err error) {
+	defer func() { err = withOutcome(err, RolledBack) }() // no work has run under the lock
 	request, err := newAcquire(kind, names, options)
 	if err != nil {
 		return nil, err
 	}
-	if lock := c.retake(ctx, &request.Acquire); lock != nil {
+	if lock := c.retake(ctx, request); lock != nil {
 		return lock, nil
 	}
 	var timeout <-chan time.Time

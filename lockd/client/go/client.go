@@ -5,7 +5,8 @@
 // A lock alone cannot stop a holder that was paused and has lost it. lockd's gateway can: once a
 // newer holder has presented its ticket, the database refuses the older holder's fenced writes.
 // [Open] returns a pool that fences the statements which get the context of [Client.WithLock].
-// By default, the gateway passes all other writes unfenced.
+// That pool refuses all others, unless they get the context of [WithoutLocks]. By default, the
+// gateway passes the writes of other pools unfenced.
 //
 // docs/clients/go.md in the repository is the manual.
 package lockd

@@ -11,13 +11,13 @@ import (
 )
 
 // Open is [sql.Open] for a wrapped pool: see [NewConnector].
-func Open(driverName, dataSourceName string) (*sql.DB, error) {
+func Open(driverName, dataSourceName string, options ...PoolOption) (*sql.DB, error) {
 	plain, err := sql.Open(driverName, dataSourceName) // the only way to look up a driver
 	if err != nil {
 		return nil, err
 	}
 	defer plain.Close()
-	wrapped, err := wrappedDriver{inner: plain.Driver()}.OpenConnector(dataSourceName)
+	wrapped, err := wrappedDriver{inner: plain.Driver(), options: options}.OpenConnector(dataSourceName)
 	if err != nil {
 		return nil, err
 	}
@@ -28,10 +28,10 @@ func Open(driverName, dataSourceName string) (*sql.DB, error) {
 // to [sql.OpenDB]. Each transaction and autocommit statement then presents the tickets of the locks
 // in its context: see [Lock.Lend].
 //
-// Work without a lock in its context reaches the driver unchanged. So a call that takes no context,
-// such as [sql.DB.Exec], is not fenced and gets no error, even if its caller holds a lock. A
-// statement that PostgreSQL cannot run in a transaction, such as VACUUM, runs unfenced after a
-// check of its tickets.
+// Statements with the context of [WithoutLocks] reach the driver unchanged. All others, reads
+// included, get [ErrNoLock]: see [Strict]. So a call that takes no context, such as [sql.DB.Exec] or
+// [sql.Tx.Exec], is refused unless a lock has joined its transaction. Pings, commits and rollbacks
+// always pass.
 //
 // Put a tracer such as otelsql around the result, where it sees no ticket. For a *pgxpool.Pool,
 // wrap stdlib.GetPoolConnector(pool), and call SetMaxIdleConns(0) on the [sql.DB]. For pgx's
@@ -39,6 +39,8 @@ func Open(driverName, dataSourceName string) (*sql.DB, error) {
 // a [Lock.Login].
 //
 // Under a lock, the pool differs from a plain one in these ways:
+//   - A statement that PostgreSQL cannot run in a transaction, such as VACUUM or CREATE INDEX
+//     CONCURRENTLY, is refused. Run it on a connection of [Lock.Login].
 //   - A query outside a transaction commits before it returns. If its result exceeds 4 MiB, it
 //     commits later, so check [sql.Rows.Err].
 //   - Queries do not use a driver's RowsColumnScanner.
@@ -47,23 +49,41 @@ func Open(driverName, dataSourceName string) (*sql.DB, error) {
 //   - After a loss, every statement with the lock's context is refused. So with a job library, take
 //     the lock inside the job's function. Around the library's Start, a loss would also fail the
 //     library's own statements.
-func NewConnector(inner driver.Connector) driver.Connector { return newConnector(inner) }
+func NewConnector(inner driver.Connector, options ...PoolOption) driver.Connector {
+	return newConnector(inner, options...)
+}
 
 // NewDriver is [NewConnector] for libraries that take the name of a driver. Pass the result to
 // [sql.Register].
-func NewDriver(inner driver.Driver) driver.Driver { return wrappedDriver{inner: inner} }
+func NewDriver(inner driver.Driver, options ...PoolOption) driver.Driver {
+	return wrappedDriver{inner: inner, options: options}
+}
 
 // NewTestConnector is [NewConnector] for tests that have no gateway, with any database. It refuses
-// the work of a lock that is known to be lost, and counts [Lock.FencedTransactions]. It presents no
-// ticket, so it does not stop a paused holder, and it discards no connection after a loss.
-func NewTestConnector(inner driver.Connector) driver.Connector {
-	wrapped := newConnector(inner)
+// work without a lock and the work of a lock that is known to be lost, and counts
+// [Lock.FencedTransactions]. It presents no ticket, so it does not stop a paused holder, and it
+// discards no connection after a loss.
+func NewTestConnector(inner driver.Connector, options ...PoolOption) driver.Connector {
+	wrapped := newConnector(inner, options...)
 	wrapped.isForTests = true
 	return wrapped
 }
 
+// A PoolOption changes a wrapped pool.
+type PoolOption struct {
+	apply func(*connector)
+}
+
+// Strict says whether a pool refuses work that has neither a lock nor [WithoutLocks], as it does by
+// default. With Strict(false), the pool treats all work as if it were inside WithoutLocks, so a
+// statement that lacks its lock's context runs unfenced and gets no error. That is for programs
+// whose entry points cannot be listed, and for those that `lockd lock --login` fences.
+func Strict(isStrict bool) PoolOption {
+	return PoolOption{func(c *connector) { c.isLax = !isStrict }}
+}
+
 // LendTo returns a wrapped connector whose work has this lock, for code that passes no context.
-// Only [WithoutLocks] leaves the lock, and a shared lock is skipped. Pass the result to
+// [WithoutLocks] leaves the lock only if it is given a context that has the lock. Pass the result to
 // [sql.OpenDB], and close that pool after the work; inner stays open.
 func (l *Lock) LendTo(inner driver.Connector) driver.Connector {
 	wrapped := newConnector(inner)
@@ -73,7 +93,8 @@ func (l *Lock) LendTo(inner driver.Connector) driver.Connector {
 
 // DriverConn returns the driver's own connection for the argument of [sql.Conn.Raw], as pgx's
 // CopyFrom needs. If ctx has locks, the connection must be in a transaction, which DriverConn
-// fences. Do not keep the result: its work after that transaction is not fenced.
+// fences. Do not keep the result: its work after that transaction is not fenced. Like a statement,
+// the call can get [ErrNoLock].
 func DriverConn(ctx context.Context, raw any) (any, error) {
 	wrapped, ok := belowTracers(raw).(interface {
 		expose(context.Context) (driver.Conn, error)
@@ -89,14 +110,20 @@ type connector struct {
 	locks      []lentLock
 	isBorrowed bool
 	isForTests bool
+	isLax      bool // see Strict
 }
 
-func newConnector(inner driver.Connector) *connector {
+func newConnector(inner driver.Connector, options ...PoolOption) *connector {
+	result := connector{Connector: inner}
 	if wrapped, ok := inner.(*connector); ok {
-		copied := *wrapped
-		return &copied
+		result = *wrapped
 	}
-	return &connector{Connector: inner}
+	for _, option := range options {
+		if option.apply != nil {
+			option.apply(&result)
+		}
+	}
+	return &result
 }
 
 func (c *connector) Connect(ctx context.Context) (driver.Conn, error) {
@@ -109,10 +136,7 @@ func (c *connector) Connect(ctx context.Context) (driver.Conn, error) {
 
 // Driver returns a wrapped driver, because tracers open their own pools with it.
 func (c *connector) Driver() driver.Driver {
-	if len(c.locks) == 0 {
-		return NewDriver(c.Connector.Driver())
-	}
-	return wrappedDriver{c.Connector.Driver(), c}
+	return wrappedDriver{c.Connector.Driver(), []PoolOption{Strict(!c.isLax)}, c.locks}
 }
 
 func (c *connector) Close() error {
@@ -123,8 +147,9 @@ func (c *connector) Close() error {
 }
 
 type wrappedDriver struct {
-	inner  driver.Driver
-	source *connector // nil unless the driver is that of a connector with locks
+	inner   driver.Driver
+	options []PoolOption
+	locks   []lentLock
 }
 
 func (d wrappedDriver) Open(name string) (driver.Conn, error) {
@@ -144,11 +169,9 @@ func (d wrappedDriver) OpenConnector(name string) (driver.Connector, error) {
 
 // wrap passes on the locks of [Lock.LendTo], which no context carries.
 func (d wrappedDriver) wrap(inner driver.Connector) *connector {
-	wrapped := newConnector(inner)
-	if d.source != nil {
-		for _, lock := range d.source.locks {
-			wrapped.locks = withLock(wrapped.locks, lock)
-		}
+	wrapped := newConnector(inner, d.options...)
+	for _, lock := range d.locks {
+		wrapped.locks = withLock(wrapped.locks, lock)
 	}
 	return wrapped
 }

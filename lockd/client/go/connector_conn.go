@@ -94,7 +94,7 @@ func (c *wrappedConn) PrepareContext(ctx context.Context, text string) (driver.S
 	if c.condition == closed {
 		return nil, driver.ErrBadConn
 	}
-	if !c.passes(ctx, text) && (c.phase.isOpen() || c.phase.isInDoubt()) {
+	if !c.passes(ctx, text) && !c.hasNothing(ctx) && (c.phase.isOpen() || c.phase.isInDoubt()) {
 		// Preparing takes PostgreSQL's snapshot, and begins the COPY of lib/pq.
 		if err := c.fenceIfOpen(ctx, text); err != nil {
 			return nil, err
@@ -124,7 +124,10 @@ func (c *wrappedConn) BeginTx(ctx context.Context, options driver.TxOptions) (dr
 		phase: inTransaction, hasTx: true, scope: c.scope, earlier: c.earlier,
 	}
 	wrapped := wrappedTx{ctx, c, tx}
-	if _, err := c.join(ctx); err != nil {
+	if _, err = c.join(ctx); err == nil {
+		err = c.checkEndedBlocks(ctx)
+	}
+	if err != nil {
 		err = c.explain(ctx, err)
 		wrapped.Rollback()
 		return nil, err

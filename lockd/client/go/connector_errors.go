@@ -33,6 +33,9 @@ func (c *wrappedConn) explain(ctx context.Context, err error) error {
 func (c *wrappedConn) explainWith(ctx context.Context, err error, remedy func(error) error) error {
 	if err == nil {
 		return nil
+	} else if errors.Is(err, ErrNoLock) {
+		logNoLock(err)
+		return err
 	}
 	locks, code, refusal := c.locksOf(ctx), errorCode(err), RefusalOf(err)
 	is := func(target error) bool { return errors.Is(err, target) }
@@ -55,6 +58,9 @@ func (c *wrappedConn) explainWith(ctx context.Context, err error, remedy func(er
 		err = fmt.Errorf("%w. If this is a replica, which may miss the previous holder's writes, "+
 			"read from the primary, or leave the locks with lockd.WithoutLocks", err)
 	case !isOwn && refusal == nil && !is(ErrCommitUnknown):
+		return err
+	}
+	if len(locks) == 0 {
 		return err
 	}
 	for _, lock := range locks {

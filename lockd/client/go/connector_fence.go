@@ -8,45 +8,10 @@ import (
 	"database/sql/driver"
 	"errors"
 	"slices"
-
-	"lockd.invalid/lockd/internal/sqltext"
 )
 
 // anyWork stands for the statements to come, and is never sent.
 const anyWork = "SELECT"
-
-// passes reports whether a statement concerns no lock, and goes straight to the driver.
-func (c *wrappedConn) passes(ctx context.Context, text string) bool {
-	if c.condition == closed || c.scope != nil || len(c.locksOf(ctx)) > 0 {
-		return false
-	}
-	if lapsed := c.lentBy(ctx); len(lapsed) > 0 {
-		lapsed[0].warnOfLapse()
-	}
-	// The server may be unknown, and the rules for MySQL are the more cautious ones.
-	if c.phase != idle || !sqltext.OfMySQL(text).KeepsTransaction() {
-		c.phase = c.phase.doubted()
-	}
-	return true
-}
-
-func (c *wrappedConn) lentBy(ctx context.Context) []lentLock {
-	lent := loanOf(ctx)
-	if lent.hasLeft || len(c.connector.locks) == 0 {
-		return lent.locks
-	}
-	return slices.Concat(c.connector.locks, lent.locks)
-}
-
-// locksOf returns the locks under which a statement with this context would start now.
-func (c *wrappedConn) locksOf(ctx context.Context) (locks []*Lock) {
-	for _, lent := range c.lentBy(ctx) {
-		if !lent.hasLapsed() {
-			locks = append(locks, lent.lock)
-		}
-	}
-	return locks
-}
 
 // fenceIfOpen presents the tickets that a statement will need, if a transaction is open.
 func (c *wrappedConn) fenceIfOpen(ctx context.Context, text string) (err error) {

@@ -139,7 +139,8 @@ func (p *postgresServer) endAlone(ctx context.Context, _ sqltext.Kind, err error
 	p.conn.cleanUp(ctx, "ROLLBACK")
 	if code := errorCode(err); code == activeTransaction || code == invalidTermination {
 		return errorf(ErrInvalid, "a wrapped pool cannot fence a statement that must run outside its "+
-			"transaction, such as a procedure that commits: %s; cause: %w", useALogin, err)
+			"transaction, such as VACUUM, CREATE INDEX CONCURRENTLY or a procedure that commits: "+
+			"%s; cause: %w", useALogin, err)
 	}
 	return err
 }

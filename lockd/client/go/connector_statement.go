@@ -38,7 +38,6 @@ const (
 	untouched stage = iota // no lock concerns the statement
 	fencing                // its locks may have joined, but it was not sent
 	sent
-	repeated // sent again, without tickets
 )
 
 // run fences the statement and calls send, which passes it to the driver.
@@ -54,7 +53,7 @@ func (s *statement) run(send func() error) error {
 			return err
 		}
 	}
-	if c.scope == nil { // a rollback, or the caller's block has just ended
+	if c.scope == nil { // the statement needs no ticket, or the caller's block has just ended
 		s.stage, c.phase = untouched, c.phase.doubted()
 		return send()
 	}
@@ -70,11 +69,7 @@ func (s *statement) run(send func() error) error {
 	if s.mayCommit() {
 		c.scope.announceCommit()
 	}
-	err := send()
-	if s.isAlone && s.kind == sqltext.Maintenance && errorCode(err) == activeTransaction {
-		return s.repeatUnfenced(send)
-	}
-	return err
+	return send()
 }
 
 // admit checks that the statement may run, and lets the locks of its context join.
@@ -88,13 +83,19 @@ func (s *statement) admit() (err error) {
 			return err
 		}
 	}
-	switch s.kind = c.server.classify(s.text); s.kind {
-	case sqltext.Rollback:
+	s.kind = c.server.classify(s.text)
+	switch hasNothing := c.hasNothing(s.ctx); {
+	case hasNothing && (s.kind.NeedsTickets() || s.kind == sqltext.Mixed):
+		return noLock("pass the context of WithLock, or lock.Lend(ctx), to a method such as ExecContext")
+	case hasNothing || s.kind == sqltext.Rollback:
 		return nil
-	case sqltext.Mixed:
-		return errMixed
+	case s.kind == sqltext.Mixed:
+		return cmp.Or(c.checkEndedBlocks(s.ctx), errMixed)
 	}
 	if s.added, err = c.join(s.ctx); err != nil || s.kind == sqltext.Commit {
+		return err
+	}
+	if err := c.checkEndedBlocks(s.ctx); err != nil {
 		return err
 	}
 	return c.refresh(s.ctx)
@@ -110,28 +111,7 @@ func (s *statement) present() error {
 }
 
 func (s *statement) mayCommit() bool {
-	return s.isAlone || s.stage == repeated || s.kind == sqltext.MayCommit || s.kind == sqltext.Commit
-}
-
-// repeatUnfenced sends a statement that PostgreSQL has rejected in the wrapper's transaction, such
-// as CREATE INDEX CONCURRENTLY. The tickets are checked again first, so that a holder that was
-// paused since the first attempt is refused.
-func (s *statement) repeatUnfenced(send func() error) error {
-	c := s.conn
-	rollBack := func() error {
-		c.cleanUp(s.ctx, "ROLLBACK")
-		if c.tickets = ""; c.condition == closed {
-			return driver.ErrBadConn
-		}
-		return c.scope.lost()
-	}
-	for _, step := range []func() error{rollBack, s.present, rollBack} {
-		if err := step(); err != nil {
-			return err
-		}
-	}
-	s.stage, s.isAlone = repeated, false
-	return send()
+	return s.isAlone || s.kind == sqltext.MayCommit || s.kind == sqltext.Commit
 }
 
 // finish records the statement's final error, and returns the error for its caller.
@@ -139,7 +119,7 @@ func (s *statement) finish(err error) error {
 	switch s.stage {
 	case fencing:
 		return s.refuse(err)
-	case sent, repeated:
+	case sent:
 		return s.record(err)
 	}
 	return err
@@ -175,13 +155,11 @@ func (s *statement) record(err error) error {
 	if s.isAlone {
 		err = s.endAlone(err)
 	}
-	// Outside a transaction even a failure has effects, such as an invalid index.
-	isAtomic := s.stage == sent && (s.kind == sqltext.Work || s.kind == sqltext.Maintenance)
 	switch {
 	case !s.mayCommit():
 	case err == nil && (!c.phase.isOpen() || s.kind == sqltext.Commit):
 		c.earlier = max(c.earlier, Committed)
-	case !isAtomic || !notCommitted.MatchString(errorCode(err)):
+	case s.kind != sqltext.Work || !notCommitted.MatchString(errorCode(err)):
 		c.earlier = Unknown
 	}
 	// If the gateway answers a MySQL text of several statements with FN005, none of them has run.

@@ -42,15 +42,20 @@ func (c *Client) RunAsLeader(
 	ctx context.Context, name string, value []byte, lead func(context.Context, *Lock) error,
 ) error {
 	backoff, failures := newBackoff(minCampaignDelay, maxCampaignDelay), 0
+	hasLed := false
 	for {
 		lock, err := c.Lock(ctx, name, Metadata(value))
 		again, cause := errors.Is(err, ErrUnavailable), err
 		if err == nil {
 			begun := time.Now()
+			hasLed = true
 			again, err = c.term(ctx, lock, lead)
 			if cause = lock.Err(); time.Since(begun) >= healthyTerm {
 				backoff, failures = newBackoff(minCampaignDelay, maxCampaignDelay), 0
 			}
+		}
+		if hasLed {
+			err = withoutEvidence(err) // earlier work of this call may have committed
 		}
 		if !again || ctx.Err() != nil {
 			return err

@@ -32,6 +32,11 @@ var (
 	ErrLost = errors.New("lockd: the lock is lost")
 	// ErrNotHeld reports that the cell no longer lists the grant. It is also an [ErrLost].
 	ErrNotHeld = fmt.Errorf("%w: the cell has taken it away", ErrLost)
+	// ErrHeldTooLong reports that the limit of [AtMost] has passed. It is also an [ErrLost].
+	ErrHeldTooLong = fmt.Errorf("%w: it was held longer than its limit", ErrLost)
+	// ErrNoLock reports that a wrapped pool has refused a statement, because its context has neither
+	// a lock nor [WithoutLocks], or has outlived the block of [Client.WithLock].
+	ErrNoLock = errors.New("lockd: the statement has no lock, and did not run")
 )
 
 // Errors of fenced transactions. They wrap the driver's error too, so [errors.As] finds it.

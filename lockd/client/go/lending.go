@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"lockd.invalid/lockd/internal/session"
-	"lockd.invalid/lockd/internal/wire"
 )
 
 // loanKey is the context key of a loan.
@@ -16,8 +15,9 @@ type loanKey struct{}
 // A loan is the locks of a context.
 type loan struct {
 	locks []lentLock
-	// hasLeft reports a [WithoutLocks], which also leaves the lock of [Lock.LendTo].
-	hasLeft bool
+	// isMarked reports that the context derives from one of [WithoutLocks].
+	isMarked bool
+	left     []lentLock // the locks that WithoutLocks has removed
 }
 
 // A lentLock is one lock of a context.
@@ -34,7 +34,7 @@ func loanOf(ctx context.Context) loan {
 // Lend returns a context that has this lock and those of ctx. A wrapped pool fences the
 // transactions and statements of that context, and refuses them once this lock is lost or unlocked.
 // The lock replaces an ended one of the same name in ctx. Unlike [Lock.Context], the context does
-// not end with the lock. A shared lock is skipped.
+// not end with the lock. A shared lock lets statements run, but does not fence them.
 func (l *Lock) Lend(ctx context.Context) context.Context { return lend(ctx, lentLock{lock: l}) }
 
 func lend(ctx context.Context, added lentLock) context.Context {
@@ -43,37 +43,45 @@ func lend(ctx context.Context, added lentLock) context.Context {
 	return context.WithValue(ctx, loanKey{}, lent)
 }
 
-// WithoutLocks returns a context whose work is not fenced, for recording a failure or for unrelated
-// background work. ctx may have ended with its lock, so the result is never cancelled, like that of
-// [context.WithoutCancel]. A transaction that a lock has joined stays fenced. With this context,
-// [FencedPgx] begins a transaction of its own.
+// WithoutLocks returns a context whose work a wrapped pool runs unfenced. Use it once at a
+// service's entry points, such as [net/http.Server.BaseContext], and under a lock for recording a
+// failure or for unrelated background work. A lock that is taken inside it fences as usual, and a
+// transaction that a lock has joined stays fenced. With this context, [FencedPgx] begins a
+// transaction of its own.
+//
+// If ctx has a lock, it may have ended with that lock, so the result is never cancelled, like that
+// of [context.WithoutCancel]. Otherwise the result ends with ctx.
 func WithoutLocks(ctx context.Context) context.Context {
-	ctx = context.WithValue(context.WithoutCancel(ctx), transactionKey{}, nil)
-	return context.WithValue(ctx, loanKey{}, loan{hasLeft: true})
+	left := loanOf(ctx).left
+	if locks := loanOf(ctx).locks; len(locks) > 0 {
+		ctx, left = context.WithValue(context.WithoutCancel(ctx), transactionKey{}, nil), locks
+	}
+	return context.WithValue(ctx, loanKey{}, loan{isMarked: true, left: left})
 }
 
 // FencedTransactions counts the SQL transactions and autocommit statements that have presented this
 // lock. A test can assert with it that neither the wrapper nor the context was forgotten.
 func (l *Lock) FencedTransactions() int { return int(l.presentations.Load()) }
 
-// withLock adds a lock that permits writes to a copy of a set. It removes each ended lock whose
-// names are all held again, so that a job can start its next run from its own context.
+// withLock adds a lock to a copy of a set. It removes each ended lock whose grants are all held
+// again, so that a job can start its next run from its own context.
 func withLock(locks []lentLock, added lentLock) []lentLock {
-	if !permitsWrites(added.lock.grants) {
-		return locks
-	}
-	held, hasEnded := added.lock.writableNames(), make([]bool, len(locks))
+	held, hasEnded := slices.Clone(added.lock.grants), make([]bool, len(locks))
 	for i, lent := range locks {
 		l := lent.lock
-		l.client.step(func(session.Time) { hasEnded[i] = l.ended != nil || l.unlocked })
+		l.client.step(func(session.Time) { hasEnded[i] = l.checkUsable() != nil })
 		if !hasEnded[i] {
-			held = append(held, l.writableNames()...)
+			held = append(held, l.grants...)
 		}
 	}
-	isMissing := func(name string) bool { return !slices.Contains(held, name) }
 	var result []lentLock
 	for i, lent := range locks {
-		isReplaced := hasEnded[i] && !slices.ContainsFunc(lent.lock.writableNames(), isMissing)
+		isMissing := func(old Grant) bool {
+			replaces := func(g Grant) bool { return g.Name == old.Name && (old.Shared || !g.Shared) }
+			// Of a set that permits writes, only the exclusive grants count.
+			return (!old.Shared || lent.isShared()) && !slices.ContainsFunc(held, replaces)
+		}
+		isReplaced := hasEnded[i] && !slices.ContainsFunc(lent.lock.grants, isMissing)
 		if lent.lock != added.lock && !isReplaced {
 			result = append(result, lent)
 		}
@@ -81,13 +89,11 @@ func withLock(locks []lentLock, added lentLock) []lentLock {
 	return append(result, added)
 }
 
-func (l *Lock) writableNames() (names []string) {
-	for _, grant := range l.grants {
-		if !grant.Shared {
-			names = append(names, grant.Name)
-		}
-	}
-	return names
+func (e lentLock) isShared() bool { return !permitsWrites(e.lock.grants) }
+
+// hasLeft reports whether [WithoutLocks] has removed a lock from the context.
+func (n loan) hasLeft(e lentLock) bool {
+	return slices.ContainsFunc(n.left, func(left lentLock) bool { return left.lock == e.lock })
 }
 
 // find returns the entry of a lock, if the loan has one.
@@ -110,13 +116,14 @@ func outcomeUnder(locks ...*Lock) (outcome Outcome) {
 
 // retake returns a lock that the caller has unlocked, but that an open transaction of a wrapped
 // pool still keeps, or nil. Only the lock in its context, or its owner's name, identifies the
-// caller: unrelated goroutines may share every other context.
-func (c *Client) retake(ctx context.Context, request *wire.Acquire) (found *Lock) {
+// caller: unrelated goroutines may share every other context. The lock gets the request's limit. A
+// lock whose limit has passed is never found, because each step first ends such locks.
+func (c *Client) retake(ctx context.Context, request *acquisition) (found *Lock) {
 	lent := loanOf(ctx)
 	if len(lent.locks) == 0 && request.Owner == "" {
 		return nil
 	}
-	c.step(func(session.Time) {
+	c.step(func(now session.Time) {
 		for lock := range c.lingering {
 			earlier := lock.request
 			isSame := earlier.Kind == request.Kind && slices.Equal(earlier.Wants, request.Wants)
@@ -126,6 +133,7 @@ func (c *Client) retake(ctx context.Context, request *wire.Acquire) (found *Lock
 				delete(c.lingering, lock)
 				found, lock.unlocked = lock, false
 				lock.stopReminder()
+				lock.setLimit(now, request.atMost)
 				return
 			}
 		}

@@ -4,7 +4,9 @@ package lockd
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
+	"time"
 
 	"lockd.invalid/lockd/internal/session"
 )
@@ -36,12 +38,21 @@ func byLimit(a, b *Lock) int {
 	return cmp.Or(cmp.Compare(a.limit, b.limit), cmp.Compare(a.id, b.id))
 }
 
+// setLimit replaces the lock's limit by one that counts from now, or by none if atMost is 0.
+func (l *Lock) setLimit(now session.Time, atMost time.Duration) {
+	l.client.limits.remove(l)
+	if l.atMost, l.limit = atMost, session.Never; atMost > 0 {
+		l.limit = now + atMost
+		l.client.limits.add(l)
+	}
+}
+
 // enforceLimits marks each overdue lock as lost and only then releases it, so no check can find the
 // lock held after its release was sent.
 func (c *Client) enforceLimits(now session.Time) {
 	for now >= c.limits.next() {
 		lock := c.limits[0]
-		loss := errorf(ErrLost, "it was held longer than AtMost(%v) allows", lock.atMost)
+		loss := fmt.Errorf("%w, AtMost(%v)", ErrHeldTooLong, lock.atMost)
 		if lock.ended == nil && c.config.Logger == nil {
 			// Warn here, because a holder that exceeds its limit is probably stuck, and will not
 			// report the loss itself. With a configured logger, lock.lose logs the loss.

@@ -34,7 +34,8 @@ func (b *bench) grant(lock *Lock) *Lock {
 
 func expectOverdue(t *testing.T, err error) {
 	t.Helper()
-	if !errors.Is(err, ErrLost) || !strings.Contains(err.Error(), "AtMost(") {
+	if !errors.Is(err, ErrLost) || !errors.Is(err, ErrHeldTooLong) ||
+		!strings.Contains(err.Error(), "AtMost(") {
 		t.Fatalf("got %v, want a loss that names AtMost", err)
 	}
 }
@@ -79,18 +80,58 @@ func TestLimitsEndTheirOwnLocksInOrder(t *testing.T) {
 	}
 }
 
-func TestRetakenLockKeepsItsFirstLimit(t *testing.T) {
-	b := newBench(t)
+// kept returns a lock that is unlocked, but that an open transaction keeps.
+func (b *bench) kept(t *testing.T, options ...Option) *Lock {
 	b.lingering = map[*Lock]bool{}
-	lock := b.grant(b.queued(t, AtMost(time.Hour)))
+	lock := b.grant(b.queued(t, options...))
 	lock.pin()
 	lock.hasJoined.Store(true)
 	lock.UnlockNoWait()
-	if again, err := b.Lock(lock.Lend(t.Context()), "a", AtMost(9*time.Hour)); again != lock {
-		t.Fatal(again, err)
+	return lock
+}
+
+func TestRetakenLockGetsTheLimitOfThatCall(t *testing.T) {
+	for name, c := range map[string]struct{ first, second Option }{
+		"later":   {AtMost(2 * time.Hour), AtMost(3 * time.Hour)},
+		"earlier": {AtMost(9 * time.Hour), AtMost(3 * time.Hour)},
+		"added":   {Option{}, AtMost(3 * time.Hour)},
+		"removed": {AtMost(2 * time.Hour), Option{}},
+	} {
+		b := newBench(t)
+		lock := b.kept(t, c.first)
+		b.passHours(1)
+		if again, err := b.Lock(lock.Lend(t.Context()), "a", c.second); again != lock {
+			t.Fatal(name, again, err)
+		}
+		if b.passHours(2); lock.Err() != nil {
+			t.Fatal(name, lock.Err())
+		}
+		if b.passHours(1); name != "removed" {
+			expectOverdue(t, lock.Err())
+		} else if lock.Err() != nil {
+			t.Fatal(name, lock.Err())
+		}
 	}
-	b.passHours(1)
+}
+
+func TestKeptLockWhoseLimitHasPassedIsNotRetaken(t *testing.T) {
+	b := newBench(t)
+	lock := b.kept(t, AtMost(time.Hour))
+	b.clock.elapsed += time.Hour
+	if b.retake(lock.Lend(t.Context()), &acquisition{*lock.request, 9 * time.Hour}) != nil {
+		t.Fatal("the lock has returned")
+	}
 	expectOverdue(t, lock.Err())
+}
+
+func TestRefusalOfTheFenceAfterTheLimitHasTheLimitAsItsReason(t *testing.T) {
+	b := newBench(t)
+	s := &scope{locks: []*Lock{b.grant(b.queued(t, AtMost(time.Hour)))}}
+	b.passHours(1)
+	err := s.addCause(t.Context(), errors.New("FENCED FN001"), false)
+	if expectOverdue(t, err); !errors.Is(err, ErrStale) {
+		t.Fatal(err)
+	}
 }
 
 func TestLostSessionIsNotEndedByALimitOrAnOverdueUnlock(t *testing.T) {

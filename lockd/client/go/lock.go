@@ -23,7 +23,6 @@ const reminderDelay = 3 * time.Second
 type Lock struct {
 	client  *Client
 	request *wire.Acquire
-	atMost  time.Duration // 0 without a limit
 	ctx     context.Context
 	cancel  context.CancelCauseFunc
 	decided chan struct{} // closed once grants or denial is set
@@ -36,22 +35,23 @@ type Lock struct {
 	result   error
 
 	presentations atomic.Int64 // see FencedTransactions
-	commits       atomic.Int64 // that wrapped pools have attempted
+	commits       atomic.Int64 // that wrapped pools and Redis blocks have attempted
 	hasJoined     atomic.Bool  // whether an open transaction of a wrapped pool has used the lock
 	hasWork       atomic.Bool  // whether a wrapped pool or a fenced call has run or refused its work
 	isExposed     atomic.Bool  // whether the application has a ticket, whose commits are not seen
 
 	// The fields below are guarded by Client.mu.
 	id       session.ID
-	limit    session.Time // when atMost has passed since the grant, or Never
-	ended    error        // why the lock must no longer be relied on
-	deadline session.Time // set together with ended
-	unlocked bool         // Unlock was called
-	freed    bool         // the release was submitted
-	pins     int          // open fenced transactions, which delay the release
-	outcome  Outcome      // of all fenced work under the lock
-	reminder *time.Timer  // warns of a delayed release; stays set once it has fired
-	lostWith *lostSession // set if the lease ran out before the release
+	atMost   time.Duration // 0 without a limit
+	limit    session.Time  // when atMost has passed since the acquisition, or Never
+	ended    error         // why the lock must no longer be relied on
+	deadline session.Time  // set together with ended
+	unlocked bool          // Unlock was called
+	freed    bool          // the release was submitted
+	pins     int           // open fenced transactions, which delay the release
+	outcome  Outcome       // of all fenced work under the lock
+	reminder *time.Timer   // warns of a delayed release; stays set once it has fired
+	lostWith *lostSession  // set if the lease ran out before the release
 }
 
 // A Grant is one of the locks of an acquisition. Its ticket permits writes, so fmt, slog and
@@ -116,8 +116,8 @@ func (l *Lock) Deadline() (deadline time.Time) {
 // before, and may be called repeatedly. A ctx that ends with the lock, such as [Lock.Context],
 // allows a wait of [Config.Timeout].
 //
-// If a fenced transaction is using the lock, Unlock returns nil at once, and the lock is released
-// when that transaction ends, or at its limit. The transaction's commit then reports any loss.
+// If a fenced transaction is using the lock, Unlock returns at once, and the lock is released when
+// that transaction ends, or at its limit. The transaction's commit reports any later loss.
 //
 // Unlock a lost lock too, once its work has stopped. When all locks of a lost session are unlocked,
 // the client asks the cell to end that session, so that nobody waits for its TTL.
@@ -138,9 +138,8 @@ func (l *Lock) Unlock(ctx context.Context) error {
 // this client's later acquisitions and its Close. Other clients may briefly find the lock held.
 func (l *Lock) UnlockNoWait() (err error) {
 	l.client.step(func(now session.Time) {
-		if pinned := l.requestRelease(now); !pinned && errors.Is(l.ended, ErrLost) {
-			err = l.annotate(l.ended)
-		}
+		l.requestRelease(now)
+		err = l.knownLoss()
 	})
 	return err
 }
@@ -164,11 +163,11 @@ func (l *Lock) unlockAfterWork(ctx context.Context) error {
 	return l.Unlock(ctx)
 }
 
-func (l *Lock) unlock(ctx context.Context) error {
+func (l *Lock) unlock(ctx context.Context) (err error) {
 	pinned := false
-	l.client.step(func(now session.Time) { pinned = l.requestRelease(now) })
+	l.client.step(func(now session.Time) { pinned, err = l.requestRelease(now), l.knownLoss() })
 	if pinned {
-		return nil
+		return err
 	}
 	select {
 	case <-l.released:
@@ -196,9 +195,7 @@ func (l *Lock) unlock(ctx context.Context) error {
 func (l *Lock) pin() (err error) {
 	l.hasWork.Store(true)
 	l.client.step(func(session.Time) {
-		if err = l.ended; err == nil && l.unlocked {
-			err = ErrUnlocked
-		} else if err == nil {
+		if err = l.checkUsable(); err == nil {
 			l.pins++
 		}
 	})
@@ -223,6 +220,14 @@ func newLock(ctx context.Context, client *Client, request *wire.Acquire) *Lock {
 }
 
 // The methods below run inside Client.step.
+
+// checkUsable returns the reason why no further work may start under the lock, or nil.
+func (l *Lock) checkUsable() error {
+	if l.ended == nil && l.unlocked {
+		return ErrUnlocked
+	}
+	return l.ended
+}
 
 func (l *Lock) submit(now session.Time) {
 	c := l.client
@@ -282,10 +287,7 @@ func (l *Lock) grant(now session.Time, grants []wire.Grant) {
 		ticketed = append(ticketed, granted)
 	}
 	l.ticketed = func() []Grant { return ticketed }
-	if l.atMost > 0 {
-		l.limit = now + l.atMost
-		l.client.limits.add(l)
-	}
+	l.setLimit(now, l.atMost)
 	close(l.decided)
 }
 
@@ -329,6 +331,17 @@ func (l *Lock) annotate(err error) error {
 		return err
 	}
 	return afterWork(err, l.outcomeSoFar())
+}
+
+// knownLoss returns the loss for a release that does not wait for the cell, or nil.
+func (l *Lock) knownLoss() error {
+	switch {
+	case !errors.Is(l.ended, ErrLost):
+		return nil
+	case l.pins > 0:
+		return afterWork(l.ended, Unknown) // the open transaction may be committing
+	}
+	return l.annotate(l.ended)
 }
 
 // loss returns the lock's loss, which the client may have learned only from the release, or nil.

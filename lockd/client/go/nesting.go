@@ -101,10 +101,14 @@ func (t *pgxTransaction) join(
 	if err := run(ctx, t); err != nil {
 		cleanup, cancel := forCleanup(ctx)
 		defer cancel()
-		if t.check(cleanup, t.query) == errEndedByWork {
+		switch t.check(cleanup, t.query) {
+		case nil:
+			return t.report(ctx, err, ending{outcome: RolledBack})
+		case errEndedByWork:
 			return t.report(ctx, err, ending{outcome: Unknown, err: errEndedByWork})
 		}
-		return t.report(ctx, err, ending{outcome: RolledBack})
+		// Only the outermost call can examine a transaction that has failed.
+		return withoutEvidence(t.explain(ctx, err, false))
 	}
 	return nil
 }

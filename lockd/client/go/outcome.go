@@ -35,28 +35,19 @@ func (o Outcome) String() string {
 }
 
 // OutcomeOf returns the outcome that an error reports, and [Committed] for nil. The result of
-// [FencedPgx] or [FencedRedis] concerns that call. A loss from [Lock.Err] and an error of
-// [Lock.Unlock] concern all fenced work under the lock, as do the result of [Client.WithLock] and
-// lockd's own errors on a wrapped pool. Do not pass other errors: they carry no outcome, and
-// give [RolledBack] whatever has happened.
+// [FencedPgx], of [FencedRedis] or of a failed acquisition concerns that call. A loss from
+// [Lock.Err] and an error of [Lock.Unlock] concern all fenced work under the lock, as do the result
+// of [Client.WithLock] and lockd's own errors on a wrapped pool.
 //
-// If neither a wrapped pool nor these two have seen work under a lock, its loss is [Unknown]. The
-// error of work in WithLock is then returned unchanged unless the lock was lost, and carries no
-// outcome.
+// [RolledBack] needs evidence. The outcome is [Unknown] for an error from elsewhere, for one that
+// was wrapped without %w, and for a lock under which lockd has seen no work.
 func OutcomeOf(err error) Outcome {
-	var marked *outcomeError
-	switch {
-	case err == nil:
+	if err == nil {
 		return Committed
-	case errors.As(err, &marked):
-		if marked.outcome == RolledBack || !errors.Is(err, ErrCommitUnknown) {
-			return marked.outcome
-		}
-		return Unknown
-	case errors.Is(err, ErrCommitUnknown):
-		return Unknown
+	} else if outcome, isMarked := markOf(err); isMarked {
+		return outcome
 	}
-	return RolledBack
+	return Unknown
 }
 
 // RefusalOf returns the gateway's refusal in a driver's error: [ErrStale], [ErrNoTicket],
@@ -135,6 +126,9 @@ type outcomeError struct {
 
 func (e *outcomeError) Error() string {
 	text, refusal := e.error.Error(), RefusalOf(e.error)
+	if inner, _ := markOf(e.error); max(e.outcome, inner) == RolledBack {
+		return text
+	}
 	if e.outcome == RolledBack || (refusal != ErrFenceUnavailable && refusal != ErrMisplacedTicket) {
 		return text + "; " + advice[e.outcome]
 	}
@@ -147,9 +141,33 @@ func (e *outcomeError) Error() string {
 
 func (e *outcomeError) Unwrap() error { return e.error }
 
-// withOutcome makes [OutcomeOf] report an outcome. It leaves an error that already does unchanged.
+// markOf returns the outcome that lockd has attached to an error, or else RolledBack and false. Of
+// joined errors, the latest outcome counts.
+func markOf(err error) (outcome Outcome, isMarked bool) {
+	switch wrapper := err.(type) {
+	case *outcomeError:
+		if wrapper.outcome == Committed && errors.Is(err, ErrCommitUnknown) {
+			return Unknown, true
+		}
+		return wrapper.outcome, true
+	case interface{ Unwrap() error }:
+		return markOf(wrapper.Unwrap())
+	case interface{ Unwrap() []error }:
+		for _, inner := range wrapper.Unwrap() {
+			found, ok := markOf(inner)
+			outcome, isMarked = max(outcome, found), isMarked || ok
+		}
+		return outcome, isMarked
+	}
+	if errors.Is(err, ErrCommitUnknown) {
+		return Unknown, true
+	}
+	return RolledBack, err == ErrLocked // only a failed acquisition returns it
+}
+
+// withOutcome marks an error with an outcome. It leaves an error that has this mark unchanged.
 func withOutcome(err error, outcome Outcome) error {
-	if err == nil || OutcomeOf(err) == outcome {
+	if found, isMarked := markOf(err); err == nil || (isMarked && found == outcome) {
 		return err
 	}
 	if marked, ok := err.(*outcomeError); ok {
@@ -160,5 +178,15 @@ func withOutcome(err error, outcome Outcome) error {
 
 // afterWork is withOutcome for the error of a lock, whose outcome can only advance.
 func afterWork(err error, outcome Outcome) error {
-	return withOutcome(err, max(outcome, OutcomeOf(err)))
+	found, _ := markOf(err)
+	return withOutcome(err, max(outcome, found))
+}
+
+// withoutEvidence is for the error of work that lockd has not seen. It keeps the rollback of one
+// inner call from standing for all of that work.
+func withoutEvidence(err error) error {
+	if OutcomeOf(err) == RolledBack {
+		return withOutcome(err, Unknown)
+	}
+	return err
 }

@@ -35,7 +35,9 @@ type PgxRow interface {
 // FencedPgx commits if work returns nil and the lock is still held, and otherwise rolls back.
 // [Lock.Unlock] does not release the lock before that. Only the statements on the given transaction
 // are fenced. The context of work also ends when the lock is lost. A result of nil means that the
-// work is committed, and [OutcomeOf] says what an error means.
+// work is committed, and [OutcomeOf] says what an error means. Test the error of work with
+// [errors.Is] or [errors.As]. If the connection breaks, the outcome is [Unknown], because FencedPgx
+// does not see the statements of work. They run in a savepoint.
 //
 // Work must not commit or roll back, by a method or in SQL text, because its later statements would
 // have no ticket. The result is then [ErrCommitUnknown].
@@ -116,7 +118,7 @@ func (t *pgxTransaction) complete(ctx context.Context, run pgxWork) (err error) 
 		ended := ending{outcome: Unknown} // if the driver panics
 		defer func() { t.letGo(ended.outcome) }()
 		ended = t.end(ctx, mayCommit)
-		if ended.outcome != Unknown {
+		if ended.outcome != Unknown || ended.disconnected {
 			err = cmp.Or(err, interruption)
 		}
 		err = t.report(ctx, err, ended)

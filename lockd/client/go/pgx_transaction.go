@@ -13,9 +13,13 @@ import (
 	"sync"
 )
 
-// setMarks gives a random value to two settings. The first has it only in this transaction. The
-// second keeps it only after a commit, which it reveals even if a later transaction has failed.
-const setMarks = "SET LOCAL lockd.transaction = '%s'; SET lockd.receipt = '%[1]s'"
+// setMarks makes the transaction recognisable, in case the work ends it and begins another. The
+// setting has a random value only in this transaction. After a failure, when no setting can be
+// read, the savepoint takes its place.
+const setMarks = "SET LOCAL lockd.transaction = '%s'; SAVEPOINT lockd_work"
+
+// invalidSavepoint is PostgreSQL's SQLSTATE for a savepoint that does not exist.
+const invalidSavepoint = "3B001"
 
 var errEndedByWork = errorf(ErrCommitUnknown, "your function has ended the transaction, so its "+
 	"later statements had no ticket: leave the commit and the rollback to FencedPgx")
@@ -116,8 +120,8 @@ func (t *pgxTransaction) check(ctx context.Context, query pgxQuery) error {
 	return err
 }
 
-// end commits or rolls back. A commit on a broken connection would have an unknown outcome, whereas
-// a failure of the check before it proves that no commit was sent.
+// end commits or rolls back. It reports a rollback only if the server has confirmed that the marked
+// transaction is still open, because the work may have committed by itself.
 func (t *pgxTransaction) end(ctx context.Context, commit bool) ending {
 	if !commit {
 		var cancel func()
@@ -128,31 +132,33 @@ func (t *pgxTransaction) end(ctx context.Context, commit bool) ending {
 	if commit && failed == nil {
 		return endingOfCommit(t.tx.Commit(ctx))
 	}
-	hasAborted := errorCode(failed) == inFailedTransaction
-	if failed == errEndedByWork || (hasAborted && t.hasCommitted(ctx)) {
-		t.rollBack(ctx)
-		return ending{outcome: Unknown, err: errEndedByWork}
+	doubt := failed
+	if errorCode(failed) == inFailedTransaction {
+		doubt = t.checkAborted(ctx)
 	}
-	if commit && hasAborted {
-		// Callers test for pgx.ErrTxCommitRollback, so hasCommitted's transaction has to fail too.
+	if commit && doubt == nil {
+		// Callers test for pgx.ErrTxCommitRollback, so the transaction has to fail again.
 		t.link.exec(ctx, "SHOW lockd.transaction_has_failed")
 		return endingOfCheck(cmp.Or(t.tx.Commit(ctx), failed))
 	}
 	err := t.rollBack(ctx)
-	if commit {
-		return endingOfCheck(failed)
+	switch doubt {
+	case nil:
+		return ending{err: err, disconnected: err != nil}
+	case errEndedByWork:
+		return ending{outcome: Unknown, err: doubt}
 	}
-	return ending{err: err, disconnected: err != nil}
+	const text = "FencedPgx sent none, but the connection cannot show that your function sent none: %w"
+	return ending{outcome: Unknown, err: errorf(ErrCommitUnknown, text, doubt), disconnected: true}
 }
 
-// hasCommitted reads the receipt after a failure, which it has to roll back first. With AND CHAIN,
-// a pooler keeps the session.
-func (t *pgxTransaction) hasCommitted(ctx context.Context) bool {
-	if t.link.exec(ctx, "ROLLBACK AND CHAIN") != nil {
-		return false
+// checkAborted is check for a transaction that has failed. It undoes the work.
+func (t *pgxTransaction) checkAborted(ctx context.Context) error {
+	err := t.link.exec(ctx, "ROLLBACK TO SAVEPOINT lockd_work")
+	if errorCode(err) == invalidSavepoint {
+		return errEndedByWork
 	}
-	receipt, err := t.link.text(ctx, "SHOW lockd.receipt")
-	return receipt == t.mark || errorCode(err) == undefinedObject
+	return err
 }
 
 func (t *pgxTransaction) rollBack(ctx context.Context) error {
@@ -164,7 +170,7 @@ func (t *pgxTransaction) rollBack(ctx context.Context) error {
 // report builds the result of FencedPgx from the error of the work and the transaction's ending.
 func (t *pgxTransaction) report(ctx context.Context, err error, ended ending) error {
 	switch {
-	case ended.outcome == Unknown:
+	case ended.outcome == Unknown && !ended.disconnected:
 		// The error must not become an ErrLost, whose handlers repeat the work.
 		if err != nil && !errors.Is(err, ErrCommitUnknown) {
 			err = fmt.Errorf("%w: %w", ended.err, err)

@@ -63,12 +63,13 @@ func FencedRedis[
 	if err != nil {
 		conn.Close()
 		if strings.Contains(err.Error(), "unknown command") {
-			return ErrNoGateway // the server's error repeats the ticket
+			return withOutcome(ErrNoGateway, outcome) // the server's error repeats the ticket
 		}
 		return withOutcome(s.explain(ctx, s.noteRefusal(err), false), outcome)
 	}
 	defer conn.Close()
 	outcome = Unknown
+	s.announceCommit() // each command takes effect at once
 	watch := &refusalWatch[Dial, Process, Pipeline, Cmder]{conn: conn}
 	conn.AddHook(any(watch).(Hook))
 	if err := cmp.Or(work(ctx, conn), s.noteRefusal(watch.refusal()), s.lost()); err != nil {

@@ -81,8 +81,8 @@ func (s *scope) tickets() string {
 	return tickets(grants)
 }
 
-// announceCommit precedes a commit of a wrapped pool, so that no other goroutine reports a rollback
-// of the locks' work while it is in flight.
+// announceCommit precedes a commit of a wrapped pool or the commands of Redis, so that no other
+// goroutine reports a rollback of the locks' work while it is in flight.
 func (s *scope) announceCommit() {
 	for _, lock := range s.currentLocks() {
 		lock.commits.Add(1)
@@ -181,7 +181,10 @@ func (s *scope) addCause(ctx context.Context, err error, disconnected bool) erro
 		}
 	}
 	for _, cause := range []error{refusal, s.lost()} {
-		known := errors.Is(err, cause) || (errors.Is(err, ErrLost) && cause != ErrStale)
+		// One report of a loss is enough, unless the cause has a reason that callers can test for.
+		addsReason := cause == ErrStale ||
+			(errors.Is(cause, ErrHeldTooLong) && !errors.Is(err, ErrHeldTooLong))
+		known := errors.Is(err, cause) || (errors.Is(err, ErrLost) && !addsReason)
 		if cause != nil && !known {
 			err = fmt.Errorf("%w: %w", cause, err)
 		}

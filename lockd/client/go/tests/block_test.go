@@ -51,10 +51,10 @@ func (j *job) expectUnfenced(t *testing.T, ctx context.Context) {
 	}
 }
 
-func TestWorkAfterANormalEndRunsWithoutTheLock(t *testing.T) {
+func TestWorkAfterANormalEndInsideWithoutLocksRunsWithoutTheLock(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
 		var inFenced context.Context
-		j.expectUnfenced(t, j.inherit(t.Context(), func(ctx context.Context, lock *lockd.Lock) error {
+		j.expectUnfenced(t, j.inherit(unlocked, func(ctx context.Context, lock *lockd.Lock) error {
 			return pgxPool(t).fenced(ctx, lock, func(ctx context.Context, _ executor) error {
 				inFenced = context.WithoutCancel(ctx)
 				return nil
@@ -68,7 +68,7 @@ func TestWorkOfAFormerLeaderIsRefused(t *testing.T) {
 	j := newJob(t, "pgx")
 	check(j.lock.Unlock(t.Context()))
 	var inTerm context.Context
-	check(j.client.RunAsLeader(t.Context(), j.lock.Name(), nil,
+	check(j.client.RunAsLeader(unlocked, j.lock.Name(), nil,
 		func(ctx context.Context, _ *lockd.Lock) error {
 			inTerm = context.WithoutCancel(ctx)
 			return failure(j.db.ExecContext(ctx, j.write))
@@ -84,17 +84,17 @@ func TestWorkAfterAnyOtherEndIsRefused(t *testing.T) {
 		func(context.Context, *lockd.Lock) error { panic(errWork) },
 		func(context.Context, *lockd.Lock) error { runtime.Goexit(); return nil },
 	} {
-		err := failure(j.db.ExecContext(j.inherit(t.Context(), fail), "SELECT 1"))
+		err := failure(j.db.ExecContext(j.inherit(unlocked, fail), "SELECT 1"))
 		expect(t, err, lockd.ErrUnlocked)
 		contains(t, err, "its block failed")
 	}
 	var lent context.Context
-	j.inherit(t.Context(), func(ctx context.Context, lock *lockd.Lock) error {
+	j.inherit(unlocked, func(ctx context.Context, lock *lockd.Lock) error {
 		lent = lock.Lend(ctx)
 		return nil
 	})
 	expect(t, failure(j.db.ExecContext(lent, "SELECT 1")), lockd.ErrUnlocked)
-	closed := j.inherit(t.Context(), func(context.Context, *lockd.Lock) error {
+	closed := j.inherit(unlocked, func(context.Context, *lockd.Lock) error {
 		return j.client.Close()
 	})
 	expect(t, failure(j.db.ExecContext(closed, "SELECT 1")), lockd.ErrClosed)
@@ -104,7 +104,7 @@ func TestWorkAfterALossThatOnlyTheReleaseFindsIsRefused(t *testing.T) {
 	j := newJob(t, "pgx")
 	holder, network := connectThrough(t, lockd.Config{})
 	var inherited context.Context
-	err := holder.WithLock(t.Context(), t.Name(), func(ctx context.Context, lock *lockd.Lock) error {
+	err := holder.WithLock(unlocked, t.Name(), func(ctx context.Context, lock *lockd.Lock) error {
 		inherited = ctx
 		network.cut()
 		defer network.mend()
@@ -120,7 +120,7 @@ func TestJoinedTransactionStaysFencedAfterItsBlock(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
 		j.db.SetMaxOpenConns(2)
 		var tx *sql.Tx
-		ctx := j.inherit(t.Context(), func(ctx context.Context, _ *lockd.Lock) (err error) {
+		ctx := j.inherit(unlocked, func(ctx context.Context, _ *lockd.Lock) (err error) {
 			tx, err = j.db.BeginTx(ctx, nil)
 			return err
 		})
@@ -158,7 +158,7 @@ func TestLateStatementsLogOneWarningInAProcess(t *testing.T) {
 
 // playLate writes the default log to the standard output.
 func playLate() {
-	ctx, logged := context.Background(), make(chan struct{}, 3)
+	ctx, logged := unlocked, make(chan struct{}, 3)
 	slog.SetDefault(slog.New(handler(func(record slog.Record) {
 		fmt.Println(record.Message)
 		logged <- struct{}{}

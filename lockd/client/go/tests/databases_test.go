@@ -292,7 +292,7 @@ func openSQL(driver string) func(*testing.T, string) pool {
 			}
 		}
 		return pool{
-			execute:      func(statement string) error { return failure(db.Exec(statement)) },
+			execute:      func(text string) error { return failure(db.ExecContext(unlocked, text)) },
 			fenced:       with(nil),
 			serializable: with(&sql.TxOptions{Isolation: sql.LevelSerializable}),
 		}

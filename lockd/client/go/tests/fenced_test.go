@@ -200,12 +200,7 @@ func TestNestedLockJoinsTheTransactionAndIsKeptUntilItsEnd(t *testing.T) {
 
 func TestConnectionThatBreaksAtTheCommitGivesAnUnknownOutcome(t *testing.T) {
 	order, name := newOrder()
-	lock, d := must(connect(t).Lock(t.Context(), name)), postgres()
-	config := must(pgx.ParseConfig(fmt.Sprintf(d.dsn, d.gateway)))
-	config.DialFunc = func(ctx context.Context, kind, address string) (net.Conn, error) {
-		conn, err := new(net.Dialer).DialContext(ctx, kind, address)
-		return breakingAtCommit{conn}, err
-	}
+	lock, config := must(connect(t).Lock(t.Context(), name)), breakingConfig()
 	conn := must(pgx.ConnectConfig(t.Context(), config))
 	defer conn.Close(t.Context())
 	err := lockd.FencedPgx(t.Context(), lock, conn, func(ctx context.Context, tx pgx.Tx) error {
@@ -226,6 +221,15 @@ func TestConnectionThatBreaksAtTheCommitGivesAnUnknownOutcome(t *testing.T) {
 	}
 	lock.SimulateLoss()
 	equal(t, lockd.OutcomeOf(lock.Err()), lockd.Unknown)
+}
+
+func breakingConfig() *pgx.ConnConfig {
+	config := must(pgx.ParseConfig(fmt.Sprintf(postgres().dsn, postgres().gateway)))
+	config.DialFunc = func(ctx context.Context, kind, address string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(ctx, kind, address)
+		return breakingAtCommit{conn}, err
+	}
+	return config
 }
 
 // breakingAtCommit is a connection that sends a commit, and breaks before the answer.

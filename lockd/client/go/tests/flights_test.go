@@ -75,11 +75,13 @@ func TestWrappedPoolAddsOnlyTheDocumentedRoundTrips(t *testing.T) {
 		count := func(ctx context.Context) [2]int32 {
 			const write = "UPDATE counters SET n = n WHERE id = 0"
 			return [2]int32{flights(func() { must(db.ExecContext(ctx, write)) }), flights(func() {
-				check(transact(ctx, db, nil, func(tx *sql.Tx) error { return failure(tx.Exec(write)) }))
+				check(transact(ctx, db, nil, func(tx *sql.Tx) error {
+					return failure(tx.ExecContext(ctx, write))
+				}))
 			})}
 		}
 		equal(t, count(j.ctx), [2]int32{map[string]int32{"pgx": 4, "mysql": 2}[j.driver], 4})
-		equal(t, count(t.Context()), [2]int32{1, 3})
+		equal(t, count(unlocked), [2]int32{1, 3})
 	})
 }
 

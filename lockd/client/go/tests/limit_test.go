@@ -42,7 +42,9 @@ func TestHolderThatHangsInATransactionIsReplacedAtItsLimit(t *testing.T) {
 			hung, tx := hang(t, j.client, j.db, order)
 			equal(t, j.hasOpenWrite(t, order), true)
 			if hasUnlocked {
-				expect(t, hung.Unlock(t.Context()))
+				if err := hung.Unlock(t.Context()); err != nil { // the limit has already passed
+					expect(t, err, lockd.ErrHeldTooLong)
+				}
 			}
 
 			ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -54,7 +56,7 @@ func TestHolderThatHangsInATransactionIsReplacedAtItsLimit(t *testing.T) {
 			})
 
 			err := tx.Commit()
-			expect(t, err, lockd.ErrLost)
+			expect(t, err, lockd.ErrLost, lockd.ErrHeldTooLong)
 			contains(t, err, "AtMost(")
 			equal(t, lockd.OutcomeOf(err), lockd.RolledBack)
 			expectLedger(t, j.database, order, next)
@@ -96,7 +98,7 @@ func TestTestConnectorRefusesWorkAfterTheLimit(t *testing.T) {
 		return failure(db.ExecContext(ctx, "SELECT 1"))
 	}
 	err := sharedCell().connect(t, quiet).WithLock(t.Context(), t.Name(), work, lockd.AtMost(1))
-	expect(t, err, lockd.ErrLost)
+	expect(t, err, lockd.ErrLost, lockd.ErrHeldTooLong)
 	contains(t, err, "AtMost(1ns)")
 }
 

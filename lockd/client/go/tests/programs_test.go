@@ -93,6 +93,7 @@ type execution struct {
 	result
 	unrelated []int // the rows of the unrelated requests that the program has reached
 	hasEnded  bool  // the program has ended its transaction
+	isCut     bool  // the program has had its connection ended
 	troubled  bool  // the program has caught an error
 	// excusedAt is the number of records at the point from which the contract lets the fenced run
 	// differ, or -1.
@@ -137,7 +138,7 @@ func (e *execution) classify() string {
 	case e.err == nil:
 		return "ok"
 	case errors.Is(e.err, errWork):
-		if e.lock != nil && (lockd.OutcomeOf(e.err) == lockd.Unknown) != e.hasEnded {
+		if e.lock != nil && (lockd.OutcomeOf(e.err) == lockd.Unknown) != (e.hasEnded || e.isCut) {
 			return "raised with the outcome " + lockd.OutcomeOf(e.err).String()
 		}
 		return "raised"
@@ -308,6 +309,7 @@ func (e *execution) disconnect(tx txn) {
 	eventually(e.t, "the connection has ended", func() bool {
 		return must(number(e.admin.QueryRow(fmt.Sprintf(count, id)))) == 0
 	})
+	e.isCut = true
 	tx.exec("SELECT 1")
 }
 

@@ -6,6 +6,7 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -75,7 +76,9 @@ func (s *shop) report(err error) {
 func (s *shop) serve(admin *sql.DB) []int {
 	s.base, s.queue = lastRun.Add(1)*rowsPerRun, make(chan int64, shopRequests)
 	s.db.SetMaxOpenConns(3)
-	server := httptest.NewServer(s)
+	server := httptest.NewUnstartedServer(s)
+	server.Config.BaseContext = func(net.Listener) context.Context { return unlocked }
+	server.Start()
 	defer server.Close()
 	var requests []func()
 	for id := range shopRequests {

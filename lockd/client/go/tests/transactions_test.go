@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
@@ -66,6 +67,8 @@ func TestEndInSQLTextHasAnUnknownOutcomeWhateverFollows(t *testing.T) {
 	for _, statements := range [][]string{
 		{"COMMIT", "SELECT nothing"}, {"COMMIT", disconnect}, {"COMMIT AND CHAIN"},
 		{"COMMIT", "BEGIN"}, {"COMMIT", "BEGIN", "SELECT nothing"}, {"ROLLBACK AND CHAIN"},
+		{"COMMIT", "BEGIN", disconnect}, {"COMMIT; " + disconnect}, {"COMMIT; BEGIN; " + disconnect},
+		{"ROLLBACK", "UPDATE counters SET n = n + 1 WHERE id = 99", "BEGIN", "SELECT nothing"},
 	} {
 		for _, result := range []error{nil, errWork} {
 			order, lock := lockOrder(t, client)
@@ -79,9 +82,20 @@ func TestEndInSQLTextHasAnUnknownOutcomeWhateverFollows(t *testing.T) {
 			if lockd.OutcomeOf(err) != lockd.Unknown || (result != nil && !errors.Is(err, result)) {
 				t.Errorf("after %q: got the error %v", statements, err)
 			}
-			equal(t, len(p.ledger(order)) == 0, statements[0] == "ROLLBACK AND CHAIN")
+			equal(t, len(p.ledger(order)) == 0, strings.HasPrefix(statements[0], "ROLLBACK"))
 		}
 	}
+}
+
+func TestConnectionThatBreaksAtTheWorksOwnCommitGivesAnUnknownOutcome(t *testing.T) {
+	order, lock := lockOrder(t, connect(t))
+	conn := must(pgx.ConnectConfig(t.Context(), breakingConfig()))
+	defer conn.Close(t.Context())
+	err := lockd.FencedPgx(t.Context(), lock, conn, func(ctx context.Context, tx pgx.Tx) error {
+		must(tx.Exec(ctx, entry(order, lock.Token())))
+		return failure(tx.Exec(ctx, "commit"))
+	})
+	equal(t, lockd.OutcomeOf(err), lockd.Unknown)
 }
 
 func TestFurtherLockCannotHideAnEndInSQLText(t *testing.T) {
@@ -106,7 +120,7 @@ func TestOpenRowsAtTheEndOfTheWorkAreNoSuccess(t *testing.T) {
 		must(tx.Exec(ctx, entry(order, lock.Token())))
 		return failure(tx.Query(ctx, "SELECT id FROM counters"))
 	})
-	expect(t, err, lockd.ErrRolledBack)
+	expect(t, err, lockd.ErrCommitUnknown) // a busy connection cannot show its transaction
 	expectLedger(t, postgres(), order)
 }
 

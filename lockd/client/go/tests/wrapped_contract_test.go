@@ -48,7 +48,8 @@ func TestScenariosOfWrappedPoolsHold(t *testing.T) {
 			}
 			runs = append(runs, func() {
 				got := runOnPool(t, u, client, row[2])
-				if got.ending != row[3] || !accepts(row[4], list(got.records)) || list(got.rows) != row[5] {
+				if !accepts(row[3], got.ending) || !accepts(row[4], list(got.records)) ||
+					!accepts(row[5], list(got.rows)) {
 					t.Errorf("%s with %s: got %v (%v), want %q", row[0], u.name, got.result, got.err, row[3:])
 				}
 			})
@@ -85,6 +86,7 @@ func TestRandomProgramsOnAWrappedPoolCommitNothingAfterTheSuccessorsAdmission(t 
 // A poolExecution is one run of a program. Its client is nil in the direct run.
 type poolExecution struct {
 	*execution
+	user    poolUser
 	pool    handle
 	network *network // of the outer lock's client
 	note    *result  // taken after the successor's admission
@@ -96,20 +98,25 @@ func runOnPool(t *testing.T, u poolUser, client *lockd.Client, program string) *
 	defer db.Close()
 	i := &interpreter{t: t, client: client, database: d, admin: must(sql.Open(d.driver, d.admin))}
 	defer i.admin.Close()
-	e := &poolExecution{pool: u.adapt(db, d), execution: &execution{
+	e := &poolExecution{user: u, pool: u.adapt(db, d), execution: &execution{
 		interpreter: i, table: "plain_items", base: lastRun.Add(1) * rowsPerRun,
 	}}
-	if holder := client; holder != nil {
+	steps, _ := parseSteps(strings.Fields(program))
+	if holder := client; holder == nil {
+		e.err = e.steps(ctx, e.pool, steps)
+	} else {
 		if strings.Contains(program, "stale") {
 			holder, e.network = connectThrough(t, lockd.Config{})
-			defer e.network.mend()
 		}
-		e.lock = must(holder.Lock(ctx, fmt.Sprint("jobs/", e.base)))
-		defer e.lock.UnlockNoWait()
-		ctx = e.lock.Lend(ctx)
+		holder.WithLock(ctx, fmt.Sprint("jobs/", e.base), func(ctx context.Context, l *lockd.Lock) error {
+			if e.lock = l; e.network != nil {
+				defer e.network.mend()
+			}
+			e.err = e.steps(ctx, e.pool, steps)
+			return e.err
+		})
 	}
-	steps, _ := parseSteps(strings.Fields(program))
-	switch e.err = e.steps(ctx, e.pool, steps); e.err {
+	switch e.err {
 	case nil:
 		e.ending = "ok"
 	case errWork:
@@ -118,8 +125,7 @@ func runOnPool(t *testing.T, u poolUser, client *lockd.Client, program string) *
 		e.ending = "failed"
 	}
 	e.rows = e.committedRows()
-	isOfLockd := e.err != nil && strings.Contains(e.err.Error(), "lockd:")
-	if isOfLockd && len(ownRows(e.rows)) > 0 && lockd.OutcomeOf(e.err) == lockd.RolledBack {
+	if len(ownRows(e.rows)) > 0 && lockd.OutcomeOf(e.err) == lockd.RolledBack {
 		t.Errorf("%s with %s has committed, but reports a rollback: %v", program, u.name, e.err)
 	}
 	return e
@@ -178,7 +184,23 @@ func (e *poolExecution) step(ctx context.Context, h handle, s step) error {
 	case "other":
 		return e.locked(e.t.Context(), insert)
 	case "bare":
-		return insert(e.t.Context())
+		return insert(unlocked)
+	case "audit":
+		return insert(e.outlive(unlocked, "after"))
+	case "forget":
+		e.expectRefusal(e.t.Context(), s)
+		return nil
+	case "outlive":
+		e.expectRefusal(e.outlive(ctx, "after"), s)
+		return nil
+	case "empty":
+		return e.steps(e.t.Context(), h, s.inner)
+	case "unlocked":
+		return e.steps(lockd.WithoutLocks(ctx), h, s.inner)
+	case "lax":
+		db := e.user.open(true, lockd.Strict(false))
+		defer db.Close()
+		return e.steps(ctx, e.user.adapt(db, e.database), s.inner)
 	case "free":
 		return insert(lockd.WithoutLocks(ctx))
 	case "lose", "stale":
@@ -195,9 +217,29 @@ func (e *poolExecution) locked(ctx context.Context, work func(context.Context) e
 	if e.lock == nil {
 		return work(ctx)
 	}
-	lock := must(e.client.Lock(ctx, fmt.Sprint(e.lock.Name(), "/", e.inner)))
-	defer lock.UnlockNoWait()
-	return work(lock.Lend(ctx))
+	var err error // without the outcome that WithLock adds
+	name := fmt.Sprint(e.lock.Name(), "/", e.inner)
+	result := e.client.WithLock(ctx, name, func(ctx context.Context, _ *lockd.Lock) error {
+		err = work(ctx)
+		return err
+	})
+	return cmp.Or(err, result)
+}
+
+// expectRefusal checks that a request can neither write nor read. After the loss of the program's
+// lock, a request that has inherited that lock is refused for the loss.
+func (e *poolExecution) expectRefusal(ctx context.Context, s step) {
+	if e.lock == nil {
+		return
+	}
+	mayBeLost := s.kind == "outlive" && e.note != nil
+	for _, err := range []error{
+		e.pool.exec(ctx, e.insert(s.rows...)), failure(e.pool.number(ctx, "SELECT 1")),
+	} {
+		if !errors.Is(err, lockd.ErrNoLock) && !(mayBeLost && errors.Is(err, lockd.ErrLost)) {
+			e.t.Errorf("%s with %s: got the error %v", s.kind, e.user.name, err)
+		}
+	}
 }
 
 // outlive runs a block of one more lock, and returns the context of that block.

@@ -193,7 +193,7 @@ func TestWorkStaysFencedAfterMariaDBEndsItsTransaction(t *testing.T) {
 	check(j.exec(create))
 	for _, statement := range []string{"SET @unused = 1", "SELECT @@version", "SELECT 1"} {
 		check(j.exec(statement))
-		equal(t, lockd.RefusalOf(failure(j.db.Exec(j.write))), lockd.ErrNoTicket)
+		equal(t, lockd.RefusalOf(failure(j.db.ExecContext(unlocked, j.write))), lockd.ErrNoTicket)
 	}
 	j.expectClean(t)
 }
@@ -202,7 +202,7 @@ func TestDriverWithFewOptionalInterfacesCanBeWrapped(t *testing.T) {
 	j := newJob(t, "mysql")
 	db := openConnector(t, lockd.NewConnector(plainConnector{j.connector(j.gateway)}))
 	must(db.ExecContext(j.ctx, j.write))
-	equal(t, must(number(db.QueryRow("SELECT 7"))), 7)
+	equal(t, must(number(db.QueryRowContext(unlocked, "SELECT 7"))), 7)
 }
 
 // A rewriting connection stands for a server that answers differently.
@@ -346,7 +346,7 @@ func TestCopyThatBeganWithoutTheLockIsRefusedUnderIt(t *testing.T) {
 	j := newJob(t, "postgres")
 	tx := must(j.db.Begin())
 	defer tx.Rollback()
-	must(tx.Exec("CREATE TEMPORARY TABLE copied (id int)"))
+	must(tx.ExecContext(unlocked, "CREATE TEMPORARY TABLE copied (id int)"))
 	stmt := must(tx.Prepare("COPY copied FROM STDIN"))
 	defer stmt.Close()
 	contains(t, failure(stmt.ExecContext(j.ctx, 1)), "already a query")

@@ -48,15 +48,15 @@ var poolUsers = []poolUser{
 	{"text on mysql", mariadb, "mysql", withText, false},
 }
 
-func (u poolUser) open(isWrapped bool) *sql.DB {
+func (u poolUser) open(isWrapped bool, options ...lockd.PoolOption) *sql.DB {
 	d := u.database()
 	switch {
 	case !isWrapped:
 		return must(sql.Open(u.driver, fmt.Sprintf(d.dsn, d.port)))
-	case u.isTraced:
+	case u.isTraced && len(options) == 0:
 		return must(otelsql.Open(wrapped(u.driver), fmt.Sprintf(d.dsn, d.gateway)))
 	}
-	return must(lockd.Open(u.driver, fmt.Sprintf(d.dsn, d.gateway)))
+	return must(lockd.Open(u.driver, fmt.Sprintf(d.dsn, d.gateway), options...))
 }
 
 var readCommitted = &sql.TxOptions{Isolation: sql.LevelReadCommitted}
@@ -80,7 +80,9 @@ func withGorm(db *sql.DB, d *database) handle {
 		return gormHandle(openGorm(db))
 	}
 	config := &gorm.Config{Logger: logger.Discard}
-	return gormHandle(must(gorm.Open(gormmysql.New(gormmysql.Config{Conn: db}), config)))
+	// GORM would ask for the version without a context.
+	dialect := gormmysql.New(gormmysql.Config{Conn: db, SkipInitializeWithVersion: true})
+	return gormHandle(must(gorm.Open(dialect, config)))
 }
 
 func gormHandle(orm *gorm.DB) handle {
@@ -225,7 +227,7 @@ func TestTwoHoldersAndABystanderShareOneConnection(t *testing.T) {
 			second, b := lockOrder(t, client)
 			// The guard rule reveals which ticket each statement has.
 			var all sync.WaitGroup
-			callers := map[int]context.Context{first: a.Context(), second: b.Context(), 0: t.Context()}
+			callers := map[int]context.Context{first: a.Context(), second: b.Context(), 0: unlocked}
 			for own, ctx := range callers {
 				all.Go(func() {
 					for i := range 2 * rounds {

@@ -6,6 +6,7 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
+	"errors"
 	"fmt"
 	"runtime"
 	"strings"
@@ -99,12 +100,12 @@ func (j *job) interruptAt(t *testing.T, call int, text string, interrupt func(ca
 	e := execution{interpreter: &interpreter{admin: j.open(t, j.admin)}, table: "plain_items"}
 	defer e.admin.Close()
 	e.base = lastRun.Add(1) * rowsPerRun
-	if err := execute(t.Context(), j.write); lockd.RefusalOf(err) != lockd.ErrNoTicket {
+	if err := execute(unlocked, j.write); lockd.RefusalOf(err) != lockd.ErrNoTicket {
 		// Drivers close the connection of a cancelled call, and the wrapper that of a failed rollback.
 		if mayBeClosed := ctx.Err() != nil || interrupted == "ROLLBACK"; err == nil || !mayBeClosed {
 			t.Errorf("after call %d of %q, a write without the lock got %v", call, text, err)
 		}
-	} else if err := execute(t.Context(), e.insert(1)); err != nil || len(e.committedRows()) != 1 {
+	} else if err := execute(unlocked, e.insert(1)); err != nil || len(e.committedRows()) != 1 {
 		t.Errorf("after call %d of %q, an autocommit write was not committed: %v", call, text, err)
 	}
 	return isReached
@@ -207,38 +208,31 @@ func (j *job) indexes(t *testing.T, table string) int64 {
 	return must(number(j.open(t, j.admin).QueryRow(count, table)))
 }
 
-func TestStatementThatCannotRunInATransactionRunsOutsideOne(t *testing.T) {
+func TestStatementThatCannotRunInATransactionIsRefusedOnlyUnderALock(t *testing.T) {
 	forPostgresDrivers(t, func(t *testing.T, j *job) {
 		table := j.newTable(t)
 		create := "-- +goose Up\nCREATE INDEX CONCURRENTLY ON " + table + " (a);"
-		check(j.exec(create))
-		check(must(j.db.QueryContext(j.ctx, create)).Close())
-		must(must(j.db.PrepareContext(j.ctx, create)).ExecContext(j.ctx))
-		check(j.exec("VACUUM " + table))
+		inEachWay := func(ctx context.Context) []error {
+			rows, err := j.db.QueryContext(ctx, create)
+			if err == nil {
+				err = rows.Close()
+			}
+			return []error{
+				err, failure(j.db.ExecContext(ctx, create)), failure(j.db.ExecContext(ctx, "VACUUM "+table)),
+				failure(must(j.db.PrepareContext(ctx, create)).ExecContext(ctx)),
+			}
+		}
+		for _, err := range inEachWay(j.ctx) {
+			expect(t, err, lockd.ErrInvalid)
+			contains(t, err, "lock.Login")
+		}
 		err := transact(j.ctx, j.db, nil, func(tx *sql.Tx) error { return failure(tx.Exec(create)) })
 		contains(t, err, "transaction block")
+		equal(t, j.indexes(t, table), 0)
+		expect(t, errors.Join(inEachWay(lockd.WithoutLocks(j.ctx))...))
 		equal(t, j.indexes(t, table), 3)
 		j.expectClean(t)
 	})
-}
-
-func TestHolderThatBecomesStaleBeforeTheRepetitionIsRefused(t *testing.T) {
-	j, successor := newJob(t, "postgres"), connect(t)
-	holder, network := connectThrough(t, lockd.Config{})
-	defer network.mend()
-	table, lock := j.newTable(t), must(holder.Lock(t.Context(), t.Name()))
-	e := poolExecution{network: network, execution: &execution{
-		interpreter: &interpreter{t: t, client: successor, database: j.database}, lock: lock,
-	}}
-	handOver := sync.OnceFunc(func() { e.handOver(false) })
-	db := openConnector(t, lockd.NewConnector(hooked{j.connector(j.gateway), func(text string) {
-		if text == "ROLLBACK" {
-			handOver()
-		}
-	}}))
-	_, err := db.ExecContext(lock.Lend(t.Context()), "CREATE INDEX CONCURRENTLY ON "+table+" (a)")
-	expect(t, err, lockd.ErrStale)
-	equal(t, j.indexes(t, table), 0)
 }
 
 func TestStatementsThatLookLikeDDLKeepTheTicketsOfMariaDB(t *testing.T) {

@@ -80,7 +80,7 @@ func (j *job) written() int { return len(j.ledger(j.order)) }
 // expectClean checks that the pool's connection has neither a ticket nor a hold on the lock.
 func (j *job) expectClean(t *testing.T) {
 	t.Helper()
-	equal(t, lockd.RefusalOf(failure(j.db.Exec(j.write))), lockd.ErrNoTicket)
+	equal(t, lockd.RefusalOf(failure(j.db.ExecContext(unlocked, j.write))), lockd.ErrNoTicket)
 	check(j.lock.Unlock(t.Context()))
 	expect(t, j.lock.Err(), lockd.ErrUnlocked)
 }
@@ -139,7 +139,7 @@ func TestFencedPgxLendsItsLockToAWrappedPoolAndReportsThatCommit(t *testing.T) {
 	})
 }
 
-func TestSharedLockIsSkipped(t *testing.T) {
+func TestSharedLockPresentsNoTicket(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
 		shared := must(j.client.Lock(t.Context(), t.Name(), lockd.Shared()))
 		must(j.db.ExecContext(shared.Context(), "SELECT 1"))
@@ -153,7 +153,7 @@ func TestJoinedLockStaysUntilTheTransactionEndsAndCanBeTakenAgain(t *testing.T) 
 		ctx, name := t.Context(), j.lock.Name()
 		order, owned := newOrder()
 		expect(t, transact(ctx, j.db, readCommitted, func(tx *sql.Tx) error {
-			must(tx.Exec("SELECT count(*) FROM ledger"))
+			must(tx.ExecContext(unlocked, "SELECT count(*) FROM ledger"))
 			must(tx.ExecContext(j.ctx, j.write))
 			check(j.lock.Unlock(ctx))
 			expect(t, failure(j.client.TryLock(ctx, name)), lockd.ErrLocked)
@@ -177,7 +177,7 @@ func TestLockCannotJoinATransactionWithAnOldSnapshot(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
 		options := &sql.TxOptions{Isolation: sql.LevelRepeatableRead}
 		err := transact(t.Context(), j.db, options, func(tx *sql.Tx) error {
-			must(tx.Exec("SELECT count(*) FROM ledger"))
+			must(tx.ExecContext(unlocked, "SELECT count(*) FROM ledger"))
 			return failure(tx.ExecContext(j.ctx, j.write))
 		})
 		expect(t, err, lockd.ErrMisplacedTicket)
@@ -208,8 +208,8 @@ func TestTransactionWithASnapshotSurvivesErrorsAndSavepoints(t *testing.T) {
 func TestTicketsFollowEachEndOfATransactionInSQLText(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
 		conn := must(j.db.Conn(t.Context()))
-		must(conn.ExecContext(t.Context(), "BEGIN"))
-		must(conn.ExecContext(t.Context(), "SAVEPOINT own"))
+		must(conn.ExecContext(unlocked, "BEGIN"))
+		must(conn.ExecContext(unlocked, "SAVEPOINT own"))
 		for _, end := range []string{"ROLLBACK TO own", "COMMIT AND CHAIN", "ROLLBACK", "SELECT 1"} {
 			must(conn.ExecContext(j.ctx, j.write))
 			must(conn.ExecContext(j.ctx, end))
@@ -222,14 +222,14 @@ func TestTicketsFollowEachEndOfATransactionInSQLText(t *testing.T) {
 
 func TestHolderWithoutAGatewayIsRefusedBeforeItWrites(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
-		db, insert := j.openAt(t, j.port), fmt.Sprintf("INSERT INTO plain_items VALUES (%d)", -j.order)
+		db, insert := j.openAt(t, j.port), j.plainInsert()
 		expect(t, failure(db.ExecContext(j.ctx, insert)), lockd.ErrNoGateway)
 		contains(t, failure(db.QueryContext(j.ctx, "SELECT 1")), "read from the primary")
 		expect(t, transact(j.ctx, db, nil, func(tx *sql.Tx) error {
 			tx.Exec(insert)
 			return failure(tx.Exec(insert))
 		}), lockd.ErrNoGateway)
-		must(db.Exec(insert))
+		must(db.ExecContext(unlocked, insert))
 		equal(t, j.lock.FencedTransactions(), 0)
 	})
 }
@@ -237,14 +237,14 @@ func TestHolderWithoutAGatewayIsRefusedBeforeItWrites(t *testing.T) {
 func TestSimulatedLossRefusesWorkWithoutAGateway(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
 		db := openConnector(t, lockd.NewTestConnector(j.connector(j.port)))
-		insert := fmt.Sprintf("INSERT INTO plain_items VALUES (%d)", -j.order)
+		insert := j.plainInsert()
 		expect(t, transact(j.ctx, db, nil, func(tx *sql.Tx) error {
 			must(tx.Exec(insert))
 			j.lock.SimulateLoss()
 			return nil
 		}), lockd.ErrLost)
 		expect(t, failure(db.ExecContext(j.ctx, insert)), lockd.ErrLost)
-		must(db.Exec(insert))
+		must(db.ExecContext(unlocked, insert))
 		equal(t, j.lock.FencedTransactions(), 1)
 	})
 }
@@ -253,13 +253,15 @@ func TestPoolWithALentLockFencesCodeWithoutContexts(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
 		db := openConnector(t, j.lock.LendTo(j.connector(j.gateway)))
 		must(db.Exec(j.write))
+		must(db.ExecContext(unlocked, j.write)) // as in a handler of a service
 		tx := must(db.Begin())
 		must(tx.Exec(j.write))
 		check(tx.Commit())
 		check(j.lock.Unlock(t.Context()))
 		expect(t, failure(db.Exec("SELECT 1")), lockd.ErrUnlocked)
-		must(db.ExecContext(lockd.WithoutLocks(t.Context()), "SELECT 1"))
-		equal(t, j.written(), 2)
+		expect(t, failure(db.ExecContext(unlocked, "SELECT 1")), lockd.ErrUnlocked)
+		must(db.ExecContext(lockd.WithoutLocks(j.ctx), "SELECT 1"))
+		equal(t, j.written(), 3)
 	})
 }
 
@@ -272,5 +274,6 @@ func TestGormModelsAreFencedByTheirContext(t *testing.T) {
 	orm, order := openGorm(j.db), Order{ID: j.order}
 	expect(t, orm.WithContext(j.ctx).Create(&order).Error)
 	expect(t, orm.WithContext(j.ctx).Model(&order).Update("shipped", true).Error)
-	contains(t, orm.Model(&order).Update("shipped", false).Error, "FN002")
+	contains(t, orm.WithContext(unlocked).Model(&order).Update("shipped", false).Error, "FN002")
+	expectNoLock(t, orm.Model(&order).Update("shipped", false).Error)
 }

@@ -12,7 +12,7 @@ import (
 var postgresKinds = map[string][]Kind{
 	"work": {Work}, "setting": {Setting, Inert}, "begin": {Begin}, "commit": {Commit},
 	"rollback": {Rollback}, "savepoint": {Work}, "undo": {Rollback}, "lock": {LockTable},
-	"ddl": {Maintenance},
+	"ddl": {Work},
 
 	"work,work": {Work}, "ddl,work": {Work}, "ddl,ddl": {Work}, "setting,work": {Work},
 	"lock,work": {Work}, "undo,setting": {Rollback},

@@ -14,9 +14,6 @@ type Kind int
 const (
 	// Work reads or writes, and leaves an open transaction open.
 	Work Kind = iota
-	// Maintenance is like Work, but is a single statement of DDL or maintenance, some of which cannot
-	// run in a transaction. PostgreSQL only.
-	Maintenance
 	// Minor is like Work, but outside a transaction it may not count as one. MySQL only.
 	Minor
 	// LockTable is like Work, but must precede the transaction's snapshot. PostgreSQL only.
@@ -123,9 +120,7 @@ func OfPostgres(text string) Kind {
 		}
 		second, _ := word(rest, skipPostgres)
 		next := ofPostgresWords(first, second)
-		if last, count = next, count+1; next == Maintenance {
-			next = Work
-		}
+		last, count = next, count+1
 		switch {
 		case next == Setting || next == Inert:
 		case kind == Setting:
@@ -152,8 +147,6 @@ func ofPostgresWords(first, second string) Kind {
 		return Setting
 	case "release", "deallocate", "listen", "unlisten", "close":
 		return Inert
-	case "create", "alter", "drop", "reindex", "vacuum", "cluster":
-		return Maintenance
 	case "lock":
 		return LockTable
 	case "begin", "start":
