@@ -21,7 +21,7 @@ public class Mailer {
     try (var client = Lockd.connect()) {
       DataSource database = client.fence(pool);
       if (args[0].equals("enqueue")) {
-        enqueue(database, rest);
+        client.withoutLocks(() -> enqueue(database, rest));
       } else {
         boolean isDrained = false;
         try (var guard = client.exclusive("send-mail").acquire()) {

@@ -63,7 +63,7 @@ final class Acquisition {
     thread.active();
     // This thread's open transaction may still hold the lock after the lock's guard was closed.
     for (Hold.Pin pin : thread.pins) {
-      if (pin.hold().wants.equals(wants) && pin.hold().reopen(thread)) {
+      if (pin.hold().wants.equals(wants) && pin.hold().reopen(thread, request.atMost)) {
         return guard(pin.hold());
       }
     }

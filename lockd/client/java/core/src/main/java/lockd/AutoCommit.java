@@ -39,19 +39,9 @@ final class AutoCommit {
   Object execute(Statement statement, SqlText sql, Action action) throws SQLException {
     int fetchSize = statement == null ? 0 : statement.getFetchSize();
     Dialect dialect = transactions.dialect();
-    boolean streams = dialect == Dialect.MYSQL && sql.kind == SqlText.Kind.QUERY && fetchSize != 0;
-    if (streams && !sql.mayWrite()) {
-      // A streamed result blocks the connection, so no COMMIT could follow it. Present the tickets
-      // before the query instead, which shuts out earlier holders. That is enough unless the query
-      // writes through a function.
-      presentOnly();
-      try {
-        return action.run();
-      } catch (SQLException e) {
-        if (!SqlErrors.is(FenceRefusal.NO_TICKET, e)) {
-          throw SqlErrors.nonTransient(e);
-        }
-      }
+    if (dialect == Dialect.MYSQL && isStreamedRead(sql, fetchSize)) {
+      // A streamed result blocks the connection, so no COMMIT could follow it.
+      throw Coverage.Gap.STREAMED.refusal();
     }
     try {
       return executeAlone(statement, fetchSize, sql, action);
@@ -63,19 +53,21 @@ final class AutoCommit {
       } else if (NEEDS_PREPARING.contains(SqlErrors.state(e)) && !sql.mayHideCommit(dialect)) {
         // pgjdbc makes this retry itself, but only outside a transaction.
         return executeAlone(statement, fetchSize, sql, action);
-      } else if (!SqlErrors.state(e).equals(NEEDS_AUTO_COMMIT)) {
-        throw e;
-      } else if (!sql.isMaintenance()) {
-        throw Coverage.Gap.OUTSIDE_TRANSACTION.refusal();
+      } else if (SqlErrors.state(e).equals(NEEDS_AUTO_COMMIT)) {
+        SQLException refusal = Coverage.Gap.OUTSIDE_TRANSACTION.refusal();
+        refusal.initCause(e);
+        throw refusal;
       }
-      presentOnly();
-      return transactions.executeWithoutTickets(sql, action);
+      throw e;
     }
   }
 
-  /** Lets the gateway refuse a stale holder, and shut out earlier ones. */
-  private void presentOnly() throws SQLException {
-    executeAlone(null, 0, SqlText.LOOKUP, () -> null);
+  /** MySQL's driver streams only with a negative fetch size. A query that may write is buffered. */
+  private boolean isStreamedRead(SqlText sql, int fetchSize) throws SQLException {
+    return fetchSize != 0
+        && sql.kind == SqlText.Kind.QUERY
+        && !sql.mayWrite()
+        && (fetchSize < 0 || Dialect.hasMariaDbDriver(connection));
   }
 
   private Object executeAlone(Statement statement, int fetchSize, SqlText sql, Action action)

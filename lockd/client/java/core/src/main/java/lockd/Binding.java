@@ -4,24 +4,35 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import lockd.Session.Loss;
 
 /**
- * Ties a thread's statements to a guard. The origin decides whether a statement that starts after
- * the guard was closed is refused, or runs without the lock.
+ * Ties a thread's statements to a guard. The origin and the place decide whether a statement that
+ * starts after the guard was closed is refused, or runs without the lock.
  *
  * @param hasFailed whether the {@link Guard#call} that this binding comes from has thrown
  */
-record Binding(Guard guard, Origin origin, AtomicBoolean hasFailed) {
+record Binding(Guard guard, Origin origin, Place place, AtomicBoolean hasFailed) {
   /** The ways in which a thread gets a lock. */
   enum Origin {
     /** The thread has acquired the lock, or is in {@link Guard#call}. */
     BLOCK,
     /** The task is refused once the guard is closed. */
     LENT,
-    /** The task runs without the lock once the guard is closed, unless the lock was lost. */
+    /** The task may outlive the block: see {@link Binding#hasLapsed}. */
     INHERITED
   }
 
-  Binding(Guard guard, Origin origin) {
-    this(guard, origin, new AtomicBoolean());
+  /** The contexts in which a block can begin. Each permits less late work than the one before. */
+  enum Place {
+    /** In {@link Lockd#withoutLocks}, and in no other lock's block. */
+    WITHOUT_LOCKS,
+    /** In neither of them. A pool that is not strict treats this as {@link #WITHOUT_LOCKS}. */
+    OUTERMOST,
+    /** In another lock's block. */
+    NESTED
+  }
+
+  /** Creates the binding of a block that begins in this place. */
+  Binding(Guard guard, Place place) {
+    this(guard, Origin.BLOCK, place, new AtomicBoolean());
   }
 
   Hold hold() {
@@ -33,8 +44,8 @@ record Binding(Guard guard, Origin origin, AtomicBoolean hasFailed) {
    * that task only if the lender has itself inherited the lock.
    */
   Binding lent() {
-    return new Binding(
-        guard, Origin.LENT, origin == Origin.BLOCK ? new AtomicBoolean() : hasFailed);
+    AtomicBoolean failure = origin == Origin.BLOCK ? new AtomicBoolean() : hasFailed;
+    return hasOutlivedBlock() ? this : new Binding(guard, Origin.LENT, place, failure);
   }
 
   /**
@@ -43,15 +54,26 @@ record Binding(Guard guard, Origin origin, AtomicBoolean hasFailed) {
    */
   Binding inherited() {
     Origin next = guard.isLeader ? Origin.LENT : Origin.INHERITED;
-    return origin == Origin.BLOCK ? new Binding(guard, next, hasFailed) : this;
+    return origin == Origin.BLOCK ? new Binding(guard, next, place, hasFailed) : this;
   }
 
-  /** Returns whether the block has ended normally, so that this binding no longer applies. */
-  boolean hasLapsed() {
+  /** Returns whether the task has inherited a block that has ended normally. */
+  boolean hasOutlivedBlock() {
     return origin == Origin.INHERITED && !hasFailed.get() && hold().hasEndedNormally();
   }
 
-  /** Throws if statements under this binding must be refused. */
+  /** Returns whether the task is ordinary work again for a pool, which then ignores this lock. */
+  boolean hasLapsed(boolean isStrict) {
+    return (place == Place.WITHOUT_LOCKS || place == Place.OUTERMOST && !isStrict)
+        && hasOutlivedBlock();
+  }
+
+  /** Returns whether the block is over, however it has ended. */
+  boolean hasEnded() {
+    return hasFailed.get() || guard.isClosed();
+  }
+
+  /** Throws if the lock is lost, or if the block has failed or lent its lock and ended. */
   void check() {
     if (origin != Origin.INHERITED) {
       guard.check();
@@ -68,6 +90,6 @@ record Binding(Guard guard, Origin origin, AtomicBoolean hasFailed) {
    */
   boolean isReplacedBy(Hold next) {
     return hold().grants.stream().allMatch(old -> next.grants.stream().anyMatch(old::yieldsTo))
-        && (hasFailed.get() || guard.isClosed());
+        && hasEnded();
   }
 }

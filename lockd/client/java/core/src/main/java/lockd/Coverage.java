@@ -10,10 +10,11 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.WeakHashMap;
+import java.util.stream.Stream;
 
 /**
- * Knows whether a data source's gateways fence whole transactions, and names the work that tickets
- * cannot cover.
+ * Decides which work a data source accepts: the caller needs a context, the gateway must fence
+ * whole transactions, and tickets must cover the work.
  */
 final class Coverage {
   /** The reasons why work cannot be fenced. */
@@ -32,8 +33,12 @@ final class Coverage {
             + " separately, or "
             + SqlErrors.USE_A_LOGIN),
     OUTSIDE_TRANSACTION(
-        "this text cannot run in the transaction that has the tickets: send its statements"
-            + " separately after setAutoCommit(false), or "
+        "this text cannot run in a transaction, which its tickets need. If it has several"
+            + " statements, send them separately after setAutoCommit(false). Otherwise "
+            + SqlErrors.USE_A_LOGIN),
+    STREAMED(
+        "a streamed read has no tickets in auto-commit mode: call setAutoCommit(false) first, set"
+            + " the fetch size to 0, or "
             + SqlErrors.USE_A_LOGIN),
     AFTER_SNAPSHOT(
         "a lock has no ticket here, as it was taken after the transaction's first read: take it"
@@ -75,20 +80,47 @@ final class Coverage {
   /** False for the data source of {@link FencedDataSource#forTestsWithoutGateway}. */
   final boolean hasGateway;
 
+  /** Whether work without a lock must be in {@link Lockd#withoutLocks}. */
+  final boolean isStrict;
+
   /** The physical connections that are known to fence whole transactions. */
   private final Set<Connection> checked =
       Collections.synchronizedSet(Collections.newSetFromMap(new WeakHashMap<>()));
 
-  Coverage(Lockd client, boolean hasGateway) {
+  Coverage(Lockd client, boolean hasGateway, boolean isStrict) {
     this.client = client;
     this.hasGateway = hasGateway;
+    this.isStrict = isStrict;
   }
 
-  /** Returns the bindings that the calling thread's statements depend on. */
+  /** Returns the calling thread's bindings that have tickets. */
   List<Binding> bindings() {
-    List<Binding> bindings = client.threadLocks().active();
+    List<Binding> bindings = blocks(client.threadLocks());
     bindings.removeIf(binding -> binding.hold().countTickets() == 0);
     return bindings;
+  }
+
+  /** Refuses a statement that has no context, or has outlived a block that it belongs to. */
+  void checkContext(Transaction open) throws SQLException {
+    ThreadLocks thread = client.threadLocks();
+    List<Binding> blocks = blocks(thread);
+    for (Binding block : blocks) {
+      if (block.hasEnded() && !open.keeps(block.hold())) {
+        checkEnded(block);
+      }
+    }
+    boolean hasLock = !blocks.isEmpty() || open.isFenced() || !thread.unflushed.isEmpty();
+    if (isStrict && !hasLock && !thread.isMarked()) {
+      throw logFirst(SqlErrors.noLock());
+    }
+  }
+
+  /** Adds the outcome of the work under the caller's locks and under these to an error. */
+  SQLException withOutcome(SQLException error, List<Hold> kept) {
+    List<Hold> holds =
+        Stream.concat(bindings().stream().map(Binding::hold), kept.stream()).toList();
+    // Without a lock, the client does not track what the driver has committed.
+    return holds.isEmpty() ? error : Outcome.under(holds.stream()).precede(error);
   }
 
   /** Checks the driver and the gateway after a presentation. */
@@ -104,6 +136,37 @@ final class Coverage {
       }
       checked.add(physical);
     }
+  }
+
+  private List<Binding> blocks(ThreadLocks thread) {
+    List<Binding> blocks = thread.active();
+    blocks.removeIf(block -> !isStrict && block.hasLapsed(false));
+    return blocks;
+  }
+
+  private void checkEnded(Binding block) throws SQLException {
+    if (block.hasOutlivedBlock()) {
+      // The block may have ended since the caller has listed it.
+      if (!block.hasLapsed(isStrict)) {
+        throw logFirst(SqlErrors.blockHasEnded(block.hold().wants));
+      }
+    } else if (block.hold().countTickets() == 0) {
+      // A transaction checks only the locks that have tickets.
+      try {
+        block.check();
+      } catch (LockLostException e) {
+        throw SqlErrors.lost(e);
+      }
+    }
+  }
+
+  /** Logs the client's first refusal, because Hibernate and Spring Batch hide it at their start. */
+  private SQLException logFirst(SQLException refusal) {
+    if (!client.hasLoggedNoLock.getAndSet(true)) {
+      String text = refusal.getMessage() + ". Only the first such refusal is logged.";
+      Engine.LOG.log(System.Logger.Level.WARNING, text, refusal);
+    }
+    return refusal;
   }
 
   private static void checkDriver(DatabaseMetaData driver) throws SQLException {

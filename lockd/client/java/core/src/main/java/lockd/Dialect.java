@@ -39,7 +39,7 @@ enum Dialect {
     boolean present(Connection connection, String tickets) throws SQLException {
       // A parameter keeps the tickets from tracers. The gateway needs them in the text, so the
       // driver must fill it in: MySQL's does so for every SET, and MariaDB's after this comment.
-      boolean isMariaDb = connection.getMetaData().getDriverName().startsWith("MariaDB");
+      boolean isMariaDb = hasMariaDbDriver(connection);
       try (PreparedStatement statement =
           connection.prepareStatement((isMariaDb ? "/*client prepare*/" : "") + SET_TICKET + "?")) {
         statement.setString(1, tickets);
@@ -120,6 +120,10 @@ enum Dialect {
       case "MariaDB", "MySQL" -> MYSQL;
       default -> UNSUPPORTED;
     };
+  }
+
+  static boolean hasMariaDbDriver(Connection connection) throws SQLException {
+    return connection.getMetaData().getDriverName().startsWith("MariaDB");
   }
 
   static void send(Connection connection, String sql) throws SQLException {

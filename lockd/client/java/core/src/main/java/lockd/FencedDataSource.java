@@ -6,6 +6,7 @@ import java.io.PrintWriter;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.SQLFeatureNotSupportedException;
+import java.util.List;
 import java.util.logging.Logger;
 import javax.sql.DataSource;
 
@@ -24,12 +25,17 @@ import javax.sql.DataSource;
  *   <li>A commit that returns has stored the work. {@link Outcome#of} tells the effect of an error.
  * </ul>
  *
- * <p>A thread without locks presents nothing, and needs no cell. Its writes are not fenced, and
- * only a guard rule refuses them. The same holds for a thread that has only shared locks.
+ * <p>A statement, even a read, runs only in a lock's block or in {@link
+ * Lockd#withoutLocks(Lockd.Work)}. Any other fails with SQLSTATE 55000 and the word {@code NoLock},
+ * and the client logs the first such refusal. A transaction that a lock has joined stays usable.
+ * Commits, rollbacks, {@code isValid} and the driver's metadata need no block.
  *
- * <p>The data source refuses a holder's work that it cannot fence, with two exceptions. These run
- * without their tickets, after a check of those: statements that PostgreSQL cannot run in a
- * transaction, such as {@code VACUUM}, and MariaDB's streamed reads in auto-commit mode.
+ * <p>Work in {@code withoutLocks} presents nothing, and needs no cell. Its writes are not fenced,
+ * and only a guard rule refuses them. The same holds for a thread that has only shared locks.
+ *
+ * <p>The data source refuses a holder's work that it cannot fence, also with 55000. That includes
+ * the statements that PostgreSQL cannot run in a transaction, such as {@code VACUUM}, and streamed
+ * reads of MariaDB and MySQL in auto-commit mode. Use a {@linkplain Guard#login login} for them.
  *
  * <p>Under a lock, a connection differs from the driver's in these ways:
  *
@@ -52,24 +58,36 @@ public final class FencedDataSource implements DataSource, Closeable {
   private final DataSource pool;
   private final Coverage coverage;
 
-  FencedDataSource(Lockd client, DataSource pool, boolean hasGateway) {
-    this.coverage = new Coverage(client, hasGateway);
+  FencedDataSource(Lockd client, DataSource pool, boolean hasGateway, boolean isStrict) {
+    this.coverage = new Coverage(client, hasGateway, isStrict);
     this.client = client;
     this.pool = pool;
   }
 
-  /** Returns this data source, which always refuses a holder's work that it cannot fence. */
+  /** Is {@code strict(true)}, which is the default. */
   public FencedDataSource strict() {
-    return this;
+    return strict(true);
   }
 
   /**
-   * Returns a data source for tests on a database without a gateway. It refuses work after a loss
-   * and counts {@link Guard#fencedTransactions}, but sends no tickets, and so cannot stop a paused
-   * holder.
+   * Returns a data source on the same pool. If it is not strict, it treats all work as if it were
+   * in {@link Lockd#withoutLocks(Lockd.Work)}, so <b>a thread that lacks its lock writes unfenced,
+   * without an error</b>. That is for a program whose entry points cannot be listed, or whose pool
+   * logs in with a lock.
+   */
+  public FencedDataSource strict(boolean isStrict) {
+    return isStrict == coverage.isStrict
+        ? this
+        : new FencedDataSource(client, pool, coverage.hasGateway, isStrict);
+  }
+
+  /**
+   * Returns a data source for tests on a database without a gateway. It refuses work without a lock
+   * or after a loss, and counts {@link Guard#fencedTransactions}, but sends no tickets, and so
+   * cannot stop a paused holder.
    */
   public FencedDataSource forTestsWithoutGateway() {
-    return new FencedDataSource(client, pool, false);
+    return new FencedDataSource(client, pool, false, coverage.isStrict);
   }
 
   @Override
@@ -129,7 +147,7 @@ public final class FencedDataSource implements DataSource, Closeable {
     try {
       return JdbcProxy.wrap(coverage, (Connection) connect.run());
     } catch (SQLException e) {
-      throw client.threadLocks().outcome().precede(e);
+      throw coverage.withOutcome(e, List.of());
     }
   }
 }

@@ -19,7 +19,7 @@ public final class Guard implements AutoCloseable {
   final ThreadLocks home;
 
   /** The acquiring thread's binding. */
-  final Binding binding = new Binding(this, Binding.Origin.BLOCK);
+  final Binding binding;
 
   /** The acquiring thread's bindings to ended grants, which this guard hides while it is open. */
   volatile List<Binding> replaced;
@@ -34,6 +34,7 @@ public final class Guard implements AutoCloseable {
     this.client = client;
     this.hold = hold;
     this.home = home;
+    this.binding = new Binding(this, home.placeOf(this));
     this.replaced = home.borrowed.stream().filter(it -> it.isReplacedBy(hold)).toList();
     home.guards.add(this);
   }
@@ -159,11 +160,11 @@ public final class Guard implements AutoCloseable {
     ThreadLocks thread = client.threadLocks();
     return hold.runTask(
         thread,
+        this::check,
         () -> {
-          check();
-          Binding block = new Binding(this, Binding.Origin.BLOCK);
+          Binding block = new Binding(this, thread.placeOf(this));
           try {
-            return thread.with(List.of(block), work::call);
+            return thread.with(thread.only(block), work::call);
           } catch (Exception | Error e) {
             block.hasFailed().set(true);
             throw e;
@@ -175,12 +176,12 @@ public final class Guard implements AutoCloseable {
    * Returns a task that has this guard's tickets on any thread: see {@link Lockd#lend(Callable)}.
    */
   public <T> Callable<T> lend(Callable<T> task) {
-    return client.bind(List.of(this), task);
+    return client.withContext(client.threadLocks().only(binding.lent()), task);
   }
 
   /** Is {@link #lend(Callable)} for a task without a result. */
   public Runnable lend(Runnable task) {
-    return client.withBindings(List.of(binding.lent()), task);
+    return client.withContext(client.threadLocks().only(binding.lent()), task);
   }
 
   /**

@@ -6,8 +6,10 @@ import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Consumer;
@@ -31,10 +33,12 @@ final class Hold {
   final List<Grant> grants;
   final AtomicLong fencedTransactions = new AtomicLong();
 
-  /** The time at which {@link #atMost} has passed since the grant, or {@link Session#NEVER}. */
-  final long limit;
+  /** The time at which {@link #atMost} has passed, or {@link Session#NEVER}. */
+  long limit;
 
-  private final long atMost;
+  /** The limit in milliseconds that the latest acquisition has asked for. */
+  private long atMost;
+
   private final Lockd client;
   private final Engine engine;
   private final Session session;
@@ -58,6 +62,10 @@ final class Hold {
   /** For each thread in {@link Guard#call}, the outcome of the transactions of that call. */
   private final Map<ThreadLocks, Outcome> tasks = new HashMap<>();
 
+  /** The {@link #tasks} that have started, and have sent no work to a fenced data source. */
+  private final Set<ThreadLocks> unseenTasks = ConcurrentHashMap.newKeySet();
+
+  private volatile boolean hasSeenWork;
   private volatile boolean hadTasks;
   private volatile boolean hasGuard = true;
 
@@ -136,6 +144,16 @@ final class Hold {
     isExposed = true;
   }
 
+  /** Notes work that a fenced data source runs or refuses. No outcome is known without any. */
+  void noteWork(ThreadLocks thread) {
+    hasSeenWork = true;
+    unseenTasks.remove(thread);
+  }
+
+  boolean hasSeenWork() {
+    return hasSeenWork;
+  }
+
   LockLostException lost(Loss loss) {
     return new LockLostException(this, loss, outcome(), false);
   }
@@ -149,18 +167,26 @@ final class Hold {
             return totalOutcome();
           }
           boolean isInDoubt = pins.stream().anyMatch(it -> it.thread == thread && it.isCommitting);
-          return isInDoubt ? Outcome.UNKNOWN : tasks.get(thread);
+          return isInDoubt || unseenTasks.contains(thread) ? Outcome.UNKNOWN : tasks.get(thread);
         });
   }
 
-  /** Runs work whose errors report only its own transactions. Inner tasks are part of it. */
-  <T> T runTask(ThreadLocks thread, Callable<T> work) throws Exception {
+  /**
+   * Runs work whose errors report only its own transactions. Inner tasks are part of it. If {@code
+   * check} throws, the work has not started, and so counts as rolled back.
+   */
+  <T> T runTask(ThreadLocks thread, Runnable check, Callable<T> work) throws Exception {
     hadTasks = true;
     Outcome outer = engine.apply(now -> tasks.putIfAbsent(thread, Outcome.ROLLED_BACK));
     try {
+      check.run();
+      if (outer == null) {
+        unseenTasks.add(thread);
+      }
       return work.call();
     } finally {
       if (outer == null) {
+        unseenTasks.remove(thread);
         engine.run(now -> tasks.remove(thread));
       }
     }
@@ -173,7 +199,7 @@ final class Hold {
   private Outcome totalOutcome() {
     return engine.apply(
         now ->
-            isExposed || pins.stream().anyMatch(pin -> pin.isCommitting)
+            isExposed || !hasSeenWork || pins.stream().anyMatch(pin -> pin.isCommitting)
                 ? Outcome.UNKNOWN
                 : outcome);
   }
@@ -213,14 +239,18 @@ final class Hold {
     }
   }
 
-  /** Allows a new guard if only transactions of this thread keep the locks. */
-  boolean reopen(ThreadLocks thread) {
+  /** Allows a new guard, with its own limit, if only this thread's transactions keep the locks. */
+  boolean reopen(ThreadLocks thread, long newAtMost) {
     return engine.apply(
         now -> {
           if (hasGuard || pins.isEmpty() || pins.stream().anyMatch(pin -> pin.thread != thread)) {
             return false;
           }
           check();
+          engine.limits.remove(this);
+          atMost = newAtMost;
+          limit = Math.min(Session.NEVER, now + atMost);
+          engine.limits.add(this);
           hasGuard = true;
           return true;
         });
@@ -324,7 +354,7 @@ final class Hold {
     }
     boolean wasHeld = !wasLost();
     String text = "it was held longer than atMost (" + atMost + " ms) allows";
-    abandon(new Loss(Reason.RELEASED, text));
+    abandon(new Loss(Reason.HELD_TOO_LONG, text));
     if (wasHeld) {
       // Warn here, because a holder that exceeds its limit is probably stuck, and will not report
       // the loss itself.

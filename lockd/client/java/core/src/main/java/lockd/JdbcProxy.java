@@ -210,10 +210,11 @@ final class JdbcProxy implements InvocationHandler {
     return switch (method) {
       case "free", "toString" -> transactions.watch(call);
       case "setBytes", "setString", "setCharacterStream", "truncate" ->
-          transactions.writeLargeObject(call);
+          transactions.useLargeObject(SqlText.WRITE, call);
       case "setBinaryStream", "setAsciiStream" ->
-          new LargeObjectStream(transactions, (OutputStream) transactions.writeLargeObject(call));
-      default -> transactions.lookUp(call);
+          new LargeObjectStream(
+              transactions, (OutputStream) transactions.useLargeObject(SqlText.WRITE, call));
+      default -> transactions.useLargeObject(SqlText.LOOKUP, call);
     };
   }
 

@@ -39,7 +39,7 @@ final class LargeObjectStream extends OutputStream {
   private void present() throws IOException {
     Transaction transaction = transactions.current();
     try {
-      transactions.writeLargeObject(() -> null);
+      transactions.useLargeObject(SqlText.WRITE, () -> null);
     } catch (SQLException e) {
       throw new IOException(e.getMessage(), transactions.reported(e, transaction));
     }

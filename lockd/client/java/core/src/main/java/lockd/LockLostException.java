@@ -17,11 +17,10 @@ public final class LockLostException extends LockdException {
     BROKEN,
     /** The client was closed. */
     CLIENT_CLOSED,
-    /**
-     * The program closed or abandoned the guard, or the limit of {@link LockRequest#atMost} has
-     * passed. The exception's message says which.
-     */
-    RELEASED
+    /** The program closed or abandoned the guard. */
+    RELEASED,
+    /** The limit of {@link LockRequest#atMost}, or ShedLock's {@code lockAtMostFor}, has passed. */
+    HELD_TOO_LONG
   }
 
   private final Reason reason;
@@ -36,13 +35,7 @@ public final class LockLostException extends LockdException {
   LockLostException(Hold hold, Session.Loss loss, Outcome outcome, boolean coversTasks) {
     super(
         Code.LOCK_LOST,
-        "lock "
-            + hold.wants
-            + " is no longer held: "
-            + loss.text()
-            + (outcome == Outcome.ROLLED_BACK
-                ? "; stop the work, and acquire the lock again"
-                : " (" + outcome.describe() + ")"));
+        "lock " + hold.wants + " is no longer held: " + loss.text() + advice(hold, outcome));
     this.reason = loss.reason();
     this.outcome = outcome;
     this.coversTasks = coversTasks;
@@ -60,5 +53,14 @@ public final class LockLostException extends LockdException {
   /** Returns the reason why the lock is no longer held. */
   public Reason reason() {
     return reason;
+  }
+
+  private static String advice(Hold hold, Outcome outcome) {
+    if (outcome == Outcome.ROLLED_BACK) {
+      return "; stop the work, and acquire the lock again";
+    }
+    return hold.hasSeenWork()
+        ? " (" + outcome.describe() + ")"
+        : "; stop the work, and check its effects before you repeat it";
   }
 }

@@ -82,14 +82,14 @@ public final class LockRequest {
    * Returns a request whose lock is held for at most this time, so that a holder that hangs is
    * replaced. Without a limit, the client renews the lock for as long as the program runs.
    *
-   * <p>The limit counts from the grant, and nothing extends it. When it has passed, the lock is
-   * lost with the reason {@link LockLostException.Reason#RELEASED}, and the client releases it,
-   * even if a fenced transaction is still open. That transaction ends when the next holder presents
-   * its ticket. The holder's thread is not interrupted, so work that is not fenced can overlap with
-   * the next holder's.
+   * <p>The limit counts from the grant. When it has passed, the lock is lost with the reason {@link
+   * LockLostException.Reason#HELD_TOO_LONG}, and the client releases it, even if a fenced
+   * transaction is still open. That transaction ends when the next holder presents its ticket. The
+   * holder's thread is not interrupted, so work that is not fenced can overlap with the next
+   * holder's.
    *
-   * <p>A thread that reenters the lock, or takes it again while its open transaction still keeps
-   * it, has the limit of the first acquisition, or its lack of one.
+   * <p>A thread that takes the lock again while its open transaction still keeps it gets the new
+   * request's limit, counted from that call, or its lack of one. A reentry keeps the earlier limit.
    *
    * @throws IllegalArgumentException if the limit is not positive, or if the request has a
    *     {@linkplain #withDelayAfterExpiry delay after expiry}, which the release would skip

@@ -10,7 +10,9 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.TreeMap;
 import java.util.concurrent.Callable;
+import java.util.concurrent.atomic.AtomicBoolean;
 import javax.sql.DataSource;
+import lockd.ThreadLocks.Context;
 import lockd.Wants.Kind;
 import lockd.Wants.Mode;
 
@@ -39,6 +41,9 @@ public final class Lockd implements AutoCloseable {
 
   /** Whether any transaction can present this client's tickets. */
   volatile boolean hasFence;
+
+  /** Whether a pool has refused a statement for lack of a lock. */
+  final AtomicBoolean hasLoggedNoLock = new AtomicBoolean();
 
   private Lockd(Engine engine) {
     this.engine = engine;
@@ -109,45 +114,51 @@ public final class Lockd implements AutoCloseable {
   /**
    * Wraps a pool of connections to a gateway for PostgreSQL, MariaDB or MySQL. Each transaction on
    * the result presents the tickets of the locks that its thread holds from this client, and no
-   * others. A holder's work that cannot be fenced is refused.
+   * others. It refuses a holder's work that cannot be fenced, and each statement that is neither in
+   * a lock's block nor in {@link #withoutLocks(Work)}.
    */
   public FencedDataSource fence(DataSource pool) {
     hasFence = true;
-    return new FencedDataSource(this, Objects.requireNonNull(pool), true);
+    return new FencedDataSource(this, Objects.requireNonNull(pool), true, true);
   }
 
   /**
    * Returns a task that runs on any thread with the locks that the calling thread has now. Once one
-   * of them is lost or released, the task's statements on a fenced data source are refused.
+   * of them is lost or released, the task's statements on a fenced data source are refused. If the
+   * caller is in {@link #withoutLocks(Work)}, so is the task.
    */
   public <T> Callable<T> lend(Callable<T> task) {
-    return withBindings(threadLocks().toLend(), task);
+    return withContext(threadLocks().passOn(Binding::lent), task);
   }
 
   /** Like {@link #lend(Callable)}, for a task without a result. */
   public Runnable lend(Runnable task) {
-    return withBindings(threadLocks().toLend(), task);
+    return withContext(threadLocks().passOn(Binding::lent), task);
   }
 
   /**
-   * Returns a task that runs on any thread with the locks that the calling thread has now, for as
-   * long as their guards are open. Its later statements run without the lock, and are not fenced.
-   * They are refused if the lock was lost, or if the {@link Guard#call} around the caller has
-   * thrown. A lock that the caller has by {@link #lend(Callable)} stays lent, and the lock of an
-   * {@link Election} is always lent.
+   * Like {@link #lend(Callable)}, except that the task may outlive a block that began in {@link
+   * #withoutLocks(Work)}, and in no other lock's block. Its later statements then run without the
+   * lock, and are not fenced. They are refused if the lock was lost, if the {@link Guard#call}
+   * around the caller has thrown, and after any other block. A lock that the caller has by {@code
+   * lend} stays lent, and the lock of an {@link Election} is always lent.
    */
   public <T> Callable<T> inherit(Callable<T> task) {
-    return withBindings(threadLocks().toInherit(), task);
+    return withContext(threadLocks().passOn(Binding::inherited), task);
   }
 
   /** Like {@link #inherit(Callable)}, for a task without a result. Fits Spring's TaskDecorator. */
   public Runnable inherit(Runnable task) {
-    return withBindings(threadLocks().toInherit(), task);
+    return withContext(threadLocks().passOn(Binding::inherited), task);
   }
 
   /**
-   * Runs work without the tickets of the calling thread's locks, for example to record their loss.
-   * The locks stay held, and a transaction that already has their tickets keeps them.
+   * Runs work that needs no lock, such as a request or the record of a loss. A fenced data source
+   * runs its statements unfenced, except under the locks that the work takes itself. The calling
+   * thread's locks stay held, and a transaction that already has their tickets keeps them.
+   *
+   * <p>Of the work on other threads, this covers only the tasks that are given to {@link
+   * #lend(Callable)} or {@link #inherit(Callable)} here, for as long as they run.
    */
   public <T, E extends Exception> T withoutLocks(Work<T, E> work) throws E {
     return threadLocks().withoutLocks(work);
@@ -200,26 +211,21 @@ public final class Lockd implements AutoCloseable {
     return threads.get();
   }
 
-  /** Lends these guards to a task. */
-  <T> Callable<T> bind(List<Guard> guards, Callable<T> task) {
-    return withBindings(guards.stream().map(it -> it.binding.lent()).toList(), task);
-  }
-
-  Runnable withBindings(List<Binding> bindings, Runnable task) {
+  Runnable withContext(Context context, Runnable task) {
     Objects.requireNonNull(task);
     return () ->
         threadLocks()
             .with(
-                bindings,
+                context,
                 () -> {
                   task.run();
                   return null;
                 });
   }
 
-  private <T> Callable<T> withBindings(List<Binding> bindings, Callable<T> task) {
+  <T> Callable<T> withContext(Context context, Callable<T> task) {
     Objects.requireNonNull(task);
-    return () -> threadLocks().with(bindings, task::call);
+    return () -> threadLocks().with(context, task::call);
   }
 
   private LockRequest one(String name, Mode mode, int permits) {

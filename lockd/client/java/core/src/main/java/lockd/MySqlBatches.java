@@ -56,7 +56,7 @@ record MySqlBatches(Transactions transactions, Connection connection) {
             failure.getMessage(), failure.getSQLState(), failure.getErrorCode(), counts, failure);
     boolean hasCommitted = firstUncommitted > 0 || connection.getAutoCommit();
     throw hasCommitted && SqlErrors.reportsRows(batch)
-        ? Outcome.COMMITTED.and(Outcome.of(failure)).attachTo(batch)
+        ? Outcome.COMMITTED.andReportedBy(failure).attachTo(batch)
         : batch;
   }
 }

@@ -1,13 +1,14 @@
 package lockd;
 
-import java.sql.SQLException;
+import java.util.Arrays;
 import java.util.Objects;
+import java.util.stream.Stream;
 
 /** The fate of the work on a {@linkplain Lockd#fence fenced data source} after an error. */
 public enum Outcome {
   /**
-   * No work on a fenced data source was committed under the lock, so that work can be repeated.
-   * This says nothing about other effects, such as a mail, or a write through another pool or on a
+   * The work on a fenced data source under the lock was not committed, so it can be repeated. This
+   * says nothing about other effects, such as a mail, or a write through another pool or on a
    * thread without the lock.
    */
   ROLLED_BACK,
@@ -16,14 +17,17 @@ public enum Outcome {
    * that calls a function. Check the data before you repeat or drop the work.
    */
   COMMITTED,
-  /** A commit may have taken effect. Read the data before you repeat the work. */
+  /**
+   * A commit may have taken effect, or the client has seen no work under the lock. Read the data
+   * before you repeat the work.
+   */
   UNKNOWN;
 
   /**
-   * Finds the outcome in an exception or among its causes, where Spring and JPA put it. Another
-   * error of the database or of lockd is {@link #UNKNOWN} if earlier work under the lock has
-   * committed, and otherwise {@link #ROLLED_BACK}. An error of the application is {@link #UNKNOWN}:
-   * it may follow a commit, and Spring commits on a checked exception.
+   * Finds the outcome in an exception or among its causes, where Spring and JPA put it. A driver's
+   * error under a lock, or a failed acquisition, is {@link #UNKNOWN} if earlier work under the
+   * thread's locks has committed. An error that lockd has not marked is always {@link #UNKNOWN},
+   * such as one of the application, of another pool, or of work without a lock.
    */
   public static Outcome of(Throwable error) {
     Outcome outcome = ofFailure(error);
@@ -38,11 +42,17 @@ public enum Outcome {
     return outcome;
   }
 
+  /** Returns the outcome of the work under all of these acquisitions. */
+  static Outcome under(Stream<Hold> holds) {
+    return holds.map(Hold::outcome).reduce(ROLLED_BACK, Outcome::and);
+  }
+
   private static Outcome ofFailure(Throwable error) {
-    boolean isKnown =
+    boolean followsNoCommit =
         SqlErrors.causes(error).stream()
-            .anyMatch(it -> it instanceof SQLException || it instanceof LockdException);
-    return Objects.requireNonNullElse(reportedBy(error), isKnown ? ROLLED_BACK : UNKNOWN);
+            .flatMap(cause -> Arrays.stream(cause.getSuppressed()))
+            .anyMatch(NoCommit.class::isInstance);
+    return Objects.requireNonNullElse(reportedBy(error), followsNoCommit ? ROLLED_BACK : UNKNOWN);
   }
 
   private static Outcome reportedBy(Throwable error) {
@@ -70,7 +80,15 @@ public enum Outcome {
    * {@link #UNKNOWN}, because the caller must take the work neither for undone nor for complete.
    */
   <T extends Exception> T precede(T error) {
-    return this == ROLLED_BACK || reportedBy(error) != null ? error : UNKNOWN.attachTo(error);
+    if (reportedBy(error) == null) {
+      error.addSuppressed(this == ROLLED_BACK ? new NoCommit() : new Note(UNKNOWN));
+    }
+    return error;
+  }
+
+  /** Returns this outcome together with the one that an error reports, if any. */
+  Outcome andReportedBy(Throwable error) {
+    return and(Objects.requireNonNullElse(reportedBy(error), this));
   }
 
   /** Returns the outcome of two pieces of work together. */
@@ -88,6 +106,18 @@ public enum Outcome {
               + " statements are stored";
       case UNKNOWN -> "a commit may have taken effect; read the data before you repeat the work";
     };
+  }
+
+  /**
+   * Marks an error that no commit has preceded. Any {@link Note} overrides it, because the error
+   * can become the cause of a later one.
+   */
+  private static final class NoCommit extends Exception {
+    private static final long serialVersionUID = 1;
+
+    NoCommit() {
+      super(ROLLED_BACK.describe(), null, false, false);
+    }
   }
 
   private static final class Note extends Exception {

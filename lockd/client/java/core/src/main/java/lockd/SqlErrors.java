@@ -84,6 +84,25 @@ final class SqlErrors {
         CANNOT_FENCE);
   }
 
+  static SQLException noLock() {
+    return noLock("this statement is outside any lock's block", "give its thread the lock");
+  }
+
+  static SQLException blockHasEnded(Wants locks) {
+    return noLock(
+        "the block of lock " + locks + " has ended before this statement",
+        "wait for it in the block, or give it a lock that is held");
+  }
+
+  private static SQLException noLock(String cause, String remedy) {
+    String text =
+        "%s (NoLock). If the work needs a lock, %s with Lockd.lend. If it needs none, run it in"
+            + " Lockd.withoutLocks";
+    // The caller's earlier work may have run anywhere.
+    return Outcome.UNKNOWN.attachTo(
+        new SQLNonTransientException(text.formatted(cause, remedy), CANNOT_FENCE));
+  }
+
   static SQLException lost(LockLostException loss) {
     return new SQLNonTransientException(
         loss.getMessage()

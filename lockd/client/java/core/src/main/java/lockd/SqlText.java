@@ -96,7 +96,6 @@ final class SqlText {
   final List<Part> parts = new ArrayList<>();
 
   private final String text;
-  private final boolean isDiscard;
 
   SqlText(String text, Dialect dialect) {
     this.text = text;
@@ -111,13 +110,11 @@ final class SqlText {
       }
     }
     this.kind = parts.get(0).kind;
-    this.isDiscard = heads.contains("discard all ");
   }
 
   private SqlText(Part part) {
     this.text = "";
     this.kind = part.kind;
-    this.isDiscard = false;
     parts.add(part);
   }
 
@@ -142,9 +139,9 @@ final class SqlText {
         .anyMatch(part -> part.kind == Kind.END || part.kind == Kind.ROLLBACK_TO);
   }
 
-  /** Returns whether the text may run without tickets if PostgreSQL refuses it in a transaction. */
-  boolean isMaintenance() {
-    return isOnly(Kind.DDL) || isOnly(Kind.UTILITY) && isDiscard;
+  /** Returns false if the text only sets up, ends or rolls back a transaction. */
+  boolean needsContext() {
+    return !isOnly(Kind.END) && !isOnly(Kind.ROLLBACK_TO) && !isOnly(Kind.SETTINGS);
   }
 
   /** Returns whether the text may commit in a way that its success or failure does not show. */

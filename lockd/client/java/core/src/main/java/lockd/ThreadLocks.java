@@ -1,20 +1,19 @@
 package lockd;
 
-import static java.lang.System.Logger.Level.WARNING;
-
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CopyOnWriteArrayList;
-import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicLong;
+import java.util.function.UnaryOperator;
 import java.util.stream.Stream;
+import lockd.Binding.Place;
 
-/** The locks that one thread has from one client. */
+/** One thread's context in one client: its locks, and the mark of {@link Lockd#withoutLocks}. */
 final class ThreadLocks {
-  /** Whether this process has logged a statement that outlived its block. */
-  static final AtomicBoolean HAS_WARNED = new AtomicBoolean();
+  /** The locks and the mark that a task takes to another thread. */
+  record Context(List<Binding> bindings, boolean isMarked) {}
 
   private static final AtomicLong OWNERS = new AtomicLong();
 
@@ -41,7 +40,14 @@ final class ThreadLocks {
 
   private final AtomicLong owner = new AtomicLong(OWNERS.incrementAndGet());
 
-  /** Returns the bindings whose tickets this thread's transactions present. */
+  private boolean isMarked;
+
+  /** Returns whether the thread is in {@link Lockd#withoutLocks}, or runs a task from there. */
+  boolean isMarked() {
+    return isMarked;
+  }
+
+  /** Returns the bindings that this thread's statements on a strict pool depend on. */
   List<Binding> active() {
     List<Binding> active = new ArrayList<>();
     for (Guard guard : guards) {
@@ -54,7 +60,7 @@ final class ThreadLocks {
     if (borrowed.isEmpty()) {
       return active;
     }
-    borrowed.stream().filter(it -> !it.hasLapsed()).forEach(active::add);
+    borrowed.stream().filter(it -> !it.hasLapsed(true)).forEach(active::add);
     // Hide the ended grants that this thread's open guards have replaced. Remove only one
     // occurrence of each, so that a task which runs inside the new block keeps its own.
     active.stream()
@@ -67,54 +73,54 @@ final class ThreadLocks {
     return active;
   }
 
-  List<Binding> toLend() {
-    return active().stream().map(Binding::lent).distinct().toList();
+  /** Returns the place of a block of this guard that begins now. */
+  Place placeOf(Guard guard) {
+    Place place = isMarked ? Place.WITHOUT_LOCKS : Place.OUTERMOST;
+    for (Binding outer : active()) {
+      if (outer.guard() != guard) {
+        if (!outer.hasLapsed(false)) {
+          return Place.NESTED;
+        }
+        place = Place.OUTERMOST;
+      }
+    }
+    return place;
   }
 
   /**
-   * Returns the bindings that a new task inherits. They include at most one whose block has ended,
-   * which is enough for the warning; more would pile up in a chain of tasks.
+   * Returns the context of a new task. Of the ended blocks that only a strict pool minds, it keeps
+   * the first, which is enough for the refusal; more would pile up in a chain of tasks.
    */
-  List<Binding> toInherit() {
-    Stream<Binding> active = active().stream().map(Binding::inherited);
-    return Stream.concat(active, lapsed().limit(1)).distinct().toList();
-  }
-
-  /** Logs the first statement of the process that runs without a lock that it has inherited. */
-  void warnIfLapsed(Transaction transaction) {
-    if (borrowed.isEmpty() || HAS_WARNED.get()) {
-      return;
+  Context passOn(UnaryOperator<Binding> transfer) {
+    List<Binding> passed = new ArrayList<>();
+    boolean hasLapsedOne = false;
+    for (Binding binding : active()) {
+      boolean hasLapsed = binding.hasLapsed(false);
+      if (!hasLapsed || !hasLapsedOne) {
+        passed.add(transfer.apply(binding));
+      }
+      hasLapsedOne |= hasLapsed;
     }
-    List<Hold> active = active().stream().map(Binding::hold).toList();
-    lapsed()
-        .map(Binding::hold)
-        .filter(hold -> !transaction.keeps(hold))
-        .filter(hold -> active.stream().noneMatch(it -> it.wants.equals(hold.wants)))
-        .findFirst()
-        .filter(hold -> !HAS_WARNED.getAndSet(true))
-        .ifPresent(
-            hold ->
-                Engine.LOG.log(
-                    WARNING,
-                    "lock "
-                        + hold.wants
-                        + ": a statement started after the lock's block had ended, so it runs"
-                        + " without that lock and is not fenced. If it belongs to the job, await it"
-                        + " in the block, or `lend` the lock to it. This is logged once."));
+    return new Context(passed.stream().distinct().toList(), isMarked);
   }
 
-  private Stream<Binding> lapsed() {
-    return borrowed.stream().filter(it -> it.hold().countTickets() > 0 && it.hasLapsed());
+  /** Returns the context of a new task that has only this binding. */
+  Context only(Binding binding) {
+    return new Context(List.of(binding), isMarked);
   }
 
-  /** Runs work with these bindings too. */
-  <T, E extends Exception> T with(List<Binding> added, Lockd.Work<T, E> work) throws E {
+  /** Runs work with this context added to the thread's own. */
+  <T, E extends Exception> T with(Context context, Lockd.Work<T, E> work) throws E {
+    List<Binding> added = context.bindings;
     inForce(added).filter(guard -> guard.home != this).forEach(guard -> guard.home.changeOwner());
     int before = borrowed.size();
+    boolean wasMarked = isMarked;
     borrowed.addAll(added);
     try {
+      isMarked |= context.isMarked;
       return work.run();
     } finally {
+      isMarked = wasMarked;
       borrowed.subList(before, borrowed.size()).clear();
       // Even a closed guard joins the unflushed changes, which are then refused.
       inForce(added).forEach(guard -> guard.keepForJpa(this));
@@ -122,18 +128,21 @@ final class ThreadLocks {
   }
 
   private static Stream<Guard> inForce(List<Binding> bindings) {
-    return bindings.stream().filter(it -> !it.hasLapsed()).map(Binding::guard);
+    return bindings.stream().filter(it -> !it.hasLapsed(false)).map(Binding::guard);
   }
 
-  /** Runs work with only the guards that it acquires or borrows itself. */
+  /** Runs work with the mark, and with only the guards that it acquires or borrows itself. */
   <T, E extends Exception> T withoutLocks(Lockd.Work<T, E> work) throws E {
     List<Binding> lent = List.copyOf(borrowed);
     List<Guard> own = guards.stream().filter(guard -> !setAside.contains(guard)).toList();
+    boolean wasMarked = isMarked;
     try {
+      isMarked = true;
       setAside.addAll(own);
       borrowed.clear();
       return work.run();
     } finally {
+      isMarked = wasMarked;
       setAside.removeAll(own);
       borrowed.addAll(lent);
     }
@@ -141,9 +150,7 @@ final class ThreadLocks {
 
   /** Returns the outcome of the transactions under this thread's locks. */
   Outcome outcome() {
-    return active().stream()
-        .map(it -> it.hold().outcome())
-        .reduce(Outcome.ROLLED_BACK, Outcome::and);
+    return Outcome.under(active().stream().map(Binding::hold));
   }
 
   /** Returns the name under which the cell checks this thread's waits for deadlocks. */

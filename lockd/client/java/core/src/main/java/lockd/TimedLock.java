@@ -4,7 +4,6 @@ import static java.lang.System.Logger.Level.WARNING;
 
 import java.time.Duration;
 import java.util.Optional;
-import java.util.concurrent.ForkJoinWorkerThread;
 import java.util.concurrent.Future;
 import java.util.concurrent.locks.ReentrantLock;
 
@@ -48,7 +47,6 @@ public final class TimedLock {
   /** Acquires the lock if it is free, and the {@code atLeastFor} of its last run has passed. */
   public static Optional<TimedLock> tryAcquire(
       Lockd client, String name, Duration atMostFor, Duration atLeastFor) {
-    detachEndedRuns(client, name);
     long now = System.currentTimeMillis();
     long expireAt = now + millis(atMostFor);
     long keepUntil = now + millis(atLeastFor);
@@ -102,19 +100,6 @@ public final class TimedLock {
     }
   }
 
-  /**
-   * Takes from this thread the guards that earlier runs have left to expire. A fork-join thread
-   * keeps them: it runs other tasks while one waits, so the earlier run may still continue and
-   * write.
-   */
-  private static void detachEndedRuns(Lockd client, String name) {
-    if (!(Thread.currentThread() instanceof ForkJoinWorkerThread)) {
-      client.threadLocks().guards.stream()
-          .filter(earlier -> earlier.name().equals(name) && !earlier.isHeld())
-          .forEach(Guard::detach);
-    }
-  }
-
   private boolean start(long expireAt, long until) {
     boolean mayRun = false;
     try {
@@ -156,7 +141,8 @@ public final class TimedLock {
   private synchronized void expire(long extension) {
     if (extension == extensions && !isUnlocked) {
       hasExpired = true;
-      guard.abandon("the task ran longer than lockAtMostFor, which must exceed its longest run");
+      String text = "the task ran longer than lockAtMostFor, which must exceed its longest run";
+      guard.hold.abandon(new Session.Loss(LockLostException.Reason.HELD_TOO_LONG, text));
     }
   }
 

@@ -106,16 +106,17 @@ final class Transaction {
   void keep(Hold hold, ThreadLocks caller) {
     if (thread == null || thread == caller) {
       thread = caller;
+      hold.noteWork(caller);
       pins.computeIfAbsent(hold, key -> hold.pin(caller));
     }
   }
 
-  /** Keeps the lock, unless its block has ended normally meanwhile. Returns whether it is kept. */
+  /** Keeps the lock, unless its binding has lapsed meanwhile. Returns whether it is kept. */
   boolean keep(Binding binding, ThreadLocks caller) {
     Hold hold = binding.hold();
     keep(hold, caller);
     // The pin now prevents a release, so only an earlier one can have ended the hold.
-    if (binding.hasLapsed() && hold.loss() != null && keeps(hold)) {
+    if (binding.hasLapsed(coverage.isStrict) && hold.loss() != null && keeps(hold)) {
       pins.remove(hold).end();
     }
     return keeps(hold);
@@ -135,6 +136,7 @@ final class Transaction {
     }
     thread = caller;
     dialect = dialect == null ? Dialect.of(connection) : dialect;
+    bindings.forEach(binding -> binding.hold().noteWork(caller));
     checkLocks(bindings);
     for (Binding binding : bindings) {
       if (!ticketed.contains(binding.hold()) && keep(binding, caller)) {
@@ -245,14 +247,6 @@ final class Transaction {
     pins.values().forEach(Hold.Pin::doubt);
   }
 
-  /** Notes a statement that commits by itself, and has no tickets. */
-  void beginUnfenced(SqlText sql) {
-    hasWritten = sql.mayWrite();
-    if (hasWritten) {
-      mayHaveCommitted();
-    }
-  }
-
   /** Notes an unchecked exception, after which the server may or may not have run the call. */
   void interrupted(Throwable cause) {
     failure = failure == null ? new SQLException(cause.toString(), cause) : failure;
@@ -303,16 +297,20 @@ final class Transaction {
     SQLException error = SqlErrors.nonTransient(cause);
     if (!isFenced()) {
       return error;
-    } else if (SqlErrors.is(FenceRefusal.STALE, error)) {
-      stale = outcomeOfStaleLock().attachTo(error);
-      return stale;
     }
+    SQLException lost = null;
     try {
-      // The fence ends the session of a stale writer, which looks like any broken connection.
+      // The fence ends the session of a stale writer, which looks like any broken connection. Its
+      // refusal does not tell the reason of the loss either.
       pins.keySet().forEach(Hold::check);
     } catch (LockLostException loss) {
-      SQLException lost = SqlErrors.lost(loss);
+      lost = SqlErrors.lost(loss);
       lost.addSuppressed(cause);
+    }
+    if (SqlErrors.is(FenceRefusal.STALE, error)) {
+      stale = outcomeOfStaleLock().attachTo(lost == null ? error : lost);
+      return stale;
+    } else if (lost != null) {
       return lost;
     }
     if (SqlErrors.is(FenceRefusal.NO_TICKET, error) && gap != null && !withoutTicket().isEmpty()) {
@@ -320,7 +318,9 @@ final class Transaction {
           error.getMessage() + "; " + gap.text + " (" + withoutTicket().get(0).wants + ")";
       error = new SQLNonTransientException(text, error.getSQLState(), error);
     }
-    return FenceRefusal.of(error).isPresent() ? outcomeOfLocks().attachTo(error) : error;
+    return FenceRefusal.of(error).isPresent()
+        ? Outcome.under(locks().stream()).attachTo(error)
+        : error;
   }
 
   /** Whether the last error was a refusal, after which the gateway may close the connection. */
@@ -436,12 +436,10 @@ final class Transaction {
         .toList();
   }
 
-  /** Returns the outcome of the earlier transactions under this transaction's locks. */
-  Outcome outcomeOfLocks() {
+  /** Returns the acquisitions that this transaction keeps, or has kept until its end. */
+  List<Hold> locks() {
     // The copy is for a thread whose `cancel` fails while a statement runs.
-    return List.copyOf(pins.keySet()).stream()
-        .map(Hold::outcome)
-        .reduce(Outcome.ROLLED_BACK, Outcome::and);
+    return List.copyOf(pins.keySet());
   }
 
   /** The gateway does not say which lock is stale, so locks that disagree give no certainty. */

@@ -32,9 +32,6 @@ final class Transactions {
 
   private volatile Transaction open;
 
-  /** The outcome under the last transaction's locks, for the errors of after-commit callbacks. */
-  private volatile Outcome lastOutcome = Outcome.ROLLED_BACK;
-
   /** The thread that lists this connection in {@link ThreadLocks#jpaConnections}, or null. */
   private ThreadLocks jpaThread;
 
@@ -81,9 +78,7 @@ final class Transactions {
     if (SqlErrors.followsLoss(error)) {
       hasSeenLoss = true;
     }
-    ThreadLocks thread = client.threadLocks();
-    Outcome earlier = thread.active().isEmpty() ? lastOutcome : thread.outcome();
-    return earlier.and(failed.outcomeOfLocks()).precede(error);
+    return coverage.withOutcome(error, failed.locks());
   }
 
   /** Runs a statement. {@code statement} is null for a write through a result set. */
@@ -92,7 +87,9 @@ final class Transactions {
         () -> {
           noteJpaTransaction();
           boolean isUnderLock = isUnderLock();
-          client.threadLocks().warnIfLapsed(open);
+          if (sql.needsContext()) {
+            coverage.checkContext(open);
+          }
           if (!isUnderLock) {
             return executeWithoutLock(sql, action);
           } else if (sql.beginsOrEnds() || isBegunBySql) {
@@ -248,9 +245,13 @@ final class Transactions {
     return exclusively(() -> presentIfInTransaction(SqlText.LOOKUP, action));
   }
 
-  /** Presents tickets before a write to a large object, which pgjdbc refuses in auto-commit. */
-  Object writeLargeObject(Action action) throws SQLException {
-    return exclusively(() -> presentIfInTransaction(SqlText.WRITE, action));
+  /** Presents tickets before a use of a large object, which pgjdbc refuses in auto-commit. */
+  Object useLargeObject(SqlText use, Action action) throws SQLException {
+    return exclusively(
+        () -> {
+          coverage.checkContext(open);
+          return presentIfInTransaction(use, action);
+        });
   }
 
   /** Is {@link #lookUp} for a call in which only the drivers of this database make a query. */
@@ -262,6 +263,9 @@ final class Transactions {
   Object unwrap(Action action, boolean canSend) throws SQLException {
     return exclusively(
         () -> {
+          if (canSend) {
+            coverage.checkContext(open);
+          }
           if (canSend && isUnderLock() && connection.getAutoCommit()) {
             throw Coverage.Gap.UNWRAPPED.refusal();
           }
@@ -379,22 +383,14 @@ final class Transactions {
     return fenced(sql, action);
   }
 
-  /** Runs a statement outside any transaction. The locks stay held, and learn its outcome. */
-  Object executeWithoutTickets(SqlText sql, Action action) throws SQLException {
-    try {
-      open.join(client.threadLocks(), coverage.bindings());
-      open.beginUnfenced(sql);
-      Object result = action.run();
-      open.record(Outcome.COMMITTED);
-      return result;
-    } finally {
-      forget();
-    }
-  }
-
   /** Checks the locks, presents the tickets that the transaction lacks, and runs the action. */
   Object fenced(SqlText sql, Action action) throws SQLException {
-    open.join(client.threadLocks(), coverage.bindings());
+    List<Binding> bindings = coverage.bindings();
+    if (bindings.isEmpty()) {
+      // Another thread may have closed the caller's guard since the first check.
+      coverage.checkContext(open);
+    }
+    open.join(client.threadLocks(), bindings);
     boolean isSent = false;
     try {
       open.presentBefore(sql);
@@ -503,7 +499,6 @@ final class Transactions {
   }
 
   private void forget() {
-    lastOutcome = open.outcomeOfLocks();
     open.releaseLocks();
     open = new Transaction(coverage, connection);
     if (jpaThread != null) {

@@ -5,7 +5,6 @@ import static lockd.Interpreter.send;
 import static lockd.Programs.spawn;
 import static lockd.Programs.until;
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertNotEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -56,18 +55,15 @@ class BlockTest {
   }
 
   @Test
-  void inheritedTaskIsFencedInTheBlockAndWarnsOnceAfterIt() throws Exception {
-    ThreadLocks.HAS_WARNED.set(false);
-    Guard guard = lock.acquire();
+  void inheritedTaskIsFencedInTheBlockAndIsOrdinaryWorkAfterIt() throws Exception {
+    Callable<?> nested = () -> spawn(client.inherit(() -> put(2) | put(3))).get();
+    Guard guard = client.withoutLocks(lock::acquire);
     spawn(client.inherit(() -> put(1))).get();
-    Callable<?> late = client.inherit(() -> spawn(client.inherit(() -> put(2) | put(3))).get());
+    Callable<?> late = client.withoutLocks(() -> guard.call(() -> client.inherit(nested)));
     guard.close();
-    assertEquals(List.of(), warnings.about(name));
     spawn(late).get();
     assertEquals(1, guard.fencedTransactions());
     assertEquals(List.of(1L, 2L, 3L), rows());
-    assertEquals(1, warnings.about(name).size());
-    assertTrue(warnings.about(name).get(0).contains("`lend`"));
   }
 
   @Test
@@ -134,12 +130,15 @@ class BlockTest {
   @Test
   void lockThatLingersAfterItsJobIsNotInherited() throws Exception {
     Duration minute = Duration.ofMinutes(1);
-    TimedLock run = TimedLock.tryAcquire(client, name, minute, minute).orElseThrow();
-    Callable<?> late = client.inherit(() -> put(1));
-    run.unlock();
-    client.close();
-    late.call();
-    assertEquals(0, run.guard().fencedTransactions());
+    client.withoutLocks(
+        () -> {
+          TimedLock run = TimedLock.tryAcquire(client, name, minute, minute).orElseThrow();
+          Callable<?> late = client.inherit(() -> put(1));
+          run.unlock();
+          client.close();
+          spawn(late).get();
+          assertEquals(0, run.guard().fencedTransactions());
+        });
   }
 
   @Test
@@ -174,7 +173,8 @@ class BlockTest {
         }
         assertTrue(db.getAutoCommit(), "point " + point);
         lock.tryAcquire().orElseThrow().close();
-        send(db, insert(point));
+        String insert = insert(point);
+        client.withoutLocks(() -> send(db, insert));
         expected.add((long) point);
       }
       assertEquals(expected, rows());
@@ -229,7 +229,7 @@ class BlockTest {
     try (Connection db = fenced.getConnection()) {
       db.setTransactionIsolation(Connection.TRANSACTION_REPEATABLE_READ);
       db.setAutoCommit(false);
-      numbers(db, "select count(*) from unguarded");
+      client.withoutLocks(() -> numbers(db, "select count(*) from unguarded"));
       try (Guard guard = lock.acquire()) {
         var error = assertFails("first read, or use READ COMMITTED", () -> send(db, insert(1)));
         assertEquals(FenceRefusal.MISPLACED, FenceRefusal.of(error).orElseThrow());
@@ -248,15 +248,25 @@ class BlockTest {
   }
 
   @Test
-  void indexOutsideATransactionIsNotReportedAsRolledBack() throws Exception {
+  void indexOutsideATransactionIsRefusedOrReportedAsCommitted() throws Exception {
     Guard guard = lock.acquire();
     try (Connection db = fenced.getConnection()) {
       client.withoutLocks(() -> send(db, "create table t" + base + " (a int)"));
-      String form = isPostgres ? "concurrently" : "i";
-      send(db, "create index " + form + " on t" + base + " (a)");
+      String index = "create index " + (isPostgres ? "concurrently" : "i") + " on t" + base + "(a)";
+      if (isPostgres) {
+        assertFails("Guard.login", () -> send(db, index));
+        String count = "select count(*) from pg_indexes where tablename = 't" + base + "'";
+        assertEquals(List.of(0L), numbers(db, count));
+        client.withoutLocks(() -> send(db, index));
+        assertEquals(List.of(1L), numbers(db, count));
+      } else {
+        send(db, index);
+      }
     }
     client.simulateLoss(name);
-    assertNotEquals(Outcome.ROLLED_BACK, Outcome.of(assertThrows(Exception.class, guard::close)));
+    assertEquals(
+        isPostgres ? Outcome.ROLLED_BACK : Outcome.COMMITTED,
+        Outcome.of(assertThrows(Exception.class, guard::close)));
   }
 
   private long session() throws SQLException {

@@ -33,7 +33,10 @@ import org.junit.jupiter.params.ParameterizedClass;
 import org.junit.jupiter.params.provider.EnumSource;
 import org.postgresql.jdbc.PgConnection;
 
-/** Tests the fenced data source. The pool has one connection, so each borrower gets the same. */
+/**
+ * Tests the fenced data source. The pool has one connection, so each borrower gets the same. It is
+ * not strict, so that the gateway's guard rules show which statements have tickets.
+ */
 @SuppressWarnings("try")
 @ParameterizedClass
 @EnumSource(Database.class)
@@ -52,7 +55,7 @@ class FencedTest {
   FencedTest(Database database) throws Exception {
     this.database = database;
     this.pool = database.pool(1);
-    this.fenced = client.fence(pool);
+    this.fenced = client.fence(pool).strict(false);
   }
 
   @BeforeAll
@@ -98,12 +101,14 @@ class FencedTest {
       statement.executeBatch();
       assertEquals(1, statement.executeUpdate(insert(3), Statement.RETURN_GENERATED_KEYS));
       assertTrue(statement.getGeneratedKeys().next());
-      statement.setFetchSize(1);
+      // MariaDB's driver would stream, which lockd refuses.
+      int fetchSize = database == Database.POSTGRESQL ? 1 : 0;
+      statement.setFetchSize(fetchSize);
       ResultSet rows = statement.executeQuery("select token from writes where id = " + order);
       assertTrue(rows.next() && rows.next() && rows.next() && !rows.next());
       assertThrows(SQLException.class, () -> statement.execute("select * from nowhere"));
       assertTrue(db.getAutoCommit());
-      assertEquals(1, statement.getFetchSize());
+      assertEquals(fetchSize, statement.getFetchSize());
     }
     assertEquals(List.of(1L, 2L, 3L), database.ledger(order));
   }

@@ -33,7 +33,7 @@ class IndirectPathsTest {
   private final long id = Interpreter.newRange();
   private final String name = "job/" + id;
   private final HikariDataSource pool = Database.POSTGRESQL.pool(2);
-  private final Connection db = client.fence(pool).getConnection();
+  private final Connection db = client.fence(pool).strict(false).getConnection();
   private int locks;
 
   IndirectPathsTest() throws Exception {}

@@ -306,7 +306,8 @@ final class Interpreter implements AutoCloseable {
         case "deadlock" -> wasAborted |= deadlock(db) != null;
         case "disconnect" -> wasAborted |= !succeeds(this::disconnect);
         case "other" -> unrelated.add(workers.submit(() -> other(row)).get());
-        case "bare" -> workers.submit(() -> record(() -> putAlone(row))).get();
+        case "bare" ->
+            workers.submit(() -> client.withoutLocks(() -> record(() -> putAlone(row)))).get();
         case "lose" -> {
           Cell.shared().breakNow(outer.name());
           until(() -> !outer.isHeld());

@@ -67,7 +67,7 @@ class JpaTest {
     bean.setDataSource(isLazy ? new LazyConnectionDataSourceProxy(fenced) : fenced);
     bean.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
     bean.setManagedTypes(PersistenceManagedTypes.of(Purchase.class.getName()));
-    bean.afterPropertiesSet();
+    client.withoutLocks(bean::afterPropertiesSet);
     factory = bean.getObject();
   }
 
@@ -86,11 +86,11 @@ class JpaTest {
           underLock(() -> entities.persist(purchase()));
           assertFalse(isFree());
           // A transaction in between, such as one for an audit log, does not release the lock.
-          inTransaction(inner -> assertEquals(null, inner.find(Purchase.class, order)));
+          inUnlockedTransaction(inner -> assertEquals(null, inner.find(Purchase.class, order)));
           assertFalse(isFree());
         });
     other.exclusive("orders/" + order).acquire().close();
-    inTransaction(entities -> assertEquals(order, entities.find(Purchase.class, order).id));
+    inUnlockedTransaction(entities -> assertEquals(order, entities.find(Purchase.class, order).id));
   }
 
   @Test
@@ -117,7 +117,8 @@ class JpaTest {
           underLock(() -> entities.persist(purchase()));
           var error =
               assertThrows(
-                  RuntimeException.class, () -> inTransaction(inner -> inner.persist(purchase())));
+                  RuntimeException.class,
+                  () -> inUnlockedTransaction(inner -> inner.persist(purchase())));
           assertEquals(Optional.of(FenceRefusal.NO_TICKET), FenceRefusal.of(error));
         });
   }
@@ -129,7 +130,7 @@ class JpaTest {
           entities
               .unwrap(Session.class)
               .doWork(db -> db.setTransactionIsolation(Connection.TRANSACTION_REPEATABLE_READ));
-          entities.find(Purchase.class, 0L);
+          client.withoutLocks(() -> entities.find(Purchase.class, 0L));
           underLock(() -> entities.persist(purchase()));
           entities.find(Purchase.class, 1L);
         };
@@ -146,7 +147,7 @@ class JpaTest {
           for (int i = 0; i < 200; i++) {
             Purchase each = new Purchase();
             each.id = Database.newOrder();
-            outer.find(Purchase.class, each.id);
+            client.withoutLocks(() -> outer.find(Purchase.class, each.id));
             try (Guard guard = client.exclusive("orders/" + each.id).tryAcquire().orElseThrow()) {
               inTransaction(inner -> inner.persist(each));
               guards.add(guard);
@@ -159,7 +160,7 @@ class JpaTest {
     // Each kept lock has also fenced the outer transaction.
     guards.forEach(
         it -> assertEquals(kind == Style.WITHOUT_SPRING ? 2 : 1, it.fencedTransactions()));
-    inTransaction(entities -> assertEquals(order, entities.find(Purchase.class, order).id));
+    inUnlockedTransaction(entities -> assertEquals(order, entities.find(Purchase.class, order).id));
   }
 
   @Test
@@ -174,7 +175,7 @@ class JpaTest {
     underLock(() -> inTransaction(entities -> entities.persist(purchase())));
     try (EntityManager view = factory.createEntityManager();
         Connection direct = Database.POSTGRESQL.administrator()) {
-      Purchase loaded = view.find(Purchase.class, order);
+      Purchase loaded = client.withoutLocks(() -> view.find(Purchase.class, order));
       try (Guard guard = other.exclusive("orders/" + order).acquire();
           FencedDataSource theirs = other.fence(Database.POSTGRESQL.pool(1));
           Connection db = theirs.getConnection()) {
@@ -192,11 +193,18 @@ class JpaTest {
       assertTrue(isFree());
       var error =
           assertThrows(
-              RuntimeException.class, () -> inTransaction(view, entities -> loaded.shipped = true));
+              RuntimeException.class,
+              () ->
+                  client.withoutLocks(
+                      () -> inTransaction(view, entities -> loaded.shipped = true)));
       assertEquals(Optional.of(FenceRefusal.NO_TICKET), FenceRefusal.of(error));
       String shipped = "select id from orders where shipped and id = " + order;
       assertEquals(List.of(), Interpreter.numbers(direct, shipped));
     }
+  }
+
+  private void inUnlockedTransaction(Consumer<EntityManager> work) {
+    client.withoutLocks(() -> inTransaction(work));
   }
 
   /** Runs a transaction on an entity manager that outlives it. */

@@ -109,18 +109,54 @@ class LimitTest {
   }
 
   @Test
-  void reentryAndRetakingKeepTheFirstLimit() throws Exception {
+  void retakingSetsTheLimitAgainAndReentryDoesNot() throws Exception {
+    Duration most = LIMIT.multipliedBy(3).dividedBy(4);
+    try (FencedDataSource fenced = client.fence(DATABASE.pool(1));
+        Connection db = fenced.getConnection()) {
+      db.setAutoCommit(false);
+      for (int round = 0; round < 3; round++) {
+        try (Guard guard = limited.acquire()) {
+          pass(most);
+          Database.append(db, order, guard.token());
+        }
+      }
+      try (Guard unlimited = client.exclusive(name).acquire()) {
+        pass(LIMIT.multipliedBy(2));
+        unlimited.check();
+      }
+      ReentrantView view = limited.asLock();
+      view.lock();
+      pass(most);
+      view.lock();
+      client.exclusive(name).asLock().lock();
+      pass(most);
+      assertOverdue(view.guard()::check);
+    }
+  }
+
+  @Test
+  void keptLockDoesNotReturnAfterItsLimit() throws Exception {
     try (FencedDataSource fenced = client.fence(DATABASE.pool(1));
         Connection db = fenced.getConnection()) {
       db.setAutoCommit(false);
       try (Guard guard = limited.acquire()) {
         Database.append(db, order, guard.token());
       }
-      ReentrantView unlimited = client.exclusive(name).asLock();
-      unlimited.lock();
-      unlimited.lock();
       pass(LIMIT);
-      assertOverdue(unlimited.guard()::check);
+      assertOverdue(client.exclusive(name)::acquire);
+    }
+  }
+
+  @Test
+  void limitOfARetakenLockPassesWithoutACall() throws Exception {
+    try (FencedDataSource fenced = client.fence(DATABASE.pool(1));
+        Connection db = fenced.getConnection()) {
+      db.setAutoCommit(false);
+      try (Guard guard = client.exclusive(name).acquire()) {
+        Database.append(db, order, guard.token());
+      }
+      client.exclusive(name).atMost(Duration.ofMillis(200)).acquire();
+      other.exclusive(name).tryAcquire(Programs.PATIENCE).orElseThrow().close();
     }
   }
 
@@ -198,7 +234,7 @@ class LimitTest {
 
   private static void assertOverdue(Executable call) {
     LockLostException error = assertThrows(LockLostException.class, call);
-    assertEquals(Reason.RELEASED, error.reason());
+    assertEquals(Reason.HELD_TOO_LONG, error.reason());
     assertTrue(error.getMessage().contains("atMost"), error.getMessage());
   }
 }

@@ -74,7 +74,11 @@ class LockRegistryTest {
                 lock.unlock();
                 assertFalse(CompletableFuture.supplyAsync(lock::tryLock).join());
               });
-      var error = assertThrows(DataAccessException.class, () -> jdbc.update(insert, order, 0));
+      NoLockTest.assertNoLock(() -> jdbc.update(insert, order, 0));
+      var error =
+          assertThrows(
+              DataAccessException.class,
+              () -> client.withoutLocks(() -> jdbc.update(insert, order, 0)));
       assertEquals(Optional.of(NO_TICKET), FenceRefusal.of(error));
       assertFalse(error instanceof TransientDataAccessException, error.toString());
       assertTrue(spawn(() -> lock.tryLock(1, TimeUnit.MINUTES)).get());

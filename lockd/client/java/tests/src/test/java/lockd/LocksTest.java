@@ -260,8 +260,7 @@ class LocksTest {
     assertFalse(client.simulateLoss("lose/2"));
     assertEquals(Reason.BROKEN, loss.get().reason());
     other.exclusive("lose/1").acquire().close();
-    assertEquals(
-        Outcome.ROLLED_BACK, assertThrows(LockLostException.class, guard::close).outcome());
+    assertEquals(Outcome.UNKNOWN, assertThrows(LockLostException.class, guard::close).outcome());
     spared.close();
   }
 

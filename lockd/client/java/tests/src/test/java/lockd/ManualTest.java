@@ -123,11 +123,11 @@ class ManualTest {
   }
 
   @Test
-  void dataSourceBeansAreThoseOfTheTestedApplication() throws Exception {
-    String shop = Files.readString(Path.of("src/test/java/lockd/app/Shop.java"));
-    int start = manual.indexOf("@Bean\n@ConfigurationProperties");
-    String beans = manual.substring(start, manual.indexOf("@Bean // from", start));
-    assertTrue(shop.replaceAll("\\s+", " ").contains(beans.replaceAll("\\s+", " ")), beans);
+  void springRecipeIsThatOfTheTestedService() throws Exception {
+    String service = Files.readString(Path.of("src/test/java/lockd/web/WebShop.java"));
+    String recipe = block("Spring Boot", "java");
+    recipe = recipe.substring(recipe.indexOf("public static void main"));
+    assertTrue(service.replaceAll("\\s+", " ").contains(recipe.replaceAll("\\s+", " ")), recipe);
   }
 
   private void assertShips(String classPath, Object main) throws Exception {

@@ -193,22 +193,30 @@ class MySqlDriversTest {
   }
 
   @Test
-  void autoCommitQueryStreamsItsRows() throws Exception {
+  void streamedReadUnderALockNeedsATransaction() throws Exception {
+    try (Guard guard = lock.acquire();
+        Connection db = fenced.getConnection()) {
+      var error = assertThrows(SQLException.class, () -> assertStreams(db));
+      assertEquals("55000", error.getSQLState());
+      assertTrue(error.getMessage().contains("Guard.login"), error.getMessage());
+      client.withoutLocks(() -> assertStreams(db));
+      db.setAutoCommit(false);
+      assertStreams(db);
+    }
+  }
+
+  @Test
+  void positiveFetchSizeIsRefusedOnlyIfTheDriverWouldStream() throws Exception {
     try (Guard guard = lock.acquire();
         Connection db = fenced.getConnection();
         Statement query = db.createStatement()) {
-      query.setFetchSize(driver.equals("mysql") ? Integer.MIN_VALUE : 1);
-      // Only a streamed result delivers rows before the error in its last row.
-      ResultSet rows =
-          query.executeQuery(
-              "select seq, (select 1 from seq_1_to_2 b where b.seq + 97 < a.seq) from seq_1_to_100"
-                  + " a");
-      assertTrue(rows.next() && rows.next());
-      assertThrows(
-          SQLException.class,
-          () -> {
-            while (rows.next()) {}
-          });
+      query.setFetchSize(10);
+      if (driver.equals("mysql")) {
+        assertTrue(query.executeQuery("select 1").next());
+        assertEquals(1, guard.fencedTransactions());
+      } else {
+        assertThrows(SQLException.class, () -> query.executeQuery("select 1"));
+      }
     }
   }
 
@@ -236,6 +244,23 @@ class MySqlDriversTest {
     }
     try (Connection next = pool.getConnection()) {
       assertEquals(List.of(1L), numbers(next, "select 1"));
+    }
+  }
+
+  private void assertStreams(Connection db) throws SQLException {
+    try (Statement query = db.createStatement()) {
+      query.setFetchSize(driver.equals("mysql") ? Integer.MIN_VALUE : 1);
+      // Only a streamed result delivers rows before the error in its last row.
+      ResultSet rows =
+          query.executeQuery(
+              "select seq, (select 1 from seq_1_to_2 b where b.seq + 97 < a.seq) from seq_1_to_100"
+                  + " a");
+      assertTrue(rows.next() && rows.next());
+      assertThrows(
+          SQLException.class,
+          () -> {
+            while (rows.next()) {}
+          });
     }
   }
 

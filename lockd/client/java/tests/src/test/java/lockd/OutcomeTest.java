@@ -98,6 +98,59 @@ class OutcomeTest {
   }
 
   @Test
+  void lossOfALockWithoutSeenWorkIsUnknown() throws Exception {
+    Guard guard = lock.acquire();
+    try (Connection plain = pool.getConnection()) {
+      append(plain, "plain_writes", order, 1);
+    }
+    client.simulateLoss(guard.name());
+    assertEquals(Outcome.UNKNOWN, Outcome.of(assertThrows(LockLostException.class, guard::close)));
+  }
+
+  @Test
+  void lossInATaskWithoutSeenWorkIsUnknown() throws Exception {
+    Guard guard = lock.acquire();
+    try (Connection db = fenced.getConnection()) {
+      numbers(db, "select 1");
+    }
+    Callable<?> task =
+        () -> {
+          client.simulateLoss(guard.name());
+          guard.check();
+          return null;
+        };
+    var error = assertThrows(LockLostException.class, () -> guard.call(task));
+    assertEquals(Outcome.UNKNOWN, error.outcome());
+  }
+
+  @Test
+  void refusedFirstStatementIsRolledBack() throws Exception {
+    Guard guard = lock.acquire();
+    client.simulateLoss(guard.name());
+    var error = assertThrows(SQLException.class, () -> append(fenced, order, 1));
+    assertEquals(Outcome.ROLLED_BACK, Outcome.of(error));
+    assertEquals(Outcome.ROLLED_BACK, Outcome.of(assertThrows(Exception.class, guard::close)));
+  }
+
+  @Test
+  void errorOfWorkThatNoLockCoversIsUnknown() throws Exception {
+    try (Guard guard = lock.acquire();
+        Connection plain = pool.getConnection()) {
+      assertEquals(Outcome.UNKNOWN, outcomeOfFailure(plain));
+    }
+    try (Connection db = fenced.getConnection()) {
+      assertEquals(Outcome.UNKNOWN, client.withoutLocks(() -> outcomeOfFailure(db)));
+    }
+  }
+
+  @Test
+  void failedAcquisitionIsRolledBack() {
+    client.close();
+    var error = assertThrows(LockdException.class, lock::acquire);
+    assertEquals(Outcome.ROLLED_BACK, Outcome.of(error));
+  }
+
+  @Test
   void refusalAfterACommitIsCommitted() throws Exception {
     try (Guard guard = lock.acquire()) {
       append(fenced, order, 1);
@@ -130,7 +183,7 @@ class OutcomeTest {
         append(db, order, 1);
       }
       db.commit();
-      assertEquals(Outcome.UNKNOWN, outcomeOfFailure(db));
+      assertEquals(Outcome.UNKNOWN, client.withoutLocks(() -> outcomeOfFailure(db)));
     }
   }
 
@@ -283,10 +336,19 @@ class OutcomeTest {
   }
 
   @Test
-  void statementThatCannotBeInATransactionRunsInAutoCommitMode() throws Exception {
+  void maintenanceUnderALockIsFencedOrRefusedWithTheRemedy() throws Exception {
     try (Guard guard = lock.acquire();
         Connection db = fenced.getConnection()) {
-      send(db, database == Database.POSTGRESQL ? "vacuum unguarded" : "analyze table unguarded");
+      if (database == Database.MARIADB) {
+        send(db, "analyze table unguarded");
+      } else {
+        for (String text : List.of("vacuum unguarded", "discard all")) {
+          var error = assertThrows(SQLException.class, () -> send(db, text));
+          assertEquals("55000", error.getSQLState());
+          assertTrue(error.getMessage().contains("Guard.login"), error.getMessage());
+        }
+        client.withoutLocks(() -> send(db, "vacuum unguarded"));
+      }
       append(db, order, 1);
     }
     assertEquals(List.of(1L), database.ledger(order));

@@ -18,6 +18,7 @@ import java.util.ArrayList;
 import java.util.Deque;
 import java.util.List;
 import java.util.concurrent.Callable;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
@@ -76,7 +77,7 @@ class PoolContractTest {
   void scenariosHaveTheirExpectedResults(String table) throws Exception {
     for (String[] row : ContractTest.scenarios(table, database)) {
       Run run = new Run(fenced, row[2]);
-      assertEquals(row[3], run.ending, row[0] + ": " + run.error);
+      assertTrue(ContractTest.accepts(row[3], List.of(run.ending)), row[0] + ": " + run.error);
       assertTrue(ContractTest.accepts(row[4], run.records), row[0] + ": " + run.records);
       assertTrue(ContractTest.accepts(row[5], run.rows()), row[0] + ": " + run.rows());
     }
@@ -113,7 +114,7 @@ class PoolContractTest {
   }
 
   private final class Run {
-    private final DataSource source;
+    private DataSource source;
     private final long base = Interpreter.newRange();
     private final String name = "job/" + base;
     private final Deque<String> steps = new ArrayDeque<>();
@@ -134,7 +135,9 @@ class PoolContractTest {
       // While this thread has the holder's monitor, the holder cannot hear from the cell.
       synchronized (holder.engine) {
         try {
-          client.bind(List.of(outer), this::runSteps).call();
+          client
+              .withContext(client.threadLocks().only(outer.binding.lent()), this::runSteps)
+              .call();
         } catch (IOException e) {
           ending = "raised";
         } catch (SQLException e) {
@@ -178,13 +181,27 @@ class PoolContractTest {
         }
         case "nest(" -> under(name + "/" + steps.size(), this::runSteps);
         case "after(", "afterfail(", "afterloss(", "afterlend(" -> outliveBlock(kind).call();
+        case "empty(" -> onNewThread(this::runSteps);
+        case "unlocked(" -> client.withoutLocks(this::runSteps);
+        case "lax(" -> {
+          source = fenced.strict(false);
+          try {
+            runSteps();
+          } finally {
+            source = fenced;
+          }
+        }
+        case "forget" -> onNewThread(() -> assertHasNoLock(rows));
+        case "outlive" -> inheritFromBlock(() -> assertHasNoLock(rows)).call();
+        case "audit" ->
+            onNewThread(client.withoutLocks(() -> inheritFromBlock(() -> putUnrelated(rows))));
         case "retake(" -> under(ended, this::runSteps);
         case "interrupt" -> {
           int point = Integer.parseInt(rows[0]) * INTERRUPTION_POINTS / 100;
           use(db -> tracer.interrupt(point, db, "update unguarded set n = 0 where id = -1"));
         }
         case "other" -> spawn(() -> under(name + "/other", () -> putUnrelated(rows))).get();
-        case "bare" -> spawn(() -> putUnrelated(rows)).get();
+        case "bare" -> onNewThread(() -> client.withoutLocks(() -> putUnrelated(rows)));
         case "free" -> client.withoutLocks(() -> putUnrelated(rows));
         case "lose", "stale" -> lose(kind.equals("lose"));
         case "raise" -> throw new IOException("the program's own error");
@@ -192,12 +209,31 @@ class PoolContractTest {
       }
     }
 
+    private void onNewThread(Callable<?> work) throws Exception {
+      try {
+        spawn(work).get();
+      } catch (ExecutionException e) {
+        throw e.getCause() instanceof Exception cause ? cause : e;
+      }
+    }
+
+    private Callable<?> inheritFromBlock(Callable<?> task) throws Exception {
+      return under(name + "/ended", () -> client.inherit(task));
+    }
+
+    private Void assertHasNoLock(String[] rows) throws SQLException {
+      if (source != direct) {
+        try (Connection db = source.getConnection()) {
+          NoLockTest.assertNoLock(() -> put(db, rows));
+          NoLockTest.assertNoLock(() -> select(db, 100));
+        }
+      }
+      return null;
+    }
+
     /** Returns the following steps as a task from a block that has ended in the given way. */
     private Callable<Void> outliveBlock(String kind) throws Exception {
       ended = name + "/" + steps.size();
-      if (source == direct) {
-        return this::runSteps;
-      }
       List<Callable<Void>> tasks = new ArrayList<>();
       Guard guard = client.exclusive(ended).acquire();
       try (guard) {
@@ -232,7 +268,7 @@ class PoolContractTest {
     }
 
     private void lose(boolean isKnown) throws Exception {
-      if (source == fenced) {
+      if (source != direct) {
         if (isKnown) {
           holder.simulateLoss(name);
         } else {
@@ -244,7 +280,7 @@ class PoolContractTest {
     }
 
     private <T> T under(String lock, Callable<T> work) throws Exception {
-      try (Guard guard = source == fenced ? client.exclusive(lock).acquire() : null) {
+      try (Guard guard = source != direct ? client.exclusive(lock).acquire() : null) {
         return work.call();
       }
     }

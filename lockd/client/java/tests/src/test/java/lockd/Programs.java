@@ -125,7 +125,7 @@ final class Programs {
     }
   }
 
-  /** Runs work on a new thread, which has no locks. */
+  /** Runs work on a new thread, which has neither locks nor the mark of withoutLocks. */
   static <T> Future<T> spawn(Callable<T> work) {
     FutureTask<T> task = new FutureTask<>(work);
     Thread thread = new Thread(task);

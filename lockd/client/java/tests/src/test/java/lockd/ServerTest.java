@@ -49,7 +49,7 @@ class ServerTest {
       List<Long> expected = new Server(null, direct).run();
       Server server = new Server(client, client.fence(pool));
       assertEquals(REQUESTS * ROWS_PER_REQUEST, expected.size());
-      assertEquals(expected, server.run());
+      assertEquals(expected, client.withoutLocks(server::run));
       assertTrue(server.fenced.get() >= REQUESTS / 2);
     }
   }
@@ -77,7 +77,11 @@ class ServerTest {
       HttpServer http = HttpServer.create(address, REQUESTS);
       ExecutorService browsers = Executors.newFixedThreadPool(6);
       try {
-        http.createContext("/", this::handle);
+        http.createContext(
+            "/",
+            client == null
+                ? this::handle
+                : exchange -> client.withoutLocks(() -> handle(exchange)));
         http.setExecutor(threads);
         http.start();
         // The first request has a lock, so the writer inherits one.

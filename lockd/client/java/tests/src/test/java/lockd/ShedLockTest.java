@@ -66,9 +66,7 @@ class ShedLockTest {
     run(configuration(LONG, LONG), () -> append(fenced, order, 1));
     assertEquals(Optional.empty(), provider.lock(configuration(LONG, Duration.ZERO)));
     assertFalse(isFree());
-    assertEquals(
-        Optional.of(NO_TICKET),
-        FenceRefusal.of(assertThrows(SQLException.class, () -> append(fenced, order, 0))));
+    assertHasNoTicket();
     client.close();
     try (Lockd next = Cell.shared().connect()) {
       assertTrue(next.exclusive("orders/" + order).tryAcquire().isPresent());
@@ -92,6 +90,9 @@ class ShedLockTest {
           SQLException error = assertThrows(SQLException.class, () -> append(fenced, order, 0));
           assertEquals(Optional.of(STALE), FenceRefusal.of(error));
           assertTrue(error.getMessage().contains("lockAtMostFor"), error.getMessage());
+          assertEquals(
+              LockLostException.Reason.HELD_TOO_LONG,
+              ((LockLostException) error.getCause()).reason());
           assertThrows(
               LockExtender.LockCanNotBeExtendedException.class,
               () -> LockExtender.extendActiveLock(LONG, Duration.ZERO));
@@ -268,15 +269,30 @@ class ShedLockTest {
   }
 
   @Test
-  void threadKeepsTheTicketUntilTheNextRunOrDetach() throws Exception {
+  void threadKeepsTheTicketUntilDetach() throws Exception {
     List<SimpleLock> locks = new ArrayList<>();
     handleRequest(locks);
     append(fenced, order, 2);
     client.simulateLoss("orders/" + order);
+    assertIsStale();
+    LockdLockProvider.guard(locks.get(0)).detach();
     handleRequest(locks);
     LockdLockProvider.guard(locks.get(1)).detach();
     assertHasNoTicket();
     assertEquals(List.of(1L, 2L, 1L), Database.POSTGRESQL.ledger(order));
+  }
+
+  @Test
+  void staleRunThatRequestsItsLockAgainStaysRefused() throws Exception {
+    client.withoutLocks(
+        () -> {
+          lock(client, Duration.ZERO).orElseThrow();
+          client.simulateLoss("orders/" + order);
+          SimpleLock again = lock(client, Duration.ZERO).orElseThrow();
+          assertIsStale();
+          again.unlock();
+          assertIsStale();
+        });
   }
 
   @Test
@@ -341,9 +357,9 @@ class ShedLockTest {
   }
 
   private void assertHasNoTicket() {
-    assertEquals(
-        Optional.of(NO_TICKET),
-        FenceRefusal.of(assertThrows(SQLException.class, () -> append(fenced, order, 0))));
+    NoLockTest.assertNoLock(() -> append(fenced, order, 0));
+    var error = assertThrows(SQLException.class, () -> append(fenced.strict(false), order, 0));
+    assertEquals(Optional.of(NO_TICKET), FenceRefusal.of(error));
   }
 
   private Optional<SimpleLock> lock(Lockd instance, Duration atLeast) {

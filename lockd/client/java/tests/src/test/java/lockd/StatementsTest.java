@@ -82,8 +82,6 @@ class StatementsTest {
         SqlText.Kind kind = sql.parts.get(i).kind();
         assertTrue(kinds(row.effects.get(i), dialect).contains(kind.name()), row + ": " + kind);
       }
-      boolean mayRunAlone = row.effects.equals(List.of("ddl")) || row.text.equals("DISCARD ALL");
-      assertEquals(mayRunAlone, sql.isMaintenance(), row.text);
       for (int end = 0; end < row.text.length(); end++) {
         assertTrue(new SqlText(row.text.substring(0, end), dialect).parts.size() > 0);
       }

@@ -76,7 +76,8 @@ class UnguardedTest {
     put(fenced, 1);
     client.close();
     put(fenced, 2);
-    assertEquals(List.of(insert(1), insert(2)), tracer.texts);
+    client.withoutLocks(() -> put(fenced, 3));
+    assertEquals(List.of(insert(1), insert(2), insert(3)), tracer.texts);
     assertEquals(0, reader.fencedTransactions());
   }
 
@@ -104,7 +105,7 @@ class UnguardedTest {
       }
       assertFails(text, () -> put(fenced, 3));
     }
-    put(fenced, 4);
+    client.withoutLocks(() -> put(fenced, 4));
     assertEquals(List.of(4L), rows());
   }
 
@@ -124,7 +125,7 @@ class UnguardedTest {
               });
     }
     assertEquals(Outcome.COMMITTED, Outcome.of((Throwable) spawn(late).get()));
-    put(fenced, 5);
+    client.withoutLocks(() -> put(fenced, 5));
     assertEquals(List.of(1L, 2L, 3L, 4L, 5L), rows());
   }
 
@@ -254,7 +255,6 @@ class UnguardedTest {
         assertFails(
             "separately",
             () -> send(db, "set transaction isolation level serializable; " + insert(4)));
-        send(db, "vacuum unguarded");
       }
     }
     assertEquals(List.of(1L, 2L), rows());
@@ -268,7 +268,7 @@ class UnguardedTest {
     client.simulateLoss(name);
     var refused = spawn(lost.lend(() -> add(sessions, 1)));
     var holder = spawn(valid.lend(() -> add(sessions, 2)));
-    add(sessions, 3);
+    client.withoutLocks(() -> add(sessions, 3));
     holder.get();
     assertFails("FN001", refused::get);
     assertEquals(1, valid.fencedTransactions());
@@ -293,7 +293,7 @@ class UnguardedTest {
     try (Connection db = begin();
         Statement batch = db.createStatement()) {
       db.setTransactionIsolation(Connection.TRANSACTION_REPEATABLE_READ);
-      numbers(db, "select count(*) from unguarded");
+      client.withoutLocks(() -> numbers(db, "select count(*) from unguarded"));
       try (Guard guard = lock.acquire()) {
         batch.addBatch(insert(1));
       }

@@ -25,7 +25,7 @@ import net.javacrumbs.shedlock.core.SimpleLock;
  *   <li>{@code extend} counts both times from now, under the same token. It fails after a loss.
  *   <li>A thread that calls {@link #lock} itself detaches the {@link #guard} before it hands the
  *       lock over or leaves it to expire. Otherwise the thread keeps the ticket, and its statements
- *       fail once the lock has expired.
+ *       fail once the lock has expired, also in a later run.
  * </ul>
  */
 public final class LockdLockProvider implements ExtensibleLockProvider {
