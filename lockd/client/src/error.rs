@@ -374,10 +374,13 @@ pub enum ReleaseOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReleaseError {
-    /// The session had been lost, or the limit of [`at_most`](crate::LockBuilder::at_most) had
-    /// passed. So another client may have held the lock.
+    /// The session had been lost, so another client may have held the lock.
     #[error("the lock had been lost: {0}")]
     SessionLost(LostReason),
+    /// The limit of [`at_most`](crate::LockBuilder::at_most) had passed, so another client may have
+    /// held the lock. The limit does not end the session.
+    #[error("the lock had been lost: {}", LostReason::HeldTooLong)]
+    HeldTooLong,
     /// The client was closed, or the runtime it ran on is gone.
     #[error("the client is closed: the lock becomes free when its lease ends")]
     Closed,
@@ -390,11 +393,11 @@ impl ReleaseError {
     /// Classifies the error:
     ///
     /// - Unknown: `Closed` and `CannotBlock`.
-    /// - Definite: `SessionLost`.
+    /// - Definite: `SessionLost` and `HeldTooLong`.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
-            ReleaseError::SessionLost(_) => ErrorKind::Definite,
+            ReleaseError::SessionLost(_) | ReleaseError::HeldTooLong => ErrorKind::Definite,
             ReleaseError::Closed | ReleaseError::CannotBlock(_) => ErrorKind::Unknown,
         }
     }

@@ -188,6 +188,26 @@ impl LockGuard {
         }
     }
 
+    /// Sets the limit of [`at_most`](crate::LockBuilder::at_most) anew, counted from now, or
+    /// removes it. The clients for other languages call this when they hand out a kept lock again.
+    ///
+    /// A reentry's inherited limit remains, and so do the limits of this guard's reentries.
+    ///
+    /// # Errors
+    /// The reason why the lock was lost. A lock whose limit has passed stays lost.
+    #[doc(hidden)]
+    pub fn restart_limit(&self, at_most: Option<Duration>) -> Result<(), LostReason> {
+        self.check()?;
+        self.grant.restart_limit(at_most);
+        // Ignore a failed send: if the background task is gone, the lock becomes free when its
+        // lease ends.
+        let _ = self.session.send(Command::LimitMoved {
+            slot: self.session.slot(),
+            grant: Arc::clone(&self.grant),
+        });
+        self.check()
+    }
+
     /// Resolves when the lock must not be relied on any more. Cancel-safe.
     ///
     /// Stop the work first, and then drop or release the guard, because that can pass the lock on.

@@ -5,6 +5,8 @@
 //! or gone. The first reader that finds the deadline passed makes the loss final for all: a renewal
 //! that is answered afterwards does not bring it back. The limit of a grant works in the same way.
 
+mod limit;
+
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,6 +15,7 @@ use lockd_protocol::ticket::TicketText;
 use lockd_protocol::{LockName, Mode, Sequence, SessionId, Token};
 use tokio::sync::Notify;
 
+use self::limit::Limit;
 use crate::clock::{Clock, LOOK_EVERY, by_a_slow_clock};
 use crate::core::Time;
 use crate::dial_history::DialHistory;
@@ -151,20 +154,18 @@ pub(crate) struct Grant {
     pub(crate) locks: Vec<HeldLock>,
     pub(crate) acquire: Sequence,
     pub(crate) lease: Arc<Lease>,
-    /// The time at which `at_most` ends the grant, or [`Time::MAX`].
-    pub(crate) limit: Time,
+    /// The limit that a reentry has inherited from its owner's other guards, or [`Time::MAX`].
+    inherited_limit: Time,
     loss: Arc<Loss>,
 }
 
 /// Records the loss of a grant. A downgrade replaces the grant, and both versions share this
 /// record.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Loss {
     /// The reason why the grant was lost, and its last deadline.
     why: OnceLock<(LostReason, Time)>,
-    /// Whether the limit passed before the program gave up the guard. The first of these two events
-    /// to be noticed decides for all threads.
-    is_overdue: OnceLock<bool>,
+    limit: Limit,
     told: Notify,
     is_logged: AtomicBool,
 }
@@ -174,14 +175,21 @@ impl Grant {
         locks: Vec<HeldLock>,
         acquire: Sequence,
         lease: Arc<Lease>,
-        limit: Time,
+        own_limit: Time,
+        inherited_limit: Time,
     ) -> Grant {
+        let loss = Loss {
+            why: OnceLock::new(),
+            limit: Limit::new(own_limit.min(inherited_limit)),
+            told: Notify::new(),
+            is_logged: AtomicBool::new(false),
+        };
         Grant {
             locks,
             acquire,
             lease,
-            limit,
-            loss: Arc::default(),
+            inherited_limit,
+            loss: Arc::new(loss),
         }
     }
 
@@ -191,7 +199,7 @@ impl Grant {
             locks,
             acquire: self.acquire,
             lease: Arc::clone(&self.lease),
-            limit: self.limit,
+            inherited_limit: self.inherited_limit,
             loss: Arc::clone(&self.loss),
         }
     }
@@ -203,25 +211,27 @@ impl Grant {
         self.loss.told.notify_waiters();
     }
 
+    /// Returns the time at which `at_most` ends the grant, or [`Time::MAX`].
+    pub(crate) fn limit(&self) -> Time {
+        self.loss.limit.time()
+    }
+
     /// Returns whether the limit has passed while the program had the guard.
     pub(crate) fn is_overdue(&self, now: Time) -> bool {
-        now >= self.limit && *self.loss.is_overdue.get_or_init(|| true)
+        self.loss.limit.has_passed(now)
+    }
+
+    /// Counts the limit from now, unless it has passed. An inherited limit remains.
+    pub(crate) fn restart_limit(&self, at_most: Option<Duration>) {
+        let now = self.lease.clock.now();
+        let own = at_most.map_or(Time::MAX, |span| now.after(span));
+        self.loss.limit.move_to(now, own.min(self.inherited_limit));
     }
 
     /// Cancels the limit, unless it has passed, because the program has given up the guard.
     pub(crate) fn cancel_limit(&self) {
-        if self.limit != Time::MAX {
-            let has_passed = self.lease.clock.now() >= self.limit;
-            // Ignore a failure: another thread has found the limit passed.
-            let _ = self.loss.is_overdue.set(has_passed);
-        }
-    }
-
-    /// Returns `time`, or the limit if that is earlier and not cancelled.
-    fn within_limit(&self, time: Time) -> Time {
-        match self.loss.is_overdue.get() {
-            Some(false) => time,
-            _ => time.min(self.limit),
+        if self.limit() != Time::MAX {
+            self.loss.limit.move_to(self.lease.clock.now(), Time::MAX);
         }
     }
 
@@ -241,7 +251,7 @@ impl Grant {
             _ if self.is_overdue(now) => LostReason::HeldTooLong,
             GuardState::Held => return GuardState::Held,
             GuardState::Jeopardy { until } => {
-                let until = self.within_limit(until);
+                let until = until.min(self.limit());
                 return GuardState::Jeopardy { until };
             }
         };
@@ -254,7 +264,7 @@ impl Grant {
     pub(crate) fn deadline(&self) -> Time {
         match self.loss.why.get() {
             Some((_, deadline)) => *deadline,
-            None => self.within_limit(self.lease.last_deadline()),
+            None => self.lease.last_deadline().min(self.limit()),
         }
     }
 

@@ -349,7 +349,7 @@ async fn give_back(guard: LockGuard, client: &Client) {
     }
     let name = held(&guard);
     let unconfirmed = match tokio::time::timeout(FAREWELL, guard.release()).await {
-        Ok(Ok(_) | Err(ReleaseError::SessionLost(_))) => false,
+        Ok(Ok(_) | Err(ReleaseError::SessionLost(_) | ReleaseError::HeldTooLong)) => false,
         Ok(Err(_)) | Err(_) => true,
     };
     if unconfirmed {

@@ -49,7 +49,7 @@ async fn a_hung_holder_is_replaced_at_its_limit_and_keeps_its_other_locks() {
     assert_eq!(guard.deadline(), limit);
 
     let late = guard.release().await.expect_err("too late");
-    assert_eq!(late, ReleaseError::SessionLost(LostReason::HeldTooLong));
+    assert_eq!(late, ReleaseError::HeldTooLong);
     assert!(late.to_string().contains("`at_most`"), "{late}");
     assert_eq!(next.release().await, Ok(ReleaseOutcome::Released));
     assert_eq!(other.release().await, Ok(ReleaseOutcome::Released));

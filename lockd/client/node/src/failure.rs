@@ -4,8 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use lockd_client::{
-    AcquireError, ConfigError, ConnectError, ErrorKind, MetadataError, QueryError, ReleaseError,
-    WatchError,
+    AcquireError, ConfigError, ConnectError, ErrorKind, MetadataError, QueryError, WatchError,
 };
 use napi::bindgen_prelude::Either;
 use napi_derive::napi;
@@ -68,7 +67,7 @@ impl Failure {
         Failure::new(Code::Definite, "the operation was cancelled")
     }
 
-    fn of_kind(kind: ErrorKind, error: &impl Display) -> Failure {
+    pub(crate) fn of_kind(kind: ErrorKind, error: &impl Display) -> Failure {
         let code = match kind {
             ErrorKind::Definite => Code::Definite,
             ErrorKind::Retry => Code::Retry,
@@ -106,15 +105,6 @@ impl From<AcquireError> for Failure {
             AcquireError::NotAvailable { .. } => Failure::new(Code::NotAvailable, error),
             AcquireError::TimedOut => Failure::new(Code::TimedOut, error),
             AcquireError::Deadlock(_) => Failure::new(Code::Deadlock, error),
-            _ => Failure::of_kind(error.kind(), &error),
-        }
-    }
-}
-
-impl From<ReleaseError> for Failure {
-    fn from(error: ReleaseError) -> Failure {
-        match error {
-            ReleaseError::SessionLost(_) => Failure::lost(error),
             _ => Failure::of_kind(error.kind(), &error),
         }
     }

@@ -1,15 +1,18 @@
 //! A granted lock, which may since have been released or lost.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use lockd_client::{GuardState, HeldLock, LockGuard, ReleaseOutcome, login};
+use lockd_client::{
+    GuardState, HeldLock, LockGuard, LostReason, ReleaseError, ReleaseOutcome, login,
+};
 use napi::Status;
 use napi::bindgen_prelude::{Either, Uint8Array, spawn};
 use napi::threadsafe_function::{ThreadsafeFunction, ThreadsafeFunctionCallMode};
 use napi_derive::napi;
 use tokio::sync::{RwLock, watch};
 
-use crate::failure::{Failure, loss_text, outcome};
+use crate::failure::{Failure, loss_text, outcome, span};
 
 /// A lock's name and fencing token.
 #[napi(object, object_from_js = false)]
@@ -33,7 +36,7 @@ struct Hold {
     /// wait for nothing else.
     guard: RwLock<Option<LockGuard>>,
     /// The reason for the lock's loss, if it was lost before it was released.
-    loss: OnceLock<String>,
+    loss: OnceLock<LostReason>,
     released: watch::Sender<bool>,
 }
 
@@ -54,13 +57,13 @@ impl Held {
 
 impl Hold {
     /// Returns why the lock was lost, if it was. A later release does not clear the loss.
-    fn loss(&self) -> Option<String> {
+    fn loss(&self) -> Option<&LostReason> {
         if let Ok(guard) = self.guard.try_read()
             && let Some(GuardState::Lost { reason }) = guard.as_ref().map(LockGuard::state)
         {
-            return Some(self.loss.get_or_init(|| loss_text(reason)).clone());
+            return Some(self.loss.get_or_init(|| reason));
         }
-        self.loss.get().cloned()
+        self.loss.get()
     }
 
     /// Queues the release ahead of the session's later requests. Returns `false` and does nothing
@@ -83,15 +86,16 @@ impl Hold {
         let Some(guard) = self.guard.write().await.take() else {
             return Ok(());
         };
-        match guard.release().await? {
-            ReleaseOutcome::Released => Ok(()),
-            ReleaseOutcome::NotHeld => {
-                let reason = self
-                    .loss
-                    .get_or_init(|| "an operator has taken it (`lockd break`)".to_owned());
-                Err(Failure::lost(reason))
-            }
-        }
+        let reason = match guard.release().await {
+            Ok(ReleaseOutcome::Released) => return Ok(()),
+            Ok(ReleaseOutcome::NotHeld) => LostReason::Broken {
+                reason: "`lockd break` has taken the lock".to_owned(),
+            },
+            Err(ReleaseError::SessionLost(reason)) => reason,
+            Err(ReleaseError::HeldTooLong) => LostReason::HeldTooLong,
+            Err(error) => return Err(Failure::of_kind(error.kind(), &error)),
+        };
+        Err(Failure::lost(self.loss.get_or_init(|| reason)))
     }
 }
 
@@ -126,7 +130,31 @@ impl Held {
     /// Returns the reason for the lock's loss, if it was lost.
     #[napi]
     pub fn loss(&self) -> Option<String> {
-        self.hold.loss()
+        self.hold.loss().map(loss_text)
+    }
+
+    /// Returns the name of that reason, as `Reason` in `lib/binding.ts` lists it.
+    #[napi]
+    pub fn reason(&self) -> Option<&'static str> {
+        self.hold.loss().map(|reason| match reason {
+            LostReason::LeaseRanOut => "lease-ran-out",
+            LostReason::Broken { .. } => "broken",
+            LostReason::Closed => "closed",
+            LostReason::CertificateRefused(_) => "certificate-refused",
+            LostReason::HeldTooLong => "held-too-long",
+            _ => "session-ended",
+        })
+    }
+
+    /// Counts the limit `atMost` from now, or removes it. Returns `false` if the lock is lost or
+    /// released.
+    #[napi]
+    pub fn restart_limit(&self, at_most: Option<f64>) -> bool {
+        // The caller has checked that the limit is positive, so it can only be too large.
+        let limit = at_most.map(|limit| span("atMost", limit).unwrap_or(Duration::MAX));
+        let guard = self.hold.guard.try_read().ok();
+        let guard = guard.as_deref().and_then(Option::as_ref);
+        guard.is_some_and(|guard| guard.restart_limit(limit).is_ok())
     }
 
     /// Calls `tell` with the reason if the lock is lost before it is released. The callback keeps

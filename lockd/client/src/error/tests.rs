@@ -184,6 +184,7 @@ fn documentation_lists_the_kinds_of_lock_errors() {
         .for_each(|error| check("AcquireError", error, error.kind()));
     let all = [
         ReleaseError::SessionLost(LostReason::Closed),
+        ReleaseError::HeldTooLong,
         ReleaseError::Closed,
         ReleaseError::CannotBlock(CannotBlock::InsideRuntime),
     ];

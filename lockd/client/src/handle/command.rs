@@ -53,6 +53,8 @@ pub(crate) enum Command {
         grant: Arc<Grant>,
         reply: Option<ReleaseReply>,
     },
+    /// Tells the background task that a guard has moved its grant's limit.
+    LimitMoved { slot: SlotId, grant: Arc<Grant> },
     /// Asks the background task to downgrade an exclusive lock to a shared one.
     Downgrade {
         slot: SlotId,

@@ -1,6 +1,7 @@
 //! The limits that `at_most` puts on the grants of one session. No I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use lockd_protocol::{Sequence, Token};
 
@@ -13,6 +14,9 @@ pub(super) struct HoldLimits {
     pending: BTreeSet<(Time, Sequence)>,
     /// The limits of all guards that the program still has, including the limits that have passed.
     by_token: BTreeSet<(Token, Time, Sequence)>,
+    /// The time under which each grant is in the sets above. Its guard may have moved the limit
+    /// since.
+    recorded: BTreeMap<Sequence, Time>,
 }
 
 impl HoldLimits {
@@ -27,18 +31,27 @@ impl HoldLimits {
             .map_or(Time::MAX, |(_, limit, _)| *limit)
     }
 
-    pub(super) fn add(&mut self, grant: &Grant) {
-        if grant.limit != Time::MAX {
-            self.pending.insert((grant.limit, grant.acquire));
-            self.by_token.extend(entries(grant));
+    /// Records the grant's current limit. An unchanged limit does not become pending again.
+    pub(super) fn update(&mut self, grant: &Grant) {
+        let limit = grant.limit();
+        if self.recorded.get(&grant.acquire) == Some(&limit) {
+            return;
+        }
+        self.remove(grant);
+        if limit != Time::MAX {
+            self.recorded.insert(grant.acquire, limit);
+            self.pending.insert((limit, grant.acquire));
+            self.by_token.extend(entries(grant, limit));
         }
     }
 
     /// Forgets the limit of a grant whose guard the program has released or dropped.
     pub(super) fn remove(&mut self, grant: &Grant) {
-        self.pending.remove(&(grant.limit, grant.acquire));
-        for entry in entries(grant) {
-            self.by_token.remove(&entry);
+        if let Some(limit) = self.recorded.remove(&grant.acquire) {
+            self.pending.remove(&(limit, grant.acquire));
+            for entry in entries(grant, limit) {
+                self.by_token.remove(&entry);
+            }
         }
     }
 
@@ -46,14 +59,31 @@ impl HoldLimits {
         self.pending.first().map(|(limit, _)| *limit)
     }
 
-    /// Returns an acquisition whose limit has passed, and returns each only once.
-    pub(super) fn pop_due(&mut self, now: Time) -> Option<Sequence> {
-        self.next_timeout().filter(|limit| *limit <= now)?;
-        self.pending.pop_first().map(|(_, acquire)| acquire)
+    /// Returns a grant whose limit has passed, and returns each only once.
+    pub(super) fn pop_overdue(
+        &mut self,
+        now: Time,
+        grants: &BTreeMap<Sequence, Arc<Grant>>,
+    ) -> Option<Arc<Grant>> {
+        loop {
+            self.next_timeout().filter(|limit| *limit <= now)?;
+            let (_, acquire) = self.pending.pop_first()?;
+            let Some(grant) = grants.get(&acquire) else {
+                continue;
+            };
+            // The guard may have moved or cancelled the limit, and its command has yet to arrive.
+            let is_overdue = grant.is_overdue(now);
+            self.remove(grant);
+            self.update(grant);
+            if is_overdue {
+                self.pending.remove(&(grant.limit(), acquire));
+                return Some(Arc::clone(grant));
+            }
+        }
     }
 }
 
-fn entries(grant: &Grant) -> impl Iterator<Item = (Token, Time, Sequence)> {
+fn entries(grant: &Grant, limit: Time) -> impl Iterator<Item = (Token, Time, Sequence)> {
     let locks = grant.locks.iter();
-    locks.map(|lock| (lock.token, grant.limit, grant.acquire))
+    locks.map(move |lock| (lock.token, limit, grant.acquire))
 }

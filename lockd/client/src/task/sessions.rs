@@ -243,6 +243,12 @@ impl Sessions {
                 self.drive(now, slot, Input::TakeBack { request });
             }
             Command::Release { slot, grant, reply } => self.release(now, slot, &grant, reply),
+            Command::LimitMoved { slot: id, grant } => {
+                if let Some(slot) = self.slots.get_mut(&id) {
+                    slot.limit_moved(&grant);
+                    arm(&mut self.timers, id, slot);
+                }
+            }
             Command::Downgrade { slot, grant, reply } => self.downgrade(now, slot, grant, reply),
             Command::SetMetadata {
                 slot,
@@ -383,12 +389,15 @@ impl Sessions {
         }
         // The lock has ended with its session, or `release_overdue` has released it.
         if let Some(reply) = reply {
-            let reason = match grant.state() {
-                GuardState::Lost { reason } => reason,
-                _ => LostReason::Closed,
+            let error = match grant.state() {
+                GuardState::Lost {
+                    reason: LostReason::HeldTooLong,
+                } => ReleaseError::HeldTooLong,
+                GuardState::Lost { reason } => ReleaseError::SessionLost(reason),
+                _ => ReleaseError::SessionLost(LostReason::Closed),
             };
             // Ignore a failed send: the caller may have stopped waiting for the release.
-            let _ = reply.send(Err(ReleaseError::SessionLost(reason)));
+            let _ = reply.send(Err(error));
         }
     }
 

@@ -182,13 +182,19 @@ impl Slot {
         self.limits.remove(grant);
     }
 
+    /// Records the limit that a guard has moved, unless the grant's session has ended.
+    pub(crate) fn limit_moved(&mut self, grant: &Grant) {
+        let lease = self.lease.as_ref().filter(|_| !self.closing);
+        if lease.is_some_and(|lease| Arc::ptr_eq(lease, &grant.lease)) {
+            self.limits.update(grant);
+        }
+    }
+
     /// Marks the grants whose limits have passed as lost, and returns them. The caller must release
     /// them.
     pub(crate) fn lose_overdue(&mut self, now: Time) -> Vec<Arc<Grant>> {
-        let due = std::iter::from_fn(|| self.limits.pop_due(now));
-        let due = due.filter_map(|acquire| self.grants.get(&acquire));
-        // A guard that was given up in time has sent its own release, which has yet to arrive.
-        let overdue = Vec::from_iter(due.filter(|grant| grant.is_overdue(now)).cloned());
+        let overdue = std::iter::from_fn(|| self.limits.pop_overdue(now, &self.grants));
+        let overdue = Vec::from_iter(overdue);
         for grant in &overdue {
             grant.lose(LostReason::HeldTooLong);
         }
@@ -236,9 +242,9 @@ impl Slot {
                 let guard = lease.filter(|_| granted).map(|lease| {
                     let own = at_most.map_or(Time::MAX, |span| now.after(span));
                     let inherited = locks.iter().map(|lock| self.limits.earliest_of(lock.token));
-                    let limit = inherited.fold(own, Time::min);
-                    let grant = Arc::new(Grant::new(locks, sequence, lease, limit));
-                    self.limits.add(&grant);
+                    let inherited = inherited.fold(Time::MAX, Time::min);
+                    let grant = Arc::new(Grant::new(locks, sequence, lease, own, inherited));
+                    self.limits.update(&grant);
                     self.grants.insert(sequence, Arc::clone(&grant));
                     LockGuard::new(grant, session)
                 });

@@ -30,7 +30,7 @@ fn a_blocked_thread_loses_its_lock_at_the_limit() {
     let patient = client.lock("job").wait(Wait::For(Duration::from_secs(60)));
     let next = patient.acquire().expect("released at the limit");
     assert_eq!(hung.check(), Err(LostReason::HeldTooLong));
-    let late = ReleaseError::SessionLost(LostReason::HeldTooLong);
+    let late = ReleaseError::HeldTooLong;
     assert_eq!(hung.release(), Err(late));
     assert_eq!(next.release(), Ok(ReleaseOutcome::Released));
 }

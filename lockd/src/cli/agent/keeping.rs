@@ -230,7 +230,7 @@ impl Kept {
         let released = tokio::time::timeout(PATIENCE, guard.release()).await;
         tokio::spawn(client.close());
         match released {
-            Ok(Ok(_) | Err(ReleaseError::SessionLost(_))) => {
+            Ok(Ok(_) | Err(ReleaseError::SessionLost(_) | ReleaseError::HeldTooLong)) => {
                 answer::whole(StatusCode::OK, &json!({ "held": false }))
             }
             _ => {

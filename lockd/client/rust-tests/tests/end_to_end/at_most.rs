@@ -55,7 +55,7 @@ async fn a_hung_transaction_cannot_commit_after_its_successor() -> anyhow::Resul
     assert_eq!(guard.check(), Err(LostReason::HeldTooLong));
     let error = transaction.commit().await.expect_err("fenced");
     assert!(guard.is_lost_after(&error));
-    let late = ReleaseError::SessionLost(LostReason::HeldTooLong);
+    let late = ReleaseError::HeldTooLong;
     assert_eq!(guard.release().await, Err(late));
 
     // A transaction can also hang after the program has given up its guard.
