@@ -1,15 +1,18 @@
 // A mail queue. Requests fill it without a lock, and one job at a time drains it.
 
 import { setTimeout as sleep } from 'node:timers/promises';
-import { connect, fence, LockLost } from 'lockd';
+import { connect, fence, LockLost, withoutLocks } from 'lockd';
 import pg from 'pg';
 
 const pool = fence(new pg.Pool());
 pool.on('error', (error) => console.error(`an idle connection failed: ${error.message}`));
 
+// The pool refuses a statement that is neither in a lock's block nor in `withoutLocks`.
+const unlocked = (text, values) => withoutLocks(() => pool.query(text, values));
+
 const commands = {
-  init: () => pool.query('CREATE TABLE mails (id serial, address text, sent_by int)'),
-  enqueue: (address) => pool.query('INSERT INTO mails (address) VALUES ($1)', [address]),
+  init: () => unlocked('CREATE TABLE mails (id serial, address text, sent_by int)'),
+  enqueue: (address) => unlocked('INSERT INTO mails (address) VALUES ($1)', [address]),
   async drain() {
     const locks = await connect();
     let isSent = false;

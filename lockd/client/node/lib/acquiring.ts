@@ -71,7 +71,8 @@ export async function acquire(
   options: AcquireOptions,
 ): Promise<Lock> {
   const { signal } = options;
-  const again = signal?.aborted || options.owner !== undefined ? undefined : retake(origin, wants);
+  const mayRetake = !signal?.aborted && options.owner === undefined;
+  const again = mayRetake ? retake(origin, wants, options.atMost) : undefined;
   if (again !== undefined) {
     return new Lock(again);
   }

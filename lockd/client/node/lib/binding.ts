@@ -59,6 +59,9 @@ export interface Options {
    * Gives the lock up this long after its grant, even if the program hangs: no limit unless set.
    * The lock is then lost, and the work is not interrupted. Unfenced work can overlap with the next
    * holder's, and a commit in flight can take effect until that holder presents its ticket.
+   *
+   * If an open transaction has kept the lock, taking it again sets the limit anew, or removes it.
+   * A reentry never extends the limit.
    */
   atMost?: number;
   /**
@@ -109,10 +112,25 @@ export type Code =
   | 'INVALID_ARGUMENT'
   | 'LOCK_LOST'
   | 'NO_GATEWAY'
+  | 'NO_LOCK'
   | 'NOT_AVAILABLE'
   | 'RETRY'
   | 'TIMED_OUT'
   | 'UNKNOWN';
+
+/**
+ * Why a lock is no longer held. `held-too-long` is the limit `atMost`. `superseded` means that the
+ * database or the cell has reported a newer holder before the client learned the cause.
+ */
+export type Reason =
+  | 'broken'
+  | 'certificate-refused'
+  | 'closed'
+  | 'held-too-long'
+  | 'lease-ran-out'
+  | 'released'
+  | 'session-ended'
+  | 'superseded';
 
 export interface Failure {
   readonly code: Code;
@@ -144,6 +162,8 @@ export interface Held {
   readonly slot: number;
   login(value: string): string | Failure;
   loss(): string | null;
+  reason(): Reason | null;
+  restartLimit(atMost?: number): boolean;
   onLoss(tell: (reason: string) => void): void;
   setMetadata(metadata: string | Uint8Array): Promise<bigint | Failure>;
   tryReleaseWithoutWaiting(): boolean;

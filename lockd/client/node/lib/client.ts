@@ -108,10 +108,9 @@ export class Client {
 
   /**
    * Locks exclusively, or together with other `shared` holders. Unlike `withLock`, this does not
-   * bind the lock: a wrapped pool fences nothing under it without `Lock.lend`.
+   * bind the lock: give it to the work of a wrapped pool with `Lock.lend`.
    *
-   * Release the lock, also after a loss, by `Lock.release` or `await using`. End such a block with
-   * `Lock.check`, because disposal does not always report a loss.
+   * Release the lock, also after a loss, by `Lock.release` or `await using`.
    */
   async lock(name: string, options: LockOptions = {}): Promise<Lock> {
     checkAcquire('lock', options, 'shared');

@@ -1,34 +1,52 @@
 /**
  * Binds locks to the async context, from which wrapped pools read them.
  *
- * A context leaks into timers, queues and connections that have nothing to do with the job. So a
- * lock covers its block: once the block has ended normally, inherited work runs without the lock.
+ * A context has locks, the mark of `withoutLocks`, or nothing. A strict pool refuses work with
+ * nothing, and work that has outlived its block. But a context leaks into timers and queues that
+ * have nothing to do with the job. So if a block stood directly inside `withoutLocks` and has ended
+ * normally, the work that has inherited it is ordinary work again.
  */
 
 import { AsyncLocalStorage } from 'node:async_hooks';
 import type { Grant } from './grant.js';
 
 /** @internal */
+export interface Context {
+  readonly bindings: readonly Binding[];
+  /** Identifies the innermost call of `withoutLocks`; missing if there is none. */
+  readonly mark?: symbol | undefined;
+}
+
+/** @internal */
 export interface Binding {
   readonly grant: Grant;
   /** The state of the block that has bound the lock. A loan by `lend` never ends. */
   state: 'lent' | 'running' | 'completed' | 'failed';
+  /** Whether the block began inside no other lock's block. */
+  readonly isOutermost: boolean;
 }
 
 /** The most released locks in a context. A job that reschedules itself adds one in each run. */
 const RELEASED_MAX = 64;
 
-/** The store is a function, because a logged promise or socket would otherwise show the tickets. */
-const context = new AsyncLocalStorage<(() => readonly Binding[]) | undefined>();
+const EMPTY: Context = { bindings: [] };
 
-let hasWarned = false;
+/** The store is a function, because a logged promise or socket would otherwise show the tickets. */
+const context = new AsyncLocalStorage<(() => Context) | undefined>();
 
 /**
- * Runs `work`, and everything that it starts, without the caller's locks. Use it to record a
- * failure after a loss, and to start background work that outlives a lock.
+ * Runs `work`, and everything that it starts, without the caller's locks. A wrapped pool runs its
+ * statements unfenced, where it would otherwise throw `NoLock`. A lock inside `work` fences as usual.
+ *
+ * Call it at a service's entry points, to record a failure after a loss, and to start background
+ * work that outlives a lock.
  */
 export function withoutLocks<T>(work: () => T | PromiseLike<T>): Promise<T> {
-  return context.run(undefined, async () => await work());
+  const marked: Context = { bindings: [], mark: Symbol() };
+  return context.run(
+    () => marked,
+    async () => await work(),
+  );
 }
 
 /**
@@ -41,8 +59,9 @@ export function inBlock<T>(grant: Grant, work: () => T | PromiseLike<T>): Promis
   if (grant.isLeader) {
     return onLoan(grant, work);
   }
-  const block: Binding = { grant, state: 'running' };
-  const outer = bindings().find(
+  const isOutermost = remainingBeside(grant).every(mayLapse);
+  const block: Binding = { grant, state: 'running', isOutermost };
+  const outer = currentContext().bindings.find(
     (it) => it.grant === grant && (it.state === 'running' || it.state === 'lent'),
   );
   return bind(outer ?? block, async () => {
@@ -64,49 +83,61 @@ export function inBlock<T>(grant: Grant, work: () => T | PromiseLike<T>): Promis
  * @internal
  */
 export function onLoan<T>(grant: Grant, work: () => T | PromiseLike<T>): Promise<T> {
-  return bind({ grant, state: 'lent' }, async () => await work());
+  return bind({ grant, state: 'lent', isOutermost: false }, async () => await work());
 }
 
 /**
- * Returns all locks of the context. The array is the same for all work of one block.
+ * Returns the caller's context. The object is the same for all work of one block.
  *
  * @internal
  */
-export function bindings(): readonly Binding[] {
-  return context.getStore()?.() ?? [];
+export function currentContext(): Context {
+  return context.getStore()?.() ?? EMPTY;
 }
 
 /**
- * Returns the locks that fence or refuse work which starts now.
+ * Returns the locks that fence or refuse work which starts now. A shared lock fences nothing.
  *
  * @internal
  */
-export function locksInForce(all = bindings()): Binding[] {
-  return all.filter((it) => !hasLapsed(it));
+export function locksInForce({ bindings } = currentContext()): Binding[] {
+  return bindings.filter((it) =>
+    it.grant.isReleased ? !hasEndedNormally(it) : !it.grant.isShared,
+  );
 }
 
 /**
- * Returns `locksInForce` for a statement, and warns once if the statement has outlived a lock.
- * `joined` has the locks that still fence the statement's transaction.
+ * Returns why a pool refuses work with `NoLock`, if it does: the context has nothing, or it has
+ * outlived a lock's block. `joined` has the locks that fence the work's transaction.
  *
  * @internal
  */
-export function locksOfStatement(all = bindings(), joined?: ReadonlySet<Grant>): Binding[] {
-  const lapsed = !hasWarned && all.find((it) => hasLapsed(it) && !joined?.has(it.grant));
-  if (lapsed) {
-    hasWarned = true;
-    const text =
-      `lock ${lapsed.grant.name}: a statement started after the lock's block had ended, so it ` +
-      'runs without that lock and is not fenced. If it belongs to the job, await it in the ' +
-      'block, or `lend` the lock to it. This is logged once.';
-    process.emitWarning(text, { code: 'LOCKD_AFTER_BLOCK' });
+export function lackOfLock(
+  isStrict: boolean,
+  { bindings, mark } = currentContext(),
+  joined?: ReadonlySet<Grant>,
+): 'nothing' | Grant | undefined {
+  const isMarked = mark !== undefined || !isStrict;
+  if (bindings.length === 0) {
+    return isMarked || joined?.size ? undefined : 'nothing';
   }
-  return locksInForce(all);
+  const refuses = (it: Binding) =>
+    hasEndedNormally(it) && !(isMarked && it.isOutermost) && !joined?.has(it.grant);
+  return bindings.find(refuses)?.grant;
 }
 
 /**
- * Calls a driver without locks, so that its sockets and queues inherit none. Callbacks get the
- * caller's locks, although a full pool calls them in the context of another caller.
+ * Returns whether a pool may pass the caller's work straight to the driver.
+ *
+ * @internal
+ */
+export function isOrdinaryWork(isStrict: boolean): boolean {
+  return locksInForce().length === 0 && lackOfLock(isStrict) === undefined;
+}
+
+/**
+ * Calls a driver in an empty context, so that its sockets and queues inherit nothing. Callbacks get
+ * the caller's context, although a full pool calls them in the context of another caller.
  *
  * @internal
  */
@@ -116,29 +147,33 @@ export function callDriver<T>(method: (...values: unknown[]) => T, values: unkno
 }
 
 /**
- * Binds a function to the caller's locks, and returns any other value unchanged.
+ * Binds a function to the caller's context, and returns any other value unchanged.
  *
  * @internal
  */
 export function withCallersLocks(callback: unknown): unknown {
-  const locks = context.getStore();
+  const store = context.getStore();
   return typeof callback !== 'function'
     ? callback
     : function (this: unknown, ...results: unknown[]) {
-        return context.run(locks, () => callback.apply(this, results));
+        return context.run(store, () => callback.apply(this, results));
       };
 }
 
 function bind<T>(added: Binding, work: () => Promise<T>): Promise<T> {
-  const others = bindings().filter((it) => it.grant !== added.grant && !replaces(added.grant, it));
+  const others = remainingBeside(added.grant);
   const released = others.filter((it) => it.grant.isReleased);
-  // A lock whose block has ended normally is needed only for the warning, so drop it first.
-  const kept = [...locksInForce(released), ...released.filter(hasLapsed)].slice(0, RELEASED_MAX);
-  const all = others.filter((it) => !it.grant.isReleased || kept.includes(it));
-  if (!added.grant.isShared) {
-    all.push(added);
-  }
-  return context.run(() => all, work);
+  // Keep the locks that refuse work on every pool first.
+  const ranked = [...released.filter((it) => !mayLapse(it)), ...released.filter(mayLapse)];
+  const kept = ranked.slice(0, RELEASED_MAX);
+  const bindings = [...others.filter((it) => !it.grant.isReleased || kept.includes(it)), added];
+  const inner: Context = { bindings, mark: currentContext().mark };
+  return context.run(() => inner, work);
+}
+
+/** Returns the caller's locks that stay in the context when `grant` is bound. */
+function remainingBeside(grant: Grant): Binding[] {
+  return currentContext().bindings.filter((it) => it.grant !== grant && !replaces(grant, it));
 }
 
 /**
@@ -151,7 +186,12 @@ function replaces(newer: Grant, { grant, state }: Binding): boolean {
   return hasEnded && isCovered && !newer.isReleased;
 }
 
+/** Whether work that has inherited the block is ordinary work inside `withoutLocks`. */
+function mayLapse(binding: Binding): boolean {
+  return binding.isOutermost && hasEndedNormally(binding);
+}
+
 /** Whether the block has ended normally, and its lock was released without a loss. */
-function hasLapsed({ grant, state }: Binding): boolean {
+function hasEndedNormally({ grant, state }: Binding): boolean {
   return state === 'completed' && grant.isReleased && !grant.hasFailed && !grant.isLost;
 }

@@ -1,6 +1,6 @@
 /** What can go wrong: a class for each kind of error, and some for what programs look for. */
 
-import { type Code, Failure } from './binding.js';
+import { type Code, Failure, type Reason } from './binding.js';
 
 /**
  * What became of the fenced work.
@@ -64,6 +64,16 @@ export class Deadlock extends DefiniteError {
 /** The lock must not be relied on any more. */
 export class LockLost extends DefiniteError {
   override readonly code = 'LOCK_LOST';
+  reason: Reason = 'released';
+}
+
+/**
+ * A wrapped pool has refused a statement that is neither in a lock's block nor in `withoutLocks`.
+ * The outcome is unknown, because lockd cannot tell which job the statement belongs to.
+ */
+export class NoLock extends DefiniteError {
+  override readonly code = 'NO_LOCK';
+  override outcome: Outcome = 'unknown';
 }
 
 /** The connection leads directly to the database, where nothing would be fenced. */
@@ -77,6 +87,7 @@ const CLASSES: Record<Code, new (message: string) => LockdError> = {
   INVALID_ARGUMENT: InvalidArgument,
   LOCK_LOST: LockLost,
   NO_GATEWAY: NoGateway,
+  NO_LOCK: NoLock,
   NOT_AVAILABLE: NotAvailable,
   RETRY: RetryError,
   TIMED_OUT: TimedOut,

@@ -111,6 +111,8 @@ export class Grant {
   lost(reason: string, options: ErrorOptions & { outcome?: Outcome } = {}): LockLost {
     this.told = new LockLost(this.#lossText(reason), options);
     this.told.outcome = this.#outcomeOfLoss(options.outcome ?? this.outcomeSoFar());
+    this.told.reason =
+      this.held.reason() ?? (this.isReleased && !this.isStale ? 'released' : 'superseded');
     return this.told;
   }
 
@@ -142,14 +144,13 @@ export class Grant {
     }
     const result = await this.#sendRelease();
     if (result instanceof Failure && result.code === 'LOCK_LOST') {
-      const outcome = this.#outcomeOfLoss(this.outcome);
-      throw Object.assign(new LockLost(this.#lossText(result.message)), { outcome });
+      throw this.lost(result.message, { outcome: this.outcome });
     }
     try {
       checked(result);
     } catch (error) {
       if (error instanceof LockdError) {
-        error.outcome = this.outcome;
+        error.outcome = this.#outcomeOfLoss(this.outcome);
       }
       throw error;
     }

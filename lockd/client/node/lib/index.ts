@@ -10,13 +10,12 @@
  *       pool.query('UPDATE orders SET shipped = true WHERE id = 42'),
  *     );
  *
- * Only work that presents a ticket is fenced. By default, the gateway passes all other work
- * unchanged: that of a pool which is not wrapped, after `client.lock()` without `lend`, or under a
- * shared lock.
+ * A wrapped pool runs a statement only in a lock's block or in `withoutLocks`, and otherwise throws
+ * `NoLock`. Work in `withoutLocks`, under a shared lock or on another pool is not fenced.
  */
 
 export type { AcquireOptions } from './acquiring.js';
-export type { Code, Holder, Leader, Settings, State, Waiter, Who } from './binding.js';
+export type { Code, Holder, Leader, Reason, Settings, State, Waiter, Who } from './binding.js';
 export { type Client, connect, type LockOptions, type SeveralOptions } from './client.js';
 export { withoutLocks } from './context.js';
 export type { Election } from './election.js';
@@ -26,5 +25,5 @@ export type { TransactionOptions } from './fenced/scope.js';
 export type { Transaction } from './fenced/transaction.js';
 export type { Lock } from './lock.js';
 export { currentLock, type Locked } from './locked.js';
-export { fence, type Wrappable } from './wrapped/index.js';
+export { type FenceOptions, fence, type Wrappable } from './wrapped/index.js';
 export { prismaLocks } from './wrapped/prisma.js';

@@ -1,9 +1,9 @@
 /** A lock that is held, and its loss. */
 
 import { setMaxListeners } from 'node:events';
-import type { Session } from './binding.js';
+import { Failure, type Session } from './binding.js';
 import { inBlock, onLoan } from './context.js';
-import { checked, InvalidArgument, LockdError, LockLost } from './errors.js';
+import { checked, InvalidArgument, LockdError } from './errors.js';
 import { type Database, type Fenced, fenced } from './fenced/index.js';
 import type { TransactionOptions, Work } from './fenced/scope.js';
 import { OpenTransactions, type Transaction } from './fenced/transaction.js';
@@ -151,7 +151,8 @@ export class Lock {
    * Only work on the object that `work` gets is fenced. Throws `LockLost` if the fence refuses it.
    *
    * With the object that another block got, it joins that block and adds its tickets. A failure of
-   * the inner block then rolls the whole transaction back.
+   * the inner block then rolls the whole transaction back. Inside a block of Postgres.js, the same
+   * pool is refused, unless `withoutLocks` asks for a separate transaction.
    */
   fenced<D extends Database, T>(
     database: D,
@@ -176,7 +177,11 @@ export class Lock {
 
   /** Replaces the metadata that others can read. Returns its version. */
   async setMetadata(metadata: string | Uint8Array): Promise<bigint> {
-    return checked(await this.#grant.held.setMetadata(metadata));
+    const version = await this.#grant.held.setMetadata(metadata);
+    if (version instanceof Failure && version.code === 'LOCK_LOST') {
+      throw this.#grant.lost(version.message);
+    }
+    return checked(version);
   }
 
   /**
@@ -254,18 +259,14 @@ export class Lock {
     return error;
   }
 
+  /**
+   * Releases the lock, and throws a loss as `release` does. If the block is already throwing,
+   * JavaScript combines both errors in a `SuppressedError`.
+   */
   async [Symbol.asyncDispose](): Promise<void> {
     // Disposal does not see the block's error, which is probably the last one of this lock.
     this.withOutcome(this.#grant.told);
-    try {
-      await this.endBlock();
-    } catch (error) {
-      // Do not throw `LockLost` again if the block may already be throwing it: JavaScript would
-      // hide both errors in a `SuppressedError`.
-      if (!(this.#grant.told !== undefined && error instanceof LockLost)) {
-        throw error;
-      }
-    }
+    await this.endBlock();
   }
 }
 

@@ -94,9 +94,9 @@ export class Script {
     return this.heads.some((head) => CERTAIN_END.test(head));
   }
 
-  /** Whether the text is a single statement of DDL or maintenance. */
-  get isDdl(): boolean {
-    return this.effects.length === 1 && this.effects[0] === 'ddl';
+  /** Whether the text touches no data, so that a strict pool runs it in any context. */
+  get needsNoLock(): boolean {
+    return this.hasOnly('begin', 'commit', 'rollback', 'undo', 'setting');
   }
 
   has(...steps: Step[]): boolean {

@@ -10,14 +10,20 @@ import { startCell } from 'lockd/testing';
 import pg from 'pg';
 import postgresJs from 'postgres';
 import { client, config, directory } from './cell.js';
-import { postgres } from './databases.js';
+import { behind, postgres } from './databases.js';
+import { pgPool, postgresUrl } from './libraries.js';
 import { start } from './programs.js';
 
 const own = await client();
-const database = `postgres://app@127.0.0.1:${await postgres()}/postgres`;
+const gateway = await postgres();
+const database = postgresUrl(gateway);
 
 const HOUR = 3_600_000;
-const tooLong = { name: 'LockLost', message: /held for longer than `atMost` allows/ };
+const tooLong = {
+  name: 'LockLost',
+  reason: 'held-too-long',
+  message: /held for longer than `atMost` allows/,
+};
 
 /**
  * Writes in a fenced transaction, and hangs until a file exists. If the limit passes before the
@@ -139,6 +145,27 @@ test('a wait is no deadlock once the limit has freed the lock from a transaction
   });
   await assert.rejects(work, { name: 'TimeoutError' });
   await pool.end();
+});
+
+test('taking a kept lock again sets its limit anew, until the limit has passed', async (test) => {
+  await using cell = await startCell();
+  const holder = await cell.connect();
+  const pool = fence(pgPool(behind.get(gateway) as number));
+  const db = await pool.connect();
+  test.after(() => Promise.all([db.release(true), pool.end()]));
+  const round = (options: { atMost?: number }, milliseconds: number) =>
+    holder.withLock('polled', { wait: 0, ...options }, async (lock) => {
+      await cell.advance(milliseconds);
+      await db.query('SELECT 1');
+      return lock.token;
+    });
+  await db.query('BEGIN');
+  const token = await round({ atMost: 120_000 }, 80_000);
+  assert.equal(await round({ atMost: 120_000 }, 80_000), token);
+  assert.equal(await round({}, 240_000), token);
+  await assert.rejects(round({ atMost: 120_000 }, 120_000), tooLong);
+  await holder.withLock('polled', {}, (lock) => assert(lock.token > token));
+  await assert.rejects(db.query('COMMIT'), tooLong);
 });
 
 test('a long limit changes nothing', async () => {

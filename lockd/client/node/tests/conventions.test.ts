@@ -1,7 +1,6 @@
 /** The calling conventions of each library, and its lowest version, under a lock. */
 
 import assert from 'node:assert/strict';
-import { test } from 'node:test';
 import { Redis } from 'ioredis';
 import knex, { type Knex } from 'knex';
 import { fence, type Lock } from 'lockd';
@@ -16,6 +15,7 @@ import { servers } from './databases.js';
 import { mysqlOptions, pgPool, postgresUrl } from './libraries.js';
 import { lowest } from './lowest.js';
 import { atEnd } from './programs.js';
+import { test } from './wrapped/service.js';
 
 const own = await client();
 const ports = await servers();

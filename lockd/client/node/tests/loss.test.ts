@@ -9,7 +9,11 @@ import { breakLock, client } from './cell.js';
 
 const own = await client();
 
-const broken = { name: 'LockLost', message: /broken by an operator: maintenance/ };
+const broken = {
+  name: 'LockLost',
+  reason: 'broken',
+  message: /broken by an operator: maintenance/,
+};
 
 test('work that has the signal of a lock stops when the lock is lost', async () => {
   const work = own.withLock('broken', {}, async (lock) => {
@@ -42,6 +46,25 @@ test('the end of a block says that another client may have had the lock', async 
   await assert.rejects(work(), LockLost);
 });
 
+test('the end of a block throws a loss that the signal has already reported', async () => {
+  const work = async () => {
+    await using lock = await own.lock('signalled');
+    await Promise.all([once(lock.lost, 'abort'), breakLock('signalled', '--now')]);
+  };
+  await assert.rejects(work(), { name: 'LockLost', outcome: 'unknown' });
+});
+
+test('a block that throws its loss ends with both errors', async () => {
+  const work = async () => {
+    await using lock = await own.lock('thrown');
+    await Promise.all([once(lock.lost, 'abort'), breakLock('thrown', '--now')]);
+    lock.check();
+  };
+  const { name, error, suppressed } = await work().catch((it) => it);
+  assert.equal(name, 'SuppressedError');
+  assert(error instanceof LockLost && suppressed instanceof LockLost);
+});
+
 test('any number of things can stop with a lock', async () => {
   const warnings: string[] = [];
   process.on('warning', ({ name }) => warnings.push(name));
@@ -57,4 +80,5 @@ test('a release is no loss', async () => {
   await lock.release();
   await (await own.lock('given back')).release();
   assert(!lost.aborted);
+  assert.throws(() => lock.check(), { reason: 'released' });
 });

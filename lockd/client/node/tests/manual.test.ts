@@ -7,7 +7,7 @@ import { dirname, join } from 'node:path';
 import { test } from 'node:test';
 import { promisify } from 'node:util';
 import { Redis } from 'ioredis';
-import { fence } from 'lockd';
+import { fence, withoutLocks } from 'lockd';
 import { client, config } from './cell.js';
 import { behind, postgres, redis } from './databases.js';
 import { pgPool } from './libraries.js';
@@ -55,13 +55,15 @@ test("the manual's test passes without a gateway", async () => {
 
 /** Ends the pool's idle connection from the server's side, as a gateway's restart does. */
 const DISCONNECT = `
+  const { withoutLocks } = await import('lockd');
+  const query = (text) => withoutLocks(() => pool.query(text));
   const removed = new Promise((resolve) => pool.once('remove', resolve));
-  const { rows: [idle] } = await pool.query('SELECT pg_backend_pid() AS pid');
+  const { rows: [idle] } = await query('SELECT pg_backend_pid() AS pid');
   const direct = new pg.Client({ port: ${behind.get(ofPostgres)} });
   await direct.connect();
   await direct.query('SELECT pg_terminate_backend($1)', [idle.pid]);
   await Promise.all([removed, direct.end()]);
-  await pool.query('SELECT 1');
+  await query('SELECT 1');
   await pool.end();
 `;
 
@@ -72,7 +74,7 @@ for (const heading of ['Fence the work', 'Before you retry']) {
     const database = fence(pgPool(ofPostgres));
     await own.withLock('orders/42', {}, () => database.query('update orders set shipped = false'));
     await run(`${shown.includes('const pool') ? '' : setUp}${shown}${DISCONNECT}`);
-    const { rows } = await database.query('select shipped from orders');
+    const { rows } = await withoutLocks(() => database.query('select shipped from orders'));
     assert.deepEqual(rows, [{ shipped: true }]);
     await database.end();
   });
@@ -84,5 +86,54 @@ test("the manual's program for Postgres.js ships", async (test) => {
   await own.withLock('orders/42', {}, () => database.query('update orders set shipped = false'));
   const [setUp] = (await example('A first lock')).split('await client.withLock');
   await run(`${setUp}${await example('With Postgres.js')}`);
-  assert.deepEqual((await database.query('select shipped from orders')).rows, [{ shipped: true }]);
+  const { rows } = await withoutLocks(() => database.query('select shipped from orders'));
+  assert.deepEqual(rows, [{ shipped: true }]);
+});
+
+/** Sends 300 requests on 12 connections, of which every tenth takes a lock. */
+const LOAD = `
+  app.post('/items/:id', async ({ params, body }, response) => {
+    const insert = (table) => pool.query(\`INSERT INTO \${table} VALUES ($1)\`, [params.id]);
+    const job = async () => {
+      await insert('items');
+      audits.push(sleep(5).then(() => insert('plain_items')));
+    };
+    await (body.isLocked ? client.withLock('items/' + (params.id % 3), {}, job) : insert('plain_items'));
+    response.end('ok');
+  });
+  const { setTimeout: sleep } = await import('node:timers/promises');
+  const audits = [];
+  // On a busy machine, the timeout of an idle connection would race with its next request.
+  const server = Object.assign(app.listen(0, '127.0.0.1'), { keepAliveTimeout: 0 });
+  await new Promise((resolve) => server.once('listening', resolve));
+  let [next, served] = [1000, 0];
+  const load = async () => {
+    while (next < 1300) {
+      const id = next++;
+      const response = await fetch(\`http://127.0.0.1:\${server.address().port}/items/\${id}\`, {
+        method: 'POST',
+        headers: { 'content-type': 'application/json' },
+        body: JSON.stringify({ isLocked: id % 10 === 0 }),
+      });
+      const text = await response.text();
+      served += Number(text === 'ok');
+    }
+  };
+  await Promise.all(Array.from({ length: 12 }, load));
+  const audited = (await Promise.allSettled(audits)).filter((it) => it.status === 'fulfilled');
+  console.log(served, audited.length);
+  server.close().closeAllConnections();
+  await pool.end();
+`;
+
+test("the manual's Express service serves all unlocked requests beside locked ones", async () => {
+  const [setUp] = (await example('Fence the work')).split('await client.withLock');
+  const recipe = await example('In a service');
+  assert.equal(await run(`${setUp}${recipe}${LOAD}`), '300 30\n');
+  // Without the middleware, only the requests with a lock are served.
+  const without = recipe.replace(/.*withoutLocks\(next\).*/, "app.set('env', 'test');");
+  assert.match(
+    await run(`${setUp}${without}${LOAD.replace('[1000', '[2000').replace('1300', '2050')}`),
+    /^5 \d+\n$/,
+  );
 });

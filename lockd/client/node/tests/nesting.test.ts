@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { describe, test } from 'node:test';
-import { Deadlock, type Lock } from 'lockd';
+import { Deadlock, type Lock, withoutLocks } from 'lockd';
 import postgresJs, { type TransactionSql } from 'postgres';
 import { client } from './cell.js';
 import { postgres } from './databases.js';
@@ -51,10 +51,16 @@ test("a block that gets a savepoint's object joins the transaction", async () =>
   assert.equal(await survives((outer, job) => outer.begin((it) => it.savepoint('a', job))), false);
 });
 
-test('a block that gets the pool again commits by itself, with a warning', async () => {
-  const warned = once(process, 'warning');
-  assert.equal(await survives((_, job) => job(pool)), true);
-  assert.equal((await warned)[0].code, 'LOCKD_OWN_TRANSACTION');
+test('a block that gets the pool again is refused', async () => {
+  const refused = { name: 'InvalidArgument', message: /outer block's object.*`withoutLocks`/ };
+  assert.equal(await survives((_, job) => assert.rejects(job(pool), refused)), false);
+  await withoutLocks(() => survives((_, job) => assert.rejects(job(pool), refused)));
+});
+
+test('a block in `withoutLocks` has a transaction of its own', async () => {
+  assert.equal(await survives((_, job) => withoutLocks(() => job(pool))), true);
+  const inService = () => survives((_, job) => withoutLocks(() => job(pool)));
+  assert.equal(await withoutLocks(inService), true);
 });
 
 test('an inner block that outlives the outer one prevents the commit', async () => {

@@ -7,7 +7,7 @@ import assert from 'node:assert/strict';
 import { type TestContext, test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Redis } from 'ioredis';
-import { fence, type Lock, UnknownError } from 'lockd';
+import { fence, type Lock, UnknownError, withoutLocks } from 'lockd';
 import { breakLock, client } from './cell.js';
 import { servers } from './databases.js';
 import { type Append, appendToLedger, LIBRARIES, type Library, readLedger } from './libraries.js';
@@ -61,7 +61,7 @@ class Workload {
     const found = { stale: 0, unlocked: 0, entries: 0 };
     for (const order of this.#orders) {
       let highest = NO_LOCK;
-      for (const token of await this.#library.ledger(order)) {
+      for (const token of await withoutLocks(() => this.#library.ledger(order))) {
         found.entries += 1;
         found.unlocked += Number(token === NO_LOCK);
         found.stale += Number(token !== NO_LOCK && token < highest);
@@ -112,7 +112,7 @@ class Workload {
 
   async #writeWithoutLock(): Promise<void> {
     this.counts.withoutLock += 1;
-    await this.#library.append(this.#anyOrder(), NO_LOCK).catch(() => {});
+    await withoutLocks(() => this.#library.append(this.#anyOrder(), NO_LOCK)).catch(() => {});
     await sleep(5);
   }
 }

@@ -26,7 +26,6 @@ for (const isMysql of [false, true]) {
         continue;
       }
       assert.deepEqual(script.effects, effects, sql);
-      assert.equal(script.isDdl, effects.join() === 'ddl', sql);
       assert(!script.hasCertainEnd || script.has('commit', 'rollback', 'committing'), sql);
     }
   });

@@ -4,11 +4,11 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
-import { describe, type TestContext, test } from 'node:test';
+import { describe, type TestContext } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
 import knex from 'knex';
-import { fence, type Lock } from 'lockd';
+import { fence, type Lock, withoutLocks } from 'lockd';
 import mysql from 'mysql2/promise';
 import PQueue from 'p-queue';
 import pg from 'pg';
@@ -21,6 +21,7 @@ import { lowest } from './lowest.js';
 import { atEnd } from './programs.js';
 import { capture, loseUnnoticed, type Resume } from './wrapped/interpreter.js';
 import { ORMS } from './wrapped/orms.js';
+import { test } from './wrapped/service.js';
 
 const own = await client();
 const [ofPostgres, ofMariadb] = await Promise.all([postgres(), mariadb()]);
@@ -52,19 +53,12 @@ async function afterFailure(name: string): Promise<Resume> {
   return await job.catch((resume) => resume);
 }
 
-test('the first statement that runs without its ended lock warns, and no later one', async () => {
+test('a transaction stays fenced for the work that outlives a joined block', async () => {
   const { send, transaction } = await open('pg', 1);
-  const found = () => warnings.filter((it) => it.code === 'LOCKD_AFTER_BLOCK');
   await transaction(async (on) => {
     const resume = await locked(() => send(insert(), on).then(capture));
     await resume(() => send(insert(), on));
   });
-  assert.deepEqual(found(), []);
-  for (const name of ['first', 'second']) {
-    await (await own.withLock(name, {}, capture))(() => send(insert('plain_items')));
-  }
-  assert.equal(found().length, 1);
-  assert.match(String(found()[0]), /lock first: .*`lend`/);
 });
 
 for (const name of ['pg', 'mysql2']) {
@@ -220,7 +214,7 @@ async function serve(test: TestContext, name: string, isWrapped: boolean): Promi
     const request = Number(url.slice(1));
     const work = () => handle(request);
     const isLocked = isWrapped && request % 2 === 0;
-    (isLocked ? own.withLock(`orders/${request % 3}`, {}, work) : work()).then(
+    withoutLocks(() => (isLocked ? own.withLock(`orders/${request % 3}`, {}, work) : work())).then(
       () => response.end('ok'),
       (error) => response.end(String(error)),
     );
@@ -262,18 +256,23 @@ for (const [version, module] of Object.entries({ newest: pg, lowest: lowest.pg }
     atEnd(() => pool.end());
     const index = `CREATE INDEX CONCURRENTLY ${version}_id ON ${version} (id)`;
 
-    test('DDL that cannot run in a transaction works, and later writes are fenced', async () => {
-      const job = locked(async (lock) => {
-        for (const text of [`CREATE TABLE ${version} (id int)`, index, `VACUUM ${version}`]) {
-          await pool.query(text);
+    test('DDL that cannot run in a transaction needs a login or `withoutLocks`', async () => {
+      const indexes = `SELECT FROM pg_indexes WHERE tablename = '${version}'`;
+      await locked(async (lock) => {
+        await pool.query(`CREATE TABLE ${version} (id int)`);
+        for (const text of [index, `VACUUM ${version}`]) {
+          await assert.rejects(pool.query(text), /cannot be fenced.*lock\.login/);
         }
-        await pool.query({ text: `DROP INDEX CONCURRENTLY ${version}_id`, name: 'drop' });
-        await assert.rejects(pool.query(index.replace('(id)', '(none)')), { code: '42703' });
+        assert.equal((await pool.query(indexes)).rowCount, 0);
+        await withoutLocks(() => pool.query(`VACUUM ${version}`));
         await pool.query(insert());
-        await lose(lock);
-        await pool.query(index);
+        const login = new module.Client(
+          lock.login(postgresUrl(ofPostgres).replace('app@', 'importer@')),
+        );
+        await login.connect();
+        await login.query(index).finally(() => login.end());
+        assert.equal((await pool.query(indexes)).rowCount, 1);
       });
-      await assert.rejects(job, { name: 'LockLost', outcome: 'unknown' });
     });
 
     test("such DDL stays an error in the application's transaction", async (test) => {
@@ -284,33 +283,6 @@ for (const [version, module] of Object.entries({ newest: pg, lowest: lowest.pg }
         locked(() => db.query(index)),
         { code: '25001' },
       );
-    });
-
-    test('a holder that goes stale before the retry does not run the DDL', async (test) => {
-      const lock = await own.lock(`items/${++lastItem}`);
-      class Pausing extends module.Client {
-        override query(...values: unknown[]): never {
-          const sent = Reflect.apply(super.query, this, values);
-          const pause = async (error: unknown) => {
-            await Reflect.apply(super.query, this, ['ROLLBACK']);
-            await loseUnnoticed(lock);
-            await outside(() => own.withLock(lock.name, {}, () => pool.query(insert())));
-            throw error;
-          };
-          return (values[0] === index ? sent.catch(pause) : sent) as never;
-        }
-      }
-      const [outside, pausing] = [
-        capture(),
-        fence(new module.Pool({ ...options, Client: Pausing })),
-      ];
-      test.after(() => pausing.end());
-      await assert.rejects(
-        lock.lend(() => pausing.query(index)),
-        { name: 'LockLost' },
-      );
-      const found = await pool.query(`SELECT FROM pg_indexes WHERE tablename = '${version}'`);
-      assert.equal(found.rowCount, 0);
     });
 
     test('a connection is usable and in autocommit after its `query_timeout`', async (test) => {
@@ -335,7 +307,7 @@ for (const [version, module] of Object.entries({ newest: pg, lowest: lowest.pg }
   });
 }
 
-test('a migration of knex creates an index concurrently', async (test) => {
+test('a migration of knex creates an index concurrently only without the lock', async (test) => {
   const db = knex({ client: 'pg', connection: postgresUrl(ofPostgres) });
   db.client.driver = fence(pg);
   test.after(() => db.destroy());
@@ -349,7 +321,9 @@ test('a migration of knex creates an index concurrently', async (test) => {
       down: async () => {},
     }),
   };
-  assert.deepEqual(await locked(() => db.migrate.latest({ migrationSource })), [1, texts]);
+  const migrate = () => db.migrate.latest({ migrationSource });
+  await assert.rejects(locked(migrate), /cannot be fenced.*lock\.login/);
+  assert.deepEqual(await locked(() => withoutLocks(migrate)), [2, texts.slice(1)]);
 });
 
 test('a loss has an unknown outcome unless lockd has seen the work', async (test) => {

@@ -3,7 +3,7 @@
 import './tracing.js';
 import assert from 'node:assert/strict';
 import { describe, type TestContext, test } from 'node:test';
-import { fence, type Lock, LockdError } from 'lockd';
+import { fence, type Lock, LockdError, withoutLocks } from 'lockd';
 import { client } from './cell.js';
 import type { Setting } from './contract/interpreter.js';
 import { Rival } from './contract/rival.js';
@@ -38,7 +38,10 @@ describe('the contract of a wrapped pool', { concurrency: 12 }, () => {
     };
 
     test(`${name} gives the results of the table`, async (test) => {
-      const setting = await open(test, true);
+      const wrap: typeof fence = (it) => fence(it, { strict: false });
+      const lax = await connect({ port: ports[server], max: 2, wrap });
+      test.after(() => lax.close());
+      const setting = { ...(await open(test, true)), lax };
       // Unless the long form is asked for, only the two drivers run every row.
       const isWhole = 'CONTRACT_PROGRAMS' in process.env || name === 'pg' || name === 'mysql2';
       const rows = ['pool-scenarios.txt', 'block-scenarios.txt']
@@ -82,7 +85,7 @@ describe('the contract of a wrapped pool', { concurrency: 12 }, () => {
       };
       await Promise.all([
         ...orders.map((it) => own.withLock(`orders/${it}`, {}, caller)),
-        caller(),
+        withoutLocks(caller),
       ]);
     });
   }

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { createRequire } from 'node:module';
-import { describe, test } from 'node:test';
+import { describe } from 'node:test';
 import { promisify } from 'node:util';
 import { fence } from 'lockd';
 import mysql from 'mysql2';
@@ -11,6 +11,7 @@ import { client } from './cell.js';
 import { mariadb, postgres } from './databases.js';
 import { mysqlOptions, postgresUrl } from './libraries.js';
 import { lowest } from './lowest.js';
+import { test } from './wrapped/service.js';
 
 const own = await client();
 const [ofPostgres, ofMariadb] = await Promise.all([postgres(), mariadb()]);
@@ -106,11 +107,8 @@ for (const [version, module] of Object.entries({ newest: pg, lowest: lowest.pg }
       });
     });
 
-    test("a client of the pool's own class is fenced", async (test) => {
-      const db: pg.Client = new (Object(fence(new module.Pool(options))).Client)(options);
-      await db.connect();
-      test.after(() => db.end());
-      await assertFenced(() => db.query(insert()));
+    test('a pool offers no class of clients that are not fenced', () => {
+      assert.equal(Object(fence(new module.Pool(options))).Client, undefined);
     });
   });
 }
@@ -120,6 +118,27 @@ const lowestMysql = createRequire(import.meta.url)('mysql2-lowest') as typeof my
 for (const [version, module] of Object.entries({ newest: mysql, lowest: lowestMysql })) {
   describe(`the ${version} mysql2`, () => {
     const options = mysqlOptions(ofMariadb);
+
+    test('a stream needs a transaction under a lock, and pauses for its reader', async (test) => {
+      const pool = fence(module).createPool(options);
+      const db = fence(module).createConnection(options);
+      test.after(() => Promise.all([pool.promise().end(), db.promise().end()]));
+      const read = (on: mysql.Connection | mysql.Pool, text: string) =>
+        on.query({ sql: text, rowsAsArray: true }).stream({ highWaterMark: 2 });
+      await locked(async () => {
+        await assert.rejects(read(pool, insert()).toArray(), /needs a transaction/);
+        await assert.rejects(read(db, insert()).toArray(), /needs a transaction/);
+        await db.promise().beginTransaction();
+        assert.deepEqual(await read(db, `${insert()} RETURNING id`).toArray(), [[lastItem]]);
+        await assert.rejects(read(db, 'SELECT none').toArray(), { code: 'ER_BAD_FIELD_ERROR' });
+        const many = 'SELECT id FROM counters LIMIT 5000';
+        assert.equal((await read(db, many).toArray()).length, 5000);
+        assert.equal((await read(db, many).take(1).toArray()).length, 1);
+        await db.promise().commit();
+      });
+      const stored = read(pool, `SELECT id FROM items WHERE id >= ${lastItem - 2}`);
+      assert.deepEqual(await stored.toArray(), [[lastItem]]);
+    });
 
     test('a method that is assigned to a pool or connection is fenced', async (test) => {
       function add(this: mysql.Connection | mysql.Pool) {

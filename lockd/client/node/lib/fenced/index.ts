@@ -1,6 +1,6 @@
 /** `fenced`: recognises a library by the shape of its object, and begins or joins a block. */
 
-import { inBlock } from '../context.js';
+import { currentContext, inBlock } from '../context.js';
 import { InvalidArgument } from '../errors.js';
 import type { Grant } from '../grant.js';
 import { checkOptions } from '../options.js';
@@ -55,8 +55,6 @@ const DRIVERS: [string[], (target: never) => Driver][] = [
   [['isReady', 'duplicate', 'sendCommand'], nodeRedis],
 ];
 
-let hasWarned = false;
-
 /** @internal */
 export async function fenced(grant: Grant, call: Call): Promise<unknown> {
   const driver = driverOf(call.target);
@@ -68,7 +66,7 @@ export async function fenced(grant: Grant, call: Call): Promise<unknown> {
     return await inBlock(grant, () => outer.join(grant, call));
   }
   if (driver.hasRollback) {
-    warnIfSplit(grant, call.target);
+    refuseSplit(grant, call.target);
   }
   return await inBlock(grant, () => new Scope(grant, driver, call).run());
 }
@@ -94,15 +92,15 @@ export function driverOf(target: object): Driver {
   return found[1](target as never);
 }
 
-/** Only warns, because a queue also runs the jobs of unrelated requests in a block's context. */
-function warnIfSplit(grant: Grant, target: object): void {
-  const outer = scopesInContext().find((it) => it.target === target);
-  if (outer !== undefined && !hasWarned) {
-    hasWarned = true;
-    const text =
-      `lock ${grant.name}: its \`fenced\` block got the pool inside the block of lock ` +
-      `${outer.lock}, so it commits by itself, and hangs if it needs that block's rows or ` +
-      "connection. To join the transaction, pass the outer block's object. This is logged once.";
-    process.emitWarning(text, { code: 'LOCKD_OWN_TRANSACTION' });
+/** A second transaction would commit by itself, or wait for the outer block's rows or connection. */
+function refuseSplit(grant: Grant, target: object): void {
+  const { mark } = currentContext();
+  const outer = scopesInContext().find((it) => it.target === target && it.mark === mark);
+  if (outer !== undefined) {
+    throw new InvalidArgument(
+      `lock ${grant.name}: \`fenced\` got the pool inside the \`fenced\` block of lock ` +
+        `${outer.lock}: pass the outer block's object to join its transaction, or call \`fenced\` ` +
+        'in `withoutLocks` for a transaction of its own',
+    );
   }
 }

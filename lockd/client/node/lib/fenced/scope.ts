@@ -1,6 +1,7 @@
 /** One connection's `fenced` block, and the locks of all blocks that have joined it. */
 
 import { AsyncLocalStorage } from 'node:async_hooks';
+import { currentContext } from '../context.js';
 import {
   DefiniteError,
   InvalidArgument,
@@ -62,6 +63,8 @@ export class Scope implements Pin {
   /** The name of the outermost block's lock, for messages. */
   readonly lock: string;
   readonly driver: Driver;
+  /** The call of `withoutLocks` around the block. A further call separates work from the block. */
+  readonly mark = currentContext().mark;
   /** The driver sets this to `unknown` before any work can take effect. */
   outcome: Outcome = 'rolled-back';
 

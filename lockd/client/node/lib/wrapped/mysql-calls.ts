@@ -1,8 +1,9 @@
 /** The calls of a mysql2 connection that a wrapped pool makes or intercepts. */
 
 import { AsyncResource } from 'node:async_hooks';
-import { EventEmitter, errorMonitor } from 'node:events';
-import { InvalidArgument } from '../errors.js';
+import { EventEmitter } from 'node:events';
+import { Readable, type ReadableOptions } from 'node:stream';
+import { DefiniteError, InvalidArgument } from '../errors.js';
 import type { Emitter } from '../watch.js';
 import { captured, capturedStatement } from './captured.js';
 import type { Run } from './session.js';
@@ -13,14 +14,11 @@ export interface MysqlCore extends Emitter {
   config: { queryFormat?: unknown };
   query: Method;
   prepare(options: unknown, done: (error: unknown, statement?: object) => void): unknown;
-  promise(): object;
+  promise(...values: unknown[]): object;
+  pause(): void;
+  resume(): void;
   destroy(): void;
   release?(): void;
-}
-
-/** A statement whose rows arrive as events. */
-interface Command extends EventEmitter {
-  sql: string;
 }
 
 const PRESENT = 'SET @fence_transaction_ticket = :tickets';
@@ -56,7 +54,7 @@ export function viewOf(
     beginTransaction: (done: unknown) => methods.query('START TRANSACTION', done),
     commit: (done: unknown) => methods.query('COMMIT', done),
     rollback: (done: unknown) => methods.query('ROLLBACK', done),
-    promise: () => core.promise.call(view),
+    promise: (...values: unknown[]) => promised(core.promise, view, values),
     // These two roll the transaction back.
     reset: (...values: unknown[]) => through(core, 'reset', 'ROLLBACK')(...values),
     changeUser: (...values: unknown[]) => through(core, 'changeUser', 'ROLLBACK')(...values),
@@ -72,6 +70,17 @@ export function viewOf(
   };
   const view: MysqlCore = overriding(core, members, around);
   return view;
+}
+
+/** Returns the object of `mysql2/promise` around a view, and checks that it does not bypass it. */
+export function promised(promise: Method, view: object, values: unknown[]): object {
+  const made = Object(promise.apply(view, values));
+  if ((made.pool ?? made.connection) !== view) {
+    throw new DefiniteError(
+      'the promises of this mysql2 would bypass the wrapped pool: connect with `lock.login(url)`',
+    );
+  }
+  return made;
 }
 
 /** Only the result of a statement without rows has the server's status. */
@@ -120,39 +129,64 @@ export function textOf(statement: unknown): string {
 
 export function refuseEvents(): never {
   throw new InvalidArgument(
-    'under a lock, this call needs a callback: only `query` streams its rows as events',
+    'outside of `withoutLocks`, this call needs a callback: only `query` with a text or ' +
+      'options streams its rows as events',
   );
 }
 
-export function stream(
-  core: MysqlCore,
-  query: Method,
-  [sql, values]: unknown[],
-  run: Run,
-): Command {
-  const { createQuery } = core.constructor as unknown as { createQuery: Method };
-  const isCommand = typeof sql === 'object' && sql !== null && 'emit' in sql;
-  const create = () =>
-    createQuery(capturedStatement(sql), captured(values), undefined, core.config);
-  const command = (isCommand ? sql : create()) as Command;
-  let isSent = false;
+/**
+ * Returns a stand-in for mysql2's command, which does not exist until the statement is sent. Without
+ * `core`, `run` must refuse the statement.
+ */
+export function stream(given: unknown[], run: Run, core?: MysqlCore): EventEmitter {
+  const [sql, values] = given;
+  if (sql instanceof EventEmitter) {
+    refuseEvents();
+  }
+  const copies = [capturedStatement(sql), captured(values)];
+  const command: EventEmitter & { sql: string } = Object.assign(new EventEmitter(), {
+    sql: textOf(sql),
+    stream: (options?: ReadableOptions) => rowsOf(command, options, core),
+  });
   const send = () =>
     new Promise<void>((resolve, reject) => {
       // A broken connection reports its error in place of the command.
       const finish = (error?: unknown) => {
-        core.off('error', finish);
+        core?.off('error', finish);
         return error === undefined ? resolve() : reject(error);
       };
-      core.on('error', finish);
-      command.once(errorMonitor, finish).once('end', () => finish());
-      query(command);
-      isSent = true;
+      const sent = core?.query(...copies) as EventEmitter;
+      core?.on('error', finish);
+      for (const event of ['fields', 'result']) {
+        sent.on(event, (...results) => command.emit(event, ...results));
+      }
+      sent.on('error', finish).once('end', () => finish());
     });
-  run(command.sql, send).catch((error) => {
-    if (!isSent) {
-      command.emit('error', error);
-      command.emit('end');
-    }
-  });
+  run(command.sql, send)
+    .catch((error) => command.emit('error', error))
+    .then(() => command.emit('end'));
   return command;
+}
+
+function rowsOf(command: EventEmitter, options?: ReadableOptions, core?: MysqlCore): Readable {
+  let isPaused = false;
+  const resume = () => {
+    if (isPaused) {
+      isPaused = false;
+      core?.resume();
+    }
+  };
+  const rows = new Readable({ ...options, objectMode: true, read: resume }).once('close', resume);
+  command
+    .on('fields', (...fields) => rows.emit('fields', ...fields))
+    .on('result', (row, index) => {
+      if (!rows.destroyed && !rows.push(row)) {
+        isPaused = true;
+        core?.pause();
+      }
+      rows.emit('result', row, index);
+    })
+    .on('error', (error) => rows.destroy(error))
+    .on('end', () => rows.destroyed || rows.push(null));
+  return rows;
 }

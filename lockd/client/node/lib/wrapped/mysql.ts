@@ -4,9 +4,9 @@
  */
 
 import type { EventEmitter } from 'node:events';
-import { callDriver, locksOfStatement } from '../context.js';
+import { callDriver, isOrdinaryWork } from '../context.js';
 import { InvalidArgument } from '../errors.js';
-import { captured, capturedStatement } from './captured.js';
+import { Script } from '../script.js';
 import {
   call,
   gated,
@@ -14,12 +14,13 @@ import {
   type MysqlCore,
   mysqlAccepted,
   presenting,
+  promised,
   refuseEvents,
   stream,
   textOf,
   viewOf,
 } from './mysql-calls.js';
-import { refusalOfBegin, unsupported } from './refusing.js';
+import { refusalOfBegin, refusalOfContext, refusalOfStream, unsupported } from './refusing.js';
 import { type Run, Session, type Wire } from './session.js';
 import { addedMethods, type Method, memoized, moduleWith, overriding } from './views.js';
 
@@ -44,15 +45,15 @@ const READ_ONLY = [1290, 1792, 1836];
 /** The module's other ways to connect, which would bypass the views. */
 const UNWRAPPED = ['createConnectionPromise', 'createPoolPromise', 'createPoolClusterPromise'];
 
-export const mysqlModule = memoized((module: Module): Module => {
+export const mysqlModule = memoized((module: Module, isStrict): Module => {
   if ('createPoolPromise' in module && !Reflect.has(module, 'PoolCluster')) {
     throw unsupported('mysql2', 'PoolCluster', '2.3');
   }
   const createConnection = (...values: unknown[]) => {
     const made = callDriver(module.createConnection, values);
     return 'then' in made
-      ? made.then((it) => connectionOf(it.connection).promise())
-      : connectionOf(made);
+      ? made.then((it) => connectionOf(it.connection, isStrict).promise())
+      : connectionOf(made, isStrict);
   };
   const refuse = () => {
     throw new InvalidArgument('a wrapped mysql2 connects by `createConnection` or `createPool`');
@@ -65,48 +66,53 @@ export const mysqlModule = memoized((module: Module): Module => {
     ),
     createConnection,
     connect: createConnection,
-    createPool: (...values: unknown[]) => mysqlPool(module.createPool(...values)),
-    createPoolCluster: (...values: unknown[]) => mysqlPool(module.createPoolCluster(...values)),
+    createPool: (...values: unknown[]) => mysqlPool(module.createPool(...values), isStrict),
+    createPoolCluster: (...values: unknown[]) =>
+      mysqlPool(module.createPoolCluster(...values), isStrict),
   });
 });
 
-export const mysqlPool = memoized((pool: Pool): Pool => {
+export const mysqlPool = memoized((pool: Pool, isStrict): Pool => {
   if (pool.pool?.promise !== undefined) {
-    return mysqlPool(pool.pool).promise?.() as Pool;
+    return mysqlPool(pool.pool, isStrict).promise?.() as Pool;
   }
   if (pool.promise === undefined && (pool.of === undefined || 'Promise' in pool)) {
     throw new InvalidArgument('`fence` takes the pools of mysql2, and its clusters with callbacks');
   }
-  return viewOfPool(pool);
+  return viewOfPool(pool, isStrict);
 });
 
-function viewOfPool(pool: Pool): Pool {
+function viewOfPool(pool: Pool, isStrict: boolean): Pool {
   const statement = (name: 'query' | 'execute', method: Method): Method => {
     const send: Method = (...values) => sendOnPool(view, name, values);
     const run: Run = (text, sending) => {
-      const refusal = refusalOfBegin(text, true);
+      const script = new Script(text, true);
+      const refusal = refusalOfContext(script, isStrict) ?? refusalOfBegin(script);
       return refusal ? Promise.reject(refusal) : sending();
     };
-    // For a stream, mysql2 makes the command and then calls the view's `getConnection`.
-    const streamed = ([sql, values]: unknown[]) =>
-      method.call(view, capturedStatement(sql), captured(values));
-    const underLock = gated(send, run, name === 'query' ? streamed : refuseEvents);
+    // A pool's own `query` has no transaction.
+    const refuse: Run = (text) =>
+      Promise.reject(refusalOfContext(new Script(text, true), isStrict) ?? refusalOfStream());
+    const streamed = (values: unknown[]) => stream(values, refuse);
+    const checked = gated(send, run, name === 'query' ? streamed : refuseEvents);
     return (...values) =>
-      locksOfStatement().length > 0 ? underLock(...values) : callDriver(method.bind(pool), values);
+      isOrdinaryWork(isStrict) ? callDriver(method.bind(pool), values) : checked(...values);
   };
   const members = {
     getConnection(...values: unknown[]) {
       const done = values.pop() as Method;
-      const lend = (error: unknown, core?: Core) => done(error, core && connectionOf(core));
+      const lend = (error: unknown, core?: Core) =>
+        done(error, core && connectionOf(core, isStrict));
       callDriver(pool.getConnection.bind(pool), [...values, lend]);
     },
     releaseConnection: (connection: Core) => connection.release?.(),
     query: pool.query && statement('query', pool.query),
     execute: pool.execute && statement('execute', pool.execute),
-    promise: pool.promise && ((...values: unknown[]) => pool.promise?.apply(view, values)),
-    of: pool.of && ((...values: unknown[]) => viewOfPool(pool.of?.(...values) as Pool)),
+    promise:
+      pool.promise && ((...values: unknown[]) => promised(pool.promise as Method, view, values)),
+    of: pool.of && ((...values: unknown[]) => viewOfPool(pool.of?.(...values) as Pool, isStrict)),
   };
-  const view: Pool = overriding(pool, members, addedMethods(pool));
+  const view: Pool = overriding(pool, members, addedMethods(pool, isStrict));
   return view;
 }
 
@@ -123,18 +129,20 @@ function sendOnPool(pool: Pool, name: 'query' | 'execute', values: unknown[]): v
   });
 }
 
-const connectionOf = memoized((core: Core): Core => {
+const connectionOf = memoized((core: Core, isStrict): Core => {
   const query = core.query.bind(core);
-  const session = new Session(wireOf(core, query));
+  const session = Session.of(wireOf(core, query));
   const through =
     (method: Method, fixedText?: string): Method =>
     (...values) => {
       const text = fixedText ?? String(textOf(values[0]));
-      if (session.letsPass(text)) {
+      if (session.letsPass(text, isStrict)) {
         return callDriver(method, values);
       }
-      const run: Run = (_, send) => session.run(text, send, { values: values[1] });
-      const streamed = () => (method === query ? stream(core, query, values, run) : refuseEvents());
+      const isStream = !values.some((it) => typeof it === 'function');
+      const run: Run = (_, send) =>
+        session.run(text, send, { values: values[1], isStrict, isStream });
+      const streamed = () => (method === query ? stream(values, run, core) : refuseEvents());
       return gated(method, run, streamed)(...values);
     };
   const plain =
@@ -167,13 +175,13 @@ const connectionOf = memoized((core: Core): Core => {
     query: through(query),
     execute: through(core.execute.bind(core)),
     connect(done?: Method) {
-      const shown = (result: unknown) => (result === core ? connectionOf(core) : result);
+      const shown = (result: unknown) => (result === core ? connectionOf(core, isStrict) : result);
       return plain(core.connect)(done && ((...results: unknown[]) => done(...results.map(shown))));
     },
     ping: plain(core.ping),
     ...{ release, end, destroy, close: destroy, [Symbol.dispose]: release ?? end },
   };
-  return viewOf(core, members, through, addedMethods(core, session)) as Core;
+  return viewOf(core, members, through, addedMethods(core, isStrict, session)) as Core;
 });
 
 function wireOf(core: Core, query: Method): Wire {

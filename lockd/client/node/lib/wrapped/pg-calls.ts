@@ -3,7 +3,6 @@
 import { PRESENT_IN_POSTGRES, postgresAccepted } from '../presenting.js';
 import type { Emitter } from '../watch.js';
 import { captured, capturedStatement } from './captured.js';
-import { type Submittable, submit } from './pg-submittable.js';
 import { unsupported } from './refusing.js';
 import type { Report, Run } from './session.js';
 import type { Method } from './views.js';
@@ -15,6 +14,11 @@ export interface PgClient extends Emitter {
   getTransactionStatus?(): string | null;
   /** Present while the client is checked out of a pool. */
   release?(destroy?: unknown): void;
+}
+
+interface Config {
+  text?: string;
+  callback?: unknown;
 }
 
 export function inTransaction(client: PgClient): boolean {
@@ -36,19 +40,14 @@ export function inspectPg(client: PgClient, result: unknown): Report {
   };
 }
 
-/** Returns pg's `query`, in all its forms, with each statement passing through `run`. */
+/** Returns pg's `query`, for texts and their options, with each statement passing through `run`. */
 export function gated(query: Method, run: Run): Method {
   return (given, ...rest) => {
-    const config = (typeof given === 'string' ? { text: given } : given) as Submittable | null;
+    const config = (typeof given === 'string' ? { text: given } : given) as Config | null;
     if (config == null) {
       return query(given, ...rest);
     }
     const callback = [...rest, config.callback].find((it) => typeof it === 'function');
-    if ('submit' in (config as object)) {
-      config.callback ??= callback;
-      submit(config, query, run);
-      return config;
-    }
     const values = typeof rest[0] === 'function' ? undefined : captured(rest[0]);
     const own = capturedStatement(given);
     const sent = run(config.text ?? '', async () => await query(own, values));

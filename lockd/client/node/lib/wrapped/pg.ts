@@ -1,22 +1,21 @@
 /** Views of node-postgres: of the module, a pool and a client. The originals stay unchanged. */
 
 import type { EventEmitter } from 'node:events';
-import { callDriver, locksInForce, locksOfStatement, withCallersLocks } from '../context.js';
+import { callDriver, isOrdinaryWork, lackOfLock, withCallersLocks } from '../context.js';
 import { InvalidArgument } from '../errors.js';
 import { isRefusal } from '../refusals.js';
+import { Script } from '../script.js';
 import { captured, capturedStatement } from './captured.js';
 import { gated, inspectPg, inTransaction, type PgClient, presentLocally } from './pg-calls.js';
-import { isCursor, startCursor } from './pg-cursor.js';
-import { refusalOfBegin } from './refusing.js';
+import { isSubmittable, submit, textOf } from './pg-streams.js';
+import { refusalOfBegin, refusalOfContext, refusalOfStream } from './refusing.js';
 import { Session, type Wire } from './session.js';
 import { addedMethods, construct, type Method, memoized, moduleWith, overriding } from './views.js';
 
 type Client = PgClient & EventEmitter & { connect: Method };
 type Class<T> = new (options?: { Client?: unknown }) => T;
-type Statement = string | { text?: string; values?: unknown[]; submit?: unknown } | undefined;
 
 interface Pool {
-  Client?: Class<Client>;
   connect(...values: unknown[]): Promise<Client>;
   query: Method;
 }
@@ -32,43 +31,49 @@ const ADDERS = ['on', 'once', 'addListener', 'prependListener', 'prependOnceList
 /** The application's function behind each listener that is bound to locks. */
 const originals = new WeakMap<object, Method>();
 
-const clientClass = memoized((original: Class<Client>): Class<Client> => {
+const clientClass = memoized((original: Class<Client>, isStrict): Class<Client> => {
   const Client: Class<Client> = new Proxy(original, {
     construct(target, values, subclass) {
       if (values[0]?.Client === Client) {
         throw new InvalidArgument("a plain pool loses its callers' locks: use `fence(pool)`");
       }
-      return pgClient(construct(target, values, subclass));
+      return pgClient(construct(target, values, subclass), isStrict);
     },
   });
   return Client;
 });
 
-export const pgModule = memoized((module: Module): Module => {
+export const pgModule = memoized((module: Module, isStrict): Module => {
   return moduleWith(module, {
-    Client: clientClass(module.Client),
+    Client: clientClass(module.Client, isStrict),
     Pool: new Proxy(module.Pool, {
-      construct: (...values) => pgPool(construct(...values)),
+      construct: (...values) => pgPool(construct(...values), isStrict),
     }),
     get native() {
-      return module.native && pgModule(module.native);
+      return module.native && pgModule(module.native, isStrict);
     },
   });
 });
 
-export const pgPool = memoized((pool: Pool): Pool => {
+export const pgPool = memoized((pool: Pool, isStrict): Pool => {
   const take = (...values: unknown[]) => callDriver(pool.connect.bind(pool), values);
   const connect = (callback?: Method) =>
     callback === undefined
-      ? take().then(pgClient)
+      ? take().then((client) => pgClient(client, isStrict))
       : take((error: unknown, client: Client | undefined, release: unknown) => {
-          const view = client && pgClient(client);
+          const view = client && pgClient(client, isStrict);
           callback(error, view, view?.release ?? release);
         });
-  const queryUnderLock = async (given: Statement, values: unknown) => {
-    const refusal = refusalOfBegin(textOf(given), false);
-    const copies = [Object(given).submit ? given : capturedStatement(given), captured(values)];
-    const client = await (refusal ? Promise.reject(refusal) : connect());
+  const queryUnlessRefused = async (given: unknown, values: unknown) => {
+    const script = new Script(textOf(given), false);
+    const refusal =
+      refusalOfContext(script, isStrict) ??
+      (isSubmittable(given) ? refusalOfStream() : refusalOfBegin(script));
+    if (refusal !== undefined) {
+      throw refusal;
+    }
+    const copies = [capturedStatement(given), captured(values)];
+    const client = await connect();
     return await new Promise((resolve, reject) => {
       (client.query as Method)(...copies, (error: unknown, result: unknown) => {
         client.release?.(error);
@@ -76,38 +81,32 @@ export const pgPool = memoized((pool: Pool): Pool => {
       });
     });
   };
-  const query = (given: Statement, ...rest: unknown[]) => {
-    if (locksOfStatement().length === 0 || given == null || typeof given === 'function') {
+  const query = (given: unknown, ...rest: unknown[]) => {
+    if (isOrdinaryWork(isStrict) || given == null || typeof given === 'function') {
       return callDriver(pool.query.bind(pool), [given, ...rest]);
     }
     const callback = rest.find((it) => typeof it === 'function') as Method | undefined;
-    const sent = queryUnderLock(given, rest[0] === callback ? undefined : rest[0]);
+    const sent = queryUnlessRefused(given, rest[0] === callback ? undefined : rest[0]);
     return callback ? void sent.then((result) => callback(undefined, result), callback) : sent;
   };
-  const members = {
-    connect,
-    query,
-    get Client() {
-      return pool.Client && clientClass(pool.Client);
-    },
-  };
-  return overriding(pool, members, addedMethods(pool));
+  // The pool's undocumented `Client` would make connections that are not fenced.
+  return overriding(pool, { connect, query, Client: undefined }, addedMethods(pool, isStrict));
 });
 
-const pgClient = memoized((client: Client): Client => {
+const pgClient = memoized((client: Client, isStrict): Client => {
   const send = client.query.bind(client) as Method;
-  const session = new Session(wireOf(client));
+  const session = Session.of(wireOf(client));
   const members = {
     ...listening(client, () => view),
-    query(given: Statement, ...rest: unknown[]) {
-      if (session.letsPass(textOf(given))) {
+    query(given: unknown, ...rest: unknown[]) {
+      if (session.letsPass(textOf(given), isStrict)) {
         return callDriver(send, [given, ...rest]);
       }
-      if (isCursor(given)) {
-        return startCursor(given, send, session);
+      if (isSubmittable(given)) {
+        return submit(given, rest, { send, session, isStrict });
       }
       const values = Array.isArray(rest[0]) ? rest[0] : Object(given).values;
-      const options = { values, isRepeatable: Object(given).submit === undefined };
+      const options = { values, isStrict };
       return gated(send, (text, sending) => session.run(text, sending, options))(given, ...rest);
     },
     connect(...values: unknown[]) {
@@ -128,18 +127,18 @@ const pgClient = memoized((client: Client): Client => {
       );
     },
   };
-  const view: Client = overriding(client, members, addedMethods(client, session));
+  const view: Client = overriding(client, members, addedMethods(client, isStrict, session));
   return view;
 });
 
 /**
- * Returns the methods by which a listener inherits the locks of a pooled client's borrower. Job
+ * Returns the methods by which a listener inherits the context of a pooled client's borrower. Job
  * libraries start work on `notification`, and listen again on `error`. A client outside of a pool
  * may belong to an ORM's own pool, whose listeners serve all callers.
  */
 function listening(client: Client, view: () => Client): object {
   const add = (name: (typeof ADDERS)[number]) => (event: string, listener: Method) => {
-    const inherits = client.release !== undefined && locksInForce().length > 0;
+    const inherits = client.release !== undefined && lackOfLock(true) !== 'nothing';
     const added = inherits ? (withCallersLocks(listener.bind(view())) as Method) : listener;
     client[name](event, added);
     if (inherits) {
@@ -181,8 +180,4 @@ async function askIsOpen(client: Client): Promise<boolean> {
     () => true,
     (error) => !isRefusal(error, '25P01') && (isRefusal(error, '25P02') || Promise.reject(error)),
   );
-}
-
-function textOf(given: Statement): string {
-  return typeof given === 'string' ? given : String(given?.text ?? '');
 }

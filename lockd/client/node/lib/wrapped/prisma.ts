@@ -1,10 +1,10 @@
 /** Keeps Prisma from running one caller's operation under the locks of another. */
 
 import { setImmediate as nextTurn } from 'node:timers/promises';
-import { bindings } from '../context.js';
+import { currentContext } from '../context.js';
 
-/** The next turn of the event loop for each set of locks. */
-const turns = new Map<object | undefined, Promise<unknown>>();
+/** The next turn of the event loop for each set of locks, and for marked and unmarked work. */
+const turns = new Map<object | boolean, Promise<unknown>>();
 
 /**
  * For `prisma.$extends`, beside a wrapped pool. Prisma dispatches the operations of one tick in the
@@ -20,7 +20,8 @@ export const prismaLocks = {
       args: A;
       query(args: A): PromiseLike<R>;
     }): Promise<R> {
-      const locks = bindings().length > 0 ? bindings() : undefined;
+      const { bindings, mark } = currentContext();
+      const locks = bindings.length > 0 ? bindings : mark !== undefined;
       const turn = turns.get(locks) ?? nextTurn().then(() => turns.delete(locks));
       turns.set(locks, turn);
       await turn;

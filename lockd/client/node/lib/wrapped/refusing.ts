@@ -1,14 +1,15 @@
 /** The errors of a wrapped pool, each with its remedy. */
 
-import { DefiniteError, InvalidArgument, LockdError, NoGateway } from '../errors.js';
+import { type Context, lackOfLock } from '../context.js';
+import { DefiniteError, InvalidArgument, LockdError, NoGateway, NoLock } from '../errors.js';
 import { type Grant, lossBehind } from '../grant.js';
 import { NO_GATEWAY } from '../presenting.js';
 import { isRefusal } from '../refusals.js';
-import { Script } from '../script.js';
+import type { Script } from '../script.js';
 import { outcomeOf, refusal } from './joined.js';
 
 /** PostgreSQL's SQLSTATE for a statement that cannot run in a transaction block. */
-export const IN_TRANSACTION_BLOCK = '25001';
+const IN_TRANSACTION_BLOCK = '25001';
 
 /** PostgreSQL's SQLSTATE for a procedure that commits inside a transaction block. */
 const ENDS_TRANSACTION = '2D000';
@@ -22,11 +23,43 @@ interface Failed {
   isShort: boolean;
 }
 
+/** Returns `NoLock` if the statement is neither in a lock's block nor in `withoutLocks`. */
+export function refusalOfContext(
+  script: Script,
+  isStrict: boolean,
+  context?: Context,
+  joined?: ReadonlySet<Grant>,
+): NoLock | undefined {
+  const lack = script.needsNoLock ? undefined : lackOfLock(isStrict, context, joined);
+  if (lack === undefined) {
+    return undefined;
+  }
+  return new NoLock(
+    lack === 'nothing'
+      ? 'this statement has no lock, so the wrapped pool did not run it: if it belongs to a job, ' +
+          "give it the job's lock with `lock.lend` (or `AsyncResource.bind` for a callback); if " +
+          'it needs no lock, run it in `withoutLocks`'
+      : `lock ${lack.name}: its block has ended, so the wrapped pool did not run this statement: ` +
+          'if it belongs to the job, await it in the block, or use `lock.lend` and release later; ' +
+          'if it needs no lock, start it in `withoutLocks` (in a shared queue, wrap each job in ' +
+          '`AsyncResource.bind`)',
+  );
+}
+
+/** Refuses a cursor or stream in autocommit, whose reader would miss a refused commit. */
+export function refusalOfStream(): InvalidArgument {
+  return new InvalidArgument(
+    'under a lock, a cursor or stream needs a transaction, because it could hide a refused ' +
+      'commit: take a connection and begin one, or connect with `lock.login(url)`',
+  );
+}
+
 /** Refuses a transaction that a pool's own `query` would spread over several checkouts. */
-export function refusalOfBegin(text: string, isMysql: boolean): Error | undefined {
-  const script = new Script(text, isMysql);
+export function refusalOfBegin(script: Script): Error | undefined {
   return script.has('begin') && !script.has('commit', 'rollback')
-    ? new InvalidArgument('under a lock, take a connection from the pool to begin a transaction')
+    ? new InvalidArgument(
+        'outside of `withoutLocks`, take a connection from the pool to begin a transaction',
+      )
     : undefined;
 }
 
@@ -63,6 +96,9 @@ export function unfenceable(what: string, options?: ErrorOptions): InvalidArgume
 
 /** Returns this package's error if the fence or the wrapper has caused the failure. */
 export async function explain(call: Failed, cause: unknown, grants: Grant[]): Promise<unknown> {
+  if (cause instanceof NoLock) {
+    return cause;
+  }
   const loss = cause instanceof LockdError ? undefined : await lossBehind(cause, grants);
   if (loss !== undefined) {
     return refusal(loss.grant, loss.reason, grants, { cause });

@@ -32,13 +32,16 @@ export function hasWrappedPool(): boolean {
   return marks !== undefined;
 }
 
-/** Returns a new grant of a kept lock, if it is the caller's. Call this before any `await`. */
-export function retake(origin: Origin, wants: Wants): Grant | undefined {
+/**
+ * Returns a new grant of a kept lock, if it is the caller's, with the limit of this acquisition.
+ * Call this before any `await`.
+ */
+export function retake(origin: Origin, wants: Wants, atMost?: number): Grant | undefined {
   const earlier = marks?.getStore() ?? [];
   const kept = [...origin.kept].find(
     (it) => earlier.includes(it.wants) && isDeepStrictEqual(it.wants, wants),
   );
-  if (kept === undefined || kept.pins.size > 0 || kept.held.loss() !== null) {
+  if (kept === undefined || kept.pins.size > 0 || !kept.held.restartLimit(atMost)) {
     marks?.enterWith([wants, ...earlier].slice(0, MARKS_MAX));
     return undefined;
   }

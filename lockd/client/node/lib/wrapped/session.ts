@@ -1,13 +1,19 @@
 /**
  * Presents the caller's tickets in the transactions of one physical connection.
  *
- * Without a lock, statements go straight to the driver. Under a lock they run one at a time,
- * because each answer tells whether the next statement needs tickets. The only transaction that
+ * Ordinary work goes straight to the driver. Under a lock, statements run one at a time, because
+ * each answer tells whether the next statement needs tickets. The only transaction that
  * this file commits is the short one around an autocommit statement of PostgreSQL.
  */
 
 import { type EventEmitter, errorMonitor } from 'node:events';
-import { type Binding, bindings, locksInForce, locksOfStatement } from '../context.js';
+import {
+  type Binding,
+  type Context,
+  currentContext,
+  lackOfLock,
+  locksInForce,
+} from '../context.js';
 import { LockdError, LockLost, type Outcome } from '../errors.js';
 import type { Grant } from '../grant.js';
 import {
@@ -23,7 +29,8 @@ import { Watch } from '../watch.js';
 import { Joined } from './joined.js';
 import {
   explain,
-  IN_TRANSACTION_BLOCK,
+  refusalOfContext,
+  refusalOfStream,
   requireAccepted,
   requireWholeTransactions,
   unfenceable,
@@ -58,15 +65,19 @@ export type Run = <T>(text: string, send: () => Promise<T>) => Promise<T>;
 interface RunOptions {
   /** The statement's parameters, which are searched for explicit tickets. */
   values?: unknown;
-  /** Whether the statement can be sent again after an error, unlike a cursor or a stream. */
-  isRepeatable?: boolean;
+  /** Whether the caller's view of the connection refuses work that has no context. */
+  isStrict: boolean;
+  /** Whether the caller reads the result as a cursor or stream, which may end before a commit. */
+  isStream?: boolean;
+  /** Whether the wrapper cannot read a text that may have several statements. */
+  isOpaque?: boolean;
 }
 
 /** One call of the application. */
 interface Call extends RunOptions {
   script: Script;
-  /** The locks of the caller's context. Their blocks may end while the call waits for its turn. */
-  context: readonly Binding[];
+  /** The caller's context. Its blocks may end while the call waits for its turn. */
+  context: Context;
   /** The caller's locks that apply to the statement. */
   bound: Grant[];
   /** The released locks under which the call begins a transaction. */
@@ -78,6 +89,8 @@ interface Call extends RunOptions {
 
 /** How long a cleanup waits behind a timed-out statement before it closes the connection. */
 const CLEANUP_MS_MAX = 60_000;
+
+const sessions = new WeakMap<EventEmitter, Session>();
 
 export class Session {
   readonly #wire: Wire;
@@ -92,18 +105,28 @@ export class Session {
   #tail: Promise<unknown> = Promise.resolve();
   #pending = 0;
 
-  constructor(wire: Wire) {
+  /** Returns the session of a connection, which its strict and lax views share. */
+  static of(wire: Wire): Session {
+    const session = sessions.get(wire.events) ?? new Session(wire);
+    sessions.set(wire.events, session);
+    return session;
+  }
+
+  private constructor(wire: Wire) {
     this.#wire = wire;
     wire.events.on('end', () => this.noteClosed()).on(errorMonitor, () => this.noteClosed());
   }
 
   /** Returns whether no lock concerns a statement. The caller must then send it at once. */
-  letsPass(text: string): boolean {
+  letsPass(text: string, isStrict: boolean): boolean {
     const { grants, explicit } = this.#joined;
-    if (this.#pending + grants.size + explicit.length > 0 || locksOfStatement().length > 0) {
+    if (this.#pending + grants.size + explicit.length > 0 || locksInForce().length > 0) {
       return false;
     }
     const script = new Script(text, this.#wire.isMysql);
+    if (!script.needsNoLock && lackOfLock(isStrict) !== undefined) {
+      return false;
+    }
     if (this.#wire.isMysql || script.has('begin', 'commit', 'rollback')) {
       this.#isOpen = script.isPlainEnd && !this.#wire.isMysql ? false : undefined;
     }
@@ -112,13 +135,10 @@ export class Session {
     return !script.has('ticket');
   }
 
-  /**
-   * Calls `send` when the statement may run, with whether it runs in a short transaction that this
-   * session commits.
-   */
-  run<T>(text: string, send: (isShort: boolean) => Promise<T>, options: RunOptions): Promise<T> {
+  /** Calls `send` when the statement may run. */
+  run<T>(text: string, send: () => Promise<T>, options: RunOptions): Promise<T> {
     const script = new Script(text, this.#wire.isMysql);
-    const call: Call = { ...options, script, context: bindings(), bound: [] };
+    const call: Call = { ...options, script, context: currentContext(), bound: [] };
     const explicit = script.has('ticket')
       ? (JSON.stringify([text, options.values]).match(TICKET) ?? [])
       : undefined;
@@ -129,7 +149,7 @@ export class Session {
         this.#joined.idleSince = undefined;
         try {
           await this.#prepare(call);
-          resolve(await this.#perform(call, () => send(isShort(call)), explicit));
+          resolve(await this.#perform(call, send, explicit));
         } catch (cause) {
           const recovering = this.#recover(call, cause);
           // After a timeout the server is still busy, and the caller must not wait for it.
@@ -190,8 +210,12 @@ export class Session {
       await awaitKeepers(grant, joined);
     }
     // No `await` may separate this decision from `keep`, or the block could end between them.
-    const bound = locksOfStatement(call.context, joined.grants);
+    const bound = locksInForce(call.context);
     call.bound = bound.map((it) => it.grant);
+    const refusal = refusalOfContext(script, call.isStrict, call.context, joined.grants);
+    if (refusal !== undefined) {
+      throw refusal;
+    }
     if (bound.length + joined.grants.size === 0) {
       return;
     }
@@ -212,6 +236,9 @@ export class Session {
       }
       return;
     }
+    if (call.isOpaque) {
+      throw unfenceable('a query object that is neither a cursor nor a stream');
+    }
     if (script.outlivesTickets) {
       throw unfenceable('a text that continues after `COMMIT` or `ROLLBACK`');
     }
@@ -229,8 +256,11 @@ export class Session {
   async #enter(call: Call): Promise<void> {
     const [wire, joined, { script }] = [this.#wire, this.#joined, call];
     // In MySQL the answer to the tickets has the status, and they cover an autocommit statement.
-    if (!(wire.isMysql && joined.lacksTickets())) {
+    if (call.isStream || !(wire.isMysql && joined.lacksTickets())) {
       this.#isOpen ??= await wire.askIsOpen();
+    }
+    if (call.isStream && !this.#isOpen) {
+      throw refusalOfStream();
     }
     if (!this.#isOpen && !wire.isMysql) {
       if (!script.has('work')) {
@@ -271,16 +301,7 @@ export class Session {
       joined.noteUndo();
     }
     call.isSent = true;
-    let result: T;
-    try {
-      result = await send();
-    } catch (cause) {
-      const mayRepeat = isShort(call) && call.isRepeatable && script.isDdl;
-      if (mayRepeat && isRefusal(cause, IN_TRANSACTION_BLOCK)) {
-        return await this.#performWithoutTickets(call, send);
-      }
-      throw cause;
-    }
+    const result = await send();
     if (isShort(call)) {
       joined.check();
       joined.isCommitting = true;
@@ -296,6 +317,10 @@ export class Session {
     const { isOpen, commands } = wire.inspect(result);
     const isAlone = wire.isMysql && !this.#isOpen && joined.hasWork && joined.tickets().length > 0;
     this.#isOpen = isOpen ?? (await this.#isOpenAfter(script));
+    if (call.isStream && !this.#isOpen && script.hasOnly('work')) {
+      // The text of a cursor is not known, and this one has ended the transaction.
+      joined.record('unknown');
+    }
     if (isAlone && !this.#isOpen && !script.usesUpTickets) {
       await wire.present([]).catch(() => wire.destroy());
     }
@@ -312,33 +337,6 @@ export class Session {
     }
     joined.isCommitting = false;
     this.#joined.released.push(...(call.released ?? []));
-    return result;
-  }
-
-  /**
-   * Repeats DDL or maintenance that PostgreSQL has refused in the short transaction. No ticket can
-   * cover it, so the tickets are presented just before it, which refuses a holder that is stale.
-   */
-  async #performWithoutTickets<T>(call: Call, send: () => Promise<T>): Promise<T> {
-    const [wire, joined] = [this.#wire, this.#joined];
-    call.isSent = false;
-    await wire.send('ROLLBACK');
-    if (joined.tickets().length > 0) {
-      await wire.send('BEGIN');
-      await this.#present().catch((error) => Promise.reject(withoutTickets(error)));
-      await wire.send('ROLLBACK');
-    }
-    this.#isOpen = false;
-    call.hasBegun = false;
-    joined.check();
-    call.isSent = true;
-    joined.isCommitting = true;
-    const result = await send().catch((error) => {
-      // Such a statement commits several times. A failed concurrent index, for example, remains.
-      joined.record('unknown');
-      throw error;
-    });
-    await this.#end('committed');
     return result;
   }
 

@@ -1,6 +1,6 @@
 /** Helpers for the views of both drivers. */
 
-import { locksInForce } from '../context.js';
+import { isOrdinaryWork } from '../context.js';
 import type { Session } from './session.js';
 
 export type Method = (...values: unknown[]) => unknown;
@@ -52,25 +52,33 @@ export function construct<T extends object>(...values: Parameters<typeof Reflect
 
 /**
  * Runs the methods that an application has added on the view, so that `this.query` is fenced.
- * Without a lock they keep the object that has their private fields.
+ * In ordinary work they keep the object that has their private fields.
  */
-export function addedMethods(original: object, session?: Session): Around {
+export function addedMethods(original: object, isStrict: boolean, session?: Session): Around {
   // Find the driver's own class: the base class that introduces `query` or `getConnection`.
   let driver = original;
   for (let it = original; it !== null; it = Object.getPrototypeOf(it)) {
     driver = 'query' in it || 'getConnection' in it ? it : driver;
   }
   // Without a lock, the session does not see an added method's SQL, so it must assume a `BEGIN`.
-  const isUnderLock = () => (session ? !session.letsPass('BEGIN') : locksInForce().length > 0);
-  return (call, name) => call(!(name in driver) && (isUnderLock() || constructed.has(original)));
+  const isOrdinary = () =>
+    isOrdinaryWork(isStrict) && (session?.letsPass('BEGIN', isStrict) ?? true);
+  return (call, name) => call(!(name in driver) && (!isOrdinary() || constructed.has(original)));
 }
 
-/** Makes one view for each object, since ORMs compare connections. A view is its own view. */
-export function memoized<T extends object>(make: (original: T) => T): (original: T) => T {
-  const views = new WeakMap<T, T>();
-  return (original) => {
-    const view = views.get(original) ?? make(original);
-    views.set(original, view).set(view, view);
+/**
+ * Makes one strict and one lax view for each object, since ORMs compare connections. A view stands
+ * for its original, so nothing is wrapped twice.
+ */
+export function memoized<T extends object>(
+  make: (original: T, isStrict: boolean) => T,
+): (given: T, isStrict: boolean) => T {
+  const [strict, lax, originals] = [new WeakMap<T, T>(), new WeakMap<T, T>(), new WeakMap<T, T>()];
+  return (given, isStrict) => {
+    const [original, views] = [originals.get(given) ?? given, isStrict ? strict : lax];
+    const view = views.get(original) ?? make(original, isStrict);
+    views.set(original, view);
+    originals.set(view, original);
     return view;
   };
 }

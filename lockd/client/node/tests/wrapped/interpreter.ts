@@ -3,10 +3,14 @@
 import assert from 'node:assert/strict';
 import { AsyncResource } from 'node:async_hooks';
 import { setImmediate as nextTurn } from 'node:timers/promises';
+import { inspect } from 'node:util';
 import { type Client, type Lock, withoutLocks } from 'lockd';
 import { breakLock } from '../cell.js';
 import { lose, parse, type Result, type Setting, type Step } from '../contract/interpreter.js';
-import { reuse } from '../contract/libraries.js';
+import { type Library, reuse } from '../contract/libraries.js';
+
+/** `lax` is a second pool, which is not strict. */
+export type PoolSetting = Setting & { lax?: Library };
 
 class Raised extends Error {}
 class Undo extends Error {}
@@ -44,7 +48,7 @@ export class PoolRun {
   readonly others: number[] = [];
   error: unknown;
 
-  readonly #setting: Setting;
+  #setting: PoolSetting;
   readonly #base = ++lastRun * 1000;
   readonly #records: string[] = [];
   readonly #interrupted: Promise<unknown>[] = [];
@@ -52,7 +56,7 @@ export class PoolRun {
   /** The lock of the last `after` step, for `retake`. */
   #endedName: string | undefined;
 
-  constructor(setting: Setting) {
+  constructor(setting: PoolSetting) {
     this.#setting = setting;
   }
 
@@ -89,7 +93,8 @@ export class PoolRun {
       }
     };
     const unlessUndo = (error: unknown) => error instanceof Undo || Promise.reject(error);
-    this.others.push(...rows.filter((row) => row > 100));
+    const isRefused = name === 'forget' || name === 'outlive';
+    this.others.push(...rows.filter((row) => row > 100 && !isRefused));
     switch (name) {
       case 'put':
       case 'batch':
@@ -128,7 +133,27 @@ export class PoolRun {
       case 'other':
         return await outside.runInAsyncScope(() => this.#locked(() => insert(library.pool)));
       case 'bare':
-        return await outside.runInAsyncScope(async () => await insert(library.pool));
+        return await outside.runInAsyncScope(() => withoutLocks(() => insert(library.pool)));
+      case 'audit': {
+        const resume = await outside.runInAsyncScope(() => withoutLocks(() => this.#outlive(name)));
+        return await resume(async () => await insert(library.pool));
+      }
+      case 'forget':
+      case 'outlive': {
+        const read = () => library.query(library.pool, 'SELECT id FROM plain_items');
+        return this.#setting.client && (await this.#refuse(name, () => insert(library.pool), read));
+      }
+      case 'empty':
+        return await outside.runInAsyncScope(() => body(on));
+      case 'unlocked':
+        return await withoutLocks(() => body(on));
+      case 'lax': {
+        const strict = this.#setting;
+        this.#setting = { ...strict, library: strict.lax as Library };
+        return await body(this.#setting.library.pool).finally(() => {
+          this.#setting = strict;
+        });
+      }
       case 'free':
         return await withoutLocks(insert);
       case 'lose':
@@ -140,6 +165,17 @@ export class PoolRun {
         throw new Raised();
       default:
         throw new TypeError(`unknown step ${name}`);
+    }
+  }
+
+  /** Runs requests that have no context, or that of an ended block. Each must get `NoLock`. */
+  async #refuse(step: string, ...requests: (() => Promise<unknown>)[]): Promise<void> {
+    const resume = step === 'forget' ? outside.runInAsyncScope(capture) : await this.#outlive(step);
+    for (const request of requests) {
+      const result = inspect(await resume(async () => await request()).catch((error) => error));
+      if (!/wrapped pool did not run/.test(result)) {
+        throw new TypeError(`${step} got no NoLock: ${result}`);
+      }
     }
   }
 

@@ -5,7 +5,7 @@ import { drizzle as drizzleOfMysql } from 'drizzle-orm/mysql2';
 import { drizzle as drizzleOfPg } from 'drizzle-orm/node-postgres';
 import knex from 'knex';
 import { Kysely, MysqlDialect, PostgresDialect, sql } from 'kysely';
-import type { fence } from 'lockd';
+import { type fence, withoutLocks } from 'lockd';
 import mysql from 'mysql2';
 import mysqlOfPromises from 'mysql2/promise';
 import pg from 'pg';
@@ -103,9 +103,10 @@ function kysely(dialect: PostgresDialect | MysqlDialect): Library {
   });
 }
 
-function sequelize({ max }: Place, url: string, dialectModule: object): Library {
+async function sequelize({ max }: Place, url: string, dialectModule: object): Promise<Library> {
   const isolationLevel = Transaction.ISOLATION_LEVELS.READ_COMMITTED;
   const orm = new Sequelize(url, { dialectModule, pool: { max }, logging: false });
+  await withoutLocks(() => orm.authenticate());
   return library<Transaction | null>(null, {
     transaction: (work) => orm.transaction({ isolationLevel }, work),
     query: async (transaction, text) => (await orm.query(text, { transaction }))[0] as Rows,
@@ -115,7 +116,9 @@ function sequelize({ max }: Place, url: string, dialectModule: object): Library 
 }
 
 async function typeorm({ max }: Place, type: 'postgres' | 'mariadb', url: string, driver: object) {
-  const orm = await new DataSource({ type, url, driver, poolSize: max }).initialize();
+  const orm = await withoutLocks(() =>
+    new DataSource({ type, url, driver, poolSize: max }).initialize(),
+  );
   return library<EntityManager>(orm.manager, {
     transaction: (work) => orm.transaction('READ COMMITTED', work),
     query: (on, text) => on.query(text),
@@ -125,16 +128,18 @@ async function typeorm({ max }: Place, type: 'postgres' | 'mariadb', url: string
 }
 
 async function mikroOrm({ port, max, wrap }: Place): Promise<Library> {
-  const orm = await MikroORM.init({
-    clientUrl: postgresUrl(port),
-    driverOptions: {
-      client: class extends PostgreSqlKnexDialect {
-        driver = wrap(pg);
+  const orm = await withoutLocks(() =>
+    MikroORM.init({
+      clientUrl: postgresUrl(port),
+      driverOptions: {
+        client: class extends PostgreSqlKnexDialect {
+          driver = wrap(pg);
+        },
       },
-    },
-    pool: { min: 0, max },
-    discovery: { warnWhenNoEntities: false },
-  });
+      pool: { min: 0, max },
+      discovery: { warnWhenNoEntities: false },
+    }),
+  );
   return library<SqlEntityManager>(orm.em.fork(), {
     transaction: (work) => orm.em.fork({ disableContextResolution: true }).transactional(work),
     query: (on, text) => on.execute<Rows>(text),
