@@ -17,7 +17,8 @@ func Open(driverName, dataSourceName string, options ...PoolOption) (*sql.DB, er
 		return nil, err
 	}
 	defer plain.Close()
-	wrapped, err := wrappedDriver{inner: plain.Driver(), options: options}.OpenConnector(dataSourceName)
+	inner := wrappedDriver{inner: plain.Driver(), options: options}
+	wrapped, err := inner.OpenConnector(dataSourceName)
 	if err != nil {
 		return nil, err
 	}
@@ -29,9 +30,9 @@ func Open(driverName, dataSourceName string, options ...PoolOption) (*sql.DB, er
 // in its context: see [Lock.Lend].
 //
 // Statements with the context of [WithoutLocks] reach the driver unchanged. All others, reads
-// included, get [ErrNoLock]: see [Strict]. So a call that takes no context, such as [sql.DB.Exec] or
-// [sql.Tx.Exec], is refused unless a lock has joined its transaction. Pings, commits and rollbacks
-// always pass.
+// included, get [ErrNoLock]: see [Strict]. So a call that takes no context, such as [sql.DB.Exec]
+// or [sql.Tx.Exec], is refused unless a lock has joined its transaction. Pings, commits and
+// rollbacks always pass.
 //
 // Put a tracer such as otelsql around the result, where it sees no ticket. For a *pgxpool.Pool,
 // wrap stdlib.GetPoolConnector(pool), and call SetMaxIdleConns(0) on the [sql.DB]. For pgx's
@@ -83,8 +84,8 @@ func Strict(isStrict bool) PoolOption {
 }
 
 // LendTo returns a wrapped connector whose work has this lock, for code that passes no context.
-// [WithoutLocks] leaves the lock only if it is given a context that has the lock. Pass the result to
-// [sql.OpenDB], and close that pool after the work; inner stays open.
+// [WithoutLocks] leaves the lock only if it is given a context that has the lock. Pass the result
+// to [sql.OpenDB], and close that pool after the work; inner stays open.
 func (l *Lock) LendTo(inner driver.Connector) driver.Connector {
 	wrapped := newConnector(inner)
 	wrapped.locks, wrapped.isBorrowed = withLock(wrapped.locks, lentLock{lock: l}), true

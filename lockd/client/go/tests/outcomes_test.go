@@ -48,7 +48,8 @@ func TestFailedAcquisitionIsRolledBackButNotTheWorkAroundIt(t *testing.T) {
 		return failure(client.TryLock(ctx, t.Name()))
 	}
 	for _, err := range []error{
-		client.WithLock(ctx, t.Name()+"/outer", try), client.RunAsLeader(ctx, t.Name()+"/outer", nil, try),
+		client.WithLock(ctx, t.Name()+"/outer", try),
+		client.RunAsLeader(ctx, t.Name()+"/outer", nil, try),
 	} {
 		expect(t, err, lockd.ErrLocked)
 		equal(t, lockd.OutcomeOf(err), lockd.Unknown)
