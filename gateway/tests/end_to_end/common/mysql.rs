@@ -198,6 +198,12 @@ impl MysqlBed {
         format!("set @fence_ticket = '{}'", self.tickets(tickets))
     }
 
+    /// Builds the statement that presents tickets for one transaction.
+    pub fn present(&self, tickets: &[(&str, u64)]) -> String {
+        let tickets = self.tickets(tickets);
+        format!("set @fence_transaction_ticket = '{tickets}'")
+    }
+
     pub fn tickets(&self, tickets: &[(&str, u64)]) -> String {
         let one = |(lock, token): &(&str, u64)| ticket(&self.lock(lock), *token);
         tickets.iter().map(one).collect::<Vec<_>>().join(" ")
@@ -229,7 +235,7 @@ impl MysqlBed {
 
     pub fn config_text(&self) -> String {
         format!(
-            "listen = \"127.0.0.1:0\"\nhandshake_timeout = \"20s\"\n\
+            "listen = \"127.0.0.1:0\"\n\
              [mysql]\nurl = \"{}\"\n\
              [[guard]]\ntable = \"orders\"\nlock = \"{database}/orders/%\"\n\
              [[guard]]\ntable = \"{database}.stock\"\nlock = \"{database}/stock/%\"\n{}\
@@ -305,6 +311,21 @@ impl MysqlBed {
     pub async fn app(&self, gateway: &Running) -> Conn {
         connect(&self.url("app", gateway.address)).await
     }
+
+    /// Connects as the application with start-up tickets, which must be admitted.
+    pub async fn holder(&self, address: SocketAddr, tickets: &[(&str, u64)]) -> Conn {
+        let connected = self.try_holder(address, tickets).await;
+        connected.unwrap_or_else(|error| panic!("{tickets:?}: {error:?}"))
+    }
+
+    /// Connects as the application with start-up tickets.
+    pub async fn try_holder(
+        &self,
+        address: SocketAddr,
+        tickets: &[(&str, u64)],
+    ) -> Result<Conn, Error> {
+        try_connect_with_tickets(&self.url("app", address), &self.tickets(tickets)).await
+    }
 }
 
 /// Returns the connections that wait for a row lock according to InnoDB's status report.
@@ -328,8 +349,16 @@ pub async fn connect(url: &str) -> Conn {
 }
 
 pub async fn try_connect(url: &str) -> Result<Conn, Error> {
-    let opts = OptsBuilder::from_opts(Opts::from_url(url).unwrap()).prefer_socket(false);
-    Conn::new(opts).await
+    Conn::new(options(url)).await
+}
+
+/// Connects with signed tickets in the connection attribute `fence_ticket`.
+pub async fn try_connect_with_tickets(url: &str, tickets: &str) -> Result<Conn, Error> {
+    Conn::new(options(url).connect_attribute("fence_ticket", tickets)).await
+}
+
+fn options(url: &str) -> OptsBuilder {
+    OptsBuilder::from_opts(Opts::from_url(url).unwrap()).prefer_socket(false)
 }
 
 /// Runs a statement and discards its result.
