@@ -73,13 +73,23 @@ pub fn granting(locks: &[&str], end: u64) -> StaticCell {
     granted(&Vec::from_iter(grants), 0)
 }
 
-/// Builds the statement that presents tickets.
-pub fn show(tickets: &[(&str, u64)]) -> String {
+/// Signs a valid ticket for each grant, and separates them by spaces.
+pub fn ticket_list(tickets: &[(&str, u64)]) -> String {
     let tickets: Vec<_> = tickets
         .iter()
         .map(|(lock, token)| ticket(lock, *token))
         .collect();
-    format!("set fence.ticket = '{}'", tickets.join(" "))
+    tickets.join(" ")
+}
+
+/// Builds the statement that presents tickets for the current transaction.
+pub fn present(tickets: &[(&str, u64)]) -> String {
+    format!("set local fence.ticket = '{}'", ticket_list(tickets))
+}
+
+/// Builds the statement that presents tickets.
+pub fn show(tickets: &[(&str, u64)]) -> String {
+    format!("set fence.ticket = '{}'", ticket_list(tickets))
 }
 
 /// Returns a verifier for tickets that are signed with the test key.
@@ -288,7 +298,7 @@ impl Bed {
 
     pub fn config_text(&self) -> String {
         format!(
-            "listen = \"127.0.0.1:0\"\nhandshake_timeout = \"20s\"\n\
+            "listen = \"127.0.0.1:0\"\n\
              [postgres]\nurl = \"{}\"\n\
              [[guard]]\ntable = \"public.orders\"\nlock = \"orders/%\"\n\
              [[guard]]\ntable = \"stock\"\nlock = \"stock/%\"\n\
@@ -390,6 +400,47 @@ impl Bed {
     /// Connects as the application through a gateway.
     pub async fn app(&self, gateway: &Running) -> Client {
         connect(&self.url("app", gateway.address)).await
+    }
+
+    /// Connects as the application, with these tickets in the start-up packet.
+    pub async fn holder(&self, address: impl Display, tickets: &[(&str, u64)]) -> Client {
+        let holder = self.try_holder(address, tickets).await;
+        holder.unwrap_or_else(|error| panic!("{tickets:?}: {error:?}"))
+    }
+
+    /// Connects like [`Bed::holder`], or returns the refusal.
+    pub async fn try_holder(
+        &self,
+        address: impl Display,
+        tickets: &[(&str, u64)],
+    ) -> Result<Client, tokio_postgres::Error> {
+        let mut config: tokio_postgres::Config = self.url("app", address).parse()?;
+        config.options(format!("-c fence.ticket={}", ticket_list(tickets)));
+        let (client, connection) = config.connect(NoTls).await?;
+        tokio::spawn(connection);
+        Ok(client)
+    }
+
+    /// Connects like [`Bed::holder`], with a raw protocol client.
+    pub async fn raw_holder(&self, address: impl Display, tickets: &[(&str, u64)]) -> raw::Raw {
+        let holder = self.try_raw_holder(address, tickets).await;
+        holder.unwrap_or_else(|error| panic!("{tickets:?}: {error}"))
+    }
+
+    /// Connects like [`Bed::raw_holder`], or returns the refusal's code and message.
+    pub async fn try_raw_holder(
+        &self,
+        address: impl Display,
+        tickets: &[(&str, u64)],
+    ) -> Result<raw::Raw, String> {
+        let address = address.to_string().parse().unwrap();
+        let tickets = ticket_list(tickets);
+        let parameters = [
+            ("user", "app"),
+            ("database", self.database.as_str()),
+            ("fence.ticket", tickets.as_str()),
+        ];
+        raw::Raw::try_connect(address, &parameters).await
     }
 
     /// Connects as the application with a raw protocol client.
