@@ -21,6 +21,7 @@ const VERSION_7: &str = include_str!("../released/mysql_0.5.0.sql");
 pub(super) const VERSION_8: &str = include_str!("../released/mysql_0.6.0.sql");
 pub(super) const REVISION_2: &str = include_str!("../released/mysql_0.7.0.sql");
 pub(super) const REVISION_3: &str = include_str!("../released/mysql_0.8.0.sql");
+pub(super) const REVISION_4: &str = include_str!("../released/mysql_0.10.0.sql");
 
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
     where table_schema = 'fence' and engine <> 'InnoDB'";
@@ -114,6 +115,11 @@ async fn revision_2_of_version_8_is_upgraded_under_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revision_3_of_version_8_is_upgraded_under_load() {
     upgrade_under_load(REVISION_3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revision_4_of_version_8_is_upgraded_under_load() {
+    upgrade_under_load(REVISION_4).await;
 }
 
 #[tokio::test]
