@@ -9,7 +9,7 @@ use gateway::config::{Config, MysqlConfig, Upstream};
 use gateway::lock_service::StaticCell;
 use lockd_testbed::{Server, mariadb};
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Error, Opts, OptsBuilder};
+use mysql_async::{Conn, Error, Opts, OptsBuilder, Row};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
@@ -23,6 +23,13 @@ static SHARED: Mutex<Weak<Server>> = Mutex::new(Weak::new());
 static INSTALLING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 static DATABASES: AtomicU32 = AtomicU32::new(0);
+
+/// The statement with which pools clear the ticket variable. It changes none of a connection's
+/// locks.
+pub const CLEAR: &str = "set @fence_ticket = ''";
+
+/// The sequence number of a registration without the flag that `fence.is_binding` reads.
+pub const UNBOUND: i64 = (3 << 61) + 8;
 
 /// Whether the tests have been told to use MySQL instead of MariaDB.
 pub fn is_mysql() -> bool {
@@ -325,6 +332,38 @@ impl MysqlBed {
         tickets: &[(&str, u64)],
     ) -> Result<Conn, Error> {
         try_connect_with_tickets(&self.url("app", address), &self.tickets(tickets)).await
+    }
+
+    /// Connects directly to the server, and registers that connection as [`MysqlBed::register`]
+    /// does.
+    pub async fn unbound_holder(&self, tickets: &[(&str, u64)]) -> Conn {
+        let conn = self.bypass().await;
+        self.register(&conn, tickets).await;
+        conn
+    }
+
+    /// Gives a direct connection a registration that does not bind, as gateways of 0.10.0 do for a
+    /// session's tickets. The connection survives its successor, so only the triggers stop its
+    /// writes. The tickets must be sorted by lock.
+    pub async fn register(&self, conn: &Conn, tickets: &[(&str, u64)]) {
+        let locks: Vec<_> = tickets.iter().map(|it| self.lock(it.0)).collect();
+        let tokens: Vec<_> = tickets.iter().map(|it| it.1.to_string()).collect();
+        let admit = format!(
+            "call fence.admit('{}', '{}', {}, {}, {}, {UNBOUND}, 0)",
+            locks.join("\n"),
+            tokens.join(","),
+            tickets.len(),
+            conn.id(),
+            self.boot().await,
+        );
+        let mut admin = self.admin().await;
+        until(async || {
+            let row: Row = admin.query_first(&admit).await.unwrap().unwrap();
+            let answer: String = row.get(0).unwrap();
+            assert!(matches!(&*answer, "ok" | "advanced" | "busy"), "{answer}");
+            answer != "busy"
+        })
+        .await;
     }
 }
 

@@ -17,6 +17,7 @@ const MULTI_STATEMENTS: u32 = 1 << 16;
 const MULTI_RESULTS: u32 = 1 << 17;
 const PS_MULTI_RESULTS: u32 = 1 << 18;
 const PLUGIN_AUTH: u32 = 1 << 19;
+const CONNECT_ATTRIBUTES: u32 = 1 << 20;
 pub const DEPRECATE_EOF: u32 = 1 << 24;
 
 /// The capabilities that this client always announces.
@@ -57,6 +58,14 @@ pub fn query(sql: &str) -> Vec<u8> {
     command(3, sql.as_bytes())
 }
 
+/// Prefixes bytes with their length, in the protocol's variable-length encoding.
+fn counted(bytes: &[u8]) -> Vec<u8> {
+    match u16::try_from(bytes.len()).unwrap().to_le_bytes() {
+        [length @ ..=250, 0] => [&[length], bytes].concat(),
+        [low, high] => [&[0xfc, low, high], bytes].concat(),
+    }
+}
+
 pub struct RawMysql {
     pub stream: TcpStream,
     /// The server's greeting packet.
@@ -77,15 +86,52 @@ impl RawMysql {
         further: u32,
         commands: &[u8],
     ) -> RawMysql {
+        RawMysql::log_in(address, database, "app", further, b"", commands).await
+    }
+
+    /// Logs in as the application, with a signed start-up ticket.
+    pub async fn holder(
+        address: SocketAddr,
+        database: &str,
+        further: u32,
+        ticket: &str,
+    ) -> RawMysql {
+        let attributes = counted(&[counted(b"fence_ticket"), counted(ticket.as_bytes())].concat());
+        RawMysql::log_in(
+            address,
+            database,
+            "app",
+            further | CONNECT_ATTRIBUTES,
+            &attributes,
+            b"",
+        )
+        .await
+    }
+
+    /// Logs in as a user that has no password.
+    pub async fn connect_as(address: SocketAddr, database: &str, user: &str) -> RawMysql {
+        RawMysql::log_in(address, database, user, 0, b"", b"").await
+    }
+
+    async fn log_in(
+        address: SocketAddr,
+        database: &str,
+        user: &str,
+        further: u32,
+        attributes: &[u8],
+        commands: &[u8],
+    ) -> RawMysql {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.set_nodelay(true).unwrap();
         let greeting = read_packet(&mut stream).await;
         let mut answer = (CAPABILITIES | further).to_le_bytes().to_vec();
         answer.extend_from_slice(&[0, 0, 0, 4, 45]);
         answer.extend_from_slice(&[0; 23]);
-        answer.extend_from_slice(b"app\0\0");
+        answer.extend_from_slice(user.as_bytes());
+        answer.extend_from_slice(b"\0\0");
         answer.extend_from_slice(database.as_bytes());
         answer.extend_from_slice(b"\0mysql_native_password\0");
+        answer.extend_from_slice(attributes);
         let answer = [&packet(1, &answer), commands].concat();
         stream.write_all(&answer).await.unwrap();
         let mut done = read_packet(&mut stream).await;

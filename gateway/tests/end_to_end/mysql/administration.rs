@@ -62,19 +62,17 @@ async fn a_copy_without_triggers_can_be_written_without_tickets() {
 async fn a_restored_backup_keeps_its_guard_and_marks() {
     let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
     let gateway = bed.gateway().await;
-    let mut app = bed.app(&gateway).await;
-    run(&mut app, &bed.show(&[("orders/1", 8)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
     drop((app, gateway));
     dump_and_load(&bed, &["--databases", &bed.database], &[]);
     bed.install().await;
     let write = run(&mut bed.bypass().await, WRITE).await;
     assert_eq!(refused(write).0, "FN002");
     let gateway = bed.gateway().await;
-    let mut old = bed.app(&gateway).await;
-    let stale = run(&mut old, &bed.show(&[("orders/1", 7)])).await;
+    let stale = bed.try_holder(gateway.address, &[("orders/1", 7)]).await;
     assert_eq!(refused(stale).0, "FN001");
-    run(&mut old, &bed.show(&[("orders/1", 9)])).await.unwrap();
-    run(&mut old, WRITE).await.unwrap();
+    let mut new = bed.holder(gateway.address, &[("orders/1", 9)]).await;
+    run(&mut new, WRITE).await.unwrap();
 }
 
 #[tokio::test]
@@ -87,13 +85,12 @@ async fn a_second_gateway_may_have_an_account_of_its_own() {
     install::install(&mysql, Some(&root)).await.unwrap();
     let second = bed.gateway_with(|config| config.upstream = Upstream::Mysql(mysql));
     let second = second.await;
-    let (mut old, mut new) = (bed.app(&first).await, bed.app(&second).await);
-    run(&mut old, &bed.show(&[("orders/1", 5)])).await.unwrap();
+    let mut old = bed.holder(first.address, &[("orders/1", 5)]).await;
     run(&mut old, WRITE).await.unwrap();
-    run(&mut new, &bed.show(&[("orders/1", 6)])).await.unwrap();
+    let mut new = bed.holder(second.address, &[("orders/1", 6)]).await;
     run(&mut new, WRITE).await.unwrap();
     assert_eq!(refused(run(&mut old, WRITE).await).0, "FN001");
-    run(&mut old, &bed.show(&[("orders/1", 7)])).await.unwrap();
+    bed.holder(first.address, &[("orders/1", 7)]).await;
 }
 
 #[tokio::test]

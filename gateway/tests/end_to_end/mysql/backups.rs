@@ -7,7 +7,6 @@ use lockd_testbed::Server;
 use lockd_testbed::manual::block_with;
 use lockd_testbed::mariadb::replication::{catch_up, promote};
 
-use super::transaction_tickets::present;
 use crate::common::mysql::{MysqlBed, connect, number, require_mariadb, run_all, start_server};
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/mariadb.md");
@@ -81,7 +80,7 @@ async fn roll_forward(format: &str) {
 async fn work(bed: &MysqlBed, token: u64) {
     let gateway = bed.gateway().await;
     let write = |table| format!("update {}.{table} set n = n + 1 where id = 1", bed.database);
-    let (set, free) = (present(bed, &[("orders/1", token)]), write("free"));
+    let (set, free) = (bed.present(&[("orders/1", token)]), write("free"));
     let job = ["begin", &set, &write("orders"), &free, "commit"];
     run_all(&mut bed.app(&gateway).await, &job).await;
     run_all(&mut bed.admin().await, &["use mysql", &free]).await;

@@ -73,7 +73,9 @@ async fn a_batch_does_the_usual_requests_and_leaves_the_others() {
         (&a, "orders/4", 21),
     ];
     assert_eq!(batch(&bed, &around).await, "--o");
-    run(&mut admin, "call fence.raise_floor(30)").await.unwrap();
+    run(&mut admin, "update fence.floor set floor = 30")
+        .await
+        .unwrap();
     let around = [(&b, "orders/5", 29), (&c, "orders/6", 30)];
     assert_eq!(batch(&bed, &around).await, "-o");
     run(&mut admin, "truncate fence.hw").await.unwrap();
@@ -103,15 +105,16 @@ async fn a_batch_that_meets_a_writer_changes_nothing() {
 async fn single_tickets_need_no_call_of_their_own() {
     let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
-    let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let mut old = bed.unbound_holder(&[("orders/1", 5)]).await;
+    let mut new = bed.app(&gateway).await;
     let dropped = [
         "drop procedure fence.admit",
         "drop procedure fence.give_back",
     ];
     run_all(&mut bed.admin().await, &dropped).await;
-    run_all(&mut old, &[&bed.show(&[("orders/1", 5)]), WRITE]).await;
-    let ticket = bed.tickets(&[("orders/1", 6)]);
-    let present = format!("set @fence_transaction_ticket = '{ticket}'");
+    let mut holder = bed.holder(gateway.address, &[("orders/2", 5)]).await;
+    run_all(&mut holder, &[WRITE]).await;
+    let present = bed.present(&[("orders/1", 6)]);
     run_all(&mut new, &["begin", &present, WRITE, "commit"]).await;
     assert_eq!(code(&mut old, WRITE).await, "FN001");
     assert_eq!(code(&mut new, WRITE).await, "FN002");
@@ -122,10 +125,15 @@ async fn hung_batch_is_ended_before_its_session_continues() {
     let bed = MysqlBed::alone().await;
     let mut keeper = close_gate(&bed, "true").await;
     let timeout = Duration::from_secs(1);
-    let gateway = bed.gateway_with(|config| config.admission_timeout = timeout);
+    let gateway = bed.gateway_with(|config| {
+        (config.admission_timeout, config.stall_timeout) = (timeout, Duration::ZERO);
+    });
     let gateway = gateway.await;
     let mut app = bed.app(&gateway).await;
-    assert_eq!(code(&mut app, &bed.show(&[("orders/1", 5)])).await, "FN004");
+    assert_eq!(
+        code(&mut app, &bed.present(&[("orders/1", 5)])).await,
+        "FN004"
+    );
     assert_eq!(number(&mut keeper, AT_GATE).await, 0);
     keeper.disconnect().await.unwrap();
     assert_eq!(code(&mut app, WRITE).await, "FN002");
@@ -166,7 +174,11 @@ async fn fail_within_a_batch(signal: Signal) {
         clients.spawn(async move {
             for token in 1.. {
                 // Attempt the write even if the gateway refused the ticket.
-                let _ = run(&mut conn, &bed.show(&[(&format!("orders/{row}"), token)])).await;
+                let _ = run(
+                    &mut conn,
+                    &bed.present(&[(&format!("orders/{row}"), token)]),
+                )
+                .await;
                 if run(&mut conn, &write(row, token)).await.is_err() {
                     return;
                 }
@@ -181,10 +193,11 @@ async fn fail_within_a_batch(signal: Signal) {
     // batch.
     let mut holders = JoinSet::new();
     for row in 0..CLIENTS {
-        let mut conn = bed.app(&other).await;
-        let present = bed.show(&[(&format!("orders/{row}"), NEWER), ("stock/1", 1)]);
+        let (bed, address) = (std::sync::Arc::clone(&bed), other.address);
         holders.spawn(async move {
-            run_all(&mut conn, &[&present, &write(row, NEWER)]).await;
+            let tickets = [(&*format!("orders/{row}"), NEWER), ("stock/1", 1)];
+            let mut conn = bed.holder(address, &tickets).await;
+            run_all(&mut conn, &[&write(row, NEWER)]).await;
             conn
         });
     }

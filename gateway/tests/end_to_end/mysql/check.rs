@@ -8,7 +8,7 @@ use std::sync::Arc;
 use gateway::backend::mysql::check::check;
 use gateway::telemetry::findings::{Finding, Severity};
 
-use crate::common::mysql::{MysqlBed, connect, refused, run, start_server};
+use crate::common::mysql::{MysqlBed, refused, run, start_server};
 use crate::common::run_gateway;
 
 fn gateway(bed: &MysqlBed, arguments: &[&str]) -> (Option<i32>, String) {
@@ -208,8 +208,7 @@ async fn the_commands_report_a_missing_or_broken_fence() {
     assert!(code == Some(0) && text.contains("2 tables"), "{text}");
     bed.begin_era().await;
     let process = bed.gateway_process();
-    let mut app = connect(&bed.url("app", process.address)).await;
-    run(&mut app, &bed.show(&[("orders/1", 9)])).await.unwrap();
+    let _holder = bed.holder(process.address, &[("orders/1", 9)]).await;
     let (code, text) = gateway(&bed, &["fences"]);
     assert!(
         code == Some(0) && text.contains("9") && text.contains("orders/1"),

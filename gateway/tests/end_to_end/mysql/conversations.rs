@@ -20,6 +20,8 @@ use std::ops::Range;
 use gateway::config::{Config, Upstream};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::common::Running;
 use crate::common::mysql::{MysqlBed, is_mysql, run_all};
@@ -42,8 +44,9 @@ const SCHEMA: &[&str] = &[
 /// Seeds in which `SHOW WARNINGS` follows a procedure that has committed.
 const REGRESSIONS: [u64; 2] = [1921, 3568];
 
-/// Seeds of MySQL's plans in which a repeated ticket and a ping follow an error or a warning.
-const PINGS_AFTER_WARNINGS: [u64; 2] = [538, 1885];
+/// The number of plans that are added to every run because they satisfy
+/// [`Plan::pings_after_error`], which is rare.
+const PINGS_AFTER_ERRORS: usize = 2;
 
 const FRESH_ROWS: &str = "truncate items; insert into items (k, v) values (1, 'a'), (2, 'b')";
 
@@ -57,18 +60,28 @@ async fn random_conversations_match_a_direct_connection() {
     let bed = MysqlBed::new().await;
     let mut admin = bed.admin().await;
     run_all(&mut admin, SCHEMA).await;
-    let gateways = [bed.gateway().await, bed.gateway_with(without_rules).await];
+    let gateways = gateways(&bed).await;
     let server = ([127, 0, 0, 1], bed.server.port()).into();
+    let connect_pair = async |kind: usize, ticket: Option<&str>| {
+        let connect = |address| Client::connect_with(address, &bed.database, kind % 2 == 1, ticket);
+        (
+            connect(server).await,
+            connect(gateways[kind / 2].address).await,
+        )
+    };
     let mut pairs = Vec::new();
-    for (gateway, has_eof) in gateways.iter().flat_map(|it| [(it, false), (it, true)]) {
-        let connect = |address| Client::connect(address, &bed.database, has_eof);
-        pairs.push((connect(server).await, connect(gateway.address).await));
+    for kind in 0..4 {
+        pairs.push(connect_pair(kind, None).await);
     }
     let mut differences = Vec::new();
     for seed in seeds(60).chain(REGRESSIONS).collect::<BTreeSet<_>>() {
         let ticket = |lock: &str, token| bed.tickets(&[(&format!("{lock}/{seed}"), token)]);
         let script = Script::draw(seed, &ticket);
-        let (direct, relayed) = &mut pairs[seed as usize % 4];
+        let kind = seed as usize % 4;
+        let (direct, relayed) = match &script.start_up_ticket {
+            Some(ticket) => &mut connect_pair(kind, Some(ticket)).await,
+            None => &mut pairs[kind],
+        };
         let expected = converse(direct, &mut admin, &script).await;
         let found = converse(relayed, &mut admin, &script).await;
         if let Some(difference) = difference(&script, expected, found) {
@@ -89,18 +102,17 @@ async fn random_plans_match_a_direct_connection() {
     let gateways = gateways(&bed).await;
     let server = ([127, 0, 0, 1], bed.server.port()).into();
     let mut differences = Vec::new();
-    let seeds: BTreeSet<_> = seeds(60).chain(PINGS_AFTER_WARNINGS).collect();
+    let unsigned = |lock, token| format!("{lock}{token}");
+    let pings = (0..100_000).filter(|seed| draw_plan(*seed, &unsigned).0.pings_after_error());
+    let pings: Vec<_> = pings.take(PINGS_AFTER_ERRORS).collect();
+    assert_eq!(pings.len(), PINGS_AFTER_ERRORS);
+    let seeds: BTreeSet<_> = seeds(60).chain(pings).collect();
     for seed in seeds {
-        let stage = Stage {
-            table: 0,
-            first_row: 0,
-            locks: &LOCKS,
-            first_token: 1,
-            ticket: &|lock, token| bed.tickets(&[(&format!("{seed}/{lock}"), token)]),
-        };
-        let plan = plan::draw(seed, stage, 1..6);
+        let ticket = |lock, token| bed.tickets(&[(&format!("{seed}/{lock}"), token)]);
+        let (plan, start_up) = draw_plan(seed, &ticket);
         let (gateway, has_eof) = (&gateways[seed as usize % 2], seed % 4 < 2);
-        let connect = |address| Client::connect(address, &bed.database, has_eof);
+        let connect =
+            |address| Client::connect_with(address, &bed.database, has_eof, start_up.as_deref());
         let expected = follow(connect(server).await, &mut admin, &plan).await;
         let found = follow(connect(gateway.address).await, &mut admin, &plan).await;
         if let Some(difference) = difference_in_plan(&plan, expected, found) {
@@ -111,23 +123,31 @@ async fn random_plans_match_a_direct_connection() {
     assert!(differences.is_empty(), "seeds {differences:?}");
 }
 
-/// Starts two gateways that fence connections: one with rules for other tables, and one without.
-async fn gateways(bed: &MysqlBed) -> [Running; 2] {
-    let with_rules = |config: &mut Config| {
-        if let Upstream::Mysql(mysql) = &mut config.upstream {
-            mysql.fence_connections = true;
-        }
+/// Returns the plan of a seed, and its start-up ticket if it has one.
+fn draw_plan(seed: u64, ticket: &dyn Fn(char, u64) -> String) -> (Plan, Option<String>) {
+    let mut dice = StdRng::seed_from_u64(seed);
+    let stage = Stage {
+        table: 0,
+        first_row: 0,
+        locks: &LOCKS,
+        first_token: 1,
+        start_up: plan::draw_start_up(&mut dice),
+        ticket,
     };
-    [
-        bed.gateway_with(with_rules).await,
-        bed.gateway_with(without_rules).await,
-    ]
+    (
+        plan::draw(dice.random(), stage, 1..6),
+        stage.start_up_ticket(),
+    )
+}
+
+/// Starts two gateways: one with rules for other tables, and one without.
+async fn gateways(bed: &MysqlBed) -> [Running; 2] {
+    [bed.gateway().await, bed.gateway_with(without_rules).await]
 }
 
 pub(super) fn without_rules(config: &mut Config) {
     if let Upstream::Mysql(mysql) = &mut config.upstream {
         mysql.guards.clear();
-        mysql.fence_connections = true;
     }
 }
 

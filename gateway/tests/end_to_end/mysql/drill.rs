@@ -140,7 +140,9 @@ async fn job(selection: &str) {
         for message in &row.messages {
             send(&mut conn, message, row.is_prepared).await;
         }
-        conn.disconnect().await.unwrap();
+        if !conn.is_disconnected() {
+            conn.disconnect().await.unwrap();
+        }
     }
 }
 
@@ -156,6 +158,11 @@ async fn connect(login: &str) -> Conn {
         .prefer_socket(false)
         .local_infile_handler(Some(WhiteListFsHandler::new(["one"])))
         .ssl_opts((login == "tls").then(|| any.with_danger_skip_domain_validation(true)));
+    let options = match login {
+        "start-up" => options.connect_attribute("fence_ticket", variable("LOCKD_TICKET")),
+        "other-start-up" => options.connect_attribute("fence_ticket", variable("OTHER")),
+        _ => options,
+    };
     Conn::new(options).await.unwrap()
 }
 

@@ -7,9 +7,16 @@ mod forms;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
-use crate::common::mysql::{MysqlBed, refused, run, run_all};
+use crate::common::Running;
+use crate::common::mysql::{MysqlBed, code, number, refused, run, run_all};
 
 const LEVELS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
+
+/// Returns a holder that its successor ends, and a holder that only the triggers stop.
+async fn both_holders(bed: &MysqlBed, gateway: &Running, tickets: &[(&str, u64)]) -> [Conn; 2] {
+    let bound = bed.holder(gateway.address, tickets).await;
+    [bound, bed.unbound_holder(tickets).await]
+}
 
 /// Returns the value in a table's first row, as this connection sees it.
 async fn value(conn: &mut Conn, table: &str) -> String {
@@ -21,46 +28,38 @@ async fn value(conn: &mut Conn, table: &str) -> String {
 async fn stale_writes_fail_in_every_isolation_level() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    for (round, level) in LEVELS.iter().enumerate() {
-        let token = 10 + 2 * round as u64;
+    for (token, level) in (10..).step_by(2).zip(LEVELS) {
         let set = format!("set session transaction isolation level {level}");
-        run(&mut old, &set).await.unwrap();
-        assert_eq!(
-            refused(run(&mut new, "update orders set v = 'x'").await).0,
-            if round == 0 { "FN002" } else { "FN001" }
-        );
-        run(&mut old, &bed.show(&[("orders/1", token)]))
-            .await
-            .unwrap();
-        run(&mut old, "update orders set v = 'old'").await.unwrap();
-        // The stale holder cannot write even with a snapshot from before the newer holder's
-        // admission.
-        run(&mut old, "begin").await.unwrap();
-        assert_eq!(value(&mut old, "free").await, "start");
-        run(&mut new, &bed.show(&[("orders/1", token + 1)]))
-            .await
-            .unwrap();
+        let mut plain = bed.app(&gateway).await;
+        run(&mut plain, &set).await.unwrap();
+        assert_eq!(code(&mut plain, "update orders set v = 'x'").await, "FN002");
+        let mut olds = both_holders(&bed, &gateway, &[("orders/1", token)]).await;
+        for old in &mut olds {
+            // The stale holder cannot write even with a snapshot from before the newer holder's
+            // admission.
+            run_all(old, &[&set, "update orders set v = 'old'", "begin"]).await;
+            assert_eq!(value(old, "free").await, "start");
+        }
+        let mut new = bed
+            .holder(gateway.address, &[("orders/1", token + 1)])
+            .await;
         run(&mut new, "update orders set v = 'new'").await.unwrap();
-        let late = "update orders set v = 'late'";
-        let (mut code, mut message) = refused(run(&mut old, late).await);
-        if message.contains("Record has changed") {
-            // From MariaDB 11.6 on, the first write fails because its snapshot is too old. Only the
-            // next attempt gets the fence's refusal.
-            (code, message) = refused(run(&mut old, late).await);
+        for old in &mut olds {
+            let late = "update orders set v = 'late'";
+            let (mut state, mut message) = refused(run(old, late).await);
+            if message.contains("Record has changed") {
+                // From MariaDB 11.6 on, the first write fails because its snapshot is too old. Only
+                // the next attempt gets the fence's refusal.
+                (state, message) = refused(run(old, late).await);
+            }
+            assert_eq!(state, "FN001", "{level}: {message}");
+            for part in ["orders/1", &token.to_string(), &(token + 1).to_string()] {
+                assert!(message.contains(part), "{message}");
+            }
+            run(old, "rollback").await.unwrap();
+            assert_eq!(code(old, "delete from orders").await, "FN001");
         }
-        assert_eq!(code, "FN001", "{level}: {message}");
-        for part in ["orders/1", &token.to_string(), &(token + 1).to_string()] {
-            assert!(message.contains(part), "{message}");
-        }
-        run(&mut old, "rollback").await.unwrap();
-        assert_eq!(
-            refused(run(&mut old, "delete from orders").await).0,
-            "FN001"
-        );
         assert_eq!(bed.value("orders").await, "new");
-        // The sessions swap roles for the next round.
-        std::mem::swap(&mut old, &mut new);
     }
 }
 
@@ -68,23 +67,14 @@ async fn stale_writes_fail_in_every_isolation_level() {
 async fn admission_awaits_short_writers_and_ends_long_ones() {
     let bed = MysqlBed::new().await;
     let gateways = [bed.gateway().await, bed.gateway().await];
-    for level in LEVELS {
-        let mut old = bed.app(&gateways[0]).await;
-        let mut new = bed.app(&gateways[1]).await;
-        let token: u64 = 100 + LEVELS.iter().position(|l| *l == level).unwrap() as u64 * 10;
-        run(
+    for (token, level) in (100..).step_by(10).zip(LEVELS) {
+        let mut old = bed.unbound_holder(&[("orders/1", token)]).await;
+        let set = format!("set session transaction isolation level {level}");
+        run_all(
             &mut old,
-            &format!("set session transaction isolation level {level}"),
+            &[&set, "begin", "update orders set v = 'in flight'"],
         )
-        .await
-        .unwrap();
-        run(&mut old, &bed.show(&[("orders/1", token)]))
-            .await
-            .unwrap();
-        run(&mut old, "begin").await.unwrap();
-        run(&mut old, "update orders set v = 'in flight'")
-            .await
-            .unwrap();
+        .await;
         // Admit a newer token, which waits for the write in flight. Unlike a gateway, do not
         // terminate the writer after 0.2 s.
         let mut drainer = bed.admin().await;
@@ -97,24 +87,23 @@ async fn admission_awaits_short_writers_and_ends_long_ones() {
         bed.until_waiting(id).await;
         run(&mut old, "commit").await.unwrap();
         draining.await.unwrap().unwrap();
-        run_all(&mut new, &[&bed.show(&[("orders/1", token + 1)])]).await;
+        let tickets = [("orders/1", token + 1)];
+        let mut new = bed.holder(gateways[1].address, &tickets).await;
         assert_eq!(value(&mut new, "orders").await, "in flight", "{level}");
         // A writer that does not finish is terminated.
-        let mut new = bed.app(&gateways[1]).await;
-        let mut slow = bed.app(&gateways[0]).await;
-        run(&mut slow, &bed.show(&[("orders/1", token + 1)]))
-            .await
-            .unwrap();
-        run(&mut slow, "begin").await.unwrap();
-        run(&mut slow, "update orders set v = 'never'")
-            .await
-            .unwrap();
-        run(&mut new, &bed.show(&[("orders/1", token + 2)]))
-            .await
-            .unwrap();
-        assert_eq!(value(&mut new, "orders").await, "in flight");
-        assert!(run(&mut slow, "commit").await.is_err());
-        // The idle session is still connected: an admission terminates only writers that block it.
+        let mut slow = both_holders(&bed, &gateways[0], &tickets).await;
+        for (id, slow) in (3..).zip(&mut slow) {
+            let insert = format!("insert into orders (id) values ({id})");
+            run_all(slow, &["begin", &insert]).await;
+        }
+        let mut new = bed
+            .holder(gateways[1].address, &[("orders/1", token + 2)])
+            .await;
+        for slow in &mut slow {
+            assert!(run(slow, "commit").await.is_err());
+        }
+        assert_eq!(number(&mut new, "select count(*) from orders").await, 2);
+        // An idle connection that is not bound survives, because it blocks no admission.
         assert_eq!(value(&mut old, "orders").await, "in flight");
         assert_eq!(bed.value("orders").await, "in flight");
     }
@@ -128,11 +117,8 @@ async fn a_prepared_transaction_blocks_the_drain() {
     let level = |level| format!("set session transaction isolation level {level}");
     for (round, isolation) in LEVELS.iter().enumerate() {
         let token = 200 + 10 * round as u64;
-        let mut old = bed.app(&gateway).await;
+        let mut old = bed.holder(gateway.address, &[("orders/1", token)]).await;
         run(&mut old, &level(isolation)).await.unwrap();
-        run(&mut old, &bed.show(&[("orders/1", token)]))
-            .await
-            .unwrap();
         // MySQL neither prepares an XA transaction nor keeps its locks if the transaction has
         // changed nothing.
         for sql in [
@@ -163,29 +149,34 @@ async fn a_prepared_transaction_blocks_the_drain() {
 async fn with_several_tickets_one_that_is_stale_ends_them_all() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    run(&mut old, &bed.show(&[("orders/1", 5), ("stock/1", 6)]))
-        .await
-        .unwrap();
-    run(&mut old, "update orders set v = 'a'").await.unwrap();
-    run(&mut old, "update stock set v = 'a'").await.unwrap();
-    run(&mut new, &bed.show(&[("orders/1", 7)])).await.unwrap();
-    let (code, message) = refused(run(&mut old, "update stock set v = 'b'").await);
-    assert!(code == "FN001" && message.contains("orders/1"), "{message}");
-    // A session with one stale ticket can write again after it presents only the ticket that is
-    // still current.
-    run(&mut old, &bed.show(&[("stock/1", 6)])).await.unwrap();
-    run(&mut old, "update stock set v = 'c'").await.unwrap();
-    assert_eq!(
-        refused(run(&mut old, "update orders set v = 'c'").await).0,
-        "FN002"
-    );
+    let mut olds = both_holders(&bed, &gateway, &[("orders/1", 5), ("stock/1", 6)]).await;
+    for old in &mut olds {
+        run_all(
+            old,
+            &["update orders set v = 'a'", "update stock set v = 'a'"],
+        )
+        .await;
+    }
+    bed.holder(gateway.address, &[("orders/1", 7)]).await;
+    for old in &mut olds {
+        let (state, message) = refused(run(old, "update stock set v = 'b'").await);
+        assert!(
+            state == "FN001" && message.contains("orders/1"),
+            "{message}"
+        );
+    }
+    assert_eq!(bed.value("stock").await, "a");
+    // The ticket that is still current works on its own.
+    let mut rest = bed.holder(gateway.address, &[("stock/1", 6)]).await;
+    run(&mut rest, "update stock set v = 'c'").await.unwrap();
+    assert_eq!(code(&mut rest, "update orders set v = 'c'").await, "FN002");
     // Tokens above 2^53 are told apart.
     let high = (1 << 62) + 1;
-    run(&mut old, &bed.show(&[("orders/9", high)]))
-        .await
-        .unwrap();
-    let stale = refused(run(&mut new, &bed.show(&[("orders/9", high - 1)])).await);
+    bed.holder(gateway.address, &[("orders/9", high)]).await;
+    let stale = refused(
+        bed.try_holder(gateway.address, &[("orders/9", high - 1)])
+            .await,
+    );
     assert_eq!(stale.0, "FN001");
     assert!(stale.1.contains(&high.to_string()), "{}", stale.1);
 }
@@ -210,8 +201,7 @@ async fn an_unregistered_blocker_of_admissions_is_ended() {
         for sql in &block {
             let _ = run(&mut stray, sql).await;
         }
-        let mut app = bed.app(&gateway).await;
-        run(&mut app, &bed.show(&[("stock/1", 300)])).await.unwrap();
+        let mut app = bed.holder(gateway.address, &[("stock/1", 300)]).await;
         run(&mut app, "update stock set v = 'x'").await.unwrap();
     }
 }
@@ -222,16 +212,16 @@ async fn an_unregistered_blocker_of_admissions_is_ended() {
 async fn an_admission_does_not_wait_for_writers_under_other_locks() {
     let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
-    let (mut old, mut other) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    run_all(&mut old, &[&bed.show(&[("orders/1", 1)])]).await;
+    let mut old = bed.unbound_holder(&[("orders/1", 1)]).await;
     let analyze = "analyze table fence.session, fence.held";
     bed.admin().await.query_drop(analyze).await.unwrap();
     let write = "update stock set v = 'other'";
-    run_all(&mut other, &[&bed.show(&[("stock/1", 2)]), "begin", write]).await;
+    let mut other = bed.holder(gateway.address, &[("stock/1", 2)]).await;
+    run_all(&mut other, &["begin", write]).await;
 
-    let mut new = bed.app(&gateway).await;
+    let mut new = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     let write = "update orders set v = 'new'";
-    run_all(&mut new, &[&bed.show(&[("orders/1", 3)]), write]).await;
+    run_all(&mut new, &[write]).await;
     assert_eq!(refused(run(&mut old, write).await).0, "FN001");
     run_all(&mut other, &["commit"]).await;
 }

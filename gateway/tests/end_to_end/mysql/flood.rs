@@ -28,6 +28,9 @@ const LOCK: &str = "orders/1";
 /// `ledger`. Their writes under it must stop when their other ticket becomes stale.
 const OTHER: (&str, u64) = ("stock/1", 50);
 
+/// The change to the fence's SQL after which an admission marks no older session as stale.
+const NO_DRAIN: (&str, &str) = ("where not s.stale and s.connection + 0 <> p", "where false");
+
 /// Builds an update that records its token in the test row. The row also counts writes that arrive
 /// after one with a higher token.
 fn write(token: u64) -> String {
@@ -104,10 +107,23 @@ struct Tally {
     rounds: u64,
 }
 
-async fn admitted(bed: &MysqlBed, gateway: &Running, tickets: &[(&str, u64)]) -> Conn {
-    let mut conn = bed.app(gateway).await;
-    run(&mut conn, &bed.show(tickets)).await.unwrap();
-    conn
+/// The registration of the old writers.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Writers {
+    /// Start-up tickets, whose successor ends the connections.
+    Bound,
+    /// Registrations that only the triggers enforce.
+    Unbound,
+}
+
+impl Writers {
+    async fn connect(self, bed: &MysqlBed, gateway: &Running, token: u64) -> Conn {
+        let tickets = [(LOCK, token), OTHER];
+        match self {
+            Writers::Bound => bed.holder(gateway.address, &tickets).await,
+            Writers::Unbound => bed.unbound_holder(&tickets).await,
+        }
+    }
 }
 
 async fn wait_until(counts: &Counts, enough: impl Fn(&Counts) -> bool) {
@@ -115,7 +131,7 @@ async fn wait_until(counts: &Counts, enough: impl Fn(&Counts) -> bool) {
 }
 
 /// Runs rounds until `attempts` stale writes were tried, or until one has taken effect.
-async fn flood(bed: &MysqlBed, attempts: u64, broken: bool) -> Tally {
+async fn flood(bed: &MysqlBed, kind: Writers, attempts: u64, broken: bool) -> Tally {
     let gateways = [bed.gateway().await, bed.gateway().await];
     let mut admin = bed.admin().await;
     let mut tally = Tally::default();
@@ -131,12 +147,12 @@ async fn flood(bed: &MysqlBed, attempts: u64, broken: bool) -> Tally {
         let counts = Arc::new(Counts::default());
         let mut writers = Vec::new();
         for flood in floods(old) {
-            let conn = admitted(bed, &gateways[0], &[(LOCK, old), OTHER]).await;
+            let conn = kind.connect(bed, &gateways[0], old).await;
             writers.push(tokio::spawn(hammer(conn, flood, Arc::clone(&counts))));
         }
-        let mut quiet = admitted(bed, &gateways[0], &[(LOCK, old), OTHER]).await;
+        let mut quiet = kind.connect(bed, &gateways[0], old).await;
         wait_until(&counts, |c| c.done.load(Ordering::Relaxed) >= 40).await;
-        let mut holder = admitted(bed, newer, &[(LOCK, old + 1)]).await;
+        let mut holder = bed.holder(newer.address, &[(LOCK, old + 1)]).await;
         // No old write may appear after the new holder's admission.
         let sql = format!("select count(*) from ledger where token = {old}");
         let before: i64 = admin.query_first(&sql).await.unwrap().unwrap();
@@ -163,8 +179,9 @@ async fn flood(bed: &MysqlBed, attempts: u64, broken: bool) -> Tally {
         tally.written = written;
         tally.stale += (after - before) + (bad - overwritten);
         overwritten = bad;
-        // Sessions that did not block the admission are still open, and the holder can still write.
-        run(&mut quiet, "do 1").await.unwrap();
+        // An idle connection survives unless it is bound, and the holder can still write.
+        let survives = run(&mut quiet, "do 1").await.is_ok();
+        assert!(broken || survives == (kind == Writers::Unbound), "{kind:?}");
         run(&mut holder, &write(old + 1)).await.unwrap();
     }
     tally
@@ -200,7 +217,15 @@ async fn flooded_bed(own_server: bool) -> MysqlBed {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_below_a_token_takes_effect_once_it_is_admitted() {
     let bed = flooded_bed(false).await;
-    let tally = flood(&bed, length(ATTEMPTS), false).await;
+    let tally = flood(&bed, Writers::Bound, length(ATTEMPTS), false).await;
+    eprintln!("{tally:?}");
+    assert_eq!(tally.stale, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_triggers_stop_every_stale_writer_that_is_not_bound() {
+    let bed = flooded_bed(false).await;
+    let tally = flood(&bed, Writers::Unbound, length(ATTEMPTS), false).await;
     eprintln!("{tally:?}");
     assert_eq!(tally.stale, 0);
 }
@@ -211,7 +236,7 @@ async fn a_share_lock_lets_a_stale_xa_commit_land() {
     bed.mutate(&[("       for update;", "       lock in share mode;")])
         .await;
     let gateway = bed.gateway().await;
-    let mut old = admitted(&bed, &gateway, &[(LOCK, 5)]).await;
+    let mut old = bed.unbound_holder(&[(LOCK, 5)]).await;
     for sql in [
         "call xa_start()",
         &write(5),
@@ -221,7 +246,7 @@ async fn a_share_lock_lets_a_stale_xa_commit_land() {
         run(&mut old, sql).await.unwrap();
     }
     let mut new = bed.app(&gateway).await;
-    let presented = run(&mut new, &bed.show(&[(LOCK, 6)])).await;
+    let presented = run(&mut new, &bed.present(&[(LOCK, 6)])).await;
     if is_mysql() {
         // MySQL keeps the share locks of prepared transactions.
         assert_eq!(refused(presented).0, "FN004");
@@ -239,9 +264,18 @@ async fn a_share_lock_lets_a_stale_xa_commit_land() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_drain_the_flood_finds_stale_writes() {
     let bed = flooded_bed(true).await;
-    bed.mutate(&[("where not s.stale and s.connection + 0 <> p", "where false")])
-        .await;
-    let tally = flood(&bed, u64::MAX, true).await;
+    bed.mutate(&[NO_DRAIN]).await;
+    let tally = flood(&bed, Writers::Unbound, u64::MAX, true).await;
     eprintln!("without the drain: {tally:?}");
+    assert!(tally.stale > 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_binding_and_drain_the_flood_finds_stale_writes_of_start_up_tickets() {
+    let bed = flooded_bed(true).await;
+    bed.mutate(&[NO_DRAIN, ("p_number & 2 <> 0", "false")])
+        .await;
+    let tally = flood(&bed, Writers::Bound, u64::MAX, true).await;
+    eprintln!("without binding and drain: {tally:?}");
     assert!(tally.stale > 0);
 }

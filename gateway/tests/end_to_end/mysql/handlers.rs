@@ -77,9 +77,8 @@ async fn no_handler_lets_a_refused_write_stay() {
         if code == "FN001" {
             // One stale ticket makes the whole session stale.
             let tickets = [("notes/1", 5), ("orders/1", 5)];
-            run(&mut app, &bed.show(&tickets)).await.unwrap();
-            let mut newer = bed.app(&gateway).await;
-            run(&mut newer, &bed.show(&[("notes/1", 6)])).await.unwrap();
+            app = bed.unbound_holder(&tickets).await;
+            bed.holder(gateway.address, &[("notes/1", 6)]).await;
         }
         for call in CALLS {
             let (state, message) = refused(run(&mut app, call).await);

@@ -9,7 +9,7 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 
 use crate::common::mysql::{
-    MysqlBed, connect, number, refused, require_mariadb, run, run_all, start_server,
+    MysqlBed, connect, number, require_mariadb, run, run_all, start_server,
 };
 use crate::common::{in_time, until};
 
@@ -44,21 +44,20 @@ async fn paused_reader_is_ended_for_the_next_holder() {
     let bed = MysqlBed::new().await;
     let gateways = [bed.gateway().await, bed.gateway().await];
     for (round, hold) in (1..).zip(HOLDS) {
-        let mut old = bed.app(&gateways[0]).await;
-        run(&mut old, &bed.show(&[("orders/1", 10 * round)]))
-            .await
-            .unwrap();
+        let mut old = bed
+            .holder(gateways[0].address, &[("orders/1", 10 * round)])
+            .await;
         for sql in hold {
             run(&mut old, sql).await.unwrap();
         }
-        let mut new = bed.app(&gateways[1]).await;
+        let mut new = bed
+            .holder(gateways[1].address, &[("orders/1", 10 * round + 1)])
+            .await;
         // The newer holder's write hits these timeouts unless the gateway terminates the older
         // holder's connection.
         let deadline = "set lock_wait_timeout = 60, innodb_lock_wait_timeout = 60";
         run(&mut new, deadline).await.unwrap();
-        run(&mut new, &bed.show(&[("orders/1", 10 * round + 1)]))
-            .await
-            .unwrap();
+
         run(&mut new, "update orders set v = 'next' where id = 1")
             .await
             .unwrap_or_else(|error| panic!("{hold:?}: {error}"));
@@ -76,10 +75,7 @@ async fn paused_transaction_with_an_unread_result_is_ended_for_the_next_holder()
     let rows: Vec<_> = (3..100).map(|id| format!("({id})")).collect();
     let insert = format!("insert into free (id) values {}", rows.join(", "));
     run(&mut bed.admin().await, &insert).await.unwrap();
-    let present = |token| {
-        bed.show(&[("orders/1", token)])
-            .replace("e_t", "e_transaction_t")
-    };
+    let present = |token| bed.present(&[("orders/1", token)]);
     let large = "select repeat(o.v, 200000) from orders o, free f for update";
     for (round, autocommit) in (1..).zip(["set autocommit = 0", "set autocommit = 1"]) {
         let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
@@ -95,7 +91,7 @@ async fn paused_transaction_with_an_unread_result_is_ended_for_the_next_holder()
 async fn a_session_is_not_ended_for_the_ticket_of_an_earlier_transaction() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let present = |lock, token| bed.show(&[(lock, token)]).replace("e_t", "e_transaction_t");
+    let present = |lock, token| bed.present(&[(lock, token)]);
     let (mut pooled, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
     let (unused, current) = (present("orders/1", 3), present("orders/2", 4));
     let write = "update orders set n = n + 1";
@@ -105,59 +101,47 @@ async fn a_session_is_not_ended_for_the_ticket_of_an_earlier_transaction() {
     let waiter = new.id();
     let writing = tokio::spawn(async move { run(&mut new, write).await });
     bed.until_waiting(waiter).await;
-    let clear = format!("call fence.clear_way({waiter}, true)");
-    let ended = bed.admin().await.query_first(&clear).await.unwrap();
-    assert_eq!(ended, Some((0, None::<String>)));
+
     run(&mut pooled, "commit").await.unwrap();
     writing.await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn idle_sessions_and_other_holders_are_not_ended() {
+async fn idle_pooled_connections_and_other_holders_are_not_ended() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let (mut idle, mut other) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    run(&mut idle, &bed.show(&[("orders/1", 3)])).await.unwrap();
+    let (mut idle, earlier) = (bed.app(&gateway).await, bed.present(&[("orders/1", 3)]));
+    run_all(&mut idle, &[&earlier, "update orders set v = 'old'"]).await;
     // Two locks for one table do not fence each other, so the gateway waits for the other lock's
     // holder instead of terminating it.
-    run(&mut other, &bed.show(&[("orders/2", 3)]))
-        .await
-        .unwrap();
+    let mut other = bed.holder(gateway.address, &[("orders/2", 3)]).await;
     run(&mut other, "begin").await.unwrap();
     run(&mut other, "select * from orders for update")
         .await
         .unwrap();
-    let mut new = bed.app(&gateway).await;
-    run(&mut new, &bed.show(&[("orders/1", 4)])).await.unwrap();
+    let mut new = bed.holder(gateway.address, &[("orders/1", 4)]).await;
     let waiter = new.id();
     let write = "update orders set v = 'next' where id = 1";
     let writing = tokio::spawn(async move { run(&mut new, write).await });
     bed.until_waiting(waiter).await;
-    // The gateway calls `fence.clear_way` to terminate older holders while a holder's statement
-    // waits for a database lock, and after the statement has given up.
-    let clear = format!("call fence.clear_way({waiter}, true)");
-    let ended = bed.admin().await.query_first(&clear).await.unwrap();
-    assert_eq!(ended, Some((0, None::<String>)));
+
     run(&mut other, "commit").await.unwrap();
     writing.await.unwrap().unwrap();
     assert!(is_connected(&mut idle).await);
 }
 
 #[tokio::test]
-async fn a_nowait_statement_succeeds_on_retry() {
+async fn a_nowait_statement_of_the_next_holder_succeeds_at_once() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let mut old = bed.app(&gateway).await;
-    run(&mut old, &bed.show(&[("orders/1", 3)])).await.unwrap();
+    let mut old = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     run(&mut old, "begin").await.unwrap();
     run(&mut old, "select * from orders for update")
         .await
         .unwrap();
-    let mut new = bed.app(&gateway).await;
-    run(&mut new, &bed.show(&[("orders/1", 4)])).await.unwrap();
+    let mut new = bed.holder(gateway.address, &[("orders/1", 4)]).await;
     let read = "select * from orders where id = 1 for update nowait";
-    assert_eq!(refused(run(&mut new, read).await).0, "HY000");
-    until(async || run(&mut new, read).await.is_ok()).await;
+    run(&mut new, read).await.unwrap();
     assert!(!is_connected(&mut old).await);
 }
 
@@ -165,18 +149,14 @@ async fn a_nowait_statement_succeeds_on_retry() {
 async fn a_holder_survives_a_time_zone_change() {
     let bed = MysqlBed::on(std::sync::Arc::new(start_server(&[]))).await;
     let first = bed.gateway().await;
-    let mut holder = bed.app(&first).await;
-    run(&mut holder, &bed.show(&[("orders/1", 3)]))
-        .await
-        .unwrap();
+    let mut holder = bed.holder(first.address, &[("orders/1", 3)]).await;
     let mut admin = bed.admin().await;
     for zone in ["+05:00", "-03:30"] {
         let set = format!("set global time_zone = '{zone}'");
         run(&mut admin, &set).await.unwrap();
         // The second gateway's connections use the new time zone.
         let second = bed.gateway().await;
-        let mut other = bed.app(&second).await;
-        run(&mut other, &bed.show(&[("stock/1", 3)])).await.unwrap();
+        bed.holder(second.address, &[("stock/1", 3)]).await;
         run(&mut holder, "update orders set v = 'x'").await.unwrap();
     }
 }
@@ -193,18 +173,12 @@ async fn clients_are_admitted_when_the_servers_number_changes() {
         mysql.admin_connections = 1;
     });
     let first = first.await;
-    let mut holder = bed.app(&first).await;
-    run(&mut holder, &bed.show(&[("orders/1", 3)]))
-        .await
-        .unwrap();
+    let mut holder = bed.holder(first.address, &[("orders/1", 3)]).await;
     let mut admin = bed.admin().await;
     run(&mut admin, "set global server_id = 9").await.unwrap();
     let second = bed.gateway().await;
     for (gateway, token) in [(&first, 4), (&second, 5), (&first, 6)] {
-        let mut new = bed.app(gateway).await;
-        run(&mut new, &bed.show(&[("orders/1", token)]))
-            .await
-            .unwrap();
+        let mut new = bed.holder(gateway.address, &[("orders/1", token)]).await;
         run(&mut new, "update orders set v = 'x'").await.unwrap();
     }
     assert!(
@@ -238,8 +212,7 @@ async fn global_defaults_do_not_break_admin_connections() {
         let problem = findings.iter().find(|f| f.severity == Severity::Problem);
         assert_eq!(problem, None, "{setting}");
         let gateway = bed.gateway().await;
-        let mut app = bed.app(&gateway).await;
-        run(&mut app, &bed.show(&[("orders/1", token)]))
+        bed.try_holder(gateway.address, &[("orders/1", token)])
             .await
             .unwrap_or_else(|error| panic!("{setting}: {error}"));
     }
@@ -261,8 +234,8 @@ async fn table_locks_do_not_block_admission_after_restart() {
         for sql in lock {
             run(&mut stray, sql).await.unwrap();
         }
-        let mut new = bed.app(&gateway).await;
-        run(&mut new, &bed.show(&[("stock/1", 3)]))
+        let mut new = bed
+            .try_holder(gateway.address, &[("stock/1", 3)])
             .await
             .unwrap_or_else(|error| panic!("{lock:?}: {error}"));
         run(&mut new, "update stock set v = 'x'").await.unwrap();
@@ -344,7 +317,9 @@ async fn many_lock_waiters_do_not_delay_admission() {
     let bed = MysqlBed::on(std::sync::Arc::new(server)).await;
     // This timeout is too short for the gateway to inspect the locks of every waiting statement.
     let timeout = Duration::from_secs(8);
-    let gateway = bed.gateway_with(|config| config.admission_timeout = timeout);
+    let gateway = bed.gateway_with(|config| {
+        (config.admission_timeout, config.stall_timeout) = (timeout, Duration::ZERO);
+    });
     let gateway = gateway.await;
     let mut admin = bed.admin().await;
     run(&mut admin, "begin").await.unwrap();
@@ -353,18 +328,15 @@ async fn many_lock_waiters_do_not_delay_admission() {
         .unwrap();
     let mut waiting = tokio::task::JoinSet::new();
     for number in 0..WAITING {
-        let mut app = bed.app(&gateway).await;
         let lock = format!("orders/{number}");
-        run(&mut app, &bed.show(&[(&lock, 3)])).await.unwrap();
+        let mut app = bed.holder(gateway.address, &[(&lock, 3)]).await;
         waiting.spawn(async move { run(&mut app, "update orders set v = 'x'").await });
     }
     until(async || bed.lock_waiters().await.len() == WAITING).await;
-    let mut old = bed.app(&gateway).await;
-    run(&mut old, &bed.show(&[("stock/1", 3)])).await.unwrap();
+    let mut old = bed.holder(gateway.address, &[("stock/1", 3)]).await;
     run(&mut old, "begin").await.unwrap();
     run(&mut old, "update stock set v = 'old'").await.unwrap();
-    let mut new = bed.app(&gateway).await;
-    run(&mut new, &bed.show(&[("stock/1", 4)])).await.unwrap();
+    let mut new = bed.holder(gateway.address, &[("stock/1", 4)]).await;
     run(&mut new, "update stock set v = 'new'").await.unwrap();
     run(&mut admin, "commit").await.unwrap();
     for written in in_time(waiting.join_all()).await {
@@ -378,16 +350,17 @@ async fn admission_ends_a_whole_pool_of_paused_writers() {
     let gateway = bed.gateway().await;
     let mut pool = Vec::new();
     for id in 100..116 {
-        let mut old = bed.app(&gateway).await;
+        let mut old = match id % 2 {
+            0 => bed.holder(gateway.address, &[("orders/1", 5)]).await,
+            _ => bed.unbound_holder(&[("orders/1", 5)]).await,
+        };
         let insert = format!("insert into orders (id) values ({id})");
-        for sql in [&bed.show(&[("orders/1", 5)]), "begin", &insert] {
-            run(&mut old, sql).await.unwrap();
-        }
+        run_all(&mut old, &["begin", &insert]).await;
         pool.push(old);
     }
-    let mut new = bed.app(&gateway).await;
-    run(&mut new, &bed.show(&[("orders/1", 6)])).await.unwrap();
+    let mut new = bed.holder(gateway.address, &[("orders/1", 6)]).await;
     for mut old in pool {
         assert!(run(&mut old, "commit").await.is_err());
     }
+    assert_eq!(number(&mut new, "select count(*) from orders").await, 2);
 }

@@ -9,7 +9,6 @@ use mysql_async::consts::StatusFlags;
 use mysql_async::prelude::Queryable;
 use tokio::task::JoinSet;
 
-use super::transaction_tickets::present;
 use crate::common::mysql::{MysqlBed, code, is_mysql, number, refused, run, run_all};
 use crate::common::mysql_raw::{RawMysql, query, read_packet};
 use crate::common::stall::Stall;
@@ -50,8 +49,8 @@ async fn a_kept_lock_costs_one_commit_and_a_new_lock_two() {
     let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
     let (mut app, admin) = (bed.app(&gateway).await, &mut bed.admin().await);
-    let set = &present(&bed, &[("orders/1", 5)]);
-    let both = &present(&bed, &[("orders/1", 5), ("stock/1", 6)]);
+    let set = &bed.present(&[("orders/1", 5)]);
+    let both = &bed.present(&[("orders/1", 5), ("stock/1", 6)]);
     let of_go = [
         "SHOW SESSION STATUS WHERE Variable_name IN ('Com_commit') OR Variable_name LIKE 'Com_a%'",
         "START TRANSACTION",
@@ -93,7 +92,7 @@ async fn a_kept_lock_costs_one_commit_and_a_new_lock_two() {
     let mut token = 10;
     let new_lock = async || {
         token += 1;
-        transact(&mut app, &present(&bed, &[("orders/2", token)])).await;
+        transact(&mut app, &bed.present(&[("orders/2", token)])).await;
         // A release would delay this answer, and so be counted.
         app.ping().await.unwrap();
     };
@@ -104,7 +103,7 @@ async fn a_kept_lock_costs_one_commit_and_a_new_lock_two() {
     let handover = async || {
         token += 1;
         std::mem::swap(&mut app, &mut other);
-        transact(&mut app, &present(&bed, &[("orders/2", token)])).await;
+        transact(&mut app, &bed.present(&[("orders/2", token)])).await;
     };
     assert_eq!(commits(admin, handover).await, 2);
 }
@@ -114,7 +113,7 @@ async fn connections_under_one_lock_need_no_further_admission() {
     const CONNECTIONS: i64 = 16;
     let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
-    let set = Arc::new(present(&bed, &[("orders/1", 5)]));
+    let set = Arc::new(bed.present(&[("orders/1", 5)]));
     let mut pool = Vec::new();
     for _ in 0..CONNECTIONS {
         pool.push(bed.app(&gateway).await);
@@ -144,7 +143,7 @@ async fn a_kept_ticket_needs_no_call_and_shares_a_round_trip_with_begin() {
     });
     let gateway = gateway.await;
     let mut app = RawMysql::connect(gateway.address, &bed.database, 0).await;
-    let set = &present(&bed, &[("orders/1", 5)]);
+    let set = &bed.present(&[("orders/1", 5)]);
     let mut admin = bed.admin().await;
     stall.hold("start transaction");
     // Sent in one flight, these statements leave no idle time in which the registration expires.
@@ -169,7 +168,7 @@ async fn a_kept_ticket_needs_no_call_and_shares_a_round_trip_with_begin() {
 async fn a_kept_registration_serves_no_work_without_a_ticket() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let set = &present(&bed, &[("orders/1", 5)]);
+    let set = &bed.present(&[("orders/1", 5)]);
     let routines: [&str; 2] = [
         &format!("create function f() returns int deterministic begin {WRITE}; return 1; end"),
         "create view calls as select f() as one",
@@ -222,8 +221,8 @@ async fn a_kept_registration_serves_no_work_without_a_ticket() {
 async fn a_deferred_begin_opens_a_transaction_for_any_next_statement() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let set = &present(&bed, &[("orders/1", 5)]);
-    let other = &present(&bed, &[("orders/2", 6)]);
+    let set = &bed.present(&[("orders/1", 5)]);
+    let other = &bed.present(&[("orders/2", 6)]);
     let write = "update free set v = 'lost'";
     for next in [set, other, write, "select 1", "begin"] {
         let mut app = bed.app(&gateway).await;
@@ -245,14 +244,14 @@ async fn a_deferred_begin_opens_a_transaction_for_any_next_statement() {
 async fn a_kept_ticket_is_refused_when_presented_after_a_successor_or_a_sweep() {
     let bed = MysqlBed::alone().await;
     let (gateway, other) = (bed.gateway().await, bed.gateway().await);
-    let successor = present(&bed, &[("orders/1", 6)]);
+    let successor = bed.present(&[("orders/1", 6)]);
     for (token, mut conn, event) in [
         (5, bed.app(&other).await, successor.as_str()),
-        (7, bed.admin().await, "call fence.raise_floor(8)"),
+        (7, bed.admin().await, "update fence.floor set floor = 8"),
         (9, bed.admin().await, "call fence.raise_horizon(10)"),
     ] {
         let mut app = bed.app(&gateway).await;
-        let set = &present(&bed, &[("orders/1", token)]);
+        let set = &bed.present(&[("orders/1", token)]);
         transact(&mut app, set).await;
         run_all(&mut conn, &[event]).await;
         if event != successor {
@@ -287,7 +286,7 @@ async fn a_successor_ends_paused_holders_and_spares_kept_registrations() {
     ] {
         let (mut paused, mut pooled) = (bed.app(&gateway).await, bed.app(&gateway).await);
         let mut successor = bed.app(&gateway).await;
-        let [old, new] = [token, token + 1].map(|it| present(&bed, &[("orders/1", it)]));
+        let [old, new] = [token, token + 1].map(|it| bed.present(&[("orders/1", it)]));
         transact(&mut paused, &old).await;
         transact(&mut pooled, &old).await;
         run_all(&mut pooled, &["begin", "select 1"]).await;
@@ -303,7 +302,7 @@ async fn an_idle_connection_releases_its_registration() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let (mut app, mut admin) = (bed.app(&gateway).await, bed.admin().await);
-    let set = &present(&bed, &[("orders/1", 5)]);
+    let set = &bed.present(&[("orders/1", 5)]);
     run_all(&mut app, &[set, WRITE, "begin"]).await;
     let rows = format!(
         "select count(*) from fence.held where connection = {}",

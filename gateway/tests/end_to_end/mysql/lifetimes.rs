@@ -7,8 +7,7 @@ use rustix::process::Signal;
 use super::conversations::client::{Client, Command, Outcome, Sql};
 use super::conversations::statements::{FALSE_ENDS, Syntax};
 use super::conversations::without_rules;
-use super::transaction_tickets::present;
-use crate::common::mysql::{MysqlBed, number, run_all, start_server};
+use crate::common::mysql::{CLEAR, MysqlBed, number, run_all, start_server};
 use crate::common::{Running, in_time, until};
 
 const WRITE: &str = "update free set n = n + 1 where id = 1";
@@ -25,21 +24,24 @@ const PROCEDURE: &str = "create procedure fetches() begin
 async fn a_procedure_with_a_cursor_stays_fenced_with_autocommit() {
     let scene = Scene::new().await;
     let opening = [&*scene.ticket(1)];
-    scene.overtake_procedure(&opening).await;
+    scene
+        .overtake_procedure(scene.client().await, &opening)
+        .await;
 }
 
 #[tokio::test]
-async fn a_procedure_with_a_cursor_stays_fenced_by_a_connections_ticket() {
+async fn a_procedure_with_a_cursor_stays_fenced_by_a_start_up_ticket() {
     let scene = Scene::new().await;
-    let opening = [&*scene.bed.show(&[("job", 1)])];
-    scene.overtake_procedure(&opening).await;
+    scene.overtake_procedure(scene.holder(1).await, &[]).await;
 }
 
 #[tokio::test]
 async fn a_procedure_with_a_cursor_stays_fenced_inside_a_transaction() {
     let scene = Scene::new().await;
     let opening = ["begin", &scene.ticket(1)];
-    scene.overtake_procedure(&opening).await;
+    scene
+        .overtake_procedure(scene.client().await, &opening)
+        .await;
 }
 
 #[tokio::test]
@@ -86,7 +88,7 @@ async fn no_value_ends_a_ticket_in_any_sql_mode_or_encoding() {
 #[tokio::test]
 async fn both_of_two_tickets_before_begin_fence_the_transaction() {
     let scene = Scene::new().await;
-    let other = present(&scene.bed, &[("other", 1)]);
+    let other = scene.bed.present(&[("other", 1)]);
     for (token, is_first) in [(10, true), (20, false)] {
         let (mut old, job) = (scene.client().await, scene.ticket(token));
         let [first, second] = if is_first {
@@ -102,20 +104,20 @@ async fn both_of_two_tickets_before_begin_fence_the_transaction() {
 }
 
 #[tokio::test]
-async fn null_leaves_a_connections_ticket_in_force() {
+async fn clearing_the_variable_leaves_a_start_up_ticket_in_force() {
     let scene = Scene::new().await;
     // Flyway clears all user variables in one statement, in any order.
     for (token, clear) in [
         (10, "SET @fence_ticket = NULL"),
         (20, "SET @fence_scope=NULL,@fence_ticket=NULL,@n=NULL"),
         (30, "SET @fence_ticket=NULL,@fence_scope=NULL"),
+        (40, CLEAR),
     ] {
-        let (mut old, before) = (scene.client().await, scene.writes().await);
-        let ticket = scene.bed.show(&[("job", token)]);
-        succeed(&mut old, &[&ticket, clear, WRITE, clear]).await;
+        let (mut old, before) = (scene.holder(token).await, scene.writes().await);
+        succeed(&mut old, &[clear, WRITE, clear]).await;
         scene.overtake(token + 1).await;
         assert_ne!(old.query(WRITE).await, Outcome::Done, "{clear}");
-        // Nor does NULL free a connection whose ticket is stale.
+        // Nor does the statement free a connection whose ticket is stale.
         old.query(clear).await;
         assert_ne!(old.query(WRITE).await, Outcome::Done, "{clear}");
         assert_eq!(scene.writes().await, before + 1);
@@ -123,33 +125,16 @@ async fn null_leaves_a_connections_ticket_in_force() {
 }
 
 #[tokio::test]
-async fn an_empty_string_clears_a_connections_ticket() {
-    let scene = Scene::new().await;
-    let (mut app, ticket) = (scene.client().await, scene.bed.show(&[("job", 1)]));
-    let clearing = ["set @fence_ticket = null", "set @fence_ticket = ''"];
-    succeed(
-        &mut app,
-        &[&ticket, clearing[0], clearing[1], "begin", WRITE],
-    )
-    .await;
-    scene.overtake(2).await;
-    succeed(&mut app, &["commit"]).await;
-    assert_eq!(scene.writes().await, 1);
-}
-
-#[tokio::test]
 async fn a_yielding_connection_keeps_its_named_locks_or_gets_an_error() {
     let scene = Scene::new().await;
     let mut admin = scene.bed.admin().await;
-    let other = scene.bed.show(&[("other", 1)]);
-    for (token, next) in [(10, "set @fence_ticket = ''"), (20, &other), (30, "do 1")] {
-        let (mut worker, name) = (scene.client().await, format!("concat(database(), {token})"));
-        let ticket = scene.bed.show(&[("job", token)]);
-        succeed(
-            &mut worker,
-            &[&format!("do get_lock({name}, 0)"), &ticket, WRITE],
-        )
-        .await;
+    let other = scene.bed.present(&[("other", 1)]);
+    for (token, next) in [(10, CLEAR), (20, &other), (30, "do 1")] {
+        let (mut worker, name) = (
+            scene.holder(token).await,
+            format!("concat(database(), {token})"),
+        );
+        succeed(&mut worker, &[&format!("do get_lock({name}, 0)"), WRITE]).await;
         scene.overtake(token + 1).await;
         let outcome = worker.query(next).await;
         let is_free = number(&mut admin, &format!("select is_free_lock({name})")).await == 1;
@@ -234,7 +219,7 @@ async fn a_successor_spares_a_borrower_whose_prepare_waits_for_an_alter() {
     assert_eq!(scene.writes().await, 2);
 }
 
-/// A database with a gateway that fences transactions and connections.
+/// A database with a gateway that has no guard rules.
 struct Scene {
     bed: MysqlBed,
     gateway: Running,
@@ -255,8 +240,20 @@ impl Scene {
         Client::connect(self.gateway.address, &self.bed.database, true).await
     }
 
+    /// Connects such a client with a start-up ticket.
+    async fn holder(&self, token: u64) -> Client {
+        let ticket = self.bed.tickets(&[("job", token)]);
+        Client::connect_with(
+            self.gateway.address,
+            &self.bed.database,
+            true,
+            Some(&ticket),
+        )
+        .await
+    }
+
     fn ticket(&self, token: u64) -> String {
-        present(&self.bed, &[("job", token)])
+        self.bed.present(&[("job", token)])
     }
 
     async fn overtake(&self, token: u64) {
@@ -265,8 +262,7 @@ impl Scene {
     }
 
     /// Checks that [`PROCEDURE`] has no effect if a successor is admitted while it runs.
-    async fn overtake_procedure(&self, opening: &[&str]) {
-        let mut old = self.client().await;
+    async fn overtake_procedure(&self, mut old: Client, opening: &[&str]) {
         succeed(&mut old, opening).await;
         let mut keeper = self.call_procedure(&mut old).await;
         self.until_state(&old, "User (sleep|lock)").await;

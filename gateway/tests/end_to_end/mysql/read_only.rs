@@ -31,8 +31,8 @@ async fn install_mends_a_fence_that_ignores_read_only_in_mysql() {
 async fn marks_are_listed_on_a_read_only_server_in_mysql() {
     let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
-    let (mut app, mut admin) = (bed.app(&gateway).await, bed.admin().await);
-    run_all(&mut app, &[&bed.show(&[("orders/1", 77)])]).await;
+    let _holder = bed.holder(gateway.address, &[("orders/1", 77)]).await;
+    let mut admin = bed.admin().await;
     let file = bed.dir.path().join("gateway.toml");
     std::fs::write(&file, bed.config_text()).unwrap();
     let (_, said) = run_gateway(&["fences", "--json"], &file);

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::certificate;
 use crate::common::mysql::{
-    MysqlBed, connect, refused, require_mariadb, run, start_server_with, try_connect,
+    MysqlBed, connect, refused, require_mariadb, run, run_all, start_server_with, try_connect,
 };
 use crate::common::mysql_raw::{DEPRECATE_EOF, RawMysql, command, packet, query, read_packet};
 
@@ -152,34 +152,19 @@ async fn load_data_local_is_relayed_and_fenced() {
 }
 
 #[tokio::test]
-async fn a_ticket_is_taken_alone_and_between_transactions_only() {
+async fn a_ticket_is_taken_only_in_a_statement_of_its_own() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let mut app = bed.app(&gateway).await;
-    let show = bed.show(&[("orders/1", 3)]);
-    for begin in ["begin", "set autocommit = 0"] {
-        run(&mut app, begin).await.unwrap();
-        run(&mut app, "select * from free").await.unwrap();
-        let (code, message) = refused(run(&mut app, &show).await);
-        assert!(
-            code == "FN005" && message.contains("transaction"),
-            "{message}"
-        );
-        run(&mut app, "commit").await.unwrap();
-        run(&mut app, &show).await.unwrap();
-        run(&mut app, "update orders set v = 'x'").await.unwrap();
-        run(&mut app, "set autocommit = 1").await.unwrap();
-        run(&mut app, "set @fence_ticket = ''").await.unwrap();
-        assert_eq!(
-            refused(run(&mut app, "update orders set v = 'y'").await).0,
-            "FN002"
-        );
-    }
+    let present = bed.present(&[("orders/1", 3)]);
     for misplaced in [
-        format!("{show}; update orders set v = 'x'"),
-        format!("select 1; {show}"),
-        "set @fence_ticket = concat('a', 'b')".to_owned(),
-        format!("set @a = 1, {}; select 1", show.trim_start_matches("set ")),
+        format!("{present}; update orders set v = 'x'"),
+        format!("select 1; {present}"),
+        "set @fence_transaction_ticket = concat('a', 'b')".to_owned(),
+        format!(
+            "set @a = 1, {}; select 1",
+            present.trim_start_matches("set ")
+        ),
     ] {
         assert_eq!(
             refused(run(&mut app, &misplaced).await).0,
@@ -187,19 +172,25 @@ async fn a_ticket_is_taken_alone_and_between_transactions_only() {
             "{misplaced}"
         );
     }
-    let prepared = app.exec_drop("set @fence_ticket = ?", ("lk1.a",)).await;
+    let prepared = app
+        .exec_drop("set @fence_transaction_ticket = ?", ("lk1.a",))
+        .await;
     assert_eq!(refused(prepared).0, "FN005");
-    let (code, message) = refused(run(&mut app, "set @fence_ticket = 'lk1.nonsense'").await);
+    let (code, message) =
+        refused(run(&mut app, "set @fence_transaction_ticket = 'lk1.nonsense'").await);
     assert!(code == "FN003" && message.contains("lk1"), "{message}");
     // The server keeps the ticket variable, so the client can read it back. It may be set along
     // with other variables, because frameworks set up a session in one statement.
-    let among = show.replace("set ", "set sql_mode = 'ANSI_QUOTES', ") + ", @a = 1";
+    let among = present.replace("set ", "set sql_mode = 'ANSI_QUOTES', ") + ", @a = 1";
     run(&mut app, &among).await.unwrap();
     run(&mut app, "update orders set v = 'among'")
         .await
         .unwrap();
-    let kept: Option<String> = app.query_first("select @fence_ticket").await.unwrap();
-    assert!(kept.is_some_and(|ticket| show.contains(&ticket)));
+    let kept: Option<String> = app
+        .query_first("select @fence_transaction_ticket")
+        .await
+        .unwrap();
+    assert!(kept.is_some_and(|ticket| present.contains(&ticket)));
     for refused_text in ["xa start 'x'", "XA RECOVER", "select 1; xa commit 'x'"] {
         let (code, message) = refused(run(&mut app, refused_text).await);
         assert!(code == "0A000" && message.contains("XA"), "{message}");
@@ -207,11 +198,11 @@ async fn a_ticket_is_taken_alone_and_between_transactions_only() {
 }
 
 #[tokio::test]
-async fn a_reset_and_a_change_of_user_take_the_tickets_away() {
+async fn a_reset_and_a_change_of_user_take_a_transactions_tickets_away() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let mut app = bed.app(&gateway).await;
-    run(&mut app, &bed.show(&[("orders/1", 3)])).await.unwrap();
+    let (mut app, present) = (bed.app(&gateway).await, bed.present(&[("orders/1", 3)]));
+    run_all(&mut app, &["begin", &present]).await;
     run(&mut app, "update orders set v = 'x'").await.unwrap();
     assert!(app.reset().await.unwrap());
     let again = run(&mut app, &format!("use {}", bed.database)).await;
@@ -220,8 +211,7 @@ async fn a_reset_and_a_change_of_user_take_the_tickets_away() {
         refused(run(&mut app, "update orders set v = 'y'").await).0,
         "FN002"
     );
-    run(&mut app, &bed.show(&[("orders/1", 3)])).await.unwrap();
-    run(&mut app, "update orders set v = 'z'").await.unwrap();
+    run_all(&mut app, &["begin", &present, "update orders set v = 'z'"]).await;
     let native = ChangeUserOpts::default()
         .with_user(Some("native".into()))
         .with_pass(Some("pencil".into()))
@@ -237,8 +227,7 @@ async fn a_reset_and_a_change_of_user_take_the_tickets_away() {
         refused(run(&mut app, "update orders set v = 'y'").await).0,
         "FN002"
     );
-    run(&mut app, &bed.show(&[("orders/1", 3)])).await.unwrap();
-    run(&mut app, "update orders set v = 'w'").await.unwrap();
+    run_all(&mut app, &["begin", &present, "update orders set v = 'w'"]).await;
     let root = ChangeUserOpts::default()
         .with_user(Some("root".into()))
         .with_pass(None);
@@ -266,11 +255,9 @@ async fn logins_are_relayed_and_may_carry_a_ticket() {
         })
         .await;
     connect(&bed.url("root", allowed.address)).await;
-    let login = |token: u64| {
-        let opts = Opts::from_url(&bed.url("app", gateway.address)).unwrap();
-        let tickets = bed.tickets(&[("orders/1", token)]);
-        let opts = OptsBuilder::from_opts(opts).prefer_socket(false);
-        Conn::new(opts.connect_attribute("fence_ticket", tickets))
+    let login = async |token| {
+        bed.try_holder(gateway.address, &[("orders/1", token)])
+            .await
     };
     let mut holder = login(7).await.unwrap();
     run(&mut holder, "update orders set v = 'attribute'")
@@ -309,7 +296,7 @@ async fn a_ticket_that_is_sent_ahead_of_the_login_counts_mariadb_only() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let write = query("update orders set v = 'ahead' where id = 1");
-    let commands = [query(&bed.show(&[("orders/1", 3)])), write].concat();
+    let commands = [query(&bed.present(&[("orders/1", 3)])), write].concat();
     let (address, database) = (gateway.address, &bed.database);
     let mut raw = RawMysql::connect_ahead(address, database, 0, &commands).await;
     for _ in 0..2 {
@@ -365,9 +352,9 @@ async fn either_leg_may_be_encrypted() {
                 .with_disable_built_in_roots(true);
             let opts = OptsBuilder::from_opts(Opts::from_url(&url).unwrap())
                 .prefer_socket(false)
+                .connect_attribute("fence_ticket", bed.tickets(&[("orders/1", 3)]))
                 .ssl_opts(to_clients.then_some(tls));
             let mut app = Conn::new(opts).await.unwrap();
-            run(&mut app, &bed.show(&[("orders/1", 3)])).await.unwrap();
             run(&mut app, "update orders set v = 'tls'").await.unwrap();
             let sql = "show session status like 'Ssl_cipher'";
             let (_, cipher): (String, String) = app.query_first(sql).await.unwrap().unwrap();
@@ -384,7 +371,7 @@ async fn a_first_login_works_over_the_self_signed_certificate() {
     let user = format!("first_{}", bed.database);
     let create = format!("create user {user} identified by 'pencil'");
     let grant = format!("grant select on {}.* to {user}", bed.database);
-    crate::common::mysql::run_all(&mut bed.admin().await, &[&create, &grant]).await;
+    run_all(&mut bed.admin().await, &[&create, &grant]).await;
     let url = bed.url(&format!("{user}:pencil"), gateway.address);
     let tls = SslOpts::default()
         .with_danger_accept_invalid_certs(true)
@@ -430,7 +417,7 @@ async fn the_command_line_client_can_present_a_ticket() {
         })
     };
     let write = "update orders set v = 'cli' where id = 1; select v from orders where id = 1";
-    let (done, text) = client(format!("{}; {write}", bed.show(&[("orders/1", 3)])))
+    let (done, text) = client(format!("{}; {write}", bed.present(&[("orders/1", 3)])))
         .await
         .unwrap();
     assert!(done && text.contains("cli"), "{text}");
@@ -514,21 +501,19 @@ async fn a_gateway_that_is_paused_or_killed_does_no_harm() {
     use rustix::process::Signal;
     let bed = MysqlBed::new().await;
     let (first, second) = (bed.gateway_process(), bed.gateway().await);
-    let mut old = connect(&bed.url("app", first.address)).await;
-    run(&mut old, &bed.show(&[("orders/1", 3)])).await.unwrap();
+    let mut old = bed.holder(first.address, &[("orders/1", 3)]).await;
     run(&mut old, "begin").await.unwrap();
     run(&mut old, "update orders set v = 'old'").await.unwrap();
     first.signal(Signal::STOP);
     // The paused gateway cannot end its session's open transaction, so the database does.
-    let mut new = bed.app(&second).await;
-    run(&mut new, &bed.show(&[("orders/1", 4)])).await.unwrap();
+    let mut new = bed.holder(second.address, &[("orders/1", 4)]).await;
     run(&mut new, "update orders set v = 'new'").await.unwrap();
     first.signal(Signal::CONT);
     assert!(run(&mut old, "commit").await.is_err());
     assert_eq!(bed.value("orders").await, "new");
     let mut stale = connect(&bed.url("app", first.address)).await;
     assert_eq!(
-        refused(run(&mut stale, &bed.show(&[("orders/1", 3)])).await).0,
+        refused(run(&mut stale, &bed.present(&[("orders/1", 3)])).await).0,
         "FN001"
     );
     drop(first);

@@ -208,11 +208,11 @@ async fn a_bulk_insert_keeps_no_refused_row() {
     let gateway = bed.gateway().await;
     for (token, table) in [(10, "notes"), (20, "parts")] {
         for (lock, expected) in [("notes/42", "FN001"), ("notes/7", "FN002")] {
-            let mut app = bed.app(&gateway).await;
+            let mut app = bed.unbound_holder(&[(lock, token)]).await;
             let bulk = "set unique_checks = 0, foreign_key_checks = 0, autocommit = 0";
-            run_all(&mut app, &[&bed.show(&[(lock, token)]), bulk]).await;
-            let newer = bed.show(&[("notes/42", token + 1)]);
-            run(&mut bed.app(&gateway).await, &newer).await.unwrap();
+            run_all(&mut app, &[bulk]).await;
+            bed.holder(gateway.address, &[("notes/42", token + 1)])
+                .await;
             let insert = format!("insert into {table} values (42)");
             assert_eq!(code(&mut app, &insert).await, expected);
             assert_eq!(run(&mut app, "commit").await.is_ok(), is_mysql());
@@ -273,16 +273,17 @@ async fn tables_with_the_longest_names_are_guarded() {
 async fn a_migration_lock_covers_all_rows_and_is_fenced() {
     let bed = notes_bed(MysqlBed::new().await, "migration_lock = \"{db}/migrate\"\n").await;
     let gateway = bed.gateway().await;
-    let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
     let (insert, update) = (
         "insert into notes values (1), (2)",
         "update notes set id = id + 10",
     );
-    assert_eq!(code(&mut old, insert).await, "FN002");
-    run_all(&mut old, &[&bed.show(&[("migrate", 5)]), insert, update]).await;
+    assert_eq!(code(&mut bed.app(&gateway).await, insert).await, "FN002");
+    let mut old = bed.holder(gateway.address, &[("migrate", 5)]).await;
+    run_all(&mut old, &[insert, update]).await;
     assert_eq!(code(&mut old, WRITE).await, "FN002");
     let retype = "alter table notes modify id bigint";
-    run_all(&mut new, &[&bed.show(&[("migrate", 6)]), retype, update]).await;
+    let mut new = bed.holder(gateway.address, &[("migrate", 6)]).await;
+    run_all(&mut new, &[retype, update]).await;
     assert_eq!(code(&mut old, "delete from notes").await, "FN001");
 }
 
@@ -346,11 +347,15 @@ async fn assert_fenced(bed: &MysqlBed, table: &str, token: u64) {
     let findings = check(&bed.mysql()).await.unwrap();
     assert!(findings.iter().all(|it| !it.opens), "{findings:#?}");
     let gateway = bed.gateway().await;
-    let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    // No gateway ends a direct connection, so its refusals come from the triggers.
+    let mut old = bed.bypass().await;
     let write = format!("replace into {table} (id) values (1)");
     assert_eq!(code(&mut old, &write).await, "FN002");
-    run_all(&mut old, &[&bed.show(&[("orders/1", token)])]).await;
-    run_all(&mut new, &[&bed.show(&[("orders/1", token + 1)]), &write]).await;
+    bed.register(&old, &[("orders/1", token)]).await;
+    let mut new = bed
+        .holder(gateway.address, &[("orders/1", token + 1)])
+        .await;
+    run_all(&mut new, &[&write]).await;
     assert_eq!(code(&mut old, &write).await, "FN001");
 }
 
@@ -403,7 +408,7 @@ async fn an_unchanged_install_waits_for_no_transaction() {
     let (mut writer, mut backup) = (bed.app(&gateway).await, bed.admin().await);
     run_all(
         &mut writer,
-        &[&bed.show(&[("orders/1", 5)]), "begin", WRITE],
+        &[&bed.present(&[("orders/1", 5)]), "begin", WRITE],
     )
     .await;
     // A dump keeps a metadata lock on each table that it has read.
@@ -430,10 +435,8 @@ async fn an_unchanged_install_waits_for_no_transaction() {
 async fn changing_a_rule_neither_aborts_nor_admits_a_write() {
     let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
-    let (mut holder, mut stray) = (bed.app(&gateway).await, bed.bypass().await);
-    run(&mut holder, &bed.show(&[("orders/1", 5)]))
-        .await
-        .unwrap();
+    let mut holder = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    let mut stray = bed.bypass().await;
     let (done, is_done) = tokio::sync::watch::channel(false);
     let writers = tokio::spawn(async move {
         while !*is_done.borrow() {

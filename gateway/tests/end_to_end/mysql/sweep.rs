@@ -46,12 +46,8 @@ async fn sweep_is_invisible_to_holders_and_stale_tickets() {
         0,
     );
     let quiet = bed.gateway().await;
-    let (mut session, mut pooled) = (bed.app(&quiet).await, bed.app(&quiet).await);
-    run(&mut session, &bed.show(&[("orders/session", 3)]))
-        .await
-        .unwrap();
-    let ticket = bed.tickets(&[("orders/pool", 4)]);
-    let present = format!("set @fence_transaction_ticket = '{ticket}'");
+    let mut session = bed.holder(quiet.address, &[("orders/session", 3)]).await;
+    let (mut pooled, present) = (bed.app(&quiet).await, bed.present(&[("orders/pool", 4)]));
     run_all(&mut pooled, &["begin", &present, WRITE, "commit"]).await;
     insert_marks(&bed, 2500).await;
     let (mut admin, boot) = (bed.admin().await, bed.boot().await);
@@ -65,12 +61,12 @@ async fn sweep_is_invisible_to_holders_and_stale_tickets() {
     run_all(&mut pooled, &["begin", &present, WRITE, "commit"]).await;
     assert_eq!(number(&mut admin, "call fence.highest()").await, 3500);
     for token in [1000, 2000] {
-        let stale = bed.show(&[("orders/old/2000", token)]);
+        let stale = bed.present(&[("orders/old/2000", token)]);
         assert_eq!(code(&mut pooled, &stale).await, "FN001");
     }
     run_all(
         &mut pooled,
-        &[&bed.show(&[("orders/old/2000", 3501)]), WRITE],
+        &[&bed.present(&[("orders/old/2000", 3501)]), WRITE],
     )
     .await;
 
@@ -138,7 +134,7 @@ async fn an_era_that_began_without_the_lock_service_is_swept() {
     // granted.
     let late = format!("call fence.set_horizon({era}, 500)");
     run(&mut admin, &late).await.unwrap();
-    let stale = bed.show(&[("orders/old/1005", 1000)]);
+    let stale = bed.present(&[("orders/old/1005", 1000)]);
     assert_eq!(code(&mut bed.app(&sweeping).await, &stale).await, "FN001");
 }
 
@@ -165,14 +161,8 @@ async fn admission_during_a_sweep_sees_the_new_horizon() {
 async fn registrations_of_a_killed_gateway_are_swept() {
     let bed = MysqlBed::alone().await;
     let (killed, other) = (bed.gateway_process(), bed.gateway().await);
-    let mut orphan = crate::common::mysql::connect(&bed.url("app", killed.address)).await;
-    run(&mut orphan, &bed.show(&[("orders/1", 5)]))
-        .await
-        .unwrap();
-    let mut alive = bed.app(&other).await;
-    run(&mut alive, &bed.show(&[("orders/2", 6)]))
-        .await
-        .unwrap();
+    let _orphan = bed.holder(killed.address, &[("orders/1", 5)]).await;
+    let mut alive = bed.holder(other.address, &[("orders/2", 6)]).await;
     insert_marks(&bed, 1).await;
     drop(killed);
     let (_sweeping, mut admin) = (bed.sweeping_gateway().await, bed.admin().await);

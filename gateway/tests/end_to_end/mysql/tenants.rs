@@ -37,7 +37,10 @@ async fn a_tenant_without_its_guard_stops_no_other_tenant() {
     let url = |schema: &str| format!("mysql://app@{}/{schema}", gateway.address);
     let mut other = connect(&url("tenant_a")).await;
     let mut restored = connect(&url("tenant_b")).await;
-    let (ticket, write) = (bed.show(&[("bills/3", 5)]), "insert into bills values (3)");
+    let (ticket, write) = (
+        bed.present(&[("bills/3", 5)]),
+        "insert into bills values (3)",
+    );
     run_all(&mut other, &[&ticket, "begin", write]).await;
     assert_eq!(
         code(&mut other, "delete from tenant_b.bills").await,

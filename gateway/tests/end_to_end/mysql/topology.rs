@@ -16,7 +16,7 @@ use mysql_async::{ChangeUserOpts, Conn, Error, Opts, OptsBuilder, SslOpts};
 use crate::common::haproxy::Haproxy;
 use crate::common::mysql::{
     MysqlBed, code, connect, number, refused, require_mariadb, run, run_all, start_server,
-    start_server_with, try_connect,
+    start_server_with, try_connect, try_connect_with_tickets,
 };
 use crate::common::{Running, certificate, run_gateway, until};
 
@@ -67,8 +67,8 @@ async fn a_restarted_replica_logs_nothing_of_its_own_mariadb_only() {
     .await
     .unwrap();
     let gateway = pair.bed.gateway().await;
-    let show = pair.bed.show(&[("orders/1", 5)]);
-    run_all(&mut pair.bed.app(&gateway).await, &[&show, WRITE]).await;
+    let present = pair.bed.present(&[("orders/1", 5)]);
+    run_all(&mut pair.bed.app(&gateway).await, &[&present, WRITE]).await;
     pair.catch_up();
     assert_eq!(
         number(&mut replica, "select @@gtid_binlog_state like '%-2-%'").await,
@@ -157,8 +157,8 @@ async fn install_refuses_galera_and_changes_nothing_mariadb_only() {
 async fn a_registration_outlasts_its_range_of_serials() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let (mut app, mut admin) = (bed.app(&gateway).await, bed.admin().await);
-    run(&mut app, &bed.show(&[("orders/1", 5)])).await.unwrap();
+    let mut app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    let mut admin = bed.admin().await;
     let id = app.id();
     let set = |to: &str| format!("update fence.session set {to} where connection = {id}");
     run(&mut admin, &set("serial_max = serial_min"))
@@ -171,14 +171,13 @@ async fn a_registration_outlasts_its_range_of_serials() {
     assert_eq!(code(&mut app, WRITE).await, "FN002");
 }
 
-/// Logs in at this URL, presents the ticket and writes to a guarded table.
+/// Logs in at this URL with a start-up ticket, and writes to a guarded table.
 async fn write(url: &str, ticket: &str) -> Result<(), Error> {
     run_with_ticket(url, ticket, WRITE).await
 }
 
 async fn run_with_ticket(url: &str, ticket: &str, statement: &str) -> Result<(), Error> {
-    let mut session = try_connect(url).await?;
-    run(&mut session, &format!("set @fence_ticket = '{ticket}'")).await?;
+    let mut session = try_connect_with_tickets(url, ticket).await?;
     run(&mut session, statement).await
 }
 
@@ -224,12 +223,8 @@ async fn change_primary(mut pair: Pair, hosts: &str, crashes: bool) {
 
     let first = locks.lock(&lock).acquire().await.unwrap();
     let stale = ticket_of(&first);
-    let mut paused = connect(&url).await;
-    run_all(
-        &mut paused,
-        &[&format!("set @fence_ticket = '{stale}'"), WRITE],
-    )
-    .await;
+    let mut paused = try_connect_with_tickets(&url, &stale).await.unwrap();
+    run_all(&mut paused, &[WRITE]).await;
     pair.catch_up();
     if crashes {
         Arc::get_mut(&mut pair.bed.server).unwrap().crash();
@@ -285,9 +280,8 @@ async fn a_rolled_back_switchover_readmits_no_stale_holder_mariadb_only() {
     let url = pair.bed.url("app", gateway.address);
     let first = locks.lock(&lock).acquire().await.unwrap();
     let stale = ticket_of(&first);
-    let mut paused = connect(&url).await;
-    let present = format!("set @fence_ticket = '{stale}'");
-    run_all(&mut paused, &[&present, "begin", WRITE]).await;
+    let mut paused = try_connect_with_tickets(&url, &stale).await.unwrap();
+    run_all(&mut paused, &["begin", WRITE]).await;
 
     // The old primary keeps running, and never learns that a second lock holder was admitted.
     let mut old = pair.bed.admin().await;
@@ -421,5 +415,5 @@ async fn tls_is_demanded_of_clients_and_verified_at_the_server() {
     let tls = SslOpts::default().with_danger_accept_invalid_certs(true);
     let opts = OptsBuilder::from_opts(Opts::from_url(&url).unwrap()).prefer_socket(false);
     let mut app = Conn::new(opts.ssl_opts(tls)).await.unwrap();
-    run_all(&mut app, &[&bed.show(&[("orders/1", 5)]), WRITE]).await;
+    run_all(&mut app, &[&bed.present(&[("orders/1", 5)]), WRITE]).await;
 }

@@ -21,7 +21,7 @@ pub(super) fn present(bed: &MysqlBed, tickets: &[(&str, u64)]) -> String {
 async fn tickets_end_with_their_transaction() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let set = &present(&bed, &[("orders/1", 5)]);
+    let set = &bed.present(&[("orders/1", 5)]);
     let cases: [&[&str]; 10] = [
         &["begin", set, WRITE, WRITE, "commit"],
         &[set, "set names utf8mb4", "begin", WRITE, "rollback"],
@@ -66,13 +66,9 @@ async fn tickets_end_with_their_transaction() {
 async fn only_a_gateway_reports_accepted_tickets() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let set = present(&bed, &[("orders/1", 5), ("stock/1", 6)]);
+    let set = bed.present(&[("orders/1", 5), ("stock/1", 6)]);
     for (mut conn, accepted) in [(bed.app(&gateway).await, 2), (bed.bypass().await, 0)] {
         run(&mut conn, &set).await.unwrap();
-        assert_eq!(conn.affected_rows(), accepted);
-        run(&mut conn, &set.replace("_transaction", ""))
-            .await
-            .unwrap();
         assert_eq!(conn.affected_rows(), accepted);
     }
 }
@@ -82,7 +78,7 @@ async fn an_error_ends_tickets_only_with_the_transaction() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let mut app = bed.app(&gateway).await;
-    let set = &present(&bed, &[("orders/1", 5)]);
+    let set = &bed.present(&[("orders/1", 5)]);
     let duplicate = "insert into orders (id) values (1)";
     run_all(&mut app, &["begin", set]).await;
     assert_eq!(code(&mut app, duplicate).await, "23000");
@@ -103,7 +99,7 @@ async fn a_deadlock_ends_the_victims_tickets() {
     let rows: Vec<_> = (2..100).map(|id| format!("({id})")).collect();
     let large = format!("insert into free (id) values {}", rows.join(", "));
     run_all(&mut other, &["begin", &large]).await;
-    let set = present(&bed, &[("orders/1", 5)]);
+    let set = bed.present(&[("orders/1", 5)]);
     run_all(&mut app, &["begin", &set, WRITE]).await;
     let (victim, survivor) = tokio::join!(
         run(&mut app, "update free set n = 1 where id = 2"),
@@ -116,29 +112,28 @@ async fn a_deadlock_ends_the_victims_tickets() {
 }
 
 #[tokio::test]
-async fn the_sessions_tickets_return_afterwards() {
+async fn a_transactions_tickets_add_to_the_start_up_tickets() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let mut app = bed.app(&gateway).await;
-    let (own, set) = (
-        bed.show(&[("stock/1", 4)]),
-        present(&bed, &[("orders/1", 5)]),
-    );
-    run_all(&mut app, &[&own, "begin", &set, WRITE]).await;
-    assert_eq!(code(&mut app, WRITE_STOCK).await, "FN002");
-    run_all(&mut app, &["commit", WRITE_STOCK]).await;
+    let mut app = bed.holder(gateway.address, &[("stock/1", 4)]).await;
+    let set = bed.present(&[("orders/1", 5)]);
+    run_all(
+        &mut app,
+        &["begin", &set, WRITE, WRITE_STOCK, "commit", WRITE_STOCK],
+    )
+    .await;
     assert_eq!(code(&mut app, WRITE).await, "FN002");
     run(&mut app, &set).await.unwrap();
     app.reset().await.unwrap();
     assert_eq!(code(&mut app, WRITE).await, "FN002");
-    assert_eq!(code(&mut app, WRITE_STOCK).await, "FN002");
+    run(&mut app, WRITE_STOCK).await.unwrap();
 }
 
 #[tokio::test]
 async fn earlier_reads_need_read_committed() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let set = &present(&bed, &[("orders/1", 5)]);
+    let set = &bed.present(&[("orders/1", 5)]);
     let comment = "set @a = 1 /* tx_isolation */";
     let hidden = format!("/*!40101 {REPEATABLE} */");
     let with_snapshot: [&[&str]; 9] = [
@@ -188,12 +183,12 @@ async fn a_newer_holder_fences_a_transaction_out() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    let stale = &present(&bed, &[("orders/1", 5)]);
+    let stale = &bed.present(&[("orders/1", 5)]);
     run_all(&mut old, &["begin", stale]).await;
     // The newer token stays admitted although the transaction that presented it rolls back.
     run_all(
         &mut new,
-        &["begin", &present(&bed, &[("orders/1", 6)]), "rollback"],
+        &["begin", &bed.present(&[("orders/1", 6)]), "rollback"],
     )
     .await;
     assert_eq!(code(&mut old, WRITE).await, "FN001");
@@ -207,8 +202,8 @@ async fn a_second_set_replaces_the_first() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let mut app = bed.app(&gateway).await;
-    let outer = &present(&bed, &[("orders/1", 5)]);
-    let both = &present(&bed, &[("orders/1", 5), ("stock/1", 6)]);
+    let outer = &bed.present(&[("orders/1", 5)]);
+    let both = &bed.present(&[("orders/1", 5), ("stock/1", 6)]);
     run_all(
         &mut app,
         &["begin", outer, both, WRITE, WRITE_STOCK, both, "commit"],
@@ -222,7 +217,7 @@ async fn no_statement_slips_in_behind_the_commit() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let mut app = RawMysql::connect(gateway.address, &bed.database, 0).await;
-    let set = present(&bed, &[("orders/1", 5)]);
+    let set = bed.present(&[("orders/1", 5)]);
     let joined = format!("commit; {WRITE}");
     let pipeline = ["begin", &set, WRITE, &joined, "commit", WRITE].map(query);
     let answers = app.ask(&pipeline.concat()).await;
@@ -240,12 +235,12 @@ async fn a_transaction_that_has_written_can_add_tickets() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let (mut app, mut next) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    let outer = &present(&bed, &[("orders/1", 5)]);
-    let both = &present(&bed, &[("orders/1", 5), ("stock/1", 6)]);
+    let outer = &bed.present(&[("orders/1", 5)]);
+    let both = &bed.present(&[("orders/1", 5), ("stock/1", 6)]);
     run_all(&mut app, &[READ_COMMITTED, "begin", outer, WRITE]).await;
     assert_eq!(code(&mut app, WRITE_STOCK).await, "FN002");
     assert_eq!(
-        code(&mut app, &present(&bed, &[("stock/1", 6)])).await,
+        code(&mut app, &bed.present(&[("stock/1", 6)])).await,
         "FN005"
     );
     run_all(
@@ -257,7 +252,7 @@ async fn a_transaction_that_has_written_can_add_tickets() {
     run_all(&mut app, &[both, WRITE_STOCK]).await;
     // A lock whose ticket was added during the transaction is fenced like the first one: admitting
     // its next holder terminates the transaction.
-    run(&mut next, &present(&bed, &[("stock/1", 7)]))
+    run(&mut next, &bed.present(&[("stock/1", 7)]))
         .await
         .unwrap();
     assert!(run(&mut app, "commit").await.is_err());
@@ -268,17 +263,13 @@ async fn a_transaction_that_has_written_can_add_tickets() {
 }
 
 #[tokio::test]
-async fn reads_under_session_tickets_do_not_prevent_others() {
+async fn reads_under_start_up_tickets_do_not_prevent_others() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let mut app = bed.app(&gateway).await;
-    let (own, set) = (
-        bed.show(&[("stock/1", 4)]),
-        present(&bed, &[("orders/1", 5)]),
-    );
+    let mut app = bed.holder(gateway.address, &[("stock/1", 4)]).await;
+    let set = bed.present(&[("orders/1", 5)]);
     let statements = [
         READ_COMMITTED,
-        &own,
         "begin",
         READ,
         &set,
@@ -293,7 +284,7 @@ async fn reads_under_session_tickets_do_not_prevent_others() {
 async fn without_autocommit_the_transaction_begins_at_the_ticket() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let set = &present(&bed, &[("orders/1", 5)]);
+    let set = &bed.present(&[("orders/1", 5)]);
     let procedures = [
         "create procedure idle() do 1",
         "create procedure ends() commit",
@@ -348,7 +339,7 @@ async fn without_autocommit_the_transaction_begins_at_the_ticket() {
 async fn table_locks_outlast_the_tickets_of_their_transaction() {
     let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
-    let set = &present(&bed, &[("orders/1", 5)]);
+    let set = &bed.present(&[("orders/1", 5)]);
     let mut app = bed.app(&gateway).await;
     let first = [MANUAL, set, "lock tables orders write", WRITE, "commit"];
     run_all(&mut app, &first).await;
@@ -367,7 +358,7 @@ async fn a_blocked_release_ends_no_session_and_lets_no_write_pass() {
     let bed = MysqlBed::alone().await;
     let gateway = bed.gateway().await;
     let (mut app, mut admin) = (bed.app(&gateway).await, bed.admin().await);
-    run_all(&mut app, &["begin", &present(&bed, &[("orders/1", 5)])]).await;
+    run_all(&mut app, &["begin", &bed.present(&[("orders/1", 5)])]).await;
     let block = "select * from fence.session for update";
     run_all(&mut admin, &[MANUAL, block]).await;
     run_all(&mut app, &["commit", "select 1"]).await;
@@ -390,7 +381,7 @@ async fn a_refusal_tells_no_ticket_from_tickets_of_other_locks() {
         "and has only tickets of other locks: {}, bed",
         bed.lock("ж")
     );
-    let set = present(&bed, &[("ж", 5), ("🔒", 6)]);
+    let set = bed.present(&[("ж", 5), ("🔒", 6)]);
     for write in [WRITE, "update free set n = 1"] {
         let (state, text) = refused(run(&mut app, write).await);
         assert!(

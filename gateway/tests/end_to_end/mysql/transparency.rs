@@ -33,9 +33,10 @@ use gateway::config::Upstream;
 use gateway::net::listen::{Address, Listener};
 use mysql_async::{Conn, OptsBuilder};
 
-use crate::common::mysql::{MysqlBed, run, start_server};
+use crate::common::mysql::{MysqlBed, run, run_all, start_server};
 use crate::common::suite::{Drivers, failures_of, outputs, same_failures};
 use crate::common::{Running, verifier};
+use crate::common::{granting, login};
 
 /// Where Debian puts MariaDB's suite.
 const SUITE: &str = "/usr/share/mysql/mysql-test";
@@ -350,18 +351,45 @@ async fn rust_drivers_report_a_stale_ticket() {
     try_drivers(&drivers).await;
 }
 
+/// Runs each program. A driver that can set connection attributes uses start-up tickets, and any
+/// other driver uses the user names in `MYSQL_LOGIN` and `MYSQL_NEWER_LOGIN`.
 async fn try_drivers(drivers: &Drivers) {
-    let bed = MysqlBed::new().await;
-    let two_results = "create procedure two_results() begin select 1; select 2; end";
-    run(&mut bed.admin().await, two_results).await.unwrap();
-    let gateway = bed.gateway().await;
-    let port = gateway.address.port().to_string();
-    let server = [
-        ("MYSQL_HOST", "127.0.0.1"),
-        ("MYSQL_PORT", &port),
-        ("MYSQL_USER", "native"),
-        ("MYSQL_PASSWORD", "pencil"),
-        ("MYSQL_DATABASE", &bed.database),
+    let mut bed = MysqlBed::new().await;
+    let (prefix, job) = (bed.lock("orders"), format!("{}_job", bed.database));
+    let locks: Vec<_> = drivers
+        .programs
+        .iter()
+        .map(|it| format!("{prefix}/{it}"))
+        .collect();
+    bed.cell = granting(&Vec::from_iter(locks.iter().map(String::as_str)), 7);
+    let setup = [
+        "create procedure two_results() begin select 1; select 2; end",
+        &format!("create user {job} identified by 'pencil'"),
+        &format!("grant all on {}.* to {job}", bed.database),
     ];
-    drivers.try_all(&format!("{}/orders", bed.database), &server);
+    run_all(&mut bed.admin().await, &setup).await;
+    let gateway = bed.gateway_with(|config| {
+        if let Upstream::Mysql(mysql) = &mut config.upstream {
+            mysql.fenced_users = vec![job.clone()];
+        }
+    });
+    let gateway = gateway.await;
+    let port = gateway.address.port().to_string();
+    for (programs, lock) in drivers.programs.chunks(1).zip(&locks) {
+        let [holder, successor] = [5, 6].map(|token| login(&[(lock, token)], &job));
+        let server = [
+            ("MYSQL_HOST", "127.0.0.1"),
+            ("MYSQL_PORT", &port),
+            ("MYSQL_USER", "native"),
+            ("MYSQL_LOGIN", &holder),
+            ("MYSQL_NEWER_LOGIN", &successor),
+            ("MYSQL_PASSWORD", "pencil"),
+            ("MYSQL_DATABASE", &bed.database),
+        ];
+        Drivers {
+            programs,
+            ..*drivers
+        }
+        .try_all(&prefix, &server);
+    }
 }

@@ -8,14 +8,14 @@ mod flood;
 mod losses;
 mod maintenance;
 mod read_locks;
+mod session_statements;
+mod start_up_tickets;
 mod superseded;
 
 use gateway::config::{MysqlConfig, Upstream};
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Opts, OptsBuilder};
 
-use super::transaction_tickets::present;
-use crate::common::mysql::{MysqlBed, code, connect, number, refused, run, run_all};
+use crate::common::mysql::{MysqlBed, connect, number, run, run_all};
 use crate::common::mysql_raw::{RawMysql, query};
 use crate::common::stall::Stall;
 use crate::common::{Running, run_gateway, start_gateway, until};
@@ -40,7 +40,7 @@ async fn serve(bed: &MysqlBed) -> Running {
 }
 
 fn job(bed: &MysqlBed, token: u64) -> String {
-    present(bed, &[("job", token)])
+    bed.present(&[("job", token)])
 }
 
 /// Returns the number of committed writes, once no transaction holds their row.
@@ -128,10 +128,7 @@ async fn the_metrics_count_an_old_holders_rollback_or_end() {
 async fn replaced_tickets_still_fence_their_transaction() {
     let bed = MysqlBed::new().await;
     let gateway = serve(&bed).await;
-    for (token, second) in [
-        (10, present(&bed, &[("other", 5)])),
-        (20, present(&bed, &[])),
-    ] {
+    for (token, second) in [(10, bed.present(&[("other", 5)])), (20, bed.present(&[]))] {
         let mut old = bed.app(&gateway).await;
         run_all(
             &mut old,
@@ -153,17 +150,12 @@ async fn the_last_of_64_tickets_with_long_names_fences_the_transaction() {
     let mut old = bed.app(&gateway).await;
     run_all(
         &mut old,
-        &[
-            "begin",
-            &present(&bed, &tickets),
-            WRITE,
-            "delete from orders",
-        ],
+        &["begin", &bed.present(&tickets), WRITE, "delete from orders"],
     )
     .await;
     run_all(
         &mut bed.app(&gateway).await,
-        &[&present(&bed, &[(&names[63], 1 << 41)])],
+        &[&bed.present(&[(&names[63], 1 << 41)])],
     )
     .await;
     assert!(run(&mut old, "commit").await.is_err());
@@ -229,43 +221,6 @@ async fn an_earlier_gateways_admission_waits_for_bound_connections() {
     }
     assert!(run(&mut old, "commit").await.is_err());
     assert_eq!(writes(&bed).await, 0);
-}
-
-#[tokio::test]
-async fn a_connections_ticket_needs_its_key_and_then_survives_a_reset() {
-    let bed = MysqlBed::new().await;
-    let plain = serve(&bed).await;
-    let (state, text) = refused(run(&mut bed.app(&plain).await, &bed.show(&[("job", 5)])).await);
-    assert!(
-        state == "FN005" && text.contains("fence_connections"),
-        "{text}"
-    );
-
-    let gateway = serve_with(&bed, |mysql| mysql.fence_connections = true).await;
-    let opts = OptsBuilder::from_opts(Opts::from_url(&bed.url("app", gateway.address)).unwrap());
-    let opts = opts
-        .prefer_socket(false)
-        .connect_attribute("fence_ticket", bed.tickets(&[("job", 5)]));
-    let mut old = Conn::new(opts.clone()).await.unwrap();
-    old.reset().await.unwrap();
-    let named_lock = "select get_lock(database(), 0)";
-    run_all(
-        &mut old,
-        &[WRITE, &present(&bed, &[("inner", 3)]), WRITE, named_lock],
-    )
-    .await;
-    let mut next = bed.app(&plain).await;
-    run_all(&mut next, &[&job(&bed, 6)]).await;
-    assert_eq!(number(&mut next, named_lock).await, 1);
-    for _ in 0..2 {
-        assert_eq!(code(&mut old, WRITE).await, "FN001");
-        run_all(&mut old, &["rollback"]).await;
-    }
-    assert_eq!(refused(Conn::new(opts).await).0, "FN001");
-    assert_eq!(code(&mut old, &bed.show(&[("job", 5)])).await, "FN001");
-    assert_eq!(code(&mut old, WRITE).await, "FN002");
-    run_all(&mut old, &[&bed.show(&[]), WRITE]).await;
-    assert_eq!(writes(&bed).await, 3);
 }
 
 #[tokio::test]

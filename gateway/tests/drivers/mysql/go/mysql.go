@@ -17,7 +17,7 @@ import (
 const update = "UPDATE orders SET v = ? WHERE id = 1"
 
 func main() {
-	holder := open("TICKET")
+	holder := open("MYSQL_LOGIN")
 	transaction, err := holder.Begin()
 	check(err)
 	_, err = transaction.Exec(update, "by go-sql-driver")
@@ -25,13 +25,13 @@ func main() {
 	check(transaction.Commit())
 	soon, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
 	defer cancel()
-	if _, err = open("TICKET").ExecContext(soon, "DO sleep(60)"); err == nil {
+	if _, err = open("MYSQL_LOGIN").ExecContext(soon, "DO sleep(60)"); err == nil {
 		log.Fatal("not cancelled")
 	}
 	_, err = holder.Exec(update, "again")
 	check(err)
 
-	check(open("NEWER_TICKET").Ping())
+	check(open("MYSQL_NEWER_LOGIN").Ping())
 	_, err = holder.Exec(update, "late")
 	var refusal *mysql.MySQLError
 	if !errors.As(err, &refusal) || refusal.Number != 1644 {
@@ -40,16 +40,14 @@ func main() {
 	fmt.Printf("go-sql-driver: %T, %d: %s\n", refusal, refusal.Number, refusal.Message)
 }
 
-// Opens a pool of one connection, which presents the ticket before anything else.
-func open(ticket string) *sql.DB {
+// Opens a pool of one connection, which logs in under the user name in this variable.
+func open(variable string) *sql.DB {
 	env := os.Getenv
 	address := env("MYSQL_HOST") + ":" + env("MYSQL_PORT")
-	login := env("MYSQL_USER") + ":" + env("MYSQL_PASSWORD")
+	login := env(variable) + ":" + env("MYSQL_PASSWORD")
 	db, err := sql.Open("mysql", fmt.Sprintf("%s@tcp(%s)/%s", login, address, env("MYSQL_DATABASE")))
 	check(err)
 	db.SetMaxOpenConns(1)
-	_, err = db.Exec("SET @fence_ticket = '" + env(ticket) + "'")
-	check(err)
 	return db
 }
 

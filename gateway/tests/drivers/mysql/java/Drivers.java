@@ -5,7 +5,6 @@ import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
-import java.sql.Statement;
 
 public class Drivers {
     static final String UPDATE = "UPDATE orders SET v = ? WHERE id = 1";
@@ -13,10 +12,9 @@ public class Drivers {
     public static void main(String[] arguments) throws Exception {
         String url = "jdbc:mariadb://" + env("MYSQL_HOST") + ":" + env("MYSQL_PORT") + "/"
             + env("MYSQL_DATABASE") + "?user=" + env("MYSQL_USER")
-            + "&password=" + env("MYSQL_PASSWORD") + "&useServerPrepStmts=true";
-        try (Connection holder = DriverManager.getConnection(url);
-                Connection newer = DriverManager.getConnection(url)) {
-            show(holder, env("TICKET"));
+            + "&password=" + env("MYSQL_PASSWORD") + "&useServerPrepStmts=true"
+            + "&connectionAttributes=fence_ticket:";
+        try (Connection holder = DriverManager.getConnection(url + env("TICKET"))) {
             holder.setAutoCommit(false);
             try (PreparedStatement update = holder.prepareStatement(UPDATE)) {
                 for (int number = 0; number < 8; number++) {
@@ -27,7 +25,7 @@ public class Drivers {
             }
             holder.commit();
             holder.setAutoCommit(true);
-            show(newer, env("NEWER_TICKET"));
+            DriverManager.getConnection(url + env("NEWER_TICKET")).close();
             try (PreparedStatement update = holder.prepareStatement(UPDATE)) {
                 update.setString(1, "late");
                 update.executeUpdate();
@@ -40,12 +38,6 @@ public class Drivers {
                     + error.getClass().getName() + ", " + error.getSQLState() + ": "
                     + error.getMessage().lines().findFirst().get());
             }
-        }
-    }
-
-    static void show(Connection connection, String ticket) throws SQLException {
-        try (Statement statement = connection.createStatement()) {
-            statement.execute("SET @fence_ticket = '" + ticket + "'");
         }
     }
 

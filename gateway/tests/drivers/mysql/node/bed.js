@@ -4,16 +4,17 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 
 const env = process.env;
-export const SHOW = `SET @fence_ticket = '${env.TICKET}'`;
-export const SHOW_NEWER = `SET @fence_ticket = '${env.NEWER_TICKET}'`;
 export const UPDATE = 'UPDATE orders SET v = ? WHERE id = 1';
-export const LOGIN = {
+const LOGIN = {
   host: env.MYSQL_HOST,
   port: Number(env.MYSQL_PORT),
   user: env.MYSQL_USER,
   password: env.MYSQL_PASSWORD,
   database: env.MYSQL_DATABASE,
 };
+
+export const HOLDER = { ...LOGIN, connectAttributes: { fence_ticket: env.TICKET } };
+export const NEWER = { ...LOGIN, connectAttributes: { fence_ticket: env.NEWER_TICKET } };
 
 const version = (name) => JSON.parse(readFileSync(`node_modules/${name}/package.json`)).version;
 

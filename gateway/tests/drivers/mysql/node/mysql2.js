@@ -2,11 +2,10 @@
 
 import assert from 'node:assert/strict';
 import mysql from 'mysql2/promise';
-import { LOGIN, SHOW, SHOW_NEWER, UPDATE, refused } from './bed.js';
+import { HOLDER, NEWER, UPDATE, refused } from './bed.js';
 
-const pool = mysql.createPool({ ...LOGIN, connectionLimit: 1 });
+const pool = mysql.createPool({ ...HOLDER, connectionLimit: 1 });
 const conn = await pool.getConnection();
-await conn.query(SHOW);
 for (const number of [1, 2, 3]) {
   const [rows] = await conn.execute('SELECT ? + 1 AS next', [number]);
   assert.equal(Number(rows[0].next), number + 1);
@@ -19,8 +18,7 @@ for await (const _ of conn.connection.query('SELECT id FROM orders').stream()) r
 assert(rows >= 2);
 conn.release();
 
-const newer = await mysql.createConnection(LOGIN);
-await newer.query(SHOW_NEWER);
+const newer = await mysql.createConnection(NEWER);
 await refused('mysql2', () => pool.execute(UPDATE, ['late']));
 await newer.end();
 await pool.end();

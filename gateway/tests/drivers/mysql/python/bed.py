@@ -1,4 +1,4 @@
-"""Shared by these programs: the gateway's address, and the tickets of two successive holders."""
+"""Shared by these programs: the gateway's address, and two successive holders of a lock."""
 
 import os
 
@@ -11,6 +11,9 @@ LOGIN = {
     "password": os.environ["MYSQL_PASSWORD"],
     "database": os.environ["MYSQL_DATABASE"],
 }
+# The holders' user names, for drivers that cannot set a connection attribute.
+USER = os.environ["MYSQL_LOGIN"]
+NEWER_USER = os.environ["MYSQL_NEWER_LOGIN"]
 
 
 def report(driver, version, error, code):

@@ -3,18 +3,16 @@
 import pymysql
 from pymysql.cursors import SSCursor
 
-from bed import LOGIN, NEWER, TICKET, report
+from bed import LOGIN, NEWER_USER, USER, report
 
 UPDATE = "UPDATE orders SET v = %s WHERE id = 1"
 
 
-def connect(ticket):
-    # PyMySQL presents the ticket by running `init_command` in connect(), and again in
-    # ping(reconnect=True).
-    return pymysql.connect(**LOGIN, init_command=f"SET @fence_ticket = '{ticket}'")
+def connect(user):
+    return pymysql.connect(**{**LOGIN, "user": user})
 
 
-with connect(TICKET) as conn:
+with connect(USER) as conn:
     with conn.cursor() as cursor:
         cursor.execute(UPDATE, ["by PyMySQL"])
         cursor.executemany("INSERT INTO orders (id, v) VALUES (%s, %s)", [(n, "x") for n in range(100, 900)])
@@ -27,7 +25,7 @@ with connect(TICKET) as conn:
         cursor.execute("SELECT id, v FROM orders")
         assert sum(1 for _ in cursor) >= 800
     conn.commit()
-    connect(NEWER).close()
+    connect(NEWER_USER).close()
     try:
         with conn.cursor() as cursor:
             cursor.execute(UPDATE, ["late"])

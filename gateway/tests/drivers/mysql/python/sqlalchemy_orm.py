@@ -5,7 +5,7 @@ from sqlalchemy import URL, create_engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from bed import LOGIN, NEWER, TICKET, report
+from bed import LOGIN, NEWER_USER, USER, report
 
 
 class Base(DeclarativeBase):
@@ -18,18 +18,17 @@ class Order(Base):
     v: Mapped[str]
 
 
-def engine(ticket):
-    """Each connection that the pool opens shows the ticket."""
-    login = {"username" if key == "user" else key: value for key, value in LOGIN.items()}
-    show = {"init_command": f"SET @fence_ticket = '{ticket}'"}
-    return create_engine(URL.create("mysql+pymysql", **login), connect_args=show, pool_size=1)
+def engine(user):
+    """Each connection that the pool opens logs in under the lock."""
+    login = {key: value for key, value in LOGIN.items() if key != "user"}
+    return create_engine(URL.create("mysql+pymysql", username=user, **login), pool_size=1)
 
 
-holder = engine(TICKET)
+holder = engine(USER)
 for number in range(3):
     with Session(holder) as session, session.begin():
         session.get(Order, 1).v = f"by the session {number}"
-engine(NEWER).connect().close()
+engine(NEWER_USER).connect().close()
 try:
     with Session(holder) as session, session.begin():
         session.get(Order, 1).v = "late"

@@ -100,8 +100,21 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) async fn connect(address: SocketAddr, database: &str, has_eof: bool) -> Client {
+        Client::connect_with(address, database, has_eof, None).await
+    }
+
+    /// Connects with a signed start-up ticket, if there is one.
+    pub(crate) async fn connect_with(
+        address: SocketAddr,
+        database: &str,
+        has_eof: bool,
+        ticket: Option<&str>,
+    ) -> Client {
         let capabilities = if has_eof { 0 } else { DEPRECATE_EOF };
-        let raw = RawMysql::connect(address, database, capabilities).await;
+        let raw = match ticket {
+            Some(ticket) => RawMysql::holder(address, database, capabilities, ticket).await,
+            None => RawMysql::connect(address, database, capabilities).await,
+        };
         Client {
             id: raw.connection_id(),
             stream: BufReader::new(raw.stream),

@@ -1,5 +1,6 @@
 //! Hands one lock over at a random step of each conversation, and checks the
-//! [promise](super::promise). The connection then serves a borrower, who must notice nothing.
+//! [promise](super::promise). The connection then serves a borrower, who must notice nothing,
+//! unless the lock was that of its start-up ticket.
 //!
 //! A handover may wait for a second, so many conversations run at once, each on its own table.
 
@@ -186,19 +187,22 @@ impl Worker {
         let site = self.site.clone();
         let run = site.runs.replace(site.runs.get() + 1);
         let ticket = |lock, token| site.bed.tickets(&[(&format!("{run}/{lock}"), token)]);
+        let mut dice = StdRng::seed_from_u64(seed);
         let mut stage = Stage {
             table: self.table,
             first_row: run * 2 * PLAN_SIZE_MAX,
             locks: &LOCKS,
             first_token: 1,
+            start_up: plan::draw_start_up(&mut dice),
             ticket: &ticket,
         };
-        let mut dice = StdRng::seed_from_u64(seed);
         let plan = plan::draw(dice.random(), stage, 1..5);
         let handover = Handover::draw(&mut dice, &plan);
         let (gateway, has_eof) = (dice.random_range(0..2), dice.random());
         let address = site.gateways[gateway].address;
-        let client = Client::connect(address, &site.bed.database, has_eof).await;
+        let start_up = stage.start_up_ticket();
+        let client =
+            Client::connect_with(address, &site.bed.database, has_eof, start_up.as_deref()).await;
         let (id, first_row) = (client.id, stage.first_row);
         let successor = Successor {
             ticket: ticket(handover.lock, PLAN_SIZE_MAX),
@@ -209,7 +213,7 @@ impl Worker {
 
         let others: Vec<_> = LOCKS
             .into_iter()
-            .filter(|it| *it != handover.lock)
+            .filter(|it| *it != handover.lock && Some(*it) != stage.start_up)
             .collect();
         stage.locks = if dice.random() { &others } else { &[] };
         stage.first_row += PLAN_SIZE_MAX;
@@ -217,7 +221,10 @@ impl Worker {
         let next_plan = plan::draw(dice.random(), stage, 1..2);
         let mut next_outcomes = Vec::new();
         let is_refused = outcomes.iter().any(|it| matches!(it, Outcome::Refused(_)));
-        let mut client = client.filter(|_| outcomes.iter().all(Outcome::is_usable));
+        // A superseded connection serves no borrower.
+        let is_superseded = stage.start_up == Some(handover.lock);
+        let mut client =
+            client.filter(|_| !is_superseded && outcomes.iter().all(Outcome::is_usable));
         if let Some(client) = &mut client
             && hand_back(client, is_refused, dice.random_bool(0.2)).await
         {
@@ -415,7 +422,6 @@ async fn hand_back(client: &mut Client, was_refused: bool, resets: bool) -> bool
     } else if was_refused {
         client.query("rollback and no chain no release").await;
         client.query("unlock tables").await;
-        client.query("set @fence_ticket = ''").await;
     }
     client.ask(&Command::Ping).await.is_usable()
 }

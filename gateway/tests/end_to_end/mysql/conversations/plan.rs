@@ -7,6 +7,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+
 use super::client::Command;
 pub(super) use author::draw;
 
@@ -21,11 +24,25 @@ pub(super) struct Stage<'a> {
     /// The locks whose tickets the conversation may present, if any.
     pub(super) locks: &'a [char],
     pub(super) first_token: u64,
+    /// The lock of the connection's start-up ticket, whose token is `first_token`.
+    pub(super) start_up: Option<char>,
     /// Signs a token of a lock.
     pub(super) ticket: &'a dyn Fn(char, u64) -> String,
 }
 
-/// A conversation. It ends without an open transaction, and without tickets.
+impl Stage<'_> {
+    pub(super) fn start_up_ticket(&self) -> Option<String> {
+        self.start_up
+            .map(|lock| (self.ticket)(lock, self.first_token))
+    }
+}
+
+/// Draws the lock of a start-up ticket, for a quarter of all conversations.
+pub(super) fn draw_start_up(dice: &mut StdRng) -> Option<char> {
+    LOCKS.get(dice.random_range(0..4 * LOCKS.len())).copied()
+}
+
+/// A conversation. It ends without an open transaction, and without a transaction's tickets.
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) steps: Vec<Step>,
@@ -66,7 +83,7 @@ pub(super) struct Write {
     pub(super) step: usize,
     /// The steps of the write's transaction.
     pub(super) transaction: Range<usize>,
-    /// The lock of the connection's ticket.
+    /// The lock of the connection's start-up ticket.
     pub(super) connection: Option<char>,
     /// The locks of the transaction's tickets, at the write and at the transaction's end.
     pub(super) tickets: BTreeSet<char>,
@@ -80,13 +97,21 @@ impl Plan {
         self.steps[steps].chunk_by(|_, next| !next.waits)
     }
 
+    /// Whether a ping follows a repeated ticket, which follows a statement that fails.
+    pub(super) fn pings_after_error(&self) -> bool {
+        (2..self.steps.len()).any(|step| {
+            self.steps[step].command == Command::Ping
+                && self.repeats_tickets(step - 1)
+                && self.steps[step - 2].fails
+        })
+    }
+
     /// Whether a step presents a transaction's tickets with the same text as the last presentation.
     pub(super) fn repeats_tickets(&self, step: usize) -> bool {
         let command = &self.steps[step].command;
         let mut earlier = self.steps[..step].iter();
         let last = earlier.rfind(|it| matches!(it.role, Role::Tickets(_)));
-        matches!(command, Command::Query(sql) if sql.0.starts_with(b"set @fence_transaction_"))
-            && last.is_some_and(|it| it.command == *command)
+        last.is_some_and(|it| it.command == *command)
     }
 }
 

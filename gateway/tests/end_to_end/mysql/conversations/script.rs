@@ -3,6 +3,8 @@
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
+use crate::common::mysql::CLEAR;
+
 /// Statements that leave an open transaction open. `?` stands for a small number.
 const WORK: &[&str] = &[
     "select * from items order by id",
@@ -73,6 +75,8 @@ pub(super) enum Step {
 }
 
 pub(super) struct Script {
+    /// The ticket with which the client connects.
+    pub(super) start_up_ticket: Option<String>,
     /// The steps, in groups that are sent without waiting for an answer.
     pub(super) flights: Vec<Vec<Step>>,
     dice: StdRng,
@@ -91,6 +95,7 @@ impl Script {
     /// Draws a conversation. `ticket` signs a token of one of this conversation's own locks.
     pub(super) fn draw(seed: u64, ticket: &dyn Fn(&str, u64) -> String) -> Script {
         let mut script = Script {
+            start_up_ticket: None,
             flights: Vec::new(),
             dice: StdRng::seed_from_u64(seed),
             pipelining: 0.0,
@@ -104,10 +109,8 @@ impl Script {
         script.push(Step::Query("select count(*) from items".into()));
         let ticketed = script.pick(&[0.0, 0.6, 1.0]);
         if script.dice.random_bool(0.2) {
-            script.push(Step::Ticket(format!(
-                "set @fence_ticket = '{}'",
-                ticket("session", 1)
-            )));
+            script.start_up_ticket = Some(ticket("session", 1));
+            script.push(Step::Query(CLEAR.into()));
         }
         let mut token = 1;
         for _ in 0..script.dice.random_range(1..6) {

@@ -15,11 +15,9 @@ async fn a_server_restart_voids_old_registrations() {
         for _ in 0..10 {
             bed.bypass().await.disconnect().await.unwrap();
         }
-        let mut app = bed.app(&gateway).await;
-        run(&mut app, &bed.show(&[("orders/1", 5), ("orders/2", 6)]))
+        bed.holder(gateway.address, &[("orders/1", 5), ("orders/2", 6)])
             .await
-            .unwrap();
-        app.id()
+            .id()
     };
     let mut admin = bed.admin().await;
     // The row that records a connection's admitted ticket survives a crash of the database server.
@@ -53,18 +51,17 @@ async fn a_server_restart_voids_old_registrations() {
     let lock = format!("{}/orders/1", bed.database);
     bed.cell = granted(&[(&lock, 8)], 20);
     let gateway = bed.gateway().await;
-    let mut app = bed.app(&gateway).await;
     for (lock, token) in [("orders/2", 6), ("orders/1", 5)] {
-        let (code, message) = refused(run(&mut app, &bed.show(&[(lock, token)])).await);
+        let (code, message) = refused(bed.try_holder(gateway.address, &[(lock, token)]).await);
         assert_eq!(code, "FN001", "{message}");
     }
-    run(&mut app, &bed.show(&[("orders/1", 8)])).await.unwrap();
+    let mut app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
     run(&mut app, "update orders set v = 'y'").await.unwrap();
     // This token was granted after the era began, so no lost mark can be higher and the gateway
     // does not ask the cell.
-    run(&mut app, &bed.show(&[("orders/2", 21)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/2", 21)]).await;
     assert_eq!(
-        refused(run(&mut app, &bed.show(&[("orders/2", 20)])).await).0,
+        refused(bed.try_holder(gateway.address, &[("orders/2", 20)]).await).0,
         "FN001"
     );
 }
@@ -74,10 +71,8 @@ async fn beginning_an_era_again_does_not_block_writers() {
     const WRITE: &str = "update orders set n = n + 1 where id = 1";
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let (mut first, mut second) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    for conn in [&mut first, &mut second] {
-        run(conn, &bed.show(&[("orders/1", 3)])).await.unwrap();
-    }
+    let holder = || bed.holder(gateway.address, &[("orders/1", 3)]);
+    let (mut first, mut second) = (holder().await, holder().await);
     run(&mut first, "begin").await.unwrap();
     run(&mut first, WRITE).await.unwrap();
     let waiter = second.id();
@@ -100,12 +95,19 @@ async fn beginning_an_era_again_does_not_block_writers() {
 async fn without_the_fence_every_write_fails_closed() {
     let bed = MysqlBed::on(std::sync::Arc::new(crate::common::mysql::start_server(&[]))).await;
     let gateway = bed.gateway().await;
-    let mut app = bed.app(&gateway).await;
-    run(&mut app, &bed.show(&[("orders/1", 5)])).await.unwrap();
-    let mut admin = bed.admin().await;
+    let mut app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    let (mut admin, mut unbound) = (
+        bed.admin().await,
+        bed.unbound_holder(&[("orders/1", 5)]).await,
+    );
     run(&mut admin, "drop database fence").await.unwrap();
+    assert!(
+        run(&mut unbound, "update orders set v = 'x'")
+            .await
+            .is_err()
+    );
     assert!(run(&mut app, "update orders set v = 'x'").await.is_err());
-    let (code, message) = refused(run(&mut app, &bed.show(&[("orders/1", 6)])).await);
+    let (code, message) = refused(bed.try_holder(gateway.address, &[("orders/1", 6)]).await);
     assert!(
         code == "FN004" && message.contains("gateway install"),
         "{message}"
@@ -116,7 +118,6 @@ async fn without_the_fence_every_write_fails_closed() {
         .unwrap();
     assert!(findings[0].what.contains("not installed"), "{findings:?}");
     bed.install().await;
-    let mut app = bed.app(&gateway).await;
-    run(&mut app, &bed.show(&[("orders/1", 6)])).await.unwrap();
+    let mut app = bed.holder(gateway.address, &[("orders/1", 6)]).await;
     run(&mut app, "update orders set v = 'y'").await.unwrap();
 }

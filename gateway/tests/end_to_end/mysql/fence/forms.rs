@@ -208,25 +208,17 @@ async fn no_form_of_writing_bypasses_the_fence() {
         run(&mut admin, sql).await.unwrap();
     }
     let before = contents(&mut admin).await;
-    for (name, form) in forms() {
-        for who in ["stale", "without", "beside"] {
-            let mut conn = match who {
-                "beside" => bed.bypass().await,
-                _ => bed.app(&gateway).await,
-            };
-            if who == "stale" {
-                run(&mut conn, &bed.show(&[("orders/7", 5)])).await.unwrap();
-                let mut newer = bed.app(&gateway).await;
-                run(&mut newer, &bed.show(&[("orders/7", 6)]))
-                    .await
-                    .unwrap();
-                run(
-                    &mut admin,
-                    "delete from fence.hw where lck like '%orders/7'",
-                )
-                .await
-                .unwrap();
-            }
+    for (token, (name, form)) in (10..).step_by(2).zip(forms()) {
+        let tickets = [("orders/7", token)];
+        let writers = [
+            ("superseded", bed.holder(gateway.address, &tickets).await),
+            ("stale and not bound", bed.unbound_holder(&tickets).await),
+            ("without a ticket", bed.app(&gateway).await),
+            ("beside the gateway", bed.bypass().await),
+        ];
+        bed.holder(gateway.address, &[("orders/7", token + 1)])
+            .await;
+        for (who, mut conn) in writers {
             for sql in &form {
                 // The statement may fail: the test checks only the table's contents afterwards.
                 if run(&mut conn, sql).await.is_err() && conn.is_disconnected() {

@@ -2,17 +2,18 @@
 //! which batch admissions and sweep old marks. Some clients present tickets whose grants ended long
 //! ago.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mysql_async::Conn;
+use mysql_async::prelude::Queryable;
 use tokio::task::JoinSet;
 
 use crate::common::flood::length;
-use crate::common::mysql::{MysqlBed, number, run};
+use crate::common::mysql::{MysqlBed, UNBOUND, connect, number, run};
 
-const CLIENTS: usize = 8;
+const CLIENTS: usize = 9;
 
 /// The number of tickets that the clients present in an ordinary run of this stress test.
 const TICKETS: u64 = 600;
@@ -20,8 +21,25 @@ const TICKETS: u64 = 600;
 /// The number of consecutive tokens that the test issues for one lock before it abandons that lock.
 const TOKENS_PER_LOCK: u64 = 6;
 
+/// The way in which a client gets its token admitted.
+#[derive(Clone, Copy)]
+enum Way {
+    StartUp(SocketAddr),
+    Transaction(SocketAddr),
+    /// A direct connection with a registration that does not bind, as gateways of 0.10.0 make them
+    /// in their batches.
+    Unbound,
+}
+
 /// Presents tickets and writes under them, until the task is aborted or the connection is ended.
-async fn client(bed: Arc<MysqlBed>, mut conn: Conn, variable: &str, tokens: Arc<AtomicU64>) {
+async fn client(bed: Arc<MysqlBed>, way: Way, tokens: Arc<AtomicU64>) {
+    let mut conn = match way {
+        Way::StartUp(address) | Way::Transaction(address) => {
+            connect(&bed.url("app", address)).await
+        }
+        Way::Unbound => bed.bypass().await,
+    };
+    let (mut admin, boot) = (bed.admin().await, bed.boot().await);
     while !conn.is_disconnected() {
         let newest = tokens.fetch_add(1, Ordering::Relaxed);
         let token = if newest.is_multiple_of(5) {
@@ -30,17 +48,34 @@ async fn client(bed: Arc<MysqlBed>, mut conn: Conn, variable: &str, tokens: Arc<
             newest
         };
         let row = 10 + token / TOKENS_PER_LOCK;
-        let ticket = bed.tickets(&[(&format!("orders/{row}"), token)]);
+        let lock = format!("orders/{row}");
         let write = format!(
             "insert into orders (id, hi, n) values ({row}, {token}, 1) on duplicate key update \
              n = n + 1, bad = bad + ({token} < hi), hi = greatest(hi, {token})"
         );
-        let set = format!("set @{variable} = '{ticket}'");
-        let mut statements = vec![&set, &write, &write];
-        if variable == "fence_transaction_ticket" && !newest.is_multiple_of(3) {
+        let set = bed.present(&[(&lock, token)]);
+        let statements = match way {
+            Way::Transaction(_) if newest.is_multiple_of(3) => vec![&set, &write, &write],
             // Reuse the kept registration, while successors overtake it.
-            statements.insert(2, &set);
-        }
+            Way::Transaction(_) => vec![&set, &write, &set, &write],
+            Way::StartUp(address) => {
+                let Ok(holder) = bed.try_holder(address, &[(&lock, token)]).await else {
+                    continue;
+                };
+                conn = holder;
+                vec![&write, &write]
+            }
+            Way::Unbound => {
+                let (id, lock) = (conn.id(), bed.lock(&lock));
+                let request = format!("{id:020}{UNBOUND:020}{token:020}{lock}\n");
+                let answer = admin.exec_first("call fence.admit_many(?, ?)", (request, boot));
+                let answer: String = answer.await.unwrap().unwrap();
+                if !matches!(&*answer, "o" | "a") {
+                    continue;
+                }
+                vec![&write, &write]
+            }
+        };
         for sql in statements {
             // The fence is expected to refuse some statements; the test checks only the table's
             // contents.
@@ -65,14 +100,13 @@ async fn flood(changes: &[(&str, &str)], tickets: u64) -> i64 {
             ended.unwrap();
         }
         while clients.len() < CLIENTS {
-            let conn = bed.app(&gateways[started % 2]).await;
-            let variable = ["fence_ticket", "fence_transaction_ticket"][started / 2 % 2];
-            clients.spawn(client(
-                Arc::clone(&bed),
-                conn,
-                variable,
-                Arc::clone(&tokens),
-            ));
+            let address = gateways[started % 2].address;
+            let way = [
+                Way::Unbound,
+                Way::Transaction(address),
+                Way::StartUp(address),
+            ][started % 3];
+            clients.spawn(client(Arc::clone(&bed), way, Arc::clone(&tokens)));
             started += 1;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

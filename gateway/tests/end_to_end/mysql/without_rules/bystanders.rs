@@ -78,7 +78,7 @@ async fn a_backup_lock_stops_neither_reads_nor_logins() {
     until(async || number(&mut backup, "select count(*) from fence.session").await == 0).await;
     run_all(
         &mut app,
-        &[&bed.show(&[("orders/1", 6)]), "delete from orders"],
+        &[&bed.present(&[("orders/1", 6)]), "delete from orders"],
     )
     .await;
 }

@@ -5,9 +5,8 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{ChangeUserOpts, Conn};
 
 use super::{MANUAL, READ_COMMITTED, WRITE, job, serve, serve_with, writes};
-use crate::common::mysql::{MysqlBed, code, connect, refused, run, run_all, try_connect};
+use crate::common::mysql::{CLEAR, MysqlBed, code, connect, refused, run, run_all, try_connect};
 use crate::common::{Running, granting, login};
-use crate::mysql::transaction_tickets::present;
 
 /// Stand for the commands of the protocol that no SQL text can send.
 const RESET: &str = "COM_RESET_CONNECTION";
@@ -49,44 +48,51 @@ async fn step(conn: &mut Conn, step: &str) -> Result<(), mysql_async::Error> {
 #[tokio::test]
 async fn no_command_removes_the_locks_of_a_login() {
     let bed = granting_all(MysqlBed::new().await);
-    let (gateway, second) = (gateway(&bed).await, serve(&bed).await);
-    let (other, in_transaction) = (bed.show(&[("other", 5)]), present(&bed, &[("other", 5)]));
-    let (clear, withdraw) = (bed.show(&[]), present(&bed, &[]));
-    let (stale, stale_in_transaction) = (bed.show(&[("other", 4)]), present(&bed, &[("other", 4)]));
-    let escapes: [&[&str]; 15] = [
+    let gateway = gateway(&bed).await;
+    let log_in =
+        async |token| connect(&bed.url(&name(&bed, "job", token, USER), gateway.address)).await;
+    assert_no_escape(&bed, log_in).await;
+}
+
+/// Asserts that no sequence of commands frees a connection from the lock `job`. `log_in` connects
+/// as [`USER`] under a token of that lock.
+pub(super) async fn assert_no_escape(bed: &MysqlBed, log_in: impl AsyncFn(u64) -> Conn) {
+    let second = serve(bed).await;
+    let [other, stale] = [5, 4].map(|token| bed.present(&[("other", token)]));
+    let withdraw = bed.present(&[]);
+    let escapes: [&[&str]; 16] = [
         &[],
-        &[&clear],
+        &[CLEAR],
+        &["set @fence_ticket = null"],
         &[&other],
-        &[&other, &clear],
-        &[&stale, &clear],
+        &[&other, CLEAR],
+        &[&stale, "select 1", CLEAR],
         &[RESET],
         &[SAME_USER],
         &[BARE_USER, RESET],
         &[&withdraw],
         &["begin", &withdraw],
-        &["begin", &in_transaction],
-        &["begin", &in_transaction, "commit"],
-        &[MANUAL, &in_transaction, &withdraw],
-        &["begin", &stale_in_transaction, "rollback"],
-        &[&in_transaction, &other, "select 1", &clear],
+        &["begin", &other],
+        &["begin", &other, "commit"],
+        &[MANUAL, &other, &withdraw],
+        &["begin", &stale, "rollback"],
+        &[&other, "select 1", CLEAR],
     ];
     for (token, escape) in (10..).step_by(2).zip(escapes) {
-        let user = name(&bed, "job", token, USER);
-        let mut old = connect(&bed.url(&user, gateway.address)).await;
+        let mut old = log_in(token).await;
         for sql in escape {
-            let is_refused = *sql == stale || *sql == stale_in_transaction;
             let result = step(&mut old, sql).await;
-            assert_eq!(result.is_err(), is_refused, "{escape:?}: {result:?}");
+            assert_eq!(result.is_err(), *sql == stale, "{escape:?}: {result:?}");
         }
         run_all(&mut old, &[WRITE]).await;
-        run_all(&mut bed.app(&second).await, &[&job(&bed, token + 1)]).await;
-        let before = writes(&bed).await;
+        run_all(&mut bed.app(&second).await, &[&job(bed, token + 1)]).await;
+        let before = writes(bed).await;
         // The old holder ignores all errors, and tries the same way out again.
-        for sql in [&[WRITE, "commit", "rollback"], escape, &[&clear]].concat() {
+        for sql in [&[WRITE, "commit", "rollback"], escape, &[CLEAR]].concat() {
             let _ = step(&mut old, sql).await;
             assert!(run(&mut old, WRITE).await.is_err(), "{escape:?}: {sql}");
         }
-        assert_eq!(writes(&bed).await, before, "{escape:?}");
+        assert_eq!(writes(bed).await, before, "{escape:?}");
     }
 }
 
@@ -96,7 +102,7 @@ async fn a_wrapped_pool_works_on_top_of_a_login() {
     let gateway = gateway(&bed).await;
     let user = name(&bed, "other", 5, USER);
     let mut holder = connect(&bed.url(&user, gateway.address)).await;
-    for set in [job(&bed, 5), present(&bed, &[("other", 5)]), job(&bed, 5)] {
+    for set in [job(&bed, 5), bed.present(&[("other", 5)]), job(&bed, 5)] {
         run_all(&mut holder, &["begin", &set]).await;
         // Clients compare this with the number of their own tickets.
         assert_eq!(holder.affected_rows(), 1);
@@ -170,7 +176,7 @@ async fn the_locks_of_a_fenced_user_satisfy_guard_rules() {
     let mut holder = connect(&bed.url(&user, gateway.address)).await;
     let (orders, stock) = ("update orders set n = n + 1", "update stock set n = n + 1");
     assert_eq!(code(&mut holder, stock).await, "FN002");
-    let further = present(&bed, &[("stock/1", 5)]);
+    let further = bed.present(&[("stock/1", 5)]);
     run_all(&mut holder, &["begin", &further, orders, stock, "commit"]).await;
     run_all(&mut holder, &[READ_COMMITTED]).await;
     run_all(&mut holder, &["begin", orders, &further, stock, "commit"]).await;

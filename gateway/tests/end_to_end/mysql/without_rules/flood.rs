@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::{MANUAL, job, serve, serve_with};
 use crate::common::flood::length;
-use crate::common::mysql::{MysqlBed, connect, number, run, run_all};
+use crate::common::mysql::{CLEAR, MysqlBed, connect, number, run, run_all};
 use crate::common::{granting, login, until};
 
 #[derive(Default)]
@@ -46,10 +46,7 @@ async fn flood(mut bed: MysqlBed, handovers: u64) -> i64 {
     ];
     run_all(&mut admin, &schema).await;
     let gateways = [
-        serve_with(bed, |it| {
-            (it.fence_connections, it.fenced_users) = (true, vec!["native".into()]);
-        })
-        .await,
+        serve_with(bed, |it| it.fenced_users = vec!["native".into()]).await,
         serve(bed).await,
     ];
     let rows = |token| format!("select count(*) from ledger where token = {token}");
@@ -60,7 +57,7 @@ async fn flood(mut bed: MysqlBed, handovers: u64) -> i64 {
             job(bed, token),
             format!("insert into ledger values ({token})"),
         );
-        let forms: [&[&str]; 5] = [
+        let forms: [&[&str]; 4] = [
             &[&set, &insert],
             &[
                 "begin",
@@ -74,7 +71,6 @@ async fn flood(mut bed: MysqlBed, handovers: u64) -> i64 {
             ],
             &[MANUAL, &set, &insert, "do sleep(0.02)", &insert, "commit"],
             &["begin", &set, &format!("call commits({token})"), "commit"],
-            &[&bed.show(&[("job", token)]), &insert, &insert, &insert],
         ];
         let mut holders = JoinSet::new();
         for form in forms {
@@ -86,9 +82,11 @@ async fn flood(mut bed: MysqlBed, handovers: u64) -> i64 {
             ));
         }
         let user = login(&[(&lock, token)], "native:pencil");
-        let (clear, call) = (bed.show(&[]), format!("call commits({token})"));
+        let (clear, call) = (CLEAR.to_owned(), format!("call commits({token})"));
         for form in [vec![insert.clone(), call], vec![clear, insert.clone()]] {
             let job = connect(&bed.url(&user, gateways[0].address)).await;
+            holders.spawn(repeat(job, form.clone(), Arc::clone(&progress)));
+            let job = bed.holder(gateways[0].address, &[("job", token)]).await;
             holders.spawn(repeat(job, form, Arc::clone(&progress)));
         }
         // The requests borrow a connection that the old holder has just used.

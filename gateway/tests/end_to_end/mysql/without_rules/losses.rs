@@ -2,7 +2,7 @@
 
 use mysql_async::consts::StatusFlags;
 
-use super::{MANUAL, READ_COMMITTED, WRITE, job, present, serve, writes};
+use super::{MANUAL, READ_COMMITTED, WRITE, job, serve, writes};
 use crate::common::mysql::{MysqlBed, code, refused, run, run_all};
 
 /// Each step is a statement or a word for one, with the expected SQLSTATE behind a colon. The
@@ -76,7 +76,7 @@ async fn work_is_refused_for_as_long_as_the_lost_ticket_would_have_lasted() {
                 }
                 "stale" => &job(&bed, 1),
                 "valid" => &job(&bed, token),
-                "empty" => &present(&bed, &[]),
+                "empty" => &bed.present(&[]),
                 "write" => WRITE,
                 "manual" => MANUAL,
                 sql => sql,

@@ -49,7 +49,7 @@ async fn a_login_survives_a_rebuild_and_stays_fenced() {
         // This time the holder's own admission is the first to notice, after an `install`.
         bed.maintain(rebuild).await;
         bed.install().await;
-        run_all(&mut holder, &[&bed.show(&[("other", 5)]), WRITE]).await;
+        run_all(&mut holder, &[&bed.present(&[("other", 5)]), WRITE]).await;
         holder.reset().await.unwrap();
     }
     bed.maintain(OPTIMIZE).await;

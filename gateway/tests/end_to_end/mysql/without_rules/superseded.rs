@@ -4,8 +4,10 @@ use mysql_async::ChangeUserOpts;
 use mysql_async::prelude::Queryable;
 
 use super::fenced_logins::{USER, gateway, granting_all, name};
-use super::{WRITE, job, present, serve_with, writes};
-use crate::common::mysql::{MysqlBed, connect, number, refused, run, run_all};
+use super::{WRITE, job, serve, writes};
+use crate::common::mysql::{
+    CLEAR, MysqlBed, connect, number, refused, run, run_all, try_connect_with_tickets,
+};
 
 const TAKE: &str = "do get_lock(database(), 0)";
 const IS_FREE: &str = "select is_free_lock(database())";
@@ -17,7 +19,7 @@ const SET_PASSWORD: &str = "set password = '*7614BE58636C810A9D8970A50B3B2A78450
 async fn a_superseded_login_loses_its_server_connection_and_gets_refusals() {
     let bed = granting_all(MysqlBed::new().await);
     let (gateway, mut admin) = (gateway(&bed).await, bed.admin().await);
-    let (same, other) = (job(&bed, 10), present(&bed, &[("other", 5)]));
+    let (same, other) = (job(&bed, 10), bed.present(&[("other", 5)]));
     let pauses: [&[&str]; 5] = [
         &["begin", &same, WRITE],
         &[],
@@ -61,19 +63,19 @@ async fn a_login_stays_bound_after_the_loss_of_another_lock() {
     assert_eq!(number(&mut admin, IS_FREE).await, 0);
     run_all(
         &mut bed.app(&gateway).await,
-        &[&present(&bed, &[("other", 6)])],
+        &[&bed.present(&[("other", 6)])],
     )
     .await;
     assert_eq!(number(&mut admin, IS_FREE).await, 1);
 }
 
 #[tokio::test]
-async fn a_stale_connection_ticket_keeps_no_named_lock_and_changes_no_password() {
+async fn a_stale_start_up_ticket_keeps_no_named_lock_and_changes_no_password() {
     let bed = MysqlBed::new().await;
-    let gateway = serve_with(&bed, |it| it.fence_connections = true).await;
-    let mut old = connect(&bed.url(USER, gateway.address)).await;
-    let own = bed.show(&[("job", 5)]);
-    run_all(&mut old, &[&own, TAKE, "begin", &job(&bed, 5), WRITE]).await;
+    let gateway = serve(&bed).await;
+    let (url, own) = (bed.url(USER, gateway.address), bed.tickets(&[("job", 5)]));
+    let mut old = try_connect_with_tickets(&url, &own).await.unwrap();
+    run_all(&mut old, &[TAKE, "begin", &job(&bed, 5), WRITE]).await;
     let mut new = bed.app(&gateway).await;
     run_all(&mut new, &[&job(&bed, 6)]).await;
     assert_eq!(number(&mut new, "select get_lock(database(), 30)").await, 1);
@@ -103,7 +105,7 @@ async fn a_pools_reset_needs_no_admission_of_the_login() {
     run_all(&mut holder, &["begin", &job(&bed, 5), WRITE, "commit"]).await;
     run_all(&mut holder, &["begin", &job(&bed, 5), WRITE]).await;
     holder.reset().await.unwrap();
-    run_all(&mut holder, &[&bed.show(&[]), WRITE]).await;
+    run_all(&mut holder, &[CLEAR, WRITE]).await;
     assert_eq!(number(&mut admin, &admission).await, before);
     run_all(&mut bed.app(&gateway).await, &[&job(&bed, 6)]).await;
     assert!(run(&mut holder, WRITE).await.is_err());

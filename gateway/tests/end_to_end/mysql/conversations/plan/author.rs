@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::{Plan, Role, Stage, Step, Write};
-use crate::common::mysql::is_mysql;
+use crate::common::mysql::{CLEAR, is_mysql};
 use crate::mysql::conversations::client::{Command, Sql};
 use crate::mysql::conversations::statements::{self, FALSE_ENDS, Statement, Syntax, plain, writes};
 
@@ -44,8 +44,7 @@ struct Session {
     autocommits: bool,
     reads_committed: bool,
     completion_type: &'static str,
-    /// The lock of the connection's ticket.
-    ticket: Option<char>,
+
     prepared: BTreeMap<(Vec<u8>, bool), usize>,
 }
 
@@ -56,7 +55,7 @@ impl Session {
             autocommits: true,
             reads_committed: false,
             completion_type: "NO_CHAIN",
-            ticket: None,
+
             prepared: BTreeMap::new(),
         }
     }
@@ -158,12 +157,7 @@ impl Author<'_> {
                 0 => self.withdraw(),
                 1 => self.say("set @n = 1"),
                 2 => self.push(Command::Ping, Role::Work),
-                3 if !self.transaction.has_begun && self.transaction.savepoint.is_none() => {
-                    self.transaction.lingering.extend(self.session.ticket);
-                    let lock = self.pick(self.stage.locks);
-                    self.present_for_connection(Some(lock));
-                    self.last_tickets.clear();
-                }
+                3 => self.say(CLEAR),
                 _ => {}
             }
         }
@@ -179,22 +173,18 @@ impl Author<'_> {
     }
 
     fn between_transactions(&mut self) {
-        if self.session.ticket.is_none() && self.chance(0.2) {
+        if self.chance(0.2) {
             self.token += 1;
         }
-        let has_ticket = self.session.ticket.is_some();
+
         match self.dice.random_range(0..16) {
             0 => self.choose_syntax(),
             1 | 2 => {
                 self.session.autocommits ^= true;
                 self.say(&format!("set autocommit = {}", self.session.autocommits));
             }
-            3..6 if !self.stage.locks.is_empty() => {
-                let lock = self.pick(self.stage.locks);
-                self.present_for_connection(Some(lock));
-            }
-            6..9 if has_ticket => self.present_for_connection(None),
-            9..12 if has_ticket => self.say("set @fence_ticket = null"),
+            3 | 4 => self.say(CLEAR),
+            5 => self.say("set @fence_ticket = null"),
             _ => {}
         }
     }
@@ -243,6 +233,7 @@ impl Author<'_> {
                 12 => self.run_any(statements::FAILING_ENDS, Role::Boundary),
                 10 => self.run_any(statements::BEFORE_ANY_TABLE, Role::Work),
                 11 => self.run(statements::READ, Role::Work),
+                13 => self.say(CLEAR),
                 _ => self.run_any(statements::INSIDE, Role::Work),
             }
             let is_work = self.plan.steps.last().unwrap().role == Role::Work;
@@ -326,9 +317,6 @@ impl Author<'_> {
             self.run(plain(FULL_COMMIT), Role::Commit);
             self.end(COMMITTED);
         }
-        if self.session.ticket.is_some() {
-            self.present_for_connection(None);
-        }
     }
 
     /// Records that the last step has ended the transaction.
@@ -365,7 +353,14 @@ impl Author<'_> {
     }
 
     fn present(&mut self, locks: &[char]) {
-        self.push_tickets("fence_transaction_ticket", locks);
+        let sign = |lock: &char| match self.stage.start_up == Some(*lock) {
+            true => (self.stage.ticket)(*lock, self.stage.first_token),
+            false => (self.stage.ticket)(*lock, self.token),
+        };
+        let tickets = locks.iter().map(sign).collect::<Vec<_>>().join(" ");
+        let set = Command::query(&format!("set @fence_transaction_ticket = '{tickets}'"));
+        self.push(set, Role::Tickets(locks.len() as u8));
+        self.last_step().exposed_to.extend(locks);
         self.transaction.tickets.extend(locks);
         self.last_tickets = locks.to_vec();
     }
@@ -384,19 +379,6 @@ impl Author<'_> {
         self.present(&[]);
         self.transaction.tickets.clear();
         self.transaction.savepoint = None;
-    }
-
-    fn present_for_connection(&mut self, lock: Option<char>) {
-        self.push_tickets("fence_ticket", lock.as_slice());
-        self.session.ticket = lock;
-    }
-
-    fn push_tickets(&mut self, variable: &str, locks: &[char]) {
-        let sign = |lock: &char| (self.stage.ticket)(*lock, self.token);
-        let tickets: Vec<_> = locks.iter().map(sign).collect();
-        let set = Command::query(&format!("set @{variable} = '{}'", tickets.join(" ")));
-        self.push(set, Role::Tickets(locks.len() as u8));
-        self.last_step().exposed_to.extend(locks);
     }
 
     fn savepoint(&mut self) {
@@ -468,7 +450,7 @@ impl Author<'_> {
                 row,
                 step: self.plan.steps.len() - 1,
                 transaction: 0..0,
-                connection: self.session.ticket,
+                connection: self.stage.start_up,
                 tickets: self.transaction.tickets.clone(),
                 final_tickets: BTreeSet::new(),
                 is_committed: true,
@@ -508,7 +490,7 @@ impl Author<'_> {
 
     fn push(&mut self, command: Command, role: Role) {
         let mut fenced_by = self.transaction.tickets.clone();
-        fenced_by.extend(self.session.ticket);
+        fenced_by.extend(self.stage.start_up);
         let waits = std::mem::take(&mut self.must_wait) || !self.chance(self.pipelining);
         self.plan.steps.push(Step {
             command,

@@ -15,9 +15,8 @@ fn login(ticket: &str) -> OptsBuilder {
         .pass(Some(env("MYSQL_PASSWORD")))
         .db_name(Some(env("MYSQL_DATABASE")))
         .prefer_socket(false)
-        // The pool runs this setup statement after each reset too, so the ticket is presented
-        // again.
-        .setup(vec![format!("SET @fence_ticket = '{}'", env(ticket))])
+        // A start-up ticket survives the pool's resets.
+        .connect_attribute("fence_ticket", env(ticket))
 }
 
 #[tokio::main]
