@@ -46,12 +46,16 @@ pub trait Cell: Send + Sync {
     /// Whether the lock is granted under exactly this token now.
     fn grants<'a>(&'a self, lock: &'a LockName, token: Token) -> Answer<'a, bool>;
 
-    /// Succeeds if the cell would sign a ticket that allows writes for this claim of a login: the
-    /// lock is granted under this token now, exclusively or as exactly this permit.
-    fn confirm_claim<'a>(&'a self, _claim: &'a VerifiedTicket) -> Answer<'a, (), Refusal> {
-        let reason = "a user name can name only a lock of lockd, and this gateway's locks are in \
-                      another service; present that service's ticket";
-        Box::pin(async { Err(Refusal::Misplaced(reason)) })
+    /// Succeeds if a ticket for this claim of a login would allow writes: the lock is granted under
+    /// this token now, exclusively or as exactly this permit.
+    fn confirm_claim<'a>(&'a self, claim: &'a VerifiedTicket) -> Answer<'a, (), Refusal> {
+        Box::pin(async move {
+            match self.grants(&claim.lock, claim.token).await {
+                Ok(true) => Ok(()),
+                Ok(false) => Err(ended(claim)),
+                Err(error) => Err(Refusal::Unavailable(error.to_string())),
+            }
+        })
     }
 
     /// Given sorted marks, returns their locks that had no holder at some moment during this call.
@@ -114,11 +118,6 @@ impl Cell for StaticCell {
     fn grants<'a>(&'a self, lock: &'a LockName, token: Token) -> Answer<'a, bool> {
         let granted = self.granted.contains(&(lock.clone(), token));
         Box::pin(async move { Ok(granted) })
-    }
-
-    fn confirm_claim<'a>(&'a self, claim: &'a VerifiedTicket) -> Answer<'a, (), Refusal> {
-        let is_granted = self.granted.contains(&(claim.lock.clone(), claim.token));
-        Box::pin(async move { is_granted.then_some(()).ok_or_else(|| ended(claim)) })
     }
 
     fn draw(&self) -> Answer<'_, Token> {

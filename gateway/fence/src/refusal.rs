@@ -160,6 +160,14 @@ impl Refusal {
          in the gateway's configuration, or present the ticket in each transaction",
     );
 
+    /// The refusal of a statement that presents tickets for a whole SQL session. The gateway closes
+    /// the connection, so that a program which catches the error cannot continue unfenced.
+    pub const SESSION_TICKET: Refusal = Refusal::Misplaced(
+        "a statement cannot present a ticket for the whole session, so the gateway has closed the \
+         connection; log in under the lock (`lockd lock --login`, or `login` in the clients), or \
+         present the ticket in each transaction",
+    );
+
     /// The refusal of a superuser's ticket by a gateway without guard rules.
     pub const SUPERUSER: Refusal = Refusal::Misplaced(
         "this session belongs to a superuser, whom the fence cannot restrain; log in as an \
@@ -237,8 +245,7 @@ impl Refusal {
             Refusal::Unavailable(_) => "Nothing was admitted. Try again, or ask the operator.",
             Refusal::Misplaced(_) => {
                 "Begin a transaction and send SET LOCAL fence.ticket = '...' before its first \
-                 query. For a whole session, send SET fence.ticket = '...' alone, outside a \
-                 transaction."
+                 query. To fence a whole connection, log in under the lock."
             }
         }
     }

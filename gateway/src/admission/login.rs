@@ -1,13 +1,16 @@
-//! Fenced logins: binds a session for its whole life to the locks that its user name claims.
+//! Fenced logins: binds a session for its whole life to the locks that it has logged in with.
 //!
 //! For example, the user name `lk~42~billing~app` *claims* token 42 of the lock `billing`. The
 //! gateway forwards the login as `app`. Once the database has accepted the password, the gateway
 //! asks the cell whether that token is still granted. The answer replaces the signature of a
 //! ticket, which would not fit into MySQL's 96 bytes for a user name.
 //!
+//! A session may also log in with *initial* tickets, in its start-up packet. These are verified like
+//! any other ticket, and then count as locks of the login.
+//!
 //! The usual admission follows, and fences all work of the connection. [`Session`] adds the login's
-//! locks to every set of tickets that the client presents later, so no statement can remove them.
-//! If such an admission fails and the login's locks cannot be admitted again, the session ends.
+//! locks to the tickets of each transaction, so no statement can remove them. If such an admission
+//! fails and the login's locks cannot be admitted again, the session ends.
 //!
 //! Anybody can guess a claim. Without guard rules that gains nothing, because the same user may
 //! write without a ticket. With guard rules or `unguarded = "read-only"` a ticket allows further
@@ -65,34 +68,44 @@ pub(crate) trait FencedLogin: Writer {
 
 impl<W: FencedLogin> Session<W> {
     /// Checks that the user may log in with the locks in its name, or without any. Has the cell
-    /// confirm those locks, and adds them to the session.
+    /// confirm those locks, verifies the initial `tickets`, and adds both to the session. The locks
+    /// from before a change of user stay.
     ///
-    /// The database must already have accepted the password. The caller must admit the locks with
-    /// [`Session::show`] before it forwards any input.
-    pub(crate) async fn log_in(&mut self, name: &UserName) -> Result<(), Refusal> {
+    /// The database must already have accepted the password. The caller must call
+    /// [`Session::admit_connection`] before it forwards any input.
+    pub(crate) async fn log_in(&mut self, name: &UserName, tickets: &str) -> Result<(), Refusal> {
         let is_listed = W::is_fenced_user(&self.gateway, &name.user);
         let user = || String::from_utf8_lossy(&name.user).into_owned();
-        if !name.claims_locks() && self.login.is_empty() {
-            return match is_listed {
-                true => Err(Refusal::NoLogin(user())),
-                false => Ok(()),
-            };
-        }
         let claimed = name.claims.iter().map(|claim| VerifiedTicket {
             lock: claim.lock.clone(),
             token: claim.token,
         });
-        let claimed = TicketSet::new(claimed.collect())?.with(&self.login)?;
+        let claimed = TicketSet::new(claimed.collect())?.with(&self.claims)?;
+        if claimed.is_empty() && is_listed {
+            return Err(Refusal::NoLogin(user()));
+        }
+        let (_, login) = self.read(tickets).await?;
+        let login = login.with(&claimed)?;
+        if login.is_empty() {
+            return Ok(());
+        }
         self.writer.bind_connection(&self.gateway).await?;
-        if !is_listed && self.writer.tickets_grant_rights(&self.gateway).await? {
+        let needs_listing = !claimed.is_empty() && !is_listed;
+        if needs_listing && self.writer.tickets_grant_rights(&self.gateway).await? {
             return Err(Refusal::BadTicket(BadTicket::Unsigned(user())));
         }
-        let known = self.login.tickets();
+        let known = self.claims.tickets();
         for claim in claimed.tickets().iter().filter(|it| !known.contains(it)) {
             self.gateway.confirm(claim).await?;
         }
-        self.login = claimed;
+        (self.login, self.claims) = (login, claimed);
+        tickets.clone_into(&mut self.initial);
         Ok(())
+    }
+
+    /// Admits the locks of the login, if it has any, in place of all other tickets of the session.
+    pub(crate) async fn admit_connection(&mut self) -> Result<(), Refusal> {
+        self.show("").await
     }
 
     /// Repeats the checks of an admitted login if it has had to wait, because its grant may have
@@ -120,13 +133,13 @@ impl<W: FencedLogin> Session<W> {
             Refusal::Unavailable(reason) => Unconfirmed::SilentCell(reason),
             refusal => Unconfirmed::Refused(refusal),
         };
-        for claim in self.login.tickets() {
+        for claim in self.claims.tickets() {
             gateway.confirm(claim).await.map_err(of_cell)?;
         }
         // Like a claim, a ticket of etcd or ZooKeeper is valid only while its lock is held.
         gateway
             .tickets
-            .read(&self.carried)
+            .read(&self.initial)
             .await
             .map(drop)
             .map_err(of_cell)

@@ -16,7 +16,6 @@ impl<W: FencedLogin> Session<W> {
     ///
     /// The server must have verified the password, because anybody can guess a claim. This session
     /// has no connection to the server, so its writer's [`FencedLogin`] methods must need none.
-    /// `tickets` must be empty unless tickets fence connections.
     pub(crate) async fn make_room(mut self, name: &UserName, tickets: &str) -> bool {
         if self.gateway.telemetry.observes() || (!name.claims_locks() && tickets.is_empty()) {
             return false;
@@ -34,12 +33,11 @@ impl<W: FencedLogin> Session<W> {
         name: &UserName,
         tickets: &str,
     ) -> Result<bool, Refusal> {
-        self.log_in(name).await?;
-        let (_, set) = self.read(tickets).await?;
-        if set.is_empty() {
+        self.log_in(name, tickets).await?;
+        if !self.has_login() {
             return Ok(false);
         }
-        W::Server::close(&self.gateway, &set).await?;
+        W::Server::close(&self.gateway, &self.login).await?;
         Ok(true)
     }
 }

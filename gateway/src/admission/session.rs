@@ -51,8 +51,13 @@ pub(crate) struct Session<W: Writer> {
     pub(crate) carried_locks: Vec<LockName>,
     /// The session's current tickets, parsed and verified, together with its login's.
     pub(crate) set: TicketSet,
-    /// The confirmed locks in the session's user name. Every admission of the session has them.
+    /// The locks of the session's user name and initial tickets. Every admission of the session has
+    /// them.
     pub(crate) login: TicketSet,
+    /// The locks of [`Session::login`] that are in the user name.
+    pub(super) claims: TicketSet,
+    /// The tickets of the start-up packet, as the client presented them.
+    pub(super) initial: String,
     /// Releasing tickets failed, so the session may still be able to write under them.
     unsettled: bool,
     /// The term in which the session's tickets were last checked against a failback.
@@ -71,6 +76,8 @@ impl<W: Writer> Session<W> {
             carried_locks: Vec::new(),
             set: TicketSet::default(),
             login: TicketSet::default(),
+            claims: TicketSet::default(),
+            initial: String::new(),
             unsettled: false,
             term: Term::default(),
             local: Vec::new(),
@@ -87,16 +94,10 @@ impl<W: Writer> Session<W> {
         !self.login.is_empty()
     }
 
-    /// Whether the locks in the user name may no longer be registered in the fence. The client's
-    /// work would then be unfenced, so none of it may be forwarded.
-    pub(crate) fn has_lost_login(&self) -> bool {
-        self.has_login() && self.set.is_empty()
-    }
-
     /// Replaces the session's tickets. The session must be idle, and none of its input may be
     /// forwarded until this returns. After a refusal the session carries no tickets, because its
-    /// next writes are not meant for the previous ones. The locks of its login stay, unless
-    /// [`Session::has_lost_login`].
+    /// next writes are not meant for the previous ones. The locks of its login stay, unless their
+    /// own admission fails: [`Session::set`] is then empty, and no work may be forwarded.
     pub(crate) async fn show(&mut self, text: &str) -> Result<(), Refusal> {
         let shown = self.replace(text).await;
         if shown.is_err() && self.has_login() && !text.is_empty() {

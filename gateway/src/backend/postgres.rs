@@ -11,12 +11,11 @@
 //! *pin* them (`sql/pin.sql`). An admission deletes the passes of lower tokens, and for that waits
 //! for their pins, or ends their backends.
 //!
-//! # Session tickets
+//! # Logins
 //!
-//! A session's tickets are registered for its backend, and change only while the session is idle.
-//! Under a fenced login or with `fence_connections`, an admission ends the backends of lower
-//! tokens. Behind a pooler a session has no backend of its own, so in transaction mode the relay
-//! sends its passes in front of each transaction.
+//! The locks of a user name or a start-up packet are registered for the session's backend, and an
+//! admission ends the backends of lower tokens. Behind a pooler a session has no backend of its
+//! own, so in transaction mode the relay pins its passes in front of each transaction.
 //!
 //! # Guard rules
 //!
@@ -96,7 +95,6 @@ pub struct Postgres {
     /// backend.
     pooled: bool,
     places: Places,
-    fence_connections: bool,
     fenced_users: Vec<String>,
     /// Lets one task at a time look for the connections that a replaced fence has lost.
     resolving: tokio::sync::Mutex<()>,
@@ -133,7 +131,6 @@ impl Backend for Postgres {
             unguarded: postgres.unguarded,
             pooled: postgres.pooler.is_some(),
             places: Places::new(config.connections),
-            fence_connections: postgres.fence_connections,
             fenced_users: postgres.fenced_users.clone(),
             resolving: tokio::sync::Mutex::default(),
         })
@@ -397,12 +394,9 @@ impl Gateway {
         let seen = Client::new(Arc::clone(&self.telemetry), who);
         let mut session = Session::new(Arc::clone(self), writer, seen);
         let admitting = Box::pin(async {
-            session.log_in(&startup.name).await?;
-            if startup.tickets.is_some() || session.has_login() {
-                session
-                    .show(startup.tickets.as_deref().unwrap_or_default())
-                    .await?;
-            }
+            let tickets = startup.tickets.as_deref().unwrap_or_default();
+            session.log_in(&startup.name, tickets).await?;
+            session.admit_connection().await?;
             session.confirm_after_wait().await
         });
         let admitted = lingering::attend(&mut client, ahead, admitting).await;
@@ -458,7 +452,8 @@ impl Gateway {
                 }
                 outcome => outcome?,
             };
-        let is_fenced = startup.name.claims_locks() && !self.server.observes;
+        let has_locks = startup.name.claims_locks() || startup.tickets.is_some();
+        let is_fenced = has_locks && !self.server.observes;
         let pid = authenticated
             .pid
             .filter(|_| is_fenced && self.server.mode != FenceMode::Transaction);

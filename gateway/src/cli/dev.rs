@@ -197,9 +197,6 @@ impl DevArgs {
             (Some((section, url)), _) => {
                 let url = quoted(url);
                 text += &format!("[{section}]\nurl = {url}\nallow_superusers = true\n");
-                // The drill relies on a connection's ticket to fence all its writes.
-                let fences_connections = self.guard.is_empty() || self.background;
-                text += &format!("fence_connections = {fences_connections}\n");
             }
         }
         let what = match (database, &self.http) {

@@ -36,10 +36,9 @@ pub const UNANSWERED_MESSAGES_MAX: usize = 64 * 1024;
 /// remembered, because each execution presents its ticket again.
 pub const TICKET_STATEMENTS_MAX: usize = 256;
 
-/// How long a holder's statement may go unanswered before the gateway has PostgreSQL end the stale
-/// holders that may block it. The pause doubles while the statement runs, up to the maximum.
-pub const UNBLOCK_PAUSE_MIN: Duration = Duration::from_millis(500);
-pub const UNBLOCK_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// How long a holder's transaction may be idle with tables locked before the gateway takes its pin,
+/// so that a successor can find and end it.
+pub const IDLE_PIN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Longest PostgreSQL message that is read whole because tickets or pins depend on it, in bytes.
 pub const HOLDER_MESSAGE_BYTES_MAX: usize = 16 << 20;

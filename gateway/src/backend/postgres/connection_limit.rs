@@ -72,11 +72,10 @@ impl Gateway {
         if startup.database() != self.server.database.as_bytes() {
             return false;
         }
-        let is_fenced = self.server.fence_connections || startup.name.claims_locks();
-        let tickets = startup.tickets.as_deref().filter(|_| is_fenced);
+        let tickets = startup.tickets.as_deref().unwrap_or_default();
         let client = Client::new(Arc::clone(&self.telemetry), who.clone());
         let session = Session::new(Arc::clone(self), Writer::without_connection(), client);
-        Box::pin(session.make_room(&startup.name, tickets.unwrap_or_default())).await
+        Box::pin(session.make_room(&startup.name, tickets)).await
     }
 
     /// Returns a new connection after its AuthenticationOk, and the bytes that followed. After any

@@ -27,7 +27,7 @@ pub(crate) fn startup(input: &[u8]) {
 
 /// Fuzzes a statement's text. A ticket may be found only in a text that contains `fence`.
 pub(crate) fn statement(input: &[u8]) {
-    if let Verdict::Ticket(_) = judge(input) {
+    if judge(input) == Verdict::Session {
         let named = |part: &[u8]| part.eq_ignore_ascii_case(b"fence");
         assert!(input.windows(SETTING.len() - 7).any(named));
     }
@@ -43,14 +43,13 @@ pub(crate) fn dialog(input: &[u8]) {
     let options = Options {
         shares_backend: bits & 1 != 0,
         read_only: bits & 4 != 0,
-        fences_connection: bits & 8 != 0,
-        has_login: bits & 128 != 0,
+        has_login: bits & (8 | 128) != 0,
         has_rules: bits & 64 == 0,
         observes: bits & 16 != 0,
     };
     let mut relay = Relay::new(options, Quoting::default(), b"", b"");
-    if options.shares_backend {
-        relay.start_with("ticket", passes());
+    if options.shares_backend && options.has_login {
+        relay.start_with(passes());
     }
     let (said, pieces) = two_sides(records);
     let mut unread = said.each_ref().map(Vec::as_slice);
@@ -77,7 +76,6 @@ pub(crate) fn dialog(input: &[u8]) {
 fn passes() -> Passes {
     Passes {
         text: "{a} 1:ff".into(),
-        can_pin: true,
     }
 }
 
@@ -90,10 +88,7 @@ fn answer(request: &Request, admits: bool) -> Answer {
         Request::Recall(_) => Answer::Recalled(result.ok()),
         Request::Admit(tickets) if admits => Answer::Admitted(vec![passes(); tickets.len()], None),
         Request::Admit(_) => Answer::Admitted(Vec::new(), result.err()),
-        Request::Register(_) => {
-            Answer::Registered(result.clone().map(drop), result.unwrap_or_default())
-        }
-        Request::Check => Answer::Checked(result.map(drop)),
+        Request::Check => Answer::Checked,
     }
 }
 

@@ -16,7 +16,6 @@ use self::expected::Expected;
 use self::prepared::Names;
 use self::presenting::Admission;
 use self::read_only::ReadOnly;
-use self::session_tickets::SessionTickets;
 use self::transaction::Status;
 use super::wire::messages::{self, BadLength, Refused, Severity};
 use super::wire::statement::Quoting;
@@ -43,7 +42,6 @@ pub(super) mod places;
 mod prepared;
 mod presenting;
 mod read_only;
-mod session_tickets;
 pub(super) mod shell;
 #[cfg(test)]
 mod tests;
@@ -70,7 +68,8 @@ pub(super) struct Relay {
     expected: Expected,
     statements: Names,
     portals: Names,
-    session: SessionTickets,
+    /// The passes of the login's locks, which exist only in transaction mode.
+    login_passes: Passes,
     read_only: Option<ReadOnly>,
     quoting: Quoting,
     server_error: ServerError,
@@ -92,9 +91,7 @@ pub(super) struct Options {
     pub(super) read_only: bool,
     /// The gateway is in transaction mode, so a pooler may share the server connection.
     pub(super) shares_backend: bool,
-    /// A session ticket fences all work of its connection.
-    pub(super) fences_connection: bool,
-    /// The user name has locks, which the fence adds to all of the session's tickets.
+    /// The user name or the start-up packet has locks, which fence all work of the session.
     pub(super) has_login: bool,
 }
 
@@ -122,9 +119,7 @@ pub(super) enum Request {
     Recall(String),
     /// Admit each of these sets of tickets for one transaction, up to the first refusal.
     Admit(Vec<String>),
-    /// Replace the session's tickets by these.
-    Register(String),
-    /// Check whether the session's tickets are still current.
+    /// Check whether the login's locks are still current.
     Check,
 }
 
@@ -133,10 +128,8 @@ pub(super) enum Request {
 pub(super) enum Answer {
     Recalled(Option<Passes>),
     Admitted(Vec<Passes>, Option<Refusal>),
-    /// The outcome of registering session tickets, and the session's passes, which exist only in
-    /// transaction mode. After a refusal, only the passes of a fenced login remain.
-    Registered(Result<(), Refusal>, Passes),
-    Checked(Result<(), Refusal>),
+    /// The login's locks are current. Otherwise the shell ends the session.
+    Checked,
 }
 
 /// The passes of admitted tickets.
@@ -144,8 +137,6 @@ pub(super) enum Answer {
 pub(super) struct Passes {
     /// `{pass,..}`, and then ` token:lock` for each ticket. Empty if there are no tickets.
     pub(super) text: String,
-    /// Whether the database has the pin function, which the fences of earlier releases lack.
-    pub(super) can_pin: bool,
 }
 
 impl Passes {
@@ -178,10 +169,7 @@ pub(super) enum Event {
 /// The results that the relay has collected for the client's next message.
 #[derive(Debug, Default)]
 struct Held {
-    registration: Option<Result<(), Refusal>>,
     admission: Admission,
-    /// Whether the session has been returned to the tickets of its login.
-    is_reset: bool,
     is_cancelled: bool,
 }
 
@@ -216,7 +204,7 @@ impl Relay {
             expected: Expected::default(),
             statements: Names::default(),
             portals: Names::default(),
-            session: SessionTickets::default(),
+            login_passes: Passes::default(),
             read_only: options.read_only.then(ReadOnly::default),
             quoting,
             server_error: ServerError::None,
@@ -224,6 +212,16 @@ impl Relay {
             early_passes: String::new(),
             events: VecDeque::new(),
         }
+    }
+
+    /// Records the passes of the login's locks. Behind a pooler a login always needs their pin, so
+    /// without passes the audit allows none of its work.
+    pub(super) fn start_with(&mut self, passes: Passes) {
+        let options = self.options;
+        let needs_pin = options.has_login && options.shares_backend && !options.observes;
+        self.expected
+            .require_session_pin(needs_pin.then(|| passes.text.clone()));
+        self.login_passes = passes;
     }
 
     /// Handles as much of the buffered input as possible.
@@ -255,24 +253,20 @@ impl Relay {
 
     /// Takes the answer to the request of [`Phase::Asking`].
     pub(super) fn answer(&mut self, answer: Answer) {
-        let Phase::Asking(request) = &self.phase else {
+        if !matches!(self.phase, Phase::Asking(_)) {
             return;
-        };
-        match (answer, request) {
-            (Answer::Recalled(None), _) => self.held.admission = Admission::NotRemembered,
-            (Answer::Recalled(Some(passes)), _) => {
+        }
+        match answer {
+            Answer::Recalled(None) => self.held.admission = Admission::NotRemembered,
+            Answer::Recalled(Some(passes)) => {
                 self.held.admission = Admission::Done(vec![passes], None);
             }
-            (Answer::Admitted(passes, refusal), _) => {
+            Answer::Admitted(passes, refusal) => {
                 self.held.admission = Admission::Done(passes, refusal);
             }
-            (Answer::Registered(result, passes), Request::Register(tickets)) => {
-                self.registered(tickets.clone(), result, passes);
-            }
-            (Answer::Registered(..), _) => return,
-            (Answer::Checked(result), _) => {
+            Answer::Checked => {
                 if let Some(read_only) = &mut self.read_only {
-                    read_only.checked(result);
+                    read_only.checked();
                 }
             }
         }
@@ -341,6 +335,11 @@ impl Relay {
     pub(super) fn is_at_rest(&self) -> bool {
         let is_outside = self.expected.transaction().status == Status::Outside;
         self.phase == Phase::Relaying && self.is_idle() && is_outside
+    }
+
+    /// Whether a successor would end this session's backend, so that all its work is fenced.
+    fn has_fenced_backend(&self) -> bool {
+        self.options.has_login && !self.options.shares_backend && !self.options.observes
     }
 
     /// Whether the end of the client's input may be passed on to the server.

@@ -465,9 +465,11 @@ impl Session {
             if is_under_lock || tickets.is_some() || self.gateway.has_rules() {
                 self.identify(server, dialect).await?;
             }
-            self.log_in(name).await.map_err(Unwelcome::Login)?;
-            let shown = self.show(tickets.unwrap_or_default()).await;
-            shown.map_err(match is_under_lock {
+            let shown = match self.log_in(name, tickets.unwrap_or_default()).await {
+                Ok(()) => self.admit_connection().await,
+                refused => refused,
+            };
+            shown.map_err(match is_under_lock || tickets.is_none() {
                 true => Unwelcome::Login,
                 false => Unwelcome::Refusal,
             })

@@ -75,7 +75,7 @@ pub(crate) const FIND_PIN: &str = "
              where c.relnamespace = f.oid and c.relname = 'epoch' and g.tgname = 'keep_pinned'
                and g.tgenabled in ('A', 'O'))
        and exists (select from pg_proc r where r.pronamespace = f.oid and r.proname = 'is_guarded'
-             and substring(r.prosrc from '-- revision ([0-9]{1,6})')::int >= 6)";
+             and substring(r.prosrc from '-- revision ([0-9]{1,6})')::int >= 9)";
 
 /// The server's description of a backend.
 #[derive(Clone, Copy, Debug)]
@@ -231,42 +231,13 @@ impl Admin {
         get(&self.row(link, Call::IsBehind, &[&lock, &token]).await?, 0)
     }
 
-    /// If any session waits for a lock, terminates the holders of lower tokens that have rows
-    /// locked, except for the backend `own`.
-    pub(crate) async fn unblock(
-        &self,
-        server: Option<Incarnation>,
-        own: Option<Backend>,
-        tickets: &[VerifiedTicket],
-    ) -> Result<(), CallError> {
-        let (locks, tokens) = columns(tickets);
-        let pid = own.map(|backend| backend.pid);
-        let row = self
-            .row_on(server, 0, Call::Unblock, &[&locks, &tokens, &pid])
-            .await?;
-        self.report_ended(&row, tickets)
-    }
-
-    /// Records the holders that a call of `fence.evict` has ended for these tickets. Older fences
-    /// only count them, or do not tell at all.
-    pub(super) fn report_ended(
-        &self,
-        evicted: &Row,
-        tickets: &[VerifiedTicket],
-    ) -> Result<(), CallError> {
+    /// Records the holders that a call of `fence.evict` has ended.
+    pub(super) fn report_ended(&self, evicted: &Row) -> Result<(), CallError> {
         let ended = get::<Option<&str>>(evicted, 1)?.and_then(|it| it.parse().ok());
-        let (ended, holders) = (ended.unwrap_or(0), get::<Option<&str>>(evicted, 2)?);
-        self.telemetry.count_ended_connections(ended);
+        let holders = get::<Option<&str>>(evicted, 2)?;
+        self.telemetry.count_ended_connections(ended.unwrap_or(0));
         self.telemetry
             .ended_for_successor(holders.unwrap_or_default());
-        if ended > 0 && holders.is_none() {
-            tracing::info!(
-                ended,
-                ?tickets,
-                "terminated the sessions of old holders that blocked a newer ticket; after \
-                 `gateway install`, the fence also names them"
-            );
-        }
         Ok(())
     }
 
@@ -455,7 +426,7 @@ impl Admin {
             // Evictions of stale writers use separate connections because they are slow. They may
             // safely be repeated or arrive late, so they need not be ordered with a session's other
             // calls.
-            Call::Evict | Call::Unblock => each + own,
+            Call::Evict => each + own,
             Call::AdmitMany => 2 * each,
             Call::MarksAfter | Call::RaiseHorizon | Call::RemoveMarks | Call::NewestMarks => {
                 2 * each + 1

@@ -1,7 +1,7 @@
 //! The entry points of an admission in PostgreSQL, and the fence's function for each of its steps.
 //! Converts SQL values; makes no decisions.
 //!
-//! The fence records session tickets for the session's backend. Tickets for one transaction, and
+//! The fence records a login's locks for the session's backend. Tickets for one transaction, and
 //! those of a session in transaction mode, name no backend: the fence records each with a pass.
 
 use std::sync::Arc;
@@ -233,7 +233,7 @@ impl Fence<Attempt> for Admitting<'_> {
             .admin
             .row_on(self.server, self.link, Call::Evict, &parameters);
         let evicted = evicted.await?;
-        self.admin.report_ended(&evicted, set.tickets())?;
+        self.admin.report_ended(&evicted)?;
         get(&evicted, 0)
     }
 

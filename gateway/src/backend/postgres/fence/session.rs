@@ -17,7 +17,6 @@ use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
 use crate::limits::{FORGET_PAUSE_FIRST, FORGET_PAUSE_MAX};
-use crate::net::tasks;
 use crate::net::upstream::CallError;
 
 /// The fencing state of a client's session in front of PostgreSQL.
@@ -27,8 +26,8 @@ pub(crate) type Session = session::Session<Writer>;
 /// `fence.covers_connection`.
 const FENCED_REGISTRATIONS_FROM: i64 = 1 << 62;
 
-const NO_PIN: &str = "the fence in this database is missing, or too old to protect anything \
-                      without a guard rule; run `gateway install`";
+const NO_PIN: &str = "the fence in this database is missing, damaged, or older than that of release \
+                      0.10.0; run `gateway check`, and then `gateway install`";
 
 /// A session's identity, and the state of its tickets in the fence.
 pub(crate) struct Writer {
@@ -38,10 +37,6 @@ pub(crate) struct Writer {
     is_identified: bool,
     /// The session's own backend, if it has one.
     backend: Option<Backend>,
-    /// Whether the fence had the pin at the session's login or latest admission.
-    has_pin: bool,
-    /// Whether the user name has locks, so that the session's tickets fence all of its work.
-    is_bound_by_login: bool,
     /// The passes to inject before each transaction, in the format of `fence.admit`; may be empty.
     passes: String,
     /// The sequence number of the session's latest request for admission.
@@ -61,8 +56,6 @@ impl Writer {
             handle: Handle::new(cancel_key),
             is_identified: false,
             backend: None,
-            has_pin: false,
-            is_bound_by_login: false,
             passes: String::new(),
             registration: 0,
             succeeded: 0,
@@ -79,21 +72,22 @@ impl Writer {
     }
 
     /// Fails with the reason if the session cannot be fenced now. Asks the server only until it has
-    /// succeeded with a fence that has the pin.
+    /// succeeded.
     pub(crate) async fn identify(&mut self, gateway: &Gateway) -> Result<(), Refusal> {
         if !self.is_identified {
             self.backend = Box::pin(gateway.identify(self.facts)).await?;
             self.is_identified = true;
         }
-        self.has_pin = gateway.admin.has_pin().await?;
-        match self.has_pin || gateway.has_rules() {
+        Ok(())
+    }
+
+    /// Fails with the reason if no ticket of this session can be admitted now.
+    async fn require_fence(&mut self, gateway: &Gateway) -> Result<(), Refusal> {
+        self.identify(gateway).await?;
+        match gateway.admin.has_pin().await? {
             true => Ok(()),
             false => Err(Refusal::Unavailable(NO_PIN.into())),
         }
-    }
-
-    fn fences_connection(&self, gateway: &Gateway) -> bool {
-        self.is_bound_by_login || gateway.server.fence_connections
     }
 
     /// Returns the server that the session's connection reached at its login.
@@ -123,13 +117,7 @@ impl session::Writer for Writer {
 
     async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
         let server = &gateway.server;
-        if !self.fences_connection(gateway) && !gateway.has_rules() {
-            return Err(Refusal::UNFENCED_CONNECTION);
-        }
-        self.identify(gateway).await?;
-        if self.is_bound_by_login && !self.has_pin {
-            return Err(Refusal::Unavailable(NO_PIN.into()));
-        }
+        self.require_fence(gateway).await?;
         if server.mode == FenceMode::Transaction {
             self.passes = gateway.obtain_passes(self.server(), set).await?;
             return Ok(());
@@ -142,7 +130,7 @@ impl session::Writer for Writer {
             ));
         };
         self.wait_for_last_admission(gateway).await?;
-        let is_fenced = self.fences_connection(gateway) && !server.observes;
+        let is_fenced = !server.observes;
         if is_fenced {
             self.registration = self.registration.max(FENCED_REGISTRATIONS_FROM);
         }
@@ -194,9 +182,7 @@ impl FencedLogin for Writer {
     }
 
     async fn bind_connection(&mut self, gateway: &Gateway) -> Result<(), Refusal> {
-        self.identify(gateway).await?;
-        self.is_bound_by_login = true;
-        Ok(())
+        self.require_fence(gateway).await
     }
 
     async fn tickets_grant_rights(&self, gateway: &Gateway) -> Result<bool, Refusal> {
@@ -222,16 +208,6 @@ impl Session {
         self.gateway.server.mode == FenceMode::Transaction
     }
 
-    /// Whether the session's database has `fence_api.pin`. Changes only during an admission.
-    pub(crate) fn pins(&self) -> bool {
-        self.writer.has_pin
-    }
-
-    /// Whether a session ticket fences all work of the connection.
-    pub(crate) fn fences_connection(&self) -> bool {
-        self.writer.fences_connection(&self.gateway)
-    }
-
     /// Admits tickets for one transaction, and leaves the session's own tickets as they are.
     /// Returns their passes in the format of `fence.admit`, and the verified tickets.
     pub(crate) async fn admit_for_transaction(
@@ -247,7 +223,7 @@ impl Session {
         if set.is_empty() {
             return Ok((String::new(), set));
         }
-        self.writer.identify(gateway).await?;
+        self.writer.require_fence(gateway).await?;
         // Read the term first: one that begins during the admission has not checked the tickets.
         let origin = self.origin();
         let passes = gateway.obtain_passes(self.writer.server(), &set);
@@ -286,7 +262,8 @@ impl Session {
             false => Term::default(),
         };
         let server = self.writer.server()?;
-        (self.pins() && !self.observes() && !self.adds_login()).then_some(Origin { server, term })
+        let is_usable = self.writer.is_identified && !self.observes() && !self.adds_login();
+        is_usable.then_some(Origin { server, term })
     }
 
     /// Whether the session is read-only while it carries no tickets.
@@ -314,37 +291,13 @@ impl Session {
         }
     }
 
-    /// Admits the session's tickets again after the fence has lost their admission. Returns `false`
-    /// if there are none. After a refusal the session keeps its tickets, unless it has a fenced
-    /// login: such a session has to end.
-    pub(crate) async fn renew(&mut self) -> Result<bool, Refusal> {
-        if self.set.is_empty() {
-            return Ok(false);
-        }
+    /// Admits the login's locks again after the fence has lost their admission. After a refusal the
+    /// session has to end.
+    pub(crate) async fn renew(&mut self) -> Result<(), Refusal> {
         let registered = self.writer.register(&self.gateway, &self.set).await;
-        if registered.is_err() && self.has_login() {
+        if registered.is_err() {
             self.carries_nothing();
         }
-        registered.map(|()| true)
-    }
-
-    /// Has the fence end the stale holders of this session's locks that have rows locked, in the
-    /// background. Only tickets that fence just the guarded tables outlast their successor's
-    /// admission.
-    pub(crate) fn unblock(&self) {
-        if !self.gateway.has_rules() {
-            return;
-        }
-        let (gateway, tickets) = (Arc::clone(&self.gateway), self.tickets());
-        let (server, own) = (self.writer.server(), self.writer.registered());
-        tasks::spawn(async move {
-            if let Err(error) = gateway.admin.unblock(server, own, &tickets).await {
-                tracing::debug!(
-                    %error,
-                    "cannot check whether an old holder blocks a lock holder's waiting statement; \
-                     writes stay safe, but the statement may wait longer"
-                );
-            }
-        });
+        registered
     }
 }

@@ -126,16 +126,6 @@ impl Level {
 }
 
 impl Relay {
-    /// Tells the audit about new session tickets. Behind a pooler a fenced login always needs a
-    /// pin, so without passes none of its work is allowed.
-    pub(super) fn audit_session(&mut self) {
-        let (options, passes) = (self.options, self.session.passes());
-        let is_fenced = options.shares_backend && options.fences_connection && !options.observes;
-        let has_tickets = options.has_login || (passes.can_pin && !passes.text.is_empty());
-        let passes = (is_fenced && has_tickets).then(|| passes.text.clone());
-        self.expected.require_session_pin(passes);
-    }
-
     /// Ends the session, and drops all input that the server has not received.
     pub(super) fn fail_audit(&mut self) {
         self.up = Buffer::lazy(RELAY_BUFFER_BYTES);
@@ -197,14 +187,13 @@ mod tests {
         for observes in [false, true] {
             let options = Options {
                 shares_backend: true,
-                fences_connection: true,
                 has_login: true,
                 observes,
                 ..Options::default()
             };
             let write = messages::query("delete from t");
             let mut relay = Relay::new(options, Quoting::default(), &write, b"");
-            relay.start_with("", Passes::default());
+            relay.start_with(Passes::default());
             relay.advance();
             let consequences = [
                 relay.up.all_sent(),

@@ -39,21 +39,17 @@ pub(super) fn passes(ticket: &str) -> Result<Passes, Refusal> {
         "" => String::new(),
         ticket => format!("{{{}}} 1:ff", ticket.replace(' ', ",")),
     };
-    Ok(Passes {
-        text,
-        can_pin: true,
-    })
+    Ok(Passes { text })
 }
 
 impl World {
-    /// In transaction mode, the session has a ticket from its login if that protects anything.
     pub(super) fn new(seed: u64, options: Options) -> World {
         let (mut relay, mut server) = (
             Relay::new(options, Quoting::default(), b"", b""),
             model(options),
         );
-        if options.shares_backend && (options.fences_connection || options.has_rules) {
-            relay.start_with("session", passes("session").unwrap());
+        if options.shares_backend && options.has_login {
+            relay.start_with(passes("session").unwrap());
         }
         server.is_relayed = true;
         World {
@@ -175,8 +171,7 @@ impl World {
                     .collect(),
                 tickets.iter().find_map(|it| admit(&self.server, it).err()),
             ),
-            Request::Register(it) => Answer::Registered(passes(&it).map(drop), Passes::default()),
-            Request::Check => Answer::Checked(Ok(())),
+            Request::Check => Answer::Checked,
         };
         self.relay.answer(answer);
         true
@@ -212,7 +207,7 @@ fn write(from: &mut Buffer, most: usize, into: impl FnOnce(&[u8])) -> bool {
 
 fn model(options: Options) -> Model {
     let mut model = Model::default();
-    if options.shares_backend && options.fences_connection {
+    if options.shares_backend && options.has_login {
         model.session_passes = passes("session").unwrap().text;
     }
     model
@@ -228,7 +223,7 @@ fn for_each_conversation(
     for seed in seeds(1000) {
         let options = Options {
             shares_backend: seed % 5 < 3,
-            fences_connection: seed % 5 == 0,
+            has_login: matches!(seed % 5, 0 | 1 | 3),
             has_rules: seed % 5 == 1,
             ..Options::default()
         };

@@ -100,7 +100,6 @@ pub(super) enum Mark {
     Copy,
     /// A statement that may take long, or end a transaction.
     Slow,
-    Reset,
     /// A step at which a savepoint precedes a pin.
     SavepointBeforePin,
 }
@@ -411,10 +410,8 @@ impl Expected {
             _ => {}
         }
         if let Step::Run(kind) = entry.step {
-            match kind {
-                Kind::CopyIn | Kind::Unknown => set(Mark::Copy),
-                Kind::ResetAll | Kind::DiscardAll => set(Mark::Reset),
-                _ => {}
+            if matches!(kind, Kind::CopyIn | Kind::Unknown) {
+                set(Mark::Copy);
             }
             if !matches!(
                 kind,

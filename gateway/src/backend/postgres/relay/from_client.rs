@@ -8,17 +8,15 @@ use super::own_messages::Denial;
 use super::pinning::UNREADABLE;
 use super::prepared::Prepared;
 use super::transaction::{Status, Step};
-use super::{Held, Phase, Quoting, Relay, Wait};
+use super::{Event, Held, Phase, Quoting, Relay, Wait};
 use crate::backend::postgres::wire::messages::frontend::{
     BIND, CLOSE, COPY_DATA, COPY_DONE, COPY_FAIL, DESCRIBE, EXECUTE, FLUSH, FUNCTION_CALL, PARSE,
     QUERY, SYNC, TERMINATE,
 };
 use crate::backend::postgres::wire::messages::{self, HEADER_BYTES, Header, Severity};
 use crate::backend::postgres::wire::statement::control::Kind;
+use crate::fence::refusal::Refusal;
 use crate::limits::{HOLDER_MESSAGE_BYTES_MAX, STATEMENT_LOOK_BYTES};
-
-/// The text that a shared backend gets in place of a prepared `SET fence.ticket`.
-const NOTHING_PRESENTED: &[u8] = b"set fence.ticket to default";
 
 impl Relay {
     pub(super) fn read_client(&mut self) -> Result<(), Wait> {
@@ -124,10 +122,6 @@ impl Relay {
             Message::Query(query) => return self.forward_query(header, &query),
             Message::Parse { name, meaning } => return self.forward_parse(header, &name, meaning),
             Message::Bind(bind) => return self.forward_bind(header, bind),
-            Message::SessionTickets(_) => {
-                self.forget_unnamed();
-                self.expect(Sent::Query, Step::Nothing);
-            }
             Message::FunctionCall => {
                 self.pin_before(Step::Run(Kind::Query), &Fate::BeforeQuery);
                 self.expect(Sent::Query, Step::Run(Kind::Query));
@@ -176,25 +170,18 @@ impl Relay {
         if self.depends_on_tickets(&message) || self.is_in_doubt(&message) {
             self.await_mark(Mark::UnitEnd)?;
         }
+        if objection == Some(Objection::SessionTickets) {
+            return self.refuse_session_tickets();
+        }
         // The client's work must not run if a `BEGIN` or a setting of the gateway fails.
         let has_effect = |kind| !matches!(kind, Kind::Setting | Kind::ReadOnly);
         if self.expected.has(Mark::Aside) && message.runs(has_effect) {
             return Err(Wait::Server);
         }
-        let registration = self.register_session_tickets(&message)?;
-        if let (Message::SessionTickets(_), Some(result)) = (&message, &registration) {
-            return self.answer_session_tickets(header, message, result);
-        }
-        self.reset_session_tickets(&message)?;
-        if self.session.refusal().is_some() && message.works_before_tickets() {
-            // An unanswered presentation ends the refusal only if it succeeds.
-            self.await_answers()?;
-        }
-        let denial = match (registration, objection) {
-            (Some(Err(refusal)), _) => Some(Denial::Fence(refusal)),
-            (_, Some(Objection::Ambiguous)) => Some(UNREADABLE),
-            (_, Some(_)) => Some(Denial::MISPLACED),
-            _ => self
+        let denial = match objection {
+            Some(Objection::Ambiguous) => Some(UNREADABLE),
+            Some(_) => Some(Denial::MISPLACED),
+            None => self
                 .enforce_read_only(header)?
                 .or_else(|| self.denial(&message)),
         };
@@ -271,18 +258,13 @@ impl Relay {
         if message.runs(|kind| kind == Kind::TwoPhase) {
             let has_tickets = self.expected.forecast().has_tickets
                 || !message.tickets().is_empty()
-                || self.has_session_tickets();
+                || self.options.has_login;
             if has_tickets || self.options.has_rules {
                 return Some(Denial::TwoPhase);
             }
         }
         if self.held.is_cancelled && message.tickets().is_empty() && !message.may_present() {
             return Some(Denial::Cancelled);
-        }
-        if let Some(refusal) = self.session.refusal()
-            && message.works_before_tickets()
-        {
-            return Some(Denial::Fence(refusal.clone()));
         }
         self.cannot_pin(message)
     }
@@ -292,16 +274,11 @@ impl Relay {
             // A Parse locks the statement's tables, with which a paused holder could block others.
             self.pin_before(meaning.step(), &Fate::Dropped);
         }
-        let replacement = match &meaning {
-            Prepared::LocalTickets { statement, .. } => Some(statement.placeholder()),
-            Prepared::SessionTickets { .. } if self.options.shares_backend => {
-                Some(NOTHING_PRESENTED)
+        match &meaning {
+            Prepared::LocalTickets { statement, .. } => {
+                self.replace(header, &messages::parse(name, statement.placeholder()));
             }
-            _ => None,
-        };
-        match replacement {
-            Some(text) => self.replace(header, &messages::parse(name, text)),
-            None => self.up.pass(header.total as u64),
+            _ => self.up.pass(header.total as u64),
         }
         if name.is_empty() {
             self.forget_unnamed();
@@ -321,16 +298,7 @@ impl Relay {
         self.pin_before(bind.meaning.step(), &Fate::Dropped);
         self.up.pass(header.total as u64);
         let position = self.expect(Sent::Bind, Step::Nothing);
-        let meaning = match bind.meaning {
-            Prepared::SessionTickets { tickets, .. } => {
-                let is_fresh = false;
-                let used = Prepared::SessionTickets { tickets, is_fresh };
-                self.statements.set(position, &bind.statement, used);
-                Prepared::Runs(Step::Run(Kind::Setting))
-            }
-            meaning => meaning,
-        };
-        self.portals.set(position, &bind.portal, meaning);
+        self.portals.set(position, &bind.portal, bind.meaning);
     }
 
     fn forward_execute(&mut self, header: Header, portal: &[u8], meaning: &Prepared) {
@@ -374,6 +342,21 @@ impl Relay {
             Mode::Copying => Ok(()),
             _ => self.await_mark(Mark::Copy),
         }
+    }
+
+    /// Ends the session at a statement that presents tickets for all of it. The server would accept
+    /// that statement and fence nothing, and after a mere error the program might continue.
+    fn refuse_session_tickets(&mut self) -> Result<(), Wait> {
+        // The client would take the error for the answer to an earlier statement, which may commit.
+        self.await_answers()?;
+        if !self.down.is_between_messages() {
+            return Err(Wait::Server);
+        }
+        let refusal = Refusal::SESSION_TICKET;
+        let error = messages::refusal(Severity::Fatal, &refusal);
+        self.dismiss(&error, refusal.to_string());
+        self.events.push_back(Event::Refused(refusal));
+        Ok(())
     }
 
     /// Ends the session because the client has violated the protocol.

@@ -83,9 +83,6 @@ impl Relay {
         if let Fate::Replaced(statement) = &entry.fate {
             self.down.insert(&statement.description());
         }
-        if entry.step.presents() && entry.fate == Fate::Forwarded {
-            self.session.forget_refusal();
-        }
         let before = self.expected.transaction();
         let step = self.expected.complete();
         let pins = matches!(step, Step::Pin | Step::PinnedTicket);
@@ -98,7 +95,6 @@ impl Relay {
         if is_first {
             self.events.push_back(Event::Fenced);
         }
-        self.session.completed(step);
     }
 
     fn ready(&mut self, header: Header, status: Status) {
@@ -130,14 +126,7 @@ impl Relay {
         if self.is_next_answer(&Fate::Aside) {
             return self.fail_aside(fields);
         }
-        match self.read_only.as_ref().and_then(|it| it.in_place_of(code)) {
-            Some(stale) => {
-                self.down.insert(&messages::refusal(Severity::Error, stale));
-                self.down.discard(header.total as u64);
-                self.events.push_back(Event::Refused(stale.clone()));
-            }
-            None => self.down.pass(header.total as u64),
-        }
+        self.down.pass(header.total as u64);
         self.server_error = ServerError::Ordinary;
         let failed = self.expected.fail();
         self.statements.discard(&failed);

@@ -16,19 +16,11 @@ use crate::limits::TICKET_STATEMENT_BYTES_MAX;
 #[derive(Debug)]
 pub(super) enum Message {
     Query(Query),
-    /// A Query that is only `SET fence.ticket`.
-    SessionTickets(String),
     FunctionCall,
-    Parse {
-        name: Vec<u8>,
-        meaning: Prepared,
-    },
+    Parse { name: Vec<u8>, meaning: Prepared },
     Bind(Bind),
     Describe(Target),
-    Execute {
-        portal: Vec<u8>,
-        meaning: Prepared,
-    },
+    Execute { portal: Vec<u8>, meaning: Prepared },
     Close(Target),
 }
 
@@ -61,6 +53,8 @@ pub(super) enum Target {
 pub(super) enum Objection {
     /// The message presents a ticket in a form that the gateway does not accept.
     Misplaced,
+    /// The message presents tickets for the whole session.
+    SessionTickets,
     /// The session's settings make a part of the text ambiguous, and that part names the setting.
     Ambiguous,
     /// A name is so long that the gateway cannot see the content behind it.
@@ -93,19 +87,6 @@ impl Message {
                 meaning.has_tickets()
             }
             _ => !self.tickets().is_empty(),
-        }
-    }
-
-    /// Whether the message does work or locks a table before it has presented any ticket.
-    pub(super) fn works_before_tickets(&self) -> bool {
-        let works = |kind: Kind| kind.is_work() || kind == Kind::Lock;
-        match self {
-            Message::Query(query) if !query.tickets.is_empty() => {
-                let is_other = |it: &&Statement| query.tickets_of(it).is_empty();
-                let mut leading = query.statements.iter().take_while(is_other);
-                leading.any(|it| works(it.kind))
-            }
-            _ => self.runs(works),
         }
     }
 
@@ -170,11 +151,10 @@ impl Inspection<'_> {
         let (mut tickets, mut objection) = (Vec::new(), None);
         match judge(whole) {
             Verdict::Pass => {}
-            Verdict::Ticket(tickets) if is_whole => {
-                return (Message::SessionTickets(tickets.to_owned()), None);
-            }
+            Verdict::Session => objection = Some(Objection::SessionTickets),
             Verdict::Local => {
                 tickets = local_tickets::in_query(whole);
+                objection = object_to_session(&tickets);
                 let unread = statements.last().filter(|_| has_unread_rest);
                 if let (Some(unread), Some(last)) = (unread, tickets.last())
                     && last.statement.start >= unread.span.start
@@ -182,7 +162,7 @@ impl Inspection<'_> {
                     (tickets, objection) = (Vec::new(), Some(Objection::Misplaced));
                 }
             }
-            Verdict::Ticket(_) | Verdict::Misplaced => objection = Some(Objection::Misplaced),
+            Verdict::Misplaced => objection = Some(Objection::Misplaced),
         }
         // The scanner may take a presentation in the ambiguous part for the content of a string.
         let is_named_behind = |text: &[u8]| {
@@ -211,10 +191,7 @@ impl Inspection<'_> {
         let with_tickets = match judge(text) {
             _ if named.is_none() && !self.is_whole => Err(Objection::LongName),
             Verdict::Pass => Ok(None),
-            Verdict::Ticket(tickets) if is_short => Ok(Some(Prepared::SessionTickets {
-                tickets: tickets.into(),
-                is_fresh: true,
-            })),
+            Verdict::Session => Err(Objection::SessionTickets),
             Verdict::Local if is_short => {
                 Ok(
                     TicketStatement::read(rest).map(|it| Prepared::LocalTickets {
@@ -223,7 +200,7 @@ impl Inspection<'_> {
                     }),
                 )
             }
-            Verdict::Ticket(_) | Verdict::Local | Verdict::Misplaced => Err(Objection::Misplaced),
+            Verdict::Local | Verdict::Misplaced => Err(Objection::Misplaced),
         };
         let objection = with_tickets.as_ref().err().copied();
         let meaning = with_tickets.ok().flatten().unwrap_or_else(|| {
@@ -245,7 +222,11 @@ impl Inspection<'_> {
         let meaning = self.statements.get(statement.unwrap_or_default());
         let (tickets, objection) = match &meaning {
             _ if statement.is_none() && !self.is_whole => (Vec::new(), Some(Objection::LongName)),
-            Prepared::LocalTickets { statement, .. } => (statement.tickets_in(self.head), None),
+            Prepared::LocalTickets { statement, .. } => {
+                let tickets = statement.tickets_in(self.head);
+                let objection = object_to_session(&tickets);
+                (tickets, objection)
+            }
             _ if meaning.suspicion().is_confirmed_by(self.head) => {
                 (Vec::new(), Some(Objection::Misplaced))
             }
@@ -259,6 +240,12 @@ impl Inspection<'_> {
         };
         (Message::Bind(bind), objection)
     }
+}
+
+/// Objects if a `set_config` turns out to be for the session, which its parameters can decide.
+fn object_to_session(tickets: &[Presented]) -> Option<Objection> {
+    let is_for_session = tickets.iter().any(|it| !it.is_local);
+    is_for_session.then_some(Objection::SessionTickets)
 }
 
 /// Returns the SQL text in the start of the body of a Query or Parse.

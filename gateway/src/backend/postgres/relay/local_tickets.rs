@@ -18,7 +18,7 @@ use crate::backend::postgres::wire::statement::local::{self, Argument, Statement
 pub(super) const PIN: &str = "fence_api.pin";
 
 /// The value of `fence.ticket` in a transaction without tickets.
-pub(super) const NO_PASSES: &str = "{}";
+const NO_PASSES: &str = "{}";
 
 /// A prepared statement that may present tickets.
 #[derive(Debug, PartialEq, Eq)]
@@ -173,7 +173,7 @@ pub(super) fn substitute(tickets: &[Presented], passes: &[Passes], edits: &mut E
                 format!("${}", index + 1)
             }
         };
-        if presented.is_in_select && passes.can_pin {
+        if presented.is_in_select {
             // The line break ends a comment at the end of the statement.
             let (end, clause) = (
                 presented.statement.end,

@@ -12,7 +12,8 @@
 //! 3. an idle holder with a table lock has its pins, so that a successor can end it;
 //! 4. the relay never gets stuck, fails its own `audit`, or refuses anything if it only observes;
 //! 5. a session that ends while its input is held forwards none of it, and reports the reason;
-//! 6. no statement that was reported as refused takes effect.
+//! 6. no statement that was reported as refused takes effect;
+//! 7. a ticket for the session closes the connection, and no write behind it runs.
 //!
 //! Split messages, named statements, `COPY` and SQL dialects are left to the random conversations.
 
@@ -46,8 +47,8 @@ fn a_failure_in_a_pipeline_parts_no_ticket_from_its_pin() {
 }
 
 #[test]
-fn a_login_or_session_ticket_fences_each_transaction() {
-    instances::SESSIONS.iter().for_each(explore);
+fn a_login_fences_each_transaction() {
+    instances::LOGINS.iter().for_each(explore);
 }
 
 #[test]
@@ -58,8 +59,8 @@ fn held_input_stays_fenced_or_is_discarded() {
 #[test]
 #[ignore = "takes minutes"]
 fn no_longer_order_of_events_breaks_a_promise() {
-    use instances::{PIPELINES, SAVEPOINTS, SESSIONS, TRANSACTIONS};
-    for mut instance in [TRANSACTIONS, SAVEPOINTS, PIPELINES, SESSIONS].concat() {
+    use instances::{LOGINS, PIPELINES, SAVEPOINTS, TRANSACTIONS};
+    for mut instance in [TRANSACTIONS, SAVEPOINTS, PIPELINES, LOGINS].concat() {
         instance.depth += FURTHER_FLIGHTS;
         explore(&instance);
     }

@@ -33,8 +33,8 @@ pub(super) enum Denial {
 
 impl Denial {
     pub(super) const MISPLACED: Denial = Denial::misplaced(
-        "the accepted forms are SET LOCAL fence.ticket = '...', SELECT set_config('fence.ticket', \
-         $1, true), and SET fence.ticket = '...' in a message of its own",
+        "the accepted forms are SET LOCAL fence.ticket = '...' and SELECT \
+         set_config('fence.ticket', $1, true)",
     );
 
     pub(super) const TOO_MANY_STATEMENTS: Denial = Denial::misplaced(
@@ -61,7 +61,7 @@ impl Denial {
                 "this session has no ticket and may only read, and the statement could make it \
                  writable (FN002)",
                 None,
-                "Acquire a lock and present its ticket first: SET fence.ticket = '...'. To read, \
+                "Log in under a lock, or present its ticket at the start of the transaction. To read, \
                  send statements without DO, CALL and READ WRITE, and none after a COMMIT in the \
                  same message.",
             ),

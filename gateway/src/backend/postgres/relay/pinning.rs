@@ -12,7 +12,7 @@
 //! - A procedure could commit, and continue without its pin. So it always runs in a block.
 //! - If the gateway cannot read a statement that could part a ticket from its pin, it refuses it.
 //!
-//! In transaction mode, the pin of a session's tickets is due at the start of each transaction,
+//! In transaction mode, the pin of a login's locks is due at the start of each transaction,
 //! whatever tickets that transaction presents or withdraws.
 //!
 //! # Example: one ticket
@@ -54,17 +54,13 @@
 use super::deferred::defers;
 use super::expected::{Fate, Mark, Unit};
 use super::inspection::Message;
-use super::local_tickets::{NO_PASSES, PIN};
+use super::local_tickets::PIN;
 use super::own_messages::Denial;
 use super::transaction::{Pin, Progress, Savepoints, Status, Step, Transaction};
 use super::{Phase, Relay, Wait};
 use crate::backend::postgres::wire::messages::raising_refusal_if;
 use crate::backend::postgres::wire::statement::control::Kind;
 use crate::fence::refusal::Refusal;
-
-/// The function that only makes a transaction known to the fence, so that it can be ended if it
-/// blocks a successor. Session tickets get this one unless they fence their whole connection.
-const ANNOUNCE: &str = "fence_api.announce";
 
 /// The SQL condition that a transaction uses one snapshot for all its statements.
 pub(super) const KEEPS_SNAPSHOT: &str =
@@ -110,7 +106,7 @@ impl Relay {
         self.may_need_pin(self.expected.forecast())
             || self.expected.transaction().savepoints == Savepoints::BeforePin
             || self.expected.has(Mark::SavepointBeforePin)
-            || !self.session.passes().text.is_empty()
+            || !self.login_passes.text.is_empty()
     }
 
     /// Whether statements that present no ticket can make a pin necessary in this state.
@@ -125,9 +121,6 @@ impl Relay {
     }
 
     pub(super) fn needs_pin_before(&self, step: Step, state: Transaction) -> bool {
-        if self.only_announces(state) && !matches!(step, Step::Run(Kind::Query | Kind::CopyIn)) {
-            return false;
-        }
         // Table locks survive an error in a later savepoint, so their pin has to survive it too.
         let keeps_locks = step == Step::Run(Kind::Savepoint) && state.progress >= Progress::Locked;
         let erases_flags =
@@ -135,12 +128,6 @@ impl Relay {
         self.is_pin_due(state)
             && state.status != Status::Failed
             && (step.is_work() || keeps_locks || erases_flags)
-    }
-
-    /// Whether the gateway's statement would put the next one into a transaction block for the sake
-    /// of [`ANNOUNCE`] alone. That must not change the statement's result.
-    pub(super) fn only_announces(&self, state: Transaction) -> bool {
-        !self.is_fenced(state) && state.status == Status::Outside
     }
 
     /// Whether a pin has to follow a step at once. `state` is the state after that step.
@@ -151,7 +138,6 @@ impl Relay {
         );
         changes_tickets
             && self.is_pin_due(state)
-            && !self.only_announces(state)
             && (!defers(state) || self.expected.deferred().is_full())
     }
 
@@ -249,16 +235,11 @@ impl Relay {
     }
 
     fn is_pin_due(&self, state: Transaction) -> bool {
-        state.pin != Pin::Held && (state.has_tickets || self.has_session_passes())
+        state.pin != Pin::Held && self.is_fenced(state)
     }
 
     fn pins_session(&self) -> bool {
-        self.options.fences_connection && self.has_session_passes()
-    }
-
-    fn has_session_passes(&self) -> bool {
-        let passes = self.session.passes();
-        passes.can_pin && !passes.text.is_empty() && !self.options.observes
+        !self.login_passes.text.is_empty() && !self.options.observes
     }
 
     fn send_pin(&mut self, fate: &Fate) {
@@ -266,15 +247,6 @@ impl Relay {
         let (text, values) = self.pin_statement(|number, _| format!("${number}"));
         let values = Vec::from_iter(values.iter().map(String::as_str));
         self.run(&text, &values, Step::Pin, fate);
-    }
-
-    /// Returns the session's tickets for [`PIN`], or without their secret passes for [`ANNOUNCE`].
-    fn session_argument(&self) -> String {
-        let text = &self.session.passes().text;
-        match text.split_once(' ') {
-            Some((_, tickets)) if !self.pins_session() => format!("{NO_PASSES} {tickets}"),
-            _ => text.clone(),
-        }
     }
 
     /// Builds the statement that pins all tickets of the transaction and of its session, and lists
@@ -286,12 +258,13 @@ impl Relay {
             spell(values.len(), passes)
         };
         let own = "pg_catalog.current_setting('fence.ticket', true)";
-        let latest = format!("case when pg_catalog.starts_with({own}, '{{') then {PIN}({own})");
-        let session = argument(&self.session_argument());
-        let mut calls = vec![match self.pins_session() {
-            true => format!("{PIN}({session}), {latest} end"),
-            false => format!("{latest} else {ANNOUNCE}({session}) end"),
-        }];
+        let mut calls = Vec::new();
+        if self.pins_session() {
+            calls.push(format!("{PIN}({})", argument(&self.login_passes.text)));
+        }
+        calls.push(format!(
+            "case when pg_catalog.starts_with({own}, '{{') then {PIN}({own}) end"
+        ));
         calls.extend(self.expected.deferred().pins(argument));
         (format!("select {}", calls.join(", ")), values)
     }

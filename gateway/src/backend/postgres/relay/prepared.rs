@@ -24,12 +24,6 @@ pub(super) enum Prepared {
     Suspect(Kind, Suspicion),
     /// The portal of a `SET LOCAL fence.ticket`, with its passes.
     Presents(Arc<str>),
-    /// A `SET fence.ticket`, which presents tickets for the session.
-    SessionTickets {
-        tickets: Arc<str>,
-        /// Whether the Parse has just presented the tickets, so that the first Bind need not.
-        is_fresh: bool,
-    },
     /// A statement that may present tickets for one transaction.
     LocalTickets {
         statement: Arc<TicketStatement>,
@@ -47,7 +41,6 @@ impl Prepared {
             Prepared::Runs(step) => *step,
             Prepared::Deallocates(kind, _) | Prepared::Suspect(kind, _) => Step::Run(*kind),
             Prepared::Presents(_) => Step::Ticket,
-            Prepared::SessionTickets { .. } => Step::Run(Kind::Setting),
             Prepared::LocalTickets { statement, .. } => Step::UnpinnedTicket(statement.kind()),
         }
     }
@@ -67,10 +60,7 @@ impl Prepared {
     }
 
     pub(super) fn has_tickets(&self) -> bool {
-        matches!(
-            self,
-            Prepared::SessionTickets { .. } | Prepared::LocalTickets { .. }
-        )
+        matches!(self, Prepared::LocalTickets { .. })
     }
 }
 

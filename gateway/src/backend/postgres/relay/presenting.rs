@@ -15,13 +15,8 @@ use super::prepared::Prepared;
 use super::transaction::{Progress, Status, Step};
 use super::{Passes, Relay, Request, Wait};
 use crate::backend::postgres::wire::messages::{self, HEADER_BYTES, Header, frontend};
-use crate::backend::postgres::wire::statement::control::{Kind, Statement, may_keep_rows_locked};
+use crate::backend::postgres::wire::statement::control::{Kind, Statement};
 use crate::fence::refusal::Refusal;
-
-const FOR_SESSION: Denial = Denial::misplaced(
-    "set_config presents tickets only for one transaction (is_local = true); pass true as its \
-     third argument",
-);
 
 const AFTER_SNAPSHOT: Refusal = Refusal::Misplaced(
     "this transaction has already taken its snapshot; under REPEATABLE READ and SERIALIZABLE, \
@@ -47,7 +42,7 @@ impl Relay {
             (Admission::Done(..), _) | (_, []) => return Ok(()),
             _ if is_futile || self.held.is_cancelled => return Ok(()),
             // The pin in the same statement checks remembered passes.
-            (Admission::NotAsked, [only]) if only.is_local && only.is_in_select => {
+            (Admission::NotAsked, [only]) if only.is_in_select => {
                 return Err(Wait::Fence(Request::Recall(only.text.clone())));
             }
             _ => {}
@@ -63,8 +58,7 @@ impl Relay {
             // Any message stops the server's `idle_in_transaction_session_timeout`.
             self.up.insert(&messages::message(frontend::FLUSH, b""));
         }
-        let local = message.tickets().iter().take_while(|it| it.is_local);
-        let tickets = local.map(|it| it.text.clone()).collect();
+        let tickets = message.tickets().iter().map(|it| it.text.clone()).collect();
         Err(Wait::Fence(Request::Admit(tickets)))
     }
 
@@ -145,7 +139,7 @@ impl Relay {
             let mut meaning = Prepared::Runs(Step::Run(statement.kind));
             if let Some(tickets) = query.tickets.get(own.clone()).filter(|it| !it.is_empty()) {
                 let Some(passes) = passes.get(own) else {
-                    let denial = denial.unwrap_or(FOR_SESSION);
+                    let denial = denial.unwrap_or(UNREADABLE);
                     return Err((statement.span.clone(), denial.statement().into()));
                 };
                 // Further on in a Query, the pin reports a snapshot that is too old.
@@ -170,14 +164,7 @@ impl Relay {
         let (step, before) = (meaning.step(), self.expected.forecast());
         // A Query of several statements is a block, in which a procedure cannot commit.
         let may_commit = matches!(step, Step::Run(Kind::Routine | Kind::Unknown));
-        let locks_rows = || {
-            let body = self.up.rest().get(HEADER_BYTES..).unwrap_or_default();
-            body.get(statement.span.clone())
-                .is_some_and(may_keep_rows_locked)
-        };
-        let is_due =
-            self.needs_pin_before(step, before) && (!self.only_announces(before) || locks_rows());
-        if is_due || (may_commit && self.needs_block(before)) {
+        if self.needs_pin_before(step, before) || (may_commit && self.needs_block(before)) {
             self.insert_pin(edits, statement.span.start, |pin| format!("{pin}; "));
         }
         let step = self.qualify(step, self.expected.forecast());
@@ -219,7 +206,6 @@ impl Relay {
         let (mut passes, denial) = match std::mem::take(&mut self.held.admission) {
             _ if self.held.is_cancelled => return (Vec::new(), Some(Denial::Cancelled)),
             Admission::Done(passes, Some(refusal)) => (passes, Denial::Fence(refusal)),
-            Admission::Done(passes, None) if passes.len() < tickets.len() => (passes, FOR_SESSION),
             Admission::Done(passes, None) => return (passes, None),
             Admission::NotAsked | Admission::NotRemembered => return (Vec::new(), None),
         };
@@ -243,7 +229,7 @@ impl Relay {
         };
         if last.text.is_empty() {
             Prepared::Runs(Step::Withdrawal(kind))
-        } else if !last.can_pin || self.options.observes {
+        } else if self.options.observes {
             Prepared::Runs(Step::UnpinnedTicket(kind))
         } else if presented.is_in_select {
             Prepared::Runs(Step::PinnedTicket)

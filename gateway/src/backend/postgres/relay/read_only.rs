@@ -9,10 +9,9 @@
 //! - A query is refused if it makes its transaction writable, or ends it and continues. The server
 //!   reports neither.
 //!
-//! A session whose tickets have gone stale is refused with the fence's error code, not with the
-//! setting's. If a client's very first query asks whether the server accepts writes, it gets the
-//! server's own answer: the client has had no chance to present a ticket, and would otherwise
-//! disconnect.
+//! A session whose login has gone stale ends with the fence's error. If a client's very first query
+//! asks whether the server accepts writes, it gets the server's own answer: the client has had no
+//! chance to present a ticket, and would otherwise disconnect.
 
 use super::expected::Fate;
 use super::inspection::statement_text;
@@ -21,7 +20,6 @@ use super::transaction::{Status, Step};
 use super::{Relay, Request, Wait};
 use crate::backend::postgres::wire::messages::{HEADER_BYTES, Header, frontend};
 use crate::backend::postgres::wire::statement;
-use crate::fence::refusal::Refusal;
 use crate::limits::STATEMENT_LOOK_BYTES;
 use crate::net::buffer::Buffer;
 
@@ -32,11 +30,8 @@ pub(super) const SETTING: &str = "default_transaction_read_only";
 #[derive(Debug, Default)]
 pub(super) struct ReadOnly {
     stage: Stage,
-    may_write: bool,
     /// The gateway has made the session read-only, and the server has reported no change since.
     is_closed: bool,
-    /// The refusal that showed the session's tickets to be stale.
-    stale: Option<Refusal>,
 }
 
 /// The progress of the client's current unit.
@@ -48,7 +43,7 @@ enum Stage {
     /// The client's first unit asks whether the server accepts writes, and may do nothing else.
     Asking,
     Unchecked,
-    /// The fence has said whether the session's tickets are current.
+    /// The fence has confirmed that the login's locks are current.
     Checked,
     /// The setting is correct for this unit.
     Running,
@@ -68,25 +63,8 @@ impl ReadOnly {
     }
 
     /// Takes the fence's answer to [`Request::Check`].
-    pub(super) fn checked(&mut self, result: Result<(), Refusal>) {
-        (self.stage, self.may_write) = (Stage::Checked, result.is_ok());
-        self.stale = result
-            .err()
-            .filter(|it| matches!(it, Refusal::Stale { .. }));
-    }
-
-    /// Records that the client has presented session tickets, whether or not they were admitted.
-    pub(super) fn presented(&mut self) {
-        self.stale = None;
-        self.end_unit();
-    }
-
-    /// Returns the refusal that replaces an error with this code, if the read-only setting has
-    /// caused the error and the session's tickets are stale.
-    pub(super) fn in_place_of(&self, code: &[u8]) -> Option<&Refusal> {
-        self.stale
-            .as_ref()
-            .filter(|_| self.is_closed && code == b"25006")
+    pub(super) fn checked(&mut self) {
+        self.stage = Stage::Checked;
     }
 
     /// Records a ParameterStatus from the server.
@@ -123,13 +101,7 @@ impl Relay {
             return self.enforce_read_only(header);
         }
         let has_code = text.is_some() || header.kind == frontend::FUNCTION_CALL;
-        let denial = || {
-            read_only
-                .stale
-                .clone()
-                .map_or(Denial::ReadOnly, Denial::Fence)
-        };
-        Ok((has_code && read_only.refuses(text)).then(denial))
+        Ok((has_code && read_only.refuses(text)).then_some(Denial::ReadOnly))
     }
 
     /// Records that the client's next request goes to the server.
@@ -141,27 +113,24 @@ impl Relay {
         }
     }
 
-    /// Makes the session writable if its tickets are current, and read-only otherwise.
+    /// Makes the session writable if it has a login whose locks are current, and read-only otherwise.
     fn correct_read_only(&mut self) -> Result<(), Wait> {
         self.await_answers()?;
         let status = self.expected.transaction().status;
-        let has_tickets = self.has_session_tickets();
+        let may_write = self.options.has_login;
         let Some(read_only) = &mut self.read_only else {
             return Ok(());
         };
-        if status == Status::Outside && read_only.stage != Stage::Checked {
-            if has_tickets && read_only.stale.is_none() {
-                return Err(Wait::Fence(Request::Check));
-            }
-            read_only.may_write = false;
+        if may_write && status == Status::Outside && read_only.stage != Stage::Checked {
+            return Err(Wait::Fence(Request::Check));
         }
         read_only.stage = Stage::Running;
         // Nothing can be set or written in a failed transaction.
-        if status == Status::Failed || read_only.is_closed != read_only.may_write {
+        if status == Status::Failed || read_only.is_closed != may_write {
             return Ok(());
         }
-        read_only.is_closed = !read_only.may_write;
-        let text = match read_only.may_write {
+        read_only.is_closed = !may_write;
+        let text = match may_write {
             true => format!("reset {SETTING}"),
             false => format!("set session {SETTING} = on"),
         };

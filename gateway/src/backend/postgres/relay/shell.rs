@@ -19,9 +19,7 @@ use crate::backend::postgres::fence::replacement::REPLACED;
 use crate::backend::postgres::fence::session::Session;
 use crate::backend::postgres::wire::authentication::Authenticated;
 use crate::backend::postgres::wire::messages::{self, Severity};
-use crate::limits::{
-    HOLD_CLOSE_TIMEOUT, TRANSACTION_TICKETS_MAX, UNBLOCK_PAUSE_MAX, UNBLOCK_PAUSE_MIN,
-};
+use crate::limits::{HOLD_CLOSE_TIMEOUT, IDLE_PIN_PAUSE, TRANSACTION_TICKETS_MAX};
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
 use crate::telemetry::Consequence;
@@ -40,18 +38,9 @@ pub(crate) struct Shell {
     held: Option<Waiting>,
     /// The tickets whose remembered passes the session has used since it was last at rest.
     recalled: Vec<String>,
-    /// The state that the timer measures, and the timer's current pause.
-    stall: Option<(Stall, Duration)>,
+    /// Whether the timer runs, because a holder is idle with tables locked and no pin.
+    idles_without_pin: bool,
     timer: Pin<Box<Sleep>>,
-}
-
-/// A state of a holder's session on which the gateway acts if it lasts.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stall {
-    /// A statement is unanswered. It may wait for a stale holder without a pin, which an admission
-    /// can miss.
-    Unanswered,
-    IdleWithoutPin,
 }
 
 impl Shell {
@@ -66,7 +55,6 @@ impl Shell {
             observes: session.observes(),
             read_only: session.is_read_only_without_tickets(),
             shares_backend: session.injects(),
-            fences_connection: session.fences_connection(),
             has_login: session.has_login(),
         };
         let down = [messages::ready(), authenticated.server_ahead].concat();
@@ -76,7 +64,7 @@ impl Shell {
             &authenticated.client_ahead,
             &down,
         );
-        relay.start_with(&session.carried, passes(&session, session.passes()));
+        relay.start_with(passes(session.passes()));
         Shell {
             legs: Legs::new(client, server).tolerating_closed_window(),
             hold: Hold::default(),
@@ -85,7 +73,7 @@ impl Shell {
             cancel_key: authenticated.cancel_key,
             held: None,
             recalled: Vec::new(),
-            stall: None,
+            idles_without_pin: false,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         }
     }
@@ -274,7 +262,7 @@ impl Shell {
         if !self.recalled.contains(&tickets) {
             self.recalled.push(tickets);
         }
-        Answer::Recalled(Some(passes(&self.session, &remembered.0)))
+        Answer::Recalled(Some(passes(&remembered.0)))
     }
 
     async fn ask(&mut self, request: Request) {
@@ -288,55 +276,36 @@ impl Shell {
                     Answer::Admitted(Vec::new(), None)
                 }
             },
-            // A registration runs to its end, or the session's tickets would be unknown.
-            Request::Register(tickets) => {
-                let shown = self.session.show(&tickets).await;
-                Answer::Registered(shown, passes(&self.session, self.session.passes()))
-            }
-            Request::Check if self.session.is_current().await => Answer::Checked(Ok(())),
-            Request::Check => Answer::Checked(self.session.renew().await.map(drop)),
+            Request::Check if self.session.is_current().await => Answer::Checked,
+            Request::Check => match self.session.renew().await {
+                Ok(()) => Answer::Checked,
+                Err(refusal) => {
+                    self.session.client.refused(&refusal, "");
+                    return self.relay.refuse_held_input(&refusal);
+                }
+            },
         };
-        if let Answer::Registered(Err(refusal), _) | Answer::Checked(Err(refusal)) = &answer
-            && (self.session.is_unsettled() || self.session.has_lost_login())
-            && !self.session.observes()
-        {
-            self.session.client.refused(refusal, "");
-            return self.relay.refuse_held_input(refusal);
-        }
         if waiting.finish() {
             self.relay.cancel();
         }
         self.relay.answer(answer);
     }
 
-    /// Starts the timer when a stall begins.
     fn set_timer(&mut self) {
-        let stall = match self.session.has_tickets() && !self.session.observes() {
-            true if self.relay.idles_without_pin() => Some(Stall::IdleWithoutPin),
-            true if !self.relay.is_idle() => Some(Stall::Unanswered),
-            _ => None,
-        };
-        if stall != self.stall.map(|(stall, _)| stall) {
-            self.stall = stall.map(|stall| (stall, UNBLOCK_PAUSE_MIN));
-            if stall.is_some() {
-                self.timer
-                    .as_mut()
-                    .reset(Instant::now() + UNBLOCK_PAUSE_MIN);
-            }
+        let idles = self.relay.idles_without_pin();
+        if idles && !self.idles_without_pin {
+            self.timer.as_mut().reset(Instant::now() + IDLE_PIN_PAUSE);
         }
+        self.idles_without_pin = idles;
     }
 
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Some((stall, pause)) = &mut self.stall else {
+        if !self.idles_without_pin {
             return Poll::Pending;
-        };
-        ready!(self.timer.as_mut().poll(cx));
-        *pause = (2 * *pause).min(UNBLOCK_PAUSE_MAX);
-        self.timer.as_mut().reset(Instant::now() + *pause);
-        match stall {
-            Stall::Unanswered => self.session.unblock(),
-            Stall::IdleWithoutPin => self.relay.pin_idle_transaction(),
         }
+        ready!(self.timer.as_mut().poll(cx));
+        self.idles_without_pin = false;
+        self.relay.pin_idle_transaction();
         Poll::Ready(())
     }
 
@@ -395,10 +364,10 @@ async fn admit(session: &mut Session, tickets: &[String]) -> Answer {
     let mut admitted = Vec::new();
     for text in tickets {
         match session.admit_for_transaction(text).await {
-            Ok((text, _)) => admitted.push(passes(session, &text)),
+            Ok((text, _)) => admitted.push(passes(&text)),
             Err(refusal) if session.observes() => {
                 session.client.refused(&refusal, "");
-                admitted.push(passes(session, ""));
+                admitted.push(passes(""));
             }
             Err(refusal) => return Answer::Admitted(admitted, Some(refusal)),
         }
@@ -406,9 +375,8 @@ async fn admit(session: &mut Session, tickets: &[String]) -> Answer {
     Answer::Admitted(admitted, None)
 }
 
-fn passes(session: &Session, text: &str) -> Passes {
+fn passes(text: &str) -> Passes {
     Passes {
         text: text.to_owned(),
-        can_pin: session.pins(),
     }
 }

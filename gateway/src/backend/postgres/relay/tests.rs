@@ -150,68 +150,27 @@ fn a_cancel_during_the_admission_fails_the_transaction() {
 }
 
 #[test]
-fn a_refused_session_ticket_stops_all_work_only_if_it_fences_the_connection() {
-    for (fences_connection, expected) in [(true, "FN004 FN004 FN004"), (false, "FN004")] {
-        for end in ["set fence.ticket = 'a'", "reset fence.ticket", "reset all"] {
-            let mut world = World::new(
-                1,
-                Options {
-                    fences_connection,
-                    ..Options::default()
-                },
-            );
-            let sent = [
-                query("set fence.ticket = 'stale'"),
-                query(WRITE),
-                unnamed(WRITE),
-                sync(),
-            ];
-            assert_eq!(errors(&mut world, &sent), expected);
-            assert_eq!(errors(&mut world, &[query(end), query(WRITE)]), "");
+fn a_ticket_for_the_session_closes_the_connection_even_if_the_gateway_observes() {
+    let by_parameter = parse(b"", b"select set_config('fence.ticket', $1, $2)");
+    for statement in [
+        query("set fence.ticket = 'secret'"),
+        query("begin; select set_config('fence.ticket', 'secret', false)"),
+        unnamed("set session fence.ticket to 'secret'"),
+        [by_parameter, run(b"", &["secret", "false"])].concat(),
+    ] {
+        for observes in [false, true] {
+            let options = Options {
+                observes,
+                ..Options::default()
+            };
+            let mut world = World::new(1, options);
+            let sent = [query("select 1"), statement.clone(), sync(), query(WRITE)];
+            assert_eq!(errors(&mut world, &sent), "FN005");
+            assert!(matches!(world.relay.phase(), Phase::Dismissed(_)));
+            let forwarded = String::from_utf8_lossy(&world.forwarded);
+            assert!(!forwarded.contains("secret") && !forwarded.contains(WRITE));
         }
     }
-}
-
-#[test]
-fn only_a_successful_presentation_ends_the_refusal_of_a_session_ticket() {
-    let (present, fail) = ("set local fence.ticket = 'a'", "select no_such_column");
-    for (sent, expected) in [
-        (query(&format!("{fail}; {present}")), "FN004 FN004"),
-        (query(&format!("release s; {present}")), "25P01 FN004"),
-        (query(&format!("{WRITE}; commit; {present}")), "FN004 FN004"),
-        (query(&format!("begin; {present}; {WRITE}; commit")), ""),
-        ([unnamed(present), unnamed(WRITE), sync()].concat(), ""),
-    ] {
-        let options = Options {
-            fences_connection: true,
-            ..Options::default()
-        };
-        let mut world = World::new(1, options);
-        assert_eq!(
-            errors(&mut world, &[query("set fence.ticket = 'stale'")]),
-            "FN004"
-        );
-        assert_eq!(errors(&mut world, &[sent, query(WRITE)]), expected);
-    }
-}
-
-#[test]
-fn a_reset_drops_session_tickets_after_a_skipped_query() {
-    let mut world = world();
-    let failing = unnamed("select no_such_column");
-    let sent = [
-        query("set fence.ticket = 'a'"),
-        failing,
-        query("reset all"),
-        sync(),
-    ];
-    assert_eq!(errors(&mut world, &sent), "42703");
-    assert!(world.relay.has_session_tickets());
-    offer(&mut world.relay, &[query("reset all")]);
-    assert_eq!(
-        *world.relay.phase(),
-        Phase::Asking(Request::Register(String::new()))
-    );
 }
 
 #[test]
@@ -399,23 +358,15 @@ fn a_pin_in_a_savepoint_is_repeated_after_its_release() {
 
 #[test]
 fn each_fenced_transaction_is_counted_once() {
-    for (session, expected) in [("reset fence.ticket", 1), ("set fence.ticket = 'b'", 2)] {
+    for (has_login, expected) in [(false, 1), (true, 2)] {
         let mut world = World::new(
             1,
             Options {
-                fences_connection: true,
+                has_login,
                 ..Options::default()
             },
         );
-        let sent = [
-            session,
-            LOOSE,
-            WRITE,
-            "rollback to s",
-            WRITE,
-            "commit",
-            WRITE,
-        ];
+        let sent = [LOOSE, WRITE, "rollback to s", WRITE, "commit", WRITE];
         assert_eq!(errors(&mut world, &sent.map(query)), "");
         let events = std::iter::from_fn(|| world.relay.poll_event());
         assert_eq!(

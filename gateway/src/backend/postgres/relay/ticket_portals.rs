@@ -1,6 +1,6 @@
-//! In transaction mode, tells the guard triggers which session tickets a transaction has.
+//! In transaction mode, tells the guard triggers which locks the session has logged in with.
 //!
-//! Behind a pooler all clients share a backend, so a session's tickets have to end with each
+//! Behind a pooler all clients share a backend, so a login's tickets have to end with each
 //! transaction. The gateway puts them in front of the client's message, without a Sync, in the
 //! names of portals that are bound and never run.
 //!
@@ -45,7 +45,7 @@ const _: () = assert!(
 impl Relay {
     /// Binds the portals in front of the client's next request, if its transaction lacks them.
     pub(super) fn bind_ticket_portals(&mut self, header: Header) {
-        let (state, admitted) = (self.expected.forecast(), self.session.passes());
+        let (state, admitted) = (self.expected.forecast(), &self.login_passes);
         let Some((_, words)) = admitted.text.split_once(' ') else {
             return;
         };

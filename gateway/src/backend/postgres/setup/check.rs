@@ -21,14 +21,8 @@ use crate::net::topology::Call;
 use crate::net::upstream::{CallError, Target};
 use crate::telemetry::findings::{Finding, Severity};
 
-/// Oldest version of the fence whose triggers can be checked.
-const VERSION_MIN: u32 = 4;
-
-/// The version and revision since which the fence has all functions that the checks call.
-const FUNCTIONS_SINCE: (u32, u32) = (5, 3);
-
-/// The version and revision since which the fence has the pin.
-const PIN_SINCE: (u32, u32) = (5, 6);
+/// The oldest version and revision of the fence that this gateway serves: those of release 0.10.0.
+const OLDEST: (u32, u32) = (5, 9);
 
 const INSTALL: &str = "run `gateway install`";
 
@@ -48,7 +42,7 @@ const FUNCTIONS: &str = "
        and not starts_with(p.proname, 'rows_') order by 1";
 
 /// The fence's internal SQL functions, which the gateway does not call.
-const INTERNAL: [&str; 20] = [
+const INTERNAL: [&str; 19] = [
     "carried",
     "covers",
     "guard",
@@ -59,7 +53,6 @@ const INTERNAL: [&str; 20] = [
     "lock_expression",
     "note",
     "put_trigger",
-    "raise_floor",
     "refuse",
     "require",
     "row_triggers",
@@ -143,10 +136,6 @@ pub(crate) struct Checked {
     findings: Vec<Finding>,
     /// The server's `server_version_num`.
     release: i32,
-    /// Whether the installed fence has the functions that this gateway's checks call.
-    has_functions: bool,
-    /// Whether the installed fence is from before the pin.
-    predates_pin: bool,
     /// Whether there is a new table on which `fence.guard_new_tables` would install triggers.
     has_new_tables: bool,
     /// The fence can read `pg_hba.conf`.
@@ -164,8 +153,6 @@ impl Checked {
             address: format!("{}:{}", config.host, config.port),
             findings: Vec::new(),
             release: 0,
-            has_functions: false,
-            predates_pin: false,
             has_new_tables: false,
             sees_access: false,
             later_revision: None,
@@ -190,7 +177,7 @@ impl Checked {
         if self.server().await? && self.functions(config).await? {
             self.policy(config.policy).await?;
             self.owner().await?;
-            self.pin(config).await?;
+            self.pin().await?;
             self.tables(&config.guards).await?;
             self.rights_over_guards().await?;
             self.ways_around(config).await?;
@@ -279,16 +266,19 @@ impl Checked {
         let number = |text: Option<&str>| text.and_then(|text| text.parse::<u32>().ok());
         let version = number(comment.strip_prefix(NAME)).unwrap_or(0);
         let revision = number(get(row, 4)?).unwrap_or(1);
-        self.has_functions = (version, revision) >= FUNCTIONS_SINCE;
-        self.predates_pin = (version, revision) < PIN_SINCE;
         let differs = format!(
             "this gateway is for version {VERSION}, revision {REVISION} of the fence, and this \
              database has {comment:?}, revision {revision}"
         );
         let upgrade = "run `gateway install` with this gateway's program: the marks stay (each \
                        lock's highest token), so old holders remain shut out";
-        if version < VERSION_MIN {
-            self.problem(differs, upgrade);
+        if (version, revision) < OLDEST {
+            self.problem(
+                differs,
+                "upgrade through release 0.10.0; or stop all gateways, run `gateway install` with \
+                 this gateway's program, and start the new programs. The marks stay (each lock's \
+                 highest token), so old holders remain shut out",
+            );
         } else if (version, revision) < (VERSION, REVISION) {
             self.harmless(differs, upgrade);
         } else if version > VERSION {
@@ -296,7 +286,7 @@ impl Checked {
         } else if revision > REVISION {
             self.later_revision = Some(differs);
         }
-        Ok(version >= VERSION_MIN)
+        Ok((version, revision) >= OLDEST)
     }
 
     /// Checks the fence's functions. Returns whether the gateway may call them.
@@ -358,11 +348,8 @@ impl Checked {
         Ok(())
     }
 
-    /// Checks that whole transactions are fenced. An older fence still enforces guard rules.
-    async fn pin(&mut self, config: &PostgresConfig) -> Outcome<()> {
-        if self.predates_pin && !config.guards.is_empty() {
-            return Ok(());
-        }
+    /// Checks that whole transactions are fenced.
+    async fn pin(&mut self) -> Outcome<()> {
         if self.rows(admin::FIND_PIN, &[]).await?.is_empty() {
             let what = "transactions cannot be fenced: the function fence_api.pin, the right of \
                         everybody to call it, or the trigger keep_pinned is missing";

@@ -30,7 +30,6 @@ $$;
 
 -- Admits the single tickets of many sessions in one transaction. The arrays have one element for
 -- each request, and name no lock and no backend twice. Without pids, all requests are for passes.
--- If numbers is then empty rather than null, only existing passes are returned, for 0.3.0.
 -- firsts: for each backend, a lower bound on the sequence numbers of its rows in fence.session.
 --
 -- The steps are those of fence.admit: lock and raise the marks, then revoke lower tokens in a later
@@ -57,24 +56,22 @@ declare
   has_older boolean;
 begin
   if current_setting('transaction_isolation') <> 'read committed' then return; end if;
-  if numbers is distinct from '{}' then
-    with wanted as (
-      select i, b.era, f.floor, coalesce(o.token, 0) as was, coalesce(o.drained, 0) as low
-        from fence.whole() b, fence.floor f, generate_subscripts(locks, 1) i
-        left join lateral (select * from fence.hw h where h.lock = locks[i] limit 1) o on true
-       where tokens[i] >= greatest(f.floor, o.token)
-         and (tokens[i] > b.horizon or o.seen_era = b.era)
-         and (pids is null and o.drained = tokens[i]) is not true
-    ), marks as (
-      insert into fence.hw as h select locks[i], tokens[i], tokens[i], era from wanted
-          on conflict (lock) do update
-         set token = excluded.token, drained = excluded.token, seen_era = excluded.seen_era
-       where h.token <= excluded.token returning 1)
-    select array_agg(i), array_agg(low),
-           array_agg(i) filter (where was between 1 and tokens[i] - 1),
-           min(era), min(floor), count(*) = (select count(*) from marks)
-      into raised, lows, advanced, in_era, lowest, is_valid from wanted;
-  end if;
+  with wanted as (
+    select i, b.era, f.floor, coalesce(o.token, 0) as was, coalesce(o.drained, 0) as low
+      from fence.whole() b, fence.floor f, generate_subscripts(locks, 1) i
+      left join lateral (select * from fence.hw h where h.lock = locks[i] limit 1) o on true
+     where tokens[i] >= greatest(f.floor, o.token)
+       and (tokens[i] > b.horizon or o.seen_era = b.era)
+       and (pids is null and o.drained = tokens[i]) is not true
+  ), marks as (
+    insert into fence.hw as h select locks[i], tokens[i], tokens[i], era from wanted
+        on conflict (lock) do update
+       set token = excluded.token, drained = excluded.token, seen_era = excluded.seen_era
+     where h.token <= excluded.token returning 1)
+  select array_agg(i), array_agg(low),
+         array_agg(i) filter (where was between 1 and tokens[i] - 1),
+         min(era), min(floor), count(*) = (select count(*) from marks)
+    into raised, lows, advanced, in_era, lowest, is_valid from wanted;
 
   if not is_valid or raised is null then
     null;
@@ -140,20 +137,11 @@ begin
       update fence.session set stale = true where ctid = any (array(
         select r.ctid from older o, lateral (select s.ctid from fence.session s
           where s.pid = o.pid and s.number = o.number and s.stale is not true order by s.lock) r)))
-    select exists (select from older o, pg_stat_get_activity(o.pid) a
-      where a.state is distinct from 'idle'), not exists (select from older o
+    select not exists (select from older o
       where fence.covers_connection(o.number) and fence.is_running(o.pid, o.started))
-      into has_older, is_valid;
+      into is_valid;
     -- A fenced connection has to end first.
     if not is_valid then raise lock_not_available; end if;
-    -- An older holder's backend that is not idle may have locked rows. If it is in the way, roll
-    -- back the batch: the retry with fence.admit gives that backend time to finish.
-    if has_older and fence.in_the_way(locks, tokens, null) is not null then
-      raise lock_not_available;
-    end if;
-  end if;
-  if advanced is not null then
-    if fence.is_obstructed(locks, tokens) then raise lock_not_available; end if;
   end if;
 
   -- A ticket that is presented again has its pass already, and needs no write.

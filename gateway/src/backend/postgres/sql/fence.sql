@@ -160,7 +160,8 @@ create unlogged table if not exists fence.boot (
   database oid
 );
 
--- The floor: no lower token is admitted any more, and marks below it may have been removed.
+-- The floor: no lower token is admitted any more, and marks below it may have been removed. Only
+-- earlier revisions of the fence could raise it.
 create table if not exists fence.floor (
   one boolean primary key default true check (one),
   floor bigint not null
@@ -311,21 +312,6 @@ begin
         update fence.hw h set token = tokens[i], drained = tokens[i], seen_era = admit.era
          where h.lock = locks[i];
       end loop;
-      -- Also wait, within the same timeout, for older holders that have only locked rows of guarded
-      -- tables and hold no lock in the fence.
-      while not fence.observes() loop
-        -- Refresh the list of backends, which the server caches until the transaction ends. A
-        -- backend that was idle then may have locked rows while this admission waited.
-        if clock_timestamp() > asked_at + interval '2 ms' then
-          perform pg_stat_clear_snapshot();
-        end if;
-        exit when fence.in_the_way(locks, tokens, session_pid) is null
-          and not fence.is_obstructed(locks, tokens);
-        if clock_timestamp() > asked_at + wait_ms * interval '1 ms' then
-          raise exception 'an older holder has rows locked' using errcode = 'lock_not_available';
-        end if;
-        perform pg_sleep(0.002);
-      end loop;
     end if;
     if session_pid is null then
       insert into fence.epoch (lock, token, home)
@@ -396,8 +382,7 @@ begin
              (select max(e.token) from fence.epoch e where e.lock = w.lock and e.token < w.token),
              w.token
         from unnest(locks, tokens) w (lock, token) where told is not null) o;
-  victims := fence.in_the_way(locks, tokens, session_pid)
-    || array_remove(fence.announced_in_the_way(locks, tokens), session_pid);
+  victims := fence.in_the_way(locks, tokens, session_pid);
   -- Look again at the last moment, because a pooled backend soon serves another client.
   if told is not null then
     victims := victims || fence.older_connections(locks, tokens, session_pid)
@@ -418,7 +403,7 @@ begin
   end if;
   if pids is null and superusers is null then return 0; end if;
   perform pg_terminate_backend(v.pid) from unnest(pids) v (pid);
-  -- The list of backends is still cached. An announcement does not reveal its token.
+  -- The list of backends is still cached.
   perform set_config('fence.ended_holders', string_agg((
       coalesce(stale_tickets -> a.pid::text, jsonb_build_object(
         'lock', array_to_string(locks, ' or '), 'newer_token', tokens[1]))
@@ -466,29 +451,6 @@ language sql security definer set search_path = pg_catalog, fence, pg_temp as $$
    where s.pid = session_pid and s.started = session_started and s.number <= registration
 $$;
 
--- Raises the floor and removes the marks below it in one transaction, so that a mark never
--- disappears before the floor replaces it.
-create or replace function fence.raise_floor(to_token bigint) returns bigint
-language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
-declare
-  removed bigint;
-begin
-  update fence.floor f set floor = greatest(f.floor, to_token);
-  delete from fence.hw h where h.token < (select f.floor from fence.floor f);
-  get diagnostics removed = row_count;
-  -- Each deletion takes a lock, so only some passes are deleted. The others are closed, unless a
-  -- writer has locked them. The admission of the lock's next token deletes them.
-  delete from fence.epoch e where e.pass = any (array(
-    select p.pass from unnest(array(
-      select o.pass from fence.epoch o where o.token < (select f.floor from fence.floor f)
-       limit 1000 for update skip locked)) p (pass)
-     where pg_try_advisory_xact_lock(fence.pin_key(p.pass))));
-  update fence.epoch e set closing = true where e.pass in (
-    select o.pass from fence.epoch o
-     where o.token < (select f.floor from fence.floor f) for update skip locked);
-  return removed;
-end $$;
-
 -- Terminates the backend of a broken gateway connection and waits for its end, so that its calls in
 -- flight cannot take effect later.
 create or replace function fence.retire(p int, p_started timestamptz) returns boolean
@@ -522,12 +484,10 @@ language sql stable security definer set search_path = pg_catalog, fence, pg_tem
     where s.pid = p and s.started = p_started and not s.stale and s.home = s.tableoid)
 $$;
 
--- Whether a newer holder has been admitted for any of these locks. Gateways before 0.3.0 call it.
-create or replace function fence.is_overtaken(locks text[], tokens bigint[]) returns boolean
-language sql stable security definer set search_path = pg_catalog, fence, pg_temp as $$
-  select exists (select from fence.hw h
-    join unnest(locks, tokens) w (lock, token) on h.lock = w.lock and h.token > w.token)
-$$;
+-- Earlier revisions had these functions. `gateway check` would stop each gateway whose role may not
+-- call them. Their helpers name_key, announced_in_the_way and is_obstructed are left in place,
+-- because an admission of revision 9 that is running now may still call those.
+drop function if exists fence.raise_floor, fence.is_overtaken;
 
 -- Returns the highest token that this fence has ever admitted.
 create or replace function fence.highest() returns bigint

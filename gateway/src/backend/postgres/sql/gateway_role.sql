@@ -164,7 +164,7 @@ begin
     execute format('grant usage on schema fence to %I', login);
     execute format('grant execute on function fence.identify, fence.admit, fence.evict,
       fence.give_back, fence.forget, fence.begin_era, fence.set_horizon, fence.seed, fence.retire,
-      fence.marks, fence.highest, fence.is_behind, fence.is_current, fence.is_overtaken,
+      fence.marks, fence.highest, fence.is_behind, fence.is_current,
       fence.is_guarded, fence.refusals, fence.guard_new_tables, fence.access_lines,
       fence.admit_many, fence.marks_after, fence.raise_horizon, fence.remove_marks, fence.compact,
       fence.marks_of, fence.rows_list_cell to %I', login);

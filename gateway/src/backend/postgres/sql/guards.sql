@@ -29,8 +29,7 @@ language sql immutable as $$ select {observes} $$;
 -- refusal: see fence.carried(). Null if there are none.
 create or replace function fence.told() returns text
 language sql stable as $$
-  select coalesce(substring(current_setting('fence.ticket', true) from '^[{].*'),
-    nullif(current_setting('fence.told', true), ''), (
+  select coalesce(substring(current_setting('fence.ticket', true) from '^[{].*'), (
     select '{} ' || string_agg(substr(c.name, 16), '' order by c.name)
       from pg_cursors c where starts_with(c.name, 'fence.word')))
 $$;
@@ -142,19 +141,18 @@ return regexp_replace(pattern, '([\\%_])', '\\\1', 'g')
 --
 -- In transaction mode, the gateway passes the tickets at the start of each transaction, in the
 -- names of portals that end with it and are never run: one for each pass, and some with pieces of
--- the text 'token:lock token:lock ..', the locks in hexadecimal. Gateways before version 5 of this
--- fence set fence.told to '{pass,..} token:lock ..' instead. Only the passes prove anything; the
--- rest is for error messages. An invented pass matches no row; a client that replays a pass has in
--- effect presented the ticket again.
+-- the text 'token:lock token:lock ..', the locks in hexadecimal. Only the passes prove anything;
+-- the rest is for error messages. An invented pass matches no row; a client that replays a pass has
+-- in effect presented the ticket again.
 --
--- When a client sets fence.ticket for one transaction, its gateway replaces the value by that same
--- text, in either mode. The server then ends the tickets as it ends any local setting.
+-- When a client sets fence.ticket for one transaction, its gateway replaces the value by
+-- '{pass,..} token:lock ..', in either mode. The server then ends the tickets as it ends any local
+-- setting.
 --
 -- Called only by the fence's triggers, as their owner.
 create or replace function fence.carried() returns text[] language plpgsql as $$
 declare
-  told text := case when starts_with(current_setting('fence.ticket', true), '{')
-    then current_setting('fence.ticket', true) else current_setting('fence.told', true) end;
+  told text := current_setting('fence.ticket', true);
   passes uuid[];
   one uuid;
   epoch record;
@@ -164,7 +162,7 @@ begin
     return (select case when bool_or(h.token > w.token) is not true then array_agg(w.lock) end
       from fence.shown() w left join fence.hw h on h.lock = w.lock);
   end if;
-  if told <> '' then
+  if starts_with(told, '{') then
     passes := split_part(told, ' ', 1);
   else
     select array_agg(c.lock) into locks from (
@@ -302,7 +300,7 @@ begin
   raise exception 'a write to %.% needs % (FN002)', at_schema, at_table, needed
     using errcode = 'FN002', schema = at_schema, table = at_table,
       hint = 'Acquire the lock and present its ticket first, through the gateway and in this '
-        || 'transaction: SET LOCAL fence.ticket = ''...''. In transaction mode a session ticket '
+        || 'transaction: SET LOCAL fence.ticket = ''...''. In transaction mode a login '
         || 'does not cover statements that follow a COMMIT in a procedure or in one message.';
 end $$;
 

@@ -158,15 +158,9 @@ begin
   return pg_catalog.set_config('fence.scope', 'transaction', true) is not null;
 end $$;
 
--- Announces session tickets that fence only guarded tables, in transaction mode: see blockers.sql.
--- Checks nothing, and returns true.
+-- Does nothing. The pin statement of release 0.10.0's gateways names this function.
 create or replace function fence_api.announce(passes text) returns boolean
-language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
-begin
-  perform pg_try_advisory_xact_lock_shared(fence.name_key(w.lock) << 20 | (w.token & 1048575))
-     from fence.tickets_in(passes) w where not fence.observes();
-  return true;
-end $$;
+language sql return true;
 
 -- The trigger that keeps a pinned pass from being deleted or truncated. It also binds the functions
 -- of an earlier release whose `install` has run again. fence.boot is empty while an era begins.

@@ -13,12 +13,11 @@ pub(crate) mod scanner;
 /// The classification of a message's SQL text: whether it presents tickets, is refused, or is
 /// forwarded.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict<'a> {
+pub(crate) enum Verdict {
     /// The statement has nothing to do with the fence, and is forwarded.
     Pass,
-    /// The text is only `SET fence.ticket = '...'`, which sets the session's tickets. An empty
-    /// string clears them.
-    Ticket(&'a str),
+    /// A statement presents tickets for the whole session, which the gateway does not accept.
+    Session,
     /// A statement may present tickets for one transaction: see [`local`].
     Local,
     /// The statement presents a ticket in a form that the gateway does not accept.
@@ -85,9 +84,9 @@ pub(crate) fn asks_for_read_only(text: &[u8]) -> bool {
 pub(crate) const SETTING: &str = "fence.ticket";
 
 /// Classifies the inspected part of the text of a Query or Parse message.
-pub(crate) fn judge(text: &[u8]) -> Verdict<'_> {
+pub(crate) fn judge(text: &[u8]) -> Verdict {
     let mut found = Verdict::Pass;
-    for (number, span) in spans(text).enumerate() {
+    for span in spans(text) {
         match judge_one(text.get(span.start..).unwrap_or_default()) {
             Verdict::Pass
                 if Suspicion::of(text.get(span).unwrap_or_default()) == Suspicion::Certain =>
@@ -96,7 +95,6 @@ pub(crate) fn judge(text: &[u8]) -> Verdict<'_> {
             }
             Verdict::Pass => {}
             Verdict::Local => found = Verdict::Local,
-            Verdict::Ticket(_) if number > 0 => return Verdict::Misplaced,
             verdict => return verdict,
         }
     }
@@ -104,15 +102,15 @@ pub(crate) fn judge(text: &[u8]) -> Verdict<'_> {
 }
 
 /// Classifies one statement. This is a hot path: it allocates only for `set_config` and tickets.
-fn judge_one(text: &[u8]) -> Verdict<'_> {
+fn judge_one(text: &[u8]) -> Verdict {
     let mut rest = Scanner(text);
     let first = rest.word();
-    if first.eq_ignore_ascii_case(b"set") || first.eq_ignore_ascii_case(b"reset") {
-        return judge_set(first.len() == 5, rest, text);
+    if first.eq_ignore_ascii_case(b"set") {
+        return judge_set(rest, text);
     }
     if first.eq_ignore_ascii_case(b"select") && is_set_config(rest.word()) {
         return match local::parse(text) {
-            Some(statement) if statement.sets_session_tickets() => Verdict::Misplaced,
+            Some(statement) if statement.sets_session_tickets() => Verdict::Session,
             Some(statement) if statement.may_present_tickets() => Verdict::Local,
             _ => Verdict::Pass,
         };
@@ -124,30 +122,22 @@ fn is_set_config(word: &[u8]) -> bool {
     scanner::is_one_of(word, &["set_config", "pg_catalog.set_config"])
 }
 
-/// Classifies a `SET` or `RESET` statement. `rest` is its text after that keyword.
-fn judge_set<'a>(reset: bool, mut rest: Scanner<'a>, statement: &[u8]) -> Verdict<'a> {
+/// Classifies a `SET` statement. `rest` is its text after that keyword.
+fn judge_set(mut rest: Scanner<'_>, statement: &[u8]) -> Verdict {
     let is_local = rest.keyword("local");
     rest.keyword("session");
     if !rest.ticket_setting() {
         return Verdict::Pass;
     }
-    if is_local {
-        return match local::parse(statement) {
-            Some(_) => Verdict::Local,
-            // `SET LOCAL fence.ticket TO DEFAULT` can be forwarded: it returns the transaction to
-            // the session's tickets.
-            None if rest.assigned_text() == Some("") => Verdict::Pass,
-            None => Verdict::Misplaced,
-        };
+    if is_local && local::parse(statement).is_some() {
+        return Verdict::Local;
     }
-    let tickets = if reset {
-        Some("")
-    } else {
-        rest.assigned_text()
-    };
-    match tickets {
-        Some(tickets) if rest.is_at_end() => Verdict::Ticket(tickets),
-        _ => Verdict::Misplaced,
+    let clears = rest.assigned_text().is_some_and(|it| it.trim().is_empty());
+    rest.skip_blanks();
+    match (clears && matches!(rest.0, [] | [b';', ..]), is_local) {
+        (true, _) => Verdict::Pass,
+        (false, true) => Verdict::Misplaced,
+        (false, false) => Verdict::Session,
     }
 }
 
@@ -156,38 +146,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ticket_is_taken_in_each_form_of_set() {
-        for (text, tickets) in [
-            ("SET fence.ticket = 'lk1.a lk1.b'", "lk1.a lk1.b"),
-            ("set Fence.Ticket to 'lk1.a';", "lk1.a"),
-            (
-                " -- why\n /* a /* nested */ one */ set session fence.ticket='x' ; ",
-                "x",
-            ),
-            ("set fence.ticket = ''", ""),
-            ("set fence.ticket = default", ""),
-            ("RESET fence.ticket;", ""),
+    fn a_ticket_for_the_session_is_recognised_in_each_form() {
+        for text in [
+            "SET fence.ticket = 'lk1.a lk1.b'",
+            "set Fence.Ticket to 'lk1.a';",
+            " -- why\n /* a /* nested */ one */ set session fence.ticket='x' ; ",
+            "set fence.ticket = 'a'; update t set a = 1",
+            "update t set a = 1; set fence.ticket = 'a'",
+            "set fence.ticket = $1",
+            "set fence.ticket = a",
+            "set fence.ticket = ''\n'a'",
+            "set fence.ticket = 'it''s'",
+            "set fence.ticket = 'open",
+            "select set_config('fence.ticket', $1, false)",
+            "select pg_catalog.SET_CONFIG('fence.ticket', 'a', false)",
+            "select 'a;b', \"c;d\", $x$ ; $x$, e'\\';' ; set fence.ticket = 'a'",
         ] {
-            assert_eq!(judge(text.as_bytes()), Verdict::Ticket(tickets), "{text}");
+            assert_eq!(judge(text.as_bytes()), Verdict::Session, "{text}");
+        }
+    }
+
+    #[test]
+    fn clearing_the_setting_passes() {
+        for text in [
+            "set fence.ticket = ''",
+            "set session fence.ticket = default ;",
+            "RESET fence.ticket;",
+            "set fence.ticket to ' '; select 1",
+        ] {
+            assert_eq!(judge(text.as_bytes()), Verdict::Pass, "{text}");
         }
     }
 
     #[test]
     fn a_ticket_in_an_unsupported_form_is_misplaced() {
         for text in [
-            "set fence.ticket = 'a'; update t set a = 1",
-            "update t set a = 1; set fence.ticket = 'a'",
             "set local fence.ticket = $1",
             "select set_config('fence.ticket', t, true) from tickets",
             "select now(), set_config('fence.ticket', $1, true)",
             "with t as (select set_config('fence.ticket', $1, true)) update u set a = 1",
-            "set fence.ticket = $1",
-            "set fence.ticket = a",
-            "set fence.ticket = 'it''s'",
-            "set fence.ticket = 'open",
-            "select set_config('fence.ticket', $1, false)",
-            "select pg_catalog.SET_CONFIG('fence.ticket', 'a', false)",
-            "select 'a;b', \"c;d\", $x$ ; $x$, e'\\';' ; set fence.ticket = 'a'",
         ] {
             assert_eq!(judge(text.as_bytes()), Verdict::Misplaced, "{text}");
         }

@@ -311,8 +311,6 @@ impl Dialog {
         match (statement.tickets, statement.kind) {
             (Some(Tickets::ForTransaction(locks)), _) => ledger.present(locks),
             (Some(Tickets::Withdrawn), _) => ledger.withdraw(),
-            (Some(Tickets::ForSession(locks)), _) => ledger.set_session(locks),
-            (_, Kind::ResetAll | Kind::DiscardAll) => ledger.reset_session(),
             (_, Kind::Begin) => self.is_in_block = true,
             // An exclusive table lock gives the transaction an ID, as a write does. So the next
             // query needs a probe before it too.

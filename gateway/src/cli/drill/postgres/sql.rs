@@ -60,7 +60,6 @@ pub(super) struct Statement {
 pub(super) enum Tickets {
     ForTransaction(Locks),
     Withdrawn,
-    ForSession(Locks),
 }
 
 impl Statement {
@@ -80,9 +79,6 @@ impl Statement {
             _ => {}
         }
         let tickets = match verdict {
-            Verdict::Ticket(tickets) => {
-                Some(Tickets::ForSession(lock.in_tickets(tickets.as_bytes())))
-            }
             Verdict::Local => local_tickets(text, values, lock),
             _ => (kind == Kind::Unset).then_some(Tickets::Withdrawn),
         };

@@ -19,7 +19,6 @@ pub(crate) enum Call {
     Highest,
     IsBehind,
     IsCurrent,
-    Unblock,
     FindPin,
     Refusals,
     AdmitMany,
@@ -34,7 +33,7 @@ pub(crate) enum Call {
 }
 
 /// The SQL of each [`Call`], in the order of the variants.
-const CALLS: [&str; 25] = [
+const CALLS: [&str; 24] = [
     "select started, superuser, port, here from fence.identify($1)",
     "select status, at_lock, at_shown, at_needed, era, told, {stamp}
        from fence.admit($1, $2, $3, $4, $5, $6, $7)",
@@ -55,9 +54,6 @@ const CALLS: [&str; 25] = [
     "select fence.highest()",
     "select fence.is_behind($1, $2)",
     "select fence.is_current($1, $2)",
-    "select case when exists (select from pg_locks where not granted)
-            then fence.evict($1, $2, $3, 100) end, current_setting('fence.ended', true),
-            current_setting('fence.ended_holders', true)",
     FIND_PIN,
     "select code, resource, lock, role, application, client, writes,
             extract(epoch from last)::bigint from fence.refusals($1)",

@@ -389,7 +389,7 @@ impl Model {
                 self.gateway_differs |= !is_early;
                 require(is_early, "25001")?;
             }
-            UNSET => _ = self.transaction.level.settings.remove("fence.ticket"),
+            UNSET | CLEAR | RESET => _ = self.transaction.level.settings.remove("fence.ticket"),
             "reset all" => {
                 self.transaction.level.settings.clear();
                 self.transaction.has_reset = true;
@@ -411,8 +411,8 @@ impl Model {
         Ok(match sql {
             WRITE => "INSERT 0 1",
             CALL => "CALL",
-            ISOLATION | READ_ONLY | UNSET => "SET",
-            "reset all" => "RESET",
+            ISOLATION | READ_ONLY | UNSET | CLEAR => "SET",
+            "reset all" | RESET => "RESET",
             LOCK => "LOCK TABLE",
             "deallocate a" => "DEALLOCATE",
             "deallocate all" => "DEALLOCATE ALL",

@@ -13,6 +13,8 @@ pub(crate) const ROUTINE: &str = "do $$ begin insert into t default values; end 
 pub(crate) const COMMITS: &str = "do $$ begin commit; insert into t default values; end $$";
 pub(crate) const COPY: &str = "copy t (a) from stdin";
 pub(crate) const UNSET: &str = "set local fence.ticket to default";
+pub(crate) const CLEAR: &str = "set fence.ticket = ''";
+pub(crate) const RESET: &str = "reset fence.ticket";
 pub(crate) const LOCK: &str = "lock t in exclusive mode";
 /// Calls a procedure that writes one row while it has a cursor open.
 pub(crate) const CALL: &str = "call write_from_cursor()";

@@ -11,8 +11,8 @@ pub(super) enum Action {
     Sql(&'static str),
     SetLocal(&'static str),
     SetConfig(&'static str),
-    /// Presents a ticket for the session.
-    SetSession(&'static str),
+    /// Presents a ticket for the session, which the gateway refuses.
+    SetSession,
     /// Sends a Sync.
     EndUnit,
     /// Stays idle until the relay's timer fires.
@@ -42,7 +42,7 @@ pub(super) struct Flight {
 impl Action {
     /// Whether the action can be sent in each framing, and together with others.
     pub(super) fn is_statement(self) -> bool {
-        matches!(self, Action::Sql(_)) || self.local_ticket().is_some()
+        matches!(self, Action::Sql(_) | Action::SetSession) || self.local_ticket().is_some()
     }
 
     pub(super) fn local_ticket(self) -> Option<&'static str> {
@@ -57,7 +57,7 @@ impl Action {
             Action::Sql(sql) => sql.into(),
             Action::SetLocal(it) => format!("set local fence.ticket = '{it}'"),
             Action::SetConfig(it) => format!("select set_config('fence.ticket', '{it}', true)"),
-            Action::SetSession(it) => format!("set fence.ticket = '{it}'"),
+            Action::SetSession => "set fence.ticket = 's'".into(),
             Action::EndUnit | Action::Pause | Action::Handover => String::new(),
         }
     }

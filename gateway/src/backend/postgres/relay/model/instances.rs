@@ -29,7 +29,7 @@ pub(super) struct Instance {
     pub(super) keeps_snapshot: bool,
 }
 
-/// The ticket that stands for the lock in the user name.
+/// The ticket that stands for the login's lock.
 pub(super) const LOGIN: &str = "login";
 
 const BEGIN: Action = Sql("begin");
@@ -52,7 +52,6 @@ const DIRECT: Options = Options {
     observes: false,
     read_only: false,
     shares_backend: false,
-    fences_connection: true,
     has_login: false,
 };
 
@@ -220,47 +219,50 @@ pub(super) const PIPELINES: &[Instance] = &[
     },
 ];
 
-const SESSION: Instance = Instance {
-    name: "session tickets",
+const CLEARING: Instance = Instance {
+    name: "login and clearing statements",
+    options: Options {
+        has_login: true,
+        ..DIRECT
+    },
     actions: &[
-        SetSession("s"),
-        SetSession(""),
-        SetSession("stale"),
+        Sql(sql::CLEAR),
+        Sql(sql::RESET),
+        RESET,
         BEGIN,
         A,
+        REFUSED,
         WRITE,
         COMMIT,
         ERROR,
-        RESET,
     ],
     alone: &[Queries],
     depth: 6,
-    superseded: Some("s"),
+    superseded: Some(LOGIN),
     ..BROAD
 };
 
-pub(super) const SESSIONS: &[Instance] = &[
-    SESSION,
+pub(super) const LOGINS: &[Instance] = &[
+    CLEARING,
+    Instance {
+        name: "pooled login and clearing statements",
+        options: POOLED_LOGIN,
+        ..CLEARING
+    },
+    Instance {
+        name: "transaction and clearing statements",
+        options: DIRECT,
+        superseded: Some("a"),
+        ..CLEARING
+    },
     Instance {
         name: "refused session ticket",
-        opening: &[SetSession("stale")],
-        actions: &[BEGIN, A, WRITE, COMMIT, ERROR],
-        in_pairs: &[OneQuery, Units, OpenUnit],
+        options: DIRECT,
+        actions: &[SetSession, BEGIN, A, WRITE, COMMIT, ERROR],
+        in_pairs: &[Queries, OneQuery, Units, OpenUnit],
         depth: 2,
         superseded: None,
-        ..SESSION
-    },
-    Instance {
-        name: "pooled session tickets",
-        options: POOLED,
-        ..SESSION
-    },
-    Instance {
-        name: "pooled login with session tickets",
-        options: POOLED_LOGIN,
-        depth: 4,
-        superseded: Some(LOGIN),
-        ..SESSION
+        ..BROAD
     },
     Instance {
         name: "pooled login",

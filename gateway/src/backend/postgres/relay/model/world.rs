@@ -10,7 +10,7 @@ use super::instances::{Instance, LOGIN};
 use crate::backend::postgres::relay::conversations::model::{Level, Model, message, take_message};
 use crate::backend::postgres::relay::conversations::script::in_words;
 use crate::backend::postgres::relay::conversations::{admit, passes};
-use crate::backend::postgres::relay::{Answer, Held, Passes, Phase, Quoting, Relay, Request};
+use crate::backend::postgres::relay::{Answer, Held, Phase, Quoting, Relay, Request};
 use crate::fence::refusal::Refusal;
 use crate::limits::RELAY_BUFFER_BYTES;
 use crate::net::buffer::Buffer;
@@ -21,20 +21,7 @@ pub(super) struct World<'a> {
     instance: &'a Instance,
     relay: Relay,
     server: Model,
-    session: Session,
-    /// The session's tickets in the fence, as the relay has requested them.
-    registered: String,
     is_closed: bool,
-}
-
-/// The session's ticket by the manual's rules. Follows only from the client's actions and answers.
-#[derive(Clone, Copy, Default, Hash)]
-struct Session {
-    ticket: &'static str,
-    /// Whether the ticket was refused, and no presentation has succeeded since.
-    is_refused: bool,
-    /// Whether the ticket ends with the open transaction, in which the client has sent a reset.
-    is_reset: bool,
 }
 
 #[derive(Default)]
@@ -57,15 +44,15 @@ impl<'a> World<'a> {
             instance,
             relay: Relay::new(instance.options, Quoting::default(), b"", b""),
             server: Model::default(),
-            session: Session::default(),
-            registered: String::new(),
             is_closed: false,
         };
         world.server.is_relayed = !instance.options.observes;
         world.server.keeps_snapshot = instance.keeps_snapshot;
-        let passes = world.register("");
-        world.relay.start_with("", passes);
-        world.tell_server_of_session();
+        if instance.options.shares_backend {
+            let passes = passes(world.login()).unwrap();
+            world.server.session_passes.clone_from(&passes.text);
+            world.relay.start_with(passes);
+        }
         for action in instance.opening {
             world.run(
                 &Flight::new(&[*action], Framing::Queries),
@@ -85,7 +72,7 @@ impl<'a> World<'a> {
             expected: self.relay.expected.clone(),
             statements: self.relay.statements.clone(),
             portals: self.relay.portals.clone(),
-            session: self.relay.session.clone(),
+            login_passes: self.relay.login_passes.clone(),
             read_only: None,
             early_passes: self.relay.early_passes.clone(),
             events: VecDeque::new(),
@@ -94,7 +81,6 @@ impl<'a> World<'a> {
         World {
             relay,
             server: self.server.clone(),
-            registered: self.registered.clone(),
             ..*self
         }
     }
@@ -103,7 +89,7 @@ impl<'a> World<'a> {
     /// this client never uses twice.
     pub(super) fn fingerprint(&self) -> u64 {
         let (relay, server, mut hasher) = (&self.relay, &self.server, DefaultHasher::new());
-        format!("{:?}", (relay.expected.without_queue(), &relay.session)).hash(&mut hasher);
+        format!("{:?}", relay.expected.without_queue()).hash(&mut hasher);
         (
             relay.is_holder,
             &relay.early_passes,
@@ -111,7 +97,6 @@ impl<'a> World<'a> {
         )
             .hash(&mut hasher);
         (&server.transaction, &server.stale, server.is_skipping()).hash(&mut hasher);
-        (self.session, &self.registered).hash(&mut hasher);
         hasher.finish()
     }
 
@@ -121,6 +106,7 @@ impl<'a> World<'a> {
 
     pub(super) fn run(&mut self, flight: &Flight, choices: &mut Choices) -> Outcome {
         let (mut outcome, tickets) = (Outcome::default(), self.tickets_during(flight));
+        let was_skipping = self.server.is_skipping();
         // A stall can begin between two units of a pipeline.
         let split = flight
             .split()
@@ -138,14 +124,12 @@ impl<'a> World<'a> {
         outcome.is_refused = outcome.has("EFN001") || outcome.has("EFN004");
         let has_reason = tickets.iter().any(|it| admit(&self.server, it).is_err());
         assert!(
-            !outcome.is_refused || has_reason || self.session.is_refused,
+            !outcome.is_refused || has_reason,
             "work is refused for a ticket that has ended"
         );
-        // After a reset within a transaction, the registration stays until the next request.
-        let is_idle_holder =
-            flight.actions == [Action::Handover] && admit(&self.server, &self.registered).is_err();
+        let ends_session = self.check_session_ticket(flight, &outcome, was_skipping);
         assert!(
-            !self.is_closed || has_reason || is_idle_holder || outcome.is_cancelled,
+            !self.is_closed || has_reason || ends_session || outcome.is_cancelled,
             "a connection without a stale ticket is closed"
         );
         assert!(
@@ -154,7 +138,6 @@ impl<'a> World<'a> {
         );
         if !self.is_closed {
             self.check_settled(flight, &outcome);
-            self.follow_session(flight, &outcome);
             self.forget_history();
         }
         outcome
@@ -285,7 +268,7 @@ impl<'a> World<'a> {
             return;
         };
         let transaction = &mut self.server.transaction;
-        let is_registered = self.registered.split(' ').any(|it| it == ticket);
+        let is_registered = self.instance.options.has_login && ticket == LOGIN;
         self.is_closed = transaction.level.pins.iter().any(|it| it == ticket)
             || (is_registered && !self.instance.options.shares_backend);
         transaction.sees_stale_pass = self.instance.keeps_snapshot && transaction.has_snapshot;
@@ -306,58 +289,37 @@ impl<'a> World<'a> {
                 all.iter().map_while(|it| admit(it).ok()).collect(),
                 all.iter().find_map(|it| admit(it).err()),
             ),
-            Request::Register(ticket) => {
-                let result = admit(&ticket).map(drop);
-                self.is_closed = admit(&self.with_login("")).is_err();
-                let passes = self.register(if result.is_ok() { &ticket } else { "" });
-                Answer::Registered(result, passes)
-            }
-            Request::Check => Answer::Checked(Ok(())),
+            Request::Check => Answer::Checked,
         }
     }
 
-    fn register(&mut self, ticket: &str) -> Passes {
-        self.registered = self.with_login(ticket);
-        match self.instance.options.shares_backend {
-            true => passes(&self.registered).unwrap(),
-            false => passes("").unwrap(),
-        }
-    }
-
-    fn with_login(&self, ticket: &str) -> String {
+    /// Returns the ticket of the session's login, or nothing.
+    fn login(&self) -> &'static str {
         match self.instance.options.has_login {
-            true => format!("{LOGIN} {ticket}").trim_end().into(),
-            false => ticket.into(),
+            true => LOGIN,
+            false => "",
         }
     }
 
     /// Lists the tickets that may count at some moment of a flight.
     fn tickets_during(&self, flight: &Flight) -> Vec<String> {
         let transaction = &self.server.transaction;
-        let mut tickets = vec![self.with_login(self.session.ticket)];
+        let mut tickets = vec![self.login().to_owned()];
         for level in transaction.savepoints.iter().chain([&transaction.level]) {
             tickets.extend(level.tickets.iter().chain(&level.pins).cloned());
         }
-        for action in &flight.actions {
-            if let Action::SetLocal(it) | Action::SetConfig(it) | Action::SetSession(it) = action {
-                tickets.push((*it).into());
-            }
-        }
+        let presented = flight.actions.iter().filter_map(|it| it.local_ticket());
+        tickets.extend(presented.map(String::from));
         tickets
     }
 
     fn check_commit(&self, tickets: &[String]) {
-        let session = self.with_login(self.session.ticket);
-        for ticket in tickets.iter().chain([&session]) {
+        for ticket in tickets.iter().map(String::as_str).chain([self.login()]) {
             assert!(
                 admit(&self.server, ticket).is_ok(),
                 "a stale write commits under {ticket}"
             );
         }
-        assert_eq!(
-            self.registered, session,
-            "a write commits under the wrong session tickets"
-        );
     }
 
     fn check_settled(&self, flight: &Flight, outcome: &Outcome) {
@@ -388,37 +350,23 @@ impl<'a> World<'a> {
         }
     }
 
-    fn follow_session(&mut self, flight: &Flight, outcome: &Outcome) {
-        let (session, cleared) = (&mut self.session, Session::default());
-        match flight.actions[..] {
-            [Action::SetSession(ticket)] if outcome.has("CSET") => {
-                *session = Session { ticket, ..cleared };
-            }
-            [Action::SetSession(_)] if outcome.is_refused => {
-                *session = cleared;
-                session.is_refused = true;
-            }
-            _ => session.is_reset |= outcome.has("CRESET"),
-        }
-        for answer in &outcome.answers {
-            session.is_refused &= answer != "CSET";
-            assert!(
-                !(session.is_refused && answer.starts_with("CINSERT")),
-                "a write runs after its session ticket was refused"
-            );
-        }
-        if session.is_reset && !self.server.transaction.is_block {
-            *session = cleared;
-        }
-        self.tell_server_of_session();
-    }
-
-    /// Makes the server demand the pins of the session's tickets, if they have no registration.
-    fn tell_server_of_session(&mut self) {
-        if self.instance.options.shares_backend {
-            let tickets = self.with_login(self.session.ticket);
-            self.server.session_passes = passes(&tickets).unwrap().text;
-        }
+    /// Returns whether the flight's ticket for the session has closed the connection. It must,
+    /// unless an earlier error in its unit makes the server skip it.
+    fn check_session_ticket(&self, flight: &Flight, outcome: &Outcome, was_skipping: bool) -> bool {
+        let Some(position) = (flight.actions.iter()).position(|it| *it == Action::SetSession)
+        else {
+            return false;
+        };
+        let is_refused = self.is_closed && outcome.answers.last().is_some_and(|it| it == "EFN005");
+        assert!(
+            is_refused || was_skipping || self.server.is_skipping(),
+            "a connection outlasts its ticket for the session"
+        );
+        assert!(
+            position > 0 || was_skipping || !outcome.has("C"),
+            "a statement runs behind a ticket for the session"
+        );
+        is_refused
     }
 
     /// Removes repetitions from the server's state, so that equivalent states are equal.

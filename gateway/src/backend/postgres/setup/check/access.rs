@@ -23,7 +23,7 @@ impl Checked {
     pub(super) async fn access(&mut self, config: &PostgresConfig) -> Outcome<()> {
         // Behind a pooler, clients log in at the pooler, so the server's `pg_hba.conf` does not
         // apply to them.
-        if !self.has_functions || config.pooler.is_some() {
+        if config.pooler.is_some() {
             return Ok(());
         }
         let sql = "select line, type, users, method from fence.access_lines() with ordinality

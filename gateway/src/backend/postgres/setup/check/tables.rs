@@ -31,34 +31,20 @@ const TREES: &str = "
         from tree t join pg_inherits i on i.inhrelid = t.oid
         left join tree p on p.oid = i.inhparent and p.kind = t.kind and p.pattern = t.pattern
        where p.oid is null group by 1)
-    select t.number, c.oid, n.nspname || '.' || c.relname, {state}, s.parent,
+    select t.number, c.oid, n.nspname || '.' || c.relname,
+           fence.guard_state(c.oid, t.kind, t.pattern, t.migration), s.parent,
            case t.kind when 'rows' then fence.unusable_column(c.oid, t.pattern) end
       from tree t join pg_class c on c.oid = t.oid join pg_namespace n on n.oid = c.relnamespace
       left join stray s on s.inhrelid = t.oid
      order by 1, 3";
 
-/// The SQL expression for the state of a table's triggers; see `fence.guard_state`.
-const STATE: &str = "fence.guard_state(c.oid, t.kind, t.pattern, t.migration)";
-
-/// The SQL expression for the state of a table's triggers in a fence before revision 2. Such a
-/// fence has no trigger for the rows that `MERGE` omits from transition tables.
-const EARLIER_STATE: &str = "
-    case when not exists (
-        select from pg_trigger g where g.tgrelid = c.oid and g.tgname = 'fence_guard') then 'new'
-      when not fence.is_guarded(c.oid, t.kind, t.pattern) then 'changed'
-      when t.kind = 'rows' and current_setting('server_version_num')::int <@ any (
-        array[int4range(150000, 150016), int4range(160000, 160012), int4range(170000, 170008),
-          int4range(180000, 180002)]) then 'merge'
-      else 'right' end";
-
 /// Lists the rules that `gateway install` has applied, for any configuration.
 const INSTALLED: &str =
     "select r ->> 'schema', r ->> 'table' from jsonb_array_elements(fence.rules()) r";
 
-/// Lists guarded tables other than those in `$1`, and the statements that drop their triggers.
+/// Lists guarded tables other than those in `$1`.
 const FORGOTTEN: &str = "
-    select n.nspname::text, c.relname::text,
-           string_agg(format('drop trigger %I on %s;', t.tgname, t.tgrelid::regclass), E'\\n')
+    select n.nspname::text, c.relname::text
       from pg_trigger t join pg_proc p on p.oid = t.tgfoid join pg_class c on c.oid = t.tgrelid
       join pg_namespace n on n.oid = c.relnamespace
      where p.pronamespace = 'fence'::regnamespace and t.tgparentid = 0 and c.oid <> all ($1::oid[])
@@ -208,9 +194,6 @@ impl Checked {
     }
 
     async fn installed(&self) -> Outcome<Vec<TableRule>> {
-        if !self.has_functions {
-            return Ok(Vec::new());
-        }
         let mut rules = Vec::new();
         for row in &self.rows(INSTALLED, &[]).await? {
             rules.push(TableRule {
@@ -270,13 +253,7 @@ impl Checked {
         let migrations: Vec<_> = locks
             .map(|lock| Some(lock.migration_lock()?.as_str()))
             .collect();
-        let state = if self.has_functions {
-            STATE
-        } else {
-            EARLIER_STATE
-        };
-        let sql = TREES.replace("{state}", state);
-        self.rows(&sql, &[&oids, &kinds, &patterns, &migrations])
+        self.rows(TREES, &[&oids, &kinds, &patterns, &migrations])
             .await
     }
 
@@ -313,8 +290,7 @@ impl Checked {
             }
         }
         let state: &str = get(row, 3)?;
-        self.has_new_tables |=
-            self.has_functions && state == "new" && (!is_root || rule.has_schema_pattern());
+        self.has_new_tables |= state == "new" && (!is_root || rule.has_schema_pattern());
         let unguarded = || {
             format!(
                 "{name} is not under guard, or not as the rule of {rule} says: its triggers are \
@@ -371,13 +347,9 @@ impl Checked {
         for row in &self.rows(FORGOTTEN, &[&covered]).await? {
             let (schema, table): (&str, &str) = (get(row, 0)?, get(row, 1)?);
             let name = format!("{schema}.{table}");
-            let remedy = if self.has_functions {
-                let rule = rule_for(installed, schema, table).map(ToString::to_string);
-                let rule = literal(rule.as_deref().unwrap_or(&name));
-                format!("select fence.unguard({rule});")
-            } else {
-                get(row, 2)?
-            };
+            let rule = rule_for(installed, schema, table).map(ToString::to_string);
+            let rule = literal(rule.as_deref().unwrap_or(&name));
+            let remedy = format!("select fence.unguard({rule});");
             let what = "is under guard by no rule of this configuration: it still has the fence's \
                         triggers; if no other gateway has a rule for it, remove the guard";
             self.note(format!("{name} {what}:"), Some(remedy));

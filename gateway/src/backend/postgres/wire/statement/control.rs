@@ -33,7 +33,7 @@ pub(crate) enum Kind {
     Setting,
     /// A [`Kind::Setting`] that may make its transaction read-only.
     ReadOnly,
-    /// `SET LOCAL fence.ticket` without a ticket, which returns to the session's tickets.
+    /// A `SET` or `RESET` of `fence.ticket` without a ticket.
     Unset,
     Begin,
     /// `COMMIT` or `ROLLBACK`.
@@ -74,10 +74,6 @@ impl Kind {
         matches!(self, Begin | End | Chain | Savepoint | RollbackTo)
     }
 
-    pub(crate) fn resets(self) -> bool {
-        matches!(self, Kind::ResetAll | Kind::DiscardAll)
-    }
-
     fn of(statement: &[u8]) -> Kind {
         let mut rest = Scanner(statement);
         let (word, mut buffer) = (rest.word(), [0; "deallocate".len()]);
@@ -111,7 +107,7 @@ impl Kind {
             b"reset" if rest.keyword("all") => Kind::ResetAll,
             b"discard" if rest.keyword("all") => Kind::DiscardAll,
             b"close" if rest.keyword("all") => Kind::CloseAll,
-            b"set" if rest.keyword("local") && rest.ticket_setting() => Kind::Unset,
+            b"set" | b"reset" if names_ticket_setting(rest) => Kind::Unset,
             b"set" if may_set_read_only(statement) => Kind::ReadOnly,
             b"set" | b"reset" | b"show" | b"listen" | b"unlisten" | b"checkpoint" => Kind::Setting,
             // A query in parentheses has no first word.
@@ -195,16 +191,10 @@ fn deallocation(statement: &[u8]) -> Deallocation {
     }
 }
 
-/// Whether a statement is a `COPY` or has a locking clause. Other statements outside a transaction
-/// block cannot wait for their client with rows locked, unless they fire a guard first.
-pub(crate) fn may_keep_rows_locked(statement: &[u8]) -> bool {
-    let mut rest = Scanner(statement);
-    let mut is_found = rest.keyword("copy");
-    while !is_found && let Some(token) = rest.token() {
-        is_found =
-            is_one_of(token, &["for"]) && is_one_of(rest.word(), &["update", "share", "no", "key"]);
-    }
-    is_found
+/// Whether the text behind `SET` or `RESET` names `fence.ticket`.
+fn names_ticket_setting(mut rest: Scanner<'_>) -> bool {
+    let _ = rest.keyword("local") || rest.keyword("session");
+    rest.ticket_setting()
 }
 
 /// Whether a `SET` has `READ ONLY`, or names the setting `transaction_read_only`.
@@ -317,6 +307,10 @@ mod tests {
             (
                 "set local \"fence\" . ticket to default; reset role",
                 &[Unset, Setting],
+            ),
+            (
+                "set fence.ticket = ''; reset fence.ticket; set session fence.ticket to default",
+                &[Unset, Unset, Unset],
             ),
         ] {
             assert_eq!(kinds(text, true), expected, "{text}");
