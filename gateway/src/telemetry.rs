@@ -88,8 +88,7 @@ pub struct Report {
     pub refusals: Vec<Listed>,
     /// The number of refusals whose details have been evicted from memory.
     pub forgotten: u64,
-    /// The latest holders that were fenced out, newest first. Earlier releases report none.
-    #[serde(default)]
+    /// The latest holders that were fenced out, newest first.
     pub fenced_out: Vec<FencedOut>,
 }
 

@@ -482,19 +482,14 @@ pub(crate) fn telemetry<S: Backend>(policy: Policy, section: &S::Section) -> Arc
     Telemetry::new(S::KIND, policy, in_words::<S>(section))
 }
 
-/// Returns the selected marks, newest first. The fences of earlier releases can only list marks by
-/// name.
+/// Returns the selected marks, newest first.
 pub(crate) async fn select<S: Backend>(
     admin: &S::Admin,
     selection: &Selection,
 ) -> Result<Vec<LockFence>, CallError> {
-    match S::select(admin, selection).await {
-        Ok(Some(mut fences)) => {
-            sort_newest_first(&mut fences);
-            return Ok(fences);
-        }
-        Ok(None) | Err(CallError::NotInstalled { .. }) => {}
-        Err(error) => return Err(error),
+    if let Some(mut fences) = S::select(admin, selection).await? {
+        sort_newest_first(&mut fences);
+        return Ok(fences);
     }
     let listed = S::fences(admin).await?;
     selection.among(listed).map_err(CallError::Unsupported)

@@ -202,7 +202,7 @@ impl DrillArgs {
         };
         let mut grants = cell.watch_prefix("");
         grants.next().await.map_err(failed)?;
-        let before = self.survey(&gateway).await?;
+        let before = self.survey().await?;
         // An earlier drill may have left its socket.
         let _ = std::fs::remove_file(DRILL_SOCKET);
         let stage = Stage {
@@ -232,7 +232,7 @@ impl DrillArgs {
         };
         let mut evidence = drill.run().await?;
         drop(stage.listener);
-        let after = self.survey(&stage.gateway).await?;
+        let after = self.survey().await?;
         evidence.bypasses = Bypasses::between(&before, &after, had_clients);
         evidence.seen.has_unread_work = stage
             .foreign
@@ -242,11 +242,11 @@ impl DrillArgs {
         Ok(verdict)
     }
 
-    async fn survey(&self, gateway: &State) -> Result<Survey, Failure> {
+    async fn survey(&self) -> Result<Survey, Failure> {
         if self.shared_database {
             return Ok(Survey::default());
         }
-        control::survey(gateway).await.map_err(|error| {
+        control::survey().await.map_err(|error| {
             failed(format!(
                 "cannot count the database's logins: {error}. Restart `gateway dev`, or add \
                  --shared-database"

@@ -79,8 +79,7 @@ impl Running {
                 it.build
             )),
             Running::Unidentified => Some(format!(
-                "the program on {} cannot be asked what it uses: it may be an outdated gateway, of \
-                 release 0.6.0 or earlier",
+                "the program on {} cannot be asked what it uses: it may be an outdated gateway",
                 config.listen
             )),
             _ => None,

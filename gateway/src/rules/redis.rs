@@ -354,19 +354,6 @@ fn escaped(literal: &str) -> String {
     text
 }
 
-/// Returns globs for all keys except `key`. A class excludes all bytes of a non-ASCII character at
-/// once, so keys that only rearrange the bytes of such a character are left out too.
-pub(crate) fn globs_of_other_keys(key: &str) -> Vec<String> {
-    let any = |count: usize| "?".repeat(count);
-    let mut globs: Vec<String> = (0..key.len()).map(any).collect();
-    for (start, c) in key.char_indices() {
-        let bytes = start..start + c.len_utf8();
-        globs.extend(bytes.map(|at| format!("{}[^{}]*", any(at), in_class(c))));
-    }
-    globs.push(any(key.len() + 1) + "*");
-    globs
-}
-
 /// Returns globs for the keys with this prefix and none of these suffixes: one for each position
 /// where a key, read backwards, can diverge from a suffix.
 fn globs_with_other_ends(prefix: &str, ends: &BTreeSet<&str>) -> Vec<String> {

@@ -92,7 +92,7 @@ impl Telemetry {
     }
 
     /// Records the sessions that the fence has ended for a client of this gateway. The report has
-    /// one JSON object in each line. Fences of earlier releases give none.
+    /// one JSON object in each line.
     pub(crate) fn ended_for_successor(self: &Arc<Telemetry>, report: &str) {
         let sessions = report.lines().map(serde_json::from_str::<EndedSession>);
         let records: Vec<_> = sessions.flatten().map(FencedOut::from).collect();

@@ -330,7 +330,8 @@ impl Database {
         Era(era)
     }
 
-    /// Raises the floor and removes the marks below it, as one transaction.
+    /// Raises the floor and removes the marks below it, as one transaction. Only earlier revisions
+    /// of the fence did so, but the floors that they have stored still count.
     pub(crate) fn raise_floor(&mut self, to: u8, rules: Rules) {
         self.note();
         if rules.on(Rule::MarksAreRemovedBelowTheFloor) {

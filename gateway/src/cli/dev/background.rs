@@ -129,8 +129,7 @@ pub(super) fn serve(
             database_port,
             server,
             database_addresses: addresses(host).await,
-            takes_surveys: true,
-            operator_config: Some(operator_config.to_owned()),
+            operator_config: operator_config.to_owned(),
         };
         state.publish(client_config).map_err(failed)?;
         // Leave the terminal only now, so that Ctrl-C can still abort the start.

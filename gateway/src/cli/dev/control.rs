@@ -14,8 +14,6 @@ pub(super) const SOCKET: &str = ".lockd-dev/admit.sock";
 
 /// The request for a survey, as JSON. A request that has no constant here is a ticket to present.
 const SURVEY: &str = "survey";
-/// The request for the number of direct logins, which 0.5.0 has in place of a survey.
-const LOGINS: &str = "logins";
 const ADMITTED: &str = "admitted";
 
 /// Has the gateway present a ticket to the database.
@@ -29,16 +27,9 @@ pub(in crate::cli) async fn admit(ticket: &str) -> Result<(), String> {
 
 /// Has the gateway survey its server.
 #[cfg(target_os = "linux")]
-pub(in crate::cli) async fn survey(
-    gateway: &super::directory::State,
-) -> Result<survey::Survey, String> {
-    if gateway.takes_surveys {
-        let answer = ask(SURVEY).await?;
-        return serde_json::from_str(&answer).map_err(|_| answer);
-    }
-    let (answer, mut survey) = (ask(LOGINS).await?, survey::Survey::default());
-    survey.logins.direct = answer.parse().map_err(|_| answer)?;
-    Ok(survey)
+pub(in crate::cli) async fn survey() -> Result<survey::Survey, String> {
+    let answer = ask(SURVEY).await?;
+    serde_json::from_str(&answer).map_err(|_| answer)
 }
 
 #[cfg(target_os = "linux")]
@@ -65,10 +56,6 @@ pub(super) async fn serve(
         _ if request == SURVEY => {
             let survey = survey::take(&database).await;
             survey.and_then(|it| serde_json::to_string(&it).map_err(|error| error.to_string()))
-        }
-        _ if request == LOGINS => {
-            let survey = survey::take(&database).await;
-            survey.map(|it| it.logins.direct.to_string())
         }
         Database::Postgres(server) => {
             let admitted = Box::pin(postgres::present(server, gateway, &request)).await;

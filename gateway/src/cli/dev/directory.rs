@@ -31,24 +31,16 @@ pub(in crate::cli) struct State {
     /// The gateway's own address, to which connections are forwarded.
     pub(in crate::cli) inner: SocketAddr,
     pub(in crate::cli) database_port: u16,
-    /// Earlier releases, whose gateway `--stop` must still find, did not write this field.
-    #[serde(default)]
     pub(in crate::cli) server: Server,
-    /// The addresses of the database's host. Empty if they are unknown, as up to 0.5.0.
-    #[serde(default)]
+    /// The addresses of the database's host. Empty if they are unknown.
     pub(in crate::cli) database_addresses: Vec<IpAddr>,
-    /// Whether the gateway can list the server's connections, which 0.5.0 cannot.
-    #[serde(default)]
-    pub(in crate::cli) takes_surveys: bool,
-    /// The configuration of the cell's operator. Absent up to 0.5.0.
-    #[serde(default)]
-    pub(in crate::cli) operator_config: Option<PathBuf>,
+    /// The configuration of the cell's operator.
+    pub(in crate::cli) operator_config: PathBuf,
 }
 
 /// The protocol of the database behind a background gateway.
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub(in crate::cli) enum Server {
-    #[default]
     Postgres,
     Mysql,
 }

@@ -20,8 +20,8 @@ use crate::cli::dev::failed;
 /// The scheduled jobs in the cell of `gateway dev`.
 pub(super) struct Scheduled {
     pub(super) cell: Client,
-    /// The operator's configuration. Absent if the cell's release records no jobs.
-    pub(super) operator: Option<PathBuf>,
+    /// The operator's configuration.
+    pub(super) operator: PathBuf,
 }
 
 impl Scheduled {
@@ -77,14 +77,11 @@ impl Scheduled {
     }
 
     async fn jobs(&self, prefix: &str) -> Result<Vec<Job>, Failure> {
-        if self.operator.is_none() {
-            return Ok(Vec::new());
-        }
         self.cell.jobs(prefix).await.map_err(failed)
     }
 
     async fn connect(&self) -> Result<Client, Failure> {
-        let config = self.operator.clone().unwrap_or_default();
+        let config = self.operator.clone();
         let builder = Client::builder().config_file(config).map_err(failed)?;
         let connecting = Box::pin(builder.description(DESCRIPTION).connect());
         connecting.await.map_err(failed)

@@ -386,7 +386,6 @@ impl WholeRun {
 
 fn advice_to_see_more(gateway: &State) -> &'static str {
     match gateway.server {
-        _ if !gateway.takes_surveys => "restart `gateway dev` with this release to check more",
         Server::Postgres => "to see more, the administrator needs pg_read_all_stats",
         Server::Mysql => "to see more, the administrator needs PROCESS or performance_schema",
     }

@@ -42,11 +42,7 @@ impl PostgresUrl {
         url: &str,
         config: &PostgresConfig,
     ) -> Result<(PostgresUrl, Sources), String> {
-        let mut parameters = Parameters::parse(url)?;
-        // Release 0.4.0 accepts this value here, and chooses the primary all the same.
-        if parameters.get("target_session_attrs") == Some("read-only") {
-            parameters.set("target_session_attrs", "");
-        }
+        let parameters = Parameters::parse(url)?;
         let (mut completion, named) = Completion::of(parameters, Some(config))?;
         let configured = config.endpoints();
         // A URL without a port means the configured one.

@@ -163,20 +163,6 @@ fn a_pattern_can_leave_out_words_in_any_case() {
 }
 
 #[test]
-fn globs_of_other_keys_leave_out_one_key() {
-    let keys = [
-        "", "a", "a]", "a]1", "a]2", "A]1", "b]1", "a]11", "é1", "é2", "è1", "é",
-    ];
-    for key in ["a]1", "a", "é1"] {
-        let globs = globs_of_other_keys(key);
-        for other in keys {
-            let matches = globs.iter().any(|it| glob::matches(it, other.as_bytes()));
-            assert_eq!(matches, other != key, "{other:?}: {globs:?}");
-        }
-    }
-}
-
-#[test]
 fn invalid_rules_are_refused() {
     for (keys, lock) in [
         (&["a*b"][..], "x"),

@@ -115,9 +115,9 @@ async fn postgres_lines_without_tls_keep_their_meaning() {
     write(&home.join(".pgpass"), "*:*:*:boss:s3c", 0o600);
     let (config, url) = (bed.config_text(), bed.server.url("USER", &bed.database));
     check(home, &config, &url, POSTGRES_WITHOUT_TLS);
-    // `gateway dev` has never accepted this value.
     let read_only = url.replace("USER", "postgres") + "?target_session_attrs=read-only";
-    super::run(home, &[], &uninstall(&read_only)).unwrap();
+    let error = super::run(home, &[], &uninstall(&read_only)).unwrap_err();
+    assert!(error.contains("target_session_attrs only as"), "{error}");
 
     let socket = bed.server.directory().to_str().unwrap().replace('/', "%2F");
     let [config, url] = [config, url].map(|it| it.replace("@127.0.0.1", &format!("@{socket}")));

@@ -271,18 +271,34 @@ async fn install_repairs_a_released_fence_and_a_restart_recovers_its_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_is_switched_on_later_is_reported_while_the_gateway_serves() {
-    let is_at_risk = replay_checks_rights().await;
+async fn a_file_that_is_switched_on_later_needs_no_second_install() {
     let mut bed = server(Users::RedisConf, &[]).await;
     let text = bed.config_text();
     bed.make_users_as_root().await;
-    assert_eq!(warning(&bed, &text).await, None);
-    let gateway = Arc::new(bed.make_gateway(&text, |_| {}));
-    let running = run(Arc::clone(&gateway)).await;
-    let mut holder = bed.holder(running.address, &[("orders/1", 1)]).await;
+    let gateway = bed.gateway().await;
+    let mut holder = bed.holder(gateway.address, &[("orders/1", 1)]).await;
     ok(&mut bed.root().await, "CONFIG SET appendonly yes").await;
     await_file(&bed).await;
     work_before_the_fence(&bed).await;
+    assert_eq!(warning(&bed, &text).await, None);
+    work(&mut holder, "orders", "1").await;
+    assert!(keeps_data(&mut bed).await);
+}
+
+/// The rights of `default` that release 0.10.0 left on a server without an append-only file.
+const WITHOUT_FILE: &str = "ACL SETUSER default -set -flushall -acl";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_rights_for_the_replay_are_reported_while_the_gateway_serves() {
+    let is_at_risk = replay_checks_rights().await;
+    let mut bed = server(Users::RedisConf, DURABLE).await;
+    let text = bed.config_text();
+    work_before_the_fence(&bed).await;
+    bed.make_users_as_root().await;
+    ok(&mut bed.root().await, WITHOUT_FILE).await;
+    let gateway = Arc::new(bed.make_gateway(&text, |_| {}));
+    let running = run(Arc::clone(&gateway)).await;
+    let mut holder = bed.holder(running.address, &[("orders/1", 1)]).await;
     assert_eq!(warning(&bed, &text).await.is_some(), is_at_risk);
     gateway.look_again().await.unwrap();
     work(&mut holder, "orders", "1").await;
@@ -291,52 +307,6 @@ async fn a_file_that_is_switched_on_later_is_reported_while_the_gateway_serves()
     assert_eq!(warning(&bed, &text).await, None);
     work(&mut holder, "orders", "2").await;
     assert!(keeps_data(&mut bed).await);
-}
-
-/// Whether `default` fails the test of gateways up to 0.4.0, which then refuse their clients.
-async fn stops_released_gateways(bed: &RedisBed) -> bool {
-    let mut root = bed.root().await;
-    for line in ["SET orders:1 v", "FLUSHALL", "ACL SETUSER x"] {
-        let line = format!("ACL DRYRUN default {line}");
-        if root.ask(&line.split(' ').collect::<Vec<_>>()).await == "+OK" {
-            return true;
-        }
-    }
-    false
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn beside_a_released_gateway_only_the_reported_write_is_at_risk() {
-    let is_at_risk = replay_checks_rights().await;
-    assert!(!stops_released_gateways(&RedisBed::new().await).await);
-    for users in [Users::AclFile, Users::RedisConf] {
-        let mut bed = server(users, DURABLE).await;
-        let mut released = bed.root().await;
-        ok(&mut released, "CLIENT SETNAME lockd-gateway-2").await;
-        work_before_the_fence(&bed).await;
-        bed.make_users_as_root().await;
-        assert!(!stops_released_gateways(&bed).await);
-        let warned = warning(&bed, &bed.config_text()).await;
-        assert_eq!(
-            warned.is_some_and(|it| it.what.contains("\"orders:1\"")),
-            is_at_risk
-        );
-        work_under(Fence::AccessList, &bed, 1).await;
-        ok(&mut released, "MULTI").await;
-        for key in ["", "orders:", "orders:2", "orders:11"] {
-            assert_eq!(released.ask(&["SET", key, "v"]).await, "+QUEUED");
-        }
-        released.ask(&["EXEC"]).await;
-        let acknowledged = data(&bed).await;
-        restart(&mut bed).await;
-        let mut kept = acknowledged.clone();
-        kept.retain(|key, _| !is_at_risk || key != "0 orders:1");
-        assert_eq!(data(&bed).await, kept);
-        assert_eq!(bed.root().await.ask(&["GET", ""]).await, "$v");
-        bed.make_users_as_root().await;
-        restart(&mut bed).await;
-        assert_eq!(data(&bed).await, acknowledged);
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -95,29 +95,6 @@ async fn the_users_and_marks_of_a_crashed_gateway_go_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn marks_stay_while_an_older_gateway_is_connected() {
-    let bed = RedisBed::new().await;
-    let (mut root, mut earlier) = (bed.root().await, bed.root().await);
-    earlier.ask(&["CLIENT", "SETNAME", "lockd-gateway"]).await;
-    let gateway = sweeper(&bed).await;
-    use_names(&bed, &gateway, 2).await;
-    root.ask(&["CONFIG", "RESETSTAT"]).await;
-    until(async || {
-        let statistics = root.ask(&["INFO", "commandstats"]).await;
-        let pages = statistics.split_once("cmdstat_hscan:calls=");
-        pages.is_some_and(|it| it.1.split(',').next().unwrap().parse::<u64>().unwrap() > 4)
-    })
-    .await;
-    assert!(has_mark(&mut root, "items/10").await);
-    drop(earlier);
-    until(async || !has_mark(&mut root, "items/10").await).await;
-    // Older gateways begin an era of their own unless the `era` field of the fence's hash is a
-    // plain number.
-    let era = root.ask(&["HGET", "lockd:fence", "era"]).await;
-    assert!(era[1..].parse::<i64>().is_err(), "{era}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute or more"]
 async fn a_million_marks_shrink_to_less_than_ten_megabytes() {
     let bed = RedisBed::new().await;

@@ -32,8 +32,7 @@ pub(crate) struct Registered {
 /// old marks begins the era with the next number and keeps these users; any other new era deletes
 /// them.
 ///
-/// The stored text is `<first>`, or `<first>+<sweeps>`, which older gateways treat as a missing
-/// era.
+/// The stored text is `<first>`, or `<first>+<sweeps>`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Eras {
     first: i64,

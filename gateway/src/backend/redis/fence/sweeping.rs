@@ -1,18 +1,12 @@
 //! Removes old marks from the fence's Redis hash, with or without an access list.
 //! [`crate::admission::sweep`] chooses the marks, and explains why removing them is safe.
-//!
-//! Older gateways forget the users listed in a mark from another era without revoking them. So they
-//! must not share an era that a sweep has begun, and its number is stored in a form that they
-//! cannot read: see [`Eras`]. An older gateway then begins an era of its own, which revokes all
-//! holders' users. To avoid that disruption, no sweep begins an era while an older gateway is
-//! connected.
 
 use lockd_protocol::types::{LockName, Token};
 
 use super::hash::{Connected, seal};
 use super::mark::Eras;
 use super::state::mark_field;
-use crate::backend::redis::wire::link::{Batch, EARLIER_CONNECTION_NAME, fact};
+use crate::backend::redis::wire::link::Batch;
 use crate::config::RedisConfig;
 use crate::fence::set::VerifiedTicket;
 use crate::net::upstream::CallError;
@@ -52,13 +46,6 @@ async fn raise_horizon(
     config: &RedisConfig,
     to: Token,
 ) -> Result<(), CallError> {
-    if !config.is_in_data() && has_earlier_release(c).await? {
-        tracing::info!(
-            "old marks are not swept (the fence keeps its records of released locks, and grows) \
-             while a gateway of an earlier release is connected; upgrade all gateways"
-        );
-        return Ok(());
-    }
     for _ in 0..ATTEMPTS_MAX {
         let state = c.look(&[]).await?;
         // Begin no era if the guard rules have changed: writing a new seal would hide that existing
@@ -78,12 +65,6 @@ async fn raise_horizon(
         }
     }
     Ok(())
-}
-
-async fn has_earlier_release(c: &mut Connected) -> Result<bool, CallError> {
-    let clients = c.link.ask(&["CLIENT", "LIST", "TYPE", "normal"]).await?;
-    let mut clients = clients.text().unwrap_or_default().lines();
-    Ok(clients.any(|client| fact(client, "name") == Some(EARLIER_CONNECTION_NAME)))
 }
 
 async fn remove(c: &mut Connected, ended: &[VerifiedTicket]) -> Result<u64, CallError> {

@@ -1,7 +1,7 @@
 //! `gateway install`: creates the fence's users. It changes nothing until all checks have passed.
 
 use super::administrator::{NodeStep, SetupError};
-use super::replay::{self, Replay, Rights};
+use super::replay::{Replay, Rights};
 use super::{preflight, saved_users, support};
 use crate::backend::redis::fence::acl::{restricted, serves_everybody};
 use crate::backend::redis::fence::hash::Connected;
@@ -97,7 +97,7 @@ pub fn text(config: &RedisConfig) -> String {
         // The server is unknown, so assume one that needs all rights to keep its data.
         commands.push(owned("ACL SETUSER default off"));
         commands.push(owned("CLIENT KILL USER default"));
-        commands.push([set_user("default"), Rights::All.rules(config)].concat());
+        commands.push([set_user("default"), Rights::All.rules()].concat());
     }
     let mut text = String::new();
     for command in commands {
@@ -138,10 +138,9 @@ async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, 
     if let Some(last) = plans.last_mut() {
         preflight::require(support::role(&mut last.node.link).await?)?;
     }
-    let has_earlier_gateway = plans.iter().any(|plan| plan.has_earlier_gateway);
     let mut all_notes = Vec::new();
     for mut plan in plans {
-        let mut link = plan.apply(has_earlier_gateway).await?;
+        let mut link = plan.apply().await?;
         let mut notes = notes(&mut link, config).await?;
         if plan.replay.loses_transactions() && !plan.replay.is_enabled() {
             let what = "with the users that were saved until now, a restart loses the writes of \
@@ -183,7 +182,6 @@ struct Plan {
     node: Node,
     profile: Profile,
     replay: Replay,
-    has_earlier_gateway: bool,
     commands: Vec<Vec<String>>,
 }
 
@@ -196,7 +194,6 @@ impl Plan {
         preflight::replication_continues(link, config, can_fail_over).await?;
         let replay = Replay::read(link).await?;
         preflight::require(replay.obstacle(config))?;
-        let has_earlier_gateway = replay::has_earlier_gateway(link).await?;
         let (profile, _) = Profile::read(link, config).await?;
         preflight::rules_are_valid(link, config, &profile).await?;
         let runner = link.ask(&["ACL", "WHOAMI"]).await?;
@@ -210,14 +207,13 @@ impl Plan {
             node,
             profile,
             replay,
-            has_earlier_gateway,
             commands,
         })
     }
 
     /// Runs the installation's commands, which change the server's users. Returns a connection of
     /// the gateway's own user, since the administrator may have lost its rights.
-    async fn apply(&mut self, has_earlier_gateway: bool) -> Result<Link, CallError> {
+    async fn apply(&mut self) -> Result<Link, CallError> {
         let (admin, config) = (&mut self.node.link, &self.node.config);
         let names = restricted(config);
         let before = users(admin, &names).await?;
@@ -234,8 +230,7 @@ impl Plan {
         let changed: Vec<&str> = changed.map(|(name, _)| *name).collect();
         unblock(&mut link, &changed).await?;
         if !serves_everybody(&config.users) {
-            let rights = self.replay.rights(has_earlier_gateway);
-            self.replay.grant(&mut link, config, rights).await?;
+            self.replay.grant(&mut link, self.replay.rights()).await?;
         }
         Ok(link)
     }

@@ -4,21 +4,15 @@
 //! rights of `default`, and silently skips a command that they deny. A script with several writes
 //! is stored as a transaction too. So on these servers the fence disables `default`, closes its
 //! connections, and then gives it all rights, which no client can use any more.
-//!
-//! Gateways up to 0.4.0 refuse all clients if a disabled `default` may run one of three commands,
-//! because they count connections that have not logged in yet as its own. The replay and their
-//! check use the same test, so no rights satisfy both: see [`Rights::Compatible`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::backend::redis::fence::acl::{self, serves_everybody};
-use crate::backend::redis::wire::link::{Batch, EARLIER_CONNECTION_NAMES, Link};
-use crate::backend::redis::wire::link::{fact, field, refused};
+use crate::backend::redis::wire::link::{Batch, Link, fact, field, refused};
 use crate::backend::redis::wire::resp::{Malformed, Value};
 use crate::config::RedisConfig;
 use crate::net::upstream::CallError;
-use crate::rules::redis::{KeyPattern, globs_of_other_keys};
 use crate::telemetry::findings::Finding;
 
 /// Marks a `default` whose connections were closed after it was disabled. `CLIENT LIST` cannot show
@@ -46,27 +40,17 @@ const WITHOUT_DEFAULT: &str = "let applications log in as another user than \"de
 pub(crate) enum Rights {
     /// The server's replay checks no rights.
     None,
-    /// All rights except those that gateways up to 0.4.0 test: `SET` of one guarded key, `FLUSHALL`
-    /// and `ACL`. They are used without an append-only file, and while such a gateway is connected.
-    Compatible,
     All,
 }
 
 impl Rights {
     /// Returns the ACL rules for a `default` that is disabled and has no connection.
-    pub(crate) fn rules(self, config: &RedisConfig) -> Vec<String> {
-        let mut rules = vec!["clearselectors".to_owned()];
-        if self == Rights::None {
-            return [rules, vec!["-@all".to_owned()]].concat();
-        }
-        rules.extend(["resetkeys", "~*", "+@all"].map(str::to_owned));
-        if self == Rights::Compatible {
-            rules.extend(["-set", "-flushall", "-acl"].map(str::to_owned));
-            let globs = globs_of_other_keys(&tested_key(config));
-            rules.push(format!("(+set ~{})", globs.join(" ~")));
-        }
-        rules.push(format!("({CLOSED_MARKER})"));
-        rules
+    pub(crate) fn rules(self) -> Vec<String> {
+        let rules = match self {
+            Rights::None => "clearselectors -@all".to_owned(),
+            Rights::All => format!("clearselectors resetkeys ~* +@all ({CLOSED_MARKER})"),
+        };
+        rules.split(' ').map(str::to_owned).collect()
     }
 }
 
@@ -108,11 +92,10 @@ impl Replay {
     }
 
     /// Returns the rights that `default` needs on this server.
-    pub(crate) fn rights(&self, has_earlier_gateway: bool) -> Rights {
+    pub(crate) fn rights(&self) -> Rights {
         match self.checks_rights {
             false => Rights::None,
-            true if self.has_file && !has_earlier_gateway => Rights::All,
-            true => Rights::Compatible,
+            true => Rights::All,
         }
     }
 
@@ -133,28 +116,14 @@ impl Replay {
             let what = format!("if `appendonly` is switched on, {LOSS}");
             let remedy = match serves_everybody(&config.users) {
                 true => format!("before that, {WITHOUT_DEFAULT}"),
-                false => "run `gateway install` again right after that, and save the users".into(),
+                false => "before that, run `gateway install`, and save the users".into(),
             };
             return Some(Finding::note(what, Some(remedy)));
         }
-        let (what, remedy) = match self.is_closed() {
-            true => (
-                format!(
-                    "{LOSS} that are a SET of {:?} or a FLUSHALL; gateways up to 0.4.0 do not \
-                     serve if that user may run them",
-                    tested_key(config)
-                ),
-                "run `gateway install` while no such gateway is connected, and save the users \
-                 before the server restarts",
-            ),
-            false => (
-                LOSS.to_owned(),
-                "run `gateway install` and save the users before the server restarts; if it has \
-                 restarted already, first read \"From 0.4.0 or earlier\" in \
-                 docs/operate/versions.md",
-            ),
-        };
-        let repairable = || Finding::problem(what, remedy).harmless();
+        let remedy = "run `gateway install` and save the users before the server restarts; if it \
+                      has restarted already, first read about the append-only file in \
+                      docs/operate/versions.md";
+        let repairable = || Finding::problem(LOSS, remedy).harmless();
         Some(self.obstacle(config).unwrap_or_else(repairable))
     }
 
@@ -176,13 +145,8 @@ impl Replay {
 
     /// Gives these rights to `default`, which must be disabled by now. Closes its connections
     /// first, because they would get the rights too.
-    pub(crate) async fn grant(
-        &self,
-        link: &mut Link,
-        config: &RedisConfig,
-        rights: Rights,
-    ) -> Result<(), CallError> {
-        let mut rules = rights.rules(config);
+    pub(crate) async fn grant(&self, link: &mut Link, rights: Rights) -> Result<(), CallError> {
+        let mut rules = rights.rules();
         if rights != Rights::None {
             close_connections(link, self.is_closed()).await?;
             let has_databases = self.default.member("databases").is_some();
@@ -204,14 +168,6 @@ pub(crate) fn is_closed(default: &Value) -> bool {
 pub(crate) fn is_at_work(client: &str) -> bool {
     let command = fact(client, "cmd").unwrap_or_default();
     !["NULL", "auth", "hello", "reset", "ping"].contains(&command)
-}
-
-/// Whether a gateway up to 0.4.0 is connected to the server.
-pub(crate) async fn has_earlier_gateway(link: &mut Link) -> Result<bool, CallError> {
-    let clients = link.ask(&["CLIENT", "LIST", "TYPE", "normal"]).await?;
-    let clients = clients.text().unwrap_or_default().lines();
-    let mut names = clients.filter_map(|client| fact(client, "name"));
-    Ok(names.any(|name| EARLIER_CONNECTION_NAMES.contains(&name)))
 }
 
 /// Closes the connections that may be logged in as the disabled `default`. Clients that are just
@@ -247,12 +203,6 @@ async fn connections(link: &mut Link, only_at_work: bool) -> Result<BTreeSet<Str
     Ok(ids
         .filter_map(|it| Some(fact(it, "id")?.to_owned()))
         .collect())
-}
-
-/// Returns the key on which gateways up to 0.4.0 test the rights of `default`.
-fn tested_key(config: &RedisConfig) -> String {
-    let mut patterns = config.guards.iter().flat_map(|guard| guard.keys());
-    patterns.next().map(KeyPattern::example).unwrap_or_default()
 }
 
 /// Whether the server with this reply to `INFO server` checks rights during the replay. An unknown

@@ -9,7 +9,7 @@ use crate::backend::redis::fence::acl::{REGISTRATION, restricted};
 use crate::backend::redis::fence::data;
 use crate::backend::redis::fence::nodes::Nodes;
 use crate::backend::redis::fence::seal_user::SEAL_USER;
-use crate::backend::redis::wire::link::{Batch, EARLIER_CONNECTION_NAME, Link, fact, refused};
+use crate::backend::redis::wire::link::{Batch, CONNECTION_NAME, Link, fact, refused};
 use crate::config::RedisConfig;
 use crate::net::upstream::InstallError;
 use crate::rules::redis::FENCE_KEY;
@@ -56,9 +56,7 @@ pub(crate) async fn gateways(
         let own = own.text().and_then(|client| fact(client, "id"));
         let clients = node.link.ask(&["CLIENT", "LIST", "TYPE", "normal"]).await?;
         for client in clients.text().unwrap_or_default().lines() {
-            // The connection names of all versions begin with that of the first.
-            let name = fact(client, "name").unwrap_or_default();
-            if name.starts_with(EARLIER_CONNECTION_NAME) && fact(client, "id") != own {
+            if fact(client, "name") == Some(CONNECTION_NAME) && fact(client, "id") != own {
                 let user = fact(client, "user").unwrap_or_default();
                 let address = fact(client, "addr").unwrap_or_default();
                 let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -123,7 +121,7 @@ async fn keep_replayable(
     if !replay.loses_transactions() || replay.is_enabled() {
         return Ok(replay.note_on_own_rights());
     }
-    replay.grant(link, config, Rights::All).await?;
+    replay.grant(link, Rights::All).await?;
     let what = "the user \"default\" stays disabled and keeps all rights, because the server needs \
                 them to replay its append-only file";
     Ok(Some(Finding::note(what, None)))

@@ -39,15 +39,9 @@ pub(crate) fn target(config: &RedisConfig) -> Result<Target, TlsError> {
         .with_identity(config.identity.as_ref())
 }
 
-/// The name of the gateway's own connections in `CLIENT LIST`.
-const CONNECTION_NAME: &str = "lockd-gateway-3";
-
-/// The name in `CLIENT LIST` of connections from older gateway versions, which do not sweep old
-/// marks.
-pub(crate) const EARLIER_CONNECTION_NAME: &str = "lockd-gateway";
-
-/// The names in `CLIENT LIST` of connections from all gateways up to 0.4.0.
-pub(crate) const EARLIER_CONNECTION_NAMES: [&str; 2] = [EARLIER_CONNECTION_NAME, "lockd-gateway-2"];
+/// The name of the gateway's own connections in `CLIENT LIST`. Release 0.10.0 treats a connection
+/// without the number, or with a lower one, as that of an outdated gateway.
+pub(crate) const CONNECTION_NAME: &str = "lockd-gateway-3";
 
 /// One of the gateway's own connections to Redis, already logged in.
 pub(crate) struct Link {

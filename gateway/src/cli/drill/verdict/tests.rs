@@ -200,8 +200,8 @@ fn write(name: &str, period: Period, ticket: Ticket, has_prefix: bool) -> Tally 
 }
 
 fn judge(evidence: &Evidence, args: &DrillArgs) -> (Vec<String>, Verdict) {
-    // The state as 0.5.0 wrote it, which must stay readable.
-    let state = r#"{"pid":1,"listen":"[::1]:1","inner":"[::1]:2","database_port":3}"#;
+    let state = r#"{"pid":1,"listen":"[::1]:1","inner":"[::1]:2","database_port":3,
+        "server":"Postgres","database_addresses":[],"operator_config":""}"#;
     evidence
         .clone()
         .judge(args, &serde_json::from_str(state).unwrap())

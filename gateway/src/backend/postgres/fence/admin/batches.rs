@@ -22,8 +22,7 @@ use crate::net::upstream::CallError;
 #[derive(Default)]
 pub(super) struct Batches {
     queue: Queue<Request, Option<Reply>>,
-    /// The time at which a batch of admissions last failed, for example because an earlier release
-    /// installed the fence.
+    /// The time at which a batch of admissions last failed.
     failed_at: Mutex<Option<Instant>>,
 }
 

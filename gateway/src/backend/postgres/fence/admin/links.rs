@@ -32,8 +32,7 @@ pub(super) struct Link {
 /// One link's use of a connection.
 pub(super) struct Connected {
     pub(super) client: Arc<Client>,
-    /// The statements that call the fence's functions. Each is prepared on first use, because a
-    /// fence installed by an earlier release lacks some functions.
+    /// The statements that call the fence's functions. Each is prepared on first use.
     statements: [OnceCell<Statement>; Call::COUNT],
     pub(super) server: Incarnation,
 }
