@@ -24,10 +24,19 @@ pub(crate) fn dialog(input: &[u8]) {
             may_omit_columns: bits & 2 != 0,
             query_attributes: bits & 4 != 0,
         },
-        fences_connections: bits & 16 != 0,
         ..Options::default()
     };
     let mut relay = Relay::new(options, AUTOCOMMIT, b"", b"");
+    if bits & 16 != 0 {
+        let login = Vec::from_iter(LockName::new("login"));
+        relay.start_with(Registration {
+            is_in_fence: true,
+            bound: login.clone(),
+            login,
+            can_bind: true,
+            ..Registration::default()
+        });
+    }
     let (said, pieces) = two_sides(records);
     let mut unread = said.each_ref().map(Vec::as_slice);
     let mut unwritten = [0, 0];
@@ -72,6 +81,7 @@ pub(super) fn grant(relay: &Relay, request: &Request, admits: bool) -> (Outcome,
     let carried = if admits { tickets } else { "" };
     let locks =
         |text: &str| Vec::from_iter(text.split(' ').filter_map(|it| LockName::new(it).ok()));
+    let login = relay.registration().login.clone();
     let mut bound = match request {
         Request::Admit {
             earlier: Earlier::Retain,
@@ -79,9 +89,11 @@ pub(super) fn grant(relay: &Relay, request: &Request, admits: bool) -> (Outcome,
         }
         | Request::Keep { .. } => relay.registration().bound.clone(),
         Request::Admit {
-            earlier: Earlier::Restore(own),
+            earlier: Earlier::Drop,
             ..
-        } if admits => locks(own),
+        }
+        | Request::Unbind => Vec::new(),
+        _ if admits => login.clone(),
         _ => Vec::new(),
     };
     bound.extend(locks(carried));
@@ -90,7 +102,7 @@ pub(super) fn grant(relay: &Relay, request: &Request, admits: bool) -> (Outcome,
         locks: locks(carried),
         is_in_fence: !bound.is_empty(),
         bound,
-        login: Vec::new(),
+        login,
         can_bind: true,
         is_unsettled: false,
     };

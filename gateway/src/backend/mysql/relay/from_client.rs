@@ -13,6 +13,7 @@ use crate::backend::mysql::wire::messages::{self, Refused};
 use crate::backend::mysql::wire::packet::{self, HEADER_BYTES, Header};
 use crate::backend::mysql::wire::response::Response;
 use crate::backend::mysql::wire::statement::Effect;
+use crate::fence::refusal::Refusal;
 
 impl Relay {
     /// Handles the client's next packet. Returns `false` if it has to wait.
@@ -62,6 +63,9 @@ impl Relay {
         if header.is_continued() {
             self.position = Position::Dropping(why);
         } else if let Some(why) = why {
+            if why == Refused::SessionTicket {
+                self.phase = Phase::Dismissed(Refusal::SESSION_TICKET.to_string());
+            }
             let sequence = header.sequence.wrapping_add(1);
             self.down.insert(&messages::refused(sequence, why));
         }
@@ -90,7 +94,11 @@ impl Relay {
             if self.is_holders_work(command, &look) {
                 self.events.push_back(Event::Refused(reason.clone()));
             }
-            let why = (!matches!(look, Look::Silent)).then(|| Refused::Login(reason.clone()));
+            let why = match look {
+                Look::Silent => None,
+                Look::Refuse(Refused::SessionTicket) => Some(Refused::SessionTicket),
+                _ => Some(Refused::Login(reason.clone())),
+            };
             self.drop_packet(header, why);
             return true;
         }

@@ -43,6 +43,8 @@ enum Fault {
     HiddenTransaction,
     /// A login has kept its server connection after its successor's admission.
     SurvivingLogin,
+    /// A session has continued after a ticket for the session, so its client would write unfenced.
+    SurvivingSession,
     /// The client's EOF could have reached the server before its last command.
     EarlyEof,
     /// The server would not learn of its client's departure during a statement.
@@ -59,7 +61,7 @@ struct Instance {
     statements: Vec<&'static Statement>,
     /// The locks that may change hands.
     contended: &'static str,
-    /// The lock in the user name, or an empty string.
+    /// The lock in the user name or the start-up ticket, or an empty string.
     login: &'static str,
     /// The number of requests that may fail because the fence is unavailable.
     outages: u8,
@@ -129,7 +131,6 @@ impl World {
     fn new(instance: &Instance) -> World {
         let options = Options {
             is_mariadb: !instance.is_mysql,
-            fences_connections: instance.login.is_empty(),
             ..Options::default()
         };
         let login = Locks::of(instance.login);
@@ -199,6 +200,7 @@ impl World {
         match &self.relay.phase {
             Phase::Broken(reason) => Err(Fault::Broken(reason.clone())),
             Phase::Asking(_) | Phase::Dismissed(_) => Ok(()),
+            _ if self.client.has_session_ticket() => Err(Fault::SurvivingSession),
             _ if self.is_held() => Ok(()),
             _ if self.server.is_running() && !self.would_have_closed => Err(Fault::HiddenEof),
             _ if is_superseded && !self.server.is_closed() => Err(Fault::SurvivingLogin),

@@ -3,6 +3,8 @@
 
 mod framing;
 
+use lockd_protocol::types::Token;
+
 use super::*;
 use crate::backend::mysql::fuzz::grant;
 use crate::backend::mysql::wire::packet::{self, HEADER_BYTES, packet};
@@ -45,13 +47,15 @@ impl Bench {
         }
     }
 
-    fn with_own_ticket() -> Bench {
-        let mut bench = Bench::with(Options {
-            fences_connections: true,
-            ..Options::default()
+    fn with_login() -> Bench {
+        let (mut bench, login) = (Bench::new(), vec![LockName::new("own").unwrap()]);
+        bench.relay.start_with(Registration {
+            is_in_fence: true,
+            bound: login.clone(),
+            login,
+            can_bind: true,
+            ..Registration::default()
         });
-        bench.run("set @fence_ticket = 'own'", IDLE);
-        assert_eq!(bench.grant(), Request::Register("own".into()));
         bench
     }
 
@@ -177,16 +181,20 @@ fn a_further_ticket_adds_to_earlier_ones_until_it_is_withdrawn() {
 
 #[test]
 fn no_ticket_of_a_transaction_displaces_the_connections() {
-    let mut bench = Bench::with_own_ticket();
+    let mut bench = Bench::with_login();
     assert_eq!(bench.present("", IDLE), Earlier::Retain);
-    let mut bench = Bench::with_own_ticket();
+    let mut bench = Bench::with_login();
     assert_eq!(bench.present("a", IDLE), Earlier::Retain);
-    assert_eq!(bench.present("", IDLE), Earlier::Restore("own".into()));
-    let mut bench = Bench::with_own_ticket();
+    assert_eq!(bench.present("", IDLE), Earlier::Restore(String::new()));
+    let mut bench = Bench::with_login();
     bench.present("a", IDLE);
-    bench.overtake();
-    assert_eq!(bench.grant(), Request::Restore("own".into()));
-    assert_eq!(bench.present("a c", IDLE), Earlier::Restore("own".into()));
+    bench.relay.yield_to_successor(Refusal::Stale {
+        lock: LockName::new("a").unwrap(),
+        presented: Token(1),
+        needed: Some(Token(2)),
+    });
+    assert_eq!(bench.grant(), Request::Restore(String::new()));
+    assert_eq!(bench.present("a c", IDLE), Earlier::Restore(String::new()));
 }
 
 #[test]
@@ -204,25 +212,50 @@ fn after_a_revocation_a_further_ticket_must_renew_the_earlier_ones() {
 }
 
 #[test]
-fn a_connections_ticket_replaces_only_equal_tickets_of_the_next_transaction() {
-    for (earlier, is_replaced) in [(&["a"][..], true), (&["b"], false), (&["b", "a"], false)] {
-        let mut bench = Bench::with_own_ticket();
-        for tickets in earlier {
-            bench.present(tickets, IDLE);
+fn a_session_ticket_ends_the_session_and_nothing_behind_it_is_forwarded() {
+    let set = "set @fence_ticket = 'a'";
+    let prepare = packet(0, b"\x16set @fence_ticket = ?");
+    for command in [query(set), query(&format!("{WRITE}; {set}")), prepare] {
+        for step in [1, 1000] {
+            let mut holder = Bench::new();
+            holder.present("a", OPEN);
+            for mut bench in [Bench::new(), Bench::with_login(), holder] {
+                bench.to_client.clear();
+                let input = [&command[..], &query(WRITE), &query("commit")].concat();
+                assert_eq!(bench.client(&input, step), b"");
+                let refusal = messages::refused(1, Refused::SessionTicket);
+                assert_eq!(bench.to_client, refusal);
+                assert!(bench.error().contains("#FN005"));
+                assert!(matches!(bench.relay.phase, Phase::Dismissed(_)));
+            }
         }
-        bench.run("set @fence_ticket = 'a'", IDLE);
-        let request = bench.grant();
-        assert_eq!(request == Request::Register("a".into()), is_replaced);
+    }
+}
+
+#[test]
+fn clearing_the_session_variable_changes_no_registration() {
+    let mut holder = Bench::new();
+    holder.present("a", IDLE);
+    for mut bench in [Bench::with_login(), holder] {
+        bench.run("set @fence_ticket = ''", IDLE);
+        assert_eq!(bench.relay.phase, Phase::Relaying);
+        assert!(bench.relay.lifetime.has_tickets());
+        bench.run(WRITE, IDLE);
     }
 }
 
 #[test]
 fn work_without_its_registration_closes_the_connection() {
-    for mut bench in [Bench::new(), Bench::with_own_ticket()] {
+    for mut bench in [Bench::new(), Bench::with_login()] {
         bench.present("a", IDLE);
         bench.run(&present("b"), IDLE);
         // The fence replaces the earlier tickets, which it was asked to retain.
-        let (_, registration) = grant(&bench.relay, &Request::Register("b".into()), true);
+        let request = Request::Admit {
+            tickets: "b".into(),
+            earlier: Earlier::Drop,
+            is_used: false,
+        };
+        let (_, registration) = grant(&bench.relay, &request, true);
         bench.relay.answer(Answer::Admitted(Ok(())), registration);
         assert_eq!(bench.client(&query(WRITE), 1000), b"");
         assert!(matches!(bench.relay.phase, Phase::Broken(_)));
@@ -260,30 +293,16 @@ fn an_unexpected_packet_prevents_the_release() {
 
 #[test]
 fn a_yielding_session_asks_for_its_status_and_rolls_back_first() {
-    let mut bench = Bench::with_own_ticket();
-    bench.client(&query("call begins_and_fails()"), 1000);
-    bench.server(&packet::error(1, 1644, "45000", "no"), 1000);
+    let mut bench = Bench::new();
+    bench.present("a", IDLE);
+    bench.client(&packet(0, b"\x16nonsense"), 1000);
+    bench.server(&packet::error(1, 1064, "42000", "no"), 1000);
     bench.overtake();
     bench.own(PING, &packet::ok(1, OPEN));
     bench.overtake();
     bench.own("rollback", &packet::ok(1, OPEN));
-    bench.own("release_all_locks", &result("0", OPEN));
     assert_eq!(bench.grant(), Request::Unbind);
     assert!(bench.refused(WRITE).contains("overtaken"));
-}
-
-#[test]
-fn released_named_locks_are_reported_once() {
-    for (count, is_reported) in [("0", false), ("2", true)] {
-        let mut bench = Bench::with_own_ticket();
-        bench.overtake();
-        bench.own("release_all_locks", &result(count, IDLE));
-        bench.grant();
-        if is_reported {
-            assert!(bench.refused("set @fence_ticket = ''").contains("GET_LOCK"));
-        }
-        bench.run("set @fence_ticket = ''", IDLE);
-    }
 }
 
 #[test]

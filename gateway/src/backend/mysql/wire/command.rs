@@ -118,18 +118,17 @@ impl<'a> Command<'a> {
             [code, ..] if REPLICATION.contains(code) => return Look::Refuse(Refused::Replication),
             [QUERY, ..] => match judge(self.query_text().unwrap_or_default(), has_escapes) {
                 Verdict::Pass => (Response::Result, None),
-                Verdict::Ticket(tickets) if self.is_whole => {
-                    (Response::Result, Some(Special::Show(tickets.to_owned())))
-                }
                 Verdict::TransactionTicket(tickets) if self.is_whole => {
                     let special = Special::ShowForTransaction(tickets.to_owned());
                     (Response::Result, Some(special))
                 }
+                Verdict::SessionTicket => return Look::Refuse(Refused::SessionTicket),
                 Verdict::Xa => return Look::Refuse(Refused::Xa),
                 _ => return Look::Refuse(Refused::Misplaced),
             },
             [PREPARE, text @ ..] => match judge(text, has_escapes) {
                 Verdict::Pass => (Response::Prepared, None),
+                Verdict::SessionTicket => return Look::Refuse(Refused::SessionTicket),
                 Verdict::Xa => return Look::Refuse(Refused::Xa),
                 _ => return Look::Refuse(Refused::Misplaced),
             },

@@ -219,8 +219,9 @@ impl Answer {
             user,
             schema: schema.unwrap_or_default().to_vec(),
             application: attribute(rest, capabilities, "program_name").unwrap_or_default(),
+            // A damaged ticket must be refused, and not taken for a missing one.
             tickets: attribute(rest, capabilities, VARIABLE)
-                .and_then(|tickets| String::from_utf8(tickets).ok()),
+                .map(|tickets| String::from_utf8_lossy(&tickets).into_owned()),
             by_mariadb: capabilities & MYSQL == 0,
             dialect: Dialect {
                 no_eof: both & DEPRECATE_EOF != 0,
@@ -341,6 +342,8 @@ mod tests {
         assert!(is_ssl_request(&read.for_server(true)[..SSL_REQUEST_BYTES]));
         let old = Answer::parse(&answer(plain & !DEPRECATE_EOF, 0, b"\x01a\x01b"), &with).unwrap();
         assert!(!old.dialect.no_eof && old.tickets.is_none());
+        let damaged = Answer::parse(&answer(plain, 0, b"\x0cfence_ticket\x01\xff"), &with);
+        assert_eq!(damaged.unwrap().tickets.as_deref(), Some("\u{fffd}"));
     }
 
     #[test]

@@ -26,6 +26,9 @@ pub(crate) const CLIENT_UNSAFE: &str = "the server takes this account's password
 pub(crate) enum Refused {
     /// The command presents a ticket in an unsupported form.
     Misplaced,
+    /// The command presents a ticket for the session. The gateway then closes the connection, so
+    /// that a client which ignores the error cannot continue as an ordinary writer.
+    SessionTicket,
     /// The command contains a statement that would run after the end of the transaction for which
     /// tickets were presented.
     PastTransaction,
@@ -89,12 +92,16 @@ pub(crate) const AFTER_WRITE: Refusal = Refusal::Misplaced(
 pub(crate) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
     let hint = match refusal {
         _ if *refusal == PAST_TRANSACTION => {
-            "None of them was run. With autocommit, each statement is a transaction; \
-             SET @fence_ticket = '...' lasts for the whole connection."
+            "None of them was run. With autocommit, each statement is a transaction; a login \
+             under the lock fences the whole connection."
         }
         _ if *refusal == MISPLACED => {
             "Send SET @fence_transaction_ticket = '...' alone, as a plain statement, at the start \
-             of a transaction; or SET @fence_ticket = '...' outside a transaction."
+             of a transaction."
+        }
+        _ if *refusal == Refusal::SESSION_TICKET => {
+            "Use SET @fence_transaction_ticket = '...' in each transaction, a login under the \
+             lock, or the connection attribute fence_ticket."
         }
         // The other reasons name their own remedy.
         Refusal::Misplaced(_) => "The tickets were not admitted.",
@@ -117,6 +124,7 @@ pub(crate) fn unknown_outcome(sequence: u8, reason: &Refusal) -> Vec<u8> {
 pub(crate) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
     match why {
         Refused::Misplaced => refusal(sequence, &MISPLACED),
+        Refused::SessionTicket => refusal(sequence, &Refusal::SESSION_TICKET),
         Refused::PastTransaction => refusal(sequence, &PAST_TRANSACTION),
         Refused::Tickets(why) => refusal(sequence, &why),
         Refused::Login(why) => unwelcome(sequence, &Unwelcome::Login(why)).0,

@@ -14,9 +14,9 @@ mod tests;
 pub(crate) enum Verdict<'a> {
     /// The query has nothing to do with the fence, and is forwarded.
     Pass,
-    /// The query is only `SET @fence_ticket = '...'`, which sets the session's tickets. An empty
-    /// string clears them.
-    Ticket(&'a str),
+    /// The query assigns to `@fence_ticket`, in any form, and does not just clear it. The server
+    /// would accept that, and the client would believe that its session is fenced.
+    SessionTicket,
     /// The query is only `SET @fence_transaction_ticket = '...'`, which presents tickets for one
     /// transaction.
     TransactionTicket(&'a str),
@@ -35,25 +35,27 @@ pub(crate) enum ReadLock {
     BackupStage,
 }
 
-/// The user variable that carries a session's tickets, without its `@`.
+/// The connection attribute with start-up tickets. A user variable of this name carries none.
 pub(crate) const VARIABLE: &str = "fence_ticket";
 
-/// The user variable that carries a transaction's tickets.
+/// The user variable that carries a transaction's tickets, without its `@`.
 pub(crate) const TRANSACTION_VARIABLE: &str = "fence_transaction_ticket";
 
 /// Classifies the inspected part of a statement's text. `has_escapes` is false under
 /// `NO_BACKSLASH_ESCAPES`.
 pub(crate) fn judge(text: &[u8], has_escapes: bool) -> Verdict<'_> {
     let whole = Scanner::with_escapes(text, has_escapes);
+    let names_ticket = names_variable(text, "fence_t");
+    if names_ticket && sets_session_ticket(whole) {
+        return Verdict::SessionTicket;
+    }
     let mut rest = whole;
     let (mut is_alone, mut without_ticket) = (true, Verdict::Pass);
     loop {
         match judge_one(rest) {
             Verdict::Pass => {}
             Verdict::Xa => without_ticket = Verdict::Xa,
-            Verdict::Ticket(_) | Verdict::TransactionTicket(_) if !is_alone => {
-                return Verdict::Misplaced;
-            }
+            Verdict::TransactionTicket(_) if !is_alone => return Verdict::Misplaced,
             verdict => return verdict,
         }
         is_alone = false;
@@ -62,7 +64,7 @@ pub(crate) fn judge(text: &[u8], has_escapes: bool) -> Verdict<'_> {
             break;
         }
     }
-    match names_variable(text, "fence_t") && assigns_without_set(whole) {
+    match names_ticket && assigns_without_set(whole, TRANSACTION_VARIABLE, skip_null) {
         true => Verdict::Misplaced,
         false => without_ticket,
     }
@@ -76,10 +78,10 @@ fn judge_one(mut rest: Scanner<'_>) -> Verdict<'_> {
     if !first.eq_ignore_ascii_case(b"set") {
         return Verdict::Pass;
     }
-    // SET takes a list, in which a ticket variable may appear anywhere, but only once.
+    // SET takes a list, in which the ticket variable may appear anywhere, but only once.
     let mut presented = None;
     loop {
-        if let Some(variable) = carrier(&mut rest) {
+        if skip_variable(&mut rest, TRANSACTION_VARIABLE) {
             let is_assigned = rest.skip_assignment();
             // Flyway sets all user variables to NULL, and does not mean to give up its ticket.
             let tickets = match is_assigned && skip_null(&mut rest) {
@@ -89,10 +91,10 @@ fn judge_one(mut rest: Scanner<'_>) -> Verdict<'_> {
                     _ => return Verdict::Misplaced,
                 },
             };
-            if !matches!(rest.peek(), None | Some(b',' | b';')) {
+            if !ends_item(&mut rest) {
                 return Verdict::Misplaced;
             }
-            presented = presented.or(tickets.map(|tickets| (variable, tickets)));
+            presented = presented.or(tickets);
         }
         if !rest.skip_to_comma() {
             break;
@@ -101,14 +103,35 @@ fn judge_one(mut rest: Scanner<'_>) -> Verdict<'_> {
     match presented {
         None => Verdict::Pass,
         Some(_) if !rest.is_at_end() => Verdict::Misplaced,
-        Some((VARIABLE, tickets)) => Verdict::Ticket(tickets),
-        Some((_, tickets)) => Verdict::TransactionTicket(tickets),
+        Some(tickets) => Verdict::TransactionTicket(tickets),
     }
 }
 
+/// Whether the text assigns anything but `NULL` or an empty string to `@fence_ticket`.
+fn sets_session_ticket(whole: Scanner<'_>) -> bool {
+    let is_set_in_list = |mut rest: Scanner<'_>| {
+        let mut has_item = is_one_of(rest.word(), &["set"]);
+        while has_item {
+            if skip_variable(&mut rest, VARIABLE)
+                && !(rest.skip_assignment() && skip_clearing(&mut rest) && ends_item(&mut rest))
+            {
+                return true;
+            }
+            has_item = rest.skip_to_comma();
+        }
+        false
+    };
+    statements(whole).any(is_set_in_list) || assigns_without_set(whole, VARIABLE, skip_clearing)
+}
+
 /// Whether the text assigns to a ticket variable by `:=` or `INTO`, or in a comment that the server
-/// executes. The server would accept that, and nothing would be fenced.
-fn assigns_without_set(mut rest: Scanner<'_>) -> bool {
+/// executes. The server would accept that, and nothing would be fenced. `skip_harmless` skips the
+/// values that are no tickets.
+fn assigns_without_set(
+    mut rest: Scanner<'_>,
+    variable: &str,
+    skip_harmless: fn(&mut Scanner<'_>) -> bool,
+) -> bool {
     let mut last: &[u8] = &[];
     loop {
         rest.rest = rest.rest.trim_ascii_start();
@@ -119,10 +142,10 @@ fn assigns_without_set(mut rest: Scanner<'_>) -> bool {
         if ahead.peek().is_none() {
             return false;
         }
-        if carrier(&mut rest).is_some() {
+        if skip_variable(&mut rest, variable) {
             let may_assign = is_one_of(last, &["set"]) && rest.skip_text("=");
             let assigns = is_one_of(last, &["into"]) || may_assign || rest.skip_text(":=");
-            if assigns && !skip_null(&mut rest) {
+            if assigns && !skip_harmless(&mut rest) {
                 return true;
             }
         } else {
@@ -132,25 +155,43 @@ fn assigns_without_set(mut rest: Scanner<'_>) -> bool {
     }
 }
 
-/// Skips and returns the next variable, if it is one of the two that carry tickets.
-fn carrier(rest: &mut Scanner<'_>) -> Option<&'static str> {
+/// Skips this user variable if it comes next. Returns whether it did.
+fn skip_variable(rest: &mut Scanner<'_>, variable: &str) -> bool {
     let mut ahead = *rest;
     if !ahead.skip_text("@") {
-        return None;
+        return false;
     }
     let quote = ahead.rest.first().copied().filter(|b| QUOTES.contains(b));
     ahead.skip(usize::from(quote.is_some()));
     let name = ahead.word();
     if let Some(quote) = quote {
         if ahead.rest.first() != Some(&quote) {
-            return None;
+            return false;
         }
         ahead.skip(1);
     }
-    let mut variables = [VARIABLE, TRANSACTION_VARIABLE].into_iter();
-    let found = variables.find(|variable| name.eq_ignore_ascii_case(variable.as_bytes()))?;
-    *rest = ahead;
-    Some(found)
+    let is_next = name.eq_ignore_ascii_case(variable.as_bytes());
+    if is_next {
+        *rest = ahead;
+    }
+    is_next
+}
+
+/// Whether the current item of a `SET` list ends here.
+fn ends_item(rest: &mut Scanner<'_>) -> bool {
+    matches!(rest.peek(), None | Some(b',' | b';'))
+}
+
+/// Skips `NULL` or an empty string if one comes next. Returns whether it did.
+fn skip_clearing(rest: &mut Scanner<'_>) -> bool {
+    let mut ahead = *rest;
+    // The server joins a string with a following one, and in some modes `||` does so too.
+    let is_empty = ahead.plain_string() == Some("")
+        && !matches!(ahead.peek(), Some(b'\'' | b'"' | b'|'));
+    if is_empty {
+        *rest = ahead;
+    }
+    is_empty || skip_null(rest)
 }
 
 /// Skips `NULL` if it comes next. Returns whether it did.
@@ -239,7 +280,7 @@ pub(crate) fn is_plain_begin(text: &[u8]) -> bool {
 
 /// Returns the schemas that the `USE` statements of a text name.
 pub(crate) fn used_schemas(text: &[u8]) -> impl Iterator<Item = &[u8]> {
-    statements(text).filter_map(|mut rest| {
+    statements(Scanner::new(text)).filter_map(|mut rest| {
         let first = rest.word();
         is_one_of(first, &["use"]).then(|| rest.name())
     })
@@ -248,7 +289,7 @@ pub(crate) fn used_schemas(text: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// Returns a session's read lock after a text has succeeded, given the one that it `held` before.
 pub(crate) fn read_lock_after(text: &[u8], held: Option<ReadLock>) -> Option<ReadLock> {
     const TABLES: [&str; 2] = ["table", "tables"];
-    statements(text).fold(held, |held, mut rest| {
+    statements(Scanner::new(text)).fold(held, |held, mut rest| {
         let first = rest.word();
         if is_one_of(first, &["flush"]) {
             let mut object = rest.word();
@@ -268,8 +309,8 @@ pub(crate) fn read_lock_after(text: &[u8], held: Option<ReadLock>) -> Option<Rea
 }
 
 /// Returns a scanner at the beginning of each statement of a text.
-fn statements(text: &[u8]) -> impl Iterator<Item = Scanner<'_>> {
-    std::iter::successors(Some(Scanner::new(text)), |statement| {
+fn statements(text: Scanner<'_>) -> impl Iterator<Item = Scanner<'_>> {
+    std::iter::successors(Some(text), |statement| {
         let mut rest = *statement;
         (rest.rest.contains(&b';') && rest.skip_statement()).then_some(rest)
     })

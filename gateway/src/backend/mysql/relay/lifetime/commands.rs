@@ -195,6 +195,7 @@ impl Lifetime {
                 }
                 messages::MISPLACED
             }
+            Refused::SessionTicket => Refusal::SESSION_TICKET,
             Refused::Tickets(refusal) | Refused::NamedLocks(refusal) => refusal.clone(),
             Refused::Lost(_) => Refusal::NoTicket {
                 resource: "any table".into(),

@@ -19,8 +19,8 @@ pub(super) struct Statement(
 pub(super) enum Intent {
     /// Presents tickets for the transaction, or withdraws them.
     Present(&'static str),
-    /// Presents tickets for the connection, or clears them.
-    Own(&'static str),
+    /// Presents tickets for the session, which the gateway must refuse.
+    SessionTicket,
     Work,
     /// Work for which the server rolls the transaction back.
     Deadlock,
@@ -52,8 +52,8 @@ enum Outcome {
 #[derive(Clone, Default, Hash)]
 pub(super) struct Client {
     login: Locks,
-    own: Locks,
-    is_own_refused: bool,
+    /// Whether the client has sent a ticket for its session, and so believes that it is fenced.
+    has_session_ticket: bool,
     /// Whether the client has switched autocommit off.
     is_manual: bool,
     is_open: bool,
@@ -66,8 +66,6 @@ pub(super) struct Client {
 struct Transaction {
     /// The locks that must fence the work.
     tickets: Locks,
-    /// Further locks that may still fence the work.
-    lingering: Locks,
     /// Whether no work may run, because its ticket was refused or lost in a deadlock.
     is_refused: bool,
     /// Whether the gateway may refuse work because of an earlier error.
@@ -96,12 +94,17 @@ impl Client {
         self.login
     }
 
+    pub(super) fn has_session_ticket(&self) -> bool {
+        self.has_session_ticket
+    }
+
     pub(super) fn is_waiting(&self) -> bool {
         self.pending.is_some()
     }
 
     pub(super) fn send(&mut self, statement: &'static Statement) -> Vec<u8> {
         self.pending = Some(statement);
+        self.has_session_ticket |= statement.1 == Intent::SessionTicket;
         packet::packet(0, statement.0.as_bytes())
     }
 
@@ -113,21 +116,17 @@ impl Client {
 
     /// Returns the locks that must fence a write which the server runs now.
     pub(super) fn locks_of_write(&self, fence: &Fence) -> Result<Locks, Fault> {
-        if self.is_own_refused || self.transaction.is_refused {
+        if self.has_session_ticket || self.transaction.is_refused {
             return Err(Fault::UnfencedWrite);
         }
-        match fence.bound().without(self.possible_locks()).is_empty() {
+        match fence.bound().without(self.locks()).is_empty() {
             true => Ok(self.locks()),
             false => Err(Fault::LeakedTicket),
         }
     }
 
     fn locks(&self) -> Locks {
-        self.login.with(self.own).with(self.transaction.tickets)
-    }
-
-    fn possible_locks(&self) -> Locks {
-        self.locks().with(self.transaction.lingering)
+        self.login.with(self.transaction.tickets)
     }
 
     /// Takes the last packet of an answer.
@@ -145,6 +144,8 @@ impl Client {
             _ => Outcome::Failed,
         };
         match (intent, outcome) {
+            (Intent::SessionTicket, Outcome::Refused(5)) => return Ok(()),
+            (Intent::SessionTicket, _) => return Err(Fault::SurvivingSession),
             (Intent::Rollback, Outcome::Done) | (_, Outcome::Refused(1 | 4))
                 if server.is_closed() =>
             {
@@ -157,18 +158,17 @@ impl Client {
             }
             (Intent::Rollback, _) | (_, Outcome::Refused(_)) => server.has_undone = false,
             // The client has seen an error of this transaction.
-            _ if self.transaction.has_failed || self.is_own_refused => server.has_undone = false,
+            _ if self.transaction.has_failed => server.has_undone = false,
             _ => {}
         }
         match outcome {
-            Outcome::Refused(code) => self.refused(intent, code, fence),
+            Outcome::Refused(code) => self.refused(intent, code),
             _ => self.ran(intent, outcome == Outcome::Done, server),
         }
         if !self.transaction.is_announced {
             self.is_manual = server.is_manual();
         } else if self.is_manual
             && !self.transaction.tickets.is_empty()
-            && !self.own.intersects(fence.raised())
             && outcome == Outcome::Done
             && ok_status(payload).is_some_and(|status| status & IN_TRANSACTION == 0)
         {
@@ -178,12 +178,11 @@ impl Client {
     }
 
     fn may_be_refused(&self, fence: &Fence) -> bool {
-        let is_stale = self.possible_locks().intersects(fence.raised());
-        is_stale || self.is_own_refused || self.transaction.has_failed
+        let is_stale = self.locks().intersects(fence.raised());
+        is_stale || self.transaction.has_failed
     }
 
-    fn refused(&mut self, intent: Intent, code: u8, fence: &Fence) {
-        let is_own_lost = self.is_own_refused || self.own.intersects(fence.raised());
+    fn refused(&mut self, intent: Intent, code: u8) {
         let it = &mut self.transaction;
         match intent {
             Intent::Present(tickets) => {
@@ -191,7 +190,6 @@ impl Client {
                 it.is_announced |= !self.login.is_empty();
                 it.is_refused |= !tickets.is_empty() && (code == 1 || it.tickets.is_empty());
             }
-            Intent::Own(tickets) => self.is_own_refused |= !tickets.is_empty(),
             Intent::Commit => {
                 self.is_open = false;
                 self.end();
@@ -199,12 +197,7 @@ impl Client {
             Intent::Work | Intent::Deadlock | Intent::Ddl | Intent::LockTables
                 if !self.is_manual && !self.is_open && code != 5 =>
             {
-                // A refusal for the connection's ticket need not use up the statement's.
-                let unused = it.tickets.with(it.lingering);
                 self.end();
-                if is_own_lost {
-                    self.transaction.lingering = unused;
-                }
             }
             _ => {}
         }
@@ -220,7 +213,7 @@ impl Client {
         }
         let has_ended = match intent {
             Intent::Present("") if !it.is_used => {
-                let is_announced = !self.login.with(self.own).is_empty();
+                let is_announced = !self.login.is_empty();
                 *it = Transaction {
                     is_announced,
                     locks_tables: it.locks_tables && is_announced,
@@ -230,19 +223,9 @@ impl Client {
             }
             Intent::Present(tickets) => {
                 it.tickets = it.tickets.with(Locks::of(tickets));
-                it.is_announced |= !it.tickets.with(self.own).is_empty();
+                it.is_announced |= !it.tickets.is_empty();
                 (it.is_refused, it.has_failed) = (false, false);
                 false
-            }
-            Intent::Own(tickets) => {
-                let is_promotion = it
-                    .tickets
-                    .with(it.lingering)
-                    .without(Locks::of(tickets))
-                    .is_empty();
-                (it.lingering, it.is_refused) = (it.lingering.with(self.own), false);
-                (self.own, self.is_own_refused) = (Locks::of(tickets), false);
-                tickets.is_empty() || is_promotion
             }
             Intent::Deadlock if !it.tickets.is_empty() && (was_open || self.is_manual) => {
                 *it = Transaction::default();
@@ -288,7 +271,7 @@ impl Client {
                 *self = Client::new(self.login);
                 false
             }
-            Intent::Neutral => false,
+            Intent::Neutral | Intent::SessionTicket => false,
             Intent::Malformed => {
                 it.is_used |= server.is_open();
                 false

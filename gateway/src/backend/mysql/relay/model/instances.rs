@@ -15,8 +15,8 @@ queries! {
     A: "set @fence_transaction_ticket='a'", Intent::Present("a"), [];
     B: "set @fence_transaction_ticket='b'", Intent::Present("b"), [];
     WITHDRAW: "set @fence_transaction_ticket=''", Intent::Present(""), [];
-    OWN: "set @fence_ticket='b'", Intent::Own("b"), [];
-    CLEAR: "set @fence_ticket=''", Intent::Own(""), [];
+    SESSION: "set @fence_ticket='b'", Intent::SessionTicket, [];
+    CLEAR: "set @fence_ticket=''", Intent::Neutral, [];
     NULL: "set @fence_ticket=null", Intent::Neutral, [];
     WRITE: "delete from t", Intent::Work, [Write];
     ERROR: "delete from missing", Intent::Work, [Fail(1146)];
@@ -111,8 +111,8 @@ fn a_savepoint_undoes_only_a_refusal() {
 }
 
 #[test]
-fn a_connections_ticket_outlasts_those_of_its_transactions() {
-    with("a b", &[OWN, CLEAR, NULL]).check();
+fn a_session_ticket_ends_the_session_and_clearing_it_ends_no_ticket() {
+    with("a", &[MANUAL, SESSION, CLEAR, NULL]).check();
 }
 
 #[test]
@@ -126,8 +126,8 @@ fn a_login_outlasts_all_tickets() {
 }
 
 #[test]
-fn a_login_outlasts_tickets_of_its_own_lock_and_of_the_connection() {
-    let mut instance = with("a b", &[OWN, CLEAR, RESET]);
+fn a_login_outlasts_tickets_of_its_own_lock_and_of_others() {
+    let mut instance = with("a b", &[B, SESSION, CLEAR, RESET]);
     instance.login = "a";
     instance.check();
 }
@@ -140,15 +140,8 @@ fn an_outage_of_the_fence_unfences_no_transaction() {
 }
 
 #[test]
-fn an_outage_of_the_fence_unfences_no_connection() {
-    let mut instance = with("b", &[OWN, CLEAR]);
-    instance.outages = 1;
-    instance.check();
-}
-
-#[test]
 fn an_outage_of_the_fence_unfences_no_login() {
-    let mut instance = with("a c", &[WITHDRAW, RESET]);
+    let mut instance = with("a c", &[WITHDRAW, CLEAR, RESET, CHANGE_USER]);
     instance.login = "c";
     instance.outages = 1;
     instance.check();
@@ -170,7 +163,7 @@ fn each_kind_of_ticket_works_with_each_kind_of_statement() {
         ("", "a", &[WITHDRAW, RESET]),
         ("c", "a c", &[WITHDRAW, CHANGE_USER]),
         ("", "a b", &[B]),
-        ("", "a b", &[OWN, CLEAR]),
+        ("b", "a b", &[B, SESSION, CLEAR]),
     ];
     let statements: [&[_]; 4] = [
         &[AUTOMATIC, COMMITS, FETCHES, SIGNALS, SWITCHES],

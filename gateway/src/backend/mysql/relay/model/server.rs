@@ -88,7 +88,6 @@ impl Server {
             _ if text.contains("rollback and chain") => &[Undo, Begin],
             _ if text.contains("rollback and no chain") => &[Undo],
             _ if text.contains("@@tx_isolation") => &[Value("READ-COMMITTED")],
-            _ if text.contains("release_all_locks") => &[Value("1")],
             _ if text.contains("set @fence_released") => &[],
             _ => panic!("the model does not know {text:?}"),
         };

@@ -37,7 +37,7 @@ fn commands_without_an_answer_do_not_block() {
 fn a_refused_command_is_dropped_and_answered() {
     let (close, ping) = (packet(0, b"\x19\x01\0\0\0"), packet(0, b"\x0e"));
     for (command, why) in [
-        (query("do 1; set @fence_ticket = 'a'"), Refused::Misplaced),
+        (query("do 1; set @fence_transaction_ticket = 'a'"), Refused::Misplaced),
         (packet(0, b"\x16xa start 'x'"), Refused::Xa),
         (packet(0, b"\x12binlog"), Refused::Replication),
     ] {
@@ -55,7 +55,7 @@ fn execute_after_a_refused_prepare_is_refused() {
     let mut bench = Bench::new();
     let prepare = |text: &str| packet(0, &[b"\x16", text.as_bytes()].concat());
     let last = |code: u8| packet(0, &[code, 0xff, 0xff, 0xff, 0xff, 0, 1, 0, 0, 0]);
-    let refused = [prepare("set @fence_ticket = 'a'"), last(0x17), last(0xfa)];
+    let refused = [prepare(&present("a")), last(0x17), last(0xfa)];
     assert_eq!(bench.client(&refused.concat(), 3), b"");
     let errors = [
         Refused::Misplaced,
@@ -72,10 +72,15 @@ fn execute_after_a_refused_prepare_is_refused() {
 
 #[test]
 fn a_refusal_follows_the_commands_last_packet() {
-    let mut bench = Bench::new();
-    let bytes = [full(0, b"\x03set @fence_ticket = '"), packet(1, b"tail'")].concat();
-    assert_eq!(bench.client(&bytes, 1000), b"");
-    assert_eq!(bench.to_client, messages::refused(2, Refused::Misplaced));
+    for (head, why) in [
+        ("\x03set @fence_transaction_ticket = '", Refused::Misplaced),
+        ("\x03set @fence_ticket = '", Refused::SessionTicket),
+    ] {
+        let mut bench = Bench::new();
+        let bytes = [full(0, head.as_bytes()), packet(1, b"tail'")].concat();
+        assert_eq!(bench.client(&bytes, 1000), b"");
+        assert_eq!(bench.to_client, messages::refused(2, why));
+    }
 }
 
 #[test]
@@ -172,10 +177,10 @@ fn ticket_is_found_after_query_attributes() {
     // A query with one attribute, such as tracing adds. The attributes' types and names come before
     // their values.
     let attributes = b"\x03\x01\x01\x00\x01\xfe\x00\x0btraceparent\x0300-";
-    let show = packet(0, &[&attributes[..], b"set @fence_ticket = 'a'"].concat());
+    let show = packet(0, &[&attributes[..], present("a").as_bytes()].concat());
     assert_eq!(bench.client(&show, 7), show);
     assert_eq!(bench.server(&ok(1), 7), b"");
-    assert_eq!(bench.grant(), Request::Register("a".into()));
+    assert!(matches!(bench.grant(), Request::Admit { tickets, .. } if tickets == "a"));
 }
 
 #[test]

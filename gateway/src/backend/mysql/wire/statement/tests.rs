@@ -7,6 +7,11 @@ fn judge(text: &[u8]) -> Verdict<'_> {
     super::judge(text, true)
 }
 
+fn for_transaction(text: &str) -> String {
+    text.replace("_ticket", "_transaction_ticket")
+        .replace("_Ticket", "_Transaction_Ticket")
+}
+
 fn all(text: &[u8]) -> Vec<Effect> {
     effects(text, true).collect()
 }
@@ -21,13 +26,11 @@ fn a_ticket_alone_is_taken_however_it_is_written() {
         "SET sql_mode = 'a,b', @fence_ticket = 'lk1.a lk1.b'",
         "set @fence_ticket = 'lk1.a lk1.b', @a = concat('x', 'y');",
     ] {
-        assert_eq!(
-            judge(text.as_bytes()),
-            Verdict::Ticket("lk1.a lk1.b"),
-            "{text}"
-        );
+        assert_eq!(judge(text.as_bytes()), Verdict::SessionTicket, "{text}");
+        let text = for_transaction(text);
+        let expected = Verdict::TransactionTicket("lk1.a lk1.b");
+        assert_eq!(judge(text.as_bytes()), expected, "{text}");
     }
-    assert_eq!(judge(b"set @fence_ticket = ''"), Verdict::Ticket(""));
 }
 
 #[test]
@@ -39,15 +42,43 @@ fn null_neither_presents_nor_clears_a_ticket() {
     ] {
         assert_eq!(judge(text.as_bytes()), Verdict::Pass, "{text}");
     }
-    let beside = b"set @fence_transaction_ticket = null, @fence_ticket = 'lk1.a'";
-    assert_eq!(judge(beside), Verdict::Ticket("lk1.a"));
+    let beside = b"set @fence_ticket = null, @fence_transaction_ticket = 'lk1.a'";
+    assert_eq!(judge(beside), Verdict::TransactionTicket("lk1.a"));
+}
+
+#[test]
+fn clearing_the_session_variable_passes() {
+    for text in [
+        "set @fence_ticket = ''",
+        "SET @a = 1, @`fence_ticket` := \"\", @b = 2;",
+        "rollback; set @fence_ticket = ''; select 1",
+        "select @fence_ticket := ''",
+        "/*!40101 SET @fence_ticket = '' */",
+    ] {
+        assert_eq!(judge(text.as_bytes()), Verdict::Pass, "{text}");
+    }
+}
+
+#[test]
+fn a_session_ticket_is_found_behind_any_other_assignment() {
+    for text in [
+        "set @fence_transaction_ticket = null, @fence_ticket = 'lk1.a'",
+        "set @fence_transaction_ticket = 'lk1.b', @fence_ticket = 'lk1.a'",
+        "set @fence_transaction_ticket = ?; set @a = 1, @fence_ticket = 'lk1.a'",
+        "set @fence_ticket = '', @fence_ticket = 'lk1.a'",
+        "set @a = 1, @fence_ticket = '' 'lk1.a'",
+        "select @fence_ticket := '' 'lk1.a'",
+        "xa start 'x'; set @fence_ticket = 'lk1.a'",
+    ] {
+        assert_eq!(judge(text.as_bytes()), Verdict::SessionTicket, "{text}");
+    }
 }
 
 #[test]
 fn strings_are_read_in_the_sessions_mode() {
     let text = br"insert into t values ('C:\out\', 'x; set @fence_ticket = 1')";
     assert_eq!(super::judge(text, false), Verdict::Pass);
-    assert_eq!(super::judge(text, true), Verdict::Misplaced);
+    assert_eq!(super::judge(text, true), Verdict::SessionTicket);
 }
 
 #[test]
@@ -96,13 +127,11 @@ fn only_plain_keywords_end_a_transaction() {
 }
 
 #[test]
-fn a_ticket_in_an_unsupported_form_is_misplaced() {
+fn a_ticket_in_an_unsupported_form_is_recognised() {
     for text in [
         "set @fence_ticket = concat('lk1', '.a')",
         "set @fence_ticket = ?",
-        "set @fence_transaction_ticket = ?",
-        "begin; set @fence_transaction_ticket = 'lk1.a'",
-        "set @fence_ticket = 'lk1.a', @fence_transaction_ticket = 'lk1.b'",
+        "begin; set @fence_ticket = 'lk1.a'",
         "set @a = 1, @fence_ticket = 'lk1.a'; select 1",
         "set @fence_ticket = 'lk1.a', @a = 1; select 1",
         "set @fence_ticket = 'lk1.a', @fence_ticket = 'lk1.b'",
@@ -113,9 +142,11 @@ fn a_ticket_in_an_unsupported_form_is_misplaced() {
         "set @fence_ticket = 'lk1.",
         "set @fence_ticket = null + 1",
         "select @fence_ticket := 'lk1.a'",
-        "select 'lk1.a' into @fence_transaction_ticket",
+        "select 'lk1.a' into @fence_ticket",
         "/*!40101 SET @fence_ticket = 'lk1.a' */",
     ] {
+        assert_eq!(judge(text.as_bytes()), Verdict::SessionTicket, "{text}");
+        let text = for_transaction(text);
         assert_eq!(judge(text.as_bytes()), Verdict::Misplaced, "{text}");
     }
 }
