@@ -71,12 +71,12 @@ pub(super) fn grant(relay: &Relay, request: &Request, admits: bool) -> (Outcome,
         false => Err(Refusal::Unavailable("fuzzed".into())),
     };
     let (outcome, tickets) = match request {
-        Request::Register(tickets) => (Outcome::Registered(result), tickets.as_str()),
+        Request::Reset => (Outcome::Reset(result), ""),
         Request::Admit { tickets, .. } => (Outcome::Admitted(result), tickets.as_str()),
-        Request::Welcome(_, tickets) => (Outcome::Welcomed(Ok(())), tickets.as_str()),
+        Request::Welcome(_) => (Outcome::Welcomed(Ok(())), ""),
         Request::Keep { .. } => (Outcome::Kept(admits), ""),
         Request::Unbind => (Outcome::Unbound(admits), ""),
-        Request::Restore(tickets) => (Outcome::Restored(result), tickets.as_str()),
+        Request::Restore => (Outcome::Restored(result), ""),
     };
     let carried = if admits { tickets } else { "" };
     let locks =

@@ -10,6 +10,9 @@
 //! answer or drops it. Both report to the [`Lifetime`], which decides when the tickets and their
 //! registration end. Without guard rules, safety depends on that decision.
 //!
+//! The locks of a *login* are those of its user name and its start-up ticket. They bind the
+//! connection until it closes, also across a reset or a change of user.
+//!
 //! For example, a holder's transaction takes these steps:
 //!
 //! ```text
@@ -86,8 +89,6 @@ pub(super) struct Options {
     pub(super) is_mariadb: bool,
     /// The configuration has guard rules.
     pub(super) has_rules: bool,
-    /// A connection's own tickets fence all of its work.
-    pub(super) fences_connections: bool,
     /// The name of the gateway's own account, to which no client may switch by a change of user.
     pub(super) own_account: String,
 }
@@ -112,8 +113,8 @@ pub(super) enum Phase {
 /// A change to the session's registration in the fence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Request {
-    /// Replace all tickets by these, which the client has presented for its connection.
-    Register(String),
+    /// Replace all tickets by those of the login, after the server has reset the session.
+    Reset,
     /// Admit tickets for one transaction. `is_used` says that it may have read or written a table.
     Admit {
         tickets: String,
@@ -121,13 +122,13 @@ pub(super) enum Request {
         is_used: bool,
     },
     /// Check the account after a change of user, and replace all tickets by those of the login.
-    Welcome(UserName, String),
+    Welcome(UserName),
     /// Leave the registration of an ended transaction for the next one, if that is worthwhile.
     Keep { is_repeated: bool },
     /// Release a binding registration.
     Unbind,
-    /// Replace the tickets of an ended transaction by the connection's own.
-    Restore(String),
+    /// Replace the tickets of an ended transaction by those of the login.
+    Restore,
 }
 
 /// Says how an admission for a transaction treats the tickets that the session already has.
@@ -136,13 +137,13 @@ pub(super) enum Earlier {
     Drop,
     /// The earlier tickets keep binding the connection.
     Retain,
-    /// The connection's own tickets are registered again first, and keep binding the connection.
-    Restore(String),
+    /// The login's tickets are registered again first, and keep binding the connection.
+    Restore,
 }
 
 /// The fence's answer to a [`Request`]. The variants are in the same order as those of the request.
 pub(super) enum Answer {
-    Registered(Result<(), Refusal>),
+    Reset(Result<(), Refusal>),
     Admitted(Result<(), Refusal>),
     Welcomed(Result<(), Unwelcome>),
     Kept(bool),
@@ -154,7 +155,7 @@ pub(super) enum Answer {
 /// The session's state in the fence, after the last [`Answer`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct Registration {
-    /// The latest tickets as the client presented them, or an empty string.
+    /// The latest tickets that the client has presented for a transaction, or an empty string.
     pub(super) carried: String,
     /// The locks of the latest tickets.
     pub(super) locks: Vec<LockName>,
@@ -163,7 +164,7 @@ pub(super) struct Registration {
     /// The locks whose successors wait for this session's release, or end its connection. The list
     /// stops at [`MYSQL_BOUND_LOCKS_MAX`].
     pub(super) bound: Vec<LockName>,
-    /// The locks in the user name, which the fence adds to all of the session's tickets.
+    /// The locks of the login, which the fence adds to all of the session's tickets.
     pub(super) login: Vec<LockName>,
     /// Whether the installed fence supports binding registrations.
     pub(super) can_bind: bool,

@@ -123,7 +123,7 @@ impl Relay {
     /// Whether a command shows that a holder is still at work. The pool of a finished holder may
     /// test or reset its connections, which must raise no alert.
     fn is_holders_work(&self, command: Command<'_>, look: &Look) -> bool {
-        if let Look::Answered(_, Some(Special::Show(it) | Special::ShowForTransaction(it))) = look {
+        if let Look::Answered(_, Some(Special::Present(it))) = look {
             return !it.is_empty();
         }
         // A job whose preparation is refused never gets to the execution.

@@ -9,8 +9,6 @@
 
 use std::collections::VecDeque;
 
-use lockd_protocol::types::LockName;
-
 pub(super) use self::commands::Step;
 use self::counted::Counted;
 pub(super) use self::forecast::Forecast;
@@ -40,15 +38,11 @@ mod transaction;
 pub(super) struct Lifetime {
     is_mariadb: bool,
     has_rules: bool,
-    fences_connections: bool,
     transaction: Transaction,
     held: Option<Held>,
     /// The error for the command that waits for a release or a rollback.
     objection: Option<Refused>,
     registration: Registration,
-    own: OwnTickets,
-    /// The tickets that a reset restores: those of the handshake, if they fence the connection.
-    initial_tickets: String,
     counted: Counted,
     loss: Option<Loss>,
     /// Whether the gateway has forgotten a loss because the current command ends its transaction.
@@ -103,13 +97,6 @@ pub(super) enum Output {
     SessionReset,
 }
 
-/// The connection's own tickets, which return when those of a transaction end.
-#[derive(Clone, Debug, Default)]
-struct OwnTickets {
-    text: String,
-    locks: Vec<LockName>,
-}
-
 /// Whether the guards' triggers may use the session's registration. They must ignore one whose
 /// release is still being retried, and the variable `@fence_released` tells them so.
 #[derive(Clone, Copy, Debug, Default)]
@@ -124,13 +111,10 @@ impl Lifetime {
         Lifetime {
             is_mariadb: options.is_mariadb,
             has_rules: options.has_rules,
-            fences_connections: options.fences_connections,
             transaction: Transaction::new(status),
             held: None,
             objection: None,
             registration: Registration::default(),
-            own: OwnTickets::default(),
-            initial_tickets: String::new(),
             counted: Counted::default(),
             loss: None,
             is_ending_loss: false,
@@ -142,7 +126,7 @@ impl Lifetime {
 
     pub(super) fn handle(&mut self, input: Input<'_>) {
         match input {
-            Input::Authenticated(registration) => self.authenticated(registration),
+            Input::Authenticated(registration) => self.registration = registration,
             Input::Command(command, step) => self.take_step(command, step),
             Input::Succeeded {
                 forecast,
@@ -181,9 +165,9 @@ impl Lifetime {
         &self.registration
     }
 
-    /// Whether the session works under any ticket, or under a lock in its user name.
+    /// Whether the session works under a ticket of its transaction or its login.
     pub(super) fn has_tickets(&self) -> bool {
-        self.transaction.has_valid_tickets() || self.has_own_tickets()
+        self.transaction.has_valid_tickets() || self.registration.has_login()
     }
 
     pub(super) fn is_keeping(&self) -> bool {
@@ -206,19 +190,11 @@ impl Lifetime {
             || loss.is_some_and(|loss| loss.awaits_rollback(&self.transaction))
     }
 
-    fn authenticated(&mut self, registration: Registration) {
-        self.registration = registration;
-        self.adopt_carried();
-        if self.fences_connection() {
-            self.initial_tickets.clone_from(&self.own.text);
-        }
-    }
-
     fn fence_answered(&mut self, answer: Answer, registration: Registration) {
         self.ownership.is_given_up &= registration.carried.is_empty() && !registration.is_bound();
         self.registration = registration;
         match answer {
-            Answer::Registered(Err(reason))
+            Answer::Reset(Err(reason))
             | Answer::Admitted(Err(reason))
             | Answer::Restored(Err(reason))
                 if self.lacks_login() =>
@@ -226,7 +202,7 @@ impl Lifetime {
                 self.refuse_held_for_login(&reason);
                 self.end_login(reason);
             }
-            Answer::Registered(outcome) => self.registered(outcome),
+            Answer::Reset(outcome) => self.conclude(outcome),
             Answer::Admitted(outcome) => self.admitted(outcome),
             Answer::Welcomed(outcome) => self.welcomed(outcome),
             Answer::Kept(is_kept) => self.kept(is_kept),
@@ -239,22 +215,6 @@ impl Lifetime {
     /// be unfenced.
     fn lacks_login(&self) -> bool {
         self.registration.has_login() && !self.registration.is_bound()
-    }
-
-    /// Whether the connection's own tickets fence all of its work.
-    fn fences_connection(&self) -> bool {
-        self.fences_connections || self.registration.has_login()
-    }
-
-    /// Whether the connection has tickets of its own, or a lock in its user name.
-    fn has_own_tickets(&self) -> bool {
-        !self.own.text.is_empty() || self.registration.has_login()
-    }
-
-    /// Makes the tickets that were admitted last the connection's own.
-    fn adopt_carried(&mut self) {
-        self.own.text.clone_from(&self.registration.carried);
-        self.own.locks.clone_from(&self.registration.locks);
     }
 
     fn send(&mut self, own: Own) {

@@ -64,7 +64,6 @@ impl Shell {
             dialect: authenticated.dialect,
             is_mariadb: authenticated.is_mariadb,
             has_rules: session.gateway.has_rules(),
-            fences_connections: server.fences_connections,
             own_account: server.own_account.clone(),
         };
         let status = authenticated.done.get(HEADER_BYTES..).and_then(ok_status);
@@ -273,21 +272,16 @@ impl Shell {
 
     async fn ask(&mut self, request: Request) -> Answer {
         match request {
-            Request::Register(tickets) => {
-                self.identify_for(&tickets).await;
-                Answer::Registered(self.session.show(&tickets).await)
-            }
+            Request::Reset => Answer::Reset(self.session.admit_connection().await),
             Request::Admit {
                 tickets,
                 earlier,
                 is_used,
             } => Answer::Admitted(self.admit(&tickets, earlier, is_used).await),
-            Request::Welcome(name, tickets) => {
-                Answer::Welcomed(self.welcome(&name, &tickets).await)
-            }
+            Request::Welcome(name) => Answer::Welcomed(self.welcome(&name).await),
             Request::Keep { is_repeated } => self.keep(is_repeated),
             Request::Unbind => Answer::Unbound(self.session.unbind().await),
-            Request::Restore(tickets) => Answer::Restored(self.session.show(&tickets).await),
+            Request::Restore => Answer::Restored(self.session.admit_connection().await),
         }
     }
 
@@ -299,12 +293,12 @@ impl Shell {
         match earlier {
             Earlier::Drop => return self.session.show_for_transaction(text).await,
             Earlier::Retain => {}
-            Earlier::Restore(own) => self.session.show(&own).await?,
+            Earlier::Restore => self.session.admit_connection().await?,
         }
         self.session.extend(text, Purpose::Retain).await
     }
 
-    async fn welcome(&mut self, name: &UserName, tickets: &str) -> Result<(), Unwelcome> {
+    async fn welcome(&mut self, name: &UserName) -> Result<(), Unwelcome> {
         self.session.client.is_known_as(&name.user, b"");
         // Some pools reset a connection in this way, and a login's locks outlast that.
         if !self.session.has_login() {
@@ -312,8 +306,7 @@ impl Shell {
             unregistered.map_err(Unwelcome::Refusal)?;
         }
         let (server, dialect) = (&mut self.legs.server, self.relay.options.dialect);
-        let tickets = Some(tickets).filter(|it| !it.is_empty());
-        self.session.welcome(server, dialect, name, tickets).await
+        self.session.welcome(server, dialect, name, None).await
     }
 
     /// Identifies the session if its login did not, or the fence may have been upgraded since.

@@ -185,7 +185,7 @@ fn no_ticket_of_a_transaction_displaces_the_connections() {
     assert_eq!(bench.present("", IDLE), Earlier::Retain);
     let mut bench = Bench::with_login();
     assert_eq!(bench.present("a", IDLE), Earlier::Retain);
-    assert_eq!(bench.present("", IDLE), Earlier::Restore(String::new()));
+    assert_eq!(bench.present("", IDLE), Earlier::Restore);
     let mut bench = Bench::with_login();
     bench.present("a", IDLE);
     bench.relay.yield_to_successor(Refusal::Stale {
@@ -193,8 +193,8 @@ fn no_ticket_of_a_transaction_displaces_the_connections() {
         presented: Token(1),
         needed: Some(Token(2)),
     });
-    assert_eq!(bench.grant(), Request::Restore(String::new()));
-    assert_eq!(bench.present("a c", IDLE), Earlier::Restore(String::new()));
+    assert_eq!(bench.grant(), Request::Restore);
+    assert_eq!(bench.present("a c", IDLE), Earlier::Restore);
 }
 
 #[test]

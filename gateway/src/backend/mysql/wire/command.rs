@@ -49,8 +49,7 @@ pub(crate) struct Command<'a> {
 /// A command whose answer the gateway holds back until it has updated the session's tickets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Special {
-    Show(String),
-    ShowForTransaction(String),
+    Present(String),
     Reset,
     ChangeUser(UserName),
 }
@@ -119,7 +118,7 @@ impl<'a> Command<'a> {
             [QUERY, ..] => match judge(self.query_text().unwrap_or_default(), has_escapes) {
                 Verdict::Pass => (Response::Result, None),
                 Verdict::TransactionTicket(tickets) if self.is_whole => {
-                    let special = Special::ShowForTransaction(tickets.to_owned());
+                    let special = Special::Present(tickets.to_owned());
                     (Response::Result, Some(special))
                 }
                 Verdict::SessionTicket => return Look::Refuse(Refused::SessionTicket),

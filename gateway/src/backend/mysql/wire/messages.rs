@@ -39,9 +39,7 @@ pub(crate) enum Refused {
     NotReleased,
     /// The transaction's tickets have been revoked.
     Tickets(Refusal),
-    /// The connection's tickets have been revoked, and the gateway has released its named locks.
-    NamedLocks(Refusal),
-    /// A lock in the connection's user name was lost.
+    /// A lock of the login was lost.
     Login(Refusal),
     /// The command's tickets were lost, with the reason and the remedy.
     Lost(&'static str),
@@ -128,14 +126,6 @@ pub(crate) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
         Refused::PastTransaction => refusal(sequence, &PAST_TRANSACTION),
         Refused::Tickets(why) => refusal(sequence, &why),
         Refused::Login(why) => unwelcome(sequence, &Unwelcome::Login(why)).0,
-        Refused::NamedLocks(why) => {
-            let text = format!(
-                "{why}. The gateway has released this connection's named locks (GET_LOCK) for the \
-                 next holder; take them again before you rely on them. ({})",
-                why.code()
-            );
-            packet::error(sequence, FENCE, why.code(), &text)
-        }
         Refused::Lost(reason) => {
             let text = format!("the statement was not run, because {reason} (FN002)");
             packet::error(sequence, FENCE, "FN002", &text)

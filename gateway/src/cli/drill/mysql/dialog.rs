@@ -204,13 +204,10 @@ impl Dialog {
     /// Records the work that the job loses if `answer` is a refusal. It loses none with a ping or a
     /// rollback on a superseded connection.
     pub(super) fn note_refusal(&mut self, request: &Request, answer: &Answer) {
-        let is_misplaced = matches!(answer, Answer::Error { code, .. } if code == "FN005");
         let name = match (&request.special, request.payload.as_slice()) {
             _ if *answer == Answer::Accepted => None,
-            // The clients try a session ticket first, and then one for the transaction.
-            (Some(Special::Show(_)), _) if is_misplaced => None,
             (Some(Special::ChangeUser(_)), _) => Some(LOGIN.to_owned()),
-            (Some(Special::Show(_) | Special::ShowForTransaction(_)), _) => Some(TICKET.to_owned()),
+            (Some(Special::Present(_)), _) => Some(TICKET.to_owned()),
             (_, [PREPARE, text @ ..]) => self.statements(text).pop().map(|it| it.summary.name),
             _ => {
                 let work = request
@@ -278,26 +275,15 @@ impl Dialog {
 
     fn enter_special(&mut self, special: &Special, payload: &[u8], outcome: &Outcome) {
         let Some(status) = outcome.status() else {
-            // Do not rely on tickets that a refused presentation may have replaced.
-            if !matches!(special, Special::ShowForTransaction(_)) {
-                self.ledger.set_session(Locks::None);
-            }
             return;
         };
         self.status = status;
         match special {
-            Special::Show(tickets) | Special::ShowForTransaction(tickets) if tickets.is_empty() => {
+            Special::Present(tickets) if tickets.is_empty() => {
                 self.ledger.withdraw();
                 self.presentations.clear();
-                if matches!(special, Special::Show(_)) {
-                    self.ledger.set_session(Locks::None);
-                }
             }
-            Special::Show(tickets) => {
-                let locks = self.lock.in_tickets(tickets.as_bytes());
-                self.ledger.set_session(locks);
-            }
-            Special::ShowForTransaction(tickets) => {
+            Special::Present(tickets) => {
                 self.ledger
                     .present(self.lock.in_tickets(tickets.as_bytes()));
                 if !self.presentations.iter().any(|it| it == payload) {
@@ -308,7 +294,6 @@ impl Dialog {
                 self.end_transaction(false);
                 self.prepared.clear();
                 self.locks_tables = false;
-                self.ledger.reset_session();
                 if matches!(special, Special::ChangeUser(_)) {
                     let user = Fields(payload.get(1..).unwrap_or_default()).text();
                     let locks = self.lock.log_in(user.unwrap_or_default());

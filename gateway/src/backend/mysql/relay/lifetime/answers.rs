@@ -3,7 +3,7 @@
 use super::forecast::Forecast;
 use super::loss::{Cause, Loss, Span};
 use super::transaction::{Recovery, Results, Stage, Tickets};
-use super::{Event, Lifetime, Own, OwnTickets, Phase};
+use super::{Event, Lifetime, Own, Phase};
 use crate::backend::mysql::wire::response::IN_TRANSACTION;
 use crate::backend::mysql::wire::statement::Effect;
 
@@ -33,7 +33,7 @@ impl Lifetime {
         if let Some(status) = status {
             let has_ended = self.transaction.succeeded(forecast, results, status);
             // Tickets for one transaction are counted when they are presented.
-            if has_ended && self.transaction.tickets() == Tickets::None && self.has_own_tickets() {
+            if has_ended && self.transaction.tickets() == Tickets::None && self.registration.has_login() {
                 self.report(Event::Fenced);
             }
             if forecast.ends_with(Effect::RollbackTo) {
@@ -107,22 +107,10 @@ impl Lifetime {
             }
             (Own::Undo, Some(status)) => {
                 self.transaction.undone(status);
-                // The loss of the connection's own tickets releases the named locks first.
-                if self.transaction.has_valid_tickets() {
-                    self.give_up();
-                }
-            }
-            (Own::ReleaseNamedLocks(reason), _) => {
-                if value != b"0" {
-                    self.own = OwnTickets::default();
-                    self.loss = Some(Loss::of_named_locks(reason));
-                }
-                if !self.registration.carried.is_empty() {
-                    self.give_up();
-                }
+                self.give_up();
             }
             (Own::Abandon, Some(status)) => {
-                let ended = self.loss.take_if(|loss| !loss.is_of_connection());
+                let ended = self.loss.take();
                 self.is_ending_loss = self.objection.is_none()
                     && ended.is_some_and(|loss| loss.is_of_transaction(&self.transaction));
                 self.transaction.abandoned(status);

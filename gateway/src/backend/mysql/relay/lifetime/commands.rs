@@ -8,7 +8,7 @@ use super::loss::{Cause, Verdict};
 use super::presenting::Held;
 use super::transaction::{Stage, Tickets};
 use super::{Event, Lifetime, Own, Phase};
-use crate::backend::mysql::wire::command::{Command, Look, Prepared, Special};
+use crate::backend::mysql::wire::command::{Command, Prepared, Special};
 use crate::backend::mysql::wire::messages::{self, Refused};
 use crate::backend::mysql::wire::packet;
 use crate::backend::mysql::wire::response::Response;
@@ -90,7 +90,7 @@ impl Lifetime {
                 self.send(Own::Abandon);
             }
             Step::Refuse(_) if self.is_ending_loss => self.close_unended(),
-            Step::Refuse(why) => self.note_refused(command, why),
+            Step::Refuse(why) => self.note_refused(why),
             Step::DeferBegin => {
                 self.is_ending_loss = false;
                 self.transaction.defer_begin();
@@ -119,12 +119,7 @@ impl Lifetime {
     /// connection. The other rules must then have refused all work; this is their safety net.
     fn unregistered_lock(&self) -> Option<&LockName> {
         let registration = &self.registration;
-        let own = self.own.locks.iter().filter(|_| self.fences_connection());
-        let mut locks = registration
-            .login
-            .iter()
-            .chain(own)
-            .chain(self.counted.locks());
+        let mut locks = registration.login.iter().chain(self.counted.locks());
         locks.find(|lock| registration.can_bind && !registration.binds(lock))
     }
 
@@ -173,17 +168,9 @@ impl Lifetime {
         }
     }
 
-    fn note_refused(&mut self, command: Command<'_>, why: &Refused) {
+    fn note_refused(&mut self, why: &Refused) {
         if let Some(loss) = self.loss.as_mut().filter(|loss| loss.error() == *why) {
             loss.reported();
-            // A refused ticket for the connection outlasts the transaction that caused its refusal.
-            if !loss.is_of_connection()
-                && let Look::Answered(_, Some(Special::Show(tickets))) =
-                    command.look(self.transaction.has_backslash_escapes())
-                && !tickets.is_empty()
-            {
-                self.lose_own_tickets();
-            }
         }
         let refusal = match why {
             Refused::Misplaced => {
@@ -196,7 +183,7 @@ impl Lifetime {
                 messages::MISPLACED
             }
             Refused::SessionTicket => Refusal::SESSION_TICKET,
-            Refused::Tickets(refusal) | Refused::NamedLocks(refusal) => refusal.clone(),
+            Refused::Tickets(refusal) => refusal.clone(),
             Refused::Lost(_) => Refusal::NoTicket {
                 resource: "any table".into(),
                 wanted: "the lock whose ticket the session has lost".into(),

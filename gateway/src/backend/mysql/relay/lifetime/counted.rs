@@ -25,11 +25,6 @@ impl Counted {
         self.revocation.is_some()
     }
 
-    /// Whether these locks include all that the transaction relies on.
-    pub(super) fn is_covered_by(&self, locks: &[LockName]) -> bool {
-        self.locks.iter().all(|lock| locks.contains(lock))
-    }
-
     pub(super) fn revoke(&mut self, reason: Refusal) {
         self.revocation = Some(reason);
     }
@@ -39,7 +34,7 @@ impl Counted {
     /// relies on.
     pub(super) fn add(&mut self, locks: &[LockName]) -> Result<(), Refusal> {
         if let Some(reason) = &self.revocation
-            && !self.is_covered_by(locks)
+            && !self.locks.iter().all(|lock| locks.contains(lock))
         {
             return Err(reason.clone());
         }

@@ -49,7 +49,7 @@ impl Keeping {
             self.did_other_work = Some(command.may_use_table());
         }
         if let Some(special) = special {
-            let is_plain = matches!(special, Special::ShowForTransaction(_))
+            let is_plain = matches!(special, Special::Present(_))
                 && !command.payload().contains(&b',')
                 && !command.may_use_table();
             self.presentation = is_plain.then(|| command.payload().to_vec());

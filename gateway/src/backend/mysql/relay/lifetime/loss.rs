@@ -14,16 +14,9 @@ use crate::fence::refusal::Refusal;
 pub(super) struct Loss {
     cause: Cause,
     span: Span,
-    news: News,
-}
-
-/// The consequence of a loss that the gateway must report as an error before the client may
-/// continue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum News {
-    None,
-    Rollback,
-    NamedLocks,
+    /// Whether the gateway has rolled work back, and must report that as an error before the client
+    /// may continue.
+    is_unreported: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +36,6 @@ pub(super) enum Span {
     /// A transaction that the server has not opened yet, or one statement with autocommit.
     Next,
     Open,
-    Connection,
 }
 
 /// The fate of a command.
@@ -58,28 +50,15 @@ pub(super) enum Verdict {
 
 impl Loss {
     pub(super) fn new(cause: Cause, span: Span) -> Loss {
-        let news = match cause {
-            Cause::Undone(_) => News::Rollback,
-            _ => News::None,
-        };
-        Loss { cause, span, news }
-    }
-
-    /// Creates the loss of a connection whose named locks the gateway has released for a successor.
-    pub(super) fn of_named_locks(reason: Refusal) -> Loss {
         Loss {
-            cause: Cause::Revoked(reason),
-            span: Span::Connection,
-            news: News::NamedLocks,
+            is_unreported: matches!(cause, Cause::Undone(_)),
+            cause,
+            span,
         }
     }
 
     pub(super) fn is_undone(&self) -> bool {
         matches!(self.cause, Cause::Undone(_))
-    }
-
-    pub(super) fn is_of_connection(&self) -> bool {
-        self.span == Span::Connection
     }
 
     /// Whether answers must report an open transaction, without which drivers skip `ROLLBACK`.
@@ -89,44 +68,33 @@ impl Loss {
     }
 
     pub(super) fn is_of_transaction(&self, transaction: &Transaction) -> bool {
-        self.span == Span::Open || self.span == Span::Next && !transaction.autocommits()
+        self.span == Span::Open || !transaction.autocommits()
     }
 
     /// Whether a rollback to a savepoint ends the loss. No savepoint can be set after a refusal, so
     /// each precedes the refused tickets.
     pub(super) fn ends_at_savepoint(&self) -> bool {
-        self.cause == Cause::Refused && !self.is_of_connection()
+        self.cause == Cause::Refused
     }
 
     /// Records that the server has opened a transaction.
     pub(super) fn begun(&mut self) {
-        if self.span == Span::Next {
-            self.span = Span::Open;
-        }
+        self.span = Span::Open;
     }
 
     /// Records that the client has got [`Loss::error`].
     pub(super) fn reported(&mut self) {
-        self.news = News::None;
+        self.is_unreported = false;
     }
 
     /// Returns the error for a refused command.
     pub(super) fn error(&self) -> Refused {
-        Refused::Lost(match (&self.cause, self.span) {
-            (Cause::Revoked(why) | Cause::Undone(why), _) => {
-                return match self.news {
-                    News::NamedLocks => Refused::NamedLocks(why.clone()),
-                    News::None | News::Rollback => Refused::Tickets(why.clone()),
-                };
-            }
-            (_, Span::Connection) => {
-                "the connection's ticket was refused. Present a current one, or clear it with \
-                 SET @fence_ticket = ''."
-            }
-            (Cause::Refused, _) => {
+        Refused::Lost(match &self.cause {
+            Cause::Revoked(why) | Cause::Undone(why) => return Refused::Tickets(why.clone()),
+            Cause::Refused => {
                 "its transaction's ticket was refused. Send ROLLBACK, or present a current ticket."
             }
-            (Cause::RolledBack, _) => {
+            Cause::RolledBack => {
                 "the server has rolled back the transaction that had the ticket. Send ROLLBACK, \
                  and repeat the transaction with its ticket."
             }
@@ -153,28 +121,21 @@ impl Loss {
         let (is_alone, is_rest_inert) = effects.fold((true, true), |(_, inert), it| {
             (false, inert && it.is_inert())
         });
-        let (is_harmless, is_reported) = (!command.may_use_table(), self.news == News::None);
+        let (is_harmless, is_reported) = (!command.may_use_table(), !self.is_unreported);
         let switches_on = !transaction.autocommits()
             && matches!(first, Effect::Set { autocommit, .. } if autocommit == Some(true));
         let commits_implicitly = switches_on || matches!(first, Effect::Begin { .. });
         match (special, first) {
             // No ticket can bring back the work that the gateway has rolled back.
-            (Some(Special::ShowForTransaction(_)), _)
-                if self.is_of_connection() || self.is_undone() =>
-            {
-                Verdict::Refuse
-            }
+            (Some(Special::Present(_)), _) if self.is_undone() => Verdict::Refuse,
             (Some(_), _) => pass_if(is_reported),
-            (_, Effect::Rollback) if self.is_of_connection() => pass_if(is_harmless),
             (_, Effect::Rollback) if is_rest_inert => Verdict::EndAndPass,
             (_, Effect::Commit) => Verdict::EndAndRefuse,
-            _ if self.news == News::NamedLocks => Verdict::Refuse,
             (_, Effect::Savepoint) if self.cause != Cause::RolledBack => Verdict::Refuse,
             (_, Effect::RollbackTo | Effect::ReleaseSavepoint) => {
                 pass_if(is_harmless && matches!(self.cause, Cause::Refused | Cause::RolledBack))
             }
             (_, Effect::UnlockTables) => pass_if(is_alone && transaction.used_at().is_none()),
-            _ if self.is_of_connection() => pass_if(is_harmless && !commits_implicitly),
             (_, Effect::Begin { .. }) if self.span == Span::Next && is_alone => Verdict::Pass,
             _ if switches_on || commits_implicitly && self.span == Span::Open => {
                 match is_reported && is_rest_inert {

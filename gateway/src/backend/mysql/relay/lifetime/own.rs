@@ -2,7 +2,6 @@
 //! answers.
 
 use super::transaction::Failure;
-use crate::fence::refusal::Refusal;
 
 pub(in super::super) const BEGIN: &str = "start transaction";
 
@@ -18,9 +17,6 @@ pub(in super::super) enum Own {
     /// Rolls back for a successor, and opens an empty transaction. The client still believes in its
     /// transaction, and has to end it itself.
     Undo,
-    /// Releases the session's `GET_LOCK` locks. Migration tools take one beside their ticket, and
-    /// it would block the successor.
-    ReleaseNamedLocks(Refusal),
     /// Rolls back a transaction that has lost its tickets.
     Abandon,
     SetScope,
@@ -30,8 +26,8 @@ pub(in super::super) enum Own {
 
 impl Own {
     /// Returns the command's SQL, or `None` for a ping, which does not clear the last statement's
-    /// warnings. The queries have a `LIMIT` and a cast, so that the session's `sql_select_limit`
-    /// and `character_set_results` cannot change their answers.
+    /// warnings. The query has a `LIMIT` and a cast, so that the session's `sql_select_limit`
+    /// and `character_set_results` cannot change its answer.
     pub(in super::super) fn sql(&self) -> Option<&'static str> {
         Some(match self {
             Own::Recover(_) | Own::Refresh => return None,
@@ -41,7 +37,6 @@ impl Own {
                  limit 1"
             }
             Own::Undo => "rollback and chain no release",
-            Own::ReleaseNamedLocks(_) => "select cast(release_all_locks() as binary) limit 1",
             Own::Abandon => "rollback and no chain no release",
             Own::SetScope => "set @fence_scope = 'transaction'",
             Own::Disown(true) => "set @fence_released = 1",

@@ -1,14 +1,14 @@
 //! Handles the commands that change a session's tickets: a presentation, a reset and a change of
 //! user. The server's answer and all later commands wait until the fence has answered.
 //!
-//! A further ticket for a transaction adds to its earlier ones, and to the connection's own if they
-//! fence all of its work. After `SET a`, `SET b`, the successor of either lock stops the
-//! transaction, while guard rules see only b.
+//! A further ticket for a transaction adds to its earlier ones, and to those of the login. After
+//! `SET a`, `SET b`, the successor of either lock stops the transaction, while guard rules see only
+//! b and the login's locks.
 
 use super::counted::Counted;
 use super::loss::{Cause, Loss, Span};
 use super::transaction::Tickets;
-use super::{Event, Lifetime, Output, Own, OwnTickets, Phase, Request};
+use super::{Event, Lifetime, Output, Own, Phase, Request};
 use crate::backend::mysql::relay::Earlier;
 use crate::backend::mysql::wire::command::Special;
 use crate::backend::mysql::wire::messages::{self, Unwelcome};
@@ -16,9 +16,6 @@ use crate::backend::mysql::wire::packet;
 use crate::backend::mysql::wire::response::report_transaction;
 use crate::backend::mysql::wire::statement::Isolation;
 use crate::fence::refusal::Refusal;
-
-const IN_TRANSACTION: Refusal =
-    Refusal::Misplaced("a transaction is open; use SET @fence_transaction_ticket within one");
 
 /// A command whose answer the gateway holds back.
 #[derive(Clone, Debug)]
@@ -41,7 +38,7 @@ impl Held {
 
     fn tickets(&self) -> &str {
         match &self.special {
-            Special::Show(tickets) | Special::ShowForTransaction(tickets) => tickets,
+            Special::Present(tickets) => tickets,
             Special::Reset | Special::ChangeUser(_) => "",
         }
     }
@@ -77,26 +74,28 @@ impl Lifetime {
             return self.conclude(outcome);
         }
         match held.special.clone() {
-            Special::ShowForTransaction(tickets) => self.present_for_transaction(&tickets),
-            Special::Show(tickets) => self.present_for_connection(tickets),
+            Special::Present(tickets) => self.present(&tickets),
             Special::Reset => {
                 self.forget_session();
                 match self.transaction.tickets() {
-                    Tickets::Kept if self.initial_tickets.is_empty() => self.conclude(Ok(())),
+                    Tickets::Kept => self.conclude(Ok(())),
                     // A new admission may need the lock service, which may be down.
                     Tickets::None
                         if self.registration.is_bound()
-                            && self.registration.carried == self.initial_tickets =>
+                            && self.registration.carried.is_empty() =>
                     {
                         self.conclude(Ok(()))
                     }
-                    _ => self.register(self.initial_tickets.clone()),
+                    _ => {
+                        self.transaction.set_tickets(Tickets::None);
+                        self.ask(Request::Reset);
+                    }
                 }
             }
             Special::ChangeUser(name) => {
                 self.forget_session();
                 self.transaction.set_tickets(Tickets::None);
-                self.ask(Request::Welcome(name, self.initial_tickets.clone()));
+                self.ask(Request::Welcome(name));
             }
         }
     }
@@ -107,10 +106,8 @@ impl Lifetime {
             return;
         };
         self.keeping.forget_presentation();
-        match held.special {
-            Special::Show(_) => self.lose_own_tickets(),
-            Special::ShowForTransaction(_) => self.lose(Cause::Refused),
-            Special::Reset | Special::ChangeUser(_) => {}
+        if let Special::Present(_) = held.special {
+            self.lose(Cause::Refused);
         }
         if held.outcome.is_some() {
             self.transaction.set_tickets(Tickets::Expired);
@@ -118,45 +115,7 @@ impl Lifetime {
         }
     }
 
-    fn present_for_connection(&mut self, tickets: String) {
-        let has_purpose = self.fences_connection() || self.has_rules;
-        // The Node.js client presents tickets for a transaction, and then makes them the
-        // connection's.
-        let is_promotion = has_purpose
-            && self.registration.carried == tickets
-            && self.counted.is_covered_by(&self.registration.locks);
-        if self.transaction.has_begun() {
-            if !tickets.is_empty() {
-                self.lose_own_tickets();
-            }
-            self.conclude(Err(IN_TRANSACTION));
-        } else if tickets.is_empty() || is_promotion || !self.is_counting() {
-            self.register(tickets);
-        } else if has_purpose {
-            // Tickets for the next transaction were presented earlier and must stay in force, so
-            // add to them instead of replacing them.
-            self.admit();
-        } else {
-            self.conclude(Err(Refusal::UNFENCED_CONNECTION));
-        }
-    }
-
-    /// Makes `tickets` the connection's own tickets, and drops all others.
-    fn register(&mut self, tickets: String) {
-        self.transaction.set_tickets(Tickets::None);
-        self.loss = None;
-        self.ask(Request::Register(tickets));
-    }
-
-    pub(super) fn registered(&mut self, outcome: Result<(), Refusal>) {
-        self.adopt_carried();
-        if outcome.is_err() {
-            self.lose_own_tickets();
-        }
-        self.conclude(outcome);
-    }
-
-    fn present_for_transaction(&mut self, tickets: &str) {
+    fn present(&mut self, tickets: &str) {
         let (state, used_at) = (self.transaction.tickets(), self.transaction.used_at());
         let registration = &self.registration;
         let is_carried = registration.carried == tickets;
@@ -197,11 +156,10 @@ impl Lifetime {
         let is_used = self.transaction.used_at().is_some() && state != Tickets::Kept;
         let is_withdrawal = tickets.is_empty() && !is_used;
         let is_intact = self.registration.is_bound() && !self.counted.is_revoked();
-        let keeps_own = self.binds_connection() && !matches!(held.special, Special::Show(_));
         let earlier = match state {
             Tickets::None if self.registration.is_bound() => Earlier::Retain,
             Tickets::Valid if is_intact && !is_withdrawal => Earlier::Retain,
-            _ if keeps_own => Earlier::Restore(self.own.text.clone()),
+            _ if self.registration.has_login() => Earlier::Restore,
             _ => Earlier::Drop,
         };
         self.ask(Request::Admit {
@@ -223,16 +181,12 @@ impl Lifetime {
         if is_first && !self.counted.is_empty() {
             self.report(Event::Fenced);
         }
-        let state = match !self.own.text.is_empty() || self.registration.is_in_fence {
+        let state = match self.registration.is_in_fence {
             true => Tickets::Valid,
             false if self.counted.is_empty() => Tickets::None,
             false => self.transaction.tickets(),
         };
         self.transaction.set_tickets(state);
-        if outcome.is_err() && self.binds_connection() && !self.registration.is_bound() {
-            self.own = OwnTickets::default();
-            self.lose_own_tickets();
-        }
         self.presented(outcome);
     }
 
@@ -242,21 +196,12 @@ impl Lifetime {
             return;
         };
         let is_harmless = held.tickets().is_empty() || self.has_transaction_tickets();
-        match (&outcome, &held.special) {
-            (Ok(()), special) => {
-                if let Special::Show(_) = special {
-                    self.adopt_carried();
-                }
-                self.loss = None;
-            }
-            (Err(_), Special::Show(_)) => {
-                self.own = OwnTickets::default();
-                self.lose_own_tickets();
-            }
-            (Err(Refusal::Stale { .. }), _) => self.lose(Cause::Refused),
+        match &outcome {
+            Ok(()) => self.loss = None,
+            Err(Refusal::Stale { .. }) => self.lose(Cause::Refused),
             // The transaction continues under its earlier tickets, or has asked for none.
-            (Err(_), _) if is_harmless => {}
-            (Err(_), _) => self.lose(Cause::Refused),
+            Err(_) if is_harmless => {}
+            Err(_) => self.lose(Cause::Refused),
         }
         match &mut self.held {
             Some(held) if held.answer.is_none() => held.outcome = Some(outcome),
@@ -266,7 +211,7 @@ impl Lifetime {
 
     /// Answers the held command. The answer counts the tickets as affected rows. The server's own
     /// answer has 0 there, so a client can tell that a gateway has accepted its tickets.
-    fn conclude(&mut self, outcome: Result<(), Refusal>) {
+    pub(super) fn conclude(&mut self, outcome: Result<(), Refusal>) {
         let Some(held) = self.held.take() else {
             return;
         };
@@ -307,7 +252,6 @@ impl Lifetime {
         let Some(held) = self.held.take() else {
             return;
         };
-        self.adopt_carried();
         let answer = match outcome {
             Ok(()) => held.answer.unwrap_or_default(),
             Err(unwelcome) => {
@@ -336,11 +280,6 @@ impl Lifetime {
         self.is_counting() && !self.counted.is_revoked() && !self.registration.carried.is_empty()
     }
 
-    /// Whether the connection has tickets of its own that fence all of its work.
-    pub(super) fn binds_connection(&self) -> bool {
-        self.fences_connection() && self.registration.can_bind && self.has_own_tickets()
-    }
-
     /// Records the loss of the transaction's tickets.
     pub(super) fn lose(&mut self, cause: Cause) {
         let span = match self.transaction.has_begun() {
@@ -348,12 +287,5 @@ impl Lifetime {
             false => Span::Next,
         };
         self.loss.get_or_insert(Loss::new(cause, span));
-    }
-
-    /// Records that the connection's own tickets were refused.
-    pub(super) fn lose_own_tickets(&mut self) {
-        if self.fences_connection() {
-            self.loss = Some(Loss::new(Cause::Refused, Span::Connection));
-        }
     }
 }

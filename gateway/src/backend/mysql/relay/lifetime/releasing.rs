@@ -3,9 +3,9 @@
 //! A release lets the successor in. So it happens only when the server has answered all work under
 //! the registration completely, and has committed it or rolled it back.
 
-use super::loss::{Cause, Loss, Span};
+use super::loss::Cause;
 use super::transaction::{Stage, Tickets};
-use super::{Event, Lifetime, Output, Own, OwnTickets, Phase, Request};
+use super::{Event, Lifetime, Output, Own, Phase, Request};
 use crate::backend::mysql::wire::messages::Refused;
 use crate::fence::refusal::Refusal;
 
@@ -31,8 +31,10 @@ impl Lifetime {
                 }
                 self.release();
             }
-            _ if self.transaction.is_outdated() => self.send(Own::Refresh),
-            Tickets::Valid | Tickets::None => self.revoke(reason),
+            Tickets::Valid if self.transaction.is_outdated() => self.send(Own::Refresh),
+            Tickets::Valid => self.revoke(reason),
+            // Only a login binds a connection that has no tickets for a transaction.
+            Tickets::None => self.end_login(reason),
         }
     }
 
@@ -56,10 +58,10 @@ impl Lifetime {
         }
     }
 
-    /// Asks the fence to drop revoked tickets. The connection's own ones stay in force if they can.
+    /// Asks the fence to drop revoked tickets. Those of the login stay in force.
     pub(super) fn give_up(&mut self) {
-        self.ask(match self.binds_connection() {
-            true => Request::Restore(self.own.text.clone()),
+        self.ask(match self.registration.has_login() {
+            true => Request::Restore,
             false => Request::Unbind,
         });
     }
@@ -70,25 +72,16 @@ impl Lifetime {
         let cause = match self.transaction.stage() {
             Stage::Used => {
                 self.report(Event::RolledBack(reason.clone()));
-                Cause::Undone(reason.clone())
+                Cause::Undone(reason)
             }
-            _ => Cause::Revoked(reason.clone()),
+            _ => Cause::Revoked(reason),
         };
+        self.loss.take_if(|loss| !loss.is_undone());
+        self.lose(cause);
         // Roll back even if the statements' text suggests that no table was used.
-        if self.transaction.has_begun() {
-            self.send(Own::Undo);
-        }
-        if self.transaction.tickets() == Tickets::None {
-            self.own = OwnTickets::default();
-            self.loss = Some(Loss::new(cause, Span::Connection));
-            self.send(Own::ReleaseNamedLocks(reason));
-        } else {
-            self.loss
-                .take_if(|loss| !loss.is_of_connection() && !loss.is_undone());
-            self.lose(cause);
-            if !self.transaction.has_begun() {
-                self.give_up();
-            }
+        match self.transaction.has_begun() {
+            true => self.send(Own::Undo),
+            false => self.give_up(),
         }
     }
 
@@ -98,7 +91,8 @@ impl Lifetime {
             return;
         }
         let request = self.keeping.tickets_expired(&self.registration.carried);
-        match request.filter(|_| !self.transaction.is_working() && !self.has_own_tickets()) {
+        let may_keep = !self.transaction.is_working() && !self.registration.has_login();
+        match request.filter(|_| may_keep) {
             Some(request) => self.ask(request),
             None => self.release(),
         }
@@ -119,12 +113,12 @@ impl Lifetime {
         self.release();
     }
 
-    /// Replaces expired or kept tickets by the connection's own.
+    /// Replaces expired or kept tickets by those of the login, if there are any.
     pub(super) fn release(&mut self) {
         let may_unbind = self.registration.is_bound() && !self.transaction.locks_tables();
-        self.ask(match !self.has_own_tickets() && may_unbind {
+        self.ask(match !self.registration.has_login() && may_unbind {
             true => Request::Unbind,
-            false => Request::Restore(self.own.text.clone()),
+            false => Request::Restore,
         });
     }
 
@@ -147,23 +141,11 @@ impl Lifetime {
     /// Takes the outcome of [`Request::Restore`]. If the earlier tickets could not be released,
     /// their state stays, and the next command that may write tries again.
     pub(super) fn restored(&mut self, outcome: Result<(), Refusal>) {
-        let is_revoking = self.transaction.has_valid_tickets();
-        if let Err(refusal) = outcome {
-            if matches!(refusal, Refusal::Stale { .. }) && self.binds_connection() {
-                self.send(Own::ReleaseNamedLocks(refusal.clone()));
-            }
-            if is_revoking {
-                return;
-            }
-            self.report(Event::Refused(refusal));
-            if self.registration.is_unsettled {
-                return;
-            }
-            self.own = OwnTickets::default();
-            self.lose_own_tickets();
-        }
-        if !is_revoking {
-            self.released();
+        match outcome {
+            // Revoked tickets last until the client ends their transaction.
+            _ if self.transaction.has_valid_tickets() => {}
+            Ok(()) => self.released(),
+            Err(refusal) => self.report(Event::Refused(refusal)),
         }
     }
 

@@ -130,17 +130,15 @@ impl Fence {
         self.is_down = !is_available;
         self.outages_left -= u8::from(self.is_down);
         let answer = match request {
-            Request::Register(tickets) => Answer::Registered(self.show(tickets)),
-            Request::Restore(tickets) => Answer::Restored(self.show(tickets)),
-            Request::Welcome(_, tickets) => {
-                Answer::Welcomed(self.show(tickets).map_err(Unwelcome::Login))
-            }
+            Request::Reset => Answer::Reset(self.show("")),
+            Request::Restore => Answer::Restored(self.show("")),
+            Request::Welcome(_) => Answer::Welcomed(self.show("").map_err(Unwelcome::Login)),
             Request::Admit {
                 tickets, earlier, ..
             } => Answer::Admitted(match earlier {
                 Earlier::Drop => self.show(tickets),
                 Earlier::Retain => self.extend(tickets),
-                Earlier::Restore(own) => self.show(own).and_then(|()| self.extend(tickets)),
+                Earlier::Restore => self.show("").and_then(|()| self.extend(tickets)),
             }),
             Request::Keep { .. } => {
                 self.is_kept = !self.retains && !self.bound.is_empty();

@@ -152,7 +152,7 @@ fn a_change_of_user_is_a_login_whose_end_is_held() {
     );
     assert_eq!(bench.server(&ok(3), 4), b"");
     let name = UserName::parse(b"lk~17~nightly~app").unwrap();
-    assert_eq!(bench.grant(), Request::Welcome(name, String::new()));
+    assert_eq!(bench.grant(), Request::Welcome(name));
     assert_eq!((bench.to_client, bench.to_server), (ok(3), query(WRITE)));
 }
 
