@@ -11,9 +11,8 @@
 //! From the outside in: [`Gateway`] accepts connections, and `login` connects them to the server
 //! using the parsers in `handshake`. `relay` is the state machine of a session, which keeps those
 //! two rules; it reads the packets of both sides with `command` and `response`. Its shell presents
-//! tickets to the fence through `session` and [`admin`], which also kills older holders that block
-//! a holder's statement. The files in `sql/` are the fence itself, which `script` and `guard`
-//! assemble for [`install`].
+//! tickets to the fence through `session` and [`admin`]. The files in `sql/` are the fence
+//! itself, which `script` and `guard` assemble for [`install`].
 
 use std::sync::Arc;
 
@@ -59,8 +58,6 @@ pub type Gateway = gateway::Gateway<Mysql>;
 /// The MariaDB-specific state of a gateway.
 pub struct Mysql {
     allow_superusers: bool,
-    /// Whether a session's own tickets fence all of its work, and not only guarded tables.
-    fences_connections: bool,
     fenced_users: Vec<String>,
     /// The name of the gateway's own account. No client may log in under it.
     own_account: String,
@@ -97,7 +94,6 @@ impl Backend for Mysql {
         Ok(Mysql {
             tenants: of_tenants.map(|rule| rule.schema.clone()).collect(),
             allow_superusers: mysql.allow_superusers,
-            fences_connections: mysql.fence_connections,
             fenced_users: mysql.fenced_users.clone(),
             own_account: mysql.user.clone(),
             target: authentication::target(mysql, mysql.tls)?,
@@ -326,10 +322,9 @@ impl Gateway {
     async fn refuse_at_limit(self: Arc<Gateway>, mut refused: AtLimit, peer: Peer) -> NoSession {
         let who = Who::new(peer, &refused.name.user, &refused.application);
         let client = Client::new(Arc::clone(&self.telemetry), who);
-        let tickets = refused.tickets.filter(|_| self.server.fences_connections);
         let session = Session::new(self, Writer::unconnected(), client);
         let mut reason = "the account has reached a limit of the database server".to_owned();
-        let tickets = tickets.unwrap_or_default();
+        let tickets = refused.tickets.unwrap_or_default();
         let making_room = Box::pin(session.make_room(&refused.name, &tickets));
         if lingering::attend(&mut refused.client, &mut Vec::new(), making_room).await == Ok(true) {
             reason += "; earlier holders of its locks are now shut out, so it can try again";

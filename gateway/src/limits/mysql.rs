@@ -13,9 +13,6 @@ pub const EVICT_PAUSE: Duration = Duration::from_millis(110);
 /// off, because InnoDB refreshes its answer only after a pause in which nobody polls.
 pub const EVICT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Longest time between two polls for the connections that block one statement of a holder.
-pub const CLEAR_PAUSE_MAX: Duration = Duration::from_secs(5);
-
 /// The oldest MariaDB that the fence was tested on.
 pub const MARIADB_VERSION_MIN: (u32, u32) = (10, 11);
 /// The oldest MySQL whose manual documents all behaviour that the fence needs.

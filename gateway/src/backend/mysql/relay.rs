@@ -194,8 +194,6 @@ pub(super) enum Event {
     Fenced,
     Refused(Refusal),
     RefusedByServer(ServerRefusal),
-    /// A statement has timed out waiting for a database lock.
-    LockTimeout,
     /// A successor has had to wait for a registration that no transaction was using.
     Contended,
     /// The gateway has rolled a transaction back for a successor.

@@ -188,17 +188,6 @@ impl Admin {
         Ok(false)
     }
 
-    /// Kills older holders that block a statement of this connection, or blocked it until it
-    /// `gave_up`. Returns their number.
-    pub(crate) async fn end_blockers(
-        &self,
-        thread: Thread,
-        gave_up: bool,
-    ) -> Result<i32, CallError> {
-        let parameters = (thread.connection, gave_up).into();
-        self.end("call fence.clear_way(?, ?)", parameters).await
-    }
-
     /// Whether any session may still write under a lower token of this lock.
     pub(crate) async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, CallError> {
         let sql = "call fence.is_behind(?, ?)";
@@ -352,14 +341,11 @@ impl Admin {
         }
     }
 
+    /// Kills the connections that block the gateway's connection `waiter`, and returns their number.
     async fn evict_round(&self, waiter: u64, set: &TicketSet) -> Result<i32, CallError> {
         let (locks, tokens, count) = lists(set);
+        let sql = "call fence.evict(?, ?, ?, ?)";
         let parameters = (locks, tokens, count, waiter).into();
-        self.end("call fence.evict(?, ?, ?, ?)", parameters).await
-    }
-
-    /// Calls a procedure that kills blocking connections, and returns their number.
-    async fn end(&self, sql: &'static str, parameters: Params) -> Result<i32, CallError> {
         let asked = Instant::now();
         let mut evictor = Arc::clone(&self.evictor).lock_owned().await;
         // InnoDB refreshes its list of transactions only after a pause between reads. A list

@@ -7,7 +7,6 @@ use std::task::{Context, Poll, ready};
 
 use lockd_protocol::types::LockName;
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, Sleep};
 
 use super::admin::abandoned::Origin;
@@ -27,15 +26,8 @@ use crate::net::stream::Stream;
 use crate::net::tasks;
 use crate::net::upstream::CallError;
 
-/// The state of a statement that has had to wait for a lock of the server.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LockWait {
-    Ongoing,
-    TimedOut,
-}
-
 /// The sequence numbers of a session's admissions begin above this value. Their lowest bits are
-/// flags: see `fence.is_binding` and `fence.retains`.
+/// flags: see `fence.is_binding` and `fence.retains`. Every registration of a session binds.
 const REGISTRATION_BASE: i64 = 3 << 61;
 const FLAGS: i64 = 7;
 const BINDING: i64 = 2;
@@ -62,15 +54,11 @@ pub(crate) struct Writer {
     can_bind: bool,
     /// False if no table of the server had a guard when the session was identified for its login.
     may_have_guards: bool,
-    /// Whether the admission in progress is for one transaction.
-    is_for_transaction: bool,
-    /// Whether the user name has locks, so that every registration is binding.
+    /// Whether the user name or the start-up packet has locks.
     is_bound_by_login: bool,
     binding: Option<Binding>,
     /// The result of a release that is still being retried. Dropping it ends the retries.
     releasing: Option<oneshot::Receiver<()>>,
-    /// The task that kills older holders that block this session.
-    clearing: Option<JoinHandle<()>>,
     /// The login's entry in [`ReadLocks`](super::read_locks::ReadLocks), while it has that lock.
     read_lock: Option<Arc<TicketSet>>,
 }
@@ -98,11 +86,9 @@ impl Writer {
             carries: false,
             can_bind: false,
             may_have_guards: true,
-            is_for_transaction: false,
             is_bound_by_login: false,
             binding: None,
             releasing: None,
-            clearing: None,
             read_lock: None,
         }
     }
@@ -149,11 +135,7 @@ impl Writer {
         gateway: &Gateway,
         set: &TicketSet,
         purpose: Purpose,
-        binds: bool,
     ) -> Result<(), Refusal> {
-        if !binds && !gateway.has_rules() {
-            return Err(Refusal::UNFENCED_CONNECTION);
-        }
         let thread = self.thread.clone()?;
         if gateway.admin.abandoned.blocks(&self.origin, set) {
             gateway.await_fence().await?;
@@ -162,7 +144,7 @@ impl Writer {
             let reason = "a holder's connection from before the switchover has not ended yet";
             ended.map_err(|_| Refusal::Unavailable(reason.into()))??;
         }
-        let binds = binds && self.can_bind;
+        let binds = self.can_bind;
         let purpose = match self.is_login_registered(set) {
             true => Purpose::Reuse,
             false => purpose,
@@ -209,16 +191,14 @@ impl session::Writer for Writer {
     type Server = Mysql;
 
     async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
-        let binds =
-            self.is_for_transaction || self.is_bound_by_login || gateway.server.fences_connections;
         if !self.is_login_registered(set) {
-            self.binding.take_if(|it| !(binds && it.watch.reuse(set)));
+            self.binding.take_if(|it| !it.watch.reuse(set));
         }
         let purpose = match self.binding {
             Some(_) => Purpose::Reuse,
             None => Purpose::Replace,
         };
-        self.admit(gateway, set, purpose, binds).await
+        self.admit(gateway, set, purpose).await
     }
 
     async fn release(&mut self, gateway: &Gateway) -> Result<(), CallError> {
@@ -296,14 +276,6 @@ impl Session {
             let read_locks = &self.gateway.server.read_locks;
             self.writer.read_lock = is_held.then(|| read_locks.add(&self.login));
         }
-    }
-
-    /// Like [`Session::show`], for tickets that fence a whole transaction.
-    pub(crate) async fn show_for_transaction(&mut self, text: &str) -> Result<(), Refusal> {
-        self.writer.is_for_transaction = true;
-        let presented = self.show(text).await;
-        self.writer.is_for_transaction = false;
-        presented
     }
 
     /// Ends the session's tickets, and leaves their registration in the fence, unless it cannot be
@@ -408,44 +380,11 @@ impl Session {
             return Err(messages::AFTER_WRITE);
         }
         self.writer
-            .admit(&self.gateway, &set, purpose, true)
+            .admit(&self.gateway, &set, purpose)
             .await?;
         let earlier = self.now_carries(text, locks, set);
         self.note_local(&earlier);
         Ok(())
-    }
-
-    /// Kills older holders that block a statement of this session. Runs in the background, so that
-    /// the statement's answer is not delayed.
-    pub(crate) fn end_blockers(&mut self, wait: LockWait) {
-        let gave_up = wait == LockWait::TimedOut;
-        let Some(thread) = self.writer.registered() else {
-            return;
-        };
-        let clearing = self.writer.clearing.as_ref();
-        if clearing.is_some_and(|task| !task.is_finished()) {
-            return;
-        }
-        let gateway = Arc::clone(&self.gateway);
-        self.writer.clearing = Some(tasks::spawn(async move {
-            match gateway.admin.end_blockers(thread, gave_up).await {
-                Ok(0) => {}
-                Ok(ended) => {
-                    gateway.telemetry.metrics.evictions.inc();
-                    tracing::info!(
-                        ended,
-                        "terminated the sessions of old holders that blocked a newer holder's \
-                         statement"
-                    );
-                }
-                Err(error) => tracing::warn!(
-                    %error,
-                    "cannot check whether an old holder blocks a lock holder's waiting statement; \
-                     writes stay safe, but the statement may wait until that holder's transaction \
-                     ends"
-                ),
-            }
-        }));
     }
 
     /// Accepts or refuses a session after a login or a change of user. Admits the locks in its user

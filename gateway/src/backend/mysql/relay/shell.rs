@@ -14,14 +14,14 @@ use super::{Answer, Earlier, Event, Options, Phase, Registration, Relay, Request
 use crate::admission::hold::{Budget, Hold};
 use crate::admission::login::UserName;
 use crate::backend::mysql::fence::admin::Purpose;
-use crate::backend::mysql::fence::session::{LockWait, Session};
+use crate::backend::mysql::fence::session::Session;
 use crate::backend::mysql::wire::authentication::Authenticated;
 use crate::backend::mysql::wire::messages::Unwelcome;
 use crate::backend::mysql::wire::packet::HEADER_BYTES;
 use crate::backend::mysql::wire::response::ok_status;
 use crate::fence::refusal::Refusal;
 use crate::limits::{
-    ADMIN_CALL_TIMEOUT, CLEAR_PAUSE_MAX, DRAIN_LOCK_TIMEOUT, HOLD_CLOSE_TIMEOUT, HOLD_PAUSE,
+    ADMIN_CALL_TIMEOUT, HOLD_CLOSE_TIMEOUT, HOLD_PAUSE,
     MYSQL_CONTENTION_TIME, MYSQL_KEEP_TIME,
 };
 use crate::net::legs::{Allowed, End, Legs, Silent};
@@ -37,8 +37,8 @@ pub(crate) struct Shell {
     /// The limits of the wait for the answer to the gateway's latest own command.
     own_budget: Budget,
     findings: Changes,
-    /// The state that the timer measures, and the timer's current pause.
-    stall: Option<(Stall, Duration)>,
+    /// The state that the timer measures.
+    stall: Option<Stall>,
     timer: Pin<Box<Sleep>>,
     /// The time at which a kept registration is released.
     kept_until: Instant,
@@ -49,8 +49,6 @@ pub(crate) struct Shell {
 /// A state of a session on which the gateway acts if it lasts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stall {
-    /// A holder's command awaits the answer with this number. An older holder may be blocking it.
-    Unanswered(u64),
     /// A command of the gateway awaits the answer with this number.
     OwnUnanswered(u64),
     /// A registration is kept until this time.
@@ -246,7 +244,6 @@ impl Shell {
             Event::Fenced => telemetry.count_fenced_transaction(),
             Event::Refused(refusal) => client.refused(&refusal, ""),
             Event::RefusedByServer(refused) => client.refused_by_server(refused.as_refusal()),
-            Event::LockTimeout => self.session.end_blockers(LockWait::TimedOut),
             Event::Contended => self.contended_until = Some(Instant::now() + MYSQL_CONTENTION_TIME),
             Event::RolledBack(reason) => {
                 telemetry.metrics.evictions.inc();
@@ -291,7 +288,7 @@ impl Shell {
             return self.session.extend(text, Purpose::Add).await;
         }
         match earlier {
-            Earlier::Drop => return self.session.show_for_transaction(text).await,
+            Earlier::Drop => return self.session.show(text).await,
             Earlier::Retain => {}
             Earlier::Restore => self.session.admit_connection().await?,
         }
@@ -336,28 +333,20 @@ impl Shell {
         } else if relay.lifetime.is_keeping() && relay.may_yield() {
             let left = self.kept_until.saturating_duration_since(Instant::now());
             (Stall::Kept(self.kept_until), left)
-        } else if !relay.expected.is_empty() && self.session.carries() {
-            (Stall::Unanswered(answer), DRAIN_LOCK_TIMEOUT)
         } else {
             return Poll::Pending;
         };
-        if self.stall.is_none_or(|(measured, _)| measured != stall) {
+        if self.stall != Some(stall) {
             if let Stall::OwnUnanswered(_) = stall {
                 self.own_budget = Budget::start();
             }
-            self.stall = Some((stall, pause));
+            self.stall = Some(stall);
             self.timer.as_mut().reset(Instant::now() + pause);
         }
         ready!(self.timer.as_mut().poll(cx));
         let (gateway, has_client_left) = (&self.session.gateway, self.legs.client_ended());
         match self.stall.take() {
-            Some((Stall::Unanswered(_), pause)) => {
-                let pause = CLEAR_PAUSE_MAX.min(2 * pause);
-                self.stall = Some((stall, pause));
-                self.timer.as_mut().reset(Instant::now() + pause);
-                self.session.end_blockers(LockWait::Ongoing);
-            }
-            Some((Stall::Kept(_), _)) => relay.handle(Input::KeepingExpired),
+            Some(Stall::Kept(_)) => relay.handle(Input::KeepingExpired),
             _ => {
                 self.own_budget
                     .check(gateway, has_client_left)
@@ -366,7 +355,7 @@ impl Shell {
                             format!("the gateway has stopped waiting for an answer, because {why}");
                         End::ServerBroke(io::Error::new(io::ErrorKind::TimedOut, text))
                     })?;
-                self.stall = Some((stall, HOLD_PAUSE));
+                self.stall = Some(stall);
                 self.timer.as_mut().reset(Instant::now() + HOLD_PAUSE);
             }
         }

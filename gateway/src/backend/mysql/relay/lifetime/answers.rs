@@ -7,9 +7,6 @@ use super::{Event, Lifetime, Own, Phase};
 use crate::backend::mysql::wire::response::IN_TRANSACTION;
 use crate::backend::mysql::wire::statement::Effect;
 
-/// The errors that report a lock wait timeout, or a failed NOWAIT in MySQL.
-const LOCK_TIMEOUTS: [u16; 2] = [1205, 3572];
-
 /// The errors with which InnoDB may roll back the whole transaction: a changed row, a failed
 /// commit, a lock wait timeout, a full lock table, a deadlock.
 const ROLLBACKS: [u16; 5] = [1020, 1180, 1205, 1206, 1213];
@@ -59,9 +56,6 @@ impl Lifetime {
         }
         if self.is_ending_loss {
             return self.close_unended();
-        }
-        if LOCK_TIMEOUTS.contains(&code) {
-            self.report(Event::LockTimeout);
         }
         if code == CONNECTION_KILLED {
             self.report(Event::Killed);

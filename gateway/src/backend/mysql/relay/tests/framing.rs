@@ -184,18 +184,6 @@ fn ticket_is_found_after_query_attributes() {
 }
 
 #[test]
-fn a_lock_wait_timeout_is_reported_once() {
-    let mut bench = Bench::new();
-    for (code, expected) in [(1205, 1), (3572, 1), (1213, 0)] {
-        bench.client(&query(WRITE), 100);
-        bench.server(&packet::error(1, code, "HY000", "no"), 3);
-        let events = std::iter::from_fn(|| bench.relay.poll_event());
-        let timeouts = events.filter(|event| matches!(event, Event::LockTimeout));
-        assert_eq!(timeouts.count(), expected, "{code}");
-    }
-}
-
-#[test]
 fn a_client_that_reads_no_refusals_is_not_read_either() {
     let mut relay = Bench::new().relay;
     let command = packet(0, b"\x12");
