@@ -46,9 +46,6 @@ pub const MYSQL_RELEASE_GRACE: Duration = Duration::from_secs(1);
 /// How long a MariaDB connection keeps only repeated tickets, after a successor has waited for it.
 pub const MYSQL_CONTENTION_TIME: Duration = Duration::from_secs(10);
 
-/// Minimum time between a MariaDB session's checks whether an old fence has been upgraded.
-pub const MYSQL_UPGRADE_PAUSE: Duration = Duration::from_secs(1);
-
 /// How long a MariaDB connection keeps the registration of its last transaction for the next one.
 pub const MYSQL_KEEP_TIME: Duration = Duration::from_secs(1);
 

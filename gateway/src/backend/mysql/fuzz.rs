@@ -33,7 +33,6 @@ pub(crate) fn dialog(input: &[u8]) {
             is_in_fence: true,
             bound: login.clone(),
             login,
-            can_bind: true,
             ..Registration::default()
         });
     }
@@ -103,7 +102,6 @@ pub(super) fn grant(relay: &Relay, request: &Request, admits: bool) -> (Outcome,
         is_in_fence: !bound.is_empty(),
         bound,
         login,
-        can_bind: true,
         is_unsettled: false,
     };
     (outcome, registration)

@@ -166,8 +166,6 @@ pub(super) struct Registration {
     pub(super) bound: Vec<LockName>,
     /// The locks of the login, which the fence adds to all of the session's tickets.
     pub(super) login: Vec<LockName>,
-    /// Whether the installed fence supports binding registrations.
-    pub(super) can_bind: bool,
     /// Whether a release has failed, so that the session may still write under its old tickets.
     pub(super) is_unsettled: bool,
 }

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use gateway::backend::mysql::check::check;
 use gateway::backend::mysql::{install, uninstall};
+use gateway::telemetry::findings::Severity;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
-use super::transaction_tickets::present;
 use crate::common::mysql::{
     MysqlBed, number, refused, require_mariadb, run, run_all, start_server,
 };
-use crate::common::until;
+use crate::common::run_gateway;
 
 const VERSION_2: &str = include_str!("../released/mysql_0.1.0.sql");
 const VERSION_3: &str = include_str!("../released/mysql_0.2.0.sql");
@@ -22,6 +23,12 @@ pub(super) const VERSION_8: &str = include_str!("../released/mysql_0.6.0.sql");
 pub(super) const REVISION_2: &str = include_str!("../released/mysql_0.7.0.sql");
 pub(super) const REVISION_3: &str = include_str!("../released/mysql_0.8.0.sql");
 pub(super) const REVISION_4: &str = include_str!("../released/mysql_0.10.0.sql");
+
+/// The sequence number of a binding registration.
+const BINDING: i64 = (3 << 61) + 2;
+
+const UPGRADE: &str = "upgrade through 0.10.0; or stop all gateways, run `gateway install` of this \
+    version, and start the new programs";
 
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
     where table_schema = 'fence' and engine <> 'InnoDB'";
@@ -123,12 +130,49 @@ async fn revision_4_of_version_8_is_upgraded_under_load() {
 }
 
 #[tokio::test]
-async fn a_holder_of_version_7_outlasts_the_upgrade_and_a_rebuild() {
+async fn no_gateway_serves_on_a_fence_from_before_0_10_0() {
     let bed = MysqlBed::alone().await;
-    install_released(&bed, VERSION_7).await;
+    let file = bed.dir.path().join("gateway.toml");
+    std::fs::write(&file, bed.config_text()).unwrap();
+    let versions = [VERSION_2, VERSION_3, VERSION_5, VERSION_6, VERSION_7];
+    for script in [&versions[..], &[VERSION_8, REVISION_2, REVISION_3]].concat() {
+        install_released(&bed, script).await;
+        let release = script.lines().next().unwrap();
+        let mut without_rules = bed.mysql();
+        without_rules.guards.clear();
+        for config in [bed.mysql(), without_rules] {
+            let findings = check(&config).await.unwrap();
+            let stops = findings.iter().find(|it| it.opens);
+            let remedy = stops.and_then(|it| it.remedy.as_deref());
+            assert_eq!(remedy, Some(UPGRADE), "{release}: {findings:#?}");
+        }
+        let (has_served, said) = run_gateway(&["serve"], &file);
+        assert!(!has_served && said.contains(UPGRADE), "{release}: {said}");
+    }
+}
+
+#[tokio::test]
+async fn a_fence_without_binding_registrations_admits_no_ticket_between_two_checks() {
+    let bed = MysqlBed::alone().await;
+    install_released(&bed, VERSION_5).await;
     bed.begin_era().await;
     let gateway = bed.gateway().await;
-    let (mut app, set) = (bed.app(&gateway).await, present(&bed, &[("job", 5)]));
+    let (code, text) = refused(bed.try_holder(gateway.address, &[("orders/1", 5)]).await);
+    assert!(code == "FN004" && text.contains(UPGRADE), "{text}");
+}
+
+#[tokio::test]
+async fn a_holder_on_the_fence_of_0_10_0_outlasts_the_upgrade_and_a_rebuild() {
+    let bed = MysqlBed::alone().await;
+    install_released(&bed, REVISION_4).await;
+    bed.begin_era().await;
+    let findings = check(&bed.mysql()).await.unwrap();
+    assert!(findings.iter().all(|it| it.severity == Severity::Note));
+    assert!(findings.iter().any(|it| it.what.ends_with("revision 4")));
+    let gateway = bed.gateway_process();
+    let mut app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    let set = bed.present(&[("job", 5)]);
+    run_all(&mut app, &["update orders set n = 1"]).await;
     run_all(&mut app, &["begin", &set, "update free set n = 1"]).await;
     bed.install().await;
     bed.maintain("optimize table fence.hw").await;
@@ -137,20 +181,39 @@ async fn a_holder_of_version_7_outlasts_the_upgrade_and_a_rebuild() {
 }
 
 #[tokio::test]
-async fn version_6_serves_without_rules_and_its_registrations_outlast_the_upgrade() {
+async fn an_upgrade_that_is_replacing_the_revisions_procedure_stops_no_gateway() {
+    let bed = MysqlBed::alone().await;
+    let drop = "drop procedure fence.look_at_revision";
+    run_all(&mut bed.admin().await, &[drop]).await;
+    let findings = check(&bed.mysql()).await.unwrap();
+    assert!(findings.iter().all(|it| it.severity == Severity::Note));
+    assert!(findings.iter().any(|it| it.what.contains("its revision")));
+}
+
+#[tokio::test]
+async fn a_holder_of_version_7_outlasts_the_upgrade_and_a_rebuild() {
+    let bed = MysqlBed::alone().await;
+    install_released(&bed, VERSION_7).await;
+    bed.begin_era().await;
+    let (mut admin, boot, mut app) = (bed.admin().await, bed.boot().await, bed.bypass().await);
+    let id = app.id();
+    let admit = format!("call fence.admit('job', '5', 1, {id}, {boot}, {BINDING}, 0)");
+    run_all(&mut admin, &[&admit]).await;
+    run_all(&mut app, &["begin", "update free set n = 1"]).await;
+    bed.install().await;
+    bed.maintain("optimize table fence.hw").await;
+    bed.begin_era().await;
+    run_all(&mut app, &["commit"]).await;
+}
+
+#[tokio::test]
+async fn registrations_of_version_6_outlast_the_upgrade() {
     let bed = MysqlBed::alone().await;
     install_released(&bed, VERSION_6).await;
     bed.begin_era().await;
-    let mut config = bed.mysql();
-    config.guards.clear();
-    let findings = gateway::backend::mysql::check::check(&config).await;
-    let findings = findings.unwrap();
-    assert!(findings[0].what.contains("version 6"), "{findings:#?}");
-    assert!(findings.iter().all(|it| !it.opens), "{findings:#?}");
-
     let (mut admin, boot, holder) = (bed.admin().await, bed.boot().await, bed.bypass().await);
-    let (id, binding) = (holder.id(), (3_i64 << 61) + 2);
-    let admit = format!("call fence.admit('a\\nb', '5,5', 2, {id}, {boot}, {binding}, 0)");
+    let id = holder.id();
+    let admit = format!("call fence.admit('a\\nb', '5,5', 2, {id}, {boot}, {BINDING}, 0)");
     run_all(&mut admin, &[&admit]).await;
     bed.install().await;
     let poll = format!("call fence.overtaken('[[{id},{boot}]]')");
@@ -162,7 +225,7 @@ async fn version_6_serves_without_rules_and_its_registrations_outlast_the_upgrad
     let successor = format!("call fence.admit('b', '6', 1, 0, {boot}, 0, 0)");
     run_all(&mut admin, &[&successor]).await;
     assert_eq!(overtaken(&mut admin).await, [Some("b".to_owned())]);
-    let release = format!("call fence.give_back({id}, {boot}, {binding}, false)");
+    let release = format!("call fence.give_back({id}, {boot}, {BINDING}, false)");
     run_all(&mut admin, &[&release]).await;
     assert_eq!(overtaken(&mut admin).await, [None]);
     let left = "select count(*) from fence.held where lck <> ''";
@@ -170,44 +233,10 @@ async fn version_6_serves_without_rules_and_its_registrations_outlast_the_upgrad
 }
 
 #[tokio::test]
-async fn an_open_connection_fences_whole_transactions_after_the_upgrade() {
-    let bed = MysqlBed::alone().await;
-    install_released(&bed, VERSION_5).await;
-    bed.begin_era().await;
-    let gateway = bed.gateway().await;
-    let (mut app, set) = (bed.app(&gateway).await, present(&bed, &[("orders/1", 5)]));
-    let mut is_whole = async || {
-        run_all(&mut app, &["begin", &set, "update orders set n = n + 1"]).await;
-        let is_whole = number(&mut app, "select @fence_scope is not null").await == 1;
-        run_all(&mut app, &["commit"]).await;
-        is_whole
-    };
-    assert!(!is_whole().await);
-    bed.install().await;
-    until(is_whole).await;
-}
-
-#[tokio::test]
-async fn version_3_serves_until_it_is_upgraded() {
+async fn a_table_with_the_triggers_of_version_3_stays_guarded_until_it_is_upgraded() {
     let bed = MysqlBed::alone().await;
     install_released(&bed, VERSION_3).await;
     let mut old = holder(&bed).await;
-    let findings = gateway::backend::mysql::check::check(&bed.mysql())
-        .await
-        .unwrap();
-    assert!(findings[0].what.contains("version 3"), "{findings:#?}");
-    assert!(
-        findings.iter().all(|finding| !finding.opens),
-        "{findings:#?}"
-    );
-    let gateway = bed.gateway().await;
-    let write = "update orders set v = 'x'";
-    run_all(
-        &mut bed.app(&gateway).await,
-        &[&bed.show(&[("orders/1", 8)]), write],
-    )
-    .await;
-    assert_eq!(refused(run(&mut old, write).await).0, "FN001");
 
     // A table that only another configuration guards keeps its old triggers, which still need the
     // fence's MEMORY tables.
@@ -216,12 +245,17 @@ async fn version_3_serves_until_it_is_upgraded() {
     bed.try_install(&without_stock).await.unwrap();
     let mut admin = bed.admin().await;
     assert_eq!(number(&mut admin, IN_MEMORY).await, 2);
-    let both = bed.show(&[("orders/1", 9), ("stock/1", 9)]);
-    let mut app = bed.app(&gateway).await;
-    run_all(&mut app, &[&both, write, "update stock set v = 'x'"]).await;
+    let gateway = bed.gateway().await;
+    let both = [("orders/1", 9), ("stock/1", 9)];
+    let mut app = bed.holder(gateway.address, &both).await;
+    let (orders, stock) = ("update orders set n = n + 1", "update stock set n = n + 1");
+    run_all(&mut app, &[orders, stock]).await;
+    assert_eq!(refused(run(&mut old, orders).await).0, "FN001");
+    let mut outsider = bed.bypass().await;
+    assert_eq!(refused(run(&mut outsider, stock).await).0, "FN002");
     bed.install().await;
     assert_eq!(number(&mut admin, IN_MEMORY).await, 0);
-    run_all(&mut app, &[write, "update stock set v = 'y'"]).await;
+    run_all(&mut app, &[orders, stock]).await;
 }
 
 /// Upgrades an earlier release's fence under load, and checks that marks and admitted connections
@@ -249,21 +283,16 @@ async fn upgrade_under_load(script: &str) {
         writer.await.unwrap();
     }
     assert_eq!(number(&mut bed.admin().await, IN_MEMORY).await, 0);
-    let findings = gateway::backend::mysql::check::check(&bed.mysql())
-        .await
-        .unwrap();
-    let problem = findings
-        .iter()
-        .find(|f| f.severity == gateway::telemetry::findings::Severity::Problem);
+    let findings = check(&bed.mysql()).await.unwrap();
+    let problem = findings.iter().find(|it| it.severity == Severity::Problem);
     assert_eq!(problem, None);
     let gateway = bed.gateway().await;
-    let mut next = bed.app(&gateway).await;
-    let stale = run(&mut next, &bed.show(&[("orders/1", 6)])).await;
+    let stale = bed.try_holder(gateway.address, &[("orders/1", 6)]).await;
     assert_eq!(refused(stale).0, "FN001");
     run(&mut holder, "update orders set v = 'still'")
         .await
         .unwrap();
-    run(&mut next, &bed.show(&[("orders/1", 8)])).await.unwrap();
+    let mut next = bed.holder(gateway.address, &[("orders/1", 8)]).await;
     let late = run(&mut holder, "update orders set v = 'late'").await;
     assert_eq!(refused(late).0, "FN001");
     // A second install changes nothing.
@@ -368,7 +397,5 @@ async fn install_works_with_password_and_engine_policies_mariadb_only() {
     let mut config = bed.mysql();
     config.password = Some("Gateway-4711".into());
     bed.try_install(&config).await.unwrap();
-    gateway::backend::mysql::check::check(&config)
-        .await
-        .unwrap();
+    check(&config).await.unwrap();
 }

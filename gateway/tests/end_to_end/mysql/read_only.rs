@@ -11,7 +11,7 @@ use crate::common::run_gateway;
 async fn install_mends_a_fence_that_ignores_read_only_in_mysql() {
     let bed = MysqlBed::alone().await;
     install_released(&bed, VERSION_8).await;
-    assert_ignores_read_only(&bed, is_mysql()).await;
+    assert_writes_despite_read_only(&bed, is_mysql()).await;
     bed.install().await;
     assert_ignores_read_only(&bed, false).await;
     run_released(&bed, VERSION_8).await;
@@ -63,7 +63,10 @@ async fn assert_ignores_read_only(bed: &MysqlBed, expected: bool) {
     );
     let is_noted = found.iter().any(|it| it.what.contains("read_only"));
     assert_eq!(is_noted, expected, "{found:?}");
+    assert_writes_despite_read_only(bed, expected).await;
+}
 
+async fn assert_writes_despite_read_only(bed: &MysqlBed, expected: bool) {
     bed.begin_era().await;
     let mut admin = bed.admin().await;
     let mut own = connect(&bed.server.url("fence_gateway", "fence")).await;

@@ -7,7 +7,6 @@ use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use tokio::task::JoinSet;
 
-use super::old_fences::{REVISION_2, install_released};
 use crate::common::mysql::{MysqlBed, connect, number, refused, run, run_all, try_connect};
 use crate::common::{start_gateway, until};
 use crate::monitoring::{get, metric};
@@ -81,19 +80,9 @@ async fn calls_after_restart(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_earlier_fence_is_asked_once_about_each_connection() {
+async fn one_reading_serves_all_admissions() {
     let mut bed = MysqlBed::alone().await;
-    install_released(&bed, REVISION_2).await;
-    let (_, single) = Box::pin(calls_after_restart(&mut bed, async |_, _, _| {})).await;
-    assert_eq!(single, ABANDONED);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_reading_serves_all_admissions_once_the_fence_is_upgraded() {
-    let mut bed = MysqlBed::alone().await;
-    install_released(&bed, REVISION_2).await;
-    let upgrade = async |bed: &MysqlBed, _: &mut Conn, _: &str| bed.install().await;
-    let calls = Box::pin(calls_after_restart(&mut bed, upgrade)).await;
+    let calls = Box::pin(calls_after_restart(&mut bed, async |_, _, _| {})).await;
     assert_eq!(calls, (1, 0));
 }
 

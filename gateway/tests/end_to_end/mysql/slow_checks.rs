@@ -60,7 +60,7 @@ async fn an_unanswered_query_fails_the_check() {
 }
 
 #[tokio::test]
-async fn batches_find_the_same_as_an_older_fence_in_few_queries() {
+async fn batches_check_many_tables_in_few_queries() {
     let mut bed = MysqlBed::alone().await;
     let guarded = ["t_a", "t_z'\"ü", "t_zz"];
     for name in guarded {
@@ -86,14 +86,8 @@ async fn batches_find_the_same_as_an_older_fence_in_few_queries() {
     assert!(queries < MYSQL_CHECK_BATCH_MAX / 2, "{queries} queries");
 
     administer(&bed, "drop procedure fence.look_at_many").await;
-    assert_eq!(check(&bed.mysql()).await.unwrap(), batched);
-
-    run_released(&bed, REVISION_3).await;
-    let (mut single, queries) = counted_check(&bed).await;
-    assert!(queries > MYSQL_CHECK_BATCH_MAX, "{queries} queries");
-    let note = single.iter().position(|it| it.what.ends_with("revision 3"));
-    assert_eq!(single.remove(note.unwrap()).severity, Severity::Note);
-    assert_eq!(single, batched);
+    let error = check(&bed.mysql()).await.unwrap_err().to_string();
+    assert!(error.contains("gateway install"), "{error}");
 }
 
 #[tokio::test]

@@ -429,8 +429,7 @@ impl Fence for Admin {
             let rows = self.call(thread.connection, sql, parameters).await?;
             let row = rows.first().ok_or_else(no_row)?;
             self.blocked.note(set, row);
-            // Earlier versions of the fence lack this column.
-            let awaits_release = field(row, 5).unwrap_or(false);
+            let awaits_release: bool = field(row, 5)?;
             match admitted(row)? {
                 Admitted::Busy if awaits_release => Box::pin(self.await_older(thread, set)).await?,
                 Admitted::Done if has_waited => return Ok(Admitted::Advanced),

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use lockd_protocol::types::LockName;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, Sleep};
+use tokio::time::Sleep;
 
 use super::admin::abandoned::Origin;
 use super::admin::{Applicant, Identity, Purpose, Thread, Watch};
@@ -19,9 +19,7 @@ use crate::backend::mysql::wire::response::Dialect;
 use crate::backend::mysql::{Gateway, Mysql};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
-use crate::limits::{
-    DRAIN_LOCK_TIMEOUT, MYSQL_BOUND_LOCKS_MAX, MYSQL_RELEASE_GRACE, MYSQL_UPGRADE_PAUSE,
-};
+use crate::limits::{DRAIN_LOCK_TIMEOUT, MYSQL_BOUND_LOCKS_MAX, MYSQL_RELEASE_GRACE};
 use crate::net::stream::Stream;
 use crate::net::tasks;
 use crate::net::upstream::CallError;
@@ -44,14 +42,11 @@ pub(crate) struct Writer {
     port: Option<u16>,
     /// The server thread that serves this connection, or the reason to refuse its tickets.
     thread: Result<Thread, Refusal>,
-    identified_at: Instant,
     origin: Origin,
     /// The sequence number of the session's latest request for admission.
     registration: i64,
     /// Whether the fence may hold tickets for this session.
     carries: bool,
-    /// Whether the installed fence supports binding registrations.
-    can_bind: bool,
     /// False if no table of the server had a guard when the session was identified for its login.
     may_have_guards: bool,
     /// Whether the user name or the start-up packet has locks.
@@ -80,11 +75,9 @@ impl Writer {
             connection,
             port,
             thread: Err(unidentified()),
-            identified_at: Instant::now(),
             origin: Origin::default(),
             registration: REGISTRATION_BASE,
             carries: false,
-            can_bind: false,
             may_have_guards: true,
             is_bound_by_login: false,
             binding: None,
@@ -95,10 +88,7 @@ impl Writer {
 
     /// Creates the writer of a login that the server has refused, for [`Session::make_room`].
     pub(crate) fn unconnected() -> Writer {
-        Writer {
-            can_bind: true,
-            ..Writer::new(0, None)
-        }
+        Writer::new(0, None)
     }
 
     /// Returns the session's server thread if the fence may hold tickets for it.
@@ -110,17 +100,22 @@ impl Writer {
     /// server identified it and is queried afterwards, so an equal server name also rules out a
     /// restart in between.
     async fn is(&self, identity: &Identity, server: &mut Stream, dialect: Dialect) -> bool {
-        if let Some(name) = &identity.server {
-            match probe::is_at(server, dialect, name, identity.thread.connection).await {
-                Ok(Some(is_there)) => return is_there,
-                Ok(None) => {}
-                Err(error) => {
-                    tracing::debug!(
-                        %error,
-                        "cannot find out which server a client's session has reached"
-                    );
-                    return false;
-                }
+        match probe::is_at(
+            server,
+            dialect,
+            &identity.server,
+            identity.thread.connection,
+        )
+        .await
+        {
+            Ok(Some(is_there)) => return is_there,
+            Ok(None) => {}
+            Err(error) => {
+                tracing::debug!(
+                    %error,
+                    "cannot find out which server a client's session has reached"
+                );
+                return false;
             }
         }
         // Without a proxy, the server sees the local port from which the gateway has connected.
@@ -144,7 +139,6 @@ impl Writer {
             let reason = "a holder's connection from before the switchover has not ended yet";
             ended.map_err(|_| Refusal::Unavailable(reason.into()))??;
         }
-        let binds = self.can_bind;
         let purpose = match self.is_login_registered(set) {
             true => Purpose::Reuse,
             false => purpose,
@@ -153,27 +147,24 @@ impl Writer {
             binding.of_login = None;
         }
         let retains = matches!(purpose, Purpose::Add | Purpose::Retain);
-        let flags = i64::from(binds) * BINDING + i64::from(retains) * RETAINS;
+        let flags = BINDING + i64::from(retains) * RETAINS;
         self.registration = (self.registration | FLAGS) + 1 + flags;
         self.carries = true;
         let applicant = Applicant { thread, purpose };
         gateway
             .admit(&gateway.admin, applicant, set, self.registration)
             .await?;
-        if binds {
-            let binding = self.binding.get_or_insert_with(|| Binding {
-                watch: gateway.admin.watch(thread),
-                locks: Vec::new(),
-                of_login: None,
-                revocation: None,
-            });
-            binding.of_login = (self.is_bound_by_login && !retains).then(|| (thread, set.clone()));
-            for ticket in set.tickets() {
-                if binding.locks.len() < MYSQL_BOUND_LOCKS_MAX
-                    && !binding.locks.contains(&ticket.lock)
-                {
-                    binding.locks.push(ticket.lock.clone());
-                }
+        let binding = self.binding.get_or_insert_with(|| Binding {
+            watch: gateway.admin.watch(thread),
+            locks: Vec::new(),
+            of_login: None,
+            revocation: None,
+        });
+        binding.of_login = (self.is_bound_by_login && !retains).then(|| (thread, set.clone()));
+        for ticket in set.tickets() {
+            if binding.locks.len() < MYSQL_BOUND_LOCKS_MAX && !binding.locks.contains(&ticket.lock)
+            {
+                binding.locks.push(ticket.lock.clone());
             }
         }
         Ok(())
@@ -236,9 +227,6 @@ impl FencedLogin for Writer {
     }
 
     async fn bind_connection(&mut self, _: &Gateway) -> Result<(), Refusal> {
-        if !self.can_bind {
-            return Err(too_old());
-        }
         self.is_bound_by_login = true;
         Ok(())
     }
@@ -254,10 +242,6 @@ impl Session {
     /// Whether the fence may hold tickets for this session.
     pub(crate) fn carries(&self) -> bool {
         self.writer.carries
-    }
-
-    pub(crate) fn can_bind(&self) -> bool {
-        self.writer.can_bind
     }
 
     /// Whether a successor waits for this session's release, or ends its connection.
@@ -379,9 +363,7 @@ impl Session {
         if purpose == Purpose::Add && !self.set.tickets().iter().all(is_kept) {
             return Err(messages::AFTER_WRITE);
         }
-        self.writer
-            .admit(&self.gateway, &set, purpose)
-            .await?;
+        self.writer.admit(&self.gateway, &set, purpose).await?;
         let earlier = self.now_carries(text, locks, set);
         self.note_local(&earlier);
         Ok(())
@@ -397,7 +379,7 @@ impl Session {
         name: &UserName,
         tickets: Option<&str>,
     ) -> Result<(), Unwelcome> {
-        (self.writer.thread, self.writer.can_bind) = (Err(unidentified()), false);
+        self.writer.thread = Err(unidentified());
         let is_under_lock = name.claims_locks() || self.has_login();
         let gateway = Arc::clone(&self.gateway);
         let admitting = async {
@@ -429,9 +411,7 @@ impl Session {
 
     /// Whether [`Session::identify`] should precede the next admission.
     pub(crate) fn needs_identity(&self) -> bool {
-        let writer = &self.writer;
-        let may_be_upgraded = || writer.identified_at.elapsed() >= MYSQL_UPGRADE_PAUSE;
-        !writer.can_bind && !writer.carries && (writer.thread.is_err() || may_be_upgraded())
+        self.writer.thread.is_err() && !self.writer.carries
     }
 
     /// Identifies this session's server thread, and checks that its account may be served. Asks on
@@ -443,8 +423,6 @@ impl Session {
         dialect: Dialect,
     ) -> Result<(), Unwelcome> {
         let identity = self.identity(server, dialect).await;
-        self.writer.identified_at = Instant::now();
-        self.writer.can_bind = identity.as_ref().is_ok_and(|it| it.binds);
         self.writer.may_have_guards = identity.as_ref().map_or(true, |it| it.may_have_guards);
         self.writer.thread = match &identity {
             Ok(identity) => Ok(identity.thread),
@@ -479,7 +457,7 @@ impl Session {
                 )));
             }
         };
-        if identity.user.as_ref() == Some(&gateway.server.own_account) {
+        if identity.user == gateway.server.own_account {
             return Err(Unwelcome::OwnAccount);
         }
         if let Some(rights) = identity
@@ -489,21 +467,12 @@ impl Session {
         {
             return Err(Unwelcome::Superuser(rights));
         }
-        if !identity.binds && !gateway.has_rules() {
-            return Err(Unwelcome::Refusal(too_old()));
-        }
         writer.origin = Origin {
-            server: identity.server.clone().unwrap_or_default(),
+            server: identity.server.clone(),
             changes: gateway.primary.changes(),
         };
         Ok(identity)
     }
-}
-
-fn too_old() -> Refusal {
-    let reason =
-        "the installed fence is too old to work without guard rules; run `gateway install`";
-    Refusal::Unavailable(reason.into())
 }
 
 fn unidentified() -> Refusal {

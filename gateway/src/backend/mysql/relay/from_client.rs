@@ -146,7 +146,7 @@ impl Relay {
         {
             return Step::Refuse(Refused::Unguarded(tenant));
         }
-        if self.scope == Scope::Wanted && self.registration().can_bind {
+        if self.scope == Scope::Wanted {
             return Step::Precede(Own::SetScope);
         }
         self.lifetime

@@ -21,8 +21,7 @@ use crate::backend::mysql::wire::packet::HEADER_BYTES;
 use crate::backend::mysql::wire::response::ok_status;
 use crate::fence::refusal::Refusal;
 use crate::limits::{
-    ADMIN_CALL_TIMEOUT, HOLD_CLOSE_TIMEOUT, HOLD_PAUSE,
-    MYSQL_CONTENTION_TIME, MYSQL_KEEP_TIME,
+    ADMIN_CALL_TIMEOUT, HOLD_CLOSE_TIMEOUT, HOLD_PAUSE, MYSQL_CONTENTION_TIME, MYSQL_KEEP_TIME,
 };
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::telemetry::Consequence;
@@ -306,9 +305,8 @@ impl Shell {
         self.session.welcome(server, dialect, name, None).await
     }
 
-    /// Identifies the session if its login did not, or the fence may have been upgraded since.
-    /// This uses the server's connection, which is idle during the requests of a session without a
-    /// registration.
+    /// Identifies the session if its login did not. This uses the server's connection, which is
+    /// idle during the requests of a session without a registration.
     async fn identify_for(&mut self, tickets: &str) {
         if !tickets.is_empty() && self.session.needs_identity() {
             let (server, dialect) = (&mut self.legs.server, self.relay.options.dialect);
@@ -386,7 +384,6 @@ fn registration(session: &Session) -> Registration {
             .iter()
             .map(|it| it.lock.clone())
             .collect(),
-        can_bind: session.can_bind(),
         is_unsettled: session.is_unsettled(),
     }
 }

@@ -53,7 +53,6 @@ impl Bench {
             is_in_fence: true,
             bound: login.clone(),
             login,
-            can_bind: true,
             ..Registration::default()
         });
         bench

@@ -9,7 +9,7 @@ mod tables;
 
 use mysql_async::Conn;
 
-use super::script::{REVISION, VERSION, VERSION_PREFIX};
+use super::script::{REVISION, UPGRADE, VERSION, VERSION_PREFIX};
 use crate::backend::mysql::fence::primary::{self, Settings};
 use crate::backend::mysql::wire::connection::{self, field};
 use crate::backend::query_timeout::in_time;
@@ -18,29 +18,11 @@ use crate::net::topology::Call;
 use crate::net::upstream::CallError;
 use crate::telemetry::findings::{Finding, Severity};
 
-/// The oldest version of the fence that this gateway can serve with.
-const VERSION_MIN: u32 = 3;
+/// The oldest revision of [`VERSION`] that this gateway can serve on, which is that of 0.10.0.
+const REVISION_MIN: u32 = 4;
 
-/// The first version of the fence whose procedures can describe logins, schemas, columns and views.
-const VERSION_DESCRIBING: u32 = 4;
-
-/// The first version of the fence that works without guard rules.
-const VERSION_BINDING: u32 = 6;
-
-/// The first revision of the fence that has `fence.look_at_many`.
-const REVISION_BATCHING: u32 = 4;
-
-/// The tables of the fence, each with the schema version that introduced it.
-const FENCE_TABLES: [(&str, u32); 9] = [
-    ("added", 4),
-    ("boot", 3),
-    ("era", 3),
-    ("floor", 3),
-    ("guarded", 4),
-    ("held", 3),
-    ("hw", 3),
-    ("listed", 7),
-    ("session", 3),
+const FENCE_TABLES: [&str; 9] = [
+    "added", "boot", "era", "floor", "guarded", "held", "hw", "listed", "session",
 ];
 
 const PLAIN_CLIENTS: &str = "but clients may connect to the gateway without it";
@@ -68,8 +50,6 @@ fn boxed_check(config: &MysqlConfig) -> Call<'_, Vec<Finding>> {
         let mut checked = Checked {
             conn: connection::connect(connection::driver_config(config)).await?,
             address: format!("{}:{}", config.host, config.port),
-            version: 0,
-            has_batches: false,
             sees_cascades: true,
             ever_guarded: Vec::new(),
             findings: Vec::new(),
@@ -104,10 +84,6 @@ struct Checked {
     conn: Conn,
     /// The server's address, for errors.
     address: String,
-    /// The version of the installed fence.
-    version: u32,
-    /// Whether the account can call `fence.look_at_many`.
-    has_batches: bool,
     /// Whether the fence may read the actions of foreign keys.
     sees_cascades: bool,
     /// Schemas and names of all tables on which the fence's triggers were ever installed, including
@@ -145,8 +121,7 @@ impl Checked {
                  Connector/J, --get-server-public-key for mysql",
             );
         }
-        if self.server(config).await? {
-            self.revision(is_mariadb).await?;
+        if self.server(config, is_mariadb).await? {
             self.fence_rights(config).await?;
             self.probe_authentication(config).await?;
             self.host_cache().await?;
@@ -156,7 +131,7 @@ impl Checked {
     }
 
     /// Checks the server and the fence's schema. Returns whether the rest can be checked.
-    async fn server(&mut self, config: &MysqlConfig) -> Outcome<bool> {
+    async fn server(&mut self, config: &MysqlConfig, is_mariadb: bool) -> Outcome<bool> {
         let mut settings = in_time(&self.address, Box::pin(Settings::read(&mut self.conn))).await?;
         let rows = match self.rows("call fence.look_at_server()", ()).await {
             Err(CallError::NotInstalled { reason, .. }) => {
@@ -181,56 +156,68 @@ impl Checked {
         let version = comment
             .as_deref()
             .and_then(|it| it.strip_prefix(VERSION_PREFIX));
-        self.version = version.and_then(|number| number.parse().ok()).unwrap_or(0);
         let found = comment.as_deref().unwrap_or_default();
-        let other = format!(
-            "this gateway is for version {VERSION} of the fence, and the schema fence has {found:?}"
-        );
-        match self.version {
-            VERSION => self.own_grants(config).await?,
-            ..VERSION_BINDING if config.guards.is_empty() => {
-                self.problem(other, "run `gateway install` of this version");
-                return Ok(false);
+        match version.and_then(|number| number.parse().ok()).unwrap_or(0) {
+            ..VERSION => self.too_old(&format!("the schema fence has {found:?}")),
+            VERSION if !self.revision(config, is_mariadb).await? => {}
+            VERSION => {
+                self.own_grants(config).await?;
+                let tables: Option<String> = field(row, 3)?;
+                return Ok(self.fence_tables(&tables.unwrap_or_default()));
             }
-            ..VERSION_MIN => {
-                self.problem(other, "run `gateway install` of this version");
-                return Ok(false);
-            }
-            VERSION_MIN..VERSION => self.harmless(other, "run `gateway install` of this version"),
             // During a rolling upgrade, this gateway cannot check the triggers that a newer version
             // has installed.
-            _ => {
-                self.harmless(other, "upgrade this gateway");
-                return Ok(false);
-            }
+            _ => self.harmless(
+                format!(
+                    "this gateway is for version {VERSION} of the fence, and the schema fence has \
+                     {found:?}"
+                ),
+                "upgrade this gateway",
+            ),
         }
-        Ok(self.fence_tables(&field::<Option<String>>(row, 3)?.unwrap_or_default()))
+        Ok(false)
     }
 
-    /// Reports an earlier revision, and routines that ignore `read_only` or lack `PROCESS`. None of
-    /// these stops the gateway.
-    async fn revision(&mut self, is_mariadb: bool) -> Outcome<()> {
+    fn too_old(&mut self, found: &str) {
+        let what = format!(
+            "this gateway needs the fence of 0.10.0 (version {VERSION}, revision {REVISION_MIN}) or \
+             a later one, and {found}"
+        );
+        self.problem(what, UPGRADE);
+    }
+
+    /// Returns whether this gateway can serve on the fence's revision. Also reports routines that
+    /// ignore `read_only` or lack `PROCESS`, which does not stop the gateway.
+    async fn revision(&mut self, config: &MysqlConfig, is_mariadb: bool) -> Outcome<bool> {
         let sql = "call fence.look_at_revision()";
         let rows = self.rows_if_installed(sql, ()).await?.unwrap_or_default();
-        let (revision, ignores_read_only) = match rows.first() {
-            Some(row) => (field(row, 0)?, field(row, 1)?),
-            None => (1, !is_mariadb),
+        let Some(row) = rows.first() else {
+            // In MySQL, every upgrade drops that procedure, and grants it again only at its end.
+            // This one stays, and is missing from all revisions that are too old.
+            let sql = "call fence.look_at_many('', '[]')";
+            let is_recent = self.rows_if_installed(sql, ()).await?.is_some();
+            match is_recent {
+                true => self.note("the fence does not report its revision", INSTALL),
+                false => self.too_old(&format!("the account {} can use none", config.user)),
+            }
+            return Ok(is_recent);
         };
-        self.has_batches = revision >= REVISION_BATCHING;
-        // Earlier revisions do not report the privilege.
-        if rows
-            .first()
-            .is_some_and(|row| !field(row, 2).unwrap_or(true))
-        {
+        let revision: u32 = field(row, 0)?;
+        if revision < REVISION_MIN {
+            self.too_old(&format!("the schema fence has revision {revision}"));
+            return Ok(false);
+        }
+        if !field::<bool>(row, 2)? {
             self.missing_process(is_mariadb);
         }
-        if self.version == VERSION && revision < REVISION {
+        if revision < REVISION {
             let what = format!(
-                "this gateway is for revision {REVISION} of the fence, and its account can use \
-                 only revision {revision}"
+                "this gateway is for revision {REVISION} of the fence, and the schema fence has \
+                 revision {revision}"
             );
             self.note(what, INSTALL);
         }
+        let ignores_read_only: bool = field(row, 1)?;
         if ignores_read_only {
             self.note(
                 "fence_owner@localhost has CONNECTION_ADMIN, which overrides read_only: a gateway \
@@ -238,7 +225,7 @@ impl Checked {
                 "run `gateway install` of this version; until then, demote with super_read_only",
             );
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Reports a definer without `PROCESS`. The gateway need not stop, because the fence then
@@ -260,8 +247,8 @@ impl Checked {
         let sql = "call fence.end_older('', '', 0, 0, false)";
         if self.rows_if_installed(sql, ()).await?.is_none() {
             let what = format!(
-                "the account {} lacks this version's rights in the fence, so tickets protect only \
-                 guarded tables",
+                "the account {} lacks this version's rights in the fence, so the gateway may \
+                 refuse tickets",
                 config.user
             );
             self.harmless(what, INSTALL);
@@ -273,13 +260,9 @@ impl Checked {
     /// missing.
     fn fence_tables(&mut self, list: &str) -> bool {
         let tables = list.split(',').filter_map(|table| table.split_once(' '));
-        for (name, since) in FENCE_TABLES {
+        for name in FENCE_TABLES {
             match (name, tables.clone().find(|it| it.0 == name).map(|it| it.1)) {
-                _ if since > self.version => {}
-                ("boot" | "era", Some("MEMORY")) => {}
-                // Version 3 of the fence needs the tables `boot` and `era` in memory, because it
-                // relies on a restart emptying them.
-                (_, Some("InnoDB")) if self.version > 3 || !matches!(name, "boot" | "era") => {}
+                ("boot" | "era", Some("MEMORY")) | (_, Some("InnoDB")) => {}
                 (_, None) => {
                     self.problem(format!("the table fence.{name} is missing"), INSTALL);
                     return false;
@@ -296,9 +279,6 @@ impl Checked {
     /// Finds accounts whose login restrictions (address or TLS) the server checks against the
     /// gateway's connection rather than the client's.
     async fn probe_authentication(&mut self, config: &MysqlConfig) -> Outcome<()> {
-        if self.version < VERSION_DESCRIBING {
-            return Ok(());
-        }
         for row in &self.rows("call fence.look_at_logins()", ()).await? {
             let (user, host): (String, String) = (field(row, 0)?, field(row, 1)?);
             let is = |at: usize| field::<Option<bool>>(row, at).map(|flag| flag == Some(true));

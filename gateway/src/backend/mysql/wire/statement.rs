@@ -186,8 +186,8 @@ fn ends_item(rest: &mut Scanner<'_>) -> bool {
 fn skip_clearing(rest: &mut Scanner<'_>) -> bool {
     let mut ahead = *rest;
     // The server joins a string with a following one, and in some modes `||` does so too.
-    let is_empty = ahead.plain_string() == Some("")
-        && !matches!(ahead.peek(), Some(b'\'' | b'"' | b'|'));
+    let is_empty =
+        ahead.plain_string() == Some("") && !matches!(ahead.peek(), Some(b'\'' | b'"' | b'|'));
     if is_empty {
         *rest = ahead;
     }

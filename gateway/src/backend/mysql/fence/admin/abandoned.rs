@@ -151,16 +151,7 @@ impl Admin {
                 "call fence.end_abandoned(?, ?, ?)",
                 (connection, boot, &origin.server),
             );
-            let rows = match self.call(connection, sql, parameters).await {
-                Err(error @ CallError::NotInstalled { .. }) => {
-                    report_spared(
-                        &list.remove(|it| it.origin.precedes(origin)),
-                        &error.to_string(),
-                    );
-                    continue;
-                }
-                answer => answer?,
-            };
+            let rows = self.call(connection, sql, parameters).await?;
             let forget = || list.remove(|it| it.thread == old.thread);
             match first::<String>(&rows)?.as_str() {
                 "gone" => drop(forget()),
@@ -192,18 +183,12 @@ impl Admin {
         Ok(())
     }
 
-    /// Reads the process list, and forgets the connections that have ended. Does nothing on a fence
-    /// that lacks the procedure.
+    /// Reads the process list, and forgets the connections that have ended.
     async fn forget_absent(&self, applicant: Thread, origin: &Origin) -> Result<(), CallError> {
         let listed = self.abandoned.preceding(origin);
         let sql = "call fence.list_connections(?)";
-        let rows = match self
-            .call(applicant.connection, sql, (&origin.server,))
-            .await
-        {
-            Err(CallError::NotInstalled { .. }) => return Ok(()),
-            answer => answer?,
-        };
+        let rows = self.call(applicant.connection, sql, (&origin.server,));
+        let rows = rows.await?;
         let numbers = rows.iter().map(|row| field(row, 0));
         let present: HashSet<u64> = numbers.collect::<Result<_, _>>()?;
         // A definer without PROCESS silently gets only its own connections. The applicant belongs

@@ -69,8 +69,7 @@ pub(super) struct Batches {
 #[derive(Default)]
 struct Caller {
     link: Link,
-    /// No batch is sent before this time. It is set when a batch fails, for example because the
-    /// installed fence is of an earlier version.
+    /// No batch is sent before this time. It is set when a batch fails.
     paused_until: Option<Instant>,
 }
 

@@ -49,7 +49,7 @@ impl Admin {
     }
 }
 
-/// Records the holders that a procedure has killed. Earlier versions of the fence lack the column.
+/// Records the holders that a procedure has killed.
 pub(super) fn report_ended(telemetry: &Arc<Telemetry>, rows: &[Row], column: usize) {
     let report = rows
         .first()

@@ -6,6 +6,7 @@ use mysql_async::{Params, Row};
 
 use super::{Admin, Link, Thread, place};
 use crate::admission::lingering;
+use crate::backend::mysql::setup::script::UPGRADE;
 use crate::backend::mysql::wire::connection::{field, first};
 use crate::net::upstream::CallError;
 
@@ -19,12 +20,10 @@ pub(crate) struct Identity {
     pub(crate) host: String,
     /// Any privileges with which the connection's account could disable the fence.
     pub(crate) excess: Option<String>,
-    /// The account's name, and the server's own name. Version 3 of the fence's schema reports
-    /// neither.
-    pub(crate) user: Option<String>,
-    pub(crate) server: Option<Vec<u8>>,
-    /// Whether the installed fence has binding registrations.
-    pub(crate) binds: bool,
+    /// The name of the connection's account.
+    pub(crate) user: String,
+    /// The server's own name.
+    pub(crate) server: Vec<u8>,
     /// False if [`Admin::has_guards`] would find no table to look at.
     pub(crate) may_have_guards: bool,
 }
@@ -95,13 +94,18 @@ fn identity(connection: u64, rows: &[Row]) -> Result<Option<Identity>, CallError
     let Some(row) = rows.first() else {
         return Ok(None);
     };
+    // Older fences lack these columns, or have not granted the gateway's account their procedures.
+    let (Ok(true), Ok(may_have_guards)) = (field(row, 7), field(row, 8)) else {
+        return Err(CallError::Unsupported(format!(
+            "the gateway's account can use only a fence from before 0.10.0; {UPGRADE}"
+        )));
+    };
     Ok(Some(Identity {
         host: field(row, 0)?,
         excess: field(row, 3)?,
-        user: field(row, 4).ok(),
-        server: field(row, 5).ok(),
-        binds: field(row, 7).unwrap_or(false),
-        may_have_guards: field(row, 8).unwrap_or(true),
+        user: field(row, 4)?,
+        server: field(row, 5)?,
+        may_have_guards,
         thread: Thread {
             connection,
             boot: field(row, 2)?,

@@ -30,7 +30,10 @@ impl Lifetime {
         if let Some(status) = status {
             let has_ended = self.transaction.succeeded(forecast, results, status);
             // Tickets for one transaction are counted when they are presented.
-            if has_ended && self.transaction.tickets() == Tickets::None && self.registration.has_login() {
+            if has_ended
+                && self.transaction.tickets() == Tickets::None
+                && self.registration.has_login()
+            {
                 self.report(Event::Fenced);
             }
             if forecast.ends_with(Effect::RollbackTo) {

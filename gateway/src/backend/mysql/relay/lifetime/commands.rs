@@ -120,7 +120,7 @@ impl Lifetime {
     fn unregistered_lock(&self) -> Option<&LockName> {
         let registration = &self.registration;
         let mut locks = registration.login.iter().chain(self.counted.locks());
-        locks.find(|lock| registration.can_bind && !registration.binds(lock))
+        locks.find(|lock| !registration.binds(lock))
     }
 
     /// Whether a command may write, or commit earlier writes.

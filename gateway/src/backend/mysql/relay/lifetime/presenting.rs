@@ -81,8 +81,7 @@ impl Lifetime {
                     Tickets::Kept => self.conclude(Ok(())),
                     // A new admission may need the lock service, which may be down.
                     Tickets::None
-                        if self.registration.is_bound()
-                            && self.registration.carried.is_empty() =>
+                        if self.registration.is_bound() && self.registration.carried.is_empty() =>
                     {
                         self.conclude(Ok(()))
                     }
@@ -119,7 +118,7 @@ impl Lifetime {
         let (state, used_at) = (self.transaction.tickets(), self.transaction.used_at());
         let registration = &self.registration;
         let is_carried = registration.carried == tickets;
-        let is_settled = registration.is_bound() || tickets.is_empty() || !registration.can_bind;
+        let is_settled = registration.is_bound() || tickets.is_empty();
         let is_continued = registration.is_bound()
             && self.is_counting()
             && !self.counted.is_revoked()

@@ -120,7 +120,6 @@ impl Fence {
             is_in_fence: !self.bound.is_empty() || self.is_unsettled,
             bound: self.bound.names(),
             login: self.login.names(),
-            can_bind: true,
             is_unsettled: self.is_unsettled,
         }
     }

@@ -37,7 +37,10 @@ fn commands_without_an_answer_do_not_block() {
 fn a_refused_command_is_dropped_and_answered() {
     let (close, ping) = (packet(0, b"\x19\x01\0\0\0"), packet(0, b"\x0e"));
     for (command, why) in [
-        (query("do 1; set @fence_transaction_ticket = 'a'"), Refused::Misplaced),
+        (
+            query("do 1; set @fence_transaction_ticket = 'a'"),
+            Refused::Misplaced,
+        ),
         (packet(0, b"\x16xa start 'x'"), Refused::Xa),
         (packet(0, b"\x12binlog"), Refused::Replication),
     ] {

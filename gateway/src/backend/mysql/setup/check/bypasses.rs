@@ -1,6 +1,6 @@
 //! Finds the ways to change a guarded table without firing its triggers: cascading foreign keys and
 //! privileges. The server reads all of its keys or grants for any such query, so they are fetched
-//! for many tables at once. An earlier version's fence can only be asked table by table.
+//! for many tables at once.
 
 use std::collections::HashMap;
 
@@ -22,17 +22,7 @@ impl Checked {
         tables: &[TableRule],
         rules: &[TableRule],
     ) -> Outcome<()> {
-        let listed = self
-            .rows_if_installed("call fence.look_at_cascading()", ())
-            .await?;
-        let Some(listed) = listed else {
-            for rule in tables {
-                let name = (&rule.schema, &rule.table);
-                let keys = self.rows("call fence.look_at_cascades(?, ?)", name).await?;
-                self.parents(rule, &keys, rules)?;
-            }
-            return Ok(());
-        };
+        let listed = self.rows("call fence.look_at_cascading()", ()).await?;
         let lower = |row: &Row, at| field::<String>(row, at).map(|name| name.to_lowercase());
         let mut cascading: HashMap<_, Vec<_>> = HashMap::new();
         for row in &listed {
@@ -92,20 +82,8 @@ impl Checked {
         let names: Vec<_> = tables.iter().map(|it| [&it.schema, &it.table]).collect();
         let parameters = (serde_json::json!(names).to_string(), AROUND_TABLE);
         let sql = "call fence.look_at_table_rights(?, ?)";
-        if let Some(rows) = self.rows_if_installed(sql, parameters).await? {
-            for row in &rows {
-                if let Some(rule) = tables.get(field::<usize>(row, 3)?.wrapping_sub(1)) {
-                    self.findings.push(excess_right(rule, row)?);
-                }
-            }
-            return Ok(());
-        }
-        for rule in tables {
-            let parameters = (&rule.schema, &rule.table, AROUND_TABLE);
-            for row in &self
-                .rows("call fence.look_at_rights(?, ?, ?)", parameters)
-                .await?
-            {
+        for row in &self.rows(sql, parameters).await? {
+            if let Some(rule) = tables.get(field::<usize>(row, 3)?.wrapping_sub(1)) {
                 self.findings.push(excess_right(rule, row)?);
             }
         }

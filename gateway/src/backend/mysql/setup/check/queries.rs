@@ -31,7 +31,7 @@ impl Checked {
     }
 
     /// Returns the rows of a procedure for each list of arguments. `fence.look_at_many` must know
-    /// the procedure. An older fence needs a round trip for each list.
+    /// the procedure.
     pub(super) async fn rows_of_each(
         &mut self,
         procedure: &str,
@@ -39,21 +39,7 @@ impl Checked {
     ) -> Outcome<Vec<Vec<Row>>> {
         let mut sets = Vec::new();
         for batch in requests.chunks(MYSQL_CHECK_BATCH_MAX) {
-            if self.has_batches {
-                match self.batch(procedure, batch).await {
-                    // An upgrade in progress grants the procedure after it has raised the revision.
-                    Err(CallError::NotInstalled { .. }) => self.has_batches = false,
-                    answered => {
-                        sets.extend(answered?);
-                        continue;
-                    }
-                }
-            }
-            for arguments in batch {
-                let places = vec!["?"; arguments.len()].join(", ");
-                let sql = format!("call fence.{procedure}({places})");
-                sets.push(self.rows(&sql, arguments.clone()).await?);
-            }
+            sets.extend(self.batch(procedure, batch).await?);
         }
         Ok(sets)
     }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use mysql_async::Row;
 
-use super::{Checked, INSTALL, Outcome, VERSION_DESCRIBING};
+use super::{Checked, INSTALL, Outcome};
 use crate::backend::mysql::setup::guard::{self, EVENTS, Trigger, is_own_schema};
 use crate::backend::mysql::wire::connection::field;
 use crate::limits::{MYSQL_CHECK_BATCH_MAX, MYSQL_RIGHTS_BATCH_MAX};
@@ -57,13 +57,6 @@ impl Checked {
             }]);
         }
         let mut tables = Vec::new();
-        if self.version < VERSION_DESCRIBING {
-            self.problem(
-                format!("this fence cannot guard the pattern {rule}"),
-                INSTALL,
-            );
-            return Ok(tables);
-        }
         let mut has_match = false;
         for row in &self
             .rows("call fence.look_at_schemas(?)", (&rule.table,))
@@ -111,9 +104,7 @@ impl Checked {
     /// Checks a table's kind, engine and triggers. Returns whether the rest can be checked.
     fn table(&mut self, rule: &TableRule, is_new: bool, rows: &[Row]) -> Outcome<bool> {
         let Some(first) = rows.first() else {
-            // Version 3 of the fence cannot tell a dropped table from a view.
-            let was_guarded = self.ever_guarded.iter().any(|table| names(rule, table));
-            if was_guarded && self.version >= VERSION_DESCRIBING {
+            if self.ever_guarded.iter().any(|table| names(rule, table)) {
                 let what = format!("{rule} was under guard and has been dropped or renamed");
                 self.harmless(
                     what,
@@ -192,18 +183,15 @@ impl Checked {
                 requests.push(vec![rule.schema.as_str(), &rule.table, column]);
             }
         }
-        let described = match self.version {
-            ..VERSION_DESCRIBING => vec![Vec::new(); requests.len()],
-            _ => self.rows_of_each("look_at_column", &requests).await?,
-        };
+        let described = self.rows_of_each("look_at_column", &requests).await?;
         for ((rule, column), rows) in columns.into_iter().zip(described) {
             if let Some(row) = rows.last() {
                 let (data_type, collation): (String, Option<String>) =
                     (field(row, 0)?, field(row, 1)?);
                 let note = guard::loose_collation(rule, column, &data_type, collation.as_deref());
                 self.findings.extend(note);
-                // Earlier versions of the fence do not say whether the type can name a lock.
-                if field(row, 2).unwrap_or(false) {
+                let can_name_lock: bool = field(row, 2)?;
+                if can_name_lock {
                     continue;
                 }
             }
