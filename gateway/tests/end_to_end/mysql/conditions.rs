@@ -1,5 +1,5 @@
-//! Tests each condition of the procedures for batches, sweeps and kept registrations. A case puts
-//! the fence's tables into a known state, calls one procedure, and looks at the tables again.
+//! Tests each condition of the procedures for batches, sweeps and lookups. A case puts the fence's
+//! tables into a known state, calls one procedure, and looks at the tables again.
 
 use mysql_async::prelude::Queryable;
 
@@ -105,11 +105,6 @@ async fn each_condition_of_a_batch_decides_a_case() {
 #[tokio::test]
 async fn each_condition_of_a_sweep_decides_a_case() {
     check(&MysqlBed::alone().await, [removals(), horizons()].concat()).await;
-}
-
-#[tokio::test]
-async fn each_condition_of_a_kept_registration_decides_a_case() {
-    check(&MysqlBed::alone().await, kept_registrations()).await;
 }
 
 #[tokio::test]
@@ -221,7 +216,7 @@ fn lookups() -> Vec<Case> {
     }
     for bound in [
         "update held set binding = true",
-        "update held set binding = true; call raise_floor(10)",
+        "update held set binding = true; update floor set floor = 10; delete from hw where lck > ''",
     ] {
         cases.push(batch(&request(9002, 1, "a", 20), "-").given(bound));
         cases.push(admit("admit", "a", 9002, "busy").given(bound));
@@ -291,23 +286,5 @@ fn horizons() -> Vec<Case> {
             .then(is_raised),
         ignored().given("alter table era engine = MEMORY"),
         ignored().given("alter table era engine = InnoDB; alter table floor comment = 'older'"),
-    ]
-}
-
-fn kept_registrations() -> Vec<Case> {
-    let refused = || call("check_kept('[[9001,1,1]]')", "");
-    vec![
-        call(
-            "check_kept('[[9002,1,1],[9001,7,1],[9001,1,1],[9001,1,2]]')",
-            "3",
-        ),
-        call("check_kept('[[9001,1,1]]')", "1").locked("session, fence.hw, fence.floor"),
-        refused().given("update session set stale = true"),
-        refused().given("update session set server = 'another'"),
-        refused().given("update hw set token = 6 where lck = 'a'"),
-        refused().given("update floor set floor = 6"),
-        refused().given("call raise_horizon(1)"),
-        refused().given(RESTART),
-        refused().given("set global read_only = 1"),
     ]
 }

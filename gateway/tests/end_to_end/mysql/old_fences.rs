@@ -33,6 +33,9 @@ const UPGRADE: &str = "upgrade through 0.10.0; or stop all gateways, run `gatewa
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
     where table_schema = 'fence' and engine <> 'InnoDB'";
 
+const ROUTINES: &str = "select routine_name from information_schema.routines
+    where routine_schema = 'fence' order by routine_name";
+
 /// Counts the remains of the fence: its schema, triggers and accounts.
 const LEFT: &str = "select count(*) from (
     select schema_name from information_schema.schemata where schema_name = 'fence'
@@ -146,8 +149,8 @@ async fn no_gateway_serves_on_a_fence_from_before_0_10_0() {
             let remedy = stops.and_then(|it| it.remedy.as_deref());
             assert_eq!(remedy, Some(UPGRADE), "{release}: {findings:#?}");
         }
-        let (has_served, said) = run_gateway(&["serve"], &file);
-        assert!(!has_served && said.contains(UPGRADE), "{release}: {said}");
+        let (code, said) = run_gateway(&["serve"], &file);
+        assert!(code != Some(0) && said.contains(UPGRADE), "{release}: {said}");
     }
 }
 
@@ -207,6 +210,20 @@ async fn a_holder_of_version_7_outlasts_the_upgrade_and_a_rebuild() {
 }
 
 #[tokio::test]
+async fn a_floor_that_0_10_0_has_stored_still_refuses_lower_tokens() {
+    let bed = MysqlBed::alone().await;
+    install_released(&bed, REVISION_4).await;
+    bed.begin_era().await;
+    run_all(&mut bed.admin().await, &["call fence.raise_floor(10)"]).await;
+    bed.install().await;
+    let gateway = bed.gateway().await;
+    let below = bed.try_holder(gateway.address, &[("orders/1", 9)]).await;
+    assert_eq!(refused(below).0, "FN001");
+    let mut holder = bed.holder(gateway.address, &[("orders/1", 10)]).await;
+    run_all(&mut holder, &["update orders set n = 1"]).await;
+}
+
+#[tokio::test]
 async fn registrations_of_version_6_outlast_the_upgrade() {
     let bed = MysqlBed::alone().await;
     install_released(&bed, VERSION_6).await;
@@ -262,6 +279,11 @@ async fn a_table_with_the_triggers_of_version_3_stays_guarded_until_it_is_upgrad
 /// stay and that no write is aborted.
 async fn upgrade_under_load(script: &str) {
     let bed = MysqlBed::on(Arc::new(start_server(&["--default-time-zone=+03:00"]))).await;
+    let routines = async || {
+        let names = bed.admin().await.query::<String, _>(ROUTINES).await;
+        names.unwrap()
+    };
+    let of_new_fence = routines().await;
     install_released(&bed, script).await;
     let is_done = Arc::new(AtomicBool::new(false));
     let mut writers = Vec::new();
@@ -283,6 +305,7 @@ async fn upgrade_under_load(script: &str) {
         writer.await.unwrap();
     }
     assert_eq!(number(&mut bed.admin().await, IN_MEMORY).await, 0);
+    assert_eq!(routines().await, of_new_fence);
     let findings = check(&bed.mysql()).await.unwrap();
     let problem = findings.iter().find(|it| it.severity == Severity::Problem);
     assert_eq!(problem, None);

@@ -9,7 +9,7 @@ pub(crate) const VERSION: u32 = 8;
 
 /// The revision within the fence's version. It rises with changes that earlier gateways need not
 /// notice: they stop checking the guards of a later version.
-pub(crate) const REVISION: u32 = 4;
+pub(crate) const REVISION: u32 = 5;
 
 /// The remedy for a fence from before 0.10.0.
 pub(crate) const UPGRADE: &str = "upgrade through 0.10.0; or stop all gateways, run `gateway \
@@ -38,9 +38,8 @@ pub(crate) const LEAVE_MEMORY: &str = include_str!("../sql/leave_memory.sql");
 /// yet.
 pub(crate) const SEE_ALL_TABLES: &str = "grant references on *.* to fence_owner@localhost";
 
-const FENCE: [&str; 16] = [
+const FENCE: [&str; 15] = [
     include_str!("../sql/schema.sql"),
-    include_str!("../sql/kept.sql"),
     include_str!("../sql/rebuilds.sql"),
     include_str!("../sql/identity.sql"),
     include_str!("../sql/lookups.sql"),

@@ -327,63 +327,11 @@ begin
 end
 //
 
--- Unblocks the connection `waiter`, which has tickets and waits for a database lock or has timed
--- out. Kills the connections that have a lower token of one of its locks and hold database locks.
--- Reads need no ticket, so a holder that was paused after SELECT .. FOR UPDATE has locked nothing
--- in the fence. No server reports which connection holds LOCK TABLES, so if the wait is for a
--- table, any connection with a lower token may be the blocker. The exception is a registration
--- that may be only kept: a gateway replaces it before LOCK TABLES, so it needs an open transaction.
+-- Ends no connection. Gateways of 0.10.0 call this while a holder's statement waits.
 create or replace definer = fence_owner@localhost procedure fence.clear_way(
     waiter bigint unsigned, gave_up boolean)
-  modifies sql data sql security definer
-begin
-  declare ended, found int default 0;
-  declare for_table, for_row, no_more, is_gone boolean default false;
-  declare v bigint unsigned;
-  declare v_number bigint;
-  declare older cursor for
-    select distinct o.connection, s.number
-      from fence.held mine
-      join fence.held o on o.lck = mine.lck and o.token < mine.token
-      join fence.session s on s.connection = o.connection
-      join fence.boot b on b.one = fence.latest() and b.nonce = s.boot
-      join information_schema.processlist pr on pr.id = o.connection
-     where mine.connection = waiter
-       and (for_table and not fence.is_keepable(s.number)
-         or exists (select 1 from information_schema.innodb_trx t
-           where t.trx_mysql_thread_id = o.connection and (for_table or t.trx_lock_structs > 0)));
-  declare continue handler for not found set no_more = true;
-  set @fence_ended = null;
-  set transaction isolation level read committed;
-  start transaction;
-  -- Usually there is no older holder, so check that first and avoid reading InnoDB's list of
-  -- transactions.
-  select count(*) into found from fence.held mine
-    join fence.held o on o.lck = mine.lck and o.token < mine.token where mine.connection = waiter;
-  if found > 0 then
-    select count(*) > 0 into for_table from information_schema.processlist pr
-     where pr.id = waiter and pr.state like 'Waiting for table%';
-    select count(*) > 0 into for_row from information_schema.innodb_trx t
-     where t.trx_mysql_thread_id = waiter and t.trx_state = 'LOCK WAIT';
-  end if;
-  if found > 0 and (for_table or for_row or gave_up) then
-    open older;
-    each_one: loop
-      fetch older into v, v_number;
-      if no_more then leave each_one; end if;
-      -- If the registration was released meanwhile, the transaction may be the next borrower's.
-      select count(*) into found from fence.session s
-       where s.connection = v and s.number = v_number;
-      if found = 0 then iterate each_one; end if;
-      call fence.note_ended(v, true);
-      call fence.end_connection(v, is_gone);
-      set ended = ended + 1;
-    end loop;
-    close older;
-  end if;
-  commit;
-  select ended, @fence_ended as holders;
-end
+  no sql sql security definer
+  select 0 as ended, null as holders
 //
 
 -- Removes a session's tickets. The call names the number of their admission, so that a late call
@@ -414,23 +362,6 @@ begin
   end if;
   commit;
   select 1;
-end
-//
-
--- Raises the floor and removes the marks below it in one transaction, so that a mark never
--- disappears before the floor replaces it.
-create or replace definer = fence_owner@localhost procedure fence.raise_floor(to_token bigint)
-  modifies sql data sql security definer
-begin
-  declare removed bigint;
-  set transaction isolation level read committed;
-  start transaction;
-  update fence.floor set floor = greatest(floor, to_token) where one = 1;
-  delete from fence.hw
-   where token < (select f.floor from fence.floor f where f.one = 1) and lck <> '';
-  set removed = row_count();
-  commit;
-  select removed;
 end
 //
 

@@ -38,8 +38,6 @@ grant execute on procedure fence.look_at_guarded to {user}@'%'
 //
 grant execute on procedure fence.look_at_table to {user}@'%'
 //
-grant execute on procedure fence.look_at_cascades to {user}@'%'
-//
 grant execute on procedure fence.check_column to {user}@'%'
 //
 grant execute on procedure fence.admit_more to {user}@'%'
@@ -61,8 +59,6 @@ grant execute on procedure fence.raise_horizon to {user}@'%'
 grant execute on procedure fence.remove_marks to {user}@'%'
 //
 grant execute on procedure fence.remove_orphans to {user}@'%'
-//
-grant execute on procedure fence.check_kept to {user}@'%'
 //
 grant execute on procedure fence.look_at_keys to {user}@'%'
 //

@@ -162,43 +162,10 @@ begin
 end
 //
 
--- Lists the cascading foreign keys, which change a table's rows without firing its triggers, with
--- each column and the column that it references. In MariaDB the actions are read from InnoDB,
--- because in some versions the view of referential constraints shows accounts nothing; the mask 15
--- selects every ON DELETE or ON UPDATE action that changes rows. Before 12.0, InnoDB's constraint
--- names begin with the schema. MySQL may show only the columns that form a row's lock name, which
--- is enough.
-create or replace definer = fence_owner@localhost procedure fence.look_at_cascades(
-    in_schema varchar(64), in_table varchar(64))
-  reads sql data sql security definer
-begin
-  /*M! select k.constraint_name, k.referenced_table_schema, k.referenced_table_name,
-         group_concat(k.column_name, char(10), k.referenced_column_name separator '\n')
-    from information_schema.key_column_usage k
-    join information_schema.innodb_sys_foreign f
-      on k.constraint_name in (f.id, substring(f.id, locate('/', f.id) + 1))
-     and convert(cast(cast(substring_index(f.for_name, '/', 1) as binary) as char character set
-           filename) using utf8mb4) = in_schema
-     and convert(cast(cast(substring_index(f.for_name, '/', -1) as binary) as char character set
-           filename) using utf8mb4) = in_table
-   where k.constraint_schema = in_schema and k.table_name = in_table
-     and k.referenced_table_name is not null and f.type & 15 <> 0
-   group by k.constraint_name, k.referenced_table_schema, k.referenced_table_name; */
-  /*!80000 select r.constraint_name, r.unique_constraint_schema, r.referenced_table_name,
-         group_concat(k.column_name, char(10), k.referenced_column_name separator '\n')
-    from information_schema.referential_constraints r
-    left join information_schema.key_column_usage k
-      on k.constraint_schema = r.constraint_schema and k.constraint_name = r.constraint_name
-     and k.table_name = r.table_name
-   where r.constraint_schema = in_schema and r.table_name = in_table
-     and not (r.delete_rule in ('RESTRICT', 'NO ACTION')
-       and r.update_rule in ('RESTRICT', 'NO ACTION'))
-   group by r.constraint_name, r.unique_constraint_schema, r.referenced_table_name; */
-end
-//
-
--- Lists the schema, table and name of all cascading foreign keys. With fence.look_at_keys, this
--- replaces fence.look_at_cascades, which in MariaDB reads all keys of the server for each table.
+-- Lists the schema, table and name of all cascading foreign keys, which change a table's rows
+-- without firing its triggers. In MariaDB the actions are read from InnoDB, because in some versions
+-- the view of referential constraints shows accounts nothing; the mask 15 selects every ON DELETE or
+-- ON UPDATE action that changes rows. Before 12.0, InnoDB's constraint names begin with the schema.
 create or replace definer = fence_owner@localhost procedure fence.look_at_cascading()
   reads sql data sql security definer
 begin
@@ -215,7 +182,9 @@ begin
 end
 //
 
--- Describes a table's foreign keys as fence.look_at_cascades does, but may include any of them.
+-- Describes a table's cascading foreign keys, with each column and the column that it references.
+-- MariaDB includes the other keys too. MySQL may show only the columns that form a row's lock name,
+-- which is enough.
 create or replace definer = fence_owner@localhost procedure fence.look_at_keys(
     in_schema {catalog_name}, in_table {catalog_name})
   reads sql data sql security definer
@@ -226,7 +195,16 @@ begin
    where k.table_schema = in_schema and k.table_name = in_table
      and k.referenced_table_name is not null
    group by k.constraint_name, k.referenced_table_schema, k.referenced_table_name; */
-  /*!80000 call fence.look_at_cascades(in_schema, in_table); */
+  /*!80000 select r.constraint_name, r.unique_constraint_schema, r.referenced_table_name,
+         group_concat(k.column_name, char(10), k.referenced_column_name separator '\n')
+    from information_schema.referential_constraints r
+    left join information_schema.key_column_usage k
+      on k.constraint_schema = r.constraint_schema and k.constraint_name = r.constraint_name
+     and k.table_name = r.table_name
+   where r.constraint_schema = in_schema and r.table_name = in_table
+     and not (r.delete_rule in ('RESTRICT', 'NO ACTION')
+       and r.update_rule in ('RESTRICT', 'NO ACTION'))
+   group by r.constraint_name, r.unique_constraint_schema, r.referenced_table_name; */
 end
 //
 

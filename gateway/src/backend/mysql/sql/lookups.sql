@@ -10,7 +10,7 @@
 
 -- Returns the token below p_token under which connections may still write, or NULL. There is only
 -- one: a connection is registered under the mark's `drained`, which rises only when the others have
--- been shut out. A `drained` of 0 is unknown, because fence.raise_floor may have removed the mark.
+-- been shut out. A `drained` of 0 is unknown, because a mark below the floor may be missing.
 create or replace definer = fence_owner@localhost procedure fence.find_older(
     p_lock varbinary(256), p_drained bigint, p_token bigint, out older bigint)
   reads sql data sql security definer

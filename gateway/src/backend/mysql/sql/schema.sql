@@ -149,6 +149,7 @@ create table if not exists fence.guarded (
 ) engine = InnoDB
 //
 -- The floor: no lower token is admitted any more, and marks below it may have been removed.
+-- Nothing raises it, but a fence may have one stored.
 create table if not exists fence.floor (
   one tinyint not null primary key,
   floor bigint not null

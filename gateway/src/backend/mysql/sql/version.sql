@@ -2,6 +2,17 @@
 -- are replaced.
 /*M! do 0 */ /*!80000 revoke connection_admin on *.* from fence_owner@localhost */
 //
+-- Drops the routines of earlier fences, after their callers have been replaced.
+drop procedure if exists fence.check_kept
+//
+drop procedure if exists fence.look_at_cascades
+//
+drop procedure if exists fence.raise_floor
+//
+drop function if exists fence.is_keepable
+//
+drop function if exists fence.rules
+//
 -- Returns the fence's revision, and whether its routines can write on a read-only server. The
 -- `install` of 0.6.0 grants that right again, and leaves this procedure alone. The third column
 -- says whether they have PROCESS.
