@@ -47,8 +47,6 @@ pub struct MysqlConfig {
     pub allow_superusers: bool,
     /// Whether older tokens are shut out as soon as their lock is granted again.
     pub eager: bool,
-    /// Whether a session ticket fences all work of its connection, and not only guarded tables.
-    pub fence_connections: bool,
     /// The users that may log in only under a lock.
     pub fenced_users: Vec<String>,
     /// The size of each of the gateway's pools of admin connections to the database server.
@@ -122,7 +120,6 @@ impl Raw {
             ca: section.authorities(dir, tls, ca)?,
             allow_superusers: self.allow_superusers,
             eager: self.eager,
-            fence_connections: self.fence_connections,
             fenced_users: section.fenced_users(self.fenced_users)?,
             admin_connections: section.admin_connections(self.admin_connections)?,
             guards: section.table_rules(guards, |table, guard| {
