@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use lockd_harness::target::mariadb;
+use lockd_harness::target::{mariadb, postgres};
 use mysql_async::prelude::Queryable as _;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Value};
 use tokio::time::timeout;
-use tokio_postgres::{NoTls, SimpleQueryMessage};
+use tokio_postgres::SimpleQueryMessage;
 
 /// Timeout for a login or a command. Longer than a gateway's `admission_timeout`, so that a client
 /// does not hide a slow gateway by reconnecting.
@@ -22,20 +22,29 @@ pub(crate) enum Connection {
 impl Connection {
     /// Logs in. The URL's scheme selects the protocol.
     pub(crate) async fn open(url: &str) -> Result<Connection, String> {
-        Connection::open_within(url, PATIENCE).await
+        Connection::open_under(url, None).await
     }
 
-    /// Like [`Connection::open`], with another timeout.
-    pub(crate) async fn open_within(url: &str, patience: Duration) -> Result<Connection, String> {
+    /// Like [`Connection::open`], with a start-up ticket if one is given. Only SQL has those.
+    pub(crate) async fn open_under(url: &str, ticket: Option<&str>) -> Result<Connection, String> {
+        Connection::open_within(url, ticket, PATIENCE).await
+    }
+
+    /// Like [`Connection::open_under`], with another timeout.
+    pub(crate) async fn open_within(
+        url: &str,
+        ticket: Option<&str>,
+        patience: Duration,
+    ) -> Result<Connection, String> {
         let opening = Box::pin(async {
             if url.starts_with("postgres") {
-                let connected = tokio_postgres::connect(url, NoTls).await;
-                let (client, connection) = connected.map_err(postgres_error)?;
-                tokio::spawn(connection);
-                Ok(Connection::Postgres(client))
+                let connected = postgres::connect(url, ticket).await;
+                connected.map(Connection::Postgres).map_err(postgres_error)
             } else if url.starts_with("mysql:") {
-                let connected = mariadb::connect(url).await;
+                let connected = mariadb::connect(url, ticket).await;
                 connected.map(Connection::Mariadb).map_err(text)
+            } else if ticket.is_some() {
+                Err("Redis has no start-up tickets".to_owned())
             } else {
                 let client = redis::Client::open(url).map_err(text)?;
                 let config = AsyncConnectionConfig::new()

@@ -108,7 +108,7 @@ pub async fn measure(arguments: &OverheadArgs, program: &Path) -> Result<Overhea
             directory: directory.path(),
             cell: cell.gateway_config(),
             holder: cell.client_config(),
-            ticket: ticket.text(),
+            ticket: &ticket,
         };
         if let Err(reason) = measure_one(arguments, database, &place, &mut overhead).await {
             overhead.missing.push((database, reason));
@@ -135,18 +135,11 @@ async fn measure_one(
     let Some(guarded) = bed.ways.iter().find(|way| way.guarded) else {
         return Ok(());
     };
-    let (times, port) = (arguments.advances, guarded.port);
-    let advances = match database {
-        Database::Mariadb => {
-            advance::measure(times, place, async || mariadb::Session::connect(port).await).await?
-        }
-        _ => {
-            advance::measure(times, place, async || {
-                postgres::Session::connect(port).await
-            })
-            .await?
-        }
+    let site = match database {
+        Database::Mariadb => mariadb::site(guarded.port),
+        _ => postgres::site(guarded.port),
     };
+    let advances = Box::pin(advance::measure(arguments.advances, place, &site)).await?;
     overhead.advances.push((database, advances));
     Ok(())
 }
@@ -164,7 +157,7 @@ pub struct BedSetup<'a> {
     /// A lock holder's `client.toml` for the cell.
     pub holder: &'a Path,
     /// The ticket of [`LOCK`], which is held throughout.
-    pub ticket: &'a str,
+    pub ticket: &'a Ticket,
 }
 
 impl BedSetup<'_> {

@@ -1,6 +1,7 @@
 //! The application's view of the data behind the gateway: one record to write and read.
 
 pub mod mariadb;
+pub mod postgres;
 pub mod redis;
 
 use std::net::SocketAddr;
@@ -14,8 +15,8 @@ use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::net::TcpStream;
+use tokio_postgres::Statement;
 use tokio_postgres::types::Type;
-use tokio_postgres::{NoTls, Statement};
 
 /// Table of the demo in PostgreSQL.
 pub const TABLE: &str = "public.orders";
@@ -38,14 +39,15 @@ const ANSWER_BYTES_MAX: usize = 64 * 1024;
 /// Timeout for a read or a write.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Presents tickets for one transaction in PostgreSQL, as the clients' `fenced` does.
+/// Presents tickets for one transaction in PostgreSQL, as the clients' wrapped pools do.
 const PRESENT_IN_TRANSACTION: &str = "SELECT set_config('fence.ticket', $1, true)";
 
 /// Whether a presented ticket applies to the whole session, one transaction or one statement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TicketScope {
-    /// The ticket stays on the connection. A write is one statement.
+    /// The ticket stays on the connection, and a write is one statement. In SQL, each ticket needs
+    /// a new connection, which sends it at start-up.
     #[default]
     Session,
     /// The ticket ends with the transaction. A write is BEGIN, UPDATE and COMMIT.
@@ -103,6 +105,12 @@ impl Target {
             | Target::MariadbRow { url, .. } => Some(url),
             Target::Store { .. } | Target::Key { .. } => None,
         }
+    }
+
+    /// Returns whether tickets of this scope are sent at start-up, by [`Writer::connect_under`].
+    #[must_use]
+    pub fn needs_startup_ticket(&self, scope: TicketScope) -> bool {
+        scope == TicketScope::Session && self.sql_url().is_some()
     }
 
     /// Returns a separate record in the same store for `client` (counted from 0), whose lock is
@@ -169,6 +177,24 @@ impl Writer {
     /// # Errors
     /// [`TargetError`].
     pub async fn connect(target: &Target) -> Result<Writer, TargetError> {
+        Writer::open(target, None).await
+    }
+
+    /// Connects, and presents a ticket for all writes. The lock's next holder ends such a
+    /// connection to an SQL server.
+    ///
+    /// # Errors
+    /// [`TargetError::Refused`], if the ticket is stale.
+    pub async fn connect_under(target: &Target, ticket: &str) -> Result<Writer, TargetError> {
+        if target.sql_url().is_some() {
+            return Writer::open(target, Some(ticket)).await;
+        }
+        let mut writer = Writer::connect(target).await?;
+        within(writer.present_for_session(ticket)).await?;
+        Ok(writer)
+    }
+
+    async fn open(target: &Target, startup_ticket: Option<&str>) -> Result<Writer, TargetError> {
         match target {
             Target::Store { address, key } => {
                 let stream = TcpStream::connect(address).await.map_err(broken)?;
@@ -187,9 +213,8 @@ impl Writer {
                 id,
             } => {
                 let connecting = async {
-                    let connected = tokio_postgres::connect(connection, NoTls).await;
-                    let (client, connection) = connected.map_err(sql_error)?;
-                    tokio::spawn(async move { drop(connection.await) });
+                    let connected = postgres::connect(connection, startup_ticket).await;
+                    let client = connected.map_err(sql_error)?;
                     let update = format!("UPDATE {table} SET state = $1 WHERE id = $2");
                     Ok(Writer::Row {
                         update: client.prepare(&update).await.map_err(sql_error)?,
@@ -202,7 +227,7 @@ impl Writer {
                 within(connecting).await
             }
             Target::MariadbRow { url, table, id } => {
-                let row = within(mariadb::Row::connect(url, table, *id)).await;
+                let row = within(mariadb::Row::connect(url, startup_ticket, table, *id)).await;
                 row.map(Writer::MariadbRow)
             }
             Target::Key { url, key } => {
@@ -222,19 +247,25 @@ impl Writer {
         }
     }
 
-    /// Presents a ticket to the gateway, for all later writes.
-    ///
-    /// # Errors
-    /// [`TargetError::Refused`], if the ticket is stale.
-    pub async fn show(&mut self, shown: &str) -> Result<(), TargetError> {
+    /// Logs out. MariaDB would otherwise log every dropped connection as aborted.
+    pub async fn close(self) {
+        if let Writer::MariadbRow(row) = self {
+            // A broken connection needs no logout.
+            let _ = within(row.close()).await;
+        }
+    }
+
+    /// Presents a ticket for all later writes on this connection.
+    async fn present_for_session(&mut self, presented: &str) -> Result<(), TargetError> {
         match self {
             Writer::Store { ticket, .. } => {
-                shown.clone_into(ticket);
+                presented.clone_into(ticket);
                 Ok(())
             }
-            Writer::Row { .. } => self.run(&set_ticket(shown)).await,
-            Writer::MariadbRow(row) => row.present(TicketScope::Session, shown).await,
-            Writer::Key(key) => key.send(Some(shown), None).await,
+            Writer::Key(key) => key.send(Some(presented), None).await,
+            Writer::Row { .. } | Writer::MariadbRow(_) => Err(broken(
+                "an SQL connection takes its ticket at start-up: use Writer::connect_under",
+            )),
         }
     }
 
@@ -283,7 +314,8 @@ impl Writer {
     /// same, so that fenced and unfenced writes can be compared.
     ///
     /// # Errors
-    /// [`TargetError`], also for a transaction in the embedded store. A failed transaction is
+    /// [`TargetError`], also for a transaction in the embedded store, and for a ticket that
+    /// [belongs in the start-up packet](Target::needs_startup_ticket). A failed transaction is
     /// rolled back.
     pub async fn write_as(
         &mut self,
@@ -336,6 +368,7 @@ impl Writer {
         let Some(ticket) = ticket else {
             return self.write(value).await;
         };
+        let is_for_session = manner.scope == TicketScope::Session;
         match self {
             Writer::Row {
                 client,
@@ -343,7 +376,7 @@ impl Writer {
                 present,
                 id,
                 ..
-            } => {
+            } if !is_for_session => {
                 if manner.scope == TicketScope::Transaction && present.is_none() {
                     let prepared = client.prepare(PRESENT_IN_TRANSACTION).await;
                     *present = Some(prepared.map_err(sql_error)?);
@@ -355,11 +388,10 @@ impl Writer {
                         }
                         // The wrapped pool does not prepare this statement, so the server parses
                         // and plans it each time.
-                        (TicketScope::Statement, _) => client
+                        _ => client
                             .query_typed(PRESENT_IN_TRANSACTION, &[(&ticket, Type::TEXT)])
                             .await
                             .map(drop),
-                        _ => client.batch_execute(&set_ticket(ticket)).await,
                     };
                     presented.map_err(sql_error)
                 };
@@ -375,8 +407,8 @@ impl Writer {
             Writer::Key(key) if manner.pipelined => {
                 return key.send(Some(ticket), Some(value)).await;
             }
-            Writer::MariadbRow(row) => row.present(manner.scope, ticket).await?,
-            Writer::Store { .. } | Writer::Key(_) => self.show(ticket).await?,
+            Writer::MariadbRow(row) if !is_for_session => row.present(ticket).await?,
+            _ => self.present_for_session(ticket).await?,
         }
         self.write(value).await
     }
@@ -410,12 +442,6 @@ impl Writer {
         };
         within(read).await
     }
-}
-
-/// Builds the statement that presents a session's ticket in PostgreSQL.
-fn set_ticket(ticket: &str) -> String {
-    // A ticket needs no escaping: it is base64url, or names a lock whose name has no quotes.
-    format!("SET fence.ticket = '{ticket}'")
 }
 
 async fn update_row(

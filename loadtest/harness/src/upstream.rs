@@ -21,9 +21,6 @@ use crate::target::{PLAIN_TABLE, ROW, ROWS, TABLE, Target};
 /// The hidden subcommand that runs a gateway.
 pub const GATEWAY_COMMAND: &str = "__gateway";
 
-/// The line of an SQL server's section that takes the place of guard rules.
-pub const WITHOUT_RULES: &str = "fence_connections = true\n";
-
 /// The subcommand with which a `gateway` program serves.
 const SERVE_COMMAND: &str = "serve";
 
@@ -433,7 +430,7 @@ impl Starter {
                 "[[guard]]\ntable = {table:?}\nlock = {:?}\n",
                 self.lock_pattern()
             ),
-            false => WITHOUT_RULES.to_owned(),
+            false => String::new(),
         }
     }
 

@@ -5,7 +5,7 @@
 //! One bystander has borrowed a connection that presented the old ticket before. A fault that
 //! breaks all connections also breaks the other bystander's, and so is told from the fence's harm.
 //!
-//! The old holder has a transaction ticket, a session ticket or a login in turn. Its successor has
+//! The old holder has a transaction ticket, a start-up ticket or a login in turn. Its successor has
 //! a transaction ticket or a login.
 
 use std::cell::{Cell, RefCell};
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::failover::database::{Database, Scope};
+use super::failover::database::Database;
 use super::plan::LONGEST_TTL;
 use super::reason;
 use crate::connection::Connection;
@@ -44,7 +44,7 @@ static NEXT: AtomicU32 = AtomicU32::new(0);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Proof {
     TransactionTicket,
-    SessionTicket,
+    StartupTicket,
     Login,
 }
 
@@ -188,7 +188,7 @@ pub(super) async fn finish(
 
 impl Rounds {
     async fn repeat(self: Rc<Self>) {
-        let mut due = vec![Proof::TransactionTicket, Proof::SessionTicket, Proof::Login];
+        let mut due = vec![Proof::TransactionTicket, Proof::StartupTicket, Proof::Login];
         let successors = [Proof::TransactionTicket, Proof::Login].into_iter().cycle();
         let mut session = None;
         for (old, new) in due.clone().into_iter().cycle().zip(successors) {
@@ -287,28 +287,23 @@ impl Rounds {
         proof: Proof,
         guard: &LockGuard,
     ) -> Result<Connection, String> {
-        let (url, scope) = match proof {
-            Proof::TransactionTicket => (url.to_owned(), Some(Scope::Transaction)),
-            Proof::SessionTicket => (url.to_owned(), Some(Scope::Session)),
-            Proof::Login => (guard.login(url).map_err(reason)?, None),
+        let tickets = guard.tickets();
+        let mut connection = match proof {
+            Proof::TransactionTicket => Connection::open(url).await?,
+            Proof::StartupTicket => Connection::open_under(url, Some(&tickets)).await?,
+            Proof::Login => Connection::open(&guard.login(url).map_err(reason)?).await?,
         };
-        let (mut connection, tickets) = (Connection::open(&url).await?, guard.tickets());
-        let ticket = scope.map(|scope| (scope, tickets.as_str()));
+        let ticket = (proof == Proof::TransactionTicket).then_some(tickets.as_str());
         self.begin(&mut connection, ticket).await?;
         Ok(connection)
     }
 
     /// Writes a row that no other open transaction has written, and leaves the transaction open.
-    async fn begin(
-        &self,
-        connection: &mut Connection,
-        ticket: Option<(Scope, &str)>,
-    ) -> Result<(), String> {
+    async fn begin(&self, connection: &mut Connection, ticket: Option<&str>) -> Result<(), String> {
         let write = (self.site.write)(NEXT.fetch_add(1, Ordering::Relaxed));
         let mut statements = vec!["begin".to_owned(), write];
-        if let Some((scope, ticket)) = ticket {
-            let place = usize::from(scope == Scope::Transaction);
-            statements.insert(place, self.site.database.present(scope, ticket));
+        if let Some(ticket) = ticket {
+            statements.insert(1, self.site.database.present(ticket));
         }
         for statement in statements {
             connection.run(&statement).await?;

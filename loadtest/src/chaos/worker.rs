@@ -3,6 +3,9 @@
 //!
 //! The tasks are careless on purpose. They write without checking that they still hold the lock,
 //! and sometimes again after releasing it, so that the gateway has to refuse.
+//!
+//! A write that fails because the next holder has ended its connection counts as unanswered, since
+//! a fault looks the same. The task's next login under that ticket must be refused.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -214,17 +217,30 @@ impl Task {
         } else {
             think().await;
         }
+        let writes_late = lock == 0 && rand::random_range(0..4) == 0;
+        if !writes_late {
+            self.close_bound_connection().await;
+        }
         let until = deadline(&guard);
         self.note(What::LetsGo { until })?;
         let Ok(answer) = driver.release(guard).await else {
+            self.close_bound_connection().await;
             self.note(What::GivesUp)?;
             return Ok(false);
         };
         let held = answer == Released::Yes;
         self.note(What::Released { held })?;
-        if lock == 0 && rand::random_range(0..4) == 0 {
+        if writes_late {
+            let ticket = ticket.unwrap_or_default();
             think().await;
-            self.write(token, &ticket.unwrap_or_default(), None).await?;
+            self.write(token, &ticket, None).await?;
+            if self.has_startup_tickets() {
+                // The next holder waits for an open connection, so only a new one is refused.
+                self.close_bound_connection().await;
+                think().await;
+                self.write(token, &ticket, None).await?;
+                self.close_bound_connection().await;
+            }
         }
         Ok(done && held)
     }
@@ -236,16 +252,22 @@ impl Task {
         ticket: &str,
         guard: Option<&LockGuard>,
     ) -> Result<bool, String> {
-        if !self.is_connected().await {
-            return Ok(false);
-        }
-        let Some(writer) = &mut self.writer else {
-            return Ok(false);
+        let written = match self.connected(ticket).await {
+            Ok(mut writer) => {
+                self.note(What::Writes { token })?;
+                let value = token.to_string();
+                let ticket = Some(ticket).filter(|_| !self.has_startup_tickets());
+                let writing = writer.write_as(self.scope.into(), ticket, &value);
+                let written = timeout(PATIENCE, writing).await;
+                self.writer = Some(writer);
+                written
+            }
+            Err(TargetError::Refused { code, message }) if code == STALE => {
+                self.note(What::Writes { token })?;
+                Ok(Err(TargetError::Refused { code, message }))
+            }
+            Err(_) => return Ok(false),
         };
-        note(&self.recorder, self.number, What::Writes { token })?;
-        let value = token.to_string();
-        let writing = writer.write_as(self.scope.into(), Some(ticket), &value);
-        let written = timeout(PATIENCE, writing).await;
         match written {
             Ok(Ok(())) => {
                 self.note(What::Written { token })?;
@@ -280,12 +302,31 @@ impl Task {
         }
     }
 
-    async fn is_connected(&mut self) -> bool {
-        if self.writer.is_none() {
-            let connected = timeout(PATIENCE / 2, Writer::connect(&self.target)).await;
-            self.writer = connected.ok().and_then(Result::ok);
+    /// Takes the task's connection, or opens one that can write under `ticket`.
+    async fn connected(&mut self, ticket: &str) -> Result<Writer, TargetError> {
+        if let Some(writer) = self.writer.take() {
+            return Ok(writer);
         }
-        self.writer.is_some()
+        let connected = match self.has_startup_tickets() {
+            // This login includes the ticket's admission, and so gets the timeout of a write.
+            true => timeout(PATIENCE, Writer::connect_under(&self.target, ticket)).await,
+            false => timeout(PATIENCE / 2, Writer::connect(&self.target)).await,
+        };
+        connected.map_err(|late| TargetError::Broken(late.to_string()))?
+    }
+
+    /// Closes a connection that has a start-up ticket, because the next grant cannot use it.
+    async fn close_bound_connection(&mut self) {
+        if self.has_startup_tickets()
+            && let Some(writer) = self.writer.take()
+        {
+            // After the timeout, the connection is dropped without a logout.
+            let _ = timeout(PATIENCE, writer.close()).await;
+        }
+    }
+
+    fn has_startup_tickets(&self) -> bool {
+        self.target.needs_startup_ticket(self.scope)
     }
 
     fn note(&self, what: What) -> Result<(), String> {

@@ -1,5 +1,6 @@
 //! Measures how long a new holder waits for its ticket to be admitted, with and without sessions of
-//! the previous holder that write continuously. An ordinary write is measured for comparison.
+//! the previous holder that write continuously. Each transaction presents its ticket. An ordinary
+//! one is measured for comparison.
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,7 @@ use tokio::task::JoinSet;
 
 use super::BedSetup;
 use super::ticket::Ticket;
+use crate::connection::Connection;
 use crate::machine::{latencies, nanoseconds};
 use crate::run::latency::{self, Latency};
 
@@ -24,18 +26,21 @@ const BUSY_FOR: Duration = Duration::from_millis(50);
 /// Timeout for all sessions of the old holder to be refused.
 const REFUSED_WITHIN: Duration = Duration::from_secs(10);
 
-/// A connection through the gateway, by which one row of the guarded table is written.
-pub trait Session: Send + 'static {
-    fn show(&mut self, ticket: &str) -> impl Future<Output = Result<(), String>> + Send;
-
-    /// Increments this row. Returns false if the write is refused as stale.
-    fn write(&mut self, row: usize) -> impl Future<Output = Result<bool, String>> + Send;
+/// A guarded table behind a gateway.
+#[derive(Clone, Debug)]
+pub struct Site {
+    /// The application's URL at the gateway.
+    pub url: String,
+    /// Builds the statement that presents a ticket for the open transaction.
+    pub present: fn(&str) -> String,
+    /// Builds the statement that increments a row.
+    pub write: fn(usize) -> String,
 }
 
 /// Admission latencies in front of one server.
 #[derive(Clone, Debug, Serialize)]
 pub struct Advances {
-    /// Latency of a single guarded write, microseconds.
+    /// Latency of a transaction with a ticket and one guarded write, microseconds.
     pub write_us: Latency,
     /// Latency of presenting a newer ticket while no session writes, microseconds.
     pub idle_us: Latency,
@@ -49,50 +54,32 @@ pub struct Advances {
 ///
 /// # Errors
 /// If a step fails, or a session of an old holder is not refused.
-pub async fn measure<S: Session>(
-    times: u32,
-    place: &BedSetup<'_>,
-    connect: impl AsyncFn() -> Result<S, String>,
-) -> Result<Advances, String> {
-    let mut newcomer = connect().await?;
+pub async fn measure(times: u32, place: &BedSetup<'_>, site: &Site) -> Result<Advances, String> {
+    let mut newcomer = Connection::open(&site.url).await?;
     let mut held = Ticket::acquire(place.holder, LOCK).await?;
-    newcomer.show(held.text()).await?;
+    // The first transaction includes the ticket's admission.
+    site.transact(&mut newcomer, held.text(), 1).await?;
     let mut write = latencies();
     for _ in 0..times {
         let begun = Instant::now();
-        if !newcomer.write(1).await? {
-            return Err("a write under a current ticket was refused".to_owned());
-        }
+        site.transact(&mut newcomer, held.text(), 1).await?;
         write.saturating_record(nanoseconds(begun.elapsed()));
     }
     let mut idle = latencies();
     for _ in 0..times {
-        held = pass_on(held, place, &mut newcomer, &mut idle).await?;
-    }
-    let mut sessions = Vec::new();
-    for _ in 0..BUSY_SESSIONS {
-        sessions.push(connect().await?);
+        held = site.pass_on(held, place, &mut newcomer, &mut idle).await?;
     }
     let mut busy = latencies();
     for _ in 0..times {
-        let mut writing = JoinSet::new();
-        for (row, mut session) in sessions.drain(..).enumerate() {
-            session.show(held.text()).await?;
-            writing.spawn(async move {
-                while session.write(row + 2).await? {}
-                Ok::<_, String>(session)
-            });
-        }
+        let mut writing = site.keep_writing(held.text()).await?;
         tokio::time::sleep(BUSY_FOR).await;
-        held = pass_on(held, place, &mut newcomer, &mut busy).await?;
-        let refused = async {
-            while let Some(refused) = writing.join_next().await {
-                sessions.push(refused.map_err(|error| error.to_string())??);
-            }
-            Ok::<_, String>(())
-        };
-        let refused = tokio::time::timeout(REFUSED_WITHIN, refused).await;
-        refused.map_err(|_| "a session can still write under a stale ticket".to_owned())??;
+        if let Some(failed) = writing.try_join_next() {
+            let error = failed.map_err(|error| error.to_string())?;
+            return Err(format!("a write under a current ticket failed: {error}"));
+        }
+        held = site.pass_on(held, place, &mut newcomer, &mut busy).await?;
+        let refused = tokio::time::timeout(REFUSED_WITHIN, writing.join_all()).await;
+        refused.map_err(|_| "a session can still write under a stale ticket".to_owned())?;
     }
     held.release().await?;
     Ok(Advances {
@@ -103,17 +90,57 @@ pub async fn measure<S: Session>(
     })
 }
 
-/// Passes the lock to its next holder and presents the new ticket.
-async fn pass_on<S: Session>(
-    held: Ticket,
-    place: &BedSetup<'_>,
-    newcomer: &mut S,
-    took: &mut Histogram<u64>,
-) -> Result<Ticket, String> {
-    held.release().await?;
-    let next = Ticket::acquire(place.holder, LOCK).await?;
-    let begun = Instant::now();
-    newcomer.show(next.text()).await?;
-    took.saturating_record(nanoseconds(begun.elapsed()));
-    Ok(next)
+impl Site {
+    /// Starts sessions that write until the fence refuses or ends them. Each returns its error.
+    async fn keep_writing(&self, ticket: &str) -> Result<JoinSet<String>, String> {
+        let mut writing = JoinSet::new();
+        for row in 2..2 + BUSY_SESSIONS {
+            let mut session = Connection::open(&self.url).await?;
+            let (site, ticket) = (self.clone(), ticket.to_owned());
+            writing.spawn(async move {
+                loop {
+                    if let Err(error) = site.transact(&mut session, &ticket, row).await {
+                        session.close().await;
+                        return error;
+                    }
+                }
+            });
+        }
+        Ok(writing)
+    }
+
+    async fn transact(
+        &self,
+        session: &mut Connection,
+        ticket: &str,
+        row: usize,
+    ) -> Result<(), String> {
+        for statement in [
+            "begin",
+            &(self.present)(ticket),
+            &(self.write)(row),
+            "commit",
+        ] {
+            session.run(statement).await?;
+        }
+        Ok(())
+    }
+
+    /// Passes the lock to its next holder and presents the new ticket.
+    async fn pass_on(
+        &self,
+        held: Ticket,
+        place: &BedSetup<'_>,
+        newcomer: &mut Connection,
+        took: &mut Histogram<u64>,
+    ) -> Result<Ticket, String> {
+        held.release().await?;
+        let next = Ticket::acquire(place.holder, LOCK).await?;
+        newcomer.run("begin").await?;
+        let begun = Instant::now();
+        newcomer.run(&(self.present)(next.text())).await?;
+        took.saturating_record(nanoseconds(begun.elapsed()));
+        newcomer.run("commit").await?;
+        Ok(next)
+    }
 }

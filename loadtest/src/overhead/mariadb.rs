@@ -9,6 +9,7 @@ use lockd_harness::keeper::Kept;
 use mysql_async::prelude::Queryable as _;
 use tokio::process::Command;
 
+use super::advance::Site;
 use super::ticket::LOCK_PATTERN;
 use super::tool::{Bed, Load, Measured, Way, number_after, output};
 use super::{BedSetup, Database, words};
@@ -29,6 +30,9 @@ const LOADS: &[Load] = &[
 
 const SCRIPT: &str = include_str!("statement.lua");
 
+/// The user who writes the guarded table, by a fenced login: sysbench cannot send a start-up ticket.
+const HOLDER: &str = "holder";
+
 /// The number of rows in each benchmark table.
 const ROWS: u32 = 100_000;
 
@@ -44,7 +48,8 @@ pub async fn start(place: &BedSetup<'_>) -> Result<Bed, String> {
     let url = keeper.url();
     let server = fill(url).await.map_err(words)?;
     let settings = format!(
-        "[mysql]\nurl = \"mysql://fence_gateway:secret@127.0.0.1:{server}/shop\"\n\n\
+        "[mysql]\nurl = \"mysql://fence_gateway:secret@127.0.0.1:{server}/shop\"\n\
+         fenced_users = [\"{HOLDER}\"]\n\n\
          [[guard]]\ntable = \"guarded\"\nlock = \"{LOCK_PATTERN}\"\n"
     );
     let starter = place.gateway();
@@ -73,7 +78,7 @@ pub async fn start(place: &BedSetup<'_>) -> Result<Bed, String> {
             through("gateway, no guard", false),
             through("gateway, guarded table", true),
         ],
-        ticket: place.ticket.to_owned(),
+        ticket: place.ticket.login(HOLDER)?,
         directory: place.directory.to_owned(),
         gateway,
         pooler: None,
@@ -81,35 +86,13 @@ pub async fn start(place: &BedSetup<'_>) -> Result<Bed, String> {
     })
 }
 
-/// An application's session through the gateway.
-pub struct Session(mysql_async::Conn);
-
-impl Session {
-    /// Opens an application's session through the gateway at this port.
-    ///
-    /// # Errors
-    /// If the server or the gateway refuses the connection.
-    pub async fn connect(port: u16) -> Result<Session, String> {
-        let url = format!("mysql://app:app@127.0.0.1:{port}/shop?prefer_socket=false");
-        let connected = mysql_async::Conn::from_url(url).await;
-        connected.map(Session).map_err(|error| error.to_string())
-    }
-}
-
-impl super::advance::Session for Session {
-    async fn show(&mut self, ticket: &str) -> Result<(), String> {
-        let show = format!("set @fence_ticket = '{ticket}'");
-        let shown = self.0.query_drop(show).await;
-        shown.map_err(|error| error.to_string())
-    }
-
-    async fn write(&mut self, row: usize) -> Result<bool, String> {
-        let write = format!("update guarded set balance = balance + 1 where id = {row}");
-        match self.0.query_drop(write).await {
-            Ok(()) => Ok(true),
-            Err(mysql_async::Error::Server(error)) if error.state == "FN001" => Ok(false),
-            Err(error) => Err(error.to_string()),
-        }
+/// Describes the guarded table behind the gateway at this port.
+#[must_use]
+pub fn site(port: u16) -> Site {
+    Site {
+        url: format!("mysql://app:app@127.0.0.1:{port}/shop"),
+        present: |ticket| format!("set @fence_transaction_ticket = '{ticket}'"),
+        write: |row| format!("update guarded set balance = balance + 1 where id = {row}"),
     }
 }
 
@@ -127,11 +110,13 @@ async fn fill(url: &str) -> Result<u16, mysql_async::Error> {
         let fill = format!("insert into shop.{table} select seq, 0 from mysql.seq_1_to_{ROWS}");
         admin.query_drop(fill).await?;
     }
-    admin
-        .query_drop("create user app identified by 'app'")
-        .await?;
-    let grant = "grant select, insert, update, delete on shop.* to app";
-    admin.query_drop(grant).await?;
+    for user in ["app", HOLDER] {
+        admin
+            .query_drop(format!("create user {user} identified by 'app'"))
+            .await?;
+        let grant = format!("grant select, insert, update, delete on shop.* to {user}");
+        admin.query_drop(grant).await?;
+    }
     admin.disconnect().await?;
     Ok(port)
 }
@@ -147,9 +132,9 @@ pub async fn run(
     clients: u64,
     duration: Duration,
 ) -> Result<Measured, String> {
-    let (table, ticket) = match way.guarded {
+    let (table, user) = match way.guarded {
         true => ("guarded", bed.ticket.as_str()),
-        false => ("plain", ""),
+        false => ("plain", "app"),
     };
     let mut sysbench = Command::new("sysbench");
     sysbench
@@ -158,11 +143,8 @@ pub async fn run(
             "--mysql-host=127.0.0.1",
             "--mysql-db=shop",
         ])
-        .args([
-            "--mysql-user=app",
-            "--mysql-password=app",
-            "--mysql-ssl=off",
-        ])
+        .args(["--mysql-password=app", "--mysql-ssl=off"])
+        .arg(format!("--mysql-user={user}"))
         .arg(format!("--mysql-port={}", way.port))
         .arg(format!("--threads={clients}"))
         .arg(format!("--time={}", duration.as_secs().max(1)))
@@ -170,7 +152,6 @@ pub async fn run(
         .arg(bed.directory.join(SCRIPT_FILE))
         .arg(format!("--statement={}", load.script))
         .arg(format!("--table={table}"))
-        .arg(format!("--ticket={ticket}"))
         .arg(format!("--rows={ROWS}"))
         .arg("run");
     let said = output(&mut sysbench, "sysbench").await?;

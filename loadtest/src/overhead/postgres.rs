@@ -12,6 +12,7 @@ use lockd_testbed::pgbouncer;
 use tokio::process::Command;
 use tokio_postgres::NoTls;
 
+use super::advance::Site;
 use super::ticket::LOCK_PATTERN;
 use super::tool::{Bed, Load, Measured, Way, number_after, output};
 use super::{BedSetup, Database, words};
@@ -103,7 +104,7 @@ pub async fn start(place: &BedSetup<'_>, flush_delay: Option<Duration>) -> Resul
             way("gateway, no guard", gated, false),
             way("gateway, guarded table", gated, true),
         ],
-        ticket: place.ticket.to_owned(),
+        ticket: place.ticket.text().to_owned(),
         directory: place.directory.to_owned(),
         gateway,
         pooler: Some(pooler),
@@ -111,40 +112,16 @@ pub async fn start(place: &BedSetup<'_>, flush_delay: Option<Duration>) -> Resul
     })
 }
 
-/// An application's session through the gateway.
-pub struct Session(tokio_postgres::Client);
-
-impl Session {
-    /// Opens an application's session through the gateway at this port.
-    ///
-    /// # Errors
-    /// If the server or the gateway refuses the connection.
-    pub async fn connect(port: u16) -> Result<Session, String> {
-        let url = format!("postgres://app@127.0.0.1:{port}/postgres");
-        let connected = tokio_postgres::connect(&url, NoTls).await;
-        let (client, connection) = connected.map_err(|error| error.to_string())?;
-        // Ignore the connection task's result: a connection error also fails the statements.
-        tokio::spawn(async move { drop(connection.await) });
-        Ok(Session(client))
-    }
-}
-
-impl super::advance::Session for Session {
-    async fn show(&mut self, ticket: &str) -> Result<(), String> {
-        let show = format!("set fence.ticket = '{ticket}'");
-        let shown = self.0.batch_execute(&show).await;
-        shown.map_err(|error| error.to_string())
-    }
-
-    async fn write(&mut self, row: usize) -> Result<bool, String> {
-        let write = format!(
-            "update {GUARDED_SCHEMA}.pgbench_accounts set abalance = abalance + 1 where aid = {row}"
-        );
-        match self.0.batch_execute(&write).await {
-            Ok(()) => Ok(true),
-            Err(error) if error.code().is_some_and(|code| code.code() == "FN001") => Ok(false),
-            Err(error) => Err(error.to_string()),
-        }
+/// Describes the guarded table behind the gateway at this port.
+#[must_use]
+pub fn site(port: u16) -> Site {
+    Site {
+        url: format!("postgres://app@127.0.0.1:{port}/postgres"),
+        present: |ticket| format!("set local fence.ticket = '{ticket}'"),
+        write: |row| {
+            let table = format!("{GUARDED_SCHEMA}.pgbench_accounts");
+            format!("update {table} set abalance = abalance + 1 where aid = {row}")
+        },
     }
 }
 

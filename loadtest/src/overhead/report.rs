@@ -15,7 +15,7 @@ use crate::run::report::several;
 use crate::table::Table;
 
 /// Version of the JSON: raised when a field changes its name or its meaning.
-const SCHEMA: u32 = 1;
+const SCHEMA: u32 = 2;
 
 /// The name of the route that connects directly to the server, which is the baseline.
 const DIRECT: &str = "direct";
@@ -158,7 +158,7 @@ fn write_advances(
     let rows = [
         ("nobody else writes", advances.idle_us),
         (busy.as_str(), advances.busy_us),
-        ("to compare: one guarded update", advances.write_us),
+        ("to compare: one fenced transaction", advances.write_us),
     ];
     for (name, took) in rows {
         let Latency { p50, p99, max, .. } = took;

@@ -4,14 +4,10 @@ sysbench.cmdline.options = {
   statement = {"The statement, with %s for the table and %d for the row", ""},
   table = {"The table", ""},
   rows = {"Its rows, by the numbers from 1", 1},
-  ticket = {"The ticket to present to the gateway first, if any", ""},
 }
 
 function thread_init()
   connection = sysbench.sql.driver():connect()
-  if sysbench.opt.ticket ~= "" then
-    connection:query("SET @fence_ticket = '" .. sysbench.opt.ticket .. "'")
-  end
 end
 
 function event()

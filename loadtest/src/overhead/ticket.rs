@@ -37,6 +37,14 @@ impl Ticket {
         &self.text
     }
 
+    /// Returns the name with which `user` logs in under the lock.
+    ///
+    /// # Errors
+    /// If the name would be too long.
+    pub fn login(&self, user: &str) -> Result<String, String> {
+        self.guard.login(user).map_err(|error| error.to_string())
+    }
+
     /// Checks that the lock is still held, and releases it.
     ///
     /// # Errors

@@ -20,7 +20,7 @@ pub struct Bed {
     pub loads: &'static [Load],
     /// The routes to the server. The first one is the direct connection.
     pub ways: Vec<Way>,
-    /// The ticket for writing guarded data.
+    /// The ticket for writing guarded data, or in MariaDB the user name of a fenced login.
     pub ticket: String,
     /// Directory for the tool's files.
     pub directory: PathBuf,

@@ -21,7 +21,7 @@ fn each_load_is_measured_directly_and_through_the_gateway() {
     let output = run(&SHORT);
     assert!(output.status.success(), "{}", printed(&output));
     let result: Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(result["schema"], 1);
+    assert_eq!(result["schema"], 2);
     let rows = result["rows"].as_array().unwrap();
     let ways: Vec<&str> = rows.iter().filter_map(|row| row["way"].as_str()).collect();
     assert_eq!(ways, ["direct", "gateway"].repeat(4));
@@ -32,6 +32,23 @@ fn each_load_is_measured_directly_and_through_the_gateway() {
         assert!(of("server_cpu_us") > 0.0, "{row}");
         assert_eq!(of("relay_cpu_us") > 0.0, row["way"] == "gateway", "{row}");
     }
+}
+
+#[test]
+fn guarded_table_is_written_and_its_handovers_are_measured() {
+    let words = "overhead --databases=postgres --clients=1 --rounds=1 --duration=1s \
+                 --advances=2 --json -";
+    let output = run(&Vec::from_iter(words.split_whitespace()));
+    assert!(output.status.success(), "{}", printed(&output));
+    let result: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let rows = result["rows"].as_array().unwrap();
+    assert!(
+        rows.iter()
+            .any(|row| row["way"] == "gateway, guarded table"),
+        "{result}"
+    );
+    let advances = &result["advances"][0][1];
+    assert!(advances["busy_us"]["p50"].as_f64() > Some(0.0), "{result}");
 }
 
 #[test]

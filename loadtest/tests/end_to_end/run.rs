@@ -164,9 +164,15 @@ fn every_watcher_sees_each_change() {
 
 #[test]
 fn fenced_writes_are_measured_on_each_upstream() {
-    for upstream in ["embedded", "postgres", "mariadb", "redis"] {
+    for (upstream, default_scope) in [
+        ("embedded", "session"),
+        ("postgres", "statement"),
+        ("mariadb", "statement"),
+        ("redis", "session"),
+    ] {
         let writes = ["--workload=fenced-writes", "--clients=3"];
         let json = measured(&[&writes[..], &["--upstream", upstream]].concat());
+        assert_eq!(json["route"]["ticket_scope"], default_scope);
         assert_measured(&json);
         let writes = &json["special"]["fenced_writes"];
         assert_eq!(writes["upstream"], upstream);
@@ -239,7 +245,13 @@ fn fenced_and_unfenced_writes_alternate_on_every_route() {
         let fenced = row["workload"] == "fenced-writes";
         assert_eq!(round["errors"], serde_json::json!({}), "{route}");
         assert_eq!(route["gateway"].as_str(), fenced.then_some(program));
-        assert_eq!(route["pipelined"], fenced && route["upstream"] != "mariadb");
+        let is_postgres_transaction =
+            route["upstream"] == "postgres" && route["ticket_scope"] == "transaction";
+        let can_pipeline = route["upstream"] == "redis" || is_postgres_transaction;
+        assert_eq!(route["pipelined"], fenced && can_pipeline);
+        if fenced {
+            assert_eq!(round["special"]["fenced_writes"]["stale"], 0, "{route}");
+        }
     }
 }
 

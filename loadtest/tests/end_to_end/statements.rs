@@ -115,7 +115,7 @@ async fn only_a_fenced_statement_gets_a_transaction_in_postgres() {
 async fn a_fenced_statement_needs_no_transaction_in_mariadb() {
     let server = mariadb::start(&[], &[]).unwrap();
     let url = server.url("root", "mysql");
-    let mut admin = target::mariadb::connect(&url).await.unwrap();
+    let mut admin = target::mariadb::connect(&url, None).await.unwrap();
     admin.query_drop(TABLE).await.unwrap();
     admin.disconnect().await.unwrap();
     let recorder = Recorder::start(&server, &url).await;

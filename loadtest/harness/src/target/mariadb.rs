@@ -3,7 +3,7 @@
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Opts, OptsBuilder, Statement};
 
-use super::{TargetError, TicketScope, broken};
+use super::{TargetError, broken};
 
 /// A connection that writes one row.
 pub struct Row {
@@ -13,19 +13,27 @@ pub struct Row {
     id: i64,
 }
 
-/// Logs in at the URL's own address. By default, the driver would switch to the server's Unix
-/// socket and bypass the gateway.
+/// Logs in at the URL's own address, with a start-up ticket if one is given. By default, the driver
+/// would switch to the server's Unix socket and bypass the gateway.
 ///
 /// # Errors
 /// The driver's error.
-pub async fn connect(url: &str) -> Result<Conn, mysql_async::Error> {
-    let options = OptsBuilder::from_opts(Opts::from_url(url)?);
+pub async fn connect(url: &str, ticket: Option<&str>) -> Result<Conn, mysql_async::Error> {
+    let mut options = OptsBuilder::from_opts(Opts::from_url(url)?);
+    if let Some(ticket) = ticket {
+        options = options.connect_attribute("fence_ticket", ticket);
+    }
     Conn::new(options.prefer_socket(false)).await
 }
 
 impl Row {
-    pub(super) async fn connect(url: &str, table: &str, id: i64) -> Result<Row, TargetError> {
-        let mut connection = connect(url).await.map_err(error)?;
+    pub(super) async fn connect(
+        url: &str,
+        ticket: Option<&str>,
+        table: &str,
+        id: i64,
+    ) -> Result<Row, TargetError> {
+        let mut connection = connect(url, ticket).await.map_err(error)?;
         // Also increment a counter: the server would neither log nor sync an update that leaves the
         // row unchanged.
         let update = format!("UPDATE {table} SET state = ?, writes = writes + 1 WHERE id = ?");
@@ -41,16 +49,14 @@ impl Row {
         self.connection.is_disconnected()
     }
 
-    pub(super) async fn present(
-        &mut self,
-        scope: TicketScope,
-        ticket: &str,
-    ) -> Result<(), TargetError> {
-        let variable = match scope {
-            TicketScope::Session => "@fence_ticket",
-            TicketScope::Transaction | TicketScope::Statement => "@fence_transaction_ticket",
-        };
-        self.run(&format!("SET {variable} = '{ticket}'")).await
+    pub(super) async fn close(self) -> Result<(), TargetError> {
+        self.connection.disconnect().await.map_err(error)
+    }
+
+    /// Presents a ticket for the open transaction, or else for the next statement.
+    pub(super) async fn present(&mut self, ticket: &str) -> Result<(), TargetError> {
+        self.run(&format!("SET @fence_transaction_ticket = '{ticket}'"))
+            .await
     }
 
     pub(super) async fn run(&mut self, statement: &str) -> Result<(), TargetError> {

@@ -27,7 +27,8 @@ const TTL: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(100);
 const LOGIN_PAUSE: Duration = Duration::from_millis(250);
 
-/// The number of attempts after which a holder acquires its lock again, under a higher token.
+/// The number of attempts after which a holder acquires its lock again, under a higher token. A
+/// holder with a start-up ticket keeps its grant for as long as its connection lasts.
 const ATTEMPTS_PER_GRANT: u32 = 5;
 
 /// Interval between two requests for the gateway's `/readyz`, and their timeout.
@@ -155,16 +156,30 @@ impl Worker {
     async fn work(mut self) {
         while !self.shared.is_stopping.get() {
             let guard = self.acquire().await;
-            for number in 1..=ATTEMPTS_PER_GRANT {
-                if !self.shared.is_stopping.get() {
-                    self.attempt(&guard, number == ATTEMPTS_PER_GRANT).await;
-                }
+            let mut attempts = 0;
+            while !self.shared.is_stopping.get()
+                && (attempts < ATTEMPTS_PER_GRANT || self.is_bound())
+            {
+                attempts += 1;
+                self.attempt(&guard, attempts == ATTEMPTS_PER_GRANT).await;
             }
             if let Ok(Some(guard)) = guard {
                 // If the release fails, the next acquisition reports it.
                 let _ = guard.release().await;
             }
         }
+    }
+
+    fn has_startup_tickets(&self) -> bool {
+        let database = self.shared.database;
+        self.role
+            .scope()
+            .is_some_and(|scope| database.needs_startup_ticket(scope))
+    }
+
+    /// Returns whether the client has a connection that serves only its current grant.
+    fn is_bound(&self) -> bool {
+        self.has_startup_tickets() && self.connection.is_some()
     }
 
     /// Acquires the client's lock, if it is a holder. No other client wants that lock.
@@ -204,15 +219,18 @@ impl Worker {
         sleep(if reconnects { LOGIN_PAUSE } else { PAUSE }).await;
     }
 
-    /// Writes once. After the last write under a grant, clears the connection's ticket.
+    /// Writes once. After the last write under a grant, clears the ticket of a Redis connection.
     async fn write(&mut self, guard: Option<&LockGuard>, is_last: bool) -> Result<(), String> {
         let (database, mut commands) = (self.shared.database, self.commands(guard));
-        if is_last && self.role.scope().map(|it| database.scope(it)) == Some(Scope::Session) {
-            commands.push(database.present(Scope::Session, "").trim_end().to_owned());
+        if is_last && guard.is_some() && database.is_redis() {
+            commands.push(database.present("").trim_end().to_owned());
         }
+        let at_startup = guard
+            .filter(|_| self.has_startup_tickets())
+            .map(LockGuard::tickets);
         let connection = match &mut self.connection {
             Some(connection) => connection,
-            none => none.insert(connect(&self.url).await?),
+            none => none.insert(connect(&self.url, at_startup.as_deref()).await?),
         };
         for command in commands {
             connection.run(&command).await?;
@@ -235,9 +253,13 @@ impl Worker {
                 false => format!("update heads set place = place + 1 where lane = {lane}"),
             }];
         };
-        let present = database.present(scope, &guard.tickets());
+        let present = database.present(&guard.tickets());
         match scope {
-            Scope::Session if self.presented == Some(guard.token().0) => vec![write],
+            Scope::Session
+                if self.has_startup_tickets() || self.presented == Some(guard.token().0) =>
+            {
+                vec![write]
+            }
             Scope::Transaction if !database.is_redis() => {
                 vec!["begin".to_owned(), present, write, "commit".to_owned()]
             }
@@ -248,23 +270,23 @@ impl Worker {
 
 /// Logs in. Resolves the name first, because the MariaDB driver would do that on this thread, which
 /// also runs the name server.
-async fn connect(url: &str) -> Result<Connection, String> {
+async fn connect(url: &str, ticket: Option<&str>) -> Result<Connection, String> {
     if !url.contains(NAME) {
-        return Connection::open(url).await;
+        return Connection::open_under(url, ticket).await;
     }
     let address = lookup_host((NAME, 0)).await.map_err(reason)?.next();
     let address = address
         .ok_or("the database's host name has no address")?
         .ip()
         .to_string();
-    Connection::open(&url.replace(NAME, &address)).await
+    Connection::open_under(&url.replace(NAME, &address), ticket).await
 }
 
 /// Checks what the manual promises to the part of an application that does not use the gateway: it
 /// reads guarded data, and cannot write them. The data fence does not cover direct clients.
 pub(super) async fn check_direct_access(stage: &Stage) -> Result<(), String> {
     let database = stage.database;
-    let mut direct = connect(&database.application(stage.keeper.ports.primary)).await?;
+    let mut direct = connect(&database.application(stage.keeper.ports.primary), None).await?;
     let (read, write, refusal) = match database.is_redis() {
         true => ("llen log:0", "rpush log:0 x", "permission"),
         false => (

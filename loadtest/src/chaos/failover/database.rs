@@ -4,7 +4,7 @@
 //! takes its position from the lane's row in `heads`. That row stays locked until the commit, so
 //! positions are in commit order. In Redis a lane is a list.
 
-use lockd_harness::upstream::{Starter, WITHOUT_RULES};
+use lockd_harness::upstream::Starter;
 use lockd_testbed::redis::sentinel::MASTER;
 use serde::{Deserialize, Serialize};
 
@@ -66,6 +66,7 @@ pub enum Database {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(in crate::chaos) enum Scope {
+    /// A start-up ticket in SQL, and `FENCE TICKET` in Redis.
     Session,
     Transaction,
 }
@@ -129,7 +130,7 @@ impl Database {
     pub(in crate::chaos) fn gateway_section(self, access: &str, guarded: Option<&str>) -> String {
         let access = format!("{access}\nuser = \"fence_gateway\"");
         let rule = |table| format!("[[guard]]\ntable = {table:?}\nlock = \"lanes/{{lane}}\"\n");
-        let table = guarded.map_or(WITHOUT_RULES.to_owned(), rule);
+        let table = guarded.map(rule).unwrap_or_default();
         match self {
             Database::Postgres | Database::Patroni => {
                 format!("[postgres]\n{access}\ndatabase = \"postgres\"\n{table}")
@@ -218,16 +219,21 @@ impl Database {
         }
     }
 
-    /// Builds the command that presents a ticket.
-    pub(in crate::chaos) fn present(self, scope: Scope, ticket: &str) -> String {
-        let variable = match (self, scope) {
-            (Database::Redis | Database::RedisData, _) => return format!("fence ticket {ticket}"),
-            (Database::Mariadb, Scope::Session) => "@fence_ticket",
-            (Database::Mariadb, Scope::Transaction) => "@fence_transaction_ticket",
-            (_, Scope::Session) => "fence.ticket",
-            (_, Scope::Transaction) => "local fence.ticket",
-        };
-        format!("set {variable} = '{ticket}'")
+    /// Returns whether a ticket of this scope is sent at start-up, and so needs a new connection.
+    pub(in crate::chaos) fn needs_startup_ticket(self, scope: Scope) -> bool {
+        scope == Scope::Session && !self.is_redis()
+    }
+
+    /// Builds the command that presents a ticket: for the connection in Redis, and for the open
+    /// transaction in SQL.
+    pub(in crate::chaos) fn present(self, ticket: &str) -> String {
+        match self {
+            Database::Redis | Database::RedisData => format!("fence ticket {ticket}"),
+            Database::Mariadb => format!("set @fence_transaction_ticket = '{ticket}'"),
+            Database::Postgres | Database::Patroni => {
+                format!("set local fence.ticket = '{ticket}'")
+            }
+        }
     }
 
     /// Builds the commands that append an entry within a transaction.

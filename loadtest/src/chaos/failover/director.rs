@@ -188,6 +188,7 @@ impl Director {
                         .to_owned(),
                 );
             }
+            writer.close_bound_connection().await;
             grant.release().await;
         }
         Ok(())

@@ -74,7 +74,8 @@ pub(super) enum Outcome {
     Acknowledged,
     /// The write was refused because its ticket is stale.
     Refused,
-    /// The write failed with an error other than a stale ticket, so it may have taken effect.
+    /// The write failed with an error other than a stale ticket, so it may have taken effect. That
+    /// includes a connection that the next holder has ended: only the log tells the outcome.
     Failed(String),
 }
 

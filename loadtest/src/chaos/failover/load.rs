@@ -61,12 +61,17 @@ async fn work(target: Target, lane: usize, mut writer: Writer, is_stopping: watc
                 writer.write(&grant).await;
                 sleep(WRITE_PAUSE).await;
             }
-            grant.release().await;
             // Sometimes write after releasing the lock, so that the late write races the next
             // holder's admission.
-            if rand::random_bool(0.5) {
+            let writes_late = rand::random_bool(0.5);
+            if !writes_late {
+                writer.close_bound_connection().await;
+            }
+            grant.release().await;
+            if writes_late {
                 sleep(rand::random_range(Duration::ZERO..WRITE_PAUSE)).await;
                 writer.write(&grant).await;
+                writer.close_bound_connection().await;
             }
         }
     }

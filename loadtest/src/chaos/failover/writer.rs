@@ -182,14 +182,31 @@ impl Writer {
         Ok(())
     }
 
+    /// Closes a connection that has a start-up ticket, so that the next holder need not wait for it.
+    pub(super) async fn close_bound_connection(&mut self) {
+        if self.has_startup_tickets()
+            && let Some(connection) = self.connection.take()
+        {
+            connection.close().await;
+        }
+    }
+
+    fn has_startup_tickets(&self) -> bool {
+        self.target.is_guarded && self.target.database.needs_startup_ticket(self.scope)
+    }
+
     async fn append(&mut self, entry: Entry, ticket: &str) -> Result<(), String> {
         let database = self.target.database;
+        if self.presented != Some(entry.token) {
+            self.close_bound_connection().await;
+        }
         if self.connection.is_none() {
             let url = database.application(self.target.gateways[self.gateway]);
-            self.presented = None;
-            self.connection = Some(Connection::open(&url).await?);
+            let at_startup = self.has_startup_tickets().then_some(ticket);
+            self.connection = Some(Connection::open_under(&url, at_startup).await?);
+            self.presented = at_startup.map(|_| entry.token);
         }
-        let present = database.present(self.scope, ticket);
+        let present = database.present(ticket);
         let scope = self.target.is_guarded.then_some(self.scope);
         if scope == Some(Scope::Session) && self.presented != Some(entry.token) {
             self.run(&present).await?;

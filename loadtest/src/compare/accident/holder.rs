@@ -79,12 +79,22 @@ struct Apart {
 }
 
 impl Apart {
-    /// Reconnects if the connection is closed, as a pool does.
+    /// Reconnects if the connection has ended, as a pool does. The fence ends the connection of a
+    /// stale ticket, which a holder that has just resumed notices only by a query.
     async fn reconnect(&mut self) -> Result<(), TargetError> {
-        if self.writer.is_closed() {
-            self.writer = Writer::connect(&self.target).await?;
+        match self.ticket() {
+            Some(ticket) if self.writer.read().await.is_err() => {
+                self.writer = Writer::connect_under(&self.target, &ticket).await?;
+            }
+            None if self.writer.is_closed() => self.writer = Writer::connect(&self.target).await?,
+            _ => {}
         }
         Ok(())
+    }
+
+    /// Returns the ticket with which the holder connects to the gateway.
+    fn ticket(&self) -> Option<String> {
+        self.guard.as_ref()?.ticket().filter(|_| self.shows_tickets)
     }
 }
 
@@ -92,12 +102,12 @@ impl Application for Apart {
     async fn acquire(&mut self) -> Result<Option<u64>, String> {
         let acquired = self.driver.acquire(&self.lock).await;
         let guard = acquired.map_err(|trouble| trouble.to_string())?;
-        if let Some(ticket) = guard.ticket().filter(|_| self.shows_tickets) {
-            let shown = self.writer.show(&ticket).await;
-            shown.map_err(|error| error.to_string())?;
-        }
         let token = guard.token();
         self.guard = Some(guard);
+        if let Some(ticket) = self.ticket() {
+            let connected = Writer::connect_under(&self.target, &ticket).await;
+            self.writer = connected.map_err(|error| error.to_string())?;
+        }
         Ok(token)
     }
 

@@ -33,10 +33,12 @@ pub struct GatewayArgs {
     #[arg(long, default_value = "embedded", value_name = "WHAT")]
     pub upstream: Vec<UpstreamChoice>,
     /// Whether a ticket is presented for a database session, one transaction or one autocommit
-    /// statement. Unfenced writes send the application's statements alone.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "session")]
+    /// statement. Unfenced writes send the application's statements alone [default: statement in
+    /// SQL, otherwise session; transaction with --through].
+    #[arg(long, value_enum, value_delimiter = ',')]
     pub ticket_scope: Vec<TicketScope>,
-    /// Send the ticket and the write in one round trip, where the driver can: PostgreSQL and Redis.
+    /// Send the ticket and the write in one round trip, where the driver can: Redis, and PostgreSQL
+    /// except in session scope.
     #[arg(long)]
     pub pipeline: bool,
     /// A `gateway` program to measure, such as an earlier release. It installs its own fence in a
@@ -144,8 +146,10 @@ impl GatewayArgs {
         let has_session = self.ticket_scope.contains(&TicketScope::Session);
         let mut routes = Vec::new();
         for upstream in &self.upstream {
-            for &scope in &self.ticket_scope {
-                let pipelined = self.pipeline && fenced && upstream.can_pipeline();
+            for &scope in self.scopes(upstream) {
+                let is_at_startup = scope == TicketScope::Session && upstream.has_transactions();
+                let pipelined =
+                    self.pipeline && fenced && upstream.can_pipeline() && !is_at_startup;
                 routes.extend(self.gateway.iter().take(gateways).map(|gateway| Route {
                     upstream: upstream.clone(),
                     gateway: gateway.clone(),
@@ -159,6 +163,15 @@ impl GatewayArgs {
             |it: &Route| it.manner.scope == TicketScope::Session || it.upstream.has_transactions();
         routes.retain(|route| has_scope(route) || !has_session);
         routes
+    }
+
+    /// Returns the chosen scopes, or the one in which a cycle writes once on a kept connection.
+    fn scopes(&self, upstream: &UpstreamChoice) -> &[TicketScope] {
+        match self.ticket_scope.as_slice() {
+            [] if upstream.has_transactions() => &[TicketScope::Statement],
+            [] => &[TicketScope::Session],
+            chosen => chosen,
+        }
     }
 
     /// Returns whether any of the write options was given several values.

@@ -12,7 +12,7 @@ use tokio::task::{JoinSet, LocalSet};
 
 use super::route::Route;
 use super::table::Table;
-use crate::driver::{AnyDriver, Driver as _, DriverError, Guard};
+use crate::driver::{AnyDriver, AnyGuard, Driver as _, DriverError, Guard};
 use crate::machine::{latencies, nanoseconds};
 use crate::oracle::{ClientIndex, LockIndex};
 use crate::run::latency::{self, Latency};
@@ -51,14 +51,15 @@ pub struct Pens {
 pub struct FencedWrites {
     /// The gateway's upstream: `embedded`, `postgres`, `mariadb` or `redis`.
     pub upstream: String,
-    /// Time from presenting the ticket until the write is answered, in microseconds.
+    /// Time from presenting the ticket until the write is answered, in microseconds. With a start-up
+    /// ticket, it includes the login and the logout.
     pub write_us: Latency,
     /// Write rate through the gateway while clients keep their locks, with the same ticket scope.
     pub lock_kept: Rate,
     /// Write rate without lock and gateway, if the upstream is directly reachable.
     pub plain: Option<Rate>,
     /// Writes accepted after a newer ticket of their lock was presented. Each client attempts one,
-    /// or only the first with `--through`. The count must be zero.
+    /// or only the first with `--through` or start-up tickets. The count must be zero.
     #[serde(default)]
     pub stale: u64,
     /// The table that the run created with `--through`.
@@ -102,15 +103,25 @@ impl Paper {
     }
 }
 
-/// Connects a writer to the record of `client`, which `lock` guards.
-async fn connect(target: &Target, client: usize, lock: &str) -> Result<Writer, DriverError> {
+/// Connects a writer to the record of `client`, which `lock` guards. A `ticket` applies to all its
+/// writes.
+async fn connect(
+    target: &Target,
+    client: usize,
+    lock: &str,
+    ticket: Option<&str>,
+) -> Result<Writer, DriverError> {
     let target = target.of_client(client, lock);
-    match target {
-        Target::Row { id, .. } | Target::MariadbRow { id, .. } if id > ROWS => Err(DriverError(
-            format!("fenced-writes has rows for {ROWS} clients: give fewer --clients"),
-        )),
-        target => Writer::connect(&target).await.map_err(DriverError::new),
+    if matches!(target, Target::Row { id, .. } | Target::MariadbRow { id, .. } if id > ROWS) {
+        return Err(DriverError(format!(
+            "fenced-writes has rows for {ROWS} clients: give fewer --clients"
+        )));
     }
+    let connected = match ticket {
+        Some(ticket) => Writer::connect_under(&target, ticket).await,
+        None => Writer::connect(&target).await,
+    };
+    connected.map_err(DriverError::new)
 }
 
 impl Pens {
@@ -134,7 +145,7 @@ impl Pens {
             Some(plain) => {
                 let mut pens = Vec::new();
                 for client in 0..drivers.len() {
-                    pens.push((connect(plain, client, "").await?, None, ()));
+                    pens.push((connect(plain, client, "", None).await?, None, ()));
                 }
                 Some(write_only(pens, route.manner, phases).await?.0)
             }
@@ -142,44 +153,46 @@ impl Pens {
         };
         let mut holders = Vec::new();
         for (client, (mut driver, lock)) in drivers.into_iter().zip(locks).enumerate() {
-            let mut pen = connect(&paper.guarded, client, lock).await?;
             let guard = driver.acquire(lock).await?;
             let ticket = ticket_of(&guard)?;
-            let repeated = match route.manner.scope {
-                TicketScope::Transaction | TicketScope::Statement => Some(ticket),
-                TicketScope::Session => {
-                    pen.show(&ticket).await.map_err(DriverError::new)?;
-                    None
-                }
+            let (once, repeated) = match route.manner.scope {
+                TicketScope::Transaction | TicketScope::Statement => (None, Some(ticket)),
+                TicketScope::Session => (Some(ticket), None),
             };
+            let pen = connect(&paper.guarded, client, lock, once.as_deref()).await?;
             holders.push((pen, repeated, (client, driver, guard)));
         }
         let (lock_kept, mut holders) = write_only(holders, route.manner, phases).await?;
         // Restore the client order, so that each driver is paired with its own lock.
         holders.sort_by_key(|(_, (client, ..))| *client);
-        let (mut drivers, mut pens) = (Vec::new(), Vec::new());
-        let mut stale = 0;
+        let unconnected = holders.iter().map(|_| None).collect();
+        let mut pens = Pens::new(unconnected, &paper.guarded, route.manner);
+        // Each refusal counts in the metrics of the user's gateway, and may raise an alert. Ending
+        // a connection with a start-up ticket takes a second.
+        let checks_all = route.table.is_none() && !pens.reconnects();
+        let (mut drivers, mut stale) = (Vec::new(), 0);
         for ((late, (client, mut driver, guard)), lock) in holders.into_iter().zip(locks) {
-            let late = (late, ticket_of(&guard)?);
-            driver.release(guard).await?;
-            let mut pen = connect(&paper.guarded, client, lock).await?;
-            // Each refusal counts in the metrics of the user's gateway, and may raise an alert.
-            if route.table.is_none() || client == 0 {
-                let landed = writes_late(late, &mut pen, route.manner, &mut driver, lock).await?;
-                stale += u64::from(landed);
+            if checks_all || client == 0 {
+                let landed = pens.writes_late(client, lock, (late, guard), &mut driver);
+                stale += u64::from(Box::pin(landed).await?);
+            } else {
+                late.close().await;
+                driver.release(guard).await?;
+                if !pens.reconnects() {
+                    let pen = connect(&paper.guarded, client, lock, None).await?;
+                    pens.pens[client].replace(Some(pen));
+                }
             }
             drivers.push(driver);
-            pens.push(pen);
         }
-        let fenced = FencedWrites {
+        pens.fenced = Some(FencedWrites {
             upstream: route.upstream.name().to_owned(),
             write_us: latency::summary(&latencies()),
             lock_kept,
             plain,
             stale,
             table: route.table.as_ref().map(|table| table.name.clone()),
-        };
-        let pens = Pens::new(pens, &paper.guarded, route.manner, Some(fenced));
+        });
         Ok((pens, drivers))
     }
 
@@ -197,23 +210,18 @@ impl Pens {
         })?;
         let mut pens = Vec::new();
         for client in 0..clients {
-            pens.push(connect(plain, client, "").await?);
+            pens.push(Some(connect(plain, client, "", None).await?));
         }
-        Ok(Pens::new(pens, plain, route.manner, None))
+        Ok(Pens::new(pens, plain, route.manner))
     }
 
-    fn new(
-        pens: Vec<Writer>,
-        target: &Target,
-        manner: Manner,
-        fenced: Option<FencedWrites>,
-    ) -> Pens {
+    fn new(pens: Vec<Option<Writer>>, target: &Target, manner: Manner) -> Pens {
         Pens {
-            pens: pens.into_iter().map(Some).map(RefCell::new).collect(),
+            pens: pens.into_iter().map(RefCell::new).collect(),
             target: target.clone(),
             manner,
             wrote: RefCell::new(latencies()),
-            fenced,
+            fenced: None,
         }
     }
 
@@ -226,21 +234,13 @@ impl Pens {
     ) -> Result<(), DriverError> {
         let ticket = self.fenced.as_ref().map(|_| ticket_of(guard)).transpose()?;
         let begun = Instant::now();
-        let mut pen = match self.pens[client.0].take() {
-            Some(pen) => pen,
-            None => {
-                let lock = shared.name(LockIndex(client.0));
-                Box::pin(connect(&self.target, client.0, lock)).await?
-            }
-        };
-        let written = pen.write_as(self.manner, ticket.as_deref(), VALUE).await;
+        let lock = shared.name(LockIndex(client.0));
+        let written = self.write_under(client.0, lock, ticket.as_deref()).await;
         if written.is_ok() && shared.measure.borrow().counts() {
             let took = nanoseconds(begun.elapsed());
             self.wrote.borrow_mut().saturating_record(took);
         }
-        // After a failure the connection may be broken, or still wait for its answer.
-        self.pens[client.0].replace(written.is_ok().then_some(pen));
-        written.map_err(DriverError::new)
+        written
     }
 
     /// Returns the results, or `None` if the clients bypassed the gateway.
@@ -251,28 +251,56 @@ impl Pens {
             ..self.fenced.clone()?
         })
     }
-}
 
-/// Returns whether `late` can still write under its old ticket after `newer` has written under the
-/// lock's next ticket.
-async fn writes_late(
-    (mut late, old_ticket): (Writer, String),
-    newer: &mut Writer,
-    manner: Manner,
-    driver: &mut AnyDriver,
-    lock: &str,
-) -> Result<bool, DriverError> {
-    let guard = driver.acquire(lock).await?;
-    let written = newer
-        .write_as(manner, Some(&ticket_of(&guard)?), VALUE)
-        .await;
-    written.map_err(DriverError::new)?;
-    // In session scope, the connection keeps the old ticket. In the other scopes, each write
-    // must send it.
-    let repeated = (manner.scope != TicketScope::Session).then_some(old_ticket.as_str());
-    let written = late.write_as(manner, repeated, VALUE).await;
-    driver.release(guard).await?;
-    Ok(written.is_ok())
+    /// Returns whether each ticket needs a new connection.
+    fn reconnects(&self) -> bool {
+        self.target.needs_startup_ticket(self.manner.scope)
+    }
+
+    async fn write_under(
+        &self,
+        client: usize,
+        lock: &str,
+        ticket: Option<&str>,
+    ) -> Result<(), DriverError> {
+        if ticket.is_some() && self.reconnects() {
+            let mut pen = Box::pin(connect(&self.target, client, lock, ticket)).await?;
+            let written = pen.write(VALUE).await;
+            // An open connection would delay the lock's next holder.
+            Box::pin(pen.close()).await;
+            return written.map_err(DriverError::new);
+        }
+        let mut pen = match self.pens[client].take() {
+            Some(pen) => pen,
+            None => Box::pin(connect(&self.target, client, lock, None)).await?,
+        };
+        let written = pen.write_as(self.manner, ticket, VALUE).await;
+        // After a failure the connection may be broken, or still wait for its answer.
+        self.pens[client].replace(written.is_ok().then_some(pen));
+        written.map_err(DriverError::new)
+    }
+
+    /// Releases the grant `old`, and returns whether `late` can still write under its ticket after
+    /// the client has written under the lock's next one.
+    async fn writes_late(
+        &self,
+        client: usize,
+        lock: &str,
+        (mut late, old): (Writer, AnyGuard),
+        driver: &mut AnyDriver,
+    ) -> Result<bool, DriverError> {
+        let old_ticket = ticket_of(&old)?;
+        driver.release(old).await?;
+        let guard = driver.acquire(lock).await?;
+        self.write_under(client, lock, Some(&ticket_of(&guard)?))
+            .await?;
+        // In session scope, the connection keeps the old ticket. In the other scopes, each write
+        // must send it.
+        let repeated = (self.manner.scope != TicketScope::Session).then_some(old_ticket.as_str());
+        let written = late.write_as(self.manner, repeated, VALUE).await;
+        driver.release(guard).await?;
+        Ok(written.is_ok())
+    }
 }
 
 fn ticket_of<G: Guard>(guard: &G) -> Result<String, DriverError> {

@@ -17,7 +17,7 @@ const HELD_BACK_FROM: Duration = Duration::from_secs(15);
 pub(super) enum Work {
     /// Continues a transaction under a fenced login.
     RunningJob,
-    /// Continues a transaction under a session ticket.
+    /// Continues a transaction under a start-up ticket.
     SessionHolder,
     /// Continues a transaction under a transaction ticket.
     TransactionHolder,

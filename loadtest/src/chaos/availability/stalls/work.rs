@@ -198,7 +198,7 @@ impl Worker {
     async fn outlive_grant(&mut self, stall_end: Instant) -> Result<(), Failure> {
         let (url, patience) = (self.url.clone(), self.site.patience());
         let login = async {
-            let opened = Connection::open_within(&url, patience).await;
+            let opened = Connection::open_within(&url, None, patience).await;
             opened.map(|_| Instant::now())
         };
         let release = async {
@@ -249,9 +249,8 @@ impl Worker {
     async fn begin(&self, connection: &mut Connection, entry: &str) -> Result<(), String> {
         let mut statements = vec!["begin".to_owned()];
         if let Some(guard) = &self.guard {
-            if let Some(scope) = self.scope() {
-                let present = self.site.database.present(scope, &guard.tickets());
-                statements.insert(usize::from(scope == Scope::Transaction), present);
+            if self.scope() == Some(Scope::Transaction) {
+                statements.push(self.site.database.present(&guard.tickets()));
             }
             let (lane, place) = (self.lane, u8::from(entry.is_empty()));
             statements.push(format!(
@@ -296,7 +295,12 @@ impl Worker {
     }
 
     async fn connect(&self) -> Result<Connection, String> {
-        Connection::open_within(&self.url, self.site.patience()).await
+        let guard = self
+            .guard
+            .as_ref()
+            .filter(|_| self.scope() == Some(Scope::Session));
+        let ticket = guard.map(LockGuard::tickets);
+        Connection::open_within(&self.url, ticket.as_deref(), self.site.patience()).await
     }
 
     async fn run(&self, connection: &mut Connection, sql: &str) -> Result<Vec<String>, String> {
