@@ -10,6 +10,7 @@ pub(crate) mod jobs;
 pub mod mysql;
 pub mod mysql_raw;
 pub mod pgbouncer;
+pub mod presenting;
 pub mod production;
 pub mod raw;
 pub mod redis;

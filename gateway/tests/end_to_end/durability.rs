@@ -10,7 +10,7 @@ use mysql_async::{Conn, Row};
 use tokio_postgres::Client;
 
 use crate::common::mysql::{self, MysqlBed, is_mysql, run_all};
-use crate::common::{Bed, Running, start_server, ticket, until};
+use crate::common::{Bed, Running, present, start_server, until};
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
@@ -32,6 +32,12 @@ const DATA: &str = "select concat(t, ' ', id, ' ', v) from (
     select 'orders' as t, id, v from orders union all select 'free', id, v from free
     union all select 'stock', id, v from stock) d order by 1";
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Connection,
+    Transaction,
+}
+
 /// A test database on a server of its own.
 trait Database {
     type Connection;
@@ -39,9 +45,12 @@ trait Database {
     async fn uninstall(&self);
     async fn start_gateway(&self) -> Running;
     async fn connect(&self, gateway: Option<&Running>) -> Self::Connection;
+    /// Connects with a start-up ticket of `orders/<lock>`.
+    async fn connect_as_holder(&self, gateway: &Running, lock: u64, token: u64)
+    -> Self::Connection;
     async fn run(connection: &mut Self::Connection, sql: &str);
-    /// Builds the statement that presents a ticket of `orders/<lock>`.
-    fn present(&self, lock: u64, token: u64, is_for_transaction: bool) -> String;
+    /// Builds the statement that presents a ticket of `orders/<lock>` for one transaction.
+    fn present(&self, lock: u64, token: u64) -> String;
     async fn data(&self) -> Vec<String>;
     fn server(&mut self) -> &mut Server;
     /// Returns a replica that has received all commits, and was then promoted.
@@ -102,26 +111,34 @@ async fn work<D: Database>(
 ) -> Vec<D::Connection> {
     // The ticket's scope, the tables, and the transaction's end. The last write is a commit under a
     // ticket, so that the event would show if that commit were less durable than others.
-    let jobs: [(Option<bool>, &[&str], &str); 5] = [
-        (Some(true), &["orders", "free"], "select 'still open'"),
-        (Some(true), &["orders", "free"], "rollback"),
+    let jobs: [(Option<Scope>, &[&str], &str); 5] = [
+        (
+            Some(Scope::Transaction),
+            &["orders", "free"],
+            "select 'still open'",
+        ),
+        (Some(Scope::Transaction), &["orders", "free"], "rollback"),
         (None, &["free"], "commit"),
-        (Some(false), &["orders", "free"], "commit"),
-        (Some(true), &["orders", "free"], "commit"),
+        (Some(Scope::Connection), &["orders", "free"], "commit"),
+        (Some(Scope::Transaction), &["orders", "free"], "commit"),
     ];
     let mut connections = Vec::new();
     for (job, (scope, tables, end)) in (0..).zip(jobs) {
         let (id, mut statements) = (10 * stage + job, vec!["begin".to_owned()]);
-        if let Some(is_for_transaction) = scope.filter(|_| gateway.is_some()) {
-            let present = database.present(job, id, is_for_transaction);
-            statements.insert(usize::from(is_for_transaction), present);
+        if gateway.is_some() && scope == Some(Scope::Transaction) {
+            statements.push(database.present(job, id));
         }
         for table in tables {
             statements.push(format!("insert into {table} (id, v) values ({id}, 'new')"));
             statements.push(format!("update {table} set v = 'changed' where id = {id}"));
             acknowledged.extend((end == "commit").then(|| format!("{table} {id} changed")));
         }
-        let mut connection = database.connect(gateway).await;
+        let mut connection = match (gateway, scope) {
+            (Some(gateway), Some(Scope::Connection)) => {
+                database.connect_as_holder(gateway, job, id).await
+            }
+            _ => database.connect(gateway).await,
+        };
         for sql in statements.iter().map(String::as_str).chain([end]) {
             D::run(&mut connection, sql).await;
         }
@@ -150,14 +167,17 @@ impl Database for Bed {
         }
     }
 
+    async fn connect_as_holder(&self, gateway: &Running, lock: u64, token: u64) -> Client {
+        self.holder(gateway.address, &[(&format!("orders/{lock}"), token)])
+            .await
+    }
+
     async fn run(connection: &mut Client, sql: &str) {
         crate::postgres::schema::run(connection, sql).await;
     }
 
-    fn present(&self, lock: u64, token: u64, is_for_transaction: bool) -> String {
-        let scope = if is_for_transaction { "local" } else { "" };
-        let ticket = ticket(&format!("orders/{lock}"), token);
-        format!("set {scope} fence.ticket = '{ticket}'")
+    fn present(&self, lock: u64, token: u64) -> String {
+        present(&[(&format!("orders/{lock}"), token)])
     }
 
     async fn data(&self) -> Vec<String> {
@@ -203,18 +223,17 @@ impl Database for MysqlBed {
         }
     }
 
+    async fn connect_as_holder(&self, gateway: &Running, lock: u64, token: u64) -> Conn {
+        self.holder(gateway.address, &[(&format!("orders/{lock}"), token)])
+            .await
+    }
+
     async fn run(connection: &mut Conn, sql: &str) {
         run_all(connection, &[sql]).await;
     }
 
-    fn present(&self, lock: u64, token: u64, is_for_transaction: bool) -> String {
-        let scope = if is_for_transaction {
-            "_transaction"
-        } else {
-            ""
-        };
-        let ticket = self.tickets(&[(&format!("orders/{lock}"), token)]);
-        format!("set @fence{scope}_ticket = '{ticket}'")
+    fn present(&self, lock: u64, token: u64) -> String {
+        MysqlBed::present(self, &[(&format!("orders/{lock}"), token)])
     }
 
     async fn data(&self) -> Vec<String> {

@@ -12,9 +12,9 @@ use mysql_async::prelude::Queryable;
 
 use crate::common::http::{Act, HttpBed, Origin, call, call_until_ready};
 use crate::common::mysql::{self, MysqlBed, run};
-use crate::common::raw::query;
+use crate::common::presenting::{connect_to_postgres, transact_in_mysql, transact_in_postgres};
 use crate::common::redis::{self, RedisBed};
-use crate::common::{Bed, Running, refused};
+use crate::common::{Bed, Running, refused, until};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
@@ -36,10 +36,6 @@ async fn acquire(client: &Client, lock: &str) -> LockGuard {
         .acquire()
         .await
         .unwrap()
-}
-
-fn show(guard: &LockGuard) -> String {
-    format!("set fence.ticket = '{}'", guard.ticket().unwrap())
 }
 
 /// Returns the configuration with eager fencing, which shuts out older tokens as soon as their lock
@@ -111,12 +107,28 @@ async fn change_hands(what: &str, server: &mut impl Server, client: &Client, loc
 struct Postgres {
     app: tokio_postgres::Client,
     admin: tokio_postgres::Client,
+    /// The last holder's ticket.
+    ticket: String,
+}
+
+impl Postgres {
+    async fn new(bed: &Bed, gateway: &Running) -> Postgres {
+        Postgres {
+            app: bed.app(gateway).await,
+            admin: bed.admin().await,
+            ticket: String::new(),
+        }
+    }
+
+    async fn write(&self) -> Result<(), tokio_postgres::Error> {
+        transact_in_postgres(&self.app, &self.ticket, &[WRITE]).await
+    }
 }
 
 impl Server for Postgres {
     async fn hold(&mut self, guard: &LockGuard) {
-        self.app.batch_execute(&show(guard)).await.unwrap();
-        self.app.batch_execute(WRITE).await.unwrap();
+        self.ticket = guard.tickets();
+        self.write().await.unwrap();
     }
 
     async fn is_closed(&mut self, token: u64) -> bool {
@@ -126,7 +138,7 @@ impl Server for Postgres {
     }
 
     async fn refusal(&mut self) -> String {
-        refused(self.app.batch_execute(WRITE).await).0
+        refused(self.write().await).0
     }
 }
 
@@ -141,23 +153,32 @@ async fn a_grant_shuts_out_older_tokens_in_postgresql() {
             postgres.mode = mode;
         }
         let gateway = serve(&config).await;
-        let mut server = Postgres {
-            app: bed.app(&gateway).await,
-            admin: bed.admin().await,
-        };
-        // Eager fencing terminates a stale holder's open transaction, as an admission would.
-        for in_the_way in [WRITE, "select 1 from orders where id = 1 for update"] {
-            let mut open = bed.raw(gateway.address).await;
+        let mut server = Postgres::new(&bed, &gateway).await;
+        // Eager fencing ends a stale holder's open transaction, as an admission would. With a
+        // start-up ticket, it also ends an idle connection.
+        let row_lock = "select 1 from orders where id = 1 for update";
+        for (is_at_startup, statements) in [
+            (true, &[][..]),
+            (true, &["begin", WRITE]),
+            (false, &[WRITE]),
+            (false, &[row_lock]),
+        ] {
             let first = acquire(&client, "orders/1").await;
-            let begin = [query(&show(&first)), query("begin"), query(in_the_way)].concat();
-            open.outcome(&begin, 3).await;
-            // `fence.is_obstructed` does not look for the row locks of a transaction that is
-            // younger than 50 ms.
-            open.outcome(&query("select pg_sleep(0.05)"), 1).await;
+            let (url, ticket) = (bed.url("app", gateway.address), first.tickets());
+            let open = match is_at_startup {
+                true => connect_to_postgres(&url, &ticket).await.unwrap(),
+                false => bed.app(&gateway).await,
+            };
+            let present = format!("set local fence.ticket = '{ticket}'");
+            let opening = ["begin", &present].into_iter().filter(|_| !is_at_startup);
+            for sql in opening.chain(statements.iter().copied()) {
+                open.batch_execute(sql).await.unwrap();
+            }
             first.release().await.unwrap();
             let second = acquire(&client, "orders/1").await;
             closed(&mut server, second.token().0).await;
-            assert_eq!(open.until(1).await.last().unwrap(), "closed");
+            until(async || open.is_closed()).await;
+            assert_eq!(bed.value("orders").await, "start");
             second.release().await.unwrap();
         }
 
@@ -177,13 +198,16 @@ struct Mariadb {
     app: mysql_async::Conn,
     admin: mysql_async::Conn,
     lock: String,
+    /// The last holder's ticket.
+    ticket: String,
 }
 
 impl Server for Mariadb {
     async fn hold(&mut self, guard: &LockGuard) {
-        let show = format!("set @fence_ticket = '{}'", guard.ticket().unwrap());
-        run(&mut self.app, &show).await.unwrap();
-        run(&mut self.app, WRITE).await.unwrap();
+        self.ticket = guard.tickets();
+        transact_in_mysql(&mut self.app, &self.ticket, &[WRITE])
+            .await
+            .unwrap();
     }
 
     async fn is_closed(&mut self, token: u64) -> bool {
@@ -192,7 +216,7 @@ impl Server for Mariadb {
     }
 
     async fn refusal(&mut self) -> String {
-        mysql::refused(run(&mut self.app, WRITE).await).0
+        mysql::refused(transact_in_mysql(&mut self.app, &self.ticket, &[WRITE]).await).0
     }
 }
 
@@ -207,18 +231,22 @@ async fn a_grant_shuts_out_older_tokens_in_mariadb() {
         app: mysql::connect(&bed.url("app", gateway.address)).await,
         admin: bed.admin().await,
         lock: lock.clone(),
+        ticket: String::new(),
     };
     // Eager fencing terminates a stale holder's open transaction, as an admission would.
-    let mut open = mysql::connect(&bed.url("app", gateway.address)).await;
     let first = acquire(&client, &lock).await;
-    let show = format!("set @fence_ticket = '{}'", first.ticket().unwrap());
-    for sql in [&show, "begin", WRITE] {
+    let url = bed.url("app", gateway.address);
+    let mut open = mysql::try_connect_with_tickets(&url, &first.tickets())
+        .await
+        .unwrap();
+    for sql in ["begin", WRITE] {
         run(&mut open, sql).await.unwrap();
     }
     first.release().await.unwrap();
     let second = acquire(&client, &lock).await;
     closed(&mut server, second.token().0).await;
     assert!(run(&mut open, "commit").await.is_err());
+    assert_eq!(bed.value("orders").await, "start");
     second.release().await.unwrap();
     change_hands("MariaDB", &mut server, &client, &lock).await;
 }
@@ -317,16 +345,13 @@ async fn a_starting_gateway_catches_up_on_missed_grants() {
     let mut plain = bed.config();
     plain.locks = LockService::Lockd(cell.gateway_config());
     let gateway = serve(&plain).await;
-    let mut server = Postgres {
-        app: bed.app(&gateway).await,
-        admin: bed.admin().await,
-    };
+    let mut server = Postgres::new(&bed, &gateway).await;
     let first = acquire(&client, "orders/1").await;
     server.hold(&first).await;
     first.release().await.unwrap();
     let second = acquire(&client, "orders/1").await;
     // The old holder can still write: without eager fencing, only the next admission shuts it out.
-    server.app.batch_execute(WRITE).await.unwrap();
+    server.write().await.unwrap();
     let _following = serve(&eager(bed.config(), &cell)).await;
     closed(&mut server, second.token().0).await;
     assert_eq!(server.refusal().await, "FN001");

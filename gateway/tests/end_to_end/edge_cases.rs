@@ -8,8 +8,14 @@ use mysql_async::prelude::Queryable;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::mysql::{self, MysqlBed, run};
+use crate::common::presenting::{transact_in_mysql, transact_in_postgres};
 use crate::common::redis::{self, RedisBed};
-use crate::common::{Bed, Running, in_time, refused, show, until};
+use crate::common::{Bed, Running, in_time, present, refused, ticket, until};
+
+/// Tokens that a floating-point or signed number could confuse with their successors.
+const HIGH_TOKENS: [u64; 4] = [(1 << 53) - 1, 1 << 53, (1 << 53) + 1, (1 << 63) - 2];
+
+const WRITE: &str = "update orders set n = n + 1 where id = 1";
 
 /// A test's interface to a server of any kind that has the fence installed.
 trait Server {
@@ -20,6 +26,7 @@ trait Server {
 
 /// An application's session. Refusals are returned as their codes.
 trait App {
+    /// Presents a ticket, and keeps it for later writes. In SQL, each transaction presents it.
     async fn show(&mut self, lock: &str, token: u64) -> Result<(), String>;
     /// Writes to a resource that `orders/%` guards.
     async fn write(&mut self) -> Result<(), String>;
@@ -33,64 +40,82 @@ fn code<T>(outcome: Result<T, tokio_postgres::Error>) -> Result<(), String> {
         .map_err(|error| refused::<()>(Err(error)).0)
 }
 
+struct PostgresApp {
+    client: tokio_postgres::Client,
+    ticket: String,
+}
+
 impl Server for Bed {
-    type App = tokio_postgres::Client;
+    type App = PostgresApp;
 
     async fn gateway(&self) -> Running {
         Bed::gateway(self).await
     }
 
-    async fn app(&self, gateway: &Running) -> tokio_postgres::Client {
-        Bed::app(self, gateway).await
+    async fn app(&self, gateway: &Running) -> PostgresApp {
+        PostgresApp {
+            client: Bed::app(self, gateway).await,
+            ticket: String::new(),
+        }
     }
 }
 
-impl App for tokio_postgres::Client {
+impl App for PostgresApp {
     async fn show(&mut self, lock: &str, token: u64) -> Result<(), String> {
-        code(self.batch_execute(&show(&[(lock, token)])).await)
+        self.ticket = ticket(lock, token);
+        code(transact_in_postgres(&self.client, &self.ticket, &[]).await)
     }
 
     async fn write(&mut self) -> Result<(), String> {
-        code(
-            self.batch_execute("update orders set n = n + 1 where id = 1")
-                .await,
-        )
+        code(transact_in_postgres(&self.client, &self.ticket, &[WRITE]).await)
     }
 
     async fn number(&mut self) -> String {
         let sql = "insert into free values (1) on conflict (id) do update set n = free.n + 1 \
                    returning pg_backend_pid()::text";
-        self.query_one(sql, &[]).await.unwrap().get(0)
+        self.client.query_one(sql, &[]).await.unwrap().get(0)
     }
 }
 
+struct MysqlApp {
+    conn: mysql_async::Conn,
+    database: String,
+    ticket: String,
+}
+
 impl Server for MysqlBed {
-    type App = (mysql_async::Conn, String);
+    type App = MysqlApp;
 
     async fn gateway(&self) -> Running {
         MysqlBed::gateway(self).await
     }
 
     async fn app(&self, gateway: &Running) -> Self::App {
-        (MysqlBed::app(self, gateway).await, self.database.clone())
+        MysqlApp {
+            conn: MysqlBed::app(self, gateway).await,
+            database: self.database.clone(),
+            ticket: String::new(),
+        }
     }
 }
 
-impl App for (mysql_async::Conn, String) {
+impl App for MysqlApp {
     async fn show(&mut self, lock: &str, token: u64) -> Result<(), String> {
-        let ticket = crate::common::ticket(&format!("{}/{lock}", self.1), token);
-        let presented = run(&mut self.0, &format!("set @fence_ticket = '{ticket}'")).await;
+        self.ticket = ticket(&format!("{}/{lock}", self.database), token);
+        let presented = transact_in_mysql(&mut self.conn, &self.ticket, &[]).await;
         presented.map_err(|error| mysql::refused::<()>(Err(error)).0)
     }
 
     async fn write(&mut self) -> Result<(), String> {
-        let written = run(&mut self.0, "update orders set n = n + 1 where id = 1").await;
+        let written = transact_in_mysql(&mut self.conn, &self.ticket, &[WRITE]).await;
         written.map_err(|error| mysql::refused::<()>(Err(error)).0)
     }
 
     async fn number(&mut self) -> String {
-        run(&mut self.0, "update free set n = n + 1").await.unwrap();
-        let number = self.0.query_first("select connection_id()").await;
+        run(&mut self.conn, "update free set n = n + 1")
+            .await
+            .unwrap();
+        let number = self.conn.query_first("select connection_id()").await;
         number.unwrap().unwrap()
     }
 }
@@ -171,7 +196,7 @@ async fn several_gateways_are_one_fence(server: &impl Server) {
 async fn tokens_keep_their_last_digit(server: &impl Server) {
     let gateway = server.gateway().await;
     let (mut old, mut new) = (server.app(&gateway).await, server.app(&gateway).await);
-    for token in [(1 << 53) - 1, 1 << 53, (1 << 53) + 1, (1 << 63) - 2] {
+    for token in HIGH_TOKENS {
         old.show("orders/7", token).await.unwrap();
         old.write().await.unwrap();
         new.show("orders/7", token + 1).await.unwrap();
@@ -220,6 +245,54 @@ async fn redis_refuses_stale_holders_in_edge_cases() {
 }
 
 #[tokio::test]
+async fn the_next_token_ends_a_start_up_tickets_connection_on_another_postgresql_gateway() {
+    let bed = Bed::new().await;
+    let gateways = [bed.gateway().await, bed.gateway().await];
+    for token in HIGH_TOKENS {
+        let old = bed
+            .holder(gateways[0].address, &[("orders/1", token)])
+            .await;
+        let new = bed
+            .holder(gateways[1].address, &[("orders/1", token + 1)])
+            .await;
+        new.batch_execute("update orders set v = 'new'")
+            .await
+            .unwrap();
+        assert!(
+            old.batch_execute("update orders set v = 'old'")
+                .await
+                .is_err()
+        );
+        assert_eq!(bed.value("orders").await, "new");
+        let again = bed
+            .try_holder(gateways[0].address, &[("orders/1", token)])
+            .await;
+        assert_eq!(refused(again).0, "FN001", "{token}");
+    }
+}
+
+#[tokio::test]
+async fn the_next_token_ends_a_start_up_tickets_connection_on_another_mariadb_gateway() {
+    let bed = MysqlBed::new().await;
+    let gateways = [bed.gateway().await, bed.gateway().await];
+    for token in HIGH_TOKENS {
+        let mut old = bed
+            .holder(gateways[0].address, &[("orders/1", token)])
+            .await;
+        let mut new = bed
+            .holder(gateways[1].address, &[("orders/1", token + 1)])
+            .await;
+        run(&mut new, "update orders set v = 'new'").await.unwrap();
+        assert!(run(&mut old, "update orders set v = 'old'").await.is_err());
+        assert_eq!(bed.value("orders").await, "new");
+        let again = bed
+            .try_holder(gateways[0].address, &[("orders/1", token)])
+            .await;
+        assert_eq!(mysql::refused(again).0, "FN001", "{token}");
+    }
+}
+
+#[tokio::test]
 async fn a_rule_that_names_one_lock_takes_none_below_it() {
     let (postgres, mariadb) = (Bed::new().await, MysqlBed::new().await);
     let lock = LockPattern::parse("a").unwrap();
@@ -230,13 +303,12 @@ async fn a_rule_that_names_one_lock_takes_none_below_it() {
         .await
         .unwrap();
     let gateway = postgres.gateway().await;
-    let app = postgres.app(&gateway).await;
     let write = "insert into free values (7, 'x')";
     for lock in ["a/b", "b/a", "aa"] {
-        app.batch_execute(&show(&[(lock, 5)])).await.unwrap();
+        let app = postgres.holder(gateway.address, &[(lock, 5)]).await;
         assert_eq!(refused(app.batch_execute(write).await).0, "FN002", "{lock}");
     }
-    app.batch_execute(&show(&[("a", 5)])).await.unwrap();
+    let app = postgres.holder(gateway.address, &[("a", 5)]).await;
     app.batch_execute(write).await.unwrap();
 
     let mut config = mariadb.mysql();
@@ -245,14 +317,13 @@ async fn a_rule_that_names_one_lock_takes_none_below_it() {
     config.guards = vec![TableRule::parse(&table, TableLock::Any(lock)).unwrap()];
     mariadb.try_install(&config).await.unwrap();
     let gateway = mariadb.gateway().await;
-    let mut app = mariadb.app(&gateway).await;
     let write = "insert into free (id, v) values (7, 'x')";
     for lock in ["a/b", "b/a", "aa"] {
-        run(&mut app, &mariadb.show(&[(lock, 5)])).await.unwrap();
+        let mut app = mariadb.holder(gateway.address, &[(lock, 5)]).await;
         let refused = mysql::refused(run(&mut app, write).await);
         assert_eq!(refused.0, "FN002", "{lock}");
     }
-    run(&mut app, &mariadb.show(&[("a", 5)])).await.unwrap();
+    let mut app = mariadb.holder(gateway.address, &[("a", 5)]).await;
     run(&mut app, write).await.unwrap();
 }
 
@@ -281,18 +352,21 @@ async fn a_stuck_postgresql_writer_blocks_admission() {
     let gateway = bed
         .gateway_with(|config| config.admission_timeout = Duration::from_secs(2))
         .await;
-    let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let mut old = Server::app(&bed, &gateway).await;
+    let mut new = Server::app(&bed, &gateway).await;
     answer(&mut old, 5).await.unwrap();
     let backend = old.number().await;
-    old.batch_execute("begin").await.unwrap();
-    old.write().await.unwrap();
+    for sql in ["begin", &present(&[("orders/1", 5)]), WRITE] {
+        old.client.batch_execute(sql).await.unwrap();
+    }
     // Simulate a backend that is stuck in a system call.
     signal(&backend, Signal::STOP);
     for _ in 0..2 {
         // Retry, because on a stalled machine the admission may time out before it has found the
         // older writer.
         until(async || {
-            let (code, message) = refused(new.batch_execute(&show(&[("orders/1", 6)])).await);
+            let (code, message) =
+                refused(transact_in_postgres(&new.client, &ticket("orders/1", 6), &[]).await);
             assert_eq!(code, "FN004", "{message}");
             message.ends_with("terminated, and have not ended: 1 (FN004)")
         })
@@ -300,12 +374,12 @@ async fn a_stuck_postgresql_writer_blocks_admission() {
     }
     // The older token is refused for other clients too, although the newer token's admission has
     // not finished.
-    let mut late = bed.app(&gateway).await;
+    let mut late = Server::app(&bed, &gateway).await;
     assert_eq!(answer(&mut late, 5).await, stale());
     signal(&backend, Signal::CONT);
     answer(&mut new, 6).await.unwrap();
     new.write().await.unwrap();
-    assert!(old.batch_execute("commit").await.is_err());
+    assert!(old.client.batch_execute("commit").await.is_err());
     let admin = bed.admin().await;
     let written = "select n from orders where id = 1";
     assert_eq!(
@@ -324,22 +398,31 @@ async fn a_stuck_mariadb_transaction_blocks_admission() {
     let gateway = bed
         .gateway_with(|config| config.admission_timeout = Duration::from_secs(1))
         .await;
-    let mut old = Server::app(&bed, &gateway).await;
     let mut new = Server::app(&bed, &gateway).await;
-    answer(&mut old, 5).await.unwrap();
+    let mut old = None;
+    until(async || {
+        old = bed
+            .try_holder(gateway.address, &[("orders/1", 5)])
+            .await
+            .ok();
+        old.is_some()
+    })
+    .await;
+    let mut old = old.unwrap();
     for sql in [
         "call xa_start()",
         "update orders set v = 'prepared'",
         "call xa_end()",
         "call xa_prepare()",
     ] {
-        run(&mut old.0, sql).await.unwrap();
+        run(&mut old, sql).await.unwrap();
     }
-    old.0.disconnect().await.unwrap();
+    old.disconnect().await.unwrap();
     // Retry, because on a stalled machine the admission may time out before it has found the older
     // writer.
     until(async || {
-        let (code, message) = mysql::refused(run(&mut new.0, &bed.show(&[("orders/1", 6)])).await);
+        let (code, message) =
+            mysql::refused(bed.try_holder(gateway.address, &[("orders/1", 6)]).await);
         assert_eq!(code, "FN004", "{message}");
         message.contains("an older holder's transaction") || message.contains("older sessions")
     })
@@ -351,8 +434,12 @@ async fn a_stuck_mariadb_transaction_blocks_admission() {
     let mut admin = bed.admin().await;
     run(&mut admin, "call xa_rollback()").await.unwrap();
     answer(&mut new, 6).await.unwrap();
-    run(&mut new.0, "update orders set v = 'new' where id = 1")
-        .await
-        .unwrap();
+    transact_in_mysql(
+        &mut new.conn,
+        &new.ticket,
+        &["update orders set v = 'new' where id = 1"],
+    )
+    .await
+    .unwrap();
     assert_eq!(bed.value("orders").await, "new");
 }

@@ -13,15 +13,13 @@ use lockd_testbed::{Server, mariadb, postgres};
 use rustix::process::Signal;
 
 use crate::common::mysql::{self, MysqlBed};
+use crate::common::presenting::connect_to_postgres;
 use crate::common::{self, Bed, GatewayProcess, start_gateway, until};
 
 /// A primary with the fence and a replica, in PostgreSQL or MariaDB.
 trait Pair {
     type Session;
 
-    /// The start of the SQL statement that presents a ticket for a session. The ticket is appended
-    /// to it.
-    const PRESENT: &'static str;
     /// The SQL statement that presents the ticket `$1` for one transaction.
     const PRESENT_LOCALLY: &'static str;
 
@@ -35,16 +33,9 @@ trait Pair {
     async fn connect(&self, gateway: SocketAddr) -> Result<Self::Session, String>;
     async fn run(session: &mut Self::Session, sql: &str) -> Result<(), String>;
 
-    /// Opens a session that carries this ticket.
-    async fn holder(
-        &self,
-        gateway: &GatewayProcess,
-        ticket: &str,
-    ) -> Result<Self::Session, String> {
-        let mut session = self.connect(gateway.address).await?;
-        Self::run(&mut session, &format!("{} '{ticket}'", Self::PRESENT)).await?;
-        Ok(session)
-    }
+    /// Opens a session with this start-up ticket.
+    async fn holder(&self, gateway: &GatewayProcess, ticket: &str)
+    -> Result<Self::Session, String>;
 
     /// Presents the ticket in a new session and writes, until the gateway gives a final answer.
     async fn write(&self, gateway: &GatewayProcess, ticket: &str) -> Result<(), String> {
@@ -68,7 +59,6 @@ struct Postgres(Bed, Server);
 impl Pair for Postgres {
     type Session = tokio_postgres::Client;
 
-    const PRESENT: &'static str = "set fence.ticket =";
     const PRESENT_LOCALLY: &'static str = "select set_config('fence.ticket', $1, true)";
 
     fn servers(&mut self) -> (&Server, &mut Server) {
@@ -106,6 +96,15 @@ impl Pair for Postgres {
         session.map_err(|error| format!("{error:?}"))
     }
 
+    async fn holder(
+        &self,
+        gateway: &GatewayProcess,
+        ticket: &str,
+    ) -> Result<Self::Session, String> {
+        let session = connect_to_postgres(&self.0.url("app", gateway.address), ticket).await;
+        session.map_err(|error| format!("{error:?}"))
+    }
+
     async fn run(session: &mut Self::Session, sql: &str) -> Result<(), String> {
         let done = session.batch_execute(sql).await;
         done.map_err(|error| format!("{error:?}"))
@@ -117,7 +116,6 @@ struct Mariadb(MysqlBed, Server);
 impl Pair for Mariadb {
     type Session = mysql_async::Conn;
 
-    const PRESENT: &'static str = "set @fence_ticket =";
     const PRESENT_LOCALLY: &'static str = "set @fence_transaction_ticket = $1";
 
     fn servers(&mut self) -> (&Server, &mut Server) {
@@ -144,6 +142,16 @@ impl Pair for Mariadb {
 
     async fn connect(&self, gateway: SocketAddr) -> Result<Self::Session, String> {
         let session = mysql::try_connect(&self.0.url("app", gateway)).await;
+        session.map_err(|error| error.to_string())
+    }
+
+    async fn holder(
+        &self,
+        gateway: &GatewayProcess,
+        ticket: &str,
+    ) -> Result<Self::Session, String> {
+        let url = self.0.url("app", gateway.address);
+        let session = mysql::try_connect_with_tickets(&url, ticket).await;
         session.map_err(|error| error.to_string())
     }
 
@@ -254,8 +262,6 @@ async fn a_single_server_needs_no_lock_service_at_start() {
     let by_name = bed.server.address().replace("127.0.0.1", "localhost");
     let text = bed.config_text().replace(&bed.server.address(), &by_name);
     let gateway = serve(bed.dir.path(), "gateway.toml", &text);
-    let session = common::connect(&bed.url("app", gateway.address)).await;
-    for sql in [&common::show(&[("orders/1", 5)]), WRITE] {
-        session.batch_execute(sql).await.unwrap();
-    }
+    let session = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    session.batch_execute(WRITE).await.unwrap();
 }

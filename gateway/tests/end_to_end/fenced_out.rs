@@ -11,7 +11,6 @@ use crate::common::mysql::{MysqlBed, number, run_all};
 use crate::common::{Bed, login, until};
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
-const BINDING: &str = "fence_connections = true";
 
 macro_rules! on_both_servers {
     ($($test:ident),* $(,)?) => {$(
@@ -79,16 +78,14 @@ fn assert_describes_holder(record: &FencedOut) {
 async fn a_holder_that_loses_its_transaction_is_recorded_once(site: Site) {
     let (near, far) = (site.witness(""), site.witness(""));
     for (name, successors) in [("near", &near), ("far", &far)] {
-        for is_for_session in [false, true] {
-            let lock = site.lock(&format!("{name} \"{is_for_session}\" é"));
-            let ticket = match is_for_session {
-                true => site.for_session(&lock, 5),
-                false => site.for_transaction(&lock, 5),
+        for is_at_startup in [false, true] {
+            let lock = site.lock(&format!("{name} \"{is_at_startup}\" é"));
+            let mut old = match is_at_startup {
+                true => site.old_holder(&near, &lock).await,
+                false => begin(&site, &near, &lock).await,
             };
-            let mut old = site.app(&near).await;
-            match is_for_session {
-                true => old.run(&[&ticket, "begin", WRITE]).await,
-                false => old.run(&["begin", &ticket, WRITE]).await,
+            if is_at_startup {
+                old.run(&["begin", WRITE]).await;
             }
             succeed(&site, successors, &lock).await;
             let record = near.record(&lock, has_lost_work).await;
@@ -96,7 +93,12 @@ async fn a_holder_that_loses_its_transaction_is_recorded_once(site: Site) {
 
             // A retry with the same ticket is the same accident.
             assert!(old.try_run("commit").await.is_err());
-            assert!(site.app(&near).await.try_run(&ticket).await.is_err());
+            let ticket = site.for_transaction(&lock, 5);
+            let retry = match is_at_startup {
+                true => site.try_old_holder(&near, &lock).await.map(drop),
+                false => site.app(&near).await.try_run(&ticket).await,
+            };
+            assert!(retry.unwrap_err().contains("FN001"));
             let after_retry = near.record(&lock, has_lost_work).await;
             assert_eq!(after_retry.client, record.client);
         }
@@ -168,41 +170,34 @@ async fn the_successors_gateway_records_a_holder_whose_gateway_is_paused(site: S
 }
 
 async fn an_idle_holder_is_recorded_when_it_loses_its_connection_or_a_write(site: Site) {
-    for (name, settings) in [("guarded", ""), ("bound", BINDING)] {
-        // A MariaDB trigger's message has room for only the start of this name.
-        let lock = site.lock(&format!("{name} {}", "x".repeat(100)));
-        let gateway = site.witness(settings);
-        let mut old = site.app(&gateway).await;
-        old.run(&[&site.for_session(&lock, 5), WRITE]).await;
-        succeed(&site, &gateway, &lock).await;
-        let outcome = match site {
-            Site::Postgres(_) if settings == BINDING => Consequence::Disconnected,
-            _ => {
-                assert!(old.try_run(WRITE).await.is_err());
-                Consequence::Refused
-            }
-        };
+    let (gateway, lock) = (site.witness(""), site.lock(&"x".repeat(100)));
+    let mut old = site.old_holder(&gateway, &lock).await;
+    old.run(&[WRITE]).await;
+    succeed(&site, &gateway, &lock).await;
+    if let Site::Mysql(_) = site {
+        assert!(old.try_run(WRITE).await.is_err());
         let record = gateway.record(&lock, names_client).await;
         assert_describes_holder(&record);
-        // In MariaDB, the successor ends a bound connection whose gateway is slow to release it.
-        let is_late = settings == BINDING && record.outcome == Consequence::Disconnected;
-        assert!(record.outcome == outcome || is_late, "{record:?}");
-        if outcome == Consequence::Disconnected {
-            gateway.until_logged(&["its idle connection"]).await;
-            until(async || gateway.sum("idle_holders", "\"holder\"").await == 1).await;
-            assert_eq!(gateway.sum("ended_holders", "").await, 0);
-
-            // Another connection's loss is counted, although its holder is already on record.
-            let lock = site.lock("pool");
-            let (mut idle, mut busy) = (site.app(&gateway).await, site.app(&gateway).await);
-            idle.run(&[&site.for_session(&lock, 5)]).await;
-            busy.run(&[&site.for_session(&lock, 5), "begin", WRITE])
-                .await;
-            succeed(&site, &gateway, &lock).await;
-            until(async || gateway.sum("idle_holders", "\"holder\"").await == 2).await;
-            until(async || gateway.ended_holders("holder").await == 1).await;
-        }
+        // The successor ends the connection only if its gateway is slow to release it.
+        let outcomes = [Consequence::Refused, Consequence::Disconnected];
+        assert!(outcomes.contains(&record.outcome), "{record:?}");
+        return;
     }
+    let record = gateway.record(&lock, names_client).await;
+    assert_describes_holder(&record);
+    assert_eq!(record.outcome, Consequence::Disconnected);
+    gateway.until_logged(&["its idle connection"]).await;
+    until(async || gateway.sum("idle_holders", "\"holder\"").await == 1).await;
+    assert_eq!(gateway.sum("ended_holders", "").await, 0);
+
+    // Another connection's loss is counted, although its holder is already on record.
+    let lock = site.lock("pool");
+    let _idle = site.old_holder(&gateway, &lock).await;
+    let mut busy = site.old_holder(&gateway, &lock).await;
+    busy.run(&["begin", WRITE]).await;
+    succeed(&site, &gateway, &lock).await;
+    until(async || gateway.sum("idle_holders", "\"holder\"").await == 2).await;
+    until(async || gateway.ended_holders("holder").await == 1).await;
 }
 
 async fn a_fenced_login_is_recorded_under_its_database_user(site: Site) {
@@ -234,15 +229,15 @@ async fn an_idle_login_is_recorded_as_disconnected(site: Site) {
 }
 
 async fn a_holder_that_has_finished_leaves_no_record(site: Site) {
-    let gateway = site.witness(BINDING);
+    let gateway = site.witness("");
     let [committed, left, last] = ["committed", "left", "last"].map(|name| site.lock(name));
     let mut idle = begin(&site, &gateway, &committed).await;
     idle.run(&["commit"]).await;
     succeed(&site, &gateway, &committed).await;
     idle.run(&["select 1"]).await;
 
-    let mut leaving = site.app(&gateway).await;
-    leaving.run(&[&site.for_session(&left, 5), WRITE]).await;
+    let mut leaving = site.old_holder(&gateway, &left).await;
+    leaving.run(&[WRITE]).await;
     if let Connection::Mysql(conn) = leaving {
         conn.disconnect().await.unwrap();
     } else {

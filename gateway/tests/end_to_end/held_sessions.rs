@@ -106,11 +106,10 @@ impl Site {
     async fn serve(&self, dir: &Path, server: SocketAddr, settings: &str) -> GatewayProcess {
         let text = self
             .config
-            .replace("handshake_timeout = \"20s\"", settings)
             .replace(&self.server.to_string(), &server.to_string())
             .replace("client.toml", self.cell.gateway_config().to_str().unwrap());
         let file = dir.join("gateway.toml");
-        std::fs::write(&file, format!("failover = true\n{text}")).unwrap();
+        std::fs::write(&file, format!("failover = true\n{settings}\n{text}")).unwrap();
         spawn_blocking(move || start_gateway(&file)).await.unwrap()
     }
 

@@ -14,10 +14,11 @@ use tokio::net::TcpListener;
 
 use crate::common::mysql::MysqlBed;
 use crate::common::mysql_raw::packet;
+use crate::common::presenting::transact_in_postgres;
 use crate::common::raw::{msg, query};
 use crate::common::redis::RedisBed;
 use crate::common::tamper::{Answer, Tamper, once, without_end};
-use crate::common::{Bed, refused, show, until};
+use crate::common::{Bed, refused, ticket, until};
 
 /// A byte count above the most that the gateway's limits and the socket buffers can absorb, over
 /// all of the gateway's attempts.
@@ -56,17 +57,17 @@ async fn bad_postgresql_admin_replies_do_no_harm() {
                 postgres.port = tamper.address.port();
             })
             .await;
-        let (app, other) = (bed.app(&gateway).await, bed.app(&gateway).await);
-        other
-            .batch_execute(&show(&[("orders/1", 5)]))
-            .await
-            .unwrap();
-        let (code, message) = refused(app.batch_execute(&show(&[("tampered/1", 5)])).await);
+        let app = bed.app(&gateway).await;
+        let other = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+        let (code, message) =
+            refused(transact_in_postgres(&app, &ticket("tampered/1", 5), &[]).await);
         assert_eq!(code, "FN004", "{message}");
         assert!(tamper.said() < ENOUGH, "{} bytes were taken", tamper.said());
         let write = "update orders set v = 'x' where id = 1";
         other.batch_execute(write).await.unwrap();
-        app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+        transact_in_postgres(&app, &ticket("orders/1", 5), &[write])
+            .await
+            .unwrap();
     }
 }
 

@@ -26,14 +26,13 @@ impl Site {
         let cell = DevCell::start(None).unwrap();
         let locks = lockd_client::Client::builder().config_file(cell.client_config());
         let text = config
-            .replace("handshake_timeout = \"20s\"", "drain_timeout = \"1h\"")
             .replace(
                 "\nurl =",
                 "\nfenced_users = [\"app\"]\nadmin_connections = 1\nurl =",
             )
             .replace("client.toml", &cell.gateway_config().display().to_string());
         let file = dir.join("gateway.toml");
-        std::fs::write(&file, text).unwrap();
+        std::fs::write(&file, format!("drain_timeout = \"1h\"\n{text}")).unwrap();
         Site {
             gateways: [(); 2].map(|()| start_gateway(&file)),
             locks: locks.unwrap().connect().await.unwrap(),

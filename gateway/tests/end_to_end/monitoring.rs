@@ -8,7 +8,6 @@ use std::process::{Command, Output, Stdio};
 use gateway::backend::postgres::install;
 use gateway::config::{Config, Upstream};
 use gateway::process;
-use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, OptsBuilder};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,8 +16,9 @@ use tokio::task::JoinHandle;
 use tokio_postgres::{Client, NoTls};
 
 use crate::common::mysql::MysqlBed;
+use crate::common::presenting::{transact_in_mysql, transact_in_postgres};
 use crate::common::redis::RedisBed;
-use crate::common::{Bed, in_time, refused, show};
+use crate::common::{Bed, in_time, refused, ticket};
 
 /// Writes a configuration into a directory, and starts its gateway.
 async fn serve(dir: &Path, text: &str) -> JoinHandle<()> {
@@ -52,8 +52,12 @@ pub(crate) fn metric(metrics: &str, name: &str, labels: &str) -> f64 {
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }
 
-async fn postgres(dir: &Path, database: &str, application: &str) -> Client {
+/// Connects over the socket in `dir`, with a start-up ticket for `orders/1` if a token is given.
+async fn postgres(dir: &Path, database: &str, application: &str, token: Option<u64>) -> Client {
     let mut config = tokio_postgres::Config::new();
+    if let Some(token) = token {
+        config.options(format!("-c fence.ticket={}", ticket("orders/1", token)));
+    }
     config
         .host_path(dir)
         .port(6543)
@@ -90,17 +94,14 @@ async fn refusals_are_counted_and_attributed_to_clients() {
     let socket = directory.replace('/', "%2F") + &format!(":{}", bed.server.port());
     let serving = serve(&dir, &text.replace(&tcp, &socket)).await;
 
-    let old = postgres(&dir, &bed.database, "worker").await;
-    let new = postgres(&dir, &bed.database, "worker").await;
-    old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
-    old.batch_execute(WRITE).await.unwrap();
-    new.batch_execute(&show(&[("orders/1", 7)])).await.unwrap();
-    for _ in 0..3 {
-        assert_eq!(refused(old.batch_execute(WRITE).await).0, "FN001");
+    let old = postgres(&dir, &bed.database, "worker", None).await;
+    let write_as_old = async || transact_in_postgres(&old, &ticket("orders/1", 5), &[WRITE]).await;
+    write_as_old().await.unwrap();
+    let _new = postgres(&dir, &bed.database, "worker", Some(7)).await;
+    for _ in 0..4 {
+        assert_eq!(refused(write_as_old().await).0, "FN001");
     }
-    let late = old.batch_execute(&show(&[("orders/1", 5)])).await;
-    assert_eq!(refused(late).0, "FN001");
-    let none = postgres(&dir, &bed.database, "report").await;
+    let none = postgres(&dir, &bed.database, "report", None).await;
     assert_eq!(refused(none.batch_execute(WRITE).await).0, "FN002");
 
     let metrics = get(&dir, "/metrics").await;
@@ -121,7 +122,7 @@ async fn refusals_are_counted_and_attributed_to_clients() {
         value("admission_seconds_count", "outcome=\"advanced\""),
         1.0
     );
-    assert_eq!(value("admission_seconds_count", "outcome=\"FN001\""), 1.0);
+    assert_eq!(value("admission_seconds_count", "outcome=\"FN001\""), 4.0);
     assert!(value("received_bytes_total", "") > 500.0);
 
     // The cell of this configuration has no nodes; the gateway serves without it.
@@ -175,13 +176,11 @@ async fn mariadb_and_redis_work_over_unix_sockets() {
         Conn::new(opts()).await.unwrap(),
         Conn::new(opts()).await.unwrap(),
     );
-    old.query_drop(bed.show(&[("orders/1", 5)])).await.unwrap();
-    old.query_drop(WRITE).await.unwrap();
-    new.query_drop(bed.show(&[("orders/1", 7)])).await.unwrap();
-    assert_eq!(
-        crate::common::mysql::refused(old.query_drop(WRITE).await).0,
-        "FN001"
-    );
+    let [older, newer] = [5, 7].map(|token| bed.tickets(&[("orders/1", token)]));
+    transact_in_mysql(&mut old, &older, &[WRITE]).await.unwrap();
+    transact_in_mysql(&mut new, &newer, &[]).await.unwrap();
+    let late = transact_in_mysql(&mut old, &older, &[WRITE]).await;
+    assert_eq!(crate::common::mysql::refused(late).0, "FN001");
     let metrics = get(&dir, "/metrics").await;
     let name = "lockd_gateway_refusals_total";
     let labels = format!("code=\"FN001\",locks=\"{}/orders/%\"", bed.database);
@@ -291,7 +290,7 @@ async fn a_process_logs_refusals_and_removes_its_socket() {
     std::io::BufRead::read_line(&mut std::io::BufReader::new(stdout), &mut line).unwrap();
     assert_eq!(line, format!("listening on unix:{}\n", socket.display()));
     assert!(std::fs::metadata(&socket).unwrap().file_type().is_socket());
-    let app = postgres(&dir, &bed.database, "worker").await;
+    let app = postgres(&dir, &bed.database, "worker", None).await;
     for _ in 0..20 {
         assert_eq!(refused(app.batch_execute(WRITE).await).0, "FN002");
     }
@@ -334,22 +333,21 @@ async fn an_observing_fence_records_but_never_refuses() {
     assert!(command(&dir, &["check"]).contains("only OBSERVES 3 guard rules"));
     let serving = serve(&dir, &observe).await;
 
-    let (old, new) = (
-        postgres(&dir, &bed.database, "old").await,
-        postgres(&dir, &bed.database, "new").await,
-    );
+    let connect =
+        async |application, token| postgres(&dir, &bed.database, application, token).await;
+    let old = connect("old", None).await;
     old.batch_execute(WRITE).await.unwrap();
     let rows = "insert into free values (1, 'x'), (2, 'x')";
     old.batch_execute(rows).await.unwrap();
     old.batch_execute("truncate free").await.unwrap();
-    old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    let old = connect("old", Some(5)).await;
     old.batch_execute("begin").await.unwrap();
     old.batch_execute(WRITE).await.unwrap();
     // No admission waits for an older writer, and no writer is ended.
-    new.batch_execute(&show(&[("orders/1", 7)])).await.unwrap();
+    let new = connect("new", Some(7)).await;
     old.batch_execute(WRITE).await.unwrap();
     old.batch_execute("commit").await.unwrap();
-    old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    let old = connect("old", Some(5)).await;
     new.batch_execute(WRITE).await.unwrap();
 
     let refusals = command(&dir, &["refusals", "--json"]);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use gateway::config::{Config, Upstream};
 
 use crate::common::mysql::{MysqlBed, run, start_server};
+use crate::common::presenting::transact_in_mysql;
 use crate::common::redis::RedisBed;
 
 #[tokio::test]
@@ -28,13 +29,15 @@ async fn a_mariadb_gateway_survives_a_password_change() {
     let upstream = change("first\n").await;
     let gateway = bed.gateway_with(|config| config.upstream = upstream).await;
     let mut app = bed.app(&gateway).await;
-    run(&mut app, &bed.show(&[("orders/1", 5)])).await.unwrap();
+    let [first, next] = [5, 6].map(|token| bed.tickets(&[("orders/1", token)]));
+    transact_in_mysql(&mut app, &first, &[]).await.unwrap();
     change("next\n").await;
     let mut admin = bed.admin().await;
     run(&mut admin, "kill user fence_gateway").await.unwrap();
     assert!(admin.affected_rows() > 0);
-    run(&mut app, &bed.show(&[("orders/1", 6)])).await.unwrap();
-    run(&mut app, "update orders set v = 'x'").await.unwrap();
+    transact_in_mysql(&mut app, &next, &["update orders set v = 'x'"])
+        .await
+        .unwrap();
 }
 
 #[tokio::test]

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use rustix::process::Signal;
 use tokio_postgres::NoTls;
 
+use crate::common::presenting::connect_to_postgres;
 use crate::common::raw::query;
-use crate::common::{Bed, connect, granted, refused, show, start_gateway, try_connect};
-use crate::common::{run_gateway, until};
+use crate::common::{Bed, connect, granted, refused, start_gateway, try_connect};
+use crate::common::{run_gateway, ticket, until};
 
 const WRITE: &str = "update orders set v = 'old' where id = 1";
 
@@ -18,16 +19,13 @@ const WRITE: &str = "update orders set v = 'old' where id = 1";
 async fn a_killed_gateways_writers_block_no_successor() {
     let bed = Bed::new().await;
     let (first, second) = (bed.gateway_process(), bed.gateway_process());
-    let mut old = bed.raw(first.address).await;
-    old.outcome(&query(&show(&[("orders/1", 5)])), 1).await;
+    let mut old = bed.raw_holder(first.address, &[("orders/1", 5)]).await;
     let said = old
         .outcome(&[query("begin"), query(WRITE)].concat(), 2)
         .await;
     assert_eq!(said, ["done BEGIN", "done UPDATE 1"]);
     first.signal(Signal::KILL);
-    let mut new = bed.raw(second.address).await;
-    let said = new.outcome(&query(&show(&[("orders/1", 6)])), 1).await;
-    assert_eq!(said, ["done SET"]);
+    let mut new = bed.raw_holder(second.address, &[("orders/1", 6)]).await;
     let said = new
         .outcome(&query("update orders set v = 'new' where id = 1"), 1)
         .await;
@@ -41,10 +39,8 @@ async fn a_killed_gateways_writers_block_no_successor() {
 async fn a_resumed_gateway_lets_no_stale_write_through() {
     let bed = Bed::new().await;
     let (first, second) = (bed.gateway_process(), bed.gateway_process());
-    let (mut idle, mut busy) = (bed.raw(first.address).await, bed.raw(first.address).await);
-    for raw in [&mut idle, &mut busy] {
-        raw.outcome(&query(&show(&[("orders/1", 5)])), 1).await;
-    }
+    let mut idle = bed.raw_holder(first.address, &[("orders/1", 5)]).await;
+    let mut busy = bed.raw_holder(first.address, &[("orders/1", 5)]).await;
     busy.outcome(&[query("begin"), query(WRITE)].concat(), 2)
         .await;
     first.signal(Signal::STOP);
@@ -52,19 +48,18 @@ async fn a_resumed_gateway_lets_no_stale_write_through() {
     idle.send(&query("update orders set v = 'late' where id = 2"))
         .await;
     busy.send(&query("commit")).await;
-    let mut new = bed.raw(second.address).await;
-    let said = new.outcome(&query(&show(&[("orders/1", 6)])), 1).await;
-    assert_eq!(said, ["done SET"]);
+    let mut new = bed.raw_holder(second.address, &[("orders/1", 6)]).await;
     let said = new.outcome(&query("update orders set v = 'new'"), 1).await;
     assert_eq!(said, ["done UPDATE 2"]);
     first.signal(Signal::CONT);
-    let said = idle.until(1).await;
-    assert!(said[0].starts_with("FN001"), "{said:?}");
-    let said = busy.until(1).await;
-    assert!(
-        said.iter().any(|word| word.starts_with("error 57P01")),
-        "{said:?}"
-    );
+    for mut ended in [idle, busy] {
+        let said = ended.until(1).await;
+        assert_eq!(said.last().unwrap(), "closed");
+        assert!(
+            !said.iter().any(|word| word.starts_with("done")),
+            "{said:?}"
+        );
+    }
     assert_eq!(bed.value("orders").await, "new");
     let admin = bed.admin().await;
     let row = admin
@@ -115,11 +110,8 @@ async fn after_a_crash_only_granted_tokens_are_admitted() {
     bed.cell = granted(&[("orders/1", 8)], 20);
     let gateway = bed.gateway().await;
     let url = bed.url("app", gateway.address);
-    let before = connect(&url).await;
-    before
-        .batch_execute(&show(&[("orders/1", 8)]))
-        .await
-        .unwrap();
+    let holder = async |lock, token| connect_to_postgres(&url, &ticket(lock, token)).await;
+    let before = holder("orders/1", 8).await.unwrap();
     before
         .batch_execute("update orders set v = 'before' where id = 1")
         .await
@@ -139,15 +131,12 @@ async fn after_a_crash_only_granted_tokens_are_admitted() {
             "FN002"
         );
         // The server has no mark for this token, and the cell no longer grants it.
-        assert_eq!(
-            refused(app.batch_execute(&show(&[("orders/2", 9)])).await).0,
-            "FN001"
-        );
-        app.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
+        assert_eq!(refused(holder("orders/2", 9).await).0, "FN001");
+        let app = holder("orders/1", 8).await.unwrap();
         app.batch_execute("update orders set v = 'after' where id = 1")
             .await
             .unwrap();
-        app.batch_execute(&show(&[("orders/3", 21)])).await.unwrap();
+        holder("orders/3", 21).await.unwrap();
     }
 }
 
@@ -157,15 +146,14 @@ async fn blocking_prepared_transaction_is_awaited_and_named() {
     let gateway = bed.gateway().await;
     let app = bed.app(&gateway).await;
     let present = "select set_config('fence.ticket', $1, true)";
-    let old = crate::common::ticket("orders/1", 5);
+    let old = ticket("orders/1", 5);
     let passes: String = app.query_one(present, &[&old]).await.unwrap().get(0);
     // The gateway would refuse to prepare the transaction, so its pass is used directly.
     let sql =
         format!("begin; set local fence.ticket = '{passes}'; {WRITE}; prepare transaction 'p'");
     bed.bypass().await.batch_execute(&sql).await.unwrap();
-    let other = bed.app(&gateway).await;
-    let ticket = show(&[("orders/1", 6)]);
-    let waiting = tokio::spawn(async move { other.batch_execute(&ticket).await.map(|()| other) });
+    let (url, new) = (bed.url("app", gateway.address), ticket("orders/1", 6));
+    let waiting = tokio::spawn(async move { connect_to_postgres(&url, &new).await });
     bed.until_admission_is_blocked(6).await;
     assert!(
         !waiting.is_finished(),
@@ -202,11 +190,7 @@ async fn the_commands_say_what_is_missing_and_mend_it() {
     );
 
     let app = bed.gateway().await;
-    bed.app(&app)
-        .await
-        .batch_execute(&show(&[("orders/1", 5)]))
-        .await
-        .unwrap();
+    bed.holder(app.address, &[("orders/1", 5)]).await;
     let (code, text) = gateway(&bed, &["fences", "--json"]);
     assert!(
         code == Some(0) && text.contains(r#""lock":"orders/1","#),
@@ -311,8 +295,7 @@ async fn a_drain_refuses_new_clients_and_keeps_sessions() {
         command.args(["drain", "--config"]).arg(&file);
         command
     };
-    let mut session = bed.raw(gateway.address).await;
-    session.outcome(&query(&show(&[("orders/1", 5)])), 1).await;
+    let mut session = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
 
     let left = drain().args(["--timeout", "0s"]).output().unwrap();
     let said = String::from_utf8_lossy(&left.stderr);

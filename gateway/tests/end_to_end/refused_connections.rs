@@ -8,7 +8,7 @@ use mysql_async::prelude::Queryable;
 
 use crate::common::mysql::{self, MysqlBed};
 use crate::common::redis::{Client, RedisBed};
-use crate::common::{self, Bed, GatewayProcess, show, start_gateway, until};
+use crate::common::{self, Bed, GatewayProcess, start_gateway, until};
 use crate::monitoring::{get, metric};
 
 /// More sessions than the gateway has connections for admissions.
@@ -46,8 +46,8 @@ async fn postgresql_holders_are_served_over_the_open_connections() {
     // Each holder stays in its transaction, so that the next one has to end it.
     let mut sessions = Vec::new();
     for token in 1..=SESSIONS {
-        let session = common::connect(&bed.url("app", gateway.address)).await;
-        for sql in [&show(&[("orders/1", token)]), "begin", WRITE] {
+        let session = bed.holder(gateway.address, &[("orders/1", token)]).await;
+        for sql in ["begin", WRITE] {
             session.batch_execute(sql).await.unwrap();
         }
         sessions.push(session);
@@ -64,9 +64,7 @@ async fn postgresql_holders_are_served_over_the_open_connections() {
     let count = async || admin.query_one(own, &[]).await.unwrap().get::<_, i64>(0);
     admin.batch_execute(&limit(-1)).await.unwrap();
     until(async || {
-        let session = common::connect(&bed.url("app", gateway.address)).await;
-        let present = show(&[("orders/1", SESSIONS)]);
-        session.batch_execute(&present).await.unwrap();
+        bed.holder(gateway.address, &[("orders/1", SESSIONS)]).await;
         count().await > 3
     })
     .await;
@@ -81,9 +79,8 @@ async fn mariadb_holders_are_served_over_the_open_connections() {
     // Each holder stays in its transaction, so that the next one has to end it.
     let mut sessions = Vec::new();
     for token in 1..=SESSIONS {
-        let mut session = mysql::connect(&bed.url("app", gateway.address)).await;
-        let present = bed.show(&[("orders/1", token)]);
-        mysql::run_all(&mut session, &[&present, "begin", WRITE]).await;
+        let mut session = bed.holder(gateway.address, &[("orders/1", token)]).await;
+        mysql::run_all(&mut session, &["begin", WRITE]).await;
         sessions.push(session);
     }
     let mut last = sessions.pop().unwrap();

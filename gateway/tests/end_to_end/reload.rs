@@ -12,7 +12,7 @@ use crate::common::mysql::{self, MysqlBed};
 use crate::common::raw::query;
 use crate::common::redis::{RedisBed, with_invoices};
 use crate::common::{
-    Bed, http, in_time, refused, show, start_gateway, start_with, ticket, try_connect, until,
+    Bed, http, in_time, present, refused, start_gateway, start_with, ticket, try_connect, until,
     write_client_config,
 };
 
@@ -22,8 +22,7 @@ const WRITE: &str = "update orders set v = 'old' where id = 1";
 async fn a_reload_applies_only_to_new_sessions() {
     let bed = Bed::new().await;
     let gateway = bed.gateway_process();
-    let mut before = bed.raw(gateway.address).await;
-    before.outcome(&query(&show(&[("orders/1", 5)])), 1).await;
+    let mut before = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
     let said = before
         .outcome(&[query("begin"), query(WRITE)].concat(), 2)
         .await;
@@ -47,10 +46,12 @@ async fn a_reload_applies_only_to_new_sessions() {
     assert_eq!(said, ["done COMMIT"]);
     assert_eq!(bed.value("orders").await, "old");
     // A session from before the reload is still shut out when a newer token is admitted.
-    let mut after = bed.raw(gateway.address).await;
-    after.outcome(&query(&show(&[("orders/1", 6)])), 1).await;
-    let said = before.outcome(&query(WRITE), 1).await;
-    assert!(said[0].starts_with("FN001"), "{said:?}");
+    let _after = bed.holder(gateway.address, &[("orders/1", 6)]).await;
+    before
+        .try_send(&query("update orders set v = 'late' where id = 1"))
+        .await;
+    assert_eq!(before.until(1).await.last().unwrap(), "closed");
+    assert_eq!(bed.value("orders").await, "old");
 }
 
 #[tokio::test]
@@ -154,8 +155,10 @@ async fn other_ticket_keys_count_for_open_sessions_too() {
     for (keys, wanted) in [(other, "FN003"), (keys, "done SET")] {
         std::fs::write(&file, keys).unwrap();
         gateway.signal(Signal::HUP);
-        let present = query(&show(&[("orders/1", 5)]));
-        until(async || session.outcome(&present, 1).await[0].starts_with(wanted)).await;
+        let transaction = ["begin", &present(&[("orders/1", 5)]), "rollback"]
+            .map(query)
+            .concat();
+        until(async || session.outcome(&transaction, 3).await[1].starts_with(wanted)).await;
     }
 }
 
@@ -181,8 +184,8 @@ async fn a_systemd_restart_loses_no_client_or_transaction() {
     let mut first = start();
     assert_eq!(first.address, socket.local_addr().unwrap());
     let url = bed.url("app", first.address);
-    let (mut idle, mut busy) = (bed.raw(first.address).await, bed.raw(first.address).await);
-    busy.outcome(&query(&show(&[("orders/1", 5)])), 1).await;
+    let mut idle = bed.raw(first.address).await;
+    let mut busy = bed.raw_holder(first.address, &[("orders/1", 5)]).await;
     busy.outcome(&[query("begin"), query(WRITE)].concat(), 2)
         .await;
     first.signal(Signal::TERM);
@@ -220,9 +223,8 @@ async fn a_systemd_restart_loses_no_client_or_transaction() {
 async fn mysql_transactions_end_before_their_gateway_does() {
     let bed = MysqlBed::new().await;
     let mut gateway = bed.gateway_process();
-    let url = bed.url("app", gateway.address);
-    let (mut idle, mut busy) = (mysql::connect(&url).await, mysql::connect(&url).await);
-    busy.query_drop(bed.show(&[("orders/1", 5)])).await.unwrap();
+    let mut idle = mysql::connect(&bed.url("app", gateway.address)).await;
+    let mut busy = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     busy.query_drop("begin").await.unwrap();
     busy.query_drop(WRITE).await.unwrap();
     gateway.signal(Signal::TERM);

@@ -20,7 +20,7 @@ use crate::common::http::{HttpBed, Raw, request};
 use crate::common::mysql::{self, MysqlBed};
 use crate::common::redis::RedisBed;
 use crate::common::{
-    Bed, GatewayProcess, certificate, connect, in_time, refused, run_gateway, show, start_gateway,
+    Bed, GatewayProcess, certificate, connect, in_time, refused, run_gateway, start_gateway,
     start_server_with, start_with, ticket, until,
 };
 use crate::monitoring::{get, metric};
@@ -141,8 +141,7 @@ async fn postgres_is_followed_to_a_new_authority_and_may_be_full() {
     let unchecked = "lockd_gateway_fence_unchecked";
     until(async || metric(&get(dir, "/metrics").await, unchecked, "") > 0.0).await;
     assert!(get(dir, "/readyz").await.contains("200 OK"));
-    let app = connect(&bed.url("app", gateway.address)).await;
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 5)]).await;
 }
 
 #[tokio::test]
@@ -165,9 +164,7 @@ async fn mysql_is_followed_to_a_new_authority() {
     };
     mysql::run(&mut bed.admin().await, reload).await.unwrap();
     generations.follow(bed.dir.path(), &gateway).await;
-    let mut app = mysql::connect(&bed.url("app", gateway.address)).await;
-    let presented = bed.show(&[("orders/1", 5)]);
-    mysql::run(&mut app, &presented).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 5)]).await;
 }
 
 #[tokio::test]

@@ -9,8 +9,9 @@ use lockd::dev::DevCell;
 use lockd_testbed::forwarder::Forwarder;
 
 use crate::common::mysql::{self, MysqlBed};
+use crate::common::presenting::connect_to_postgres;
 use crate::common::redis::RedisBed;
-use crate::common::{self, Bed, GatewayProcess, start_gateway, until};
+use crate::common::{Bed, GatewayProcess, start_gateway, until};
 use crate::monitoring::{get, metric};
 
 /// More than half of a probe's lifetime, so that only overlapping probes keep a term.
@@ -79,9 +80,7 @@ async fn a_slow_postgresql_serves_holders_up_to_a_reported_limit() {
     let bed = Bed::new().await;
     let write = async |gateway: SocketAddr, ticket: &str| {
         let writing = async {
-            let session = common::try_connect(&bed.url("app", gateway)).await?;
-            let present = format!("set fence.ticket = '{ticket}'");
-            session.batch_execute(&present).await?;
+            let session = connect_to_postgres(&bed.url("app", gateway), ticket).await?;
             session.batch_execute(WRITE).await
         };
         writing.await.is_ok()
@@ -95,8 +94,8 @@ async fn a_slow_mariadb_serves_holders_up_to_a_reported_limit() {
     let bed = MysqlBed::alone().await;
     let write = async |gateway: SocketAddr, ticket: &str| {
         let writing = async {
-            let mut session = mysql::try_connect(&bed.url("app", gateway)).await?;
-            mysql::run(&mut session, &format!("set @fence_ticket = '{ticket}'")).await?;
+            let url = bed.url("app", gateway);
+            let mut session = mysql::try_connect_with_tickets(&url, ticket).await?;
             mysql::run(&mut session, WRITE).await
         };
         writing.await.is_ok()

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use self::site::{HANDSHAKE, READER, Site};
-use crate::common::mysql::{self, MysqlBed, is_mysql, run_all};
+use crate::common::mysql::{MysqlBed, is_mysql, run_all};
 use crate::common::stall::Stall;
 use crate::common::{self, GatewayProcess, in_time, login, start_gateway, until};
 use crate::monitoring::get;
@@ -325,9 +325,7 @@ async fn fail_behind_writer(site: &Site, lock: &str) {
 async fn a_stuck_writer_extends_no_login_in_postgresql() {
     let bed = common::Bed::on(common::start_server().into()).await;
     let gateway = bed.gateway().await;
-    let old = bed.app(&gateway).await;
-    let present = common::show(&[("orders/1", 4)]);
-    old.batch_execute(&present).await.unwrap();
+    let _old = bed.holder(gateway.address, &[("orders/1", 4)]).await;
     // The gateway relays no PREPARE TRANSACTION, so the administrator takes the writer's row lock.
     let stick = "begin; select from fence.session for share; prepare transaction 'stuck'";
     bed.admin().await.batch_execute(stick).await.unwrap();
@@ -338,10 +336,7 @@ async fn a_stuck_writer_extends_no_login_in_postgresql() {
 async fn a_stuck_writer_extends_no_login_in_mysql_or_mariadb() {
     let bed = MysqlBed::alone().await;
     let (gateway, lock) = (bed.gateway().await, bed.lock("orders/1"));
-    let mut old = bed.app(&gateway).await;
-    mysql::run(&mut old, &bed.show(&[("orders/1", 4)]))
-        .await
-        .unwrap();
+    let mut old = bed.holder(gateway.address, &[("orders/1", 4)]).await;
     let prepare = [
         "call xa_start()",
         "update orders set n = 1",

@@ -60,7 +60,7 @@ impl HttpBed {
 
     pub fn config_text(&self) -> String {
         format!(
-            "listen = \"127.0.0.1:0\"\nhandshake_timeout = \"20s\"\n{}\n\
+            "listen = \"127.0.0.1:0\"\n{}\n\
              [http]\nurl = \"http://{}\"\nlock = \"gateways/test\"\n\
              control = \"gateway.sock\"\n{}\n\
              [[guard]]\npath = \"/orders/{{id}}\"\nlock = \"orders/{{id}}\"\n\

@@ -26,7 +26,6 @@ async fn switch_twice<P: Pair>(
     let text = pair
         .config_text()
         .replace("client.toml", &cell.gateway_config().display().to_string())
-        .replace("\nurl =", "\nfence_connections = true\nurl =")
         .replace(&primary, &format!("{primary},{replica}"));
     let gateway = serve(dir.path(), "gateway.toml", &text);
     let first = locks.lock(pair.lock(1)).acquire().await.unwrap();

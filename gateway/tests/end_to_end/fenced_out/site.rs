@@ -15,6 +15,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 use crate::common::mysql::{self, MysqlBed};
+use crate::common::presenting::connect_to_postgres;
 use crate::common::{self, Bed, GatewayProcess, Running, granting, ticket, until, verifier};
 use crate::monitoring::{get, metric};
 
@@ -51,11 +52,33 @@ impl Site {
         }
     }
 
-    pub(super) fn for_session(&self, lock: &str, token: u64) -> String {
+    /// Connects with a start-up ticket of the token 5.
+    pub(super) async fn try_old_holder(
+        &self,
+        gateway: &Witness,
+        lock: &str,
+    ) -> Result<Connection, String> {
+        let (address, ticket) = (gateway.process.address, ticket(lock, 5));
         match self {
-            Site::Postgres(_) => format!("set fence.ticket = '{}'", ticket(lock, token)),
-            Site::Mysql(_) => format!("set @fence_ticket = '{}'", ticket(lock, token)),
+            Site::Postgres(bed) => {
+                let url = bed.url("app", address) + "?application_name=worker";
+                let connected = connect_to_postgres(&url, &ticket).await;
+                connected
+                    .map(Connection::Postgres)
+                    .map_err(|it| format!("{it:?}"))
+            }
+            Site::Mysql(bed) => {
+                let url = bed.url("app", address);
+                let connected = mysql::try_connect_with_tickets(&url, &ticket).await;
+                connected
+                    .map(Connection::Mysql)
+                    .map_err(|it| it.to_string())
+            }
         }
+    }
+
+    pub(super) async fn old_holder(&self, gateway: &Witness, lock: &str) -> Connection {
+        self.try_old_holder(gateway, lock).await.unwrap()
     }
 
     pub(super) async fn connect(&self, user: &str, address: SocketAddr) -> Connection {

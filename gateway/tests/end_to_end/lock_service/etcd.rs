@@ -18,27 +18,11 @@ use crate::common::etcd::{Etcd, Holder};
 use crate::common::http::{call, call_until_ready};
 use crate::common::mysql::MysqlBed;
 use crate::common::redis::RedisBed;
-use crate::common::until;
-use crate::common::{
-    Bed, GatewayProcess, certificate, connect, mysql, redis, refused, start_gateway, start_server,
+use crate::common::{Bed, GatewayProcess, certificate, mysql, start_gateway, start_server, until};
+use crate::lock_service::logins::{Queue, only_the_holder_logs_in, with_fenced_user};
+use crate::lock_service::writers::{
+    Mariadb, Outcome, Postgres, Redis, Writer, assert_refused, knows_no_less,
 };
-
-/// The result of a statement. A refusal has a code and a message.
-pub(crate) type Outcome = Result<(), String>;
-
-/// An application's connection through a gateway.
-pub(crate) trait Writer {
-    async fn show(&mut self, ticket: &str) -> Outcome;
-    async fn write(&mut self) -> Outcome;
-}
-
-pub(crate) fn assert_refused(outcome: Outcome, code: &str, words: &str) {
-    let refusal = outcome.expect_err("it was not refused");
-    assert!(
-        refusal.contains(code) && refusal.contains(words),
-        "{code} {words:?}: {refusal}"
-    );
-}
 
 /// Hands a lock to a new holder while its first holder is paused. Returns the old holder's ticket,
 /// and the new holder.
@@ -92,27 +76,13 @@ async fn change_hands<W: Writer>(
     next.is_granted();
     successor.show(&next.ticket()).await.unwrap();
     successor.write().await.unwrap();
-    assert_refused(paused.write().await, "FN001", "");
+    paused.assert_shut_out().await;
     assert_refused(
         paused.show(&first.ticket()).await,
         "FN001",
         "does not grant",
     );
     (first.ticket(), next)
-}
-
-/// Checks that a restarted gateway and server refuse the stale ticket and admit the current one.
-pub(crate) async fn knows_no_less<W: Writer>(
-    stale: &str,
-    current: &str,
-    connect: impl AsyncFn() -> W,
-) {
-    let mut late = connect().await;
-    assert_refused(late.show(stale).await, "FN001", "");
-    assert!(late.write().await.is_err());
-    let mut holder = connect().await;
-    holder.show(current).await.unwrap();
-    holder.write().await.unwrap();
 }
 
 /// While etcd is down, admitted sessions stay admitted, and no others are admitted.
@@ -141,35 +111,12 @@ fn write(etcd: &Etcd, dir: &Path, config: &str) -> PathBuf {
     file
 }
 
-pub(crate) struct Postgres(pub(crate) tokio_postgres::Client);
-
-impl Writer for Postgres {
-    async fn show(&mut self, ticket: &str) -> Outcome {
-        self.run(&format!("set fence.ticket = '{ticket}'")).await
-    }
-
-    async fn write(&mut self) -> Outcome {
-        self.run("update orders set n = n + 1 where id = 1").await
-    }
-}
-
-impl Postgres {
-    async fn run(&self, sql: &str) -> Outcome {
-        let done = self.0.batch_execute(sql).await;
-        if done.is_ok() {
-            return Ok(());
-        }
-        let (code, message) = refused(done);
-        Err(format!("{code} {message}"))
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_holder_of_a_lock_in_etcd_writes_to_postgresql() {
     let mut etcd = Etcd::start();
     let bed = Bed::on(Arc::new(start_server())).await;
     let gateway = serve(&etcd, bed.dir.path(), &bed.config_text());
-    let client = async || Postgres(connect(&bed.url("app", gateway.address)).await);
+    let client = async || Postgres::connect(bed.url("app", gateway.address)).await;
     let (stale, holder) = change_hands(&etcd, "orders/1", client).await;
     waits_for_etcd(&mut etcd, &holder, client).await;
     drop(gateway);
@@ -182,7 +129,7 @@ async fn only_the_holder_of_a_lock_in_etcd_writes_to_postgresql() {
         ..bed
     };
     let gateway = serve(&etcd, bed.dir.path(), &bed.config_text());
-    let client = async || Postgres(connect(&bed.url("app", gateway.address)).await);
+    let client = async || Postgres::connect(bed.url("app", gateway.address)).await;
     knows_no_less(&stale, &holder.ticket(), client).await;
     let TlsFiles { certificate, key } = certificate(bed.dir.path());
     let tls = format!("[tls]\ncertificate = {certificate:?}\nkey = {key:?}\n");
@@ -193,36 +140,13 @@ async fn only_the_holder_of_a_lock_in_etcd_writes_to_postgresql() {
     assert!(code == Some(0) && said.contains(&mark), "{said}");
 }
 
-struct Mariadb(mysql_async::Conn);
-
-impl Writer for Mariadb {
-    async fn show(&mut self, ticket: &str) -> Outcome {
-        self.run(&format!("set @fence_ticket = '{ticket}'")).await
-    }
-
-    async fn write(&mut self) -> Outcome {
-        self.run("update orders set n = n + 1 where id = 1").await
-    }
-}
-
-impl Mariadb {
-    async fn run(&mut self, sql: &str) -> Outcome {
-        let done = mysql::run(&mut self.0, sql).await;
-        if done.is_ok() {
-            return Ok(());
-        }
-        let (code, message) = mysql::refused(done);
-        Err(format!("{code} {message}"))
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_holder_of_a_lock_in_etcd_writes_to_mariadb() {
     let mut etcd = Etcd::start();
     let bed = MysqlBed::on(Arc::new(mysql::start_server(&[]))).await;
     let lock = format!("{}/orders/1", bed.database);
     let gateway = serve(&etcd, bed.dir.path(), &bed.config_text());
-    let client = async || Mariadb(mysql::connect(&bed.url("app", gateway.address)).await);
+    let client = async || Mariadb::connect(bed.url("app", gateway.address)).await;
     let (stale, holder) = change_hands(&etcd, &lock, client).await;
     waits_for_etcd(&mut etcd, &holder, client).await;
     drop(gateway);
@@ -235,29 +159,56 @@ async fn only_the_holder_of_a_lock_in_etcd_writes_to_mariadb() {
         ..bed
     };
     let gateway = serve(&etcd, bed.dir.path(), &bed.config_text());
-    let client = async || Mariadb(mysql::connect(&bed.url("app", gateway.address)).await);
+    let client = async || Mariadb::connect(bed.url("app", gateway.address)).await;
     knows_no_less(&stale, &holder.ticket(), client).await;
 }
 
-struct Redis(redis::Client);
+/// An etcd with a lock's holder and waiter, and the holder of another lock.
+struct Contest {
+    holders: [Holder; 3],
+    etcd: Etcd,
+}
 
-impl Writer for Redis {
-    async fn show(&mut self, ticket: &str) -> Outcome {
-        self.run(&["FENCE", "TICKET", ticket]).await
-    }
-
-    async fn write(&mut self) -> Outcome {
-        self.run(&["SET", "orders:1", "v"]).await
+impl Contest {
+    fn new(etcd: Etcd, lock: &str) -> Contest {
+        let holders = [
+            etcd.lock(lock),
+            etcd.queue(lock),
+            etcd.lock(&format!("{lock}-other")),
+        ];
+        Contest { holders, etcd }
     }
 }
 
-impl Redis {
-    async fn run(&mut self, words: &[&str]) -> Outcome {
-        match self.0.ask(words).await {
-            said if said == "+OK" => Ok(()),
-            said => Err(said),
-        }
+impl Queue for Contest {
+    fn tokens(&self) -> [u64; 3] {
+        self.holders.each_ref().map(|holder| holder.revision)
     }
+
+    fn hand_over(&mut self) {
+        self.etcd.expire(&self.holders[0]);
+        self.holders[1].is_granted();
+    }
+
+    fn stop(&mut self) {
+        self.etcd.stop();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_holder_of_a_lock_in_etcd_logs_in_to_postgresql() {
+    let (etcd, bed) = (Etcd::start(), Bed::new().await);
+    let gateway = serve(&etcd, bed.dir.path(), &with_fenced_user(&bed.config_text()));
+    let contest = Contest::new(etcd, "orders/1");
+    only_the_holder_logs_in(&bed, gateway.address, "orders/1", contest).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_holder_of_a_lock_in_etcd_logs_in_to_mariadb() {
+    let (etcd, bed) = (Etcd::start(), MysqlBed::alone().await);
+    let gateway = serve(&etcd, bed.dir.path(), &with_fenced_user(&bed.config_text()));
+    let lock = bed.lock("orders/1");
+    only_the_holder_logs_in(&bed, gateway.address, &lock, Contest::new(etcd, &lock)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -423,7 +374,7 @@ async fn a_rolled_back_etcd_is_not_trusted() {
     let bed = Bed::new().await;
     let gateway = serve(&etcd, bed.dir.path(), &bed.config_text());
     let client =
-        async |gateway: &GatewayProcess| Postgres(connect(&bed.url("app", gateway.address)).await);
+        async |gateway: &GatewayProcess| Postgres::connect(bed.url("app", gateway.address)).await;
     for _ in 0..10 {
         etcd.ask(&["put", "something", "else"]);
     }
@@ -499,7 +450,7 @@ async fn etcd_works_with_tls_a_login_and_a_dead_member() {
     let file = dir.join("tls.toml");
     std::fs::write(&file, &config).unwrap();
     let gateway = start_gateway(&file);
-    let mut app = Postgres(connect(&bed.url("app", gateway.address)).await);
+    let mut app = Postgres::connect(bed.url("app", gateway.address)).await;
     let holder = etcd.lock("orders/1");
     show_until_answered(&mut app, &holder).await.unwrap();
     app.write().await.unwrap();
@@ -530,7 +481,7 @@ async fn etcd_works_with_tls_a_login_and_a_dead_member() {
     ] {
         std::fs::write(&file, config).unwrap();
         let gateway = start_gateway(&file);
-        let mut app = Postgres(connect(&bed.url("app", gateway.address)).await);
+        let mut app = Postgres::connect(bed.url("app", gateway.address)).await;
         assert_refused(show_until_answered(&mut app, &holder).await, "FN004", words);
     }
 }

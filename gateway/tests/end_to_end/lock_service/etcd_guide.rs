@@ -7,8 +7,10 @@ use std::sync::Arc;
 use lockd_testbed::manual::blocks;
 
 use crate::common::etcd::Etcd;
+use crate::common::presenting::connect_to_postgres;
 use crate::common::suite::outputs;
-use crate::common::{Bed, GatewayProcess, connect, refused, start_gateway, start_server};
+use crate::common::{Bed, GatewayProcess, refused, start_gateway, start_server};
+use crate::lock_service::logins::with_fenced_user;
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/etcd.md");
 
@@ -29,13 +31,13 @@ impl Shell {
         let (etcd, bed) = (Etcd::start(), Bed::on(Arc::new(start_server())).await);
         let guides = "alter table orders add state int";
         bed.admin().await.batch_execute(guides).await.unwrap();
-        let gateway = Shell::serve(&etcd, &bed);
+        let gateway = Shell::serve(&etcd, &bed, &bed.config_text());
         Shell { etcd, bed, gateway }
     }
 
-    fn serve(etcd: &Etcd, bed: &Bed) -> GatewayProcess {
+    fn serve(etcd: &Etcd, bed: &Bed, config: &str) -> GatewayProcess {
         let file = bed.dir.path().join("gateway.toml");
-        std::fs::write(&file, etcd.in_place_of_cell(&bed.config_text())).unwrap();
+        std::fs::write(&file, etcd.in_place_of_cell(config)).unwrap();
         start_gateway(&file)
     }
 
@@ -76,8 +78,20 @@ impl Shell {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guides_shell_writes_only_under_its_lock() {
-    let shell = Shell::new().await;
-    let blocks = documented("### In a shell", "sh");
+    writes_only_under_its_lock(&Shell::new().await, "### In a shell", "bad ticket").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_guides_login_writes_only_under_its_lock() {
+    let mut shell = Shell::new().await;
+    let config = with_fenced_user(&shell.bed.config_text());
+    shell.gateway = Shell::serve(&shell.etcd, &shell.bed, &config);
+    writes_only_under_its_lock(&shell, "## Logins", "FN00").await;
+}
+
+/// Runs the script under `heading`, and again with a lost lock, which must fail with these `words`.
+async fn writes_only_under_its_lock(shell: &Shell, heading: &str, words: &str) {
+    let blocks = documented(heading, "sh");
     let [work] = &blocks[..] else {
         panic!("{blocks:?}")
     };
@@ -102,7 +116,7 @@ async fn the_guides_shell_writes_only_under_its_lock() {
     // Simulate a holder that loses its lock before it queries its key's revision.
     let late = work.replace("created=", "etcdctl del \"$ETCD_LOCK_KEY\"; created=");
     let refusal = shell.run(&late).unwrap_err();
-    assert!(refusal.contains("bad ticket"), "{refusal}");
+    assert!(refusal.contains(words), "{refusal}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -130,22 +144,19 @@ async fn a_database_forgets_its_marks_as_the_guide_says() {
     for _ in 0..10 {
         shell.etcd.ask(&["put", "something", "else"]);
     }
-    let show = |ticket: String| format!("set fence.ticket = '{ticket}'");
-    let app = async |shell: &Shell| connect(&shell.bed.url("app", shell.gateway.address)).await;
-    let before = show(shell.etcd.lock("orders/1").ticket());
-    app(&shell).await.batch_execute(&before).await.unwrap();
+    let app = async |shell: &Shell, ticket: &str| {
+        connect_to_postgres(&shell.bed.url("app", shell.gateway.address), ticket).await
+    };
+    app(&shell, &shell.etcd.lock("orders/1").ticket())
+        .await
+        .unwrap();
     shell.etcd.roll_back();
-    let holder = shell.etcd.lock("orders/1");
-    let presented = show(holder.ticket());
-    shell.gateway = Shell::serve(&shell.etcd, &shell.bed);
-    assert_eq!(
-        refused(app(&shell).await.batch_execute(&presented).await).0,
-        "FN001"
-    );
+    let (holder, config) = (shell.etcd.lock("orders/1"), shell.bed.config_text());
+    shell.gateway = Shell::serve(&shell.etcd, &shell.bed, &config);
+    assert_eq!(refused(app(&shell, &holder.ticket()).await).0, "FN001");
     shell.run(forget).unwrap();
-    shell.gateway = Shell::serve(&shell.etcd, &shell.bed);
-    let app = app(&shell).await;
-    app.batch_execute(&presented).await.unwrap();
+    shell.gateway = Shell::serve(&shell.etcd, &shell.bed, &config);
+    let app = app(&shell, &holder.ticket()).await.unwrap();
     let write = "update orders set state = 2 where id = 1";
     app.batch_execute(write).await.unwrap();
 }

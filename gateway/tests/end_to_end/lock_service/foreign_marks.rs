@@ -4,9 +4,9 @@ use std::path::Path;
 
 use lockd::dev::DevCell;
 
-use crate::common::mysql::{self, MysqlBed};
+use crate::common::mysql::MysqlBed;
 use crate::common::redis::RedisBed;
-use crate::common::{Bed, run_gateway, show, start_gateway};
+use crate::common::{Bed, run_gateway, start_gateway};
 
 /// A token that a new cell has not reached.
 const FOREIGN: u64 = 1 << 50;
@@ -48,11 +48,9 @@ async fn check_notes_marks_above_the_newest_token_on_each_server() {
     // The first check draws the cell's first token.
     for token in [1, FOREIGN] {
         let tickets = [("orders/1", token)];
-        let app = postgres.app(&gateways.0).await;
-        app.batch_execute(&show(&tickets)).await.unwrap();
+        postgres.holder(gateways.0.address, &tickets).await;
         expect(&postgres.config_text(), token);
-        let mut app = sql.app(&gateways.1).await;
-        mysql::run(&mut app, &sql.show(&tickets)).await.unwrap();
+        sql.holder(gateways.1.address, &tickets).await;
         expect(&sql.config_text(), token);
         redis.holder(gateways.2.address, &tickets).await;
         expect(&redis.config_text(), token);
@@ -65,8 +63,7 @@ async fn check_notes_marks_above_the_newest_token_on_each_server() {
 async fn check_passes_without_the_lock_service() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
-    let app = bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 5)]).await;
     let file = bed.dir.path().join("gateway.toml");
     std::fs::write(&file, bed.config_text()).unwrap();
     let (code, said) = run_gateway(&["check"], &file);

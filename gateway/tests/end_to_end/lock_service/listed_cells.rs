@@ -7,19 +7,14 @@ use std::process::Command;
 use std::sync::Arc;
 
 use crate::common::mysql::{self, MysqlBed};
-use crate::common::{
-    Bed, connect, run_gateway, show, start_gateway, start_server, start_with, until,
-};
+use crate::common::{Bed, run_gateway, start_gateway, start_server, start_with, until};
 
 const NOTE: &str = "another cell has used this fence";
 
 #[tokio::test]
 async fn another_cell_is_named_and_can_be_forgotten_in_postgres() {
     let bed = Bed::on(Arc::new(start_server())).await;
-    let admit = async |gateway| {
-        let app = connect(&bed.url("app", gateway)).await;
-        app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
-    };
+    let admit = async |gateway| drop(bed.holder(gateway, &[("orders/1", 5)]).await);
     let administer = async |sql: &str| bed.admin().await.batch_execute(sql).await.unwrap();
     let url = bed.server.url("postgres", &bed.database);
     name_and_forget(bed.dir.path(), &bed.config_text(), &url, admit, administer).await;
@@ -28,10 +23,7 @@ async fn another_cell_is_named_and_can_be_forgotten_in_postgres() {
 #[tokio::test]
 async fn another_cell_is_named_and_can_be_forgotten_in_mysql() {
     let bed = MysqlBed::alone().await;
-    let admit = async |gateway| {
-        let mut app = mysql::connect(&bed.url("app", gateway)).await;
-        mysql::run_all(&mut app, &[&bed.show(&[("orders/1", 5)])]).await;
-    };
+    let admit = async |gateway| drop(bed.holder(gateway, &[("orders/1", 5)]).await);
     let administer = async |sql: &str| mysql::run_all(&mut bed.admin().await, &[sql]).await;
     let url = bed.server.url("root", "mysql");
     name_and_forget(bed.dir.path(), &bed.config_text(), &url, admit, administer).await;

@@ -13,7 +13,8 @@ use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::common::{Bed, connect, login, refused, try_connect};
+use crate::common::presenting::connect_to_postgres;
+use crate::common::{Bed, login, refused, try_connect};
 
 async fn client(config: &Path) -> Client {
     Client::builder()
@@ -28,10 +29,6 @@ async fn acquire(client: &Client, lock: &str) -> LockGuard {
     client.lock(lock).wait(Wait::Try).acquire().await.unwrap()
 }
 
-fn show(guard: &LockGuard) -> String {
-    format!("set fence.ticket = '{}'", guard.ticket().unwrap())
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cell_confirms_tickets_after_marks_are_lost() {
     let cell = in_process(None).unwrap();
@@ -42,18 +39,20 @@ async fn the_cell_confirms_tickets_after_marks_are_lost() {
     let (address, serving) = process::bind(&config).await.unwrap();
     let serving = tokio::spawn(serving);
     let client = client(&cell.client_config()).await;
-    let app = connect(&bed.url("app", address)).await;
+    let url = bed.url("app", address);
+    let holder = async |ticket: &str| connect_to_postgres(&url, ticket).await;
 
     let first = acquire(&client, "orders/1").await;
-    let old = show(&first);
-    app.batch_execute(&old).await.unwrap();
+    let old = first.tickets();
+    let app = holder(&old).await.unwrap();
     app.batch_execute("update orders set v = 'first'")
         .await
         .unwrap();
+    drop(app);
     first.release().await.unwrap();
     let second = acquire(&client, "orders/1").await;
-    app.batch_execute(&show(&second)).await.unwrap();
-    assert_eq!(refused(app.batch_execute(&old).await).0, "FN001");
+    let app = holder(&second.tickets()).await.unwrap();
+    assert_eq!(refused(holder(&old).await).0, "FN001");
 
     // Delete all state that a crash could lose, and the marks as well.
     let forget = "truncate fence.boot, fence.session; delete from fence.hw";
@@ -62,18 +61,19 @@ async fn the_cell_confirms_tickets_after_marks_are_lost() {
         refused(app.batch_execute("update orders set v = 'x'").await).0,
         "FN002"
     );
-    assert_eq!(refused(app.batch_execute(&old).await).0, "FN001");
-    app.batch_execute(&show(&second)).await.unwrap();
+    assert_eq!(refused(holder(&old).await).0, "FN001");
+    let app = holder(&second.tickets()).await.unwrap();
     app.batch_execute("update orders set v = 'second'")
         .await
         .unwrap();
     let third = acquire(&client, "orders/2").await;
-    app.batch_execute(&show(&third)).await.unwrap();
+    let app = holder(&third.tickets()).await.unwrap();
 
     // While the cell is down, every admission that needs its confirmation is refused.
     bed.admin().await.batch_execute(forget).await.unwrap();
+    let current = second.tickets();
     drop(cell);
-    assert_eq!(refused(app.batch_execute(&show(&second)).await).0, "FN004");
+    assert_eq!(refused(holder(&current).await).0, "FN004");
     assert_eq!(
         refused(app.batch_execute("update orders set v = 'y'").await).0,
         "FN002"

@@ -13,7 +13,8 @@ use lockd_client::{AcquireError, Client, LockGuard, Wait};
 use lockd_protocol::types::{LockName, Millis};
 use lockd_testbed::cell::in_process;
 
-use crate::common::{Bed, connect, in_time, refused};
+use crate::common::presenting::connect_to_postgres;
+use crate::common::{Bed, in_time, refused};
 
 async fn acquire(client: &Client, lock: &str) -> LockGuard {
     in_time(async {
@@ -27,10 +28,6 @@ async fn acquire(client: &Client, lock: &str) -> LockGuard {
         }
     })
     .await
-}
-
-fn show(guard: &LockGuard) -> String {
-    format!("set fence.ticket = '{}'", guard.ticket().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -51,8 +48,8 @@ async fn a_restored_cell_fences_off_the_holders_of_the_lost_one() {
     Backup::take(&node, Some(&place("cell")), &place("backup")).unwrap();
     // This lock is granted after the backup was taken, so the backup does not contain it.
     let late = acquire(&client, "orders/1").await;
-    let app = connect(&bed.url("app", &address)).await;
-    app.batch_execute(&show(&late)).await.unwrap();
+    let (url, late_ticket) = (bed.url("app", &address), late.tickets());
+    let app = connect_to_postgres(&url, &late_ticket).await.unwrap();
     let write = "update orders set v = 'written' where id = 1";
     app.batch_execute(write).await.unwrap();
 
@@ -69,11 +66,18 @@ async fn a_restored_cell_fences_off_the_holders_of_the_lost_one() {
 
     let new = acquire(&client, "orders/1").await;
     assert!(new.token() > late.token());
-    let successor = connect(&bed.url("app", &address)).await;
-    successor.batch_execute(&show(&new)).await.unwrap();
+    let successor = connect_to_postgres(&url, &new.tickets()).await.unwrap();
     successor.batch_execute(write).await.unwrap();
-    assert_eq!(refused(app.batch_execute(write).await).0, "FN001");
-    assert_eq!(refused(app.batch_execute(&show(&late)).await).0, "FN001");
+    assert!(
+        app.batch_execute("update orders set v = 'late'")
+            .await
+            .is_err()
+    );
+    assert_eq!(bed.value("orders").await, "written");
+    assert_eq!(
+        refused(connect_to_postgres(&url, &late_ticket).await).0,
+        "FN001"
+    );
     serving.abort();
 }
 

@@ -9,9 +9,10 @@ use gateway::lock_service::{Cell as _, ZookeeperCell};
 use lockd_protocol::types::{LockName, Token};
 
 use crate::common::until;
-use crate::common::zookeeper::Zookeeper;
-use crate::common::{Bed, GatewayProcess, certificate, connect, start_gateway, start_server};
-use crate::lock_service::etcd::{Postgres, Writer as _, assert_refused, knows_no_less};
+use crate::common::zookeeper::{Holder, Zookeeper};
+use crate::common::{Bed, GatewayProcess, certificate, start_gateway, start_server};
+use crate::lock_service::logins::{Queue, only_the_holder_logs_in, with_fenced_user};
+use crate::lock_service::writers::{Postgres, Writer as _, assert_refused, knows_no_less};
 
 const LOCK: &str = "orders/1";
 
@@ -27,7 +28,7 @@ async fn only_the_holder_of_a_lock_in_zookeeper_writes() {
     let mut zookeeper = Zookeeper::start();
     let bed = Bed::on(Arc::new(start_server())).await;
     let gateway = serve(&zookeeper, &bed);
-    let client = async || Postgres(connect(&bed.url("app", gateway.address)).await);
+    let client = async || Postgres::connect(bed.url("app", gateway.address)).await;
     let first = zookeeper.lock("first", LOCK);
     zookeeper.want("next", LOCK);
     until(async || zookeeper.queue(LOCK).len() == 2).await;
@@ -62,7 +63,7 @@ async fn only_the_holder_of_a_lock_in_zookeeper_writes() {
     assert_eq!(next.ticket, waiting);
     successor.show(&next.ticket).await.unwrap();
     successor.write().await.unwrap();
-    assert_refused(paused.write().await, "FN001", "");
+    paused.assert_shut_out().await;
     assert_refused(paused.show(&first.ticket).await, "FN001", "does not grant");
 
     // Without ZooKeeper, an admitted client continues, and no other one is admitted.
@@ -85,8 +86,55 @@ async fn only_the_holder_of_a_lock_in_zookeeper_writes() {
     let server = Arc::new(server);
     let bed = Bed { server, ..bed };
     let gateway = serve(&zookeeper, &bed);
-    let client = async || Postgres(connect(&bed.url("app", gateway.address)).await);
+    let client = async || Postgres::connect(bed.url("app", gateway.address)).await;
     knows_no_less(&first.ticket, &next.ticket, client).await;
+}
+
+/// A ZooKeeper in which [`LOCK`] has the holder `first`, and the client `next` waits for it.
+struct Contest {
+    zookeeper: Zookeeper,
+    first: Holder,
+    tokens: [u64; 3],
+}
+
+impl Queue for Contest {
+    fn tokens(&self) -> [u64; 3] {
+        self.tokens
+    }
+
+    fn hand_over(&mut self) {
+        self.zookeeper.expire(&self.first);
+        self.zookeeper.granted("next");
+    }
+
+    fn stop(&mut self) {
+        self.zookeeper.stop();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_holder_of_a_lock_in_zookeeper_logs_in() {
+    let (mut zookeeper, bed) = (Zookeeper::start(), Bed::new().await);
+    let file = bed.dir.path().join("zookeeper.toml");
+    let config = zookeeper.in_place_of_cell(&with_fenced_user(&bed.config_text()));
+    std::fs::write(&file, config).unwrap();
+    let gateway = start_gateway(&file);
+    let first = zookeeper.lock("first", LOCK);
+    zookeeper.want("next", LOCK);
+    until(async || zookeeper.queue(LOCK).len() == 2).await;
+    let waiting = zookeeper.queue(LOCK).pop().unwrap();
+    let next = waiting.rsplit_once(':').unwrap().1.parse().unwrap();
+    let tokens = [
+        first.czxid(),
+        next,
+        zookeeper.lock("other", "orders/2").czxid(),
+    ];
+    let contest = Contest {
+        zookeeper,
+        first,
+        tokens,
+    };
+    only_the_holder_logs_in(&bed, gateway.address, LOCK, contest).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -168,7 +216,7 @@ async fn zookeeper_works_with_tls_login_and_a_dead_server() {
     std::fs::write(&file, &config).unwrap();
     std::fs::write(&password, "wrong").unwrap();
     let gateway = start_gateway(&file);
-    let mut app = Postgres(connect(&bed.url("app", gateway.address)).await);
+    let mut app = Postgres::connect(bed.url("app", gateway.address)).await;
     let holder = zookeeper.lock("holder", LOCK);
     // A server that has just started may take longer for a handshake than a gateway waits.
     until(async || {

@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use lockd_testbed::manual::blocks;
 
 use crate::common::zookeeper::Zookeeper;
-use crate::common::{Bed, connect};
-use crate::lock_service::etcd::{Postgres, Writer as _, assert_refused};
+use crate::common::{Bed, login};
+use crate::lock_service::writers::{Postgres, Writer as _, assert_refused};
 use crate::lock_service::zookeeper::serve;
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/zookeeper.md");
@@ -27,6 +27,12 @@ fn the_guides_java_is_what_the_holders_use() {
     const PROGRAM: &str = include_str!("../../drivers/java/Locks.java");
     let class = documented("### In Java", "java");
     assert!(PROGRAM.contains(class), "the guide has another class");
+}
+
+#[test]
+fn the_guides_user_name_is_a_login() {
+    let user = documented("## Logins", "text").trim();
+    assert_eq!(user, login(&[("orders/42", 4_294_967_301)], "app"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,7 +58,7 @@ async fn python_in_the_guide_builds_a_valid_ticket() {
     let mut ticket = String::new();
     let said = holder.stdout.take().unwrap();
     BufReader::new(said).read_line(&mut ticket).unwrap();
-    let mut app = Postgres(connect(&bed.url("app", gateway.address)).await);
+    let mut app = Postgres::connect(bed.url("app", gateway.address)).await;
     let presented = app.show(ticket.trim()).await;
     holder.kill().unwrap();
     holder.wait().unwrap();
@@ -78,7 +84,7 @@ async fn the_guides_remedy_repairs_a_rolled_back_ensemble() {
     zookeeper.stop();
     zookeeper.run();
     let gateway = serve(&zookeeper, &bed);
-    let mut app = Postgres(connect(&bed.url("app", gateway.address)).await);
+    let mut app = Postgres::connect(bed.url("app", gateway.address)).await;
     let before = zookeeper.lock("before", "orders/1");
     app.show(&before.ticket).await.unwrap();
     zookeeper.roll_back();
@@ -89,7 +95,7 @@ async fn the_guides_remedy_repairs_a_rolled_back_ensemble() {
     // A second gateway does not know that ZooKeeper was rolled back, but the database's mark still
     // refuses the lower token.
     let other = serve(&zookeeper, &bed);
-    let mut other = Postgres(connect(&bed.url("app", other.address)).await);
+    let mut other = Postgres::connect(bed.url("app", other.address)).await;
     let presented = other.show(&again.ticket).await;
     assert_refused(presented, "FN001", &format!("needs {}", before.czxid()));
 

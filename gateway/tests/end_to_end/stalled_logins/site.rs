@@ -65,7 +65,7 @@ impl Site {
             Site::Postgres(bed) => bed.config_text(),
             Site::Mysql(bed) => bed.config_text(),
         };
-        text.replace("handshake_timeout = \"20s\"", "sweep_interval = \"off\"")
+        format!("sweep_interval = \"off\"\n{text}")
             .replace(
                 "\nurl =",
                 "\nfenced_users = [\"app\"]\nadmin_connections = 1\nurl =",
