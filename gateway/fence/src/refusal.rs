@@ -154,10 +154,10 @@ pub enum BadTicket {
 }
 
 impl Refusal {
-    /// The refusal of a session ticket by a gateway with neither `fence_connections` nor a rule.
-    pub const UNFENCED_CONNECTION: Refusal = Refusal::Misplaced(
-        "a ticket for the whole connection would protect nothing; set `fence_connections = true` \
-         in the gateway's configuration, or present the ticket in each transaction",
+    /// The refusal of a start-up ticket without content, which an unset variable produces.
+    pub const EMPTY_TICKET: Refusal = Refusal::Misplaced(
+        "the connection's start-up ticket is empty, and would fence nothing; run the program under \
+         its lock, or connect without the ticket",
     );
 
     /// The refusal of a statement that presents tickets for a whole SQL session. The gateway closes

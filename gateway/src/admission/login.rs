@@ -73,7 +73,11 @@ impl<W: FencedLogin> Session<W> {
     ///
     /// The database must already have accepted the password. The caller must call
     /// [`Session::admit_connection`] before it forwards any input.
-    pub(crate) async fn log_in(&mut self, name: &UserName, tickets: &str) -> Result<(), Refusal> {
+    pub(crate) async fn log_in(
+        &mut self,
+        name: &UserName,
+        tickets: Option<&str>,
+    ) -> Result<(), Refusal> {
         let is_listed = W::is_fenced_user(&self.gateway, &name.user);
         let user = || String::from_utf8_lossy(&name.user).into_owned();
         let claimed = name.claims.iter().map(|claim| VerifiedTicket {
@@ -84,7 +88,10 @@ impl<W: FencedLogin> Session<W> {
         if claimed.is_empty() && is_listed {
             return Err(Refusal::NoLogin(user()));
         }
-        let (_, login) = self.read(tickets).await?;
+        let (locks, login) = self.read(tickets.unwrap_or_default()).await?;
+        if tickets.is_some() && locks.is_empty() {
+            return Err(Refusal::EMPTY_TICKET);
+        }
         let login = login.with(&claimed)?;
         if login.is_empty() {
             return Ok(());
@@ -99,7 +106,9 @@ impl<W: FencedLogin> Session<W> {
             self.gateway.confirm(claim).await?;
         }
         (self.login, self.claims) = (login, claimed);
-        tickets.clone_into(&mut self.initial);
+        if let Some(tickets) = tickets {
+            tickets.clone_into(&mut self.initial);
+        }
         Ok(())
     }
 

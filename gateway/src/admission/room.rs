@@ -16,28 +16,22 @@ impl<W: FencedLogin> Session<W> {
     ///
     /// The server must have verified the password, because anybody can guess a claim. This session
     /// has no connection to the server, so its writer's [`FencedLogin`] methods must need none.
-    pub(crate) async fn make_room(mut self, name: &UserName, tickets: &str) -> bool {
-        if self.gateway.telemetry.observes() || (!name.claims_locks() && tickets.is_empty()) {
+    pub(crate) async fn make_room(mut self, name: &UserName, tickets: Option<&str>) -> bool {
+        if self.gateway.telemetry.observes() || (!name.claims_locks() && tickets.is_none()) {
             return false;
         }
         let shut_out = self.shut_out_earlier_holders(name, tickets).await;
-        shut_out.unwrap_or_else(|refusal| {
-            self.client.refused(&refusal, "");
-            false
-        })
+        shut_out
+            .inspect_err(|refusal| self.client.refused(refusal, ""))
+            .is_ok()
     }
 
-    /// Returns `false` if the login has no locks.
     async fn shut_out_earlier_holders(
         &mut self,
         name: &UserName,
-        tickets: &str,
-    ) -> Result<bool, Refusal> {
+        tickets: Option<&str>,
+    ) -> Result<(), Refusal> {
         self.log_in(name, tickets).await?;
-        if !self.has_login() {
-            return Ok(false);
-        }
-        W::Server::close(&self.gateway, &self.login).await?;
-        Ok(true)
+        W::Server::close(&self.gateway, &self.login).await
     }
 }

@@ -324,8 +324,8 @@ impl Gateway {
         let client = Client::new(Arc::clone(&self.telemetry), who);
         let session = Session::new(self, Writer::unconnected(), client);
         let mut reason = "the account has reached a limit of the database server".to_owned();
-        let tickets = refused.tickets.unwrap_or_default();
-        let making_room = Box::pin(session.make_room(&refused.name, &tickets));
+        let tickets = refused.tickets.as_deref();
+        let making_room = Box::pin(session.make_room(&refused.name, tickets));
         if lingering::attend(&mut refused.client, &mut Vec::new(), making_room).await == Ok(true) {
             reason += "; earlier holders of its locks are now shut out, so it can try again";
             refused.error = messages::with_room_made(&refused.error);

@@ -47,7 +47,7 @@ use self::relay::shell::Shell;
 pub(crate) use self::setup::{cells, encryption, survey};
 pub use self::setup::{check, install, sql, uninstall};
 use self::wire::authentication::{Authenticated, Authentication, AuthenticationError};
-use self::wire::messages::{Severity, significant};
+use self::wire::messages::significant;
 use self::wire::startup::{Opening, Startup};
 use self::wire::{authentication, messages, startup, upstream};
 use crate::admission::gateway::{self, Backend, NoSession};
@@ -394,7 +394,7 @@ impl Gateway {
         let seen = Client::new(Arc::clone(&self.telemetry), who);
         let mut session = Session::new(Arc::clone(self), writer, seen);
         let admitting = Box::pin(async {
-            let tickets = startup.tickets.as_deref().unwrap_or_default();
+            let tickets = startup.tickets.as_deref();
             session.log_in(&startup.name, tickets).await?;
             session.admit_connection().await?;
             session.confirm_after_wait().await
@@ -406,7 +406,7 @@ impl Gateway {
                 session.end();
                 let message = match startup.name.claims_locks() {
                     true => messages::login_refusal(&refusal),
-                    false => messages::refusal(Severity::Fatal, &refusal),
+                    false => messages::refusal(&refusal),
                 };
                 return Err(NoSession::Tell(client, message, refusal.to_string()));
             }
@@ -544,6 +544,6 @@ fn too_many_clients(client: Stream) -> NoSession {
 }
 
 fn refused(client: Stream, code: &str, text: &str, hint: &str) -> NoSession {
-    let message = messages::error(Severity::Fatal, code, text, None, Some(hint));
+    let message = messages::fatal(code, text, None, Some(hint));
     NoSession::Tell(client, message, text.to_owned())
 }

@@ -72,7 +72,7 @@ impl Gateway {
         if startup.database() != self.server.database.as_bytes() {
             return false;
         }
-        let tickets = startup.tickets.as_deref().unwrap_or_default();
+        let tickets = startup.tickets.as_deref();
         let client = Client::new(Arc::clone(&self.telemetry), who.clone());
         let session = Session::new(Arc::clone(self), Writer::without_connection(), client);
         Box::pin(session.make_room(&startup.name, tickets)).await

@@ -17,7 +17,7 @@ use self::prepared::Names;
 use self::presenting::Admission;
 use self::read_only::ReadOnly;
 use self::transaction::Status;
-use super::wire::messages::{self, BadLength, Refused, Severity};
+use super::wire::messages::{self, BadLength, Refused};
 use super::wire::statement::Quoting;
 use crate::fence::refusal::Refusal;
 use crate::limits::RELAY_BUFFER_BYTES;
@@ -286,7 +286,7 @@ impl Relay {
 
     /// Ends a session whose input the shell has held. Discards that input, which may commit.
     pub(super) fn refuse_held_input(&mut self, refusal: &Refusal) {
-        let error = messages::refusal(Severity::Fatal, refusal);
+        let error = messages::refusal(refusal);
         self.discard_held_input(error, refusal.to_string());
     }
 
@@ -295,7 +295,7 @@ impl Relay {
     pub(super) fn cancel_held_input(&mut self) {
         let hint =
             "The gateway was holding the statement, and has closed the session. Connect again.";
-        let error = messages::error(Severity::Fatal, "57014", CANCELLED, None, Some(hint));
+        let error = messages::fatal("57014", CANCELLED, None, Some(hint));
         self.discard_held_input(error, CANCELLED.to_owned());
     }
 
@@ -306,13 +306,7 @@ impl Relay {
         if self.expected.awaits_written() {
             let text = "the gateway has closed this session before the server answered, so whether \
                         the last statement took effect is not known";
-            error = messages::error(
-                Severity::Fatal,
-                "08006",
-                text,
-                Some(&reason),
-                Some(UNKNOWN_OUTCOME),
-            );
+            error = messages::fatal("08006", text, Some(&reason), Some(UNKNOWN_OUTCOME));
         }
         self.up = Buffer::new(0);
         self.dismiss(&error, reason);

@@ -119,10 +119,8 @@ pub(super) fn add<K: Ord>(counts: &mut BTreeMap<K, u64>, more: impl IntoIterator
 /// The writes of one connection, and the locks under which it works.
 #[derive(Default)]
 pub(super) struct Ledger {
+    /// The locks of the user name and of the start-up ticket.
     login: Locks,
-    /// The tickets that the login has presented. A reset returns to them.
-    initial: Locks,
-    session: Locks,
     transaction: Locks,
     has_had_ticket: bool,
     /// The open transaction's writes since its last savepoint.
@@ -143,14 +141,12 @@ struct Savepoint {
 
 impl Ledger {
     /// Records a login or a change of user. Nothing removes the locks of a fenced login.
-    pub(super) fn log_in(&mut self, user: Locks, tickets: Locks) {
-        self.login = self.login.max(user);
-        self.initial = tickets;
-        self.reset_session();
+    pub(super) fn log_in(&mut self, locks: Locks) {
+        self.login = self.login.max(locks);
     }
 
     pub(super) fn connection_has_ticket(&self) -> bool {
-        self.login.max(self.session) == Locks::Tested
+        self.login == Locks::Tested
     }
 
     pub(super) fn has_ticket(&self) -> bool {
@@ -161,15 +157,6 @@ impl Ledger {
     pub(super) fn open_write(&self) -> Option<&Write> {
         let earlier = self.savepoints.iter().flat_map(|it| it.earlier.keys());
         (earlier.chain(self.writes.keys())).max_by_key(|it| it.period)
-    }
-
-    pub(super) fn set_session(&mut self, locks: Locks) {
-        self.session = locks;
-        self.has_had_ticket |= locks == Locks::Tested;
-    }
-
-    pub(super) fn reset_session(&mut self) {
-        self.set_session(self.initial);
     }
 
     /// Records tickets for the open or next transaction.
@@ -196,7 +183,7 @@ impl Ledger {
     }
 
     pub(super) fn write(&mut self, statement: &Summary, period: Period) {
-        let ticket = match self.login.max(self.session) {
+        let ticket = match self.login {
             Locks::Tested => Ticket::Present,
             Locks::Others => Ticket::OfOtherLock,
             Locks::None if self.has_had_ticket => Ticket::Missing,

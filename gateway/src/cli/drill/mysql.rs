@@ -19,7 +19,7 @@ use tokio_rustls::TlsAcceptor;
 
 use self::dialog::{Dialog, Outcome, PROBE};
 use self::request::{Request, Statement};
-use super::ledger::{Answer, LOGIN, Ledger, Locks};
+use super::ledger::{Answer, LOGIN, Ledger};
 use super::tap::{Observer, Sent};
 use crate::backend::mysql::wire::command::{self, PING, PREPARE, QUERY};
 use crate::backend::mysql::wire::handshake::{self, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
@@ -143,7 +143,7 @@ impl Tap {
         .text();
         let (lock, mut ledger) = (Arc::clone(&observer.lock), Ledger::default());
         let user = lock.log_in(user.unwrap_or_default());
-        ledger.log_in(user.max(lock.in_tickets(tickets.as_bytes())), Locks::None);
+        ledger.log_in(user.max(lock.in_tickets(tickets.as_bytes())));
         let mut tap = Tap {
             client: BufReader::new(client),
             gateway: BufReader::new(gateway),

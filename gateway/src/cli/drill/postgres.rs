@@ -120,6 +120,6 @@ fn log_in(startup: &[u8], lock: &Lock) -> Option<Ledger> {
     }
     let mut ledger = Ledger::default();
     let tickets = lock.in_tickets(tickets.unwrap_or_default().as_bytes());
-    ledger.log_in(lock.log_in(user), tickets);
+    ledger.log_in(lock.log_in(user).max(tickets));
     Some(ledger)
 }

@@ -150,7 +150,10 @@ async fn no_gateway_serves_on_a_fence_from_before_0_10_0() {
             assert_eq!(remedy, Some(UPGRADE), "{release}: {findings:#?}");
         }
         let (code, said) = run_gateway(&["serve"], &file);
-        assert!(code != Some(0) && said.contains(UPGRADE), "{release}: {said}");
+        assert!(
+            code != Some(0) && said.contains(UPGRADE),
+            "{release}: {said}"
+        );
     }
 }
 

@@ -179,7 +179,9 @@ async fn upgrade_and_downgrade_let_no_stale_write_pass() {
     let old = old.map(|(it, binds)| ways_at_released(it, binds)).concat();
     let new = ways_at_current(&current);
     // Each way at an old gateway precedes and follows each way at the new one.
-    let pairs = new.iter().flat_map(|new| old.iter().map(|old| [*old, *new]));
+    let pairs = new
+        .iter()
+        .flat_map(|new| old.iter().map(|old| [*old, *new]));
     let mixed = Vec::from_iter(pairs.flatten());
     let all = [old, new].concat();
     Box::pin(site.hand_on(&mixed)).await;

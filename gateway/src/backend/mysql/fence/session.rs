@@ -386,7 +386,7 @@ impl Session {
             if is_under_lock || tickets.is_some() || self.gateway.has_rules() {
                 self.identify(server, dialect).await?;
             }
-            let shown = match self.log_in(name, tickets.unwrap_or_default()).await {
+            let shown = match self.log_in(name, tickets).await {
                 Ok(()) => self.admit_connection().await,
                 refused => refused,
             };

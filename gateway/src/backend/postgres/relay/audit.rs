@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::transaction::{Status, Step};
 use super::{Event, Relay};
-use crate::backend::postgres::wire::messages::{self, Severity};
+use crate::backend::postgres::wire::messages;
 use crate::backend::postgres::wire::statement::control::Kind;
 use crate::limits::{DEFERRED_PINS_MAX, RELAY_BUFFER_BYTES};
 use crate::net::buffer::Buffer;
@@ -132,7 +132,7 @@ impl Relay {
         self.events.push_back(Event::MissingPin);
         let hint = "That work was not sent to the server. Connect again, and report the bug with \
                     the statements of the transaction.";
-        let error = messages::error(Severity::Fatal, "XX000", MISSING_PIN, None, Some(hint));
+        let error = messages::fatal("XX000", MISSING_PIN, None, Some(hint));
         self.dismiss(&error, MISSING_PIN.to_owned());
     }
 }

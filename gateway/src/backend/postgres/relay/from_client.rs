@@ -13,7 +13,7 @@ use crate::backend::postgres::wire::messages::frontend::{
     BIND, CLOSE, COPY_DATA, COPY_DONE, COPY_FAIL, DESCRIBE, EXECUTE, FLUSH, FUNCTION_CALL, PARSE,
     QUERY, SYNC, TERMINATE,
 };
-use crate::backend::postgres::wire::messages::{self, HEADER_BYTES, Header, Severity};
+use crate::backend::postgres::wire::messages::{self, HEADER_BYTES, Header};
 use crate::backend::postgres::wire::statement::control::Kind;
 use crate::fence::refusal::Refusal;
 use crate::limits::{HOLDER_MESSAGE_BYTES_MAX, STATEMENT_LOOK_BYTES};
@@ -353,7 +353,7 @@ impl Relay {
             return Err(Wait::Server);
         }
         let refusal = Refusal::SESSION_TICKET;
-        let error = messages::refusal(Severity::Fatal, &refusal);
+        let error = messages::refusal(&refusal);
         self.dismiss(&error, refusal.to_string());
         self.events.push_back(Event::Refused(refusal));
         Ok(())
@@ -364,7 +364,7 @@ impl Relay {
         if !self.up.all_sent() {
             return Err(Wait::Server);
         }
-        let error = messages::error(Severity::Fatal, "08P01", &reason, None, None);
+        let error = messages::fatal("08P01", &reason, None, None);
         self.dismiss(&error, reason);
         Ok(())
     }

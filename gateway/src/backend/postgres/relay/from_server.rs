@@ -6,9 +6,7 @@ use super::{Event, Phase, Relay, ServerError, UNKNOWN_OUTCOME, read_only};
 use crate::backend::postgres::wire::messages::backend::{
     COPY_IN, ERROR, NOTICE, NOTIFICATION, PARAMETER_STATUS, READY_FOR_QUERY,
 };
-use crate::backend::postgres::wire::messages::{
-    self, BadLength, HEADER_BYTES, Header, Refused, Severity,
-};
+use crate::backend::postgres::wire::messages::{self, BadLength, HEADER_BYTES, Header, Refused};
 use crate::limits::ERROR_LOOK_BYTES;
 
 impl Relay {
@@ -57,8 +55,7 @@ impl Relay {
         self.report_end();
         if self.server_error == ServerError::None && !matches!(self.phase, Phase::Dismissed(_)) {
             let text = "the PostgreSQL server closed the connection";
-            let error =
-                messages::error(Severity::Fatal, "08006", text, None, Some(UNKNOWN_OUTCOME));
+            let error = messages::fatal("08006", text, None, Some(UNKNOWN_OUTCOME));
             self.dismiss(&error, text.to_owned());
         }
     }
@@ -155,7 +152,7 @@ impl Relay {
         };
         let text = format!("{failure}: {reason}");
         let hint = "The transaction had no effect. Connect again.";
-        let error = messages::error(Severity::Fatal, code, &text, None, Some(hint));
+        let error = messages::fatal(code, &text, None, Some(hint));
         self.dismiss(&error, text);
     }
 

@@ -18,7 +18,7 @@ use crate::admission::hold::Hold;
 use crate::backend::postgres::fence::replacement::REPLACED;
 use crate::backend::postgres::fence::session::Session;
 use crate::backend::postgres::wire::authentication::Authenticated;
-use crate::backend::postgres::wire::messages::{self, Severity};
+use crate::backend::postgres::wire::messages;
 use crate::limits::{HOLD_CLOSE_TIMEOUT, IDLE_PIN_PAUSE, TRANSACTION_TICKETS_MAX};
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
@@ -120,7 +120,7 @@ impl Shell {
         let (peer, tickets) = (self.session.client.who().peer, &self.session.set);
         tracing::warn!(%peer, ?tickets, "{REPLACED}, so the gateway closes it");
         let hint = Some("Connect again.");
-        let error = messages::error(Severity::Fatal, "57P01", REPLACED, None, hint);
+        let error = messages::fatal("57P01", REPLACED, None, hint);
         self.relay.dismiss(&error, REPLACED.to_owned());
         End::Dismissed(REPLACED.to_owned())
     }
@@ -324,7 +324,7 @@ impl Shell {
             End::Stopping => {
                 let text = "the gateway is stopping, or has stopped using this server";
                 let hint = Some("Connect again.");
-                let error = messages::error(Severity::Fatal, "57P01", text, None, hint);
+                let error = messages::fatal("57P01", text, None, hint);
                 self.relay.dismiss(&error, text.to_owned());
             }
             End::Dismissed(_) => {}

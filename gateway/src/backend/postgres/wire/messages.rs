@@ -95,26 +95,12 @@ pub(crate) fn command_complete(tag: &str) -> Vec<u8> {
     message(backend::COMMAND_COMPLETE, &[tag.as_bytes(), b"\0"].concat())
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Severity {
-    Error,
-    Fatal,
-}
-
-pub(crate) fn error(
-    severity: Severity,
-    code: &str,
-    text: &str,
-    detail: Option<&str>,
-    hint: Option<&str>,
-) -> Vec<u8> {
-    let severity = match severity {
-        Severity::Error => "ERROR",
-        Severity::Fatal => "FATAL",
-    };
+/// Encodes the ErrorResponse with which the gateway ends a session. The server raises all other
+/// errors, so that its transaction fails too.
+pub(crate) fn fatal(code: &str, text: &str, detail: Option<&str>, hint: Option<&str>) -> Vec<u8> {
     let fields = [
-        (b'S', Some(severity)),
-        (b'V', Some(severity)),
+        (b'S', Some("FATAL")),
+        (b'V', Some("FATAL")),
         (b'C', Some(code)),
         (b'M', Some(text)),
         (b'D', detail),
@@ -133,9 +119,8 @@ pub(crate) fn error(
 }
 
 /// Encodes a refusal of the fence as an ErrorResponse.
-pub(crate) fn refusal(severity: Severity, refusal: &Refusal) -> Vec<u8> {
-    error(
-        severity,
+pub(crate) fn refusal(refusal: &Refusal) -> Vec<u8> {
+    fatal(
         refusal.code(),
         &refusal.with_code(),
         refusal.detail().as_deref(),
@@ -147,7 +132,7 @@ pub(crate) fn refusal(severity: Severity, refusal: &Refusal) -> Vec<u8> {
 pub(crate) fn login_refusal(refusal: &Refusal) -> Vec<u8> {
     let (code, (text, hint)) = (refusal.code(), login::explain(refusal));
     let (text, detail) = (format!("{text} ({code})"), refusal.detail());
-    error(Severity::Fatal, code, &text, detail.as_deref(), Some(hint))
+    fatal(code, &text, detail.as_deref(), Some(hint))
 }
 
 /// Returns whether the fields of an ErrorResponse announce the end of the session.
@@ -399,7 +384,7 @@ mod tests {
             presented: lockd_protocol::types::Token(5),
             needed: None,
         };
-        let message = refusal(Severity::Error, &stale);
+        let message = refusal(&stale);
         let read = Refused::read(&message[HEADER_BYTES..]).unwrap();
         assert_eq!(
             (read.code.as_str(), read.lock.as_str()),

@@ -8,7 +8,7 @@ use lockd_protocol::ticket;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsAcceptor;
 
-use super::messages::{Severity, error};
+use super::messages::fatal;
 use super::statement::SETTING;
 use super::statement::hidden::{contains_signed_ticket, mentions_setting};
 use super::upstream::{ALPN, SSL_REQUEST};
@@ -162,9 +162,7 @@ async fn refuse<T>(
     code: &'static str,
     text: &'static str,
 ) -> Result<T, OpeningError> {
-    stream
-        .write_all(&error(Severity::Fatal, code, text, None, None))
-        .await?;
+    stream.write_all(&fatal(code, text, None, None)).await?;
     stream.flush().await?;
     Err(OpeningError::Refused(text.into()))
 }

@@ -108,15 +108,12 @@ async fn remove(
     for reply in link.send(&batch).await? {
         refused(&reply)?;
     }
-    left.extend(keep_replayable(link, config).await?);
+    left.extend(keep_replayable(link).await?);
     Ok(left)
 }
 
 /// Keeps the restored rights of `default` from losing data at a restart, or reports that they do.
-async fn keep_replayable(
-    link: &mut Link,
-    config: &RedisConfig,
-) -> Result<Option<Finding>, InstallError> {
+async fn keep_replayable(link: &mut Link) -> Result<Option<Finding>, InstallError> {
     let replay = Replay::read(link).await?;
     if !replay.loses_transactions() || replay.is_enabled() {
         return Ok(replay.note_on_own_rights());

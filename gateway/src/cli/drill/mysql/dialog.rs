@@ -20,7 +20,7 @@ use crate::backend::mysql::wire::response::{
     AUTOCOMMIT, Dialect, IN_TRANSACTION, NO_BACKSLASH_ESCAPES, Response, error_code,
 };
 use crate::backend::mysql::wire::statement::Effect;
-use crate::cli::drill::ledger::{Answer, LOGIN, Ledger, Lock, Locks, Period};
+use crate::cli::drill::ledger::{Answer, LOGIN, Ledger, Lock, Period};
 use crate::cli::drill::prefixes::Upload;
 use crate::cli::drill::tap::Candidate;
 
@@ -297,7 +297,7 @@ impl Dialog {
                 if matches!(special, Special::ChangeUser(_)) {
                     let user = Fields(payload.get(1..).unwrap_or_default()).text();
                     let locks = self.lock.log_in(user.unwrap_or_default());
-                    self.ledger.log_in(locks, Locks::None);
+                    self.ledger.log_in(locks);
                 }
             }
         }
