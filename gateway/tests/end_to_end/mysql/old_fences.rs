@@ -27,8 +27,8 @@ pub(super) const REVISION_4: &str = include_str!("../released/mysql_0.10.0.sql")
 /// The sequence number of a binding registration.
 const BINDING: i64 = (3 << 61) + 2;
 
-const UPGRADE: &str = "upgrade through 0.10.0; or stop all gateways, run `gateway install` of this \
-    version, and start the new programs";
+const UPGRADE: &str = "upgrade through 0.10.0, or stop all gateways, run this release's `gateway \
+                       install`, and start the new programs";
 
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
     where table_schema = 'fence' and engine <> 'InnoDB'";
@@ -146,8 +146,8 @@ async fn no_gateway_serves_on_a_fence_from_before_0_10_0() {
         for config in [bed.mysql(), without_rules] {
             let findings = check(&config).await.unwrap();
             let stops = findings.iter().find(|it| it.opens);
-            let remedy = stops.and_then(|it| it.remedy.as_deref());
-            assert_eq!(remedy, Some(UPGRADE), "{release}: {findings:#?}");
+            let names_way = stops.is_some_and(|it| it.what.contains(UPGRADE));
+            assert!(names_way, "{release}: {findings:#?}");
         }
         let (code, said) = run_gateway(&["serve"], &file);
         assert!(

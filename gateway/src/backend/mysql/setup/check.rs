@@ -9,7 +9,7 @@ mod tables;
 
 use mysql_async::Conn;
 
-use super::script::{REVISION, UPGRADE, VERSION, VERSION_PREFIX};
+use super::script::{REVISION, VERSION, VERSION_PREFIX};
 use crate::backend::mysql::fence::primary::{self, Settings};
 use crate::backend::mysql::wire::connection::{self, field};
 use crate::backend::query_timeout::in_time;
@@ -181,9 +181,10 @@ impl Checked {
     fn too_old(&mut self, found: &str) {
         let what = format!(
             "this gateway needs the fence of 0.10.0 (version {VERSION}, revision {REVISION_MIN}) or \
-             a later one, and {found}"
+             a later one, and {found}; {}",
+            Finding::UPGRADE
         );
-        self.problem(what, UPGRADE);
+        self.problem(what, INSTALL);
     }
 
     /// Returns whether this gateway can serve on the fence's revision. Also reports routines that

@@ -11,10 +11,6 @@ pub(crate) const VERSION: u32 = 8;
 /// notice: they stop checking the guards of a later version.
 pub(crate) const REVISION: u32 = 5;
 
-/// The remedy for a fence from before 0.10.0.
-pub(crate) const UPGRADE: &str = "upgrade through 0.10.0; or stop all gateways, run `gateway \
-    install` of this version, and start the new programs";
-
 /// The column types whose values have only one text form and so can be part of a lock name, as a
 /// regular expression for the server.
 pub(crate) const KEY_TYPES: &str = "^((tiny|small|medium|big)?int|decimal|uuid|(var)?char|\

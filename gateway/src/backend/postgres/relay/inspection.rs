@@ -244,8 +244,12 @@ impl Inspection<'_> {
 
 /// Objects if a `set_config` turns out to be for the session, which its parameters can decide.
 fn object_to_session(tickets: &[Presented]) -> Option<Objection> {
-    let is_for_session = tickets.iter().any(|it| !it.is_local);
-    is_for_session.then_some(Objection::SessionTickets)
+    let mut for_session = tickets.iter().filter(|it| !it.is_local).peekable();
+    for_session.peek()?;
+    Some(match for_session.all(|it| it.text.is_empty()) {
+        true => Objection::Misplaced,
+        false => Objection::SessionTickets,
+    })
 }
 
 /// Returns the SQL text in the start of the body of a Query or Parse.

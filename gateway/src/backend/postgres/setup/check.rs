@@ -42,7 +42,7 @@ const FUNCTIONS: &str = "
        and not starts_with(p.proname, 'rows_') order by 1";
 
 /// The fence's internal SQL functions, which the gateway does not call.
-const INTERNAL: [&str; 19] = [
+const INTERNAL: [&str; 20] = [
     "carried",
     "covers",
     "guard",
@@ -53,6 +53,8 @@ const INTERNAL: [&str; 19] = [
     "lock_expression",
     "note",
     "put_trigger",
+    // Only the fence of release 0.10.0 has this one.
+    "raise_floor",
     "refuse",
     "require",
     "row_triggers",
@@ -273,12 +275,7 @@ impl Checked {
         let upgrade = "run `gateway install` with this gateway's program: the marks stay (each \
                        lock's highest token), so old holders remain shut out";
         if (version, revision) < OLDEST {
-            self.problem(
-                differs,
-                "upgrade through release 0.10.0; or stop all gateways, run `gateway install` with \
-                 this gateway's program, and start the new programs. The marks stay (each lock's \
-                 highest token), so old holders remain shut out",
-            );
+            self.problem(format!("{differs}; {}", Finding::UPGRADE), upgrade);
         } else if (version, revision) < (VERSION, REVISION) {
             self.harmless(differs, upgrade);
         } else if version > VERSION {

@@ -182,6 +182,7 @@ mod tests {
     fn a_ticket_in_an_unsupported_form_is_misplaced() {
         for text in [
             "set local fence.ticket = $1",
+            "select set_config('fence.ticket', '', false)",
             "select set_config('fence.ticket', t, true) from tickets",
             "select now(), set_config('fence.ticket', $1, true)",
             "with t as (select set_config('fence.ticket', $1, true)) update u set a = 1",

@@ -6,9 +6,9 @@ use mysql_async::{Params, Row};
 
 use super::{Admin, Link, Thread, place};
 use crate::admission::lingering;
-use crate::backend::mysql::setup::script::UPGRADE;
 use crate::backend::mysql::wire::connection::{field, first};
 use crate::net::upstream::CallError;
+use crate::telemetry::findings::Finding;
 
 const IDENTIFY: &str = "call fence.identify(?)";
 
@@ -97,7 +97,8 @@ fn identity(connection: u64, rows: &[Row]) -> Result<Option<Identity>, CallError
     // Older fences lack these columns, or have not granted the gateway's account their procedures.
     let (Ok(true), Ok(may_have_guards)) = (field(row, 7), field(row, 8)) else {
         return Err(CallError::Unsupported(format!(
-            "the gateway's account can use only a fence from before 0.10.0; {UPGRADE}"
+            "the gateway's account can use only a fence from before 0.10.0; {}",
+            Finding::UPGRADE
         )));
     };
     Ok(Some(Identity {

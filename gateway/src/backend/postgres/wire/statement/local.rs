@@ -88,10 +88,12 @@ impl Statement {
         self.assignments.iter().any(may)
     }
 
-    /// Whether the statement sets `fence.ticket` for the session, whatever its parameters are.
+    /// Whether the statement sets `fence.ticket` for the session whatever its parameters are, and
+    /// does not merely clear it.
     pub(super) fn sets_session_tickets(&self) -> bool {
         let names = |it: &Assignment| !it.name.may_be(|name| !is_setting(name));
-        let sets = |it: &Assignment| names(it) && !it.is_local.may_be(is_true);
+        let has_value = |it: &Assignment| it.value.may_be(|value| !value.is_empty());
+        let sets = |it: &Assignment| names(it) && has_value(it) && !it.is_local.may_be(is_true);
         self.assignments.iter().any(sets)
     }
 }
