@@ -341,7 +341,7 @@ impl Admin {
         }
     }
 
-    /// Kills the connections that block the gateway's connection `waiter`, and returns their number.
+    /// Kills the connections that block the gateway's connection `waiter`, and counts them.
     async fn evict_round(&self, waiter: u64, set: &TicketSet) -> Result<i32, CallError> {
         let (locks, tokens, count) = lists(set);
         let sql = "call fence.evict(?, ?, ?, ?)";

@@ -163,9 +163,10 @@ end
 //
 
 -- Lists the schema, table and name of all cascading foreign keys, which change a table's rows
--- without firing its triggers. In MariaDB the actions are read from InnoDB, because in some versions
--- the view of referential constraints shows accounts nothing; the mask 15 selects every ON DELETE or
--- ON UPDATE action that changes rows. Before 12.0, InnoDB's constraint names begin with the schema.
+-- without firing its triggers. In MariaDB the actions are read from InnoDB, because in some
+-- versions the view of referential constraints shows accounts nothing; the mask 15 selects every
+-- ON DELETE or ON UPDATE action that changes rows. Before 12.0, InnoDB's constraint names begin
+-- with the schema.
 create or replace definer = fence_owner@localhost procedure fence.look_at_cascading()
   reads sql data sql security definer
 begin

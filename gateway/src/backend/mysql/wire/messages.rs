@@ -98,8 +98,7 @@ pub(crate) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
              of a transaction."
         }
         _ if *refusal == Refusal::SESSION_TICKET => {
-            "Use SET @fence_transaction_ticket = '...' in each transaction, a login under the \
-             lock, or the connection attribute fence_ticket."
+            "Use SET @fence_transaction_ticket = '...' for one transaction."
         }
         // The other reasons name their own remedy.
         Refusal::Misplaced(_) => "The tickets were not admitted.",
