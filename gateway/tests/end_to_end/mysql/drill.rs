@@ -42,13 +42,14 @@ async fn the_drill_accounts_for_every_write() {
         ("transaction", 0, "REFUSED: insert into first had no effect"),
         ("bypass", 1, "1 login bypassed the gateway"),
         ("parameter", 1, "login's prefix: 1 x delete from first"),
+        ("session", 1, "refused without a pause: 1 x set (FN005)"),
     ] {
         let job = job(selection);
         let drill = format!("LOGIN=$FENCED gateway drill job -- {LOCK} --login LOGIN -- {job}");
         trial.expect(&drill, code, verdict);
     }
     let count = admin.query_first("select count(*) from shop.first").await;
-    assert_eq!(count.unwrap(), Some(5), "one row for each second run");
+    assert_eq!(count.unwrap(), Some(6), "one row for each second run");
 
     let uninstall = r#"gateway dev --stop; gateway dev --mysql "$DIRECT" --uninstall"#;
     trial.expect(uninstall, 0, "uninstalled");
@@ -134,15 +135,19 @@ async fn job(selection: &str) {
         let (mut conn, delete) = (connect("login").await, "delete from first where ? = ''");
         conn.exec_drop(delete, (variable("LOGIN"),)).await.unwrap();
     }
+    if selection == "session" {
+        let mut conn = connect("plain").await;
+        for message in ["! set @fence_ticket = 'TICKET'", &format!("! {first}")] {
+            send(&mut conn, message, false).await;
+        }
+    }
     for row in selected(selection) {
         println!("{row:?}");
         let mut conn = connect(&row.login).await;
         for message in &row.messages {
             send(&mut conn, message, row.is_prepared).await;
         }
-        if !conn.is_disconnected() {
-            conn.disconnect().await.unwrap();
-        }
+        conn.disconnect().await.unwrap();
     }
 }
 

@@ -315,7 +315,7 @@ async fn many_lock_waiters_do_not_delay_admission() {
     const WAITING: usize = 150;
     let server = start_server(&["--max-connections=300", "--innodb-lock-wait-timeout=600"]);
     let bed = MysqlBed::on(std::sync::Arc::new(server)).await;
-    // This timeout is too short for the gateway to inspect the locks of every waiting statement.
+    // An admission exceeds this timeout if it inspects the locks of every waiting statement.
     let timeout = Duration::from_secs(8);
     let gateway = bed.gateway_with(|config| {
         (config.admission_timeout, config.stall_timeout) = (timeout, Duration::ZERO);

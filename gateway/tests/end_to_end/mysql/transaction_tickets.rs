@@ -13,10 +13,6 @@ const MANUAL: &str = "set autocommit = 0";
 const REPEATABLE: &str = "set transaction isolation level repeatable read";
 const READ_COMMITTED: &str = "set session transaction isolation level read committed";
 
-pub(super) fn present(bed: &MysqlBed, tickets: &[(&str, u64)]) -> String {
-    format!("set @fence_transaction_ticket = '{}'", bed.tickets(tickets))
-}
-
 #[tokio::test]
 async fn tickets_end_with_their_transaction() {
     let bed = MysqlBed::new().await;
