@@ -2,16 +2,12 @@
 
 import os
 
-TICKET = os.environ["TICKET"]
-NEWER = os.environ["NEWER_TICKET"]
 LOGIN = {
     "host": os.environ["MYSQL_HOST"],
     "port": int(os.environ["MYSQL_PORT"]),
-    "user": os.environ["MYSQL_USER"],
     "password": os.environ["MYSQL_PASSWORD"],
     "database": os.environ["MYSQL_DATABASE"],
 }
-# The holders' user names, for drivers that cannot set a connection attribute.
 USER = os.environ["MYSQL_LOGIN"]
 NEWER_USER = os.environ["MYSQL_NEWER_LOGIN"]
 

@@ -3,7 +3,7 @@
 from mysql import connector
 from mysql.connector.pooling import MySQLConnectionPool
 
-from bed import LOGIN, NEWER, TICKET, report
+from bed import LOGIN, NEWER_USER, USER, report
 
 UPDATE = "UPDATE orders SET v = %s WHERE id = 1"
 
@@ -17,13 +17,16 @@ def write(conn, value):
     conn.commit()
 
 
-pool = MySQLConnectionPool(pool_size=1, conn_attrs={"fence_ticket": TICKET}, **LOGIN)
-# The pool resets a returned connection, which keeps its start-up ticket.
+# A start-up ticket does not fit: the pure connector limits all attributes to 255 bytes.
+# The default name of a pool contains the user name, and may not contain a `~`.
+pool = MySQLConnectionPool(pool_name="job", pool_size=1, user=USER, **LOGIN)
+# The pool resets a returned connection, which keeps the lock of its login.
 for value in ("by the pool", "after a reset"):
     with pool.get_connection() as conn:
         write(conn, value)
-with pool.get_connection().cursor() as cursor:
-    connector.connect(conn_attrs={"fence_ticket": NEWER}, **LOGIN).close()
+holder = pool.get_connection()
+with holder.cursor() as cursor:
+    connector.connect(user=NEWER_USER, **LOGIN).close()
     try:
         cursor.execute(UPDATE, ("late",))
         raise AssertionError("a stale write")

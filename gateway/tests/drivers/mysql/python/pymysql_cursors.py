@@ -9,7 +9,7 @@ UPDATE = "UPDATE orders SET v = %s WHERE id = 1"
 
 
 def connect(user):
-    return pymysql.connect(**{**LOGIN, "user": user})
+    return pymysql.connect(user=user, **LOGIN)
 
 
 with connect(USER) as conn:

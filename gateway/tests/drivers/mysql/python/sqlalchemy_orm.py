@@ -20,8 +20,7 @@ class Order(Base):
 
 def engine(user):
     """Each connection that the pool opens logs in under the lock."""
-    login = {key: value for key, value in LOGIN.items() if key != "user"}
-    return create_engine(URL.create("mysql+pymysql", username=user, **login), pool_size=1)
+    return create_engine(URL.create("mysql+pymysql", username=user, **LOGIN), pool_size=1)
 
 
 holder = engine(USER)
