@@ -88,9 +88,17 @@ pub fn present(tickets: &[(&str, u64)]) -> String {
     format!("set local fence.ticket = '{}'", ticket_list(tickets))
 }
 
-/// Builds the statement that presents tickets.
-pub fn show(tickets: &[(&str, u64)]) -> String {
-    format!("set fence.ticket = '{}'", ticket_list(tickets))
+/// Builds a script that runs `sql` in a transaction of its own, under these tickets.
+pub fn under(tickets: &[(&str, u64)], sql: &str) -> String {
+    format!("{}; {sql}", present(tickets))
+}
+
+/// Adds start-up tickets to a URL that has no parameters.
+pub fn with_startup_tickets(url: &str, tickets: &str) -> String {
+    format!(
+        "{url}?options=-cfence.ticket%3D{}",
+        tickets.replace(' ', "%20")
+    )
 }
 
 /// Returns a verifier for tickets that are signed with the test key.
@@ -534,6 +542,19 @@ pub fn refused<T>(result: Result<T, tokio_postgres::Error>) -> (String, String) 
         .as_db_error()
         .unwrap_or_else(|| panic!("not from the server: {error:?}"));
     (error.code().code().to_owned(), error.message().to_owned())
+}
+
+/// Runs a script. Returns `ok`, `ended` if the connection was terminated, or else the SQLSTATE.
+pub async fn attempt(client: &Client, sql: &str) -> String {
+    let Err(error) = client.batch_execute(sql).await else {
+        return "ok".into();
+    };
+    match error.code().map(|code| code.code()) {
+        Some("57P01") => "ended".into(),
+        Some(code) => code.into(),
+        None if error.is_closed() => "ended".into(),
+        None => panic!("{sql}: {error:?}"),
+    }
 }
 
 /// Builds a stub lock service that reports these grants and this newest token.

@@ -13,39 +13,37 @@ import (
 	"github.com/jackc/pgx/v4/pgxpool"
 )
 
+const present = "SELECT set_config('fence.ticket', $1, true)"
 const update = "UPDATE orders SET v = $1 WHERE id = 1"
 
 func main() {
 	ctx := context.Background()
 	config, err := pgxpool.ParseConfig("sslmode=disable pool_max_conns=1")
 	check(err)
-	config.AfterConnect = func(ctx context.Context, connection *pgx.Conn) error {
-		return show(ctx, connection, "TICKET")
-	}
 	holder, err := pgxpool.ConnectConfig(ctx, config)
 	check(err)
-	check(holder.BeginFunc(ctx, func(transaction pgx.Tx) error {
-		batch := &pgx.Batch{}
-		for number := 0; number < 10; number++ {
-			batch.Queue(update, "by pgx")
-		}
-		return transaction.SendBatch(ctx, batch).Close()
-	}))
+	write := func(value string) error {
+		return holder.BeginFunc(ctx, func(transaction pgx.Tx) error {
+			if _, err := transaction.Exec(ctx, present, os.Getenv("TICKET")); err != nil {
+				return err
+			}
+			batch := &pgx.Batch{}
+			for number := 0; number < 10; number++ {
+				batch.Queue(update, value)
+			}
+			return transaction.SendBatch(ctx, batch).Close()
+		})
+	}
+	check(write("by pgx"))
 
-	newer, err := pgx.Connect(ctx, "sslmode=disable")
+	_, err = pgx.Connect(ctx, "sslmode=disable fence.ticket="+os.Getenv("NEWER_TICKET"))
 	check(err)
-	check(show(ctx, newer, "NEWER_TICKET"))
-	_, err = holder.Exec(ctx, update, "late")
+	err = write("late")
 	var refusal *pgconn.PgError
 	if !errors.As(err, &refusal) || refusal.Code != "FN001" {
 		log.Fatalf("a stale write: %v", err)
 	}
 	fmt.Printf("pgx 4: %T, %s: %s\n", refusal, refusal.Code, refusal.Message)
-}
-
-func show(ctx context.Context, connection *pgx.Conn, ticket string) error {
-	_, err := connection.Exec(ctx, "SET fence.ticket = '"+os.Getenv(ticket)+"'")
-	return err
 }
 
 func check(err error) {

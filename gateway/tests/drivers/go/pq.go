@@ -40,6 +40,7 @@ func main() {
 	_, err = holder.Exec(update, "again")
 	check(err)
 
+	// The successor ends the holder's connection, and the pool's next one is refused.
 	check(open("NEWER_TICKET").Ping())
 	_, err = holder.Exec(update, "late")
 	var refusal *pq.Error

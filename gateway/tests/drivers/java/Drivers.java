@@ -12,25 +12,25 @@ import java.sql.Statement;
 import org.postgresql.PGConnection;
 
 public class Drivers {
+    static final String PRESENT = "SELECT set_config('fence.ticket', ?, true)";
     static final String UPDATE = "UPDATE orders SET v = ? WHERE id = 1";
 
     public static void main(String[] arguments) throws Exception {
         String url = "jdbc:postgresql://" + env("PGHOST") + ":" + env("PGPORT") + "/"
             + env("PGDATABASE") + "?user=" + env("PGUSER") + "&password=" + env("PGPASSWORD");
-        try (Connection connection = DriverManager.getConnection(url)) {
-            show(connection, env("TICKET"));
+        String withTicket = url + "&options=-cfence.ticket%3D";
+        try (Connection connection = DriverManager.getConnection(withTicket + env("TICKET"))) {
             use(connection);
         }
         HikariConfig config = new HikariConfig();
         config.setJdbcUrl(url);
         config.setMaximumPoolSize(1);
-        config.setConnectionInitSql("SET fence.ticket = '" + env("TICKET") + "'");
-        try (HikariDataSource pool = new HikariDataSource(config);
-                Connection newer = DriverManager.getConnection(url)) {
+        config.setAutoCommit(false);
+        try (HikariDataSource pool = new HikariDataSource(config)) {
             for (int number = 0; number < 3; number++) {
                 write(pool, "by the pool");
             }
-            show(newer, env("NEWER_TICKET"));
+            DriverManager.getConnection(withTicket + env("NEWER_TICKET")).close();
             try {
                 write(pool, "late");
                 throw new AssertionError("a stale write");
@@ -65,17 +65,15 @@ public class Drivers {
         }
     }
 
-    static void show(Connection connection, String ticket) throws SQLException {
-        try (Statement statement = connection.createStatement()) {
-            statement.execute("SET fence.ticket = '" + ticket + "'");
-        }
-    }
-
     static void write(HikariDataSource pool, String value) throws SQLException {
         try (Connection connection = pool.getConnection();
+                PreparedStatement present = connection.prepareStatement(PRESENT);
                 PreparedStatement update = connection.prepareStatement(UPDATE)) {
+            present.setString(1, env("TICKET"));
+            present.execute();
             update.setString(1, value);
             update.executeUpdate();
+            connection.commit();
         }
     }
 

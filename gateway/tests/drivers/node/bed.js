@@ -5,8 +5,9 @@ import { readFileSync } from 'node:fs';
 
 const env = process.env;
 export const { TICKET, NEWER_TICKET } = env;
-export const SHOW = `SET fence.ticket = '${TICKET}'`;
-export const SHOW_NEWER = `SET fence.ticket = '${NEWER_TICKET}'`;
+export const OPTIONS = `-c fence.ticket=${TICKET}`;
+export const NEWER_OPTIONS = `-c fence.ticket=${NEWER_TICKET}`;
+export const PRESENT = `SET LOCAL fence.ticket = '${TICKET}'`;
 export const UPDATE = 'UPDATE orders SET v = $1 WHERE id = 1';
 export const URL =
   `postgres://${env.PGUSER}:${env.PGPASSWORD}@${env.PGHOST}:${env.PGPORT}/${env.PGDATABASE}`;

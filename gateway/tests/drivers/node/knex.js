@@ -1,18 +1,18 @@
-// knex: the ticket for each connection that its pool makes; a query that is built; a transaction.
+// knex: a transaction with the ticket, and a query that is built.
 
 import knex from 'knex';
 import pg from 'pg';
-import { SHOW, SHOW_NEWER, URL, refused } from './bed.js';
+import { NEWER_OPTIONS, PRESENT, URL, refused } from './bed.js';
 
-const afterCreate = (connection, done) =>
-  connection.query(SHOW, (error) => done(error, connection));
-const db = knex({ client: 'pg', connection: URL, pool: { min: 0, max: 1, afterCreate } });
-await db.transaction((transaction) =>
-  transaction('orders').where({ id: 1 }).update({ v: 'by knex' }));
+const db = knex({ client: 'pg', connection: URL, pool: { min: 0, max: 1 } });
+const write = (v) => db.transaction(async (transaction) => {
+  await transaction.raw(PRESENT);
+  await transaction('orders').where({ id: 1 }).update({ v });
+});
+await write('by knex');
 
-const newer = new pg.Client();
+const newer = new pg.Client({ options: NEWER_OPTIONS });
 await newer.connect();
-await newer.query(SHOW_NEWER);
-await refused('knex', () => db('orders').where({ id: 1 }).update({ v: 'late' }));
+await refused('knex', () => write('late'));
 await newer.end();
 await db.destroy();

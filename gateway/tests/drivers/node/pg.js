@@ -4,11 +4,10 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import Cursor from 'pg-cursor';
 import pg from 'pg';
-import { SHOW, SHOW_NEWER, UPDATE, refused } from './bed.js';
+import { NEWER_OPTIONS, OPTIONS, UPDATE, refused } from './bed.js';
 
-const pool = new pg.Pool({ max: 1 });
+const pool = new pg.Pool({ max: 1, options: OPTIONS });
 const client = await pool.connect();
-await client.query(SHOW);
 for (const number of [1, 2, 3]) {
   const query = { name: 'next', text: 'SELECT $1::int + 1 AS next', values: [number] };
   assert.equal((await client.query(query)).rows[0].next, number + 1);
@@ -27,9 +26,11 @@ await client.query('SET statement_timeout = 100');
 await assert.rejects(client.query('SELECT pg_sleep(60)'), { code: '57014' });
 client.release();
 
-const newer = new pg.Client();
+// The successor ends the idle connection, and the pool's next one is refused.
+const ended = once(pool, 'error');
+const newer = new pg.Client({ options: NEWER_OPTIONS });
 await newer.connect();
-await newer.query(SHOW_NEWER);
+assert.equal((await ended)[0].code, '57P01');
 await refused('pg', () => pool.query(UPDATE, ['late']));
 await newer.end();
 await pool.end();

@@ -4,13 +4,13 @@ import asyncio
 
 import asyncpg
 
-from bed import SHOW, SHOW_NEWER, report
+from bed import NEWER, PRESENT, TICKET, report
 
 
 async def main():
-    pool = await asyncpg.create_pool(min_size=1, max_size=1)
+    settings = {"fence.ticket": TICKET}
+    pool = await asyncpg.create_pool(min_size=1, max_size=1, server_settings=settings)
     async with pool.acquire() as conn:
-        await conn.execute(SHOW)
         async with conn.transaction():
             await conn.execute("UPDATE orders SET v = $1 WHERE id = 1", "by asyncpg")
         statement = await conn.prepare("SELECT $1::int + 1")
@@ -27,22 +27,21 @@ async def main():
         except asyncio.TimeoutError:
             pass
     async with pool.acquire() as conn:
-        # The pool has sent RESET ALL, which drops the ticket of the previous borrower.
-        try:
-            await conn.execute("UPDATE orders SET v = 'borrowed' WHERE id = 1")
-            raise AssertionError("a write without a ticket")
-        except asyncpg.PostgresError as error:
-            assert error.sqlstate == "FN002", error
-        await conn.execute(SHOW)
-        newer = await asyncpg.connect()
-        await newer.execute(SHOW_NEWER)
-        try:
-            await conn.execute("UPDATE orders SET v = 'late' WHERE id = 1")
-            raise AssertionError("a stale write")
-        except asyncpg.PostgresError as error:
-            report("asyncpg", asyncpg.__version__, error, error.sqlstate)
-    await newer.close()
+        # The pool has sent RESET ALL, which leaves a start-up ticket in place.
+        await conn.execute("UPDATE orders SET v = 'borrowed' WHERE id = 1")
     await pool.close()
+
+    conn = await asyncpg.connect()
+    newer = await asyncpg.connect(server_settings={"fence.ticket": NEWER})
+    try:
+        async with conn.transaction():
+            await conn.execute(PRESENT)
+            await conn.execute("UPDATE orders SET v = 'late' WHERE id = 1")
+        raise AssertionError("a stale write")
+    except asyncpg.PostgresError as error:
+        report("asyncpg", asyncpg.__version__, error, error.sqlstate)
+    await newer.close()
+    await conn.close()
 
 
 asyncio.run(main())

@@ -8,8 +8,7 @@ HOST, PORT = os.environ["PGHOST"], int(os.environ["PGPORT"])
 USER, PASSWORD = os.environ["PGUSER"], os.environ["PGPASSWORD"]
 DATABASE = os.environ["PGDATABASE"]
 
-SHOW = f"SET fence.ticket = '{TICKET}'"
-SHOW_NEWER = f"SET fence.ticket = '{NEWER}'"
+PRESENT = f"SET LOCAL fence.ticket = '{TICKET}'"
 
 
 def report(driver, version, error, code):

@@ -4,7 +4,7 @@ import django
 from django.conf import settings
 from django.db import DatabaseError, connection, models, transaction
 
-from bed import DATABASE, HOST, NEWER, PASSWORD, PORT, SHOW, USER, report
+from bed import DATABASE, HOST, NEWER, PASSWORD, PORT, TICKET, USER, report
 
 postgres = {"ENGINE": "django.db.backends.postgresql", "NAME": DATABASE, "CONN_MAX_AGE": None}
 login = {"HOST": HOST, "PORT": PORT, "USER": USER, "PASSWORD": PASSWORD}
@@ -19,18 +19,19 @@ class Order(models.Model):
         app_label, db_table, managed = "shop", "orders", False
 
 
-with connection.cursor() as cursor:
-    cursor.execute(SHOW)
-with transaction.atomic():
+@transaction.atomic
+def write(ticket: str, value: str) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT set_config('fence.ticket', %s, true)", [ticket])
     order = Order.objects.select_for_update().get(id=1)
-    order.v = "by Django"
+    order.v = value
     order.save()
-newer = connection.copy()
-with newer.cursor() as cursor:
-    cursor.execute(f"SET fence.ticket = '{NEWER}'")
+
+
+write(TICKET, "by Django")
+write(NEWER, "by the successor")
 try:
-    Order.objects.filter(id=1).update(v="late")
+    write(TICKET, "late")
     raise AssertionError("a stale write")
 except DatabaseError as error:
     report("Django", django.__version__, error, error.__cause__.sqlstate)
-newer.close()

@@ -3,12 +3,11 @@
 import psycopg
 from psycopg_pool import ConnectionPool
 
-from bed import NEWER, SHOW, TICKET, report
+from bed import NEWER, PRESENT, TICKET, report
 
 UPDATE = "UPDATE orders SET v = %s WHERE id = 1"
 
-with psycopg.connect("", autocommit=True) as conn:
-    conn.execute(SHOW)
+with psycopg.connect("", autocommit=True, options=f"-c fence.ticket={TICKET}") as conn:
     with conn.transaction():
         for number in range(8):  # prepared by the server from the sixth on
             assert conn.execute("SELECT %s::int + 1", [number]).fetchone() == (number + 1,)
@@ -35,14 +34,15 @@ with psycopg.connect("", autocommit=True) as conn:
     except psycopg.errors.QueryCanceled:
         conn.execute("RESET statement_timeout")
 
-options = f"-c fence.ticket={TICKET}"
-with ConnectionPool(kwargs={"options": options}, min_size=1, max_size=1) as pool:
+with ConnectionPool(min_size=1, max_size=1) as pool:
     for _ in range(3):
         with pool.connection() as conn:
+            conn.execute(PRESENT)
             conn.execute(UPDATE, ["by the pool"])
     psycopg.connect("", options=f"-c fence.ticket={NEWER}").close()
     try:
         with pool.connection() as conn:
+            conn.execute(PRESENT)
             conn.execute(UPDATE, ["late"])
         raise AssertionError("a stale write")
     except psycopg.Error as error:

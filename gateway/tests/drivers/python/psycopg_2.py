@@ -7,7 +7,7 @@ import psycopg2
 from psycopg2.extensions import QueryCanceledError
 from psycopg2.pool import SimpleConnectionPool
 
-from bed import NEWER, TICKET, report
+from bed import NEWER, PRESENT, TICKET, report
 
 pool = SimpleConnectionPool(1, 1, "", options=f"-c fence.ticket={TICKET}")
 for number in range(3):
@@ -34,5 +34,13 @@ try:
     with conn, conn.cursor() as cursor:
         cursor.execute("UPDATE orders SET v = 'late' WHERE id = 1")
     raise AssertionError("a stale write")
+except (psycopg2.OperationalError, psycopg2.InterfaceError):
+    assert conn.closed
+
+# psycopg2 has no SQLSTATE for a refused login, so take the refusal of a transaction's ticket.
+try:
+    with psycopg2.connect("") as conn, conn.cursor() as cursor:
+        cursor.execute(PRESENT)
+    raise AssertionError("a stale ticket")
 except psycopg2.Error as error:
     report("psycopg2", psycopg2.__version__.split()[0], error, error.pgcode)

@@ -8,7 +8,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from bed import DATABASE, HOST, NEWER, PASSWORD, PORT, SHOW, USER, report
+from bed import DATABASE, HOST, NEWER, PASSWORD, PORT, PRESENT, USER, report
 
 ADDRESS = f"{USER}:{PASSWORD}@{HOST}:{PORT}/{DATABASE}"
 
@@ -23,32 +23,29 @@ class Order(Base):
     v: Mapped[str]
 
 
-def show(engine, ticket_statement):
-    """The ticket goes alone, outside a transaction; the pool keeps the connection."""
-    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn:
-        conn.exec_driver_sql(ticket_statement)
+def write(value: str) -> None:
+    with Session(engine) as session, session.begin():
+        session.execute(text(PRESENT))
+        session.get(Order, 1).v = value
 
 
 engine = create_engine(f"postgresql+psycopg://{ADDRESS}", pool_size=1, max_overflow=0)
-show(engine, SHOW)
 for number in range(3):
-    with Session(engine) as session, session.begin():
-        session.get(Order, 1).v = f"by the session {number}"
+    write(f"by the session {number}")
 
 
 async def write_async():
     engine = create_async_engine(f"postgresql+asyncpg://{ADDRESS}", pool_size=1)
-    async with engine.connect() as conn:
-        await conn.execution_options(isolation_level="AUTOCOMMIT")
-        await conn.exec_driver_sql(SHOW)
     async with engine.begin() as conn:
+        await conn.exec_driver_sql(PRESENT)
         await conn.execute(text("UPDATE orders SET v = :v WHERE id = 1"), {"v": "async"})
-    newer = create_async_engine(f"postgresql+asyncpg://{ADDRESS}")
+    startup = {"server_settings": {"fence.ticket": NEWER}}
+    newer = create_async_engine(f"postgresql+asyncpg://{ADDRESS}", connect_args=startup)
     async with newer.connect() as conn:
-        await conn.execution_options(isolation_level="AUTOCOMMIT")
-        await conn.exec_driver_sql(f"SET fence.ticket = '{NEWER}'")
+        await conn.execute(text("SELECT 1"))
     try:
         async with engine.begin() as conn:
+            await conn.exec_driver_sql(PRESENT)
             await conn.execute(text("UPDATE orders SET v = 'late' WHERE id = 1"))
         raise AssertionError("a stale write")
     except DBAPIError as error:
@@ -60,8 +57,7 @@ async def write_async():
 
 asyncio.run(write_async())
 try:
-    with Session(engine) as session, session.begin():
-        session.get(Order, 1).v = "late"
+    write("late")
     raise AssertionError("a stale write")
 except DBAPIError as error:
     report("SQLAlchemy with psycopg", sqlalchemy.__version__, error, error.orig.sqlstate)

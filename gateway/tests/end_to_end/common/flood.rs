@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::raw::{Raw, msg, pbe, query, sync};
-use super::{Bed, in_time, show};
+use super::raw::{msg, pbe, query, sync};
+use super::{Bed, in_time};
+use crate::postgres::unbound::Unbound;
 
 /// The number of lock handovers in the stress test against the intact fence.
 const ROUNDS: u64 = 10;
@@ -132,30 +133,37 @@ pub struct Tally {
     pub slowest: Duration,
 }
 
-async fn admitted(bed: &Bed, gateway: SocketAddr, tickets: &[(&str, u64)]) -> Raw {
-    let mut raw = bed.raw(gateway).await;
-    let said = raw.outcome(&query(&show(tickets)), 1).await;
-    assert_eq!(said, ["done SET"], "{tickets:?}");
-    raw
+/// The way in which the old writers have their tickets.
+#[derive(Clone, Copy, Debug)]
+pub enum Tickets {
+    /// Start-up tickets at the first gateway.
+    Startup,
+    /// Session tickets of a gateway of 0.10.0, which only the triggers enforce.
+    Unbound(Unbound),
 }
 
 /// Runs up to `rounds` lock handovers under a flood of writes; with `until_found`, stops at the
-/// first stale write. Old writers use the first gateway, and the new holder alternates between
-/// both.
+/// first stale write. The new holder alternates between both gateways.
 pub async fn flood(
     bed: &Bed,
     gateways: [SocketAddr; 2],
     who: Writers,
+    way: Tickets,
     rounds: u64,
     until_found: bool,
 ) -> Tally {
     let admin = bed.admin().await;
+    let admitted = async |tickets: &[(&str, u64)]| match way {
+        Tickets::Startup => bed.raw_holder(gateways[0], tickets).await,
+        Tickets::Unbound(form) => form.connect(bed, &admin, tickets).await,
+    };
+    let mut bystander = admitted(&[OTHER]).await;
     let mut tally = Tally::default();
     let mut overwritten = 0;
     for round in 0..rounds {
         let old = 100 + round * 2;
         tally.rounds = round + 1;
-        let (of_old, of_new) = (gateways[0], gateways[round as usize % 2]);
+
         let stop = Arc::new(AtomicBool::new(false));
         let done = Arc::new(AtomicU64::new(0));
         let mut writers = Vec::new();
@@ -166,7 +174,7 @@ pub async fn flood(
             Writers::WithSeveral => *tickets > 1,
         });
         for (bytes, ready, tickets) in floods {
-            let mut raw = admitted(bed, of_old, &[(LOCK, old), OTHER][..tickets]).await;
+            let mut raw = admitted(&[(LOCK, old), OTHER][..tickets]).await;
             let (stop, done) = (Arc::clone(&stop), Arc::clone(&done));
             writers.push(tokio::spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
@@ -182,7 +190,6 @@ pub async fn flood(
                 true
             }));
         }
-        let mut quiet = admitted(bed, of_old, &[(LOCK, old), OTHER]).await;
         in_time(async {
             while done.load(Ordering::Relaxed) < 12 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -190,7 +197,9 @@ pub async fn flood(
         })
         .await;
         let begun = std::time::Instant::now();
-        let mut holder = admitted(bed, of_new, &[(LOCK, old + 1)]).await;
+        let mut holder = bed
+            .raw_holder(gateways[round as usize % 2], &[(LOCK, old + 1)])
+            .await;
         tally.slowest = tally.slowest.max(begun.elapsed());
         // No old write may appear after the new holder's admission.
         let sql = format!(
@@ -222,11 +231,8 @@ pub async fn flood(
         tally.written = row.get::<_, i32>(1) as u64 + after as u64;
         tally.stale += (after - before) as u64 + (bad - overwritten) as u64;
         overwritten = bad;
-        // Sessions that did not block the admission are still open.
-        assert_eq!(
-            quiet.outcome(&query("select 1"), 1).await,
-            ["done SELECT 1"]
-        );
+        // A session that has only the other lock still writes.
+        assert_eq!(bystander.attempt(&insert("ledger", 0)).await, "ok");
         let said = holder.outcome(&query(&write(old + 1)), 1).await;
         assert_eq!(said, ["done UPDATE 1"], "a well-behaved holder was lost");
         if until_found && tally.stale > 0 {

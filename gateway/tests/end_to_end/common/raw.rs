@@ -155,6 +155,18 @@ impl Raw {
         said
     }
 
+    /// Runs a script, and describes its end as [`super::attempt`] does.
+    pub async fn attempt(&mut self, sql: &str) -> String {
+        self.try_send(&query(sql)).await;
+        let said = self.outcome(b"", 1).await;
+        let failure = said.iter().find(|word| !word.starts_with("done"));
+        match failure.map(|word| &word.trim_start_matches("error ")[..5]) {
+            None => "ok".into(),
+            Some("57P01" | "close") => "ended".into(),
+            Some(code) => code.into(),
+        }
+    }
+
     /// Builds the request that cancels this client's statement.
     pub fn cancel_request(&self) -> Vec<u8> {
         let mut request = (8 + self.key.len() as u32).to_be_bytes().to_vec();

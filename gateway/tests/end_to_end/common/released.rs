@@ -25,6 +25,17 @@ impl Program {
         assert!(output.status.success(), "{output:?}");
     }
 
+    /// Runs `gateway check`, which must find no problem.
+    pub fn check(&self, config: &Path) {
+        let mut check = Command::new(&self.0);
+        let output = check
+            .args(["check", "--config"])
+            .arg(config)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+
     pub fn serve(&self, config: &Path) -> GatewayProcess {
         let mut serve = Command::new(&self.0);
         serve.args(["serve", "--config"]).arg(config);

@@ -16,8 +16,9 @@ use lockd_testbed::manual::blocks;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Statement};
 
-use crate::common::until;
-use crate::common::{Bed, connect, refused, show, start_server, start_server_with, try_connect};
+use crate::common::{
+    Bed, attempt, connect, refused, start_server, start_server_with, try_connect, until,
+};
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/postgresql.md");
 const RECIPES: &str = include_str!("../../../../docs/operate/grow.md");
@@ -129,7 +130,7 @@ async fn a_copy_for_tests_has_no_fence_and_takes_none_away() {
     let gateway = shell.bed.gateway().await;
     let app = shell.bed.app(&gateway).await;
     assert!(is_fenced(&app).await);
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    let app = shell.bed.holder(gateway.address, &[("orders/1", 5)]).await;
     assert!(!is_fenced(&app).await);
 }
 
@@ -193,14 +194,13 @@ async fn a_gateway_survives_a_password_change() {
         }
     });
     let gateway = gateway.await;
-    let app = bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 5)]).await;
     change("next");
     assert_eq!(refused(try_connect(&login("first")).await).0, "28P01");
     let cut =
         "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'fence_gateway'";
     bed.admin().await.batch_execute(cut).await.unwrap();
-    app.batch_execute(&show(&[("orders/1", 6)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 6)]).await;
     assert!(!is_fenced(&app).await);
 }
 
@@ -208,8 +208,8 @@ async fn a_gateway_survives_a_password_change() {
 async fn uninstalling_removes_everything_that_was_installed() {
     let shell = Shell::new().await;
     let gateway = shell.bed.gateway().await;
+    let holder = shell.bed.holder(gateway.address, &[("orders/1", 5)]).await;
     let app = shell.bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
     shell.bed.guard("free", "free/{id}").await;
     shell.run(blocks(RECIPES, "## Remove everything", "sh")[1], "postgres");
     let admin = shell.bed.admin().await;
@@ -222,6 +222,7 @@ async fn uninstalling_removes_everything_that_was_installed() {
         admin.query_one(left, &[]).await.unwrap().get::<_, i64>(0),
         0
     );
+    assert_eq!(attempt(&holder, WRITE).await, "ended");
     assert!(!is_fenced(&app).await);
     shell.bed.install().await;
     assert!(is_fenced(&admin).await);
@@ -416,8 +417,10 @@ async fn the_remedy_for_an_all_tables_publication_works() {
     both.subscribe("everything").await;
     both.arrives("start,start").await;
     let gateway = both.publisher.gateway().await;
-    let app = both.publisher.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    let app = both
+        .publisher
+        .holder(gateway.address, &[("orders/1", 5)])
+        .await;
     app.batch_execute("update orders set v = 'fenced'")
         .await
         .unwrap();

@@ -1,14 +1,17 @@
 //! Tests of batched admissions in PostgreSQL: which tickets are batched, and gateways that fail in
 //! the middle of a batch.
 
+use std::time::Duration;
+
 use gateway::config::{Config, Unguarded, Upstream};
 use rustix::process::Signal;
 use tokio_postgres::Client;
 
 use crate::common::flood::mutate;
 use crate::common::raw::{msg, pbe, query, sync};
-use crate::common::{Bed, SHORT_TIMEOUT, outlast_short_timeout, show, ticket, until};
+use crate::common::{Bed, SHORT_TIMEOUT, outlast_short_timeout, refused, ticket, under, until};
 use crate::postgres::schema::{code, run};
+use crate::postgres::transaction_tickets::local;
 
 pub(crate) const WRITE: &str = "update orders set n = n + 1 where id = 1";
 
@@ -16,10 +19,6 @@ pub(crate) const WRITE: &str = "update orders set n = n + 1 where id = 1";
 /// just before it commits.
 pub(crate) const START: &str = "with wanted as (";
 pub(crate) const END: &str = "-- A ticket that is presented again";
-
-pub(crate) fn local(lock: &str, token: u64) -> String {
-    format!("set local fence.ticket = '{}'", ticket(lock, token))
-}
 
 /// Pauses one of the fence's SQL functions while that function admits a chosen token.
 pub(crate) struct Gate(Client);
@@ -86,30 +85,33 @@ async fn batches_handle_first_repeated_and_handed_over_tickets() {
     let bed = Bed::new().await;
     forbid_single_admissions(&bed).await;
     let (rows, pooled) = (bed.gateway().await, bed.transaction_gateway(None).await);
-    let (one, two) = (bed.app(&rows).await, bed.app(&rows).await);
-    let (brief, by_pass) = (bed.app(&rows).await, bed.app(&pooled).await);
-    let mut previous: Option<&Client> = None;
-    let holders = [&one, &two, &brief, &by_pass, &one, &by_pass, &brief, &two];
-    for (holder, token) in holders.into_iter().zip(5..) {
-        let present = match std::ptr::eq(holder, &raw const brief) {
-            true => format!("begin; {}", local("orders/1", token)),
-            false => show(&[("orders/1", token)]),
-        };
-        run(holder, &present).await;
-        if let Some(previous) = previous.replace(holder) {
-            assert_eq!(code(previous, WRITE).await, "FN001", "{token}");
-            run(previous, "rollback").await;
+    let (admin, brief) = (bed.admin().await, bed.app(&rows).await);
+    // A connection in row mode has to end before its successor's admission, which no batch awaits.
+    let in_row_mode = async |token| {
+        for _ in 0..2 {
+            run(
+                &bed.holder(rows.address, &[("orders/1", token)]).await,
+                WRITE,
+            )
+            .await;
         }
-        for then in ["commit", "reset fence.ticket"] {
-            for statement in [WRITE, "commit", then, &present] {
-                run(holder, statement).await;
-            }
-        }
+        let registered = "select from fence.session";
+        until(async || admin.query(registered, &[]).await.unwrap().is_empty()).await;
+    };
+    in_row_mode(5).await;
+    in_row_mode(6).await;
+    let by_pass = bed.holder(pooled.address, &[("orders/1", 7)]).await;
+    run(&by_pass, WRITE).await;
+    for _ in 0..2 {
+        run(&brief, &under(&[("orders/1", 8)], WRITE)).await;
     }
-    // When a session presents another ticket, that ticket replaces the previous one.
-    run(&two, &show(&[("stock/1", 20)])).await;
-    run(&two, "update stock set n = 1").await;
-    assert_eq!(code(&two, WRITE).await, "FN002");
+    assert_eq!(code(&by_pass, WRITE).await, "FN001");
+    run(&brief, &format!("begin; {}", local("orders/1", 8))).await;
+    let by_pass = bed.holder(pooled.address, &[("orders/1", 9)]).await;
+    assert_eq!(code(&brief, WRITE).await, "FN001");
+    run(&bed.holder(pooled.address, &[("orders/1", 9)]).await, WRITE).await;
+    in_row_mode(10).await;
+    assert_eq!(code(&by_pass, WRITE).await, "FN001");
 }
 
 #[tokio::test]
@@ -118,12 +120,12 @@ async fn stale_ticket_in_a_batch_is_refused_alone() {
     let gate = Gate::before(&bed, "admit_many", START, 10).await;
     let gateway = bed.gateway().await;
     let idle = bed.app(&gateway).await;
-    run(&idle, &show(&[("orders/4", 9)])).await;
+    run(&idle, &local("orders/4", 9)).await;
     let mut clients = Vec::new();
     for (id, token) in [(1, 10), (2, 11), (3, 12), (4, 8), (2, 13)] {
         let mut raw = bed.raw(gateway.address).await;
-        raw.send(&query(&show(&[(&format!("orders/{id}"), token)])))
-            .await;
+        let present = local(&format!("orders/{id}"), token);
+        raw.send(&query(&format!("begin; {present}"))).await;
         gate.reached().await;
         // The gateway has one thread, so it has read the other client's ticket by the time this
         // query returns.
@@ -134,7 +136,7 @@ async fn stale_ticket_in_a_batch_is_refused_alone() {
     for (raw, is_stale) in clients.iter_mut().zip([false, false, false, true, false]) {
         let said = raw.outcome(b"", 1).await;
         let expected = if is_stale { "FN001" } else { "done SET" };
-        assert!(said[0].starts_with(expected), "{said:?}");
+        assert!(said.last().unwrap().starts_with(expected), "{said:?}");
     }
     let calls = [vec![8, 11, 12], vec![9], vec![10], vec![13]];
     assert_eq!(gate.calls().await, calls);
@@ -159,9 +161,9 @@ async fn pipelined_statement_waits_for_its_admission() {
     let gate = Gate::before(&bed, "admit_many", END, 0).await;
     let work = "update orders set n = nextval('s') where id = 1";
     let flights = |token| {
-        let (session, local) = (show(&[("orders/1", token)]), local("orders/1", token));
+        let local = local("orders/1", token);
         [
-            [pbe(&session), pbe(work), sync()].concat(),
+            [pbe(&local), pbe(work), sync()].concat(),
             [pbe("begin"), pbe(&local), pbe(work), pbe("commit"), sync()].concat(),
             query(&format!("begin; {local}; {work}; commit")),
         ]
@@ -175,9 +177,10 @@ async fn pipelined_statement_waits_for_its_admission() {
         gate.open().await;
         let said = raw.outcome(b"", 1).await;
         assert!(said.contains(&"done UPDATE 1".to_owned()), "{said:?}");
-        // Present an earlier ticket first, so that the session still has one that would permit the
-        // statement.
-        raw.ask(&show(&[("orders/2", token)])).await;
+        // This session also has a ticket that would permit the statement.
+        let mut raw = bed
+            .raw_holder(gateway.address, &[("orders/2", token + 100)])
+            .await;
         let said = raw.outcome(&flights(token - 1)[form], 1).await;
         assert!(said.last().unwrap().starts_with("FN001"), "{said:?}");
         assert_eq!(runs().await, before + 1, "form {form}");
@@ -227,31 +230,31 @@ async fn gateway_stopped_mid_batch_passes_no_stale_write() {
     let cases = [Signal::STOP, Signal::KILL].map(|signal| [(signal, false), (signal, true)]);
     for ((signal, is_local), token) in cases.concat().into_iter().zip([10, 20, 30, 40]) {
         let gateway = bed.gateway_process();
-        let mut old = bed.raw(gateway.address).await;
-        let present = match is_local {
-            true => local("orders/1", token),
-            false => show(&[("orders/1", token)]),
-        };
         run(&admin, &format!("insert into closed values ({token})")).await;
-        let late = pbe("update orders set v = 'late'");
-        old.send(&[pbe(&present), late, sync()].concat()).await;
-        gate.reached().await;
-        gateway.signal(signal);
-
-        // The batch of admissions has locked the mark, and PostgreSQL finishes it although its
-        // gateway is stopped or killed.
-        let new = bed.app(&other).await;
-        let newer = show(&[("orders/1", token + 1)]);
-        tokio::join!(run(&new, &newer), gate.open());
-        run(&new, WRITE).await;
-        gateway.signal(Signal::CONT);
-        let said = old.outcome(b"", 1).await;
-        let expected = if signal == Signal::KILL {
-            "closed"
-        } else {
-            "FN001"
+        let (tickets, late) = ([("orders/1", token)], "update orders set v = 'late'");
+        let old = async {
+            if is_local {
+                let mut old = bed.raw(gateway.address).await;
+                return old.attempt(&under(&tickets, late)).await;
+            }
+            match bed.try_raw_holder(gateway.address, &tickets).await {
+                Ok(mut old) => old.attempt(late).await,
+                Err(_) => "ended".into(),
+            }
         };
-        assert!(said.last().unwrap().starts_with(expected), "{said:?}");
+        let new = async {
+            gate.reached().await;
+            gateway.signal(signal);
+            // The batch of admissions has locked the mark, and PostgreSQL finishes it although its
+            // gateway is stopped or killed.
+            let newer = [("orders/1", token + 1)];
+            let (new, ()) = tokio::join!(bed.holder(other.address, &newer), gate.open());
+            run(&new, WRITE).await;
+            gateway.signal(Signal::CONT);
+        };
+        let is_refused = is_local && signal == Signal::STOP;
+        let expected = if is_refused { "FN001" } else { "ended" };
+        assert_eq!(tokio::join!(old, new).0, expected, "token {token}");
         assert_eq!(bed.value("orders").await, "start");
     }
 }
@@ -260,18 +263,20 @@ async fn gateway_stopped_mid_batch_passes_no_stale_write() {
 async fn late_batch_leaves_no_registration() {
     let bed = Bed::new().await;
     let gate = Gate::before(&bed, "admit_many", START, 5).await;
-    let impatient = |config: &mut Config| config.admission_timeout = SHORT_TIMEOUT;
+    let impatient = |config: &mut Config| {
+        (config.admission_timeout, config.stall_timeout) = (SHORT_TIMEOUT, Duration::ZERO);
+    };
     let gateway = bed.gateway_with(impatient).await;
-    let app = bed.app(&gateway).await;
     let open_late = async {
         gate.reached().await;
         outlast_short_timeout().await;
         gate.open().await;
         until(async || !gate.calls().await.is_empty()).await;
     };
-    let present = show(&[("orders/1", 5)]);
-    assert_eq!(tokio::join!(code(&app, &present), open_late).0, "FN004");
-    assert_eq!(code(&app, WRITE).await, "FN002");
+    let login = bed.try_holder(gateway.address, &[("orders/1", 5)]);
+    assert_eq!(refused(tokio::join!(login, open_late).0).0, "FN004");
+    let (admin, registered) = (bed.admin().await, "select from fence.session");
+    until(async || admin.query(registered, &[]).await.unwrap().is_empty()).await;
 }
 
 #[tokio::test]
@@ -279,7 +284,6 @@ async fn tickets_are_admitted_after_their_batch_breaks_or_fails() {
     let bed = Bed::new().await;
     let gate = Gate::before(&bed, "admit_many", END, 5).await;
     let (admin, gateway) = (bed.admin().await, bed.gateway().await);
-    let app = bed.app(&gateway).await;
     let terminate = async {
         gate.reached().await;
         let sql = "select pg_terminate_backend(pid) from pg_stat_activity
@@ -288,12 +292,16 @@ async fn tickets_are_admitted_after_their_batch_breaks_or_fails() {
         run(&admin, sql).await;
         gate.open().await;
     };
-    let present = show(&[("orders/1", 5)]);
-    tokio::join!(run(&app, &present), terminate);
+    let (app, ()) = tokio::join!(bed.holder(gateway.address, &[("orders/1", 5)]), terminate);
     run(&app, WRITE).await;
 
-    // Simulate a fence installed by an older gateway, which lacks `fence.admit_many`.
-    run(&admin, "drop function fence.admit_many").await;
-    run(&app, &show(&[("orders/1", 6)])).await;
+    mutate(
+        &bed,
+        "admit_many",
+        START,
+        &format!("raise 'broken'; {START}"),
+    )
+    .await;
+    let app = bed.holder(gateway.address, &[("orders/1", 6)]).await;
     run(&app, WRITE).await;
 }

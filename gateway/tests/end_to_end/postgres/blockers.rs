@@ -4,7 +4,7 @@
 use tokio_postgres::Client;
 
 use crate::common::raw::{Raw, msg, pbe, query, sync};
-use crate::common::{Bed, show, ticket, until};
+use crate::common::{Bed, until};
 use crate::postgres::transaction_fence::{holder, ways};
 use crate::postgres::transaction_tickets::{forms, local, present, routes, run};
 
@@ -18,17 +18,9 @@ async fn until_row_is_locked(admin: &Client) {
     until(async || admin.query(&free, &[]).await.unwrap().is_empty()).await;
 }
 
-/// Waits until no transaction is so young that an admission would overlook it.
-async fn until_transactions_are_old(admin: &Client) {
-    let young = "select from pg_stat_activity where datname = current_database()
-        and backend_xid is not null and xact_start > clock_timestamp() - interval '60 ms'";
-    until(async || admin.query(young, &[]).await.unwrap().is_empty()).await;
-}
-
 /// Asserts that the admission of `token` alone frees the row.
 async fn take_over(admin: &Client, new: &mut Raw, token: u64) {
     until_row_is_locked(admin).await;
-    until_transactions_are_old(admin).await;
     let nowait = format!("{LOCK_ROW} nowait");
     let script = ["begin", &local("orders/1", token), &nowait, WRITE, "commit"];
     assert_eq!(run(new, &script).await, "ok ok ok ok ok", "token {token}");
@@ -113,7 +105,7 @@ async fn row_locks_are_found_however_they_were_taken() {
 }
 
 #[tokio::test]
-async fn session_tickets_in_transaction_mode_are_announced() {
+async fn row_locks_under_a_startup_ticket_are_freed_in_transaction_mode() {
     let bed = Bed::new().await;
     let admin = bed.admin().await;
     let mut token = 10;
@@ -152,63 +144,54 @@ async fn a_holder_is_ended_although_its_gateway_is_paused() {
 #[tokio::test]
 async fn locks_taken_after_the_successors_admission_do_not_block_it() {
     let bed = Bed::new().await;
-    let gateway = bed.gateway().await;
-    for (lock, token) in [(LOCK_ROW, 10), ("lock table orders in exclusive mode", 20)] {
-        let (mut old, mut new) = (
-            bed.raw(gateway.address).await,
-            bed.raw(gateway.address).await,
-        );
-        run(&mut old, &[&show(&[("orders/1", token)]), "begin"]).await;
-        run(&mut new, &["begin", &local("orders/1", token + 1)]).await;
-        assert_eq!(run(&mut old, &[lock]).await, "ok");
-        assert_eq!(run(&mut new, &[WRITE, "commit"]).await, "ok ok");
-        assert!(old.until(1).await[0].starts_with("error 57P01"), "{lock}");
+    let mut token = 10;
+    for way in ways(&bed).await {
+        for lock in [LOCK_ROW, "lock table orders in exclusive mode"] {
+            token += 2;
+            let mut old = holder(&bed, &way, token).await;
+            let mut new = bed.raw(way.gateway.address).await;
+            run(&mut old, &["begin"]).await;
+            run(&mut new, &["begin", &local("orders/1", token + 1)]).await;
+            run(&mut old, &[lock]).await;
+            assert_eq!(run(&mut new, &[WRITE, "commit"]).await, "ok ok", "{lock}");
+            assert_ne!(
+                old.attempt("update orders set v = 'late'; commit").await,
+                "ok"
+            );
+            assert_eq!(bed.value("orders").await, "new");
+        }
     }
 }
 
 #[tokio::test]
-async fn a_rolled_back_ticket_or_a_replaced_session_ticket_does_not_end_its_transaction() {
+async fn a_rolled_back_ticket_does_not_end_its_transaction() {
     let bed = Bed::new().await;
     bed.guard("orders", "orders/{id}").await;
     let (admin, rows, [direct, _]) = (bed.admin().await, bed.gateway().await, ways(&bed).await);
-    let scripts: [&[&str]; 3] = [
-        &[
+    for (address, token) in [(rows.address, 10), (direct.gateway.address, 20)] {
+        let (mut worker, mut other) = (bed.raw(address).await, bed.raw(address).await);
+        let kept = local("orders/1", 5);
+        let both = crate::common::present(&[("orders/1", 5), ("orders/2", token)]);
+        let script = [
             "begin",
-            "{kept}",
+            &kept,
             "savepoint s",
-            "{both}",
+            &both,
             "select 1",
             "rollback to s",
             WRITE,
-        ],
-        &["{session}", "begin", "{kept}", WRITE],
-        &["{session}", "begin", "select 1", "{kept}", LOCK_ROW],
-    ];
-    let mut token = 10;
-    for address in [rows.address, direct.gateway.address] {
-        for script in scripts {
-            token += 2;
-            let (mut worker, mut other) = (bed.raw(address).await, bed.raw(address).await);
-            let both = format!("{} {}", ticket("orders/1", 5), ticket("orders/2", token));
-            for statement in script {
-                let statement = statement
-                    .replace("{kept}", &local("orders/1", 5))
-                    .replace("{both}", &format!("set local fence.ticket = '{both}'"))
-                    .replace("{session}", &show(&[("orders/2", token)]));
-                assert_eq!(run(&mut worker, &[&statement]).await, "ok", "{script:?}");
-            }
-            until_transactions_are_old(&admin).await;
-            assert_eq!(
-                run(&mut other, &[&local("orders/2", token + 1)]).await,
-                "ok"
-            );
-            let evict = format!(
-                "select fence.evict('{{orders/2}}', '{{{}}}', null, 1000)",
-                token + 1
-            );
-            admin.batch_execute(&evict).await.unwrap();
-            assert_eq!(run(&mut worker, &["commit"]).await, "ok", "{script:?}");
-        }
+        ];
+        assert_eq!(run(&mut worker, &script).await, "ok ok ok ok ok ok ok");
+        assert_eq!(
+            run(&mut other, &[&local("orders/2", token + 1)]).await,
+            "ok"
+        );
+        let evict = format!(
+            "select fence.evict('{{orders/2}}', '{{{}}}', null, 1000)",
+            token + 1
+        );
+        admin.batch_execute(&evict).await.unwrap();
+        assert_eq!(run(&mut worker, &["commit"]).await, "ok");
     }
 }
 

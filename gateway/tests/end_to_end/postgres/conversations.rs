@@ -1,8 +1,6 @@
 //! The relay's random conversations, against the real server: directly, which checks the model, and
 //! through the gateway. `CONVERSATIONS` and `CONVERSATIONS_FIRST` select the seeds.
 
-use gateway::config::{FenceMode, Upstream};
-
 use self::model::Model;
 use self::script::{Flight, Terms, generate, in_words, seeds, story};
 use crate::common::raw::{Raw, query};
@@ -67,13 +65,7 @@ async fn the_server_and_the_gateway_answer_as_the_model_does() {
     let schema = format!("{SCHEMA}; {PIN_CHECK}");
     bed.admin().await.batch_execute(&schema).await.unwrap();
     let plain = bed.gateway().await;
-    let pinning = bed
-        .gateway_with(|config| {
-            if let Upstream::Postgres(postgres) = &mut config.upstream {
-                (postgres.mode, postgres.fence_connections) = (FenceMode::Transaction, true);
-            }
-        })
-        .await;
+    let pinning = bed.transaction_gateway(None).await;
     let [a, b, session] = ["a", "b", "session"].map(|lock| ticket(lock, 5));
     let login = [
         ("user", "app"),

@@ -45,8 +45,9 @@ impl Dev {
     /// Starts `psql` under the lock `job`, with its statements on standard input.
     fn psql(&self) -> Process {
         let mut lockd = Command::new(Path::new(GATEWAY).with_file_name("lockd"));
-        lockd.args(["lock", "job", "--pgoptions", "--ttl=2s", "--on-lost=ignore"]);
-        lockd.args(["--config", &self.cell, "--"]);
+        lockd.args(["lock", "job", "--ttl=2s", "--on-lost=ignore"]);
+        let with_ticket = r#"PGOPTIONS="-c fence.ticket=$LOCKD_TICKET" exec "$0" "$@""#;
+        lockd.args(["--config", &self.cell, "--", "sh", "-c", with_ticket]);
         lockd.arg(postgres::programs().unwrap().join("psql"));
         spawn(lockd.args(["-XAtq", "--set=ON_ERROR_STOP=1", &self.url]))
     }

@@ -8,6 +8,9 @@ use crate::common::trial::{LOCK, Row, Trial, rows};
 const START: &str = r#"gateway dev --postgres "$DIRECT" --listen 127.0.0.1:0 --background"#;
 const INSERT: &str = "-c 'insert into notes values (1)'";
 
+/// The script `holder.sh`, which runs its arguments with the lock's ticket as a start-up ticket.
+const HOLDER: &str = r#"PGOPTIONS="-c fence.ticket=$LOCKD_TICKET" exec "$@""#;
+
 /// The table and the routines of one row of `drill.txt`.
 const OBJECTS: &str = "
     create table %t (n int); insert into %t values (1); create sequence %q;
@@ -20,6 +23,7 @@ fn start() -> Trial {
     let server = postgres::start(&Default::default()).unwrap();
     let direct = server.url("postgres", "postgres");
     let trial = Trial::start(server, direct, START);
+    std::fs::write(trial.directory.path().join("holder.sh"), HOLDER).unwrap();
     let schema = "create table notes (n int); create table beats (n int); \
                   create function note() returns void language sql \
                   as 'insert into notes values (1)'";
@@ -90,11 +94,11 @@ fn faulty_jobs_do_not_pass_and_their_twins_do() {
 #[test]
 fn the_verdict_agrees_with_the_data() {
     let trial = start();
-    let fenced = format!("{LOCK} --pgoptions -- psql $FENCED");
+    let fenced = format!("{LOCK} -- sh holder.sh psql $FENCED");
     let plain = format!("{LOCK} -- psql $FENCED {INSERT}");
     let beat = "psql $FENCED -c 'insert into beats values (1)'";
     let with_beats = format!(
-        r#"{LOCK} --pgoptions -- sh -c "(unset PGOPTIONS; {beat}); psql $FENCED {INSERT}""#
+        r#"{LOCK} -- sh holder.sh sh -c "(unset PGOPTIONS; {beat}); psql $FENCED {INSERT}""#
     );
     for (arguments, code, verdict, rows) in [
         (
@@ -228,8 +232,8 @@ fn a_line_with_a_calendar_is_drilled_unchanged() {
 #[test]
 fn a_job_that_proves_nothing_does_not_pass() {
     let trial = start();
-    let psql = format!("{LOCK} --pgoptions -- psql");
-    let script = |text: &str| format!(r#"job -- {LOCK} --pgoptions -- sh -c "{text}""#);
+    let psql = format!("{LOCK} -- sh holder.sh psql");
+    let script = |text: &str| format!(r#"job -- {LOCK} -- sh holder.sh sh -c "{text}""#);
     let bypassing = script(&format!("psql $DIRECT {INSERT}; psql $FENCED {INSERT}"));
     for (arguments, cause) in [
         (
@@ -252,6 +256,10 @@ fn a_job_that_proves_nothing_does_not_pass() {
             format!(r#"job -- {psql} $DIRECT -c "\! psql $FENCED {INSERT}""#),
             "also connected",
         ),
+        (
+            format!(r#"job -- {LOCK} -- psql $FENCED -c "set fence.ticket = 'x'" {INSERT}"#),
+            "FN005",
+        ),
         ("job --timeout 1s -- sleep 1h".to_owned(), "still starting"),
         (bypassing.clone(), "2 logins bypassed the gateway"),
         (
@@ -273,7 +281,7 @@ fn a_job_that_proves_nothing_does_not_pass() {
 #[test]
 fn a_job_that_never_ends_is_judged_up_to_the_timeout() {
     let trial = start();
-    let drill = format!("gateway drill job --timeout 15s -- {LOCK} --pgoptions -- sh -c");
+    let drill = format!("gateway drill job --timeout 15s -- {LOCK} -- sh holder.sh sh -c");
     let write = format!("psql $FENCED {INSERT} || exit");
     let open = r"-c begin -c 'delete from beats' -c '\! sleep 1h'";
     // This job ignores SIGTERM, and so leaves its lock to expire before the next drill.
@@ -300,7 +308,7 @@ fn a_scheduled_job_that_reaches_the_timeout_does_not_pass() {
     // The scheduled job's name need not be that of the drilled lock.
     let drill = format!(
         r#"gateway drill job --timeout 15s -- lockd once nightly --every 1d -- \
-           {LOCK} --pgoptions -- sh -c "psql $FENCED {INSERT} && sleep 1h""#
+           {LOCK} -- sh holder.sh sh -c "psql $FENCED {INSERT} && sleep 1h""#
     );
     let said = start().expect(&drill, 1, "INCONCLUSIVE: the write was refused, but");
     assert!(said.contains("Raise --timeout"), "{said}");
@@ -310,12 +318,12 @@ fn a_scheduled_job_that_reaches_the_timeout_does_not_pass() {
 fn an_interrupted_drill_and_a_stopped_gateway_leave_nothing() {
     let trial = start();
     let interrupt = format!(
-        r#"gateway drill job -- lockd lock job --ttl 1h --pgoptions -- \
+        r#"gateway drill job -- lockd lock job --ttl 1h -- sh holder.sh \
              sh -c "echo \$\$ >pid; exec psql $FENCED {INSERT}" 2>log &
            until grep -qs paused log; do kill -0 $! || exit; sleep 0.05; done
            timeout 60 psql $FENCED -c 'table notes' || echo 'a bystander was blocked'
            kill -INT $!; wait $!
-           cat log; grep -s 'State:.[^Z]' /proc/$(cat pid)/status; rm log pid"#
+           cat log; grep -s 'State:.[^Z]' /proc/$(cat pid)/status; rm log pid holder.sh"#
     );
     let said = trial.expect(&interrupt, 0, "was interrupted");
     assert!(

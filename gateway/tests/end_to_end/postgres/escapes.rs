@@ -10,7 +10,7 @@ use tokio_postgres::Client;
 use self::Outcome::{Harmless, Open, Refused};
 
 use crate::common::raw::{execute, msg, parse, pbe, query, sync};
-use crate::common::{Bed, Running, refused, show};
+use crate::common::{Bed, Running, attempt, refused};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
@@ -276,10 +276,10 @@ async fn each_way_to_write_without_a_ticket_ends_as_documented() {
 async fn read_only_mode_lets_only_current_holders_write() {
     let bed = Bed::new().await;
     let gateway = read_only_gateway(&bed).await;
-    let (old, new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let plain = bed.app(&gateway).await;
     let write = "update free set v = 'x'; create table if not exists made (); drop table made";
-    assert_eq!(refused(old.batch_execute(write).await).0, "25006");
-    old.batch_execute(&show(&[("any/1", 5)])).await.unwrap();
+    assert_eq!(refused(plain.batch_execute(write).await).0, "25006");
+    let old = bed.holder(gateway.address, &[("any/1", 5)]).await;
     for between in [
         "select 1",
         "begin; select 1; commit",
@@ -302,22 +302,11 @@ async fn read_only_mode_lets_only_current_holders_write() {
         .await
         .unwrap();
     old.batch_execute(write).await.unwrap();
-    new.batch_execute(&show(&[("any/1", 6)])).await.unwrap();
+    let new = bed.holder(gateway.address, &[("any/1", 6)]).await;
     new.batch_execute(write).await.unwrap();
-    for late in [write, "do $$ begin update free set v = 'x'; end $$", write] {
-        let (code, message) = refused(old.batch_execute(late).await);
-        assert!(
-            code == "FN001" && message.contains("the fence needs 6"),
-            "{code} {message}"
-        );
-    }
-    let (code, _) = refused(old.execute("update free set v = $1", &[&"x"]).await);
-    assert_eq!(code, "FN001");
-    old.query("select * from free", &[]).await.unwrap();
-    old.batch_execute(&show(&[("any/1", 7)])).await.unwrap();
-    old.batch_execute(write).await.unwrap();
-    old.batch_execute("reset fence.ticket").await.unwrap();
-    assert_eq!(refused(old.batch_execute(write).await).0, "25006");
+    assert_eq!(attempt(&old, "update free set v = 'late'").await, "ended");
+    assert_eq!(attempt(&plain, write).await, "25006");
+    plain.query("select * from free", &[]).await.unwrap();
 }
 
 #[tokio::test]

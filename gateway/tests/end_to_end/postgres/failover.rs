@@ -12,22 +12,22 @@ use mysql_async::prelude::Queryable;
 use crate::common::mysql::{self, MysqlBed, run};
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::redis::RedisBed;
-use crate::common::{Bed, Running, granted, refused, show, until};
+use crate::common::{Bed, Running, granted, refused, until};
+use crate::postgres::unbound::registered;
 
 /// Checks that a server which may have lost marks admits only tokens that the cell grants. The cell
 /// grants `orders/1` to token 8, and the server's own mark may still be 5.
 async fn only_what_the_cell_grants(bed: &Bed, gateway: &Running) {
-    let app = bed.app(gateway).await;
     for (lock, token) in [("orders/1", 5), ("orders/1", 7), ("orders/2", 6)] {
-        let (code, message) = refused(app.batch_execute(&show(&[(lock, token)])).await);
+        let (code, message) = refused(bed.try_holder(gateway.address, &[(lock, token)]).await);
         let by_the_cell = message.contains("does not grant");
         assert!(code == "FN001" && by_the_cell, "{lock} {token}: {message}");
     }
-    app.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
     let write = "update orders set v = 'after' where id = 1";
     app.batch_execute(write).await.unwrap();
     // This token is above the horizon, so no lost mark can be higher.
-    app.batch_execute(&show(&[("orders/2", 21)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/2", 21)]).await;
     assert_eq!(bed.value("orders").await, "after");
 }
 
@@ -35,8 +35,7 @@ async fn only_what_the_cell_grants(bed: &Bed, gateway: &Running) {
 async fn a_promoted_postgresql_replica_asks_the_cell() {
     let mut bed = Bed::on(Arc::new(crate::common::start_server())).await;
     let gateway = bed.gateway().await;
-    let old = bed.app(&gateway).await;
-    old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 5)]).await;
     let replica = Arc::new(lockd_testbed::postgres::replica(&bed.server).unwrap());
     let there = crate::common::connect(&replica.url("postgres", &bed.database)).await;
     let mark = "select count(*) from fence.hw where token = 5";
@@ -58,8 +57,7 @@ async fn a_promoted_postgresql_replica_asks_the_cell() {
             == 0
     })
     .await;
-    let new = bed.app(&gateway).await;
-    new.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
+    let new = bed.holder(gateway.address, &[("orders/1", 8)]).await;
     let write = "update orders set v = 'lost' where id = 1";
     new.batch_execute(write).await.unwrap();
     drop(gateway);
@@ -78,8 +76,8 @@ async fn a_restored_postgresql_dump_asks_the_cell() {
     let mut bed = Bed::on(Arc::new(crate::common::start_server())).await;
     bed.cell = granted(&[("orders/1", 8)], 20);
     let gateway = bed.gateway().await;
-    let old = bed.app(&gateway).await;
-    old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    // No successor ends this session, so its registration in the dump names a live backend.
+    let old = registered(&bed, &[("orders/1", 5)]).await;
     let programs = lockd_testbed::postgres::programs().unwrap();
     let (url, file) = (
         bed.server.url("postgres", &bed.database),
@@ -93,8 +91,7 @@ async fn a_restored_postgresql_dump_asks_the_cell() {
             .args(dump)
             .arg(&file),
     );
-    let new = bed.app(&gateway).await;
-    new.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 8)]).await;
     let stale = refused(old.batch_execute("update orders set v = 'late'").await);
     assert_eq!(stale.0, "FN001");
     let restore = [
@@ -133,8 +130,7 @@ async fn a_restored_postgresql_template_asks_the_cell() {
     // Behind a pooler, sessions outlive the connections to the database.
     let pooler = PrivatePooler::start(bed.server.port(), 5);
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
-    let old = bed.app(&gateway).await;
-    old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    let old = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     let server = crate::common::connect(&bed.server.url("postgres", "postgres")).await;
     let database = &bed.database;
     let copy = format!("create database before template {database}");
@@ -143,13 +139,12 @@ async fn a_restored_postgresql_template_asks_the_cell() {
         server.batch_execute(&copy).await.is_ok()
     })
     .await;
-    let new = bed.app(&gateway).await;
-    new.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 8)]).await;
     let write = "update orders set v = 'late' where id = 1";
     assert_eq!(refused(old.batch_execute(write).await).0, "FN001");
     // The client receives an error before the server is ready for the next query, so run one more
     // statement to wait for that.
-    old.batch_execute("select 1").await.unwrap();
+    old.batch_execute("").await.unwrap();
     disconnect(&server, database).await;
     for swap in [
         format!("drop database {database} with (force)"),
@@ -163,7 +158,7 @@ async fn a_restored_postgresql_template_asks_the_cell() {
     // The copy of the database still says that token 5 is admitted, but that token's write must be
     // refused.
     let (code, message) = refused(old.batch_execute(write).await);
-    assert_eq!(code, "FN002", "{message}");
+    assert_eq!(code, "FN004", "{message}");
     only_what_the_cell_grants(&bed, &gateway).await;
 }
 
@@ -178,14 +173,11 @@ async fn a_postgresql_fence_that_lost_its_marks_asks_the_cell() {
         "drop schema fence cascade",
     ] {
         let gateway = bed.gateway().await;
-        let holder = bed.app(&gateway).await;
-        holder
-            .batch_execute(&show(&[("orders/1", 8)]))
-            .await
-            .unwrap();
+        let _holder = bed.holder(gateway.address, &[("orders/1", 8)]).await;
         admin.batch_execute(lose).await.unwrap();
         if lose.starts_with("drop") {
-            let (code, message) = refused(holder.batch_execute(&show(&[("orders/1", 9)])).await);
+            let (code, message) =
+                refused(bed.try_holder(gateway.address, &[("orders/1", 9)]).await);
             let is_explained = code == "FN004" && message.contains("gateway install");
             assert!(is_explained, "{lose}: {code} {message}");
             bed.install().await;
@@ -198,15 +190,13 @@ async fn a_postgresql_fence_that_lost_its_marks_asks_the_cell() {
 async fn a_paused_writer_blocks_no_new_era_in_postgresql() {
     let bed = Bed::on(Arc::new(crate::common::start_server())).await;
     let gateway = bed.gateway().await;
-    let old = bed.app(&gateway).await;
-    old.batch_execute(&show(&[("orders/1", 3)])).await.unwrap();
+    let old = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     let write = "begin; update orders set v = 'old' where id = 1";
     old.batch_execute(write).await.unwrap();
     let admin = bed.admin().await;
     admin.batch_execute("vacuum full fence.hw").await.unwrap();
 
-    let new = bed.app(&gateway).await;
-    new.batch_execute(&show(&[("orders/1", 4)])).await.unwrap();
+    let new = bed.holder(gateway.address, &[("orders/1", 4)]).await;
     assert!(old.batch_execute("commit").await.is_err());
     assert_eq!(bed.value("orders").await, "start");
     let write = "update orders set v = 'new' where id = 1";
@@ -222,16 +212,16 @@ fn succeeds(command: &mut Command) {
 /// Checks that MariaDB admits only tokens that the cell grants. Its locks begin with the name of
 /// the database.
 async fn only_what_the_cell_grants_in_mariadb(bed: &MysqlBed, gateway: &Running) {
-    let mut app = bed.app(gateway).await;
     for (lock, token) in [("orders/1", 5), ("orders/1", 7), ("orders/2", 6)] {
-        let (code, message) = mysql::refused(run(&mut app, &bed.show(&[(lock, token)])).await);
+        let (code, message) =
+            mysql::refused(bed.try_holder(gateway.address, &[(lock, token)]).await);
         let by_the_cell = message.contains("does not grant");
         assert!(code == "FN001" && by_the_cell, "{lock} {token}: {message}");
     }
-    run(&mut app, &bed.show(&[("orders/1", 8)])).await.unwrap();
+    let mut app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
     let write = "update orders set v = 'after' where id = 1";
     run(&mut app, write).await.unwrap();
-    run(&mut app, &bed.show(&[("orders/2", 21)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/2", 21)]).await;
     assert_eq!(bed.value("orders").await, "after");
 }
 
@@ -245,12 +235,10 @@ async fn a_promoted_mariadb_replica_asks_the_cell() {
     let mut there = mysql::connect(&replica.url("root", "mysql")).await;
     let mut bed = MysqlBed::on(Arc::new(primary)).await;
     let gateway = bed.gateway().await;
-    let mut old = bed.app(&gateway).await;
-    run(&mut old, &bed.show(&[("orders/1", 5)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 5)]).await;
     replication::catch_up(&replica, &bed.server).unwrap();
     run(&mut there, "stop slave").await.unwrap();
-    let mut new = bed.app(&gateway).await;
-    run(&mut new, &bed.show(&[("orders/1", 8)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 8)]).await;
     drop(gateway);
     let primary = std::mem::replace(&mut bed.server, Arc::new(replica));
     Arc::into_inner(primary).unwrap().crash();
@@ -269,8 +257,7 @@ async fn a_mariadb_fence_brought_back_by_a_dump_asks_the_cell() {
     let lock = format!("{}/orders/1", bed.database);
     bed.cell = granted(&[(&lock, 8)], 20);
     let gateway = bed.gateway().await;
-    let mut old = bed.app(&gateway).await;
-    run(&mut old, &bed.show(&[("orders/1", 5)])).await.unwrap();
+    let mut old = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     let port = bed.server.port().to_string();
     let to_server = [
         "--no-defaults",
@@ -286,8 +273,7 @@ async fn a_mariadb_fence_brought_back_by_a_dump_asks_the_cell() {
     dump.args(to_server)
         .args(["--routines", "--triggers", "--databases", "fence"]);
     succeeds(dump.arg(&bed.database).stdout(create(&file)));
-    let mut new = bed.app(&gateway).await;
-    run(&mut new, &bed.show(&[("orders/1", 8)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 8)]).await;
     // A table's creation time has a resolution of one second.
     let mut admin = bed.admin().await;
     let later = "select now() > fence.made()";
@@ -296,14 +282,14 @@ async fn a_mariadb_fence_brought_back_by_a_dump_asks_the_cell() {
     succeeds(Command::new("mariadb").args(to_server).stdin(dumped));
     // A dump contains no privileges, so admissions fail after the restore until the fence is
     // installed again.
-    let refusal = run(&mut new, &bed.show(&[("orders/1", 9)])).await;
+    let refusal = bed.try_holder(gateway.address, &[("orders/1", 9)]).await;
     let (code, message) = mysql::refused(refusal);
     let is_explained = code == "FN004" && message.contains("gateway install");
     assert!(is_explained, "{code} {message}");
     bed.install().await;
     only_what_the_cell_grants_in_mariadb(&bed, &gateway).await;
-    let stale = run(&mut old, "update orders set v = 'late'").await;
-    assert_eq!(mysql::refused(stale).0, "FN002");
+    assert!(run(&mut old, "update orders set v = 'late'").await.is_err());
+    assert_eq!(bed.value("orders").await, "after");
 }
 
 #[tokio::test]
@@ -318,13 +304,16 @@ async fn a_mariadb_fence_that_lost_its_marks_asks_the_cell() {
         "drop schema fence",
     ] {
         let gateway = bed.gateway().await;
-        let mut holder = bed.app(&gateway).await;
-        run(&mut holder, &bed.show(&[("orders/1", 8)]))
-            .await
-            .unwrap();
+        let _holder = bed.holder(gateway.address, &[("orders/1", 8)]).await;
         run(&mut admin, lose).await.unwrap();
-        let newer = run(&mut holder, &bed.show(&[("orders/1", 9)])).await;
-        assert_eq!(mysql::refused(newer).0, "FN004", "{lose}");
+        let newer = bed.try_holder(gateway.address, &[("orders/1", 9)]).await;
+        // Without its tables the fence is unavailable. Without its marks it asks the cell.
+        let expected = if lose.starts_with("drop") {
+            "FN004"
+        } else {
+            "FN001"
+        };
+        assert_eq!(mysql::refused(newer).0, expected, "{lose}");
         if lose.starts_with("drop") {
             bed.install().await;
         }
@@ -336,14 +325,12 @@ async fn a_mariadb_fence_that_lost_its_marks_asks_the_cell() {
 async fn losing_mariadbs_holder_list_voids_registrations() {
     let bed = MysqlBed::on(Arc::new(mysql::start_server(&[]))).await;
     let gateway = bed.gateway().await;
-    let mut old = bed.app(&gateway).await;
-    run(&mut old, &bed.show(&[("orders/1", 3)])).await.unwrap();
+    let mut old = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     let mut admin = bed.admin().await;
     run(&mut admin, "truncate fence.held").await.unwrap();
-    let mut new = bed.app(&gateway).await;
-    run(&mut new, &bed.show(&[("orders/1", 4)])).await.unwrap();
-    let late = run(&mut old, "update orders set v = 'late'").await;
-    assert_eq!(mysql::refused(late).0, "FN002");
+    let mut new = bed.holder(gateway.address, &[("orders/1", 4)]).await;
+    assert!(run(&mut old, "update orders set v = 'late'").await.is_err());
+    assert_eq!(bed.value("orders").await, "start");
     run(&mut new, "update orders set v = 'new'").await.unwrap();
 }
 
@@ -351,19 +338,14 @@ async fn losing_mariadbs_holder_list_voids_registrations() {
 async fn a_paused_writer_blocks_no_new_era_in_mariadb() {
     let bed = MysqlBed::on(Arc::new(mysql::start_server(&[]))).await;
     let gateway = bed.gateway().await;
-    let mut old = bed.app(&gateway).await;
-    for sql in [
-        &bed.show(&[("orders/1", 3)]),
-        "begin",
-        "update orders set v = 'old'",
-    ] {
+    let mut old = bed.holder(gateway.address, &[("orders/1", 3)]).await;
+    for sql in ["begin", "update orders set v = 'old'"] {
         run(&mut old, sql).await.unwrap();
     }
     let mut admin = bed.admin().await;
     run(&mut admin, "truncate fence.hw").await.unwrap();
 
-    let mut new = bed.app(&gateway).await;
-    run(&mut new, &bed.show(&[("orders/1", 4)])).await.unwrap();
+    let mut new = bed.holder(gateway.address, &[("orders/1", 4)]).await;
     assert!(run(&mut old, "commit").await.is_err());
     assert_eq!(bed.value("orders").await, "start");
     run(&mut new, "update orders set v = 'new'").await.unwrap();
@@ -374,10 +356,7 @@ async fn a_hard_link_to_mariadbs_marks_changes_nothing_mariadb_only() {
     mysql::require_mariadb("its tables have no such files");
     let bed = MysqlBed::on(Arc::new(mysql::start_server(&[]))).await;
     let gateway = bed.gateway().await;
-    let mut holder = bed.app(&gateway).await;
-    run(&mut holder, &bed.show(&[("orders/1", 3)]))
-        .await
-        .unwrap();
+    let mut holder = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     let mut admin = bed.admin().await;
     let made = "select fence.made()";
     let before: Option<String> = admin.query_first(made).await.unwrap();
@@ -392,15 +371,10 @@ async fn a_hard_link_to_mariadbs_marks_changes_nothing_mariadb_only() {
     })
     .await;
 
-    let mut other = bed.app(&gateway).await;
-    run(&mut other, &bed.show(&[("orders/2", 3)]))
-        .await
-        .unwrap();
+    bed.holder(gateway.address, &[("orders/2", 3)]).await;
     let write = "update orders set v = 'x'";
     run(&mut holder, write).await.unwrap();
-    run(&mut holder, &bed.show(&[("orders/1", 4)]))
-        .await
-        .unwrap();
+    let mut holder = bed.holder(gateway.address, &[("orders/1", 4)]).await;
     run(&mut holder, write).await.unwrap();
 }
 

@@ -9,21 +9,11 @@ use gateway::net::upstream::InstallError;
 use lockd_testbed::manual::blocks;
 
 use super::installing::{bare_bed, problems};
+use super::old_fences::RELEASED;
 use crate::common::{Bed, connect, refused};
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/postgresql.md");
 const WRITE: &str = "update orders set v = 'x'";
-
-/// The install scripts of the releases.
-const RELEASED: [&str; 7] = [
-    include_str!("../released/postgres_0.1.0.sql"),
-    include_str!("../released/postgres_0.2.0.sql"),
-    include_str!("../released/postgres_0.2.0_late.sql"),
-    include_str!("../released/postgres_0.3.0.sql"),
-    include_str!("../released/postgres_0.4.0.sql"),
-    include_str!("../released/postgres_0.5.0.sql"),
-    include_str!("../released/postgres_0.6.0.sql"),
-];
 
 /// Builds a database without a fence, and the administrator `boss` with the rights that the guide
 /// names. Returns that role's URL too.

@@ -14,7 +14,7 @@ use gateway::net::upstream::InstallError;
 use gateway::telemetry::findings::{Finding, Severity};
 
 use crate::common::{
-    Bed, certificate, connect, refused, show, start_server, start_server_with, try_connect,
+    Bed, certificate, connect, refused, start_server, start_server_with, try_connect,
 };
 use crate::processes::gateway;
 
@@ -105,7 +105,7 @@ async fn a_non_superuser_is_told_each_missing_privilege() {
     let app = bed.app(&gateway).await;
     let write = "update orders set v = 'x'";
     assert_eq!(refused(app.batch_execute(write).await).0, "FN002");
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     app.batch_execute(write).await.unwrap();
     uninstall(&config, Some(&url)).await.unwrap();
     bed.bypass().await.batch_execute(write).await.unwrap();
@@ -150,8 +150,7 @@ async fn a_server_that_computes_no_md5_takes_the_fence() {
     bed.install().await;
     bed.guard("orders", "orders/{id}").await;
     let gateway = bed.gateway().await;
-    let app = bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     let write = "update orders set v = 'x'";
     let (code, message) = refused(app.batch_execute(write).await);
     assert!(
@@ -295,8 +294,7 @@ async fn the_role_of_a_second_gateway_leaves_the_first_one_in() {
         assert_eq!(problems(&check(config).await.unwrap()), Vec::<&str>::new());
     }
     let gateway = bed.gateway().await;
-    let app = bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 5)]).await;
 }
 
 const REQUIRE_TLS: &str = "hostssl all encrypted 127.0.0.1/32 trust\n\

@@ -10,16 +10,13 @@ use gateway::backend::postgres::uninstall::uninstall;
 use gateway::config::Policy;
 use tokio_postgres::Client;
 
-use crate::common::{
-    Bed, connect, in_time, run_gateway, show, start_server, start_server_with, until,
-};
+use crate::common::{Bed, run_gateway, start_server, start_server_with, until};
 use crate::postgres::administration::{RELEASED, Released};
-use crate::postgres::batches::local;
+use crate::postgres::old_fences::OLDEST_SERVED;
 use crate::postgres::schema::{
     assert_no_problem, code, installed, parsed, rule, run, text_with, try_install, write_config,
 };
 
-const VERSION_4: &str = include_str!("../released/postgres_0.2.0_late.sql");
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
 /// Runs a transaction again and again until `done`, and once more.
@@ -53,9 +50,13 @@ async fn installs_beside_writers_and_a_dump_abort_nothing() {
     until(async || admin.query(locked, &[]).await.unwrap().len() == 3).await;
 
     let gateway = bed.gateway().await;
-    let (one, two) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    run(&one, &show(&[("orders/1", 5), ("stock/1", 5)])).await;
-    run(&two, &show(&[("orders/2", 5), ("stock/2", 5)])).await;
+
+    let one = bed
+        .holder(gateway.address, &[("orders/1", 5), ("stock/1", 5)])
+        .await;
+    let two = bed
+        .holder(gateway.address, &[("orders/2", 5), ("stock/2", 5)])
+        .await;
     let done = Cell::new(false);
     let installs = async {
         for round in 0..100 {
@@ -70,8 +71,7 @@ async fn installs_beside_writers_and_a_dump_abort_nothing() {
         let mut token = 5;
         while !done.get() {
             token += 1;
-            let app = bed.app(&gateway).await;
-            run(&app, &show(&[("orders/3", token)])).await;
+            let app = bed.holder(gateway.address, &[("orders/3", token)]).await;
             run(&app, "delete from orders where id = 3").await;
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
@@ -97,9 +97,8 @@ async fn installs_beside_writers_and_a_dump_abort_nothing() {
 async fn install_waits_only_for_tables_that_change() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
-    let app = bed.app(&gateway).await;
+    let app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     run(&app, "set application_name = 'billing'").await;
-    run(&app, &show(&[("orders/1", 5)])).await;
     run(&app, &format!("begin; {WRITE}")).await;
     installed(&bed, &(rule("orders", "orders/%") + &rule("free", "a"))).await;
 
@@ -331,7 +330,7 @@ async fn the_fence_of_version_1_is_upgraded_under_load() {
 
 #[tokio::test]
 async fn the_fence_of_version_4_is_upgraded_under_load() {
-    upgrade_under_load(VERSION_4, 4).await;
+    upgrade_under_load(include_str!("../released/postgres_0.2.0_late.sql"), 4).await;
 }
 
 #[tokio::test]
@@ -355,27 +354,6 @@ async fn the_fence_of_version_8_is_upgraded_under_load() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_a_released_gateway_has_announced_is_found_after_the_upgrade() {
-    let bed = Bed::on(Arc::new(start_server())).await;
-    let url = bed.server.url("postgres", &bed.database);
-    uninstall(&bed.postgres(), Some(&url)).await.unwrap();
-    let admin = bed.admin().await;
-    run(&admin, VERSION_4).await;
-    run(&admin, "select fence.set_horizon(fence.begin_era(), 0)").await;
-    let gateway = bed.gateway().await;
-    let (old, new) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    let under = |token, sql| format!("begin; {}; {sql}", local("orders/1", token));
-    run(&old, &under(5, WRITE)).await;
-    run(&old, "commit").await;
-    let announce = "select pg_try_advisory_xact_lock_shared(
-        ('x' || encode(sha256('orders/1'), 'hex'))::bit(43)::bigint << 20 | 5)";
-    run(&old, &under(5, announce)).await;
-    run(&old, "select from orders for update").await;
-    installed(&bed, &rule("orders", "orders/%")).await;
-    in_time(run(&new, &under(6, WRITE))).await;
-    assert!(old.batch_execute("commit").await.is_err());
-    // Earlier gateways still ask this about their own sessions.
-    let earlier = connect(&bed.server.url("fence_gateway", &bed.database)).await;
-    let overtaken = earlier.query_one("select fence.is_overtaken('{orders/1}', '{5}')", &[]);
-    assert!(overtaken.await.unwrap().get::<_, bool>(0));
+async fn the_fence_of_0_10_0_is_upgraded_under_load() {
+    upgrade_under_load(OLDEST_SERVED, 9).await;
 }

@@ -14,7 +14,8 @@ use tokio::net::TcpStream;
 
 use crate::common::raw::Raw;
 use crate::common::{
-    Bed, certificate, connect, refused, run_gateway, show, start_gateway, start_with, try_connect,
+    Bed, certificate, connect, present, refused, run_gateway, start_gateway, start_with, ticket,
+    try_connect, under, with_startup_tickets,
 };
 
 /// The advice for a login that fails in channel binding.
@@ -31,8 +32,11 @@ async fn passwords_are_between_the_client_and_the_server() {
                 gateway.address, bed.database
             )
         };
-        let app = connect(&url("pencil")).await;
-        app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+        let app = connect(&with_startup_tickets(
+            &url("pencil"),
+            &ticket("orders/1", 5),
+        ))
+        .await;
         app.batch_execute("update orders set v = 'x'")
             .await
             .unwrap();
@@ -75,9 +79,9 @@ async fn psql_presents_a_ticket_after_a_tls_login() {
         "user=scram_user password=pencil sslmode=verify-full sslrootcert={}",
         root.display()
     );
-    let presented = show(&[("orders/1", 5)]);
     let update = "update orders set v = 'by psql' where id = 1 returning v";
-    let (fine, text) = psql(&bed, gateway.address, &extra, &[&presented, update]);
+    let script = ["begin", &present(&[("orders/1", 5)]), update, "commit"];
+    let (fine, text) = psql(&bed, gateway.address, &extra, &script);
     assert!(fine && text.contains("by psql"), "{text}");
     let (fine, text) = psql(&bed, gateway.address, &extra, &[update]);
     assert!(
@@ -132,13 +136,8 @@ async fn a_renewed_certificate_is_used_without_a_signal() {
 /// Logs in by password through a gateway, and presents a ticket. `Err` has psql's output.
 fn log_in(bed: &Bed, address: SocketAddr, extra: &str) -> Result<(), String> {
     let extra = format!("user=scram_user password=pencil {extra}");
-    let presented = show(&[("orders/1", 5)]);
-    let (fine, text) = psql(
-        bed,
-        address,
-        &extra,
-        &[&presented, "update orders set v = 'x'"],
-    );
+    let write = under(&[("orders/1", 5)], "update orders set v = 'x'");
+    let (fine, text) = psql(bed, address, &extra, &[&write]);
     if fine { Ok(()) } else { Err(text) }
 }
 
@@ -254,7 +253,7 @@ async fn the_options_have_room_for_64_tickets_of_the_longest_names() {
         Raw::try_connect(gateway.address, &login).await
     };
     let digits = lockd_protocol::limits::LOCK_NAME_BYTES_MAX - "orders/".len();
-    let tickets = (0..64).map(|n| crate::common::ticket(&format!("orders/{n:0digits$}"), 5));
+    let tickets = (0..64).map(|n| ticket(&format!("orders/{n:0digits$}"), 5));
     let options: Vec<_> = tickets.map(|it| format!("-c fence.ticket={it}")).collect();
     log_in(&options.join(" ")).await.unwrap();
     let marks = "select count(*) from fence.hw";
@@ -294,7 +293,7 @@ async fn a_client_may_begin_with_tls_at_once() {
 async fn psql_options_and_meta_commands_work_without_tls() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
-    let ticket = crate::common::ticket("orders/1", 5);
+    let ticket = ticket("orders/1", 5);
     let extra = format!("user=app options='-c fence.ticket={ticket} -c work_mem=4321kB'");
     let show_setting = "show work_mem";
     let (fine, text) = psql(
@@ -315,7 +314,7 @@ async fn pgbench_runs_through_the_gateway_in_each_protocol() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let script = bed.dir.path().join("script.sql");
-    let ticket = crate::common::ticket("orders/1", 5);
+    let ticket = ticket("orders/1", 5);
     let text = "update orders set n = n + 1 where id = 1;\nselect * from orders where id = 2;\n";
     std::fs::write(&script, text).unwrap();
     for protocol in ["simple", "extended", "prepared"] {

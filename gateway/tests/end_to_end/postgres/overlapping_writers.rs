@@ -7,15 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::task::JoinSet;
 
 use crate::common::raw::{Raw, query};
-use crate::common::{Bed, Running, show};
+use crate::common::{Bed, Running};
+use crate::postgres::unbound::Unbound;
 
 const WRITERS: usize = 8;
 
 async fn holder(bed: &Bed, gateway: &Running, lock: &str, token: u64) -> Raw {
-    let mut raw = bed.raw(gateway.address).await;
-    let said = raw.outcome(&query(&show(&[(lock, token)])), 1).await;
-    assert_eq!(said, ["done SET"], "{lock} with token {token}");
-    raw
+    bed.raw_holder(gateway.address, &[(lock, token)]).await
 }
 
 /// Starts writers under token 100, whose transactions each take at least `seconds`. Then runs `sql`
@@ -76,9 +74,13 @@ async fn a_new_era_ends_an_open_transaction_in_both_modes() {
             true => bed.gateway().await,
             false => bed.transaction_gateway(None).await,
         };
-        let mut old = holder(&bed, &gateway, "orders/1", token).await;
+        let (admin, tickets) = (bed.admin().await, [("orders/1", token)]);
+        // A registration that binds outlasts such an era, because its successor would have ended it.
+        let mut old = match is_session_mode {
+            true => Unbound::Registration.connect(&bed, &admin, &tickets).await,
+            false => bed.raw_holder(gateway.address, &tickets).await,
+        };
         assert_eq!(old.outcome(&write, 1).await[1], "done UPDATE 1");
-        let admin = bed.admin().await;
         admin.batch_execute("truncate fence.hw").await.unwrap();
         holder(&bed, &gateway, "orders/2", 1 << 40).await;
         assert_eq!(old.until(1).await.last().unwrap(), "closed");

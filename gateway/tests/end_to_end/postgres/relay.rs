@@ -8,7 +8,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
-use crate::common::{Bed, SHORT_TIMEOUT, connect, in_time, refused, show, try_connect, until};
+use crate::common::{
+    Bed, SHORT_TIMEOUT, connect, in_time, present, refused, try_connect, under, until,
+};
 
 fn copy_rows(rows: &[u32]) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -73,30 +75,27 @@ async fn a_session_is_idle_after_every_kind_of_exchange() {
         ),
         ("discard", query("discard all"), 1),
     ];
-    let mut holder = bed.raw(gateway.address).await;
+    let mut holder = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
     let mut successor = bed.raw(gateway.address).await;
+    let restock = |token| under(&[("stock/1", token)], "update stock set n = n + 1");
     let mut token = 10;
     for (name, bytes, ready) in exchanges {
         token += 10;
-        let said = holder
-            .outcome(&query(&show(&[("orders/1", token)])), 1)
-            .await;
-        assert_eq!(said, ["done SET"], "before: {name}");
+        assert_eq!(
+            holder.attempt(&restock(token)).await,
+            "ok",
+            "before: {name}"
+        );
         holder.outcome(&bytes, ready).await;
-        // Check that the session counts as idle: its next ticket is accepted, and a newer holder's
-        // admission does not terminate it.
-        let said = holder
-            .outcome(&query(&show(&[("orders/1", token + 1)])), 1)
-            .await;
-        assert_eq!(said, ["done SET"], "after: {name}");
-        let said = successor
-            .outcome(&query(&show(&[("orders/1", token + 2)])), 1)
-            .await;
-        assert_eq!(said, ["done SET"], "{name}");
-        let said = holder
-            .outcome(&query("update orders set v = 'late'"), 1)
-            .await;
-        assert!(said[0].starts_with("FN001"), "{name}: {said:?}");
+        // Check that the session counts as idle: its next ticket is accepted, and the admission of
+        // that ticket's successor does not terminate it.
+        assert_eq!(
+            holder.attempt(&restock(token + 1)).await,
+            "ok",
+            "after: {name}"
+        );
+        assert_eq!(successor.attempt(&restock(token + 2)).await, "ok", "{name}");
+        assert_eq!(holder.attempt(&restock(token + 1)).await, "FN001", "{name}");
     }
 }
 
@@ -109,7 +108,7 @@ async fn copy_in_is_fenced_and_large_copies_pass_both_ways() {
         .outcome(&[query(COPY_IN), copy_rows(&[5])].concat(), 1)
         .await;
     assert!(said[0].starts_with("FN002"), "{said:?}");
-    raw.outcome(&query(&show(&[("orders/1", 5)])), 1).await;
+    let mut raw = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
     let rows: Vec<u32> = (100..30_100).collect();
     let said = raw
         .outcome(&[query(COPY_IN), copy_rows(&rows)].concat(), 1)
@@ -160,12 +159,17 @@ async fn prepared_statements_keep_their_names_and_their_state() {
     let mut raw = bed.raw(gateway.address).await;
     let unnamed = [parse("", "select 7"), sync()].concat();
     raw.outcome(&unnamed, 1).await;
-    raw.outcome(&query(&show(&[("orders/1", 5)])), 1).await;
-    // Presenting a ticket keeps the unnamed statement, although a simple query would drop it.
+    // The gateway's own statements for a ticket keep the unnamed statement.
+    let presented = [
+        parse("t", &present(&[("orders/1", 5)])),
+        bind("t"),
+        execute(),
+    ]
+    .concat();
     let said = raw
-        .outcome(&[bind(""), execute(), sync()].concat(), 1)
+        .outcome(&[presented, bind(""), execute(), sync()].concat(), 1)
         .await;
-    assert_eq!(said, ["done SELECT 1"]);
+    assert_eq!(said, ["done SET", "done SELECT 1"]);
 }
 
 #[tokio::test]
@@ -407,8 +411,7 @@ async fn a_crash_mid_statement_gives_a_clear_error() {
     let server = Arc::new(crate::common::start_server());
     let bed = Bed::on(server).await;
     let gateway = bed.gateway().await;
-    let mut raw = bed.raw(gateway.address).await;
-    raw.outcome(&query(&show(&[("orders/1", 5)])), 1).await;
+    let mut raw = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
     let admin = bed.admin().await;
     // One backend is terminated: the server's own error reaches the client.
     raw.send(&query("select pg_sleep(60)")).await;

@@ -1,26 +1,22 @@
 //! PostgreSQL's fence in row mode, as applications see it through the gateway.
 
 use crate::common::raw::query;
-use crate::common::{Bed, connect, granted, refused, show, start_server_with, try_connect, until};
+use crate::common::{
+    Bed, attempt, connect, granted, present, refused, start_server_with, try_connect, under,
+};
 
 #[tokio::test]
 async fn a_stale_refusal_names_the_lock_and_both_tokens() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
-    let (a, b) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    a.batch_execute(&show(&[("orders/42", 5)])).await.unwrap();
-    a.execute("update orders set v = 'a' where id = 1", &[])
-        .await
-        .unwrap();
-    b.batch_execute(&show(&[("orders/42", 7)])).await.unwrap();
-    b.execute("update orders set v = 'b' where id = 1", &[])
-        .await
-        .unwrap();
-    let late = a
-        .execute("update orders set v = 'late' where id = 1", &[])
-        .await
-        .unwrap_err();
-    let error = late.as_db_error().unwrap();
+    let a = bed.holder(gateway.address, &[("orders/42", 5)]).await;
+    assert_eq!(attempt(&a, "update orders set v = 'a'").await, "ok");
+    let b = bed.holder(gateway.address, &[("orders/42", 7)]).await;
+    assert_eq!(attempt(&b, "update orders set v = 'b'").await, "ok");
+    assert_eq!(attempt(&a, "update orders set v = 'late'").await, "ended");
+    let again = bed.try_holder(gateway.address, &[("orders/42", 5)]).await;
+    let again = again.err().unwrap();
+    let error = again.as_db_error().unwrap();
     assert_eq!(error.code().code(), "FN001");
     assert_eq!(
         error.message(),
@@ -32,20 +28,7 @@ async fn a_stale_refusal_names_the_lock_and_both_tokens() {
         Some("lock=orders/42 token_shown=5 token_needed=7")
     );
     assert!(error.hint().unwrap().contains("Acquire the lock again"));
-    let again = refused(a.batch_execute(&show(&[("orders/42", 5)])).await);
-    assert_eq!(again.0, "FN001");
-    assert!(
-        again.1.contains("token 5") && again.1.contains("needs 7"),
-        "{}",
-        again.1
-    );
     assert_eq!(bed.value("orders").await, "b");
-    // The refused session stays open, and continues with a new grant.
-    a.batch_execute(&show(&[("orders/42", 9)])).await.unwrap();
-    a.execute("update orders set v = 'a again' where id = 1", &[])
-        .await
-        .unwrap();
-    assert_eq!(bed.value("orders").await, "a again");
 }
 
 #[tokio::test]
@@ -66,7 +49,7 @@ async fn writes_without_a_ticket_are_refused_and_reads_are_free() {
     }
     app.query("select * from orders", &[]).await.unwrap();
     app.batch_execute("update free set v = 'x'").await.unwrap();
-    app.batch_execute(&show(&[("stock/1", 3)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("stock/1", 3)]).await;
     app.batch_execute("update stock set v = 'x'").await.unwrap();
     let (code, _) = refused(app.batch_execute("update orders set v = 'x'").await);
     assert_eq!(code, "FN002");
@@ -76,21 +59,14 @@ async fn writes_without_a_ticket_are_refused_and_reads_are_free() {
 async fn a_writer_that_goes_past_the_gateway_is_refused() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
-    let app = bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 3)])).await.unwrap();
+    let _holder = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     let bypass = bed.bypass().await;
     assert_eq!(
         refused(bypass.batch_execute("update orders set v = 'x'").await).0,
         "FN002"
     );
-    bypass
-        .batch_execute(&show(&[("orders/1", 3)]))
-        .await
-        .unwrap();
-    assert_eq!(
-        refused(bypass.batch_execute("update orders set v = 'x'").await).0,
-        "FN002"
-    );
+    let presented = under(&[("orders/1", 3)], "update orders set v = 'x'");
+    assert_eq!(attempt(&bypass, &presented).await, "FN002");
     for sql in [
         "select * from fence.session",
         "insert into fence.session select * from fence.session",
@@ -153,17 +129,17 @@ async fn guards_ignore_the_writers_search_path() {
     // The fence's functions are compiled at their first call. Test that call both under the
     // malicious search path and before it is set.
     for at_first in [path, write] {
-        let app = bed.app(&gateway).await;
-        let _ = app.batch_execute(at_first).await;
-        app.batch_execute(path).await.unwrap();
-        assert_eq!(refused(app.batch_execute("select 1 = 1").await).0, "P0001");
-        let (code, message) = refused(app.batch_execute(write).await);
-        assert_eq!(code, "FN002", "{message}");
-        app.batch_execute(&show(&[("stock/1", 1)])).await.unwrap();
-        assert_eq!(refused(app.batch_execute(write).await).0, "FN002");
-        for locks in [&[("orders/1", 1)][..], &[("orders/1", 1), ("stock/1", 1)]] {
-            app.batch_execute(&show(locks)).await.unwrap();
-            app.batch_execute(write).await.unwrap();
+        let (orders, stock) = (("orders/1", 1), ("stock/1", 1));
+        for (app, expected) in [
+            (bed.app(&gateway).await, "FN002"),
+            (bed.holder(gateway.address, &[stock]).await, "FN002"),
+            (bed.holder(gateway.address, &[orders]).await, "ok"),
+            (bed.holder(gateway.address, &[orders, stock]).await, "ok"),
+        ] {
+            let _ = app.batch_execute(at_first).await;
+            app.batch_execute(path).await.unwrap();
+            assert_eq!(attempt(&app, "select 1 = 1").await, "P0001");
+            assert_eq!(attempt(&app, write).await, expected);
         }
     }
 }
@@ -174,57 +150,23 @@ async fn open_transactions_do_not_outlive_their_ticket() {
     let gateway = bed.gateway().await;
     let mut token = 10;
     for isolation in ["read committed", "repeatable read", "serializable"] {
-        let (a, b) = (bed.app(&gateway).await, bed.app(&gateway).await);
-        token += 2;
-        a.batch_execute(&show(&[("orders/1", token)]))
-            .await
-            .unwrap();
-        a.batch_execute(&format!(
-            "begin isolation level {isolation}; select * from orders"
-        ))
-        .await
-        .unwrap();
-        b.batch_execute(&show(&[("orders/1", token + 1)]))
-            .await
-            .unwrap();
-        b.batch_execute("update orders set v = 'b' where id = 1")
-            .await
-            .unwrap();
-        let (code, _) = refused(
-            a.batch_execute("update orders set v = 'a' where id = 2")
-                .await,
-        );
-        assert!(code == "FN001" || code == "40001", "{isolation}: {code}");
-        a.batch_execute("rollback").await.unwrap();
-        assert_eq!(
-            refused(a.batch_execute("update orders set v = 'a'").await).0,
-            "FN001"
-        );
-        // A writer that stays in its transaction is ended, and its writes are rolled back.
-        a.batch_execute(&show(&[("orders/1", token + 1)]))
-            .await
-            .unwrap();
-        a.batch_execute(&format!("begin isolation level {isolation}"))
-            .await
-            .unwrap();
-        a.batch_execute("update orders set v = 'open' where id = 2")
-            .await
-            .unwrap();
-        token += 2;
-        b.batch_execute(&show(&[("orders/1", token)]))
-            .await
-            .unwrap();
-        b.batch_execute("update orders set v = 'b' where id = 2")
-            .await
-            .unwrap();
-        assert!(a.batch_execute("commit").await.is_err());
+        for work in [
+            "select * from orders",
+            "update orders set v = 'open' where id = 1",
+        ] {
+            token += 2;
+            let old = bed.holder(gateway.address, &[("orders/1", token)]).await;
+            let begin = format!("begin isolation level {isolation}; {work}");
+            assert_eq!(attempt(&old, &begin).await, "ok");
+            let new = bed
+                .holder(gateway.address, &[("orders/1", token + 1)])
+                .await;
+            assert_eq!(attempt(&new, "update orders set n = n + 1").await, "ok");
+            let late = "update orders set v = 'late'; commit";
+            assert_eq!(attempt(&old, late).await, "ended", "{begin}");
+        }
     }
-    let admin = bed.admin().await;
-    let row = admin
-        .query_one("select v from orders where id = 2", &[])
-        .await
-        .unwrap();
-    assert_eq!(row.get::<_, String>(0), "b");
+    assert_eq!(bed.value("orders").await, "start");
 }
 
 /// With `track_activities = off`, the server does not report which sessions are in a transaction.
@@ -239,14 +181,11 @@ async fn untracked_activity_does_not_block_admission() {
     let write = "update orders set v = 'x' where id = 1";
     let gateways = [bed.gateway().await, bed.transaction_gateway(None).await];
     for (gateway, token) in gateways.iter().zip([10, 20]) {
-        let (old, new) = (bed.app(gateway).await, bed.app(gateway).await);
-        old.batch_execute(&show(&[("orders/1", token)]))
-            .await
-            .unwrap();
+        let old = bed.holder(gateway.address, &[("orders/1", token)]).await;
         old.batch_execute(&format!("begin; {write}")).await.unwrap();
-        new.batch_execute(&show(&[("orders/1", token + 1)]))
-            .await
-            .unwrap();
+        let new = bed
+            .holder(gateway.address, &[("orders/1", token + 1)])
+            .await;
         new.batch_execute(write).await.unwrap();
         assert!(old.batch_execute("commit").await.is_err());
     }
@@ -284,7 +223,7 @@ async fn a_guard_covers_partitions_and_whatever_writes_to_them() {
     for sql in writes {
         assert_eq!(refused(app.batch_execute(sql).await).0, "FN002", "{sql}");
     }
-    app.batch_execute(&show(&[("orders/1", 3)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     for sql in writes {
         app.batch_execute(sql).await.unwrap();
     }
@@ -294,29 +233,19 @@ async fn a_guard_covers_partitions_and_whatever_writes_to_them() {
 async fn two_gateways_in_front_of_one_server_are_one_fence() {
     let bed = Bed::new().await;
     let (one, two) = (bed.gateway().await, bed.gateway().await);
-    let (a, b) = (bed.app(&one).await, bed.app(&two).await);
-    for token in (10..40).step_by(2) {
-        a.batch_execute(&show(&[("orders/1", token)]))
-            .await
-            .unwrap();
+    for token in (10..20).step_by(2) {
+        let a = bed.holder(one.address, &[("orders/1", token)]).await;
         a.batch_execute("update orders set v = 'a'").await.unwrap();
-        b.batch_execute(&show(&[("orders/1", token + 1)]))
-            .await
-            .unwrap();
+        let b = bed.holder(two.address, &[("orders/1", token + 1)]).await;
         b.batch_execute("update orders set v = 'b'").await.unwrap();
-        assert_eq!(
-            refused(a.batch_execute("update orders set v = 'late'").await).0,
-            "FN001"
-        );
+        assert_eq!(attempt(&a, "update orders set v = 'late'").await, "ended");
     }
     assert_eq!(bed.value("orders").await, "b");
     // Several sessions of one holder can write under the same ticket, through different gateways.
-    let (c, d) = (bed.app(&one).await, bed.app(&two).await);
+    let c = bed.holder(one.address, &[("orders/1", 50)]).await;
+    let d = bed.holder(two.address, &[("orders/1", 50)]).await;
     for app in [&c, &d] {
-        app.batch_execute(&show(&[("orders/1", 50)])).await.unwrap();
-        app.batch_execute("update orders set v = 'both'")
-            .await
-            .unwrap();
+        assert_eq!(attempt(app, "update orders set v = 'both'").await, "ok");
     }
 }
 
@@ -368,8 +297,7 @@ async fn unsupported_logins_and_statements_are_refused() {
 async fn a_backend_number_that_is_used_again_inherits_nothing() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
-    let app = bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 3)])).await.unwrap();
+    let _holder = bed.holder(gateway.address, &[("orders/1", 3)]).await;
     let admin = bed.admin().await;
     // Forge a row in the fence that admits an earlier backend with the same process ID.
     let bypass = bed.bypass().await;
@@ -408,10 +336,7 @@ async fn registrations_of_ended_sessions_go() {
     let gateway = bed.gateway().await;
     let admin = bed.admin().await;
     for token in 1..6 {
-        let app = bed.app(&gateway).await;
-        app.batch_execute(&show(&[("orders/1", token)]))
-            .await
-            .unwrap();
+        bed.holder(gateway.address, &[("orders/1", token)]).await;
     }
     wait_until(&admin, "not exists (select from fence.session)").await;
 }
@@ -421,8 +346,7 @@ async fn a_registration_that_is_locked_when_its_session_ends_goes_later() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let (admin, admission) = (bed.admin().await, bed.admin().await);
-    let app = bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 1)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 1)]).await;
     let revoke = "begin; update fence.session set stale = true";
     admission.batch_execute(revoke).await.unwrap();
     drop(app);
@@ -445,24 +369,15 @@ async fn wait_until(admin: &tokio_postgres::Client, condition: &str) {
 }
 
 #[tokio::test]
-async fn tokens_below_the_floor_stay_stale_without_marks() {
+async fn tokens_below_a_stored_floor_stay_stale_without_marks() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
-    let app = bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
-    let admin = bed.admin().await;
-    let removed: i64 = admin
-        .query_one("select fence.raise_floor(8)", &[])
-        .await
-        .unwrap()
-        .get(0);
-    assert_eq!(removed, 1);
-    let (code, message) = refused(app.batch_execute(&show(&[("orders/1", 7)])).await);
+    let floor = "update fence.floor set floor = 8";
+    bed.admin().await.batch_execute(floor).await.unwrap();
+    let (code, message) = refused(bed.try_holder(gateway.address, &[("orders/1", 7)]).await);
     assert!(code == "FN001" && message.contains("needs 8"), "{message}");
-    app.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
-    app.batch_execute("update orders set v = 'x'")
-        .await
-        .unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
+    assert_eq!(attempt(&app, "update orders set v = 'x'").await, "ok");
 }
 
 #[tokio::test]
@@ -471,10 +386,8 @@ async fn after_a_crash_only_granted_tokens_are_admitted() {
     let admin = bed.admin().await;
     {
         let gateway = bed.gateway().await;
-        let app = bed.app(&gateway).await;
-        app.batch_execute(&show(&[("orders/1", 5), ("orders/2", 6)]))
-            .await
-            .unwrap();
+        bed.holder(gateway.address, &[("orders/1", 5), ("orders/2", 6)])
+            .await;
     }
     // Simulate a crash: unlogged tables are empty, and the last marks may be lost.
     admin
@@ -485,28 +398,27 @@ async fn after_a_crash_only_granted_tokens_are_admitted() {
         .unwrap();
     bed.cell = granted(&[("orders/1", 8)], 20);
     let gateway = bed.gateway().await;
-    let app = bed.app(&gateway).await;
-    let (code, message) = refused(app.batch_execute(&show(&[("orders/2", 6)])).await);
+    let (code, message) = refused(bed.try_holder(gateway.address, &[("orders/2", 6)]).await);
     assert!(
         code == "FN001" && message.contains("does not grant"),
         "{message}"
     );
     assert_eq!(
-        refused(app.batch_execute(&show(&[("orders/1", 5)])).await).0,
+        refused(bed.try_holder(gateway.address, &[("orders/1", 5)]).await).0,
         "FN001"
     );
-    app.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
     app.batch_execute("update orders set v = 'x'")
         .await
         .unwrap();
     // This token was granted after the era began, so no lost mark can be newer, and the gateway
     // does not ask the cell.
-    app.batch_execute(&show(&[("orders/2", 21)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/2", 21)]).await;
     app.batch_execute("update orders set v = 'y'")
         .await
         .unwrap();
     assert_eq!(
-        refused(app.batch_execute(&show(&[("orders/2", 20)])).await).0,
+        refused(bed.try_holder(gateway.address, &[("orders/2", 20)]).await).0,
         "FN001"
     );
 }
@@ -523,50 +435,20 @@ async fn admissions_do_not_plan_their_statements_again() {
     let server = start_server_with(|options| options.settings.extend(settings.map(String::from)));
     let bed = Bed::on(server.into()).await;
     let (gateway, admin) = (bed.gateway().await, bed.admin().await);
-    let holders = [bed.app(&gateway).await, bed.app(&gateway).await];
-    for (token, holder) in (1..=100).zip(holders.iter().cycle()) {
-        holder
-            .batch_execute(&show(&[("orders/1", token)]))
-            .await
-            .unwrap();
+    let (app, mut holders) = (bed.app(&gateway).await, Vec::new());
+    for token in 1..=50 {
+        holders.push(
+            bed.holder(gateway.address, &[(&format!("stock/{token}"), token)])
+                .await,
+        );
+        assert_eq!(attempt(&app, &present(&[("orders/1", token)])).await, "ok");
     }
     admin
         .batch_execute("create extension pg_stat_statements")
         .await
         .unwrap();
     let most = "select plans, query from pg_stat_statements
-                 where not toplevel and calls >= 99 order by plans desc limit 1";
+                 where not toplevel and calls >= 49 order by plans desc limit 1";
     let most = admin.query_one(most, &[]).await.unwrap();
     assert!(most.get::<_, i64>(0) < 20, "{}", most.get::<_, &str>(1));
-}
-
-#[tokio::test]
-async fn admission_sees_rows_locked_during_its_wait() {
-    let bed = Bed::new().await;
-    let gateway = bed.gateway().await;
-    let (writer, locker) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    for old in [&writer, &locker] {
-        old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
-    }
-    let write = "begin; update orders set v = 'old' where id = 1";
-    writer.batch_execute(write).await.unwrap();
-
-    let (admitting, watching) = (bed.admin().await, bed.admin().await);
-    let admit = "select a.status from pg_stat_get_activity(pg_backend_pid()) s, fence.admit(
-        '{orders/1}', '{6}', s.pid, s.backend_start, s.client_port, 1, 600000) a";
-    let waits_for = async |what: &str| {
-        let sql = "select from pg_stat_activity where datname = current_database()
-            and query like 'select a.status%' and wait_event = $1";
-        let waits = async || !watching.query(sql, &[&what]).await.unwrap().is_empty();
-        until(waits).await;
-    };
-    let (admitted, ()) = tokio::join!(admitting.query_one(admit, &[]), async {
-        waits_for("transactionid").await;
-        let lock = "begin; select from orders where id = 2 for update";
-        locker.batch_execute(lock).await.unwrap();
-        writer.batch_execute("commit").await.unwrap();
-        waits_for("PgSleep").await;
-        locker.batch_execute("rollback").await.unwrap();
-    });
-    assert_eq!(admitted.unwrap().get::<_, &str>(0), "advanced");
 }

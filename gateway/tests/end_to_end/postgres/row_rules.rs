@@ -5,10 +5,11 @@ use gateway::backend::postgres::sql::guard_sql;
 use gateway::rules::{TableLock, TableRule};
 use gateway::telemetry::findings::Severity;
 
-use crate::common::flood::{Writers, flood, flooded_bed, rounds};
+use crate::common::flood::{Tickets, Writers, flood, flooded_bed, rounds};
 use crate::common::mysql::{self, MysqlBed, is_mysql, run};
 use crate::common::raw::{Raw, msg, query};
-use crate::common::{Bed, Running, refused, show};
+use crate::common::{Bed, Running, attempt, refused};
+use crate::postgres::unbound::{Unbound, registered};
 
 const TABLES: &str = "
     create table notes (id bigint primary key, v text);
@@ -132,7 +133,8 @@ async fn guarded_bed() -> Bed {
     bed
 }
 
-async fn each_row_needs_its_own_lock(bed: &Bed, gateway: &Running) {
+/// `late` is the result of a stale holder's write.
+async fn each_row_needs_its_own_lock(bed: &Bed, gateway: &Running, late: &str) {
     let app = bed.app(gateway).await;
     let (code, message) = refused(app.batch_execute(WRITES[0].0).await);
     assert!(
@@ -146,7 +148,7 @@ async fn each_row_needs_its_own_lock(bed: &Bed, gateway: &Running) {
         (EU, 5),
         (US, 5),
     ];
-    app.batch_execute(&show(&carried)).await.unwrap();
+    let app = bed.holder(gateway.address, &carried).await;
     for (sql, named) in WRITES {
         let done = app.batch_execute(sql).await;
         if named.is_empty() {
@@ -160,18 +162,15 @@ async fn each_row_needs_its_own_lock(bed: &Bed, gateway: &Running) {
         }
     }
     // A newer holder of one lock makes all tickets of the session stale.
-    let next = bed.app(gateway).await;
-    next.batch_execute(&show(&[("notes/1", 6)])).await.unwrap();
+    let next = bed.holder(gateway.address, &[("notes/1", 6)]).await;
     next.batch_execute("update notes set v = 'next' where id = 1")
         .await
         .unwrap();
     for id in [1, 3] {
         let sql = format!("update notes set v = 'late' where id = {id}");
-        let (code, message) = refused(app.batch_execute(&sql).await);
-        assert!(code == "FN001" && message.contains("notes/1"), "{message}");
+        assert_eq!(attempt(&app, &sql).await, late);
     }
-    let mut raw = bed.raw(gateway.address).await;
-    raw.outcome(&query(&show(&[("notes/7", 7)])), 1).await;
+    let mut raw = bed.raw_holder(gateway.address, &[("notes/7", 7)]).await;
     assert_eq!(copy(&mut raw, "7\tx\n").await, ["done COPY 1"]);
     let said = copy(&mut raw, "7\tx\n8\tx\n").await;
     assert!(said[0].starts_with("error 23505"), "{said:?}");
@@ -191,13 +190,13 @@ async fn copy(raw: &mut Raw, rows: &str) -> Vec<String> {
 #[tokio::test]
 async fn a_write_to_a_row_needs_the_lock_that_its_columns_name() {
     let bed = guarded_bed().await;
-    each_row_needs_its_own_lock(&bed, &bed.gateway().await).await;
+    each_row_needs_its_own_lock(&bed, &bed.gateway().await, "ended").await;
 }
 
 #[tokio::test]
 async fn row_lock_is_required_in_transaction_mode() {
     let bed = guarded_bed().await;
-    each_row_needs_its_own_lock(&bed, &bed.transaction_gateway(None).await).await;
+    each_row_needs_its_own_lock(&bed, &bed.transaction_gateway(None).await, "FN001").await;
 }
 
 /// PostgreSQL hides the rows that a MERGE moves between partitions from statement triggers.
@@ -205,17 +204,14 @@ async fn row_lock_is_required_in_transaction_mode() {
 async fn a_merge_across_partitions_needs_both_locks() {
     let bed = guarded_bed().await;
     let gateway = bed.gateway().await;
-    let (bare, old, new) = (
-        bed.app(&gateway).await,
-        bed.app(&gateway).await,
-        bed.app(&gateway).await,
-    );
-    old.batch_execute(&show(&[(EU, 5), (US, 5)])).await.unwrap();
+    let bare = bed.app(&gateway).await;
+    // No successor ends this session, so only the triggers refuse its writes.
+    let old = registered(&bed, &[(EU, 5), (US, 5)]).await;
     let row = "insert into parts values ('eu', '00000000-0000-0000-0000-00000000000a', 'a')";
     old.batch_execute(row).await.unwrap();
     let (code, message) = refused(bare.batch_execute(MOVING_MERGE).await);
     assert!(code == "FN002" && message.contains(EU), "{message}");
-    new.batch_execute(&show(&[(EU, 6)])).await.unwrap();
+    let new = bed.holder(gateway.address, &[(EU, 6)]).await;
     let (code, message) = refused(old.batch_execute(MOVING_MERGE).await);
     assert!(code == "FN001" && message.contains(EU), "{message}");
     // Moving a row between partitions needs the locks of its old and new values, even if the target
@@ -275,14 +271,13 @@ async fn columns_without_one_text_form_are_refused() {
         .await
         .unwrap();
     let gateway = bed.gateway().await;
-    let app = bed.app(&gateway).await;
     admin
         .batch_execute("grant all on odd to public")
         .await
         .unwrap();
-    app.batch_execute(&show(&[("it's/1.50/x\\2.00", 3)]))
-        .await
-        .unwrap();
+    let app = bed
+        .holder(gateway.address, &[("it's/1.50/x\\2.00", 3)])
+        .await;
     let insert = "insert into odd (s, \"Or d\"\"er\", d) values (1.5, 'x', 2)";
     app.batch_execute(insert).await.unwrap();
 
@@ -325,19 +320,15 @@ async fn columns_without_one_text_form_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_stale_write_takes_effect_under_row_rules() {
-    let bed = flooded_bed().await;
-    bed.guard("orders", "orders/{id}").await;
-    let (one, two) = (bed.gateway().await, bed.gateway().await);
-    let tally = flood(
-        &bed,
-        [one.address, two.address],
-        Writers::All,
-        rounds(),
-        false,
-    )
-    .await;
-    eprintln!("{tally:?}");
-    assert_eq!(tally.stale, 0);
+    for way in [Tickets::Startup, Tickets::Unbound(Unbound::Registration)] {
+        let bed = flooded_bed().await;
+        bed.guard("orders", "orders/{id}").await;
+        let (one, two) = (bed.gateway().await, bed.gateway().await);
+        let gateways = [one.address, two.address];
+        let tally = flood(&bed, gateways, Writers::All, way, rounds(), false).await;
+        eprintln!("{way:?}: {tally:?}");
+        assert_eq!(tally.stale, 0, "{way:?}");
+    }
 }
 
 /// Writes in MariaDB of a session with tickets for `notes/1` and `notes/2`. Each has a part of its
@@ -416,7 +407,7 @@ async fn row_lock_is_required_in_mariadb() {
     let (code, _) = mysql::refused(run(&mut app, "delete from notes where id = 1").await);
     assert_eq!(code, "FN002");
     let carried = [("notes/1", 5), ("notes/2", 5), ("odd/1.50/x y", 5)];
-    run(&mut app, &bed.show(&carried)).await.unwrap();
+    let mut app = bed.holder(gateway.address, &carried).await;
     for (sql, named) in MARIADB_WRITES {
         let done = run(&mut app, &sql.replace("{db}", &database)).await;
         if named.is_empty() {
@@ -431,10 +422,13 @@ async fn row_lock_is_required_in_mariadb() {
     }
     let insert = "insert into it_s values (1.5, 'x y')";
     run(&mut app, insert).await.unwrap();
-    let mut next = bed.app(&gateway).await;
-    run(&mut next, &bed.show(&[("notes/1", 6)])).await.unwrap();
-    let late = run(&mut app, "update notes set v = 'late' where id = 1").await;
-    assert_eq!(mysql::refused(late).0, "FN001");
+    bed.holder(gateway.address, &[("notes/1", 6)]).await;
+    assert!(
+        run(&mut app, "update notes set v = 'late' where id = 1")
+            .await
+            .is_err()
+    );
+    assert_eq!(bed.value("notes").await, "x");
 
     // A row that a foreign key's cascade changes must need the same lock as the row that it
     // references.

@@ -14,7 +14,8 @@ use gateway::net::upstream::InstallError;
 use gateway::telemetry::findings::{Finding, Severity};
 use tokio_postgres::Client;
 
-use crate::common::{Bed, refused, show};
+use crate::common::{Bed, refused};
+use crate::postgres::unbound::registered;
 
 /// Returns a guard rule in the form of the configuration file.
 pub(crate) fn rule(table: &str, lock: &str) -> String {
@@ -100,9 +101,11 @@ async fn a_merge_beside_another_write_is_guarded() {
         grant all on parts, parts_0 to public";
     run(&admin, parts).await;
     let gateway = bed.gateway().await;
-    let (old, new) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    run(&old, &show(&[("orders/1", 5), ("orders/9", 5)])).await;
-    run(&new, &show(&[("orders/1", 6), ("orders/9", 6)])).await;
+    // No successor ends this session, so only the triggers refuse its writes.
+    let old = registered(&bed, &[("orders/1", 5), ("orders/9", 5)]).await;
+    let new = bed
+        .holder(gateway.address, &[("orders/1", 6), ("orders/9", 6)])
+        .await;
     for as_earlier in [false, true] {
         if as_earlier {
             let hides = "create or replace function fence.hides_merged_rows() returns boolean

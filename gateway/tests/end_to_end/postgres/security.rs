@@ -9,7 +9,7 @@ use gateway::backend::postgres::check::check;
 use gateway::config::{Config, PostgresConfig, TlsFiles, Upstream, UpstreamTls};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
-use crate::common::{Bed, certificate, refused, show, start_server_with, try_connect};
+use crate::common::{Bed, certificate, refused, start_server_with, try_connect};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn required_tls_refuses_clients_without_it() {
@@ -175,8 +175,7 @@ async fn own_logins_use_verify_ca_and_a_client_certificate() {
     }
 
     let gateway = bed.gateway_with(|it| *it = config).await;
-    let app = bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     app.batch_execute("update orders set v = 'x'")
         .await
         .unwrap();

@@ -8,13 +8,15 @@ use gateway::config::{FenceMode, LockService, Upstream};
 use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
-use tokio_postgres::Client;
+use tokio_postgres::{Client, Error};
 
 use crate::common::flood::{length, mutate};
-use crate::common::raw::query;
-use crate::common::{Bed, Running, connect, refused, show, start_server, until};
-use crate::postgres::batches::{Gate, WRITE, local};
+use crate::common::{
+    Bed, Running, connect, refused, start_server, try_connect, until, with_startup_tickets,
+};
+use crate::postgres::batches::{Gate, WRITE};
 use crate::postgres::schema::{code, run};
+use crate::postgres::transaction_tickets::local;
 
 /// A test fixture with a database, a cell, and one gateway of each mode that sweeps old marks
 /// continuously.
@@ -55,6 +57,12 @@ impl Swept {
 
     async fn acquire(&self, lock: &str) -> LockGuard {
         self.locks.lock(lock).acquire().await.unwrap()
+    }
+
+    /// Connects with a start-up ticket.
+    async fn connect(&self, gateway: &Running, ticket: &str) -> Result<Client, Error> {
+        let url = self.bed.url("app", gateway.address);
+        try_connect(&with_startup_tickets(&url, ticket)).await
     }
 
     /// Acquires a lock, writes once under it and releases it. Returns the lock's ticket.
@@ -99,10 +107,6 @@ fn ticket(guard: &LockGuard) -> String {
     guard.ticket().unwrap().to_string()
 }
 
-fn for_session(ticket: &str) -> String {
-    format!("set fence.ticket = '{ticket}'")
-}
-
 fn for_transaction(ticket: &str) -> String {
     format!("set local fence.ticket = '{ticket}'")
 }
@@ -110,15 +114,16 @@ fn for_transaction(ticket: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_tickets_stay_refused_after_their_marks_are_swept() {
     let swept = Swept::new(Bed::new().await).await;
-    let (app, paused) = (swept.bed.app(&swept.rows), swept.bed.app(&swept.pooled));
-    let (app, paused, connected) = (app.await, paused.await, swept.bed.app(&swept.rows).await);
-    for (client, lock) in [(&paused, "orders/1"), (&connected, "orders/2")] {
+    let app = swept.bed.app(&swept.rows).await;
+    let (mut stale, mut sessions) = (Vec::new(), Vec::new());
+    for (gateway, lock) in [(&swept.pooled, "orders/1"), (&swept.rows, "orders/2")] {
         let guard = swept.acquire(lock).await;
-        run(client, &for_session(&ticket(&guard))).await;
+        sessions.push(swept.connect(gateway, &ticket(&guard)).await.unwrap());
+        stale.push(ticket(&guard));
         guard.release().await.unwrap();
     }
-    let mut stale = Vec::new();
-    for lock in ["orders/1", "orders/1", "orders/2", "orders/3"] {
+    let [paused, connected] = sessions.try_into().unwrap();
+    for lock in ["orders/1", "orders/1", "orders/3"] {
         stale.push(swept.use_once(&app, lock).await);
     }
     let highest = swept.number("select fence.highest()").await;
@@ -126,15 +131,15 @@ async fn stale_tickets_stay_refused_after_their_marks_are_swept() {
     // The sweep keeps the highest mark, and any mark whose ticket a connected session still uses.
     swept.until_marks_are(&["orders/2", "orders/3"]).await;
     assert_eq!(code(&paused, WRITE).await, "FN001");
-    assert_eq!(code(&connected, WRITE).await, "FN001");
     drop(connected);
     swept.until_marks_are(&["orders/3"]).await;
     assert_eq!(swept.number("select count(*) from fence.epoch").await, 1);
     assert_eq!(swept.number("select fence.highest()").await, highest);
-    for ticket in &stale[..3] {
-        assert_eq!(code(&app, &for_session(ticket)).await, "FN001");
+    for ticket in &stale[..4] {
         assert_eq!(code(&app, &for_transaction(ticket)).await, "FN001");
-        assert_eq!(code(&paused, &for_session(ticket)).await, "FN001");
+        for gateway in [&swept.rows, &swept.pooled] {
+            assert_eq!(refused(swept.connect(gateway, ticket).await).0, "FN001");
+        }
     }
     // The sweep also removes any row that a refused ticket left in the fence.
     swept.until_marks_are(&["orders/3"]).await;
@@ -154,16 +159,15 @@ async fn long_term_holders_survive_sweeps_and_compaction() {
     }
     let [permit, a, b, c, unseen] = [0, 1, 2, 3, 4].map(|at| ticket(&guards[at]));
     let mut holders = Vec::new();
-    for (gateway, present) in [
-        (&swept.pooled, for_session(&permit)),
-        (&swept.rows, for_session(&a)),
-        (&swept.pooled, for_session(&b)),
-        (&swept.rows, format!("begin; {}", for_transaction(&c))),
+    for (gateway, ticket) in [
+        (&swept.pooled, &permit),
+        (&swept.rows, &a),
+        (&swept.pooled, &b),
     ] {
-        let holder = swept.bed.app(gateway).await;
-        run(&holder, &present).await;
-        holders.push(holder);
+        holders.push(swept.connect(gateway, ticket).await.unwrap());
     }
+    holders.push(swept.bed.app(&swept.rows).await);
+    run(&holders[3], &format!("begin; {}", for_transaction(&c))).await;
     let app = swept.bed.app(&swept.rows).await;
     swept.pile_up(20_000).await;
     let piled_up = swept.number(SIZE).await;
@@ -188,7 +192,7 @@ async fn long_term_holders_survive_sweeps_and_compaction() {
 async fn an_admission_notices_a_sweep_that_overtakes_it() {
     let (single, batch) = (
         "for i in 1 .. n loop\n    loop",
-        "from wanted\n          on conflict",
+        "from wanted\n        on conflict",
     );
     let gated_single = format!("perform public.gate(tokens); {single}");
     let gated_batch = "from wanted where public.gate(tokens) on conflict";
@@ -201,19 +205,17 @@ async fn an_admission_notices_a_sweep_that_overtakes_it() {
         let gate = Gate::new(&bed, 5).await;
         mutate(&bed, function, at, gated).await;
         let (one, two) = (bed.gateway().await, bed.gateway().await);
-        let mut old = bed.raw(one.address).await;
-        old.send(&query(&show(&tickets[..count]))).await;
-        gate.reached().await;
-
-        let (new, admin) = (bed.app(&two).await, bed.admin().await);
-        run(&new, &show(&[("orders/1", 7)])).await;
-        run(&new, "reset fence.ticket").await;
-        run(&admin, "select fence.raise_horizon(8)").await;
-        let removed = admin.query_one("select fence.remove_marks('{orders/1}', '{7}')", &[]);
-        assert_eq!(removed.await.unwrap().get::<_, i64>(0), 1);
-        gate.open().await;
-        let said = old.outcome(b"", 1).await;
-        assert!(said[0].starts_with("FN001"), "{function}: {said:?}");
+        let overtake = async {
+            gate.reached().await;
+            let (new, admin) = (bed.app(&two).await, bed.admin().await);
+            run(&new, &local("orders/1", 7)).await;
+            run(&admin, "select fence.raise_horizon(8)").await;
+            let removed = admin.query_one("select fence.remove_marks('{orders/1}', '{7}')", &[]);
+            assert_eq!(removed.await.unwrap().get::<_, i64>(0), 1);
+            gate.open().await;
+        };
+        let (old, ()) = tokio::join!(bed.try_holder(one.address, &tickets[..count]), overtake);
+        assert_eq!(refused(old).0, "FN001", "{function}");
     }
 }
 
@@ -221,8 +223,8 @@ async fn an_admission_notices_a_sweep_that_overtakes_it() {
 async fn a_mark_that_stays_for_a_session_keeps_its_pass() {
     let bed = Bed::new().await;
     let (admin, gateway) = (bed.admin().await, bed.gateway().await);
-    let (session, late) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    run(&session, &show(&[("orders/1", 5)])).await;
+    let _session = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    let late = bed.app(&gateway).await;
     run(&late, &format!("begin; {}", local("orders/1", 5))).await;
     run(&admin, "select fence.raise_horizon(8)").await;
     let removed = admin.query_one("select fence.remove_marks('{orders/1}', '{5}')", &[]);
@@ -230,7 +232,7 @@ async fn a_mark_that_stays_for_a_session_keeps_its_pass() {
     let passes = admin.query_one("select count(*) from fence.epoch", &[]);
     assert_eq!(passes.await.unwrap().get::<_, i64>(0), 1);
 
-    run(&session, &show(&[("orders/1", 9)])).await;
+    bed.holder(gateway.address, &[("orders/1", 9)]).await;
     assert_eq!(code(&late, WRITE).await, "FN001");
 }
 
@@ -263,8 +265,11 @@ async fn sweeps_during_batches_refuse_only_stale_tickets() {
                     app.batch_execute(&sql).await
                 }
                 _ => {
-                    app.batch_execute(&for_session(ticket)).await?;
-                    app.batch_execute(WRITE).await
+                    swept
+                        .connect(gateway, ticket)
+                        .await?
+                        .batch_execute(WRITE)
+                        .await
                 }
             };
             let mut stale = Vec::new();

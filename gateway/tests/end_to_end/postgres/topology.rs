@@ -19,7 +19,8 @@ use tokio_postgres::{Client, NoTls};
 use crate::common::haproxy::Haproxy;
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::{
-    Bed, Running, certificate, connect, refused, run_gateway, show, ticket, try_connect, until,
+    Bed, Running, certificate, connect, refused, run_gateway, ticket, try_connect, under, until,
+    with_startup_tickets,
 };
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
@@ -99,11 +100,9 @@ async fn port_of(session: &Client) -> u16 {
     row.unwrap().get::<_, i32>(0).try_into().unwrap()
 }
 
-/// Logs in at this URL, presents the ticket and writes to a guarded table.
+/// Logs in at this URL with a start-up ticket, and writes to a guarded table.
 async fn write(url: &str, ticket: &str) -> Result<Client, tokio_postgres::Error> {
-    let session = try_connect(url).await?;
-    let show = format!("set fence.ticket = '{ticket}'");
-    session.batch_execute(&show).await?;
+    let session = try_connect(&with_startup_tickets(url, ticket)).await?;
     session.batch_execute(WRITE).await?;
     Ok(session)
 }
@@ -294,16 +293,11 @@ async fn no_ticket_is_admitted_behind_a_stray_pooler() {
     let pooler = PrivatePooler::start(pair.standby.port(), 2);
     let gateway = pair.bed.transaction_gateway(Some(&pooler)).await;
     let url = pair.bed.url("app", gateway.address);
-    let option = format!("?options=-cfence.ticket%3D{}", ticket("orders/1", 5));
-    assert_eq!(
-        refused(try_connect(&format!("{url}{option}")).await).0,
-        "FN004"
-    );
-    let session = connect(&url).await;
-    let for_session = show(&[("orders/1", 5)]);
-    let for_transaction = format!("begin; {}", for_session.replace("set ", "set local "));
-    for sql in [for_session, for_transaction] {
-        let (code, message) = refused(session.batch_execute(&sql).await);
+    let (session, tickets) = (connect(&url).await, [("orders/1", 5)]);
+    for (code, message) in [
+        refused(pair.bed.try_holder(gateway.address, &tickets).await),
+        refused(session.batch_execute(&under(&tickets, WRITE)).await),
+    ] {
         assert!(
             code == "FN004" && message.contains("another server"),
             "{message}"
@@ -312,11 +306,12 @@ async fn no_ticket_is_admitted_behind_a_stray_pooler() {
     assert_eq!(marks(&pair.bed).await, 0);
 }
 
-/// Logs in, and returns the session with the address that it comes from.
+/// Logs in with a ticket, and returns the session with the address that it comes from.
 async fn log_in_from(bed: &Bed, to: SocketAddr) -> (Client, String) {
     let stream = TcpStream::connect(to).await.unwrap();
     let from = stream.local_addr().unwrap().to_string();
-    let config: tokio_postgres::Config = bed.url("app", to).parse().unwrap();
+    let url = with_startup_tickets(&bed.url("app", to), &ticket("orders/1", 5));
+    let config: tokio_postgres::Config = url.parse().unwrap();
     let (session, connection) = config.connect_raw(stream, NoTls).await.unwrap();
     tokio::spawn(connection);
     (session, from)
@@ -335,11 +330,7 @@ async fn the_proxy_protocol_names_the_real_client() {
         balancer("source 127.0.0.3 send-proxy-v2"),
     );
     for to in [v1.address, v2.address, gateway.address] {
-        let (session, from) = log_in_from(&bed, to).await;
-        session
-            .batch_execute(&show(&[("orders/1", 5)]))
-            .await
-            .unwrap();
+        let (_session, from) = log_in_from(&bed, to).await;
         page_says(&bed, "/clients", &[&from]).await;
     }
     // A trusted proxy's address must send the PROXY header, and no other address may.

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
 use crate::common::tamper::Misspelling;
-use crate::common::{Bed, Running, connect, granted, refused, show};
+use crate::common::{Bed, Running, attempt, granted, refused, ticket, under};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
@@ -42,24 +42,18 @@ pub(crate) async fn ways(bed: &Bed) -> [Way; 2] {
 }
 
 pub(crate) async fn holder(bed: &Bed, way: &Way, token: u64) -> Raw {
-    let mut raw = bed.raw(way.gateway.address).await;
-    let said = raw.outcome(&query(&show(&[("orders/1", token)])), 1).await;
-    assert_eq!(said, ["done SET"], "{} {token}", way.name);
-    raw
+    bed.raw_holder(way.gateway.address, &[("orders/1", token)])
+        .await
 }
 
 #[tokio::test]
 async fn a_stale_refusal_names_the_lock_and_both_tokens() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
-        let (a, b) = (bed.app(&way.gateway).await, bed.app(&way.gateway).await);
-        a.batch_execute(&show(&[("orders/42 ü", token)]))
-            .await
-            .unwrap();
+        let address = way.gateway.address;
+        let a = bed.holder(address, &[("orders/42 ü", token)]).await;
         a.batch_execute(WRITE).await.unwrap();
-        b.batch_execute(&show(&[("orders/42 ü", token + 1)]))
-            .await
-            .unwrap();
+        let b = bed.holder(address, &[("orders/42 ü", token + 1)]).await;
         b.batch_execute("update orders set v = 'b' where id = 1")
             .await
             .unwrap();
@@ -75,15 +69,14 @@ async fn a_stale_refusal_names_the_lock_and_both_tokens() {
             )
         );
         assert!(error.hint().unwrap().contains("Acquire the lock again"));
-        let again = a.batch_execute(&show(&[("orders/42 ü", token)])).await;
+        let again = bed.try_holder(address, &[("orders/42 ü", token)]).await;
         assert_eq!(refused(again).0, "FN001");
         assert_eq!(bed.value("orders").await, "b");
-        // The refused session stays open, reads, and continues with a new grant.
-        a.batch_execute("select 1").await.unwrap();
-        a.batch_execute(&show(&[("orders/42 ü", token + 2)]))
-            .await
-            .unwrap();
-        a.batch_execute(WRITE).await.unwrap();
+        // The refused session stays open, and no ticket lets it continue.
+        let with_new_grant = under(&[("orders/42 ü", token + 1)], WRITE);
+        for sql in ["select 1", &with_new_grant] {
+            assert_eq!(attempt(&a, sql).await, "FN001", "{}: {sql}", way.name);
+        }
     }
 }
 
@@ -92,8 +85,8 @@ async fn sharing_a_holders_connection_allows_no_writes() {
     let bed = Bed::new().await;
     for pooler in [None, Some(PrivatePooler::start(bed.server.port(), 1))] {
         let gateway = bed.transaction_gateway(pooler.as_ref()).await;
-        let (with, without) = (bed.app(&gateway).await, bed.app(&gateway).await);
-        with.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+        let with = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+        let without = bed.app(&gateway).await;
         for _ in 0..5 {
             with.batch_execute(WRITE).await.unwrap();
             let (code, message) = refused(without.batch_execute(WRITE).await);
@@ -108,11 +101,9 @@ async fn sharing_a_holders_connection_allows_no_writes() {
             _ => false,
         });
         assert!(clean, "{rows:?}");
-        // Another table needs another lock, and released tickets cover nothing.
+        // Another table needs another lock.
         let (code, _) = refused(with.batch_execute("update stock set v = 'x'").await);
         assert_eq!(code, "FN002");
-        with.batch_execute("reset fence.ticket").await.unwrap();
-        assert_eq!(refused(with.batch_execute(WRITE).await).0, "FN002");
     }
 }
 
@@ -297,11 +288,7 @@ async fn every_kind_of_transaction_gets_the_tickets() {
                 unexpected.count() <= usize::from(name.contains("error")),
                 "{context}"
             );
-            // The next ticket is accepted at once, and replaces the old one.
-            let said = raw
-                .outcome(&query(&show(&[("orders/1", token + 1)])), 1)
-                .await;
-            assert_eq!(said, ["done SET"], "after {context}");
+            assert_eq!(raw.attempt(WRITE).await, "ok", "after {context}");
         }
     }
 }
@@ -358,9 +345,7 @@ async fn a_failed_ticket_injection_returns_an_error() {
             });
         })
         .await;
-    let mut raw = bed.raw(gateway.address).await;
-    let presented = query(&show(&[("orders/1", 5)]));
-    assert_eq!(raw.outcome(&presented, 1).await, ["done SET"]);
+    let mut raw = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
     let copy = [
         query("copy orders from stdin"),
         msg(b'd', b"x\n"),
@@ -383,29 +368,23 @@ async fn a_failed_ticket_injection_returns_an_error() {
 async fn forged_or_stale_passes_are_refused() {
     let bed = Bed::new().await;
     let gateway = bed.transaction_gateway(None).await;
-    let (a, b) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    a.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
-    // Use the format of gateways before version 5 of the fence, which may still be running.
-    let passes = "select format('{%s} %s',
-        (select string_agg(substr(name, 15), ',' order by name) from pg_cursors
-          where starts_with(name, 'fence.pass')),
-        (select string_agg(substr(name, 16), '' order by name) from pg_cursors
-          where starts_with(name, 'fence.word')))";
-    let passes: String = a.query_one(passes, &[]).await.unwrap().get(0);
-    let bypass = bed.bypass().await;
-    let write = format!("begin; set local fence.told = '{passes}'; {WRITE}; commit");
+    let (app, bypass) = (bed.app(&gateway).await, bed.bypass().await);
+    let passes = "select set_config('fence.ticket', $1, true)";
+    let passes = app.query_one(passes, &[&ticket("orders/1", 5)]).await;
+    let passes: String = passes.unwrap().get(0);
+    let write = format!("set local fence.ticket = '{passes}'; {WRITE}");
     bypass.batch_execute(&write).await.unwrap();
-    b.batch_execute(&show(&[("orders/1", 6)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 6)]).await;
     let unknown = "{00000000-0000-4000-8000-000000000000} 6:6f72646572732f31";
     for (passes, code) in [
         (passes.as_str(), "FN001"),
         (unknown, "FN002"),
         ("{}", "FN002"),
         ("{null}", "FN002"),
-        ("6", "22P02"),
-        ("6:6f72646572732f31", "22P02"),
+        ("{6}", "22P02"),
+        ("6:6f72646572732f31", "FN002"),
     ] {
-        let sql = format!("set fence.told = '{passes}'; {WRITE}");
+        let sql = format!("set local fence.ticket = '{passes}'; {WRITE}");
         assert_eq!(
             refused(bypass.batch_execute(&sql).await).0,
             code,
@@ -421,9 +400,8 @@ async fn forged_or_stale_passes_are_refused() {
 async fn one_stale_ticket_of_several_stops_all_writes() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
-        let a = bed.app(&way.gateway).await;
         let set = [("orders/1", token), ("stock/1", token + 1)];
-        a.batch_execute(&show(&set)).await.unwrap();
+        let a = bed.holder(way.gateway.address, &set).await;
         a.batch_execute("update stock set v = 'a'").await.unwrap();
         let b = holder(&bed, way, token + 2).await;
         let (code, message) = refused(a.batch_execute("update stock set v = 'a'").await);
@@ -431,7 +409,7 @@ async fn one_stale_ticket_of_several_stops_all_writes() {
             code == "FN001" && message.contains("orders/1"),
             "{code} {message}"
         );
-        a.batch_execute(&show(&set[1..])).await.unwrap();
+        let a = bed.holder(way.gateway.address, &set[1..]).await;
         a.batch_execute("update stock set v = 'a'").await.unwrap();
         drop(b);
     }
@@ -441,7 +419,7 @@ async fn one_stale_ticket_of_several_stops_all_writes() {
 async fn the_server_never_sees_a_sessions_tickets() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
-        let ticket = crate::common::ticket("orders/1", token);
+        let ticket = ticket("orders/1", token);
         let options = format!("-c fence.ticket={ticket}");
         let parameters = [
             ("user", "app"),
@@ -449,11 +427,6 @@ async fn the_server_never_sees_a_sessions_tickets() {
             ("options", options.as_str()),
         ];
         let mut raw = Raw::connect(way.gateway.address, &parameters).await;
-        assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
-        // If the ticket is presented in a prepared statement, the server still executes a statement
-        // but never sees the ticket.
-        let unit = [pbe(&show(&[("orders/1", token + 1)])), sync()].concat();
-        assert_eq!(raw.outcome(&unit, 1).await, ["done SET"], "{}", way.name);
         assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
         let said = raw
             .ask("select coalesce(current_setting('fence.ticket', true), '') = ''")
@@ -468,54 +441,43 @@ async fn after_a_crash_of_the_server_tickets_are_presented_again() {
     bed.cell = granted(&[("orders/1", 8)], 20);
     let pooler = PrivatePooler::start(bed.server.port(), 3);
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
-    let mut raw = bed.raw(gateway.address).await;
-    let presented = query(&show(&[("orders/1", 8)]));
-    assert_eq!(raw.outcome(&presented, 1).await, ["done SET"]);
+    let mut raw = bed.raw_holder(gateway.address, &[("orders/1", 8)]).await;
     assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
-    let url = bed.url("app", gateway.address);
-    let Bed { server, .. } = bed;
-    let mut server = Arc::into_inner(server).unwrap();
+    let server = Arc::get_mut(&mut bed.server).unwrap();
     server.crash();
     server.run().unwrap();
     // The client is connected through the pooler, so its session may have survived the server's
     // crash.
     let said = raw.outcome(&query(WRITE), 1).await;
     assert!(
-        said[0].starts_with("FN002") || said[0].starts_with("error") || said[0] == "closed",
+        said[0].starts_with("FN004") || said[0].starts_with("error") || said[0] == "closed",
         "{said:?}"
     );
-    let app = connect(&url).await;
-    let stale = app.batch_execute(&show(&[("orders/1", 7)])).await;
+    let stale = bed.try_holder(gateway.address, &[("orders/1", 7)]).await;
     assert_eq!(refused(stale).0, "FN001");
-    app.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 8)]).await;
     app.batch_execute(WRITE).await.unwrap();
 }
 
 #[tokio::test]
-async fn tokens_below_the_floor_are_stale() {
+async fn tokens_below_a_stored_floor_are_stale() {
     let bed = Bed::new().await;
     let gateway = bed.transaction_gateway(None).await;
-    let (app, open) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
-    app.batch_execute(WRITE).await.unwrap();
-    open.batch_execute(&show(&[("stock/1", 6)])).await.unwrap();
-    let stock = "update stock set v = 'x'";
-    open.batch_execute(&format!("begin; {stock}"))
-        .await
-        .unwrap();
-    let admin = bed.admin().await;
-    let raise = "select fence.raise_floor(8)";
-    admin.query_one(raise, &[]).await.unwrap();
-    let (code, message) = refused(app.batch_execute(WRITE).await);
-    assert!(
-        code == "FN001" && message.contains("needs 8"),
-        "{code} {message}"
-    );
-    // Raising the floor does not wait for a transaction in flight, which commits normally.
-    open.batch_execute(stock).await.unwrap();
-    open.batch_execute("commit").await.unwrap();
-    app.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
-    app.batch_execute(WRITE).await.unwrap();
+    let old = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    old.batch_execute(WRITE).await.unwrap();
+    let floor = "update fence.floor set floor = 8; delete from fence.hw; delete from fence.epoch";
+    bed.admin().await.batch_execute(floor).await.unwrap();
+    for (code, message) in [
+        refused(old.batch_execute(WRITE).await),
+        refused(bed.try_holder(gateway.address, &[("orders/1", 7)]).await),
+    ] {
+        assert!(
+            code == "FN001" && message.contains("needs 8"),
+            "{code} {message}"
+        );
+    }
+    let new = bed.holder(gateway.address, &[("orders/1", 8)]).await;
+    new.batch_execute(WRITE).await.unwrap();
 }
 
 #[tokio::test]
@@ -532,11 +494,10 @@ async fn check_and_install_work_while_a_gateway_serves() {
     };
     assert_eq!(problems(&config).await, []);
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
-    let app = bed.app(&gateway).await;
-    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     bed.install().await;
     app.batch_execute(WRITE).await.unwrap();
-    app.batch_execute(&show(&[("orders/1", 6)])).await.unwrap();
+    let app = bed.holder(gateway.address, &[("orders/1", 6)]).await;
     app.batch_execute(WRITE).await.unwrap();
     drop(pooler);
     let [unreachable] = &problems(&config).await[..] else {

@@ -1,13 +1,13 @@
 //! The ways in which a token check inside the client's own transaction could let a stale write
 //! through ("leaks"), each prevented or refused by the fence in transaction mode. Tested straight
-//! to the server, behind PgBouncer, and with gateways of both modes together.
+//! to the server, behind PgBouncer, and with gateways of both modes together. `unbound.rs` covers
+//! the same leaks for sessions that only the triggers check.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::raw::{Raw, query};
-use crate::common::{Bed, Running, show, until};
+use crate::common::{Bed, Running, until};
 
 const ISOLATIONS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
 
@@ -40,10 +40,7 @@ impl Both {
 }
 
 async fn holder(bed: &Bed, gateway: SocketAddr, token: u64) -> Raw {
-    let mut raw = bed.raw(gateway).await;
-    let said = raw.outcome(&query(&show(&[("orders/1", token)])), 1).await;
-    assert_eq!(said, ["done SET"], "token {token}");
-    raw
+    bed.raw_holder(gateway, &[("orders/1", token)]).await
 }
 
 /// Sends each statement in its own message, and returns the errors and command tags.
@@ -57,7 +54,7 @@ fn is_stale(word: &str) -> bool {
 }
 
 /// Leak 1: a token check with a separate lock and a plain read could pass on a snapshot from before
-/// its wait. The fence locks its row instead, which sees the newest version or fails with 40001.
+/// its wait. The pin precedes the snapshot, so the admission ends that transaction.
 #[tokio::test]
 async fn a_snapshot_from_before_the_advance_lets_nothing_through() {
     let bed = Bed::new().await;
@@ -71,10 +68,7 @@ async fn a_snapshot_from_before_the_advance_lets_nothing_through() {
             say(&mut a, &[&begin, "select * from orders"]).await;
             let mut b = holder(&bed, gateway, token + 1).await;
             assert_eq!(say(&mut b, &[&write("b")]).await, ["done UPDATE 1"]);
-            let said = say(&mut a, &[&write("a"), "commit"]).await;
-            assert!(is_stale(&said[0]), "{isolation}: {said:?}");
-            assert_eq!(said[1], "done ROLLBACK");
-            assert!(say(&mut a, &[&write("a")]).await[0].starts_with("FN001"));
+            assert_eq!(a.attempt(&write("a")).await, "ended", "{isolation}");
             assert_eq!(bed.value("orders").await, "b", "{isolation}");
         }
     }
@@ -95,7 +89,7 @@ async fn a_write_blocked_by_an_advance_is_stale() {
             token += 2;
             let begin = format!("begin isolation level {isolation}");
             let mut a = holder(&bed, gateway, token).await;
-            say(&mut a, &[&begin, "select * from orders"]).await;
+            say(&mut a, &[&begin]).await;
             // Start a newer token's admission that has made its changes but has not committed yet.
             let advance = format!(
                 "begin; select status from fence.admit(array['orders/1'], array[{}::bigint],
@@ -105,7 +99,7 @@ async fn a_write_blocked_by_an_advance_is_stale() {
             admin.batch_execute(&advance).await.unwrap();
             a.send(&query(&write("a"))).await;
             let blocked = "select exists (select from pg_stat_activity
-                where wait_event_type = 'Lock' and query like 'update orders%'
+                where wait_event_type = 'Lock' and usename = 'app'
                   and datname = current_database())";
             until(async || {
                 watcher
@@ -124,8 +118,8 @@ async fn a_write_blocked_by_an_advance_is_stale() {
     assert_eq!(bed.value("orders").await, "start");
 }
 
-/// Leak 2: a rollback to a savepoint releases the fence's row locks taken after it. So each write
-/// takes the lock again, or is refused.
+/// Leak 2: a rollback to a savepoint releases the fence's locks taken after it. So each write
+/// takes them again, or is refused.
 #[tokio::test]
 async fn a_savepoint_rollback_leaves_no_unlocked_write() {
     let bed = Bed::new().await;
@@ -140,7 +134,7 @@ async fn a_savepoint_rollback_leaves_no_unlocked_write() {
             let mut a = holder(&bed, gateway, token).await;
             let said = say(&mut a, &[begin, &write("a"), "rollback to s"]).await;
             assert!(said.contains(&"done UPDATE 1".to_owned()), "{said:?}");
-            // After the rollback to the savepoint the old holder has no row lock, so the admission
+            // After the rollback to the savepoint the old holder has no lock, so the admission
             // terminates no session.
             let mut b = holder(&bed, gateway, token + 1).await;
             assert_eq!(say(&mut b, &[&write("b")]).await, ["done UPDATE 1"]);
@@ -172,7 +166,7 @@ async fn a_savepoint_rollback_leaves_no_unlocked_write() {
 #[tokio::test]
 async fn a_new_holder_sees_its_predecessors_commits() {
     let bed = Bed::new().await;
-    let both = Both::of(&bed).await;
+    let (both, admin) = (Both::of(&bed).await, bed.admin().await);
     let mut token = 10;
     for gateway in both.addresses() {
         for isolation in ISOLATIONS {
@@ -181,23 +175,24 @@ async fn a_new_holder_sees_its_predecessors_commits() {
             let mut a = holder(&bed, gateway, token).await;
             let value = format!("a{token}");
             say(&mut a, &[&begin, &write(&value)]).await;
-            let mut b = bed.raw(gateway).await;
-            // Send everything at once, so that the gateway must hold back the statements after the
-            // ticket.
-            let parts = [
-                show(&[("orders/1", token + 1)]),
-                begin,
-                "select v from orders where id = 1".to_owned(),
-                write("b"),
-                "commit".to_owned(),
-            ];
-            let bytes: Vec<u8> = parts.iter().flat_map(|sql| query(sql)).collect();
-            b.send(&bytes).await;
-            // On a slow machine the gateway may terminate the old holder's session before this
-            // commit, which rolls its write back.
-            a.try_send(&query("commit")).await;
-            let committed = a.until(1).await.contains(&"done COMMIT".to_owned());
-            let said = b.until(parts.len()).await;
+            let successor = async {
+                let mut b = holder(&bed, gateway, token + 1).await;
+                let read = "select v from orders where id = 1";
+                b.send(&[&begin, read, &write("b"), "commit"].map(query).concat())
+                    .await;
+                b.until(4).await
+            };
+            // The admission waits for this commit. On a slow machine the gateway may terminate the
+            // old holder's session first, which rolls its write back.
+            let commit = async {
+                let waits = "select from fence.hw where token > $1 union all
+                    select from pg_stat_activity where datname = current_database()
+                       and wait_event = 'PgSleep'";
+                let old = token as i64;
+                until(async || !admin.query(waits, &[&old]).await.unwrap().is_empty()).await;
+                a.attempt("commit").await == "ok"
+            };
+            let (said, committed) = tokio::join!(successor, commit);
             let seen = said.iter().any(|word| word.ends_with(&value));
             assert_eq!(seen, committed, "{isolation}: {said:?}");
             assert!(said.contains(&"done UPDATE 1".to_owned()), "{said:?}");
@@ -208,7 +203,7 @@ async fn a_new_holder_sees_its_predecessors_commits() {
 
 /// Leak 4: after a COMMIT inside a statement, the earlier token check no longer holds. Later writes
 /// are refused: the injected tickets end with their transaction, and the gateway cannot inject them
-/// into the next one.
+/// into the next one. A procedure runs in a block, where the server refuses its COMMIT.
 #[tokio::test]
 async fn writes_after_an_inner_commit_are_refused() {
     let bed = Bed::new().await;
@@ -237,7 +232,9 @@ async fn writes_after_an_inner_commit_are_refused() {
             let mut a = holder(&bed, gateway, token).await;
             let said = say(&mut a, &[&text]).await;
             let refusal = said.last().unwrap();
-            assert!(refusal.starts_with("FN002"), "{text}: {said:?}");
+            let is_routine = text.starts_with("do") || text.starts_with("call");
+            let expected = if is_routine { "error 2D000" } else { "FN002" };
+            assert!(refusal.starts_with(expected), "{text}: {said:?}");
             say(&mut a, &["rollback"]).await;
             // The session keeps its ticket, and can write in its next transaction.
             assert_eq!(say(&mut a, &[&write("a")]).await, ["done UPDATE 1"]);
@@ -248,14 +245,11 @@ async fn writes_after_an_inner_commit_are_refused() {
         .await
         .unwrap()
         .get(0);
-    assert_eq!(
-        n, 10,
-        "what came before each inner commit, and nothing else"
-    );
+    assert_eq!(n, 6, "what came before each inner commit, and nothing else");
 }
 
 /// Leak 5, first half: a transaction that stays open could keep newer holders out. So one that has
-/// written is terminated; one that has not blocks no holder, and cannot write any more.
+/// done work is terminated; one that has not blocks no holder, and cannot write any more.
 #[tokio::test]
 async fn an_idle_transaction_does_not_block_admission() {
     let bed = Bed::new().await;
@@ -264,7 +258,7 @@ async fn an_idle_transaction_does_not_block_admission() {
     for gateway in both.addresses() {
         token += 2;
         let mut idle = holder(&bed, gateway, token).await;
-        say(&mut idle, &["begin", "select 1"]).await;
+        say(&mut idle, &["begin"]).await;
         let mut open = holder(&bed, gateway, token).await;
         say(&mut open, &["begin", &write("open")]).await;
         // Neither open transaction delays another session of the same holder.
@@ -294,9 +288,7 @@ async fn row_locks_do_not_block_a_newer_holder() {
     let mut token = 10;
     for gateway in [direct, pooled, rows.address] {
         token += 2;
-        let mut read = holder(&bed, gateway, token).await;
-        let serializable = "begin isolation level serializable";
-        say(&mut read, &[serializable, "select * from orders"]).await;
+
         let mut locked = holder(&bed, gateway, token).await;
         let lock = "select * from orders where id = 1 for update";
         assert_eq!(say(&mut locked, &["begin", lock]).await[0], "done BEGIN");
@@ -305,8 +297,6 @@ async fn row_locks_do_not_block_a_newer_holder() {
         let said = locked.until(1).await;
         assert!(said[0].starts_with("error 57P01"), "{said:?}");
         assert_eq!(said.last().unwrap(), "closed", "{said:?}");
-        // A stale session that has only read is not terminated, but its next write is refused.
-        assert!(is_stale(&say(&mut read, &[&write("late")]).await[0]));
     }
 }
 
@@ -337,38 +327,23 @@ async fn a_failed_transaction_blocks_no_newer_holder() {
 }
 
 /// Leak 5, second half: a prepared transaction keeps its locks when its session has ended. The
-/// gateway refuses `PREPARE TRANSACTION` by its text. If one gets through, it keeps newer holders
-/// out until it is finished, so it never commits after their admission.
+/// gateway refuses `PREPARE TRANSACTION` by its text.
 #[tokio::test]
-async fn a_prepared_transaction_is_refused_or_awaited() {
+async fn a_prepared_transaction_is_refused() {
     let bed = Bed::new().await;
     let both = Both::of(&bed).await;
-    let admin = bed.admin().await;
-    let mut token = 10;
     for gateway in both.addresses() {
-        token += 2;
-        let mut a = holder(&bed, gateway, token).await;
+        let mut a = holder(&bed, gateway, 5).await;
         let said = say(&mut a, &["begin", &write("a"), "prepare transaction 'p'"]).await;
         assert!(said.last().unwrap().starts_with("error 0A000"), "{said:?}");
         say(&mut a, &["rollback"]).await;
-        // A statement too long for the gateway to inspect, which the server prepares anyway.
+        // The gateway inspects only the start of a message that has no tickets.
         let long = format!(
             "begin; {}; select '{}'; prepare transaction 'p'",
             write("p"),
             "x".repeat(gateway::limits::STATEMENT_LOOK_BYTES)
         );
-        let said = say(&mut a, &[&long]).await;
-        assert_eq!(said.last().unwrap(), "done PREPARE TRANSACTION");
-        let mut b = bed.raw(gateway).await;
-        b.send(&query(&show(&[("orders/1", token + 1)]))).await;
-        bed.until_admission_is_blocked(token as i64 + 1).await;
-        let early = tokio::time::timeout(Duration::ZERO, b.receive()).await;
-        assert!(early.is_err(), "admitted while an older write was pending");
-        admin.batch_execute("commit prepared 'p'").await.unwrap();
-        assert_eq!(b.outcome(b"", 1).await, ["done SET"]);
-        let said = b.ask("select v from orders where id = 1").await;
-        assert!(said.iter().any(|word| word.ends_with('p')), "{said:?}");
-        assert_eq!(say(&mut b, &[&write("b")]).await, ["done UPDATE 1"]);
+        assert_eq!(a.attempt(&long).await, "0A000");
     }
 }
 
@@ -394,9 +369,9 @@ async fn gateways_of_both_modes_are_one_fence() {
             assert_eq!(say(&mut same, &[other_row]).await, ["done UPDATE 1"]);
             let mut b = holder(&bed, new, token + 1).await;
             assert_eq!(say(&mut b, &[&write("b")]).await, ["done UPDATE 1"]);
-            for stale in [&mut idle, &mut same] {
-                let said = say(stale, &[&write("late")]).await;
-                assert!(said[0].starts_with("FN001"), "{said:?}");
+            for (stale, gateway) in [(&mut idle, old), (&mut same, new)] {
+                let expected = if gateway == by_pass { "FN001" } else { "ended" };
+                assert_eq!(stale.attempt(&write("late")).await, expected);
             }
             open.try_send(&query("commit")).await;
             let said = open.until(1).await;

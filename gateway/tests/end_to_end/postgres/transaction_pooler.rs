@@ -3,7 +3,7 @@
 use gateway::config::UpstreamTls;
 
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::{Bed, refused, show};
+use crate::common::{Bed, refused};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
@@ -13,10 +13,9 @@ async fn gateway_connects_to_the_pooler_over_tls() {
     let mut pooler = PrivatePooler::start(bed.server.port(), 3);
     pooler.tls = UpstreamTls::Require;
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
-    let (old, new) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    let old = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     old.batch_execute(WRITE).await.unwrap();
-    new.batch_execute(&show(&[("orders/1", 6)])).await.unwrap();
+    bed.holder(gateway.address, &[("orders/1", 6)]).await;
     assert_eq!(refused(old.batch_execute(WRITE).await).0, "FN001");
 }
 
@@ -26,19 +25,20 @@ async fn prepared_statements_pass_a_tracking_pooler() {
     let bed = Bed::new().await;
     let pooler = PrivatePooler::start(bed.server.port(), 2);
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
-    let (old, new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let old = bed.holder(gateway.address, &[("orders/1", 5)]).await;
+    let new = bed.app(&gateway).await;
     let sql = "update orders set v = $1 where id = 1";
     let (by_old, by_new) = (
         old.prepare(sql).await.unwrap(),
         new.prepare(sql).await.unwrap(),
     );
-    assert_eq!(refused(old.execute(&by_old, &[&"x"]).await).0, "FN002");
-    old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+
     for _ in 0..5 {
         old.execute(&by_old, &[&"old"]).await.unwrap();
         assert_eq!(refused(new.execute(&by_new, &[&"x"]).await).0, "FN002");
     }
-    new.batch_execute(&show(&[("orders/1", 6)])).await.unwrap();
+    let new = bed.holder(gateway.address, &[("orders/1", 6)]).await;
+    let by_new = new.prepare(sql).await.unwrap();
     for _ in 0..5 {
         new.execute(&by_new, &[&"new"]).await.unwrap();
         assert_eq!(refused(old.execute(&by_old, &[&"x"]).await).0, "FN001");

@@ -1,10 +1,10 @@
-//! In transaction mode a session with tickets runs every statement as the server itself does:
-//! acknowledged writes are committed, statements that cannot run in a transaction block work, and
-//! no ticket stays on the connection. Tested directly and behind PgBouncer.
+//! In transaction mode a session with tickets runs statements as the server itself does:
+//! acknowledged writes are committed, `VACUUM` works, and no ticket stays on the connection.
+//! Tested directly and behind PgBouncer.
 
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
-use crate::common::{Bed, show};
+use crate::common::{Bed, present};
 use crate::postgres::transaction_fence::{holder, ways};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
@@ -98,9 +98,10 @@ async fn acknowledged_writes_are_committed() {
 }
 
 #[tokio::test]
-async fn non_transactional_statements_run() {
+async fn non_transactional_statements_run_only_if_they_cannot_escape_the_pin() {
     let bed = Bed::new().await;
     let setup = "create table mine (id int); alter table mine owner to app;
+        create index i on mine (id);
         create procedure in_steps() language plpgsql as $$ begin
           insert into mine values (1); commit; insert into mine values (2); end $$";
     bed.admin().await.batch_execute(setup).await.unwrap();
@@ -108,25 +109,23 @@ async fn non_transactional_statements_run() {
     for way in ways(&bed).await {
         token += 1;
         let mut raw = holder(&bed, &way, token).await;
-        for sql in [
-            "vacuum mine",
-            "/* nightly */ vacuum mine",
-            "create index concurrently i on mine (id)",
-            "reindex table concurrently mine",
-            "drop index concurrently i",
-            "call in_steps()",
-            "do $$ begin insert into mine values (3); commit; end $$",
+        for (sql, expected) in [
+            ("vacuum mine", "done"),
+            ("/* nightly */ vacuum mine", "done"),
+            // Each of these commits, and would continue without its pin.
+            ("create index concurrently on mine (id)", "error 25001"),
+            ("reindex table concurrently mine", "error 25001"),
+            ("drop index concurrently i", "error 25001"),
+            ("call in_steps()", "error 2D000"),
+            (
+                "do $$ begin insert into mine values (3); commit; end $$",
+                "error 2D000",
+            ),
         ] {
             for (sent, ready) in [(query(sql), 1), (unit(sql), 1), (prepared(sql), 2)] {
-                if sql.starts_with("create index") {
-                    raw.outcome(&query("drop index if exists i"), 1).await;
-                } else if sql.starts_with("drop index") {
-                    raw.outcome(&query("create index if not exists i on mine (id)"), 1)
-                        .await;
-                }
                 let said = raw.outcome(&sent, ready).await;
-                let is_done = said.len() == 1 && said[0].starts_with("done");
-                assert!(is_done, "{}, {sql}: {said:?}", way.name);
+                let is_expected = said.len() == 1 && said[0].starts_with(expected);
+                assert!(is_expected, "{}, {sql}: {said:?}", way.name);
             }
         }
         assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
@@ -169,9 +168,7 @@ async fn no_ticket_stays_on_a_pooled_connection() {
     let bed = Bed::new().await;
     let pooler = PrivatePooler::start(bed.server.port(), 1);
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
-    let mut holder = bed.raw(gateway.address).await;
-    let presented = query(&show(&[("orders/1", 5)]));
-    assert_eq!(holder.outcome(&presented, 1).await, ["done SET"]);
+    let mut holder = bed.raw_holder(gateway.address, &[("orders/1", 5)]).await;
     let mut other = bed.raw(gateway.address).await;
     let misplaced = "set local fence.ticket = 'lk1.x'";
     for (sent, ready) in [
@@ -194,8 +191,8 @@ async fn no_ticket_stays_on_a_pooled_connection() {
              where statement ~ 'fence' and name !~ '^PGBOUNCER_'
                or statement ~ 'lk1[.][[:alnum:]_-]|[{].+[}]'
              union all select name from pg_cursors
-             union all select current_setting('fence.told', true) where
-               current_setting('fence.told', true) <> ''";
+             union all select current_setting('fence.ticket', true) where
+               current_setting('fence.ticket', true) <> ''";
         let said = other.ask(left).await;
         assert!(!said.iter().any(|word| word.starts_with("row")), "{said:?}");
         let said = other.outcome(&query(WRITE), 1).await;
@@ -218,23 +215,22 @@ async fn tickets_work_after_a_prepare_without_sync() {
     let [direct, pooled] = ways(&bed).await;
     let gateways = [&rows, &direct.gateway, &pooled.gateway];
     for (token, gateway) in (1..).map(|number| 10 * number).zip(gateways) {
-        let mut raw = bed.raw(gateway.address).await;
-        prepare(&mut raw, "s1").await;
-        let presented = query(&show(&[("orders/1", token)]));
-        assert_eq!(raw.outcome(&presented, 1).await, ["done SET"]);
+        let mut raw = bed
+            .raw_holder(gateway.address, &[("orders/1", token)])
+            .await;
         for (name, sent) in [("s2", query(WRITE)), ("s3", unit(WRITE))] {
             prepare(&mut raw, name).await;
             assert_eq!(raw.outcome(&sent, 1).await, ["done UPDATE 1"], "{token}");
             assert_eq!(raw.outcome(&sent, 1).await, ["done UPDATE 1"], "{token}");
         }
         prepare(&mut raw, "s4").await;
-        let presented = unit(&show(&[("orders/1", token + 1)]));
-        assert_eq!(raw.outcome(&presented, 1).await, ["done SET"]);
-        assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
+        let (further, restock) = (present(&[("stock/1", token)]), "update stock set v = 'x'");
+        let written = ["done SET", "done UPDATE 1"];
+        let presented = query(&format!("{further}; {restock}"));
+        assert_eq!(raw.outcome(&presented, 1).await, written);
         // Close both statements ahead of the next one, as the JDBC driver does.
         let closes = [msg(b'C', b"Ss2\0"), msg(b'C', b"Ss3\0")].concat();
-        let presented = [closes, unit(&show(&[("orders/1", token + 2)]))].concat();
-        assert_eq!(raw.outcome(&presented, 1).await, ["done SET"]);
-        assert_eq!(raw.outcome(&unit(WRITE), 1).await, ["done UPDATE 1"]);
+        let presented = [closes, pbe(&further), unit(restock)].concat();
+        assert_eq!(raw.outcome(&presented, 1).await, written);
     }
 }

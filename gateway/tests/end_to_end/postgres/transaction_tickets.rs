@@ -8,8 +8,8 @@ use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
-use crate::common::{Bed, Running, connect, refused, show, ticket};
+use crate::common::raw::{Raw, execute, msg, parse, pbe, query, sync};
+use crate::common::{Bed, Running, ticket};
 use crate::postgres::transaction_fence::{holder, ways};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
@@ -38,7 +38,7 @@ pub(super) async fn routes(bed: &Bed) -> Routes {
 }
 
 pub(super) fn local(lock: &str, token: u64) -> String {
-    format!("set local fence.ticket = '{}'", ticket(lock, token))
+    crate::common::present(&[(lock, token)])
 }
 
 pub(super) fn bind_values(name: &str, values: &[&str]) -> Vec<u8> {
@@ -231,10 +231,6 @@ async fn other_settings_pass_through_set_config() {
         let row = app.query_one(text, &[&"app.user", &value, &false]).await;
         assert_eq!(row.unwrap().get::<_, &str>(0), value);
     }
-    let ticket = ticket("orders/1", 5);
-    let text = "select set_config($1, $2, $3)";
-    let for_session = app.query(text, &[&"fence.ticket", &ticket, &false]).await;
-    assert_eq!(refused(for_session).0, "FN005");
 }
 
 #[tokio::test]
@@ -284,21 +280,30 @@ async fn pipelines_and_scripts_present_tickets() {
 }
 
 #[tokio::test]
-async fn transaction_tickets_replace_session_tickets() {
+async fn transaction_tickets_add_to_startup_tickets() {
     let bed = Bed::new().await;
     let [direct, _] = ways(&bed).await;
+    let restock = "update stock set v = 'x'";
     for (gateway, token) in [(&bed.gateway().await, 10), (&direct.gateway, 20)] {
-        let (mut raw, mut other) = (
-            bed.raw(gateway.address).await,
-            bed.raw(gateway.address).await,
+        let mut raw = bed
+            .raw_holder(gateway.address, &[("orders/1", token)])
+            .await;
+        let further = local("stock/1", token);
+        let said = run(
+            &mut raw,
+            &["begin", &further, WRITE, restock, "commit", restock],
+        )
+        .await;
+        assert_eq!(said, "ok ok ok ok ok FN002");
+        let none = ["begin", "set local fence.ticket = ''", WRITE, "commit"];
+        assert_eq!(run(&mut raw, &none).await, "ok ok ok ok");
+        // The successor of the further ticket stops that transaction, and not the connection.
+        run(&mut raw, &["begin", &further]).await;
+        bed.holder(gateway.address, &[("stock/1", token + 1)]).await;
+        assert_eq!(
+            run(&mut raw, &[WRITE, "rollback", WRITE]).await,
+            "FN001 ok ok"
         );
-        let session = show(&[("orders/1", token)]);
-        run(&mut raw, &[&session, "begin", &local("orders/2", token)]).await;
-        run(&mut other, &[&show(&[("orders/2", token + 1)])]).await;
-        let said = run(&mut raw, &[WRITE, "rollback", WRITE]).await;
-        assert_eq!(said, "FN001 ok ok");
-        let none = ["begin", "set local fence.ticket = ''", WRITE, "rollback"];
-        assert_eq!(run(&mut raw, &none).await, "ok ok FN002 ok");
     }
 }
 
@@ -338,60 +343,6 @@ async fn a_read_only_session_writes_under_its_ticket() {
         assert!(present(&mut raw, &form).await.starts_with("done"));
         let said = run(&mut raw, &[WRITE, free, "commit", free]).await;
         assert_eq!(said, "ok ok ok 25006");
-    }
-}
-
-#[tokio::test]
-async fn a_reset_drops_session_tickets() {
-    let bed = Bed::new().await;
-    let [direct, pooled] = ways(&bed).await;
-    let session = show(&[("orders/1", 5)]);
-    for gateway in [&bed.gateway().await, &direct.gateway, &pooled.gateway] {
-        let mut raw = bed.raw(gateway.address).await;
-        let of_asyncpg = "SELECT pg_advisory_unlock_all();\nCLOSE ALL;\nUNLISTEN *;\nRESET ALL;";
-        for reset in [
-            query("discard all"),
-            query("RESET ALL"),
-            query(of_asyncpg),
-            pbe("discard all"),
-        ] {
-            assert_eq!(run(&mut raw, &[&session, WRITE]).await, "ok ok");
-            let end = if reset[0] == b'Q' { Vec::new() } else { sync() };
-            raw.outcome(&[reset, end].concat(), 1).await;
-            assert_eq!(run(&mut raw, &[WRITE]).await, "FN002");
-        }
-        let in_one = format!("reset all; {WRITE}");
-        assert_eq!(run(&mut raw, &[&session, &in_one]).await, "ok FN002");
-        let within = [&session, "begin", WRITE, "reset all", WRITE, "rollback"];
-        assert_eq!(run(&mut raw, &within).await, "ok ok ok ok FN002 ok");
-    }
-}
-
-#[tokio::test]
-async fn a_prepared_reset_drops_session_tickets() {
-    let bed = Bed::new().await;
-    let gateway = bed.gateway().await;
-    let mut raw = bed.raw(gateway.address).await;
-    raw.outcome(&[parse("r", "reset all"), sync()].concat(), 1)
-        .await;
-    run(&mut raw, &[&show(&[("orders/1", 5)])]).await;
-    raw.outcome(&[bind("r"), execute(), sync()].concat(), 1)
-        .await;
-    assert_eq!(run(&mut raw, &[WRITE]).await, "FN002");
-}
-
-#[tokio::test]
-async fn a_reset_returns_to_the_tickets_of_the_login() {
-    let bed = Bed::new().await;
-    let gateway = bed.gateway().await;
-    let options = format!("?options=-c%20fence.ticket%3D{}", ticket("orders/1", 5));
-    let app = connect(&(bed.url("app", gateway.address) + &options)).await;
-    for before in ["select 1", &show(&[("stock/1", 6)])] {
-        app.batch_execute(before).await.unwrap();
-        app.batch_execute("discard all").await.unwrap();
-        app.batch_execute(WRITE).await.unwrap();
-        let restock = app.batch_execute("update stock set v = 'x'").await;
-        assert_eq!(refused(restock).0, "FN002");
     }
 }
 
@@ -482,7 +433,7 @@ async fn a_missing_ticket_is_told_from_a_wrong_one_and_a_forgotten_one() {
 }
 
 #[tokio::test]
-async fn session_tickets_cover_each_pipelined_transaction() {
+async fn startup_tickets_cover_each_pipelined_transaction() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
         let mut raw = holder(&bed, way, token).await;

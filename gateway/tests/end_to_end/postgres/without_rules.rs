@@ -55,10 +55,9 @@ pub(super) async fn gateway_with(bed: &Bed, change: impl FnOnce(&mut PostgresCon
     .await
 }
 
-/// Starts a gateway without rules and with `fence_connections`.
+/// Starts a gateway without rules, in transaction mode if it has a pooler.
 pub(super) async fn gateway(bed: &Bed, pooler: Option<&PrivatePooler>) -> Running {
     gateway_with(bed, |postgres| {
-        postgres.fence_connections = true;
         if let Some(pooler) = pooler {
             (postgres.mode, postgres.pooler) = (FenceMode::Transaction, Some(pooler.config()));
         }
@@ -90,7 +89,7 @@ async fn commit(client: &Client, token: u64, value: &str) {
     run(client, "commit").await;
 }
 
-async fn count(client: &Client, rows: &str) -> i64 {
+pub(super) async fn count(client: &Client, rows: &str) -> i64 {
     let sql = format!("select count(*) from {rows}");
     client.query_one(&sql, &[]).await.unwrap().get(0)
 }

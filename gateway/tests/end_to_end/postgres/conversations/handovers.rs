@@ -173,7 +173,7 @@ async fn no_write_under_a_ticket_commits_after_its_successors_admission() {
     let stage = Stage::new().await;
     let default = gateway(&stage.bed, None).await;
     let sharing = gateway_with(&stage.bed, |postgres| {
-        (postgres.mode, postgres.fence_connections) = (FenceMode::Transaction, true);
+        postgres.mode = FenceMode::Transaction
     })
     .await;
     stage.play(&[default.address, sharing.address], false).await;

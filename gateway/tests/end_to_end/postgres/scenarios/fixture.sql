@@ -57,12 +57,6 @@ create function write() returns void language sql as $$
   update orders set n = n + 1;
 $$;
 
--- Announces a ticket of the lock "a", as a transaction with a pass does.
-create function announce(token int) returns void language sql as $$
-  select pg_advisory_xact_lock_shared(
-    ('x' || encode(sha256('a'), 'hex'))::bit(43)::bigint << 20 | token)
-$$;
-
 create view marks as select string_agg(lock || ':' || token, ' ' order by lock) from fence.hw;
 
 create view passes as

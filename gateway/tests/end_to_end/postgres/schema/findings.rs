@@ -9,7 +9,7 @@ use lockd_testbed::postgres;
 
 use self::Class::{Harmless, Note, Stops};
 use super::{assert_no_problem, code, installed, parsed, rule, run, text_with, try_install};
-use crate::common::{Bed, certificate, connect, show, start_server, start_server_with};
+use crate::common::{Bed, certificate, connect, start_server, start_server_with};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Class {
@@ -28,7 +28,10 @@ const BY_SQL: &[(Class, &str, &str, &str)] = &[
     (Harmless, "version 6", "comment on schema fence is 'lockd fence, version 6'", ""),
     (Stops, "functions of the fence are missing",
         "drop schema fence cascade; create schema fence authorization fence_owner;
-         comment on schema fence is 'lockd fence, version 5'", ""),
+         comment on schema fence is 'lockd fence, version 6'", ""),
+    (Stops, "revision 8",
+        "create function fence.is_guarded() returns int language sql as 'select 1 -- revision 8';
+         drop function fence.is_guarded(oid, text, text)", "drop function fence.is_guarded()"),
     (Stops, "may not call", "revoke all on function fence.admit from fence_gateway", ""),
     (Stops, "everybody may call", "grant execute on function fence.seed to public", ""),
     (Stops, "does not belong", "alter function fence.seed owner to app", ""),
@@ -254,7 +257,7 @@ async fn a_gateway_starts_with_harmless_problems() {
     let app = connect(&bed.url("app", gateway.address)).await;
     let write = "update orders set v = 'x'";
     assert_eq!(code(&app, write).await, "FN002");
-    run(&app, &show(&[("orders/1", 5)])).await;
+    let app = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     run(&app, write).await;
     // A guarded table that was dropped does not keep `install` from repairing the guard of another
     // table.

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use super::{assert_no_problem, code, installed, rule, run, text_with};
 use crate::common::suite::outputs;
-use crate::common::{Bed, show, until};
+use crate::common::{Bed, attempt, until};
 
 const GUIDE: &str = include_str!("../../../../../docs/gateway/migrations.md");
 
@@ -105,20 +105,23 @@ async fn a_migration_lock_covers_all_rows_and_is_fenced() {
     let bed = guarded_bed().await;
     let all = "update orders set v = 'migrated'";
     let gateways = [bed.gateway().await, bed.transaction_gateway(None).await];
-    for (gateway, token) in gateways.iter().zip([5, 7]) {
-        let (old, new) = (bed.app(gateway).await, bed.app(gateway).await);
-        let worker = bed.app(gateway).await;
-        run(&worker, &show(&[("orders/1", token), ("migrate/x", token)])).await;
+    for (gateway, (token, refusal)) in gateways.iter().zip([(5, "ended"), (7, "FN001")]) {
+        let worker = bed
+            .holder(
+                gateway.address,
+                &[("orders/1", token), ("migrate/x", token)],
+            )
+            .await;
         assert_eq!(code(&worker, all).await, "FN002");
-        run(&old, &show(&[("migrate", token)])).await;
+        let old = bed.holder(gateway.address, &[("migrate", token)]).await;
         run(&old, all).await;
         run(&old, "begin; truncate orders; rollback").await;
         // The migration's lock and a row's lock do not fence each other, so the worker can still
         // write.
         run(&worker, "update orders set v = 'worker' where id = 1").await;
-        run(&new, &show(&[("migrate", token + 1)])).await;
-        assert_eq!(code(&old, all).await, "FN001");
-        assert_eq!(code(&old, "truncate orders").await, "FN001");
+        let new = bed.holder(gateway.address, &[("migrate", token + 1)]).await;
+        assert_eq!(attempt(&old, all).await, refusal);
+        assert_eq!(attempt(&old, "truncate orders").await, refusal);
         run(&new, all).await;
     }
 }
@@ -127,9 +130,9 @@ async fn a_migration_lock_covers_all_rows_and_is_fenced() {
 async fn a_table_lock_keeps_holders_of_rows_waiting() {
     let bed = guarded_bed().await;
     let (gateway, admin) = (bed.gateway().await, bed.admin().await);
-    let (migration, worker) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    run(&migration, &show(&[("migrate", 5)])).await;
-    run(&worker, &show(&[("orders/1", 6)])).await;
+
+    let migration = bed.holder(gateway.address, &[("migrate", 5)]).await;
+    let worker = bed.holder(gateway.address, &[("orders/1", 6)]).await;
     run(
         &migration,
         &format!("begin; {}", block_with(GUIDE, "sql", "lock table")),
@@ -190,8 +193,7 @@ async fn a_key_column_changes_its_type_under_open_sessions() {
     let rules = rule("orders", "orders/{id}") + &rule("events", "orders/{id}");
     let config = installed(&bed, &rules).await;
     let gateway = bed.gateway().await;
-    let holder = bed.app(&gateway).await;
-    run(&holder, &show(&[("orders/1", 5)])).await;
+    let holder = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     let writes = "update orders set v = 'x' where id = 1; update events set day = 3 - day";
     run(&holder, writes).await;
     run(

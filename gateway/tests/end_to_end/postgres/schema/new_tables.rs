@@ -8,7 +8,7 @@ use gateway::backend::postgres::install::install;
 use gateway::backend::postgres::uninstall::uninstall;
 
 use super::{assert_no_problem, code, installed, parsed, rule, run, text_with, write_config};
-use crate::common::{Bed, connect, show, start_gateway, start_server};
+use crate::common::{Bed, connect, start_gateway, start_server};
 
 const TABLES: &str = "
     create table events (day int, id int) partition by list (day);
@@ -73,8 +73,8 @@ async fn the_event_trigger_guards_new_tables_at_once() {
     create_tables(&bed).await;
     let config = installed(&bed, &rules()).await;
     let gateway = bed.gateway().await;
-    let (job, holder) = (bed.bypass().await, bed.app(&gateway).await);
-    run(&holder, &show(&[("things/7", 5)])).await;
+    let job = bed.bypass().await;
+    let holder = bed.holder(gateway.address, &[("things/7", 5)]).await;
     for (add, table) in ADDED {
         let write = format!("insert into {table} values (2, 7)");
         assert_eq!(code(&job, &format!("{add}; {write}")).await, "FN002");

@@ -7,7 +7,8 @@ use gateway::config::PostgresConfig;
 
 use super::{assert_no_problem, code, installed, rule, run};
 use crate::common::raw::{Raw, msg, query};
-use crate::common::{Bed, show};
+use crate::common::{Bed, present};
+use crate::postgres::unbound::admit;
 
 const DUMP_SETTINGS: &str = "set check_function_bodies = false; set row_security = off";
 const CREATE: &str = "create schema tenant_1 create table orders (id int)";
@@ -41,10 +42,12 @@ async fn a_tenant_from_a_dump_accepts_only_the_dumps_rows() {
         assert!(restorer.ask(INSERT).await[0].starts_with("FN002"));
         assert_eq!(copy(&mut restorer).await, "done COPY 1");
 
-        restorer.ask(&show(&[("things/7", 5)])).await;
-        run(&bed.app(&gateway).await, &show(&[("things/7", 6)])).await;
+        // The trigger takes no stale holder for a dump.
+        let admin = bed.admin().await;
+        admit(&admin, Some(restorer.pid), &[("things/7", 5)]).await;
+        run(&bed.app(&gateway).await, &present(&[("things/7", 6)])).await;
         assert!(copy(&mut restorer).await.starts_with("FN001"));
-        restorer.ask(&show(&[])).await;
+        run(&admin, "delete from fence.session").await;
         restorer.ask("create index on tenant_1.orders (id)").await;
         assert!(copy(&mut restorer).await.starts_with("FN002"));
     }
@@ -72,10 +75,12 @@ async fn a_tenant_is_restored_in_steps_and_is_guarded_after_each() {
         create table tenant_1.orders (id int) partition by list (id);
         create table tenant_1.\"Part 7\" partition of tenant_1.orders default";
     run(&app, create).await;
-    let holder = bed.gateway().await;
-    let holder = (bed.app(&holder).await, holder);
-    run(&holder.0, &show(&[("things/7", 5)])).await;
-    run(&holder.0, INSERT).await;
+    let gateway = bed.gateway().await;
+    run(
+        &bed.holder(gateway.address, &[("things/7", 5)]).await,
+        INSERT,
+    )
+    .await;
     let url = bed.server.url("postgres", &bed.database);
     let file = bed.dir.path().join("tenant.dump");
     let succeed = |program: &str, arguments: &[&str]| {

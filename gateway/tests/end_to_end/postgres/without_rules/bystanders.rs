@@ -11,7 +11,9 @@ use super::{
     BEGIN_ERA, LOCK, begin, commit, count, gateway, gateway_with, present, unfenced, unguarded,
     write,
 };
-use crate::common::{Bed, connect, refused, show, start_gateway, ticket, until};
+use crate::common::{
+    Bed, connect, refused, start_gateway, ticket, try_connect, until, with_startup_tickets,
+};
 use crate::monitoring::{get, metric};
 use crate::postgres::schema::{
     assert_no_problem, code, installed, parsed, run, text_with, try_install, write_config,
@@ -40,8 +42,10 @@ async fn superusers_and_other_databases_are_served_but_get_no_tickets() {
     ] {
         let client = connect(&url).await;
         run(&client, "create temporary table t as select 1").await;
-        for presentation in [present(5), show(&[(LOCK, 5)])] {
-            let (code, text) = refused(client.batch_execute(&presentation).await);
+        for (code, text) in [
+            refused(client.batch_execute(&present(5)).await),
+            refused(try_connect(&with_startup_tickets(&url, &ticket(LOCK, 5))).await),
+        ] {
             assert!(code == "FN005" && text.contains(reason), "{text}");
         }
     }
@@ -190,10 +194,10 @@ async fn an_ordinary_administrator_fences_an_application_that_owns_its_tables() 
     }
     run(&admin, "commit").await;
     let gateway = gateway(&bed, None).await;
-    let (old, new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let old = bed.app(&gateway).await;
     begin(&old, "", 5).await.unwrap();
     run(&old, "alter table orders drop column v").await;
-    run(&new, &show(&[(LOCK, 6)])).await;
+    let new = bed.holder(gateway.address, &[(LOCK, 6)]).await;
     run(&new, "create index concurrently on orders (v)").await;
     assert_no_problem(&config).await;
     let notes = uninstall(&config, Some(&url)).await.unwrap();
@@ -209,13 +213,13 @@ async fn an_ordinary_administrator_fences_an_application_that_owns_its_tables() 
 async fn an_observing_fence_refuses_and_ends_nothing() {
     let bed = unfenced().await;
     let mut config = parsed(&bed, &text_with(&bed, ""));
-    (config.policy, config.fence_connections) = (Policy::Observe, true);
+    config.policy = Policy::Observe;
     try_install(&bed, &config).await.unwrap();
     assert_eq!(count(&bed.admin().await, "pg_event_trigger").await, 0);
     let gateway = gateway_with(&bed, |postgres| *postgres = config).await;
-    let (open, session) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let open = bed.app(&gateway).await;
     begin(&open, "", 5).await.unwrap();
-    run(&session, &show(&[(LOCK, 5)])).await;
+    let session = bed.holder(gateway.address, &[(LOCK, 5)]).await;
     commit(&bed.app(&gateway).await, 6, "new").await;
     let scope = open.query_one("show fence.scope", &[]).await.unwrap();
     assert_eq!(scope.get::<_, &str>(0), "observe");

@@ -7,6 +7,7 @@ use gateway::config::{Policy, Unguarded, Upstream};
 use super::{LOCK, count, gateway, gateway_with, unguarded, write};
 use crate::common::{
     Bed, connect, granting, login, refused, start_server_with, ticket, try_connect, until,
+    with_startup_tickets,
 };
 use crate::postgres::schema::run;
 
@@ -48,7 +49,8 @@ async fn others_change_nothing(bed: &Bed) {
         bed.url(&claim(6), observer.address),
         bed.url(&claim(6), strict.address),
         format!("postgres://{}@{address}/postgres", claim(6)),
-        with_ticket(&bed.url(user, address), 6),
+        with_ticket(&bed.url(user, address), 5),
+        with_ticket(&bed.url(user, observer.address), 6),
     ] {
         assert_eq!(refused(try_connect(&url).await).0, "53300", "{url}");
         run(&old, &write("valid")).await;
@@ -104,5 +106,5 @@ async fn a_successor_gets_past_the_databases_limit(bed: &Bed) {
 }
 
 fn with_ticket(url: &str, token: u64) -> String {
-    format!("{url}?options=-cfence.ticket%3D{}", ticket(LOCK, token))
+    with_startup_tickets(url, &ticket(LOCK, token))
 }

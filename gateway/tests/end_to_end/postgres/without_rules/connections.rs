@@ -1,45 +1,50 @@
-//! Tickets for a whole connection, with `fence_connections`.
+//! Start-up tickets, which fence their whole connection.
 
-use super::{BEGIN_ERA, LOCK, commit, count, gateway, gateway_with, unguarded, write};
+use super::{BEGIN_ERA, LOCK, commit, count, gateway, unguarded, write};
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::raw::{pbe, query, sync};
-use crate::common::{Bed, refused, show, ticket, try_connect, until};
+use crate::common::{Bed, attempt, refused, until};
 use crate::postgres::schema::{code, run};
 
+/// The gateway has no rule and no `fenced_users`, and its cell confirms no grant.
 #[tokio::test]
-async fn a_session_ticket_that_would_protect_nothing_is_refused() {
+async fn a_startup_ticket_needs_no_configuration_and_its_idle_holder_is_ended() {
     let bed = unguarded(Bed::new().await).await;
-    let gateway = gateway_with(&bed, |_| {}).await;
-    let app = bed.app(&gateway).await;
-    let (code, text) = refused(app.batch_execute(&show(&[(LOCK, 5)])).await);
+    let gateway = gateway(&bed, None).await;
+    let by_options = bed.holder(gateway.address, &[(LOCK, 5)]).await;
+    let mut by_parameter = bed.raw_holder(gateway.address, &[(LOCK, 5)]).await;
+    let other = bed.holder(gateway.address, &[("other", 5)]).await;
+    let plain = bed.app(&gateway).await;
+    commit(&plain, 6, "new").await;
+    // Both holders learn of their end without sending anything.
+    until(async || by_options.is_closed()).await;
+    let said = by_parameter.until(1).await;
     assert!(
-        code == "FN005" && text.contains("fence_connections"),
-        "{text}"
+        said[0].starts_with("error 57P01") && said[1] == "closed",
+        "{said:?}"
     );
-    commit(&app, 5, "in a transaction").await;
+    for bystander in [&other, &plain] {
+        run(bystander, &write("valid")).await;
+    }
 }
 
 #[tokio::test]
 async fn an_admission_ends_the_connections_that_still_have_a_lower_ticket() {
     let bed = unguarded(Bed::new().await).await;
     let (first, second) = (gateway(&bed, None).await, gateway(&bed, None).await);
-    let url = |token| {
-        let (url, ticket) = (bed.url("app", first.address), ticket(LOCK, token));
-        format!("{url}?options=-c%20fence.ticket%3D{ticket}")
-    };
-    let (old, released) = (try_connect(&url(5)).await.unwrap(), bed.app(&first).await);
+    let old = bed.holder(first.address, &[(LOCK, 5)]).await;
     run(&old, &write("old")).await;
-    run(&released, &show(&[(LOCK, 5)])).await;
-    run(&released, &show(&[])).await;
-    let new = bed.app(&second).await;
-    run(&new, &show(&[(LOCK, 6)])).await;
-    assert!(old.batch_execute(&write("late")).await.is_err());
-    assert_eq!(refused(try_connect(&url(5)).await).0, "FN001");
-    // A connection is not ended for its own earlier ticket.
-    run(&new, &show(&[(LOCK, 7)])).await;
+    let new = bed.holder(second.address, &[(LOCK, 6)]).await;
+    assert_eq!(attempt(&old, &write("late")).await, "ended");
+    assert_eq!(
+        refused(bed.try_holder(first.address, &[(LOCK, 5)]).await).0,
+        "FN001"
+    );
+    // A further holder of the same token ends no connection.
+    commit(&bed.app(&first).await, 6, "same").await;
     run(&new, &write("new")).await;
-    commit(&released, 8, "newest").await;
-    assert!(new.batch_execute(&write("late")).await.is_err());
+    commit(&bed.app(&first).await, 8, "newest").await;
+    assert_eq!(attempt(&new, &write("late")).await, "ended");
     assert_eq!(bed.value("orders").await, "newest");
 }
 
@@ -47,8 +52,7 @@ async fn an_admission_ends_the_connections_that_still_have_a_lower_ticket() {
 async fn a_backend_stays_fenced_after_its_client_has_left() {
     let bed = unguarded(Bed::new().await).await;
     let (admin, gateway) = (bed.admin().await, gateway(&bed, None).await);
-    let mut old = bed.raw(gateway.address).await;
-    old.ask(&show(&[(LOCK, 5)])).await;
+    let mut old = bed.raw_holder(gateway.address, &[(LOCK, 5)]).await;
     old.send(&query("insert into free select 1 from pg_sleep(600)"))
         .await;
     let running = "pg_stat_activity where datname = current_database() and query like 'insert%'";
@@ -73,24 +77,13 @@ async fn a_backend_stays_fenced_after_its_client_has_left() {
 }
 
 #[tokio::test]
-async fn connections_of_a_gateway_without_the_key_are_not_ended() {
-    let bed = Bed::new().await;
-    let (without, with) = (bed.gateway().await, gateway(&bed, None).await);
-    let (old, new) = (bed.app(&without).await, bed.app(&with).await);
-    run(&old, &show(&[("orders/1", 5)])).await;
-    run(&new, &show(&[("orders/1", 6)])).await;
-    assert_eq!(code(&old, &write("late")).await, "FN001");
-    run(&old, "insert into free values (1)").await;
-}
-
-#[tokio::test]
 async fn behind_a_pooler_each_transaction_is_pinned() {
     let bed = unguarded(Bed::new().await).await;
     let pooler = PrivatePooler::start(bed.server.port(), 3);
     let gateway = gateway(&bed, Some(&pooler)).await;
-    let (idle, open) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let idle = bed.holder(gateway.address, &[(LOCK, 5)]).await;
+    let open = bed.holder(gateway.address, &[(LOCK, 5)]).await;
     for old in [&idle, &open] {
-        run(old, &show(&[(LOCK, 5)])).await;
         run(old, &write("old")).await;
     }
     run(&open, "begin").await;
@@ -106,8 +99,7 @@ async fn a_refused_routine_leaves_no_transaction_open_behind_a_pooler() {
     let bed = unguarded(Bed::new().await).await;
     let pooler = PrivatePooler::start(bed.server.port(), 3);
     let gateway = gateway(&bed, Some(&pooler)).await;
-    let mut old = bed.raw(gateway.address).await;
-    old.ask(&show(&[(LOCK, 5)])).await;
+    let mut old = bed.raw_holder(gateway.address, &[(LOCK, 5)]).await;
     commit(&bed.app(&gateway).await, 6, "new").await;
     old.send(&[pbe("do $$ begin end $$"), sync()].concat())
         .await;

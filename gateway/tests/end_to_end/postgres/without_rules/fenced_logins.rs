@@ -6,7 +6,8 @@ use tokio_postgres::Client;
 use super::{LOCK, commit, gateway_with, unguarded, write};
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::{
-    Bed, Running, certificate, connect, granting, login, refused, show, ticket, try_connect,
+    Bed, Running, certificate, connect, granting, login, refused, ticket, try_connect,
+    with_startup_tickets,
 };
 use crate::postgres::schema::{code, run};
 use crate::postgres::transaction_tickets::local;
@@ -19,7 +20,7 @@ pub(super) async fn bed() -> Bed {
     bed
 }
 
-/// Starts gateways without `fence_connections`: one in each mode, the second behind the pooler.
+/// Starts a gateway in each mode, the second behind the pooler.
 pub(super) async fn gateways(bed: &Bed, pooler: &PrivatePooler) -> [Running; 2] {
     let pooled = |it: &mut PostgresConfig| {
         (it.mode, it.pooler) = (FenceMode::Transaction, Some(pooler.config()));
@@ -39,27 +40,22 @@ async fn refusal(bed: &Bed, gateway: &Running, user: &str) -> (String, String) {
 }
 
 #[tokio::test]
-async fn no_statement_removes_the_locks_of_a_login() {
+async fn no_statement_removes_the_locks_of_a_login_or_a_startup_ticket() {
     let bed = bed().await;
     let pooler = PrivatePooler::start(bed.server.port(), 3);
-    let (other, in_transaction) = (show(&[(OTHER, 5)]), local(OTHER, 5));
-    let (clear, stale) = (show(&[]), show(&[(OTHER, 4)]));
+    let (other, stale, clear) = (local(OTHER, 5), local(OTHER, 4), "set fence.ticket = ''");
     let escapes: [&[&str]; 13] = [
         &[],
-        &[&clear],
+        &[clear],
         &["reset fence.ticket"],
         &["set fence.ticket to default"],
-        &[&other],
-        &[&other, "reset all"],
-        &[&other, "discard all"],
-        &[&other, "begin", "reset all"],
-        &[&stale, &clear],
-        &[
-            "set fence.ticket = 'lk1.nonsense'",
-            "begin",
-            &in_transaction,
-        ],
-        &["begin", &in_transaction],
+        &["reset all"],
+        &["discard all"],
+        &["begin", clear],
+        &["begin", &other, "reset all"],
+        &[&stale, clear],
+        &["set local fence.ticket = 'lk1.nonsense'", "begin", &other],
+        &["begin", &other],
         &["begin", "set local fence.ticket = ''"],
         &["begin", "select set_config('fence.ticket', '', true)"],
     ];
@@ -67,19 +63,28 @@ async fn no_statement_removes_the_locks_of_a_login() {
     for gateway in &gateways(&bed, &pooler).await {
         for escape in escapes {
             token += 2;
-            let old = job(&bed, gateway, &[(LOCK, token)]).await;
-            for sql in escape {
-                let is_refused = *sql == stale || sql.contains("nonsense");
-                let result = old.batch_execute(sql).await;
-                assert_eq!(result.is_err(), is_refused, "{escape:?}: {result:?}");
+            let olds = [
+                job(&bed, gateway, &[(LOCK, token)]).await,
+                bed.holder(gateway.address, &[(LOCK, token)]).await,
+            ];
+            for old in &olds {
+                for sql in escape {
+                    let is_refused = *sql == stale || sql.contains("nonsense");
+                    let result = old.batch_execute(sql).await;
+                    assert_eq!(result.is_err(), is_refused, "{escape:?}: {result:?}");
+                }
+                run(old, "update free set v = 'valid'").await;
             }
-            run(&old, "update free set v = 'valid'").await;
             commit(&bed.app(gateway).await, token + 1, "new").await;
-            let late = old.batch_execute(&write("late")).await;
-            assert!(late.is_err(), "{escape:?}");
-            let _ = old.batch_execute("rollback").await;
-            let _ = old.batch_execute(&clear).await;
-            assert!(old.batch_execute(&write("late")).await.is_err());
+            for old in &olds {
+                assert!(
+                    old.batch_execute(&write("late")).await.is_err(),
+                    "{escape:?}"
+                );
+                let _ = old.batch_execute("rollback").await;
+                let _ = old.batch_execute(clear).await;
+                assert!(old.batch_execute(&write("late")).await.is_err());
+            }
             assert_eq!(bed.value("orders").await, "new", "{escape:?}");
         }
     }
@@ -91,14 +96,17 @@ async fn the_successor_of_any_lock_or_further_ticket_stops_the_connection() {
     let pooler = PrivatePooler::start(bed.server.port(), 3);
     let mut token = 10;
     for gateway in &gateways(&bed, &pooler).await {
-        for form in ["name", "session", "transaction"] {
+        for form in ["name", "start-up", "transaction"] {
             token += 2;
             let locks = [(OTHER, 5), (LOCK, token)];
-            let old = job(&bed, gateway, &locks[..if form == "name" { 2 } else { 1 }]).await;
-            match form {
-                "session" => run(&old, &show(&locks[1..])).await,
-                "transaction" => run(&old, &format!("begin; {}", local(LOCK, token))).await,
-                _ => {}
+            let user = login(&locks[..if form == "name" { 2 } else { 1 }], "app");
+            let mut url = bed.url(&user, gateway.address);
+            if form == "start-up" {
+                url = with_startup_tickets(&url, &ticket(LOCK, token));
+            }
+            let old = connect(&url).await;
+            if form == "transaction" {
+                run(&old, &format!("begin; {}", local(LOCK, token))).await;
             }
             run(&old, &write("old")).await;
             commit(&bed.app(gateway).await, token + 1, "new").await;
@@ -187,19 +195,15 @@ async fn a_login_that_cannot_be_fenced_fails_with_its_cause() {
 #[tokio::test]
 async fn a_fenced_user_logs_in_only_under_a_lock() {
     let bed = bed().await;
-    let gateway = gateway_with(&bed, |postgres| {
-        postgres.fence_connections = true;
-        postgres.fenced_users = vec!["app".into()];
-    });
+    let gateway = gateway_with(&bed, |it| it.fenced_users = vec!["app".into()]);
     let gateway = gateway.await;
     let (code, text) = refusal(&bed, &gateway, "app").await;
     assert!(
         code == "FN002" && text.contains("only under a lock"),
         "{text}"
     );
-    // A ticket in the options could be cleared later.
-    let (url, ticket) = (bed.url("app", gateway.address), ticket(LOCK, 5));
-    let with_ticket = try_connect(&format!("{url}?options=-cfence.ticket%3D{ticket}")).await;
+    // A start-up ticket does not replace the lock in the user name.
+    let with_ticket = bed.try_holder(gateway.address, &[(LOCK, 5)]).await;
     assert_eq!(refused(with_ticket).0, "FN002");
     run(&job(&bed, &gateway, &[(LOCK, 5)]).await, &write("valid")).await;
     connect(&bed.url("scram_user:pencil", gateway.address)).await;
@@ -231,7 +235,8 @@ async fn where_tickets_grant_rights_only_fenced_users_may_claim_a_lock() {
         // A further ticket adds its rights to those of the login.
         let (further, valid) = (local("stock/1", 5), write("valid"));
         run(&job, &format!("begin; {further}; {stock}; {valid}; commit")).await;
-        run(&job, &show(&[("stock/1", 5)])).await;
+        let url = bed.url(&user, gateway.address);
+        let job = connect(&with_startup_tickets(&url, &ticket("stock/1", 5))).await;
         run(&job, &format!("{stock}; {valid}")).await;
     }
 

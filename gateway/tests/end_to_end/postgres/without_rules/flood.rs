@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use super::{LEVELS, LOCK, commit, count, gateway, present, unguarded};
 use crate::common::flood::{BROKEN_ROUNDS, length, mutate};
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::{Bed, connect, granting, login, show, until};
+use crate::common::{Bed, connect, granting, login, until};
 use crate::postgres::schema::run;
 use crate::postgres::transaction_tickets::local;
 
@@ -60,15 +60,18 @@ async fn finds_late_write(mut bed: Bed, pooler: Option<&PrivatePooler>, rounds: 
         }
         if round % 4 >= 2 {
             let user = login(&[(LOCK, token)], "app");
-            for (writer, escape) in [(7, "select 1"), (8, "discard all"), (9, &show(&[]))] {
+            for (writer, escape) in [
+                (7, "select 1"),
+                (8, "discard all"),
+                (9, "set fence.ticket = ''"),
+            ] {
                 let job = connect(&bed.url(&user, gateways[0].address)).await;
                 let statements = vec![escape.to_owned(), insert(writer)];
                 writers.spawn(repeat(job, statements, Arc::clone(&stop)));
             }
         }
         if round % 2 == 1 {
-            let job = bed.app(&gateways[0]).await;
-            run(&job, &show(&[(LOCK, token)])).await;
+            let job = bed.holder(gateways[0].address, &[(LOCK, token)]).await;
             writers.spawn(repeat(job, vec![insert(6)], Arc::clone(&stop)));
         }
         let enqueue = vec!["insert into mails select 0 from pg_sleep(0.002)".into()];

@@ -7,11 +7,11 @@ use gateway::limits::DEFERRED_PINS_MAX;
 use super::{count, gateway, unguarded};
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::raw::{parse, pbe, query, sync};
-use crate::common::{Bed, show, ticket};
+use crate::common::{Bed, ticket};
 use crate::postgres::schema::run;
 
 /// The steps before a handover, and whether the ticket `a` counts after them. `=a` stands for `SET
-/// LOCAL`, and `(a)` for `set_config`. The ticket `x` is refused.
+/// LOCAL`, and `(a)` for `set_config`. The ticket `x` is refused. `start-up` connects with `a`.
 const CASES: [(&str, bool); 20] = [
     ("begin, =a, =b", true),
     ("begin, =a, (b)", true),
@@ -39,9 +39,9 @@ const CASES: [(&str, bool); 20] = [
     ("begin, =a, savepoint s, =, =b", false),
     ("begin, =b, savepoint s, =a, =c, rollback to s, =c", false),
     ("begin, =a, =b, commit and chain, =c", false),
-    ("session, begin, =b", true),
-    ("session, begin, (b)", true),
-    ("session, begin, =", true),
+    ("start-up, begin, =b", true),
+    ("start-up, begin, (b)", true),
+    ("start-up, begin, =", true),
 ];
 
 /// Returns the SQL of a step, with the locks of one round.
@@ -56,7 +56,6 @@ fn statement(step: &str, round: usize) -> String {
             let text = text(rest.trim_end_matches(')'));
             format!("select set_config('fence.ticket', '{text}', true)")
         }
-        _ if step == "session" => show(&[(&format!("a/{round}"), 5)]),
         _ => step.to_owned(),
     }
 }
@@ -69,8 +68,12 @@ fn admission(round: usize) -> String {
 
 /// Runs the steps, admits the successor of `a`, and returns whether a later write commits.
 async fn commits_after_handover(bed: &Bed, address: SocketAddr, steps: &str, round: usize) -> bool {
-    let (mut old, mut new) = (bed.raw(address).await, bed.raw(address).await);
-    for step in steps.split(", ") {
+    let mut old = match steps.starts_with("start-up") {
+        true => bed.raw_holder(address, &[(&format!("a/{round}"), 5)]).await,
+        false => bed.raw(address).await,
+    };
+    let mut new = bed.raw(address).await;
+    for step in steps.trim_start_matches("start-up, ").split(", ") {
         let sql = statement(step, round);
         let said = match round % 2 {
             0 => old.outcome(&query(&sql), 1).await,

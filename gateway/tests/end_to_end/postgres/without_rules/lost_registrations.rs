@@ -4,6 +4,7 @@ use std::path::Path;
 
 use gateway::backend::postgres::install::install;
 use gateway::backend::postgres::uninstall::uninstall;
+use gateway::config::Unguarded;
 use rustix::process::Signal;
 use tokio::task::JoinHandle;
 use tokio_postgres::Client;
@@ -11,14 +12,12 @@ use tokio_postgres::Client;
 use super::{BEGIN_ERA, LOCK, commit, count, gateway, gateway_with, unfenced, unguarded, write};
 use crate::common::raw::query;
 use crate::common::{
-    Bed, Running, connect, granting, in_time, login, show, start_gateway, ticket, try_connect,
-    until,
+    Bed, Running, connect, granting, in_time, login, start_gateway, ticket, try_connect, until,
+    with_startup_tickets,
 };
 use crate::postgres::hosted::hosted;
+use crate::postgres::old_fences::OLDEST_SERVED;
 use crate::postgres::schema::{installed, run};
-
-/// The install script of 0.4.0, the first release whose fence covers whole connections.
-const RELEASED: &str = include_str!("../../released/postgres_0.4.0.sql");
 
 /// The backends of [`Holder`].
 const BACKENDS: &str =
@@ -33,8 +32,7 @@ struct Holder {
 impl Holder {
     async fn new(bed: &Bed, gateway: &Running, token: u64) -> Holder {
         let name = "set application_name = holder";
-        let mut idle = vec![bed.app(gateway).await];
-        run(&idle[0], &show(&[(LOCK, token)])).await;
+        let mut idle = vec![bed.holder(gateway.address, &[(LOCK, token)]).await];
         for _ in 0..3 {
             idle.push(job(bed, gateway, token).await);
         }
@@ -43,8 +41,7 @@ impl Holder {
         }
         run(&idle[1], "begin; select 1").await;
         let slow = format!("select pg_sleep(600); {}", write("late"));
-        let mut vanished = bed.raw(gateway.address).await;
-        vanished.outcome(&query(&show(&[(LOCK, token)])), 1).await;
+        let mut vanished = bed.raw_holder(gateway.address, &[(LOCK, token)]).await;
         vanished.outcome(&query(name), 1).await;
         vanished.outcome(&query(&slow), 0).await;
         let busy = idle.pop().unwrap();
@@ -83,8 +80,7 @@ async fn nobody_is_admitted_to_a_replaced_fence_beside_the_earlier_ones_connecti
     let (admin, gateway) = (bed.admin().await, gateway(&bed, None).await);
     let (bystander, dump) = (bed.app(&gateway).await, bed.dir.path().join("dump"));
     for (way, token) in [("restore", 10), ("truncate", 20), ("earlier release", 30)] {
-        run(&bystander, &show(&[(LOCK, token)])).await;
-        run(&bystander, &show(&[])).await;
+        commit(&bystander, token, "before").await;
         let old = Holder::new(&bed, &gateway, token).await;
         match way {
             "restore" => {
@@ -94,7 +90,7 @@ async fn nobody_is_admitted_to_a_replaced_fence_beside_the_earlier_ones_connecti
             "truncate" => run(&admin, "truncate fence.session").await,
             _ => {
                 run(&admin, "drop schema fence, fence_api cascade").await;
-                run(&admin, &RELEASED.replace("{database}", &bed.database)).await;
+                run(&admin, OLDEST_SERVED).await;
                 run(&admin, "select fence.unguard('public.orders')").await;
                 // Another gateway begins the era, so that this one is not asked to.
                 run(&admin, BEGIN_ERA).await;
@@ -126,19 +122,18 @@ async fn a_reloaded_gateway_still_knows_its_fenced_connections() {
     let bed = Bed::new().await;
     let file = bed.dir.path().join("gateway.toml");
     let configure = |more: &str| {
-        let section = format!("[postgres]\nfence_connections = true\n{more}");
+        let section = format!("[postgres]\n{more}");
         std::fs::write(&file, bed.config_text().replace("[postgres]", &section)).unwrap();
     };
     configure("");
     let gateway = start_gateway(&file);
     let url = |user| bed.url(user, gateway.address);
-    let old = connect(&url("app")).await;
-    run(&old, &show(&[(LOCK, 5)])).await;
+    let old = bed.holder(gateway.address, &[(LOCK, 5)]).await;
     configure("allow_superusers = true");
     gateway.signal(Signal::HUP);
     until(async || try_connect(&url("postgres")).await.is_ok()).await;
     run(&bed.admin().await, "truncate fence.session").await;
-    run(&connect(&url("app")).await, &show(&[(LOCK, 6)])).await;
+    bed.holder(gateway.address, &[(LOCK, 6)]).await;
     assert!(old.batch_execute("delete from free").await.is_err());
 }
 
@@ -146,7 +141,7 @@ async fn a_reloaded_gateway_still_knows_its_fenced_connections() {
 async fn an_upgrade_a_rewrite_or_a_timeout_ends_no_login() {
     let mut bed = unfenced().await;
     let admin = bed.admin().await;
-    run(&admin, &RELEASED.replace("{database}", &bed.database)).await;
+    run(&admin, OLDEST_SERVED).await;
     bed.cell = granting(&[LOCK], 100);
     let bed = unguarded(bed).await;
     let gateway = gateway(&bed, None).await;
@@ -207,17 +202,28 @@ async fn a_hosted_administrators_uninstall_ends_all_fenced_connections_or_none()
 }
 
 #[tokio::test]
-async fn a_login_whose_locks_cannot_be_registered_again_is_closed() {
+async fn a_connection_whose_locks_cannot_be_registered_again_is_closed() {
     let mut bed = unguarded(Bed::new().await).await;
     bed.cell = granting(&[LOCK], 100);
-    let (admin, gateway) = (bed.admin().await, gateway(&bed, None).await);
-    let old = job(&bed, &gateway, 5).await;
-    // The successor has raised the mark, and not yet ended the login.
+    // In this mode, the gateway checks a connection's registration before each transaction.
+    let gateway = gateway_with(&bed, |it| {
+        (it.unguarded, it.fenced_users) = (Unguarded::ReadOnly, vec!["app".into()]);
+    });
+    let (admin, gateway) = (bed.admin().await, gateway.await);
+    let url = bed.url("scram_user:pencil", gateway.address);
+    let olds = [
+        job(&bed, &gateway, 5).await,
+        connect(&with_startup_tickets(&url, &ticket(LOCK, 5))).await,
+    ];
+    // The successor has raised the mark, and not yet ended the connections.
     let unfinished = "fence.admit('{mail}', '{6}', null, null, null, 0, 1) where status = 'busy'";
     assert_eq!(count(&admin, unfinished).await, 1);
-    let error = old.batch_execute(&show(&[("other", 5)])).await.unwrap_err();
-    let error = error.as_db_error().unwrap();
-    assert_eq!((error.severity(), error.code().code()), ("FATAL", "FN001"));
-    commit(&bed.app(&gateway).await, 6, "new").await;
-    assert!(old.batch_execute(&write("late")).await.is_err());
+    run(&admin, "delete from fence.session").await;
+    for old in olds {
+        let error = old.batch_execute(&write("late")).await.unwrap_err();
+        let error = error.as_db_error().unwrap();
+        assert_eq!((error.severity(), error.code().code()), ("FATAL", "FN001"));
+        until(async || old.is_closed()).await;
+    }
+    assert_eq!(bed.value("orders").await, "start");
 }

@@ -9,7 +9,7 @@ use super::{
     BEGIN_ERA, LEVELS, LOCK, begin, commit, count, gateway, present, unfenced, unguarded, write,
 };
 use crate::common::pgbouncer::PrivatePooler;
-use crate::common::{Bed, granted, in_time, show, start_server, ticket};
+use crate::common::{Bed, granted, in_time, start_server, ticket};
 use crate::postgres::schema::{code, installed, run};
 use crate::postgres::transaction_tickets::local;
 
@@ -27,8 +27,8 @@ async fn no_form_of_ticket_keeps_a_lock_on_a_table() {
     let both = format!("select set_config('fence.ticket', '{both}', true)");
     for pooler in [None, Some(&pooler)] {
         let gateway = gateway(&bed, pooler).await;
-        let (holder, job) = (bed.app(&gateway).await, bed.app(&gateway).await);
-        run(&job, &show(&[(LOCK, 5)])).await;
+        let holder = bed.app(&gateway).await;
+        let job = bed.holder(gateway.address, &[(LOCK, 5)]).await;
         for level in LEVELS {
             for (client, form) in [
                 (&holder, present(5)),
@@ -91,30 +91,6 @@ async fn a_rewritten_table_still_shows_an_old_snapshot_that_its_pass_is_gone() {
         run(&admin, "vacuum full fence.epoch").await;
         assert_eq!(code(&old, &pin).await, "40001");
         run(&old, "rollback").await;
-    }
-}
-
-#[tokio::test]
-async fn a_rewritten_table_still_shows_a_guard_that_a_session_ticket_is_revoked() {
-    let bed = Bed::new().await;
-    bed.guard("stock", "stock/{id}").await;
-    let admin = bed.admin().await;
-    let mut token = 10;
-    for gateway in [bed.gateway().await, bed.transaction_gateway(None).await] {
-        for (table, level) in [("orders", LEVELS[1]), ("stock", LEVELS[2])] {
-            token += 2;
-            let (lock, write) = (format!("{table}/1"), format!("update {table} set n = 1"));
-            let (old, valid) = (bed.app(&gateway).await, bed.app(&gateway).await);
-            for (client, lock) in [(&old, lock.as_str()), (&valid, "orders/2")] {
-                run(client, &show(&[(lock, token)])).await;
-                run(client, &format!("begin isolation level {level}")).await;
-                run(client, "select 1").await;
-            }
-            run(&bed.app(&gateway).await, &show(&[(&lock, token + 1)])).await;
-            run(&admin, "vacuum full fence.session, fence.epoch").await;
-            assert_eq!(code(&old, &write).await, "40001", "{table}");
-            run(&valid, "update orders set n = 1 where id = 2; commit").await;
-        }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Tests the gateway with Diesel. It uses libpq, so the ticket may be in the URL or in a statement.
+//! Tests the gateway with Diesel. The holder has a transaction's ticket, and its successor a
+//! start-up ticket.
 
 use diesel::connection::SimpleConnection;
 use diesel::prelude::*;
@@ -13,14 +14,18 @@ diesel::table! {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut holder = PgConnection::establish("")?;
-    holder.batch_execute(&format!("SET fence.ticket = '{}'", std::env::var("TICKET")?))?;
-    let row = || diesel::update(orders::table.find(1));
-    let update = |value: &'static str| row().set(orders::v.eq(value));
-    holder.transaction(|holder| update("by Diesel").execute(holder))?;
+    let present = format!("SET LOCAL fence.ticket = '{}'", std::env::var("TICKET")?);
+    let mut write = |value: &'static str| {
+        holder.transaction(|holder| {
+            holder.batch_execute(&present)?;
+            diesel::update(orders::table.find(1)).set(orders::v.eq(value)).execute(holder)
+        })
+    };
+    write("by Diesel")?;
 
-    let mut newer = PgConnection::establish("")?;
-    newer.batch_execute(&format!("SET fence.ticket = '{}'", std::env::var("NEWER_TICKET")?))?;
-    match update("late").execute(&mut holder) {
+    let newer = std::env::var("NEWER_TICKET")?;
+    PgConnection::establish(&format!("options='-c fence.ticket={newer}'"))?;
+    match write("late") {
         // Diesel's error has no SQLSTATE, only the message, the detail and the hint.
         Err(Error::DatabaseError(DatabaseErrorKind::Unknown, error)) => {
             assert!(error.message().starts_with("stale ticket"), "{}", error.message());

@@ -20,6 +20,7 @@ async fn main() -> Result<(), sqlx::Error> {
     sqlx::query(UPDATE).bind("by sqlx").execute(&mut *transaction).await?;
     transaction.commit().await?;
 
+    // The successor ends the holder's connection, and the pool's next one is refused.
     let newer = PgConnectOptions::new().options([("fence.ticket", ticket("NEWER_TICKET"))]);
     let newer = PgConnection::connect_with(&newer).await?;
     let refused = sqlx::query(UPDATE).bind("late").execute(&pool).await;

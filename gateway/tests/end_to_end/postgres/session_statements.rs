@@ -1,0 +1,281 @@
+//! Statements that would give a session tickets are refused, and end their connection. Statements
+//! that clear the setting pass, and leave the connection's locks as they are.
+
+use std::net::SocketAddr;
+
+use gateway::config::{FenceMode, Policy, Upstream};
+
+use crate::common::pgbouncer::PrivatePooler;
+use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
+use crate::common::{Bed, Running, granting, login, start_gateway, ticket, under, until};
+use crate::postgres::schema::{run, try_install, write_config};
+use crate::postgres::transaction_tickets::bind_values;
+use crate::postgres::without_rules::{count, gateway, gateway_with, unguarded};
+
+const LOCK: &str = "orders/1";
+const INSERT: &str = "insert into free values (1)";
+const GUARDED: &str = "update orders set n = n + 1 where id = 1";
+
+/// The ways to connect: without a lock, or under [`LOCK`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Connection {
+    Plain,
+    StartupTicket,
+    Login,
+}
+
+impl Connection {
+    const ALL: [Connection; 3] = [
+        Connection::Plain,
+        Connection::StartupTicket,
+        Connection::Login,
+    ];
+
+    async fn open(self, bed: &Bed, address: SocketAddr, token: u64) -> Raw {
+        match self {
+            Connection::Plain => bed.raw(address).await,
+            Connection::StartupTicket => bed.raw_holder(address, &[(LOCK, token)]).await,
+            Connection::Login => {
+                let user = login(&[(LOCK, token)], "app");
+                Raw::connect(address, &[("user", &user), ("database", &bed.database)]).await
+            }
+        }
+    }
+}
+
+/// Returns the messages of each form of a session's ticket. No insert in them may be committed.
+fn session_forms() -> Vec<Vec<u8>> {
+    let ticket = ticket("refused", 5);
+    let set = format!("set fence.ticket = '{ticket}'");
+    let configure = format!("select set_config('fence.ticket', '{ticket}', false)");
+    let with_values = |sql: &str, values: &[&str]| {
+        [parse("", sql), bind_values("", values), execute(), sync()].concat()
+    };
+    vec![
+        query(&set),
+        query(&format!("/* a */ SET SESSION Fence.Ticket TO '{ticket}';")),
+        query("set fence.ticket = 'nonsense'"),
+        query(&configure),
+        [pbe(&set), sync()].concat(),
+        [pbe(&configure), sync()].concat(),
+        [parse("p", &set), sync(), bind("p"), execute(), sync()].concat(),
+        with_values("select set_config('fence.ticket', $1, false)", &[&ticket]),
+        with_values(
+            "select set_config($1, $2, $3)",
+            &["fence.ticket", &ticket, "f"],
+        ),
+        [query("begin"), query(INSERT), query(&set), query("commit")].concat(),
+        [
+            query("begin"),
+            query("savepoint s"),
+            query(&set),
+            query("rollback to s"),
+        ]
+        .concat(),
+        [query("begin; select 1 / 0"), query(&set), query("rollback")].concat(),
+        [pbe("begin"), pbe(INSERT), pbe(&set), pbe("commit"), sync()].concat(),
+        query(&format!("{set}; {INSERT}")),
+        query(&format!("{INSERT}; {set}")),
+        query(&format!("{INSERT}; {configure}; {INSERT}")),
+        [pbe(&set), pbe(INSERT), sync()].concat(),
+        [pbe(INSERT), pbe(&set), pbe(INSERT), sync()].concat(),
+    ]
+}
+
+/// Sends each form with a write behind it, and asserts that the refusal ends the connection.
+async fn assert_all_refused(bed: &Bed, gateway: &Running, connections: &[Connection]) {
+    let (admin, mut faults) = (bed.admin().await, String::new());
+    for connection in connections {
+        for form in session_forms() {
+            let mut raw = connection.open(bed, gateway.address, 5).await;
+            let sent = [&form[..], &query(INSERT), &query("commit"), &msg(b'X', b"")].concat();
+            let said = raw.outcome(&sent, usize::MAX).await;
+            let is_refused =
+                matches!(&said[..], [.., refusal, _closed] if refusal.starts_with("FN005"));
+            if !is_refused {
+                faults += &format!("{connection:?}, {}: {said:?}\n", form.escape_ascii());
+                run(&admin, "delete from free").await;
+            }
+        }
+    }
+    assert!(faults.is_empty(), "{faults}");
+    let busy = "pg_stat_activity where datname = current_database() and usename = 'app'
+        and state <> 'idle'";
+    until(async || count(&admin, busy).await == 0).await;
+    assert_eq!(count(&admin, "free").await, 0);
+    assert_eq!(count(&admin, "fence.hw where lock = 'refused'").await, 0);
+}
+
+async fn bed_without_rules() -> Bed {
+    let mut bed = unguarded(Bed::new().await).await;
+    bed.cell = granting(&[LOCK], 100);
+    bed
+}
+
+#[tokio::test]
+async fn a_session_statement_ends_its_connection_before_the_next_write() {
+    let bed = bed_without_rules().await;
+    assert_all_refused(&bed, &gateway(&bed, None).await, &Connection::ALL).await;
+}
+
+#[tokio::test]
+async fn a_session_statement_ends_its_connection_under_guard_rules() {
+    let bed = Bed::new().await;
+    assert_all_refused(&bed, &bed.gateway().await, &Connection::ALL[..2]).await;
+}
+
+#[tokio::test]
+async fn a_session_statement_ends_its_connection_in_transaction_mode() {
+    let bed = bed_without_rules().await;
+    let direct = gateway_with(&bed, |it| it.mode = FenceMode::Transaction).await;
+    assert_all_refused(&bed, &direct, &Connection::ALL).await;
+    let pooler = PrivatePooler::start(bed.server.port(), 2);
+    assert_all_refused(&bed, &gateway(&bed, Some(&pooler)).await, &Connection::ALL).await;
+}
+
+#[tokio::test]
+async fn a_session_statement_ends_its_connection_although_the_fence_only_observes() {
+    let mut bed = Bed::new().await;
+    bed.cell = granting(&[LOCK], 100);
+    let mut observing = bed.postgres();
+    observing.policy = Policy::Observe;
+    try_install(&bed, &observing).await.unwrap();
+    let gateway = bed.gateway_with(|config| {
+        (config.policy, config.upstream) = (Policy::Observe, Upstream::Postgres(observing));
+    });
+    assert_all_refused(&bed, &gateway.await, &Connection::ALL).await;
+}
+
+/// No release has taken these forms for a session's ticket, so no working program sends them.
+#[tokio::test]
+async fn other_forms_of_set_config_for_the_session_fail_and_leave_the_connection_as_it_is() {
+    let bed = Bed::new().await;
+    let configure = parse("", "select set_config($1, $2, false)");
+    let values = bind_values("", &["fence.ticket", &ticket("refused", 5)]);
+    let rest = [values, execute(), sync()].concat();
+    for gateway in [bed.gateway().await, bed.transaction_gateway(None).await] {
+        let mut raw = bed.raw_holder(gateway.address, &[(LOCK, 5)]).await;
+        for (sent, ready) in [
+            ([&configure[..], &rest].concat(), 1),
+            ([&configure[..], &sync(), &rest].concat(), 2),
+            ([&configure[..], &msg(b'D', b"S\0"), &rest].concat(), 1),
+            (query("select set_config('fence.ticket', '', false)"), 1),
+        ] {
+            let said = raw.outcome(&sent, ready).await;
+            assert!(said.len() == 1 && said[0].starts_with("FN005"), "{said:?}");
+            assert_eq!(raw.attempt(GUARDED).await, "ok");
+        }
+    }
+}
+
+/// Returns each request that clears the setting, with the number of its ReadyForQuery messages.
+fn clearing_forms() -> Vec<(Vec<u8>, usize)> {
+    let of_asyncpg = "SELECT pg_advisory_unlock_all();\nCLOSE ALL;\nUNLISTEN *;\nRESET ALL;";
+    let mut forms = vec![(query(of_asyncpg), 1)];
+    for sql in [
+        "set fence.ticket = ''",
+        "set session fence.ticket to default",
+        "reset fence.ticket",
+        "reset all",
+        "discard all",
+    ] {
+        let prepared = [
+            parse("r", sql),
+            bind("r"),
+            execute(),
+            msg(b'C', b"Sr\0"),
+            sync(),
+        ];
+        forms.extend([
+            (query(sql), 1),
+            ([pbe(sql), sync()].concat(), 1),
+            (prepared.concat(), 1),
+        ]);
+        if sql != "discard all" {
+            forms.push((["begin", sql, "commit"].map(query).concat(), 3));
+            forms.push((query(&format!("{sql}; select 1")), 1));
+        }
+    }
+    forms
+}
+
+/// Starts gateways with guard rules: in row mode, in transaction mode, and behind the pooler.
+async fn gateways(bed: &Bed, pooler: &PrivatePooler, connection: Connection) -> Vec<Running> {
+    let mut gateways = Vec::new();
+    for (mode, pooler) in [
+        (FenceMode::Row, None),
+        (FenceMode::Transaction, None),
+        (FenceMode::Transaction, Some(pooler.config())),
+    ] {
+        let mut postgres = bed.postgres();
+        (postgres.mode, postgres.pooler) = (mode, pooler);
+        postgres
+            .fenced_users
+            .extend((connection == Connection::Login).then(|| "app".into()));
+        gateways.push(
+            bed.gateway_with(|it| it.upstream = Upstream::Postgres(postgres))
+                .await,
+        );
+    }
+    gateways
+}
+
+#[tokio::test]
+async fn clearing_statements_pass_and_change_nothing_about_the_connections_locks() {
+    let mut bed = Bed::new().await;
+    bed.cell = granting(&[LOCK], 100);
+    let (pooler, other) = (
+        PrivatePooler::start(bed.server.port(), 2),
+        bed.gateway().await,
+    );
+    let (admin, successor) = (bed.admin().await, bed.app(&other).await);
+    let mut token = 10;
+    for connection in Connection::ALL {
+        let is_plain = connection == Connection::Plain;
+        for (route, gateway) in gateways(&bed, &pooler, connection).await.iter().enumerate() {
+            token += 2;
+            let mut raw = connection.open(&bed, gateway.address, token).await;
+            for (form, ready) in clearing_forms() {
+                let context = format!("{connection:?}, route {route}, {}", form.escape_ascii());
+                let said = raw.outcome(&form, ready).await;
+                assert!(
+                    said.iter().all(|it| it.starts_with("done")),
+                    "{context}: {said:?}"
+                );
+                let expected = if is_plain { "FN002" } else { "ok" };
+                assert_eq!(raw.attempt(GUARDED).await, expected, "{context}");
+            }
+            run(&successor, &under(&[(LOCK, token + 1)], "delete from free")).await;
+            let expected = match route {
+                _ if is_plain => "ok",
+                0 => "ended",
+                _ => "FN001",
+            };
+            assert_eq!(
+                raw.attempt(INSERT).await,
+                expected,
+                "{connection:?}, route {route}"
+            );
+            assert_eq!(count(&admin, "free").await, i64::from(is_plain));
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_key_fence_connections_has_no_effect() {
+    let bed = Bed::new().await;
+    for (value, token) in [(false, 10), (true, 20)] {
+        let section = format!("[postgres]\nfence_connections = {value}");
+        let text = bed.config_text().replace("[postgres]", &section);
+        let gateway = start_gateway(&write_config(&bed, &text));
+        let mut old = bed.raw_holder(gateway.address, &[(LOCK, token)]).await;
+        let mut new = bed.raw_holder(gateway.address, &[(LOCK, token + 1)]).await;
+        assert_eq!(old.attempt(INSERT).await, "ended", "{value}");
+        assert_eq!(new.attempt(GUARDED).await, "ok", "{value}");
+        let mut plain = bed.raw(gateway.address).await;
+        let set = format!("set fence.ticket = '{}'", ticket(LOCK, token + 1));
+        assert_eq!(plain.attempt(&set).await, "FN005", "{value}");
+        assert_eq!(plain.attempt(INSERT).await, "ended", "{value}");
+    }
+    assert_eq!(count(&bed.admin().await, "free").await, 0);
+}
