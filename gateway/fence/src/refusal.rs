@@ -154,10 +154,18 @@ pub enum BadTicket {
 }
 
 impl Refusal {
-    /// The refusal of a session ticket by a gateway with neither `fence_connections` nor a rule.
-    pub const UNFENCED_CONNECTION: Refusal = Refusal::Misplaced(
-        "a ticket for the whole connection would protect nothing; set `fence_connections = true` \
-         in the gateway's configuration, or present the ticket in each transaction",
+    /// The refusal of a start-up ticket without content, which an unset variable produces.
+    pub const EMPTY_TICKET: Refusal = Refusal::Misplaced(
+        "the connection's start-up ticket is empty, and would fence nothing; run the program under \
+         its lock, or connect without the ticket",
+    );
+
+    /// The refusal of a statement that presents tickets for a whole SQL session. The gateway closes
+    /// the connection, so that a program which catches the error cannot continue unfenced.
+    pub const SESSION_TICKET: Refusal = Refusal::Misplaced(
+        "a statement cannot present a ticket for the whole session, so the gateway has closed the \
+         connection; log in under the lock (`lockd lock --login`, or `login` in the clients), or \
+         present the ticket in each transaction",
     );
 
     /// The refusal of a superuser's ticket by a gateway without guard rules.
@@ -237,8 +245,7 @@ impl Refusal {
             Refusal::Unavailable(_) => "Nothing was admitted. Try again, or ask the operator.",
             Refusal::Misplaced(_) => {
                 "Begin a transaction and send SET LOCAL fence.ticket = '...' before its first \
-                 query. For a whole session, send SET fence.ticket = '...' alone, outside a \
-                 transaction."
+                 query. To fence a whole connection, log in under the lock."
             }
         }
     }

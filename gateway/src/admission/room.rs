@@ -16,30 +16,22 @@ impl<W: FencedLogin> Session<W> {
     ///
     /// The server must have verified the password, because anybody can guess a claim. This session
     /// has no connection to the server, so its writer's [`FencedLogin`] methods must need none.
-    /// `tickets` must be empty unless tickets fence connections.
-    pub(crate) async fn make_room(mut self, name: &UserName, tickets: &str) -> bool {
-        if self.gateway.telemetry.observes() || (!name.claims_locks() && tickets.is_empty()) {
+    pub(crate) async fn make_room(mut self, name: &UserName, tickets: Option<&str>) -> bool {
+        if self.gateway.telemetry.observes() || (!name.claims_locks() && tickets.is_none()) {
             return false;
         }
         let shut_out = self.shut_out_earlier_holders(name, tickets).await;
-        shut_out.unwrap_or_else(|refusal| {
-            self.client.refused(&refusal, "");
-            false
-        })
+        shut_out
+            .inspect_err(|refusal| self.client.refused(refusal, ""))
+            .is_ok()
     }
 
-    /// Returns `false` if the login has no locks.
     async fn shut_out_earlier_holders(
         &mut self,
         name: &UserName,
-        tickets: &str,
-    ) -> Result<bool, Refusal> {
-        self.log_in(name).await?;
-        let (_, set) = self.read(tickets).await?;
-        if set.is_empty() {
-            return Ok(false);
-        }
-        W::Server::close(&self.gateway, &set).await?;
-        Ok(true)
+        tickets: Option<&str>,
+    ) -> Result<(), Refusal> {
+        self.log_in(name, tickets).await?;
+        W::Server::close(&self.gateway, &self.login).await
     }
 }

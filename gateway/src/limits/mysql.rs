@@ -13,9 +13,6 @@ pub const EVICT_PAUSE: Duration = Duration::from_millis(110);
 /// off, because InnoDB refreshes its answer only after a pause in which nobody polls.
 pub const EVICT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Longest time between two polls for the connections that block one statement of a holder.
-pub const CLEAR_PAUSE_MAX: Duration = Duration::from_secs(5);
-
 /// The oldest MariaDB that the fence was tested on.
 pub const MARIADB_VERSION_MIN: (u32, u32) = (10, 11);
 /// The oldest MySQL whose manual documents all behaviour that the fence needs.
@@ -48,9 +45,6 @@ pub const MYSQL_RELEASE_GRACE: Duration = Duration::from_secs(1);
 
 /// How long a MariaDB connection keeps only repeated tickets, after a successor has waited for it.
 pub const MYSQL_CONTENTION_TIME: Duration = Duration::from_secs(10);
-
-/// Minimum time between a MariaDB session's checks whether an old fence has been upgraded.
-pub const MYSQL_UPGRADE_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long a MariaDB connection keeps the registration of its last transaction for the next one.
 pub const MYSQL_KEEP_TIME: Duration = Duration::from_secs(1);

@@ -10,6 +10,7 @@ pub(crate) mod jobs;
 pub mod mysql;
 pub mod mysql_raw;
 pub mod pgbouncer;
+pub mod presenting;
 pub mod production;
 pub mod raw;
 pub mod redis;
@@ -73,13 +74,31 @@ pub fn granting(locks: &[&str], end: u64) -> StaticCell {
     granted(&Vec::from_iter(grants), 0)
 }
 
-/// Builds the statement that presents tickets.
-pub fn show(tickets: &[(&str, u64)]) -> String {
+/// Signs a valid ticket for each grant, and separates them by spaces.
+pub fn ticket_list(tickets: &[(&str, u64)]) -> String {
     let tickets: Vec<_> = tickets
         .iter()
         .map(|(lock, token)| ticket(lock, *token))
         .collect();
-    format!("set fence.ticket = '{}'", tickets.join(" "))
+    tickets.join(" ")
+}
+
+/// Builds the statement that presents tickets for the current transaction.
+pub fn present(tickets: &[(&str, u64)]) -> String {
+    format!("set local fence.ticket = '{}'", ticket_list(tickets))
+}
+
+/// Builds a script that runs `sql` in a transaction of its own, under these tickets.
+pub fn under(tickets: &[(&str, u64)], sql: &str) -> String {
+    format!("{}; {sql}", present(tickets))
+}
+
+/// Adds start-up tickets to a URL that has no parameters.
+pub fn with_startup_tickets(url: &str, tickets: &str) -> String {
+    format!(
+        "{url}?options=-cfence.ticket%3D{}",
+        tickets.replace(' ', "%20")
+    )
 }
 
 /// Returns a verifier for tickets that are signed with the test key.
@@ -288,7 +307,7 @@ impl Bed {
 
     pub fn config_text(&self) -> String {
         format!(
-            "listen = \"127.0.0.1:0\"\nhandshake_timeout = \"20s\"\n\
+            "listen = \"127.0.0.1:0\"\n\
              [postgres]\nurl = \"{}\"\n\
              [[guard]]\ntable = \"public.orders\"\nlock = \"orders/%\"\n\
              [[guard]]\ntable = \"stock\"\nlock = \"stock/%\"\n\
@@ -392,6 +411,47 @@ impl Bed {
         connect(&self.url("app", gateway.address)).await
     }
 
+    /// Connects as the application, with these tickets in the start-up packet.
+    pub async fn holder(&self, address: impl Display, tickets: &[(&str, u64)]) -> Client {
+        let holder = self.try_holder(address, tickets).await;
+        holder.unwrap_or_else(|error| panic!("{tickets:?}: {error:?}"))
+    }
+
+    /// Connects like [`Bed::holder`], or returns the refusal.
+    pub async fn try_holder(
+        &self,
+        address: impl Display,
+        tickets: &[(&str, u64)],
+    ) -> Result<Client, tokio_postgres::Error> {
+        let mut config: tokio_postgres::Config = self.url("app", address).parse()?;
+        config.options(format!("-c fence.ticket={}", ticket_list(tickets)));
+        let (client, connection) = config.connect(NoTls).await?;
+        tokio::spawn(connection);
+        Ok(client)
+    }
+
+    /// Connects like [`Bed::holder`], with a raw protocol client.
+    pub async fn raw_holder(&self, address: impl Display, tickets: &[(&str, u64)]) -> raw::Raw {
+        let holder = self.try_raw_holder(address, tickets).await;
+        holder.unwrap_or_else(|error| panic!("{tickets:?}: {error}"))
+    }
+
+    /// Connects like [`Bed::raw_holder`], or returns the refusal's code and message.
+    pub async fn try_raw_holder(
+        &self,
+        address: impl Display,
+        tickets: &[(&str, u64)],
+    ) -> Result<raw::Raw, String> {
+        let address = address.to_string().parse().unwrap();
+        let tickets = ticket_list(tickets);
+        let parameters = [
+            ("user", "app"),
+            ("database", self.database.as_str()),
+            ("fence.ticket", tickets.as_str()),
+        ];
+        raw::Raw::try_connect(address, &parameters).await
+    }
+
     /// Connects as the application with a raw protocol client.
     pub async fn raw(&self, address: impl Display) -> raw::Raw {
         let address = address.to_string().parse().unwrap();
@@ -482,6 +542,19 @@ pub fn refused<T>(result: Result<T, tokio_postgres::Error>) -> (String, String) 
         .as_db_error()
         .unwrap_or_else(|| panic!("not from the server: {error:?}"));
     (error.code().code().to_owned(), error.message().to_owned())
+}
+
+/// Runs a script. Returns `ok`, `ended` if the connection was terminated, or else the SQLSTATE.
+pub async fn attempt(client: &Client, sql: &str) -> String {
+    let Err(error) = client.batch_execute(sql).await else {
+        return "ok".into();
+    };
+    match error.code().map(|code| code.code()) {
+        Some("57P01") => "ended".into(),
+        Some(code) => code.into(),
+        None if error.is_closed() => "ended".into(),
+        None => panic!("{sql}: {error:?}"),
+    }
 }
 
 /// Builds a stub lock service that reports these grants and this newest token.

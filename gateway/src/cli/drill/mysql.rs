@@ -143,7 +143,7 @@ impl Tap {
         .text();
         let (lock, mut ledger) = (Arc::clone(&observer.lock), Ledger::default());
         let user = lock.log_in(user.unwrap_or_default());
-        ledger.log_in(user, lock.in_tickets(tickets.as_bytes()));
+        ledger.log_in(user.max(lock.in_tickets(tickets.as_bytes())));
         let mut tap = Tap {
             client: BufReader::new(client),
             gateway: BufReader::new(gateway),

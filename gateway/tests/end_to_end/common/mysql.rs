@@ -9,7 +9,7 @@ use gateway::config::{Config, MysqlConfig, Upstream};
 use gateway::lock_service::StaticCell;
 use lockd_testbed::{Server, mariadb};
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Error, Opts, OptsBuilder};
+use mysql_async::{Conn, Error, Opts, OptsBuilder, Row};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
@@ -23,6 +23,13 @@ static SHARED: Mutex<Weak<Server>> = Mutex::new(Weak::new());
 static INSTALLING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 static DATABASES: AtomicU32 = AtomicU32::new(0);
+
+/// The statement with which pools clear the ticket variable. It changes none of a connection's
+/// locks.
+pub const CLEAR: &str = "set @fence_ticket = ''";
+
+/// The sequence number of a registration without the flag that `fence.is_binding` reads.
+pub const UNBOUND: i64 = (3 << 61) + 8;
 
 /// Whether the tests have been told to use MySQL instead of MariaDB.
 pub fn is_mysql() -> bool {
@@ -198,6 +205,12 @@ impl MysqlBed {
         format!("set @fence_ticket = '{}'", self.tickets(tickets))
     }
 
+    /// Builds the statement that presents tickets for one transaction.
+    pub fn present(&self, tickets: &[(&str, u64)]) -> String {
+        let tickets = self.tickets(tickets);
+        format!("set @fence_transaction_ticket = '{tickets}'")
+    }
+
     pub fn tickets(&self, tickets: &[(&str, u64)]) -> String {
         let one = |(lock, token): &(&str, u64)| ticket(&self.lock(lock), *token);
         tickets.iter().map(one).collect::<Vec<_>>().join(" ")
@@ -229,7 +242,7 @@ impl MysqlBed {
 
     pub fn config_text(&self) -> String {
         format!(
-            "listen = \"127.0.0.1:0\"\nhandshake_timeout = \"20s\"\n\
+            "listen = \"127.0.0.1:0\"\n\
              [mysql]\nurl = \"{}\"\n\
              [[guard]]\ntable = \"orders\"\nlock = \"{database}/orders/%\"\n\
              [[guard]]\ntable = \"{database}.stock\"\nlock = \"{database}/stock/%\"\n{}\
@@ -305,6 +318,53 @@ impl MysqlBed {
     pub async fn app(&self, gateway: &Running) -> Conn {
         connect(&self.url("app", gateway.address)).await
     }
+
+    /// Connects as the application with start-up tickets, which must be admitted.
+    pub async fn holder(&self, address: SocketAddr, tickets: &[(&str, u64)]) -> Conn {
+        let connected = self.try_holder(address, tickets).await;
+        connected.unwrap_or_else(|error| panic!("{tickets:?}: {error:?}"))
+    }
+
+    /// Connects as the application with start-up tickets.
+    pub async fn try_holder(
+        &self,
+        address: SocketAddr,
+        tickets: &[(&str, u64)],
+    ) -> Result<Conn, Error> {
+        try_connect_with_tickets(&self.url("app", address), &self.tickets(tickets)).await
+    }
+
+    /// Connects directly to the server, and registers that connection as [`MysqlBed::register`]
+    /// does.
+    pub async fn unbound_holder(&self, tickets: &[(&str, u64)]) -> Conn {
+        let conn = self.bypass().await;
+        self.register(&conn, tickets).await;
+        conn
+    }
+
+    /// Gives a direct connection a registration that does not bind, as gateways of 0.10.0 do for a
+    /// session's tickets. The connection survives its successor, so only the triggers stop its
+    /// writes. The tickets must be sorted by lock.
+    pub async fn register(&self, conn: &Conn, tickets: &[(&str, u64)]) {
+        let locks: Vec<_> = tickets.iter().map(|it| self.lock(it.0)).collect();
+        let tokens: Vec<_> = tickets.iter().map(|it| it.1.to_string()).collect();
+        let admit = format!(
+            "call fence.admit('{}', '{}', {}, {}, {}, {UNBOUND}, 0)",
+            locks.join("\n"),
+            tokens.join(","),
+            tickets.len(),
+            conn.id(),
+            self.boot().await,
+        );
+        let mut admin = self.admin().await;
+        until(async || {
+            let row: Row = admin.query_first(&admit).await.unwrap().unwrap();
+            let answer: String = row.get(0).unwrap();
+            assert!(matches!(&*answer, "ok" | "advanced" | "busy"), "{answer}");
+            answer != "busy"
+        })
+        .await;
+    }
 }
 
 /// Returns the connections that wait for a row lock according to InnoDB's status report.
@@ -328,8 +388,16 @@ pub async fn connect(url: &str) -> Conn {
 }
 
 pub async fn try_connect(url: &str) -> Result<Conn, Error> {
-    let opts = OptsBuilder::from_opts(Opts::from_url(url).unwrap()).prefer_socket(false);
-    Conn::new(opts).await
+    Conn::new(options(url)).await
+}
+
+/// Connects with signed tickets in the connection attribute `fence_ticket`.
+pub async fn try_connect_with_tickets(url: &str, tickets: &str) -> Result<Conn, Error> {
+    Conn::new(options(url).connect_attribute("fence_ticket", tickets)).await
+}
+
+fn options(url: &str) -> OptsBuilder {
+    OptsBuilder::from_opts(Opts::from_url(url).unwrap()).prefer_socket(false)
 }
 
 /// Runs a statement and discards its result.

@@ -7,8 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use lockd_protocol::types::LockName;
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, Sleep};
+use tokio::time::Sleep;
 
 use super::admin::abandoned::Origin;
 use super::admin::{Applicant, Identity, Purpose, Thread, Watch};
@@ -20,22 +19,13 @@ use crate::backend::mysql::wire::response::Dialect;
 use crate::backend::mysql::{Gateway, Mysql};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
-use crate::limits::{
-    DRAIN_LOCK_TIMEOUT, MYSQL_BOUND_LOCKS_MAX, MYSQL_RELEASE_GRACE, MYSQL_UPGRADE_PAUSE,
-};
+use crate::limits::{DRAIN_LOCK_TIMEOUT, MYSQL_BOUND_LOCKS_MAX, MYSQL_RELEASE_GRACE};
 use crate::net::stream::Stream;
 use crate::net::tasks;
 use crate::net::upstream::CallError;
 
-/// The state of a statement that has had to wait for a lock of the server.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LockWait {
-    Ongoing,
-    TimedOut,
-}
-
 /// The sequence numbers of a session's admissions begin above this value. Their lowest bits are
-/// flags: see `fence.is_binding` and `fence.retains`.
+/// flags: see `fence.is_binding` and `fence.retains`. Every registration of a session binds.
 const REGISTRATION_BASE: i64 = 3 << 61;
 const FLAGS: i64 = 7;
 const BINDING: i64 = 2;
@@ -52,25 +42,18 @@ pub(crate) struct Writer {
     port: Option<u16>,
     /// The server thread that serves this connection, or the reason to refuse its tickets.
     thread: Result<Thread, Refusal>,
-    identified_at: Instant,
     origin: Origin,
     /// The sequence number of the session's latest request for admission.
     registration: i64,
     /// Whether the fence may hold tickets for this session.
     carries: bool,
-    /// Whether the installed fence supports binding registrations.
-    can_bind: bool,
     /// False if no table of the server had a guard when the session was identified for its login.
     may_have_guards: bool,
-    /// Whether the admission in progress is for one transaction.
-    is_for_transaction: bool,
-    /// Whether the user name has locks, so that every registration is binding.
+    /// Whether the user name or the start-up packet has locks.
     is_bound_by_login: bool,
     binding: Option<Binding>,
     /// The result of a release that is still being retried. Dropping it ends the retries.
     releasing: Option<oneshot::Receiver<()>>,
-    /// The task that kills older holders that block this session.
-    clearing: Option<JoinHandle<()>>,
     /// The login's entry in [`ReadLocks`](super::read_locks::ReadLocks), while it has that lock.
     read_lock: Option<Arc<TicketSet>>,
 }
@@ -92,27 +75,20 @@ impl Writer {
             connection,
             port,
             thread: Err(unidentified()),
-            identified_at: Instant::now(),
             origin: Origin::default(),
             registration: REGISTRATION_BASE,
             carries: false,
-            can_bind: false,
             may_have_guards: true,
-            is_for_transaction: false,
             is_bound_by_login: false,
             binding: None,
             releasing: None,
-            clearing: None,
             read_lock: None,
         }
     }
 
     /// Creates the writer of a login that the server has refused, for [`Session::make_room`].
     pub(crate) fn unconnected() -> Writer {
-        Writer {
-            can_bind: true,
-            ..Writer::new(0, None)
-        }
+        Writer::new(0, None)
     }
 
     /// Returns the session's server thread if the fence may hold tickets for it.
@@ -124,17 +100,22 @@ impl Writer {
     /// server identified it and is queried afterwards, so an equal server name also rules out a
     /// restart in between.
     async fn is(&self, identity: &Identity, server: &mut Stream, dialect: Dialect) -> bool {
-        if let Some(name) = &identity.server {
-            match probe::is_at(server, dialect, name, identity.thread.connection).await {
-                Ok(Some(is_there)) => return is_there,
-                Ok(None) => {}
-                Err(error) => {
-                    tracing::debug!(
-                        %error,
-                        "cannot find out which server a client's session has reached"
-                    );
-                    return false;
-                }
+        match probe::is_at(
+            server,
+            dialect,
+            &identity.server,
+            identity.thread.connection,
+        )
+        .await
+        {
+            Ok(Some(is_there)) => return is_there,
+            Ok(None) => {}
+            Err(error) => {
+                tracing::debug!(
+                    %error,
+                    "cannot find out which server a client's session has reached"
+                );
+                return false;
             }
         }
         // Without a proxy, the server sees the local port from which the gateway has connected.
@@ -149,11 +130,7 @@ impl Writer {
         gateway: &Gateway,
         set: &TicketSet,
         purpose: Purpose,
-        binds: bool,
     ) -> Result<(), Refusal> {
-        if !binds && !gateway.has_rules() {
-            return Err(Refusal::UNFENCED_CONNECTION);
-        }
         let thread = self.thread.clone()?;
         if gateway.admin.abandoned.blocks(&self.origin, set) {
             gateway.await_fence().await?;
@@ -162,7 +139,6 @@ impl Writer {
             let reason = "a holder's connection from before the switchover has not ended yet";
             ended.map_err(|_| Refusal::Unavailable(reason.into()))??;
         }
-        let binds = binds && self.can_bind;
         let purpose = match self.is_login_registered(set) {
             true => Purpose::Reuse,
             false => purpose,
@@ -171,27 +147,24 @@ impl Writer {
             binding.of_login = None;
         }
         let retains = matches!(purpose, Purpose::Add | Purpose::Retain);
-        let flags = i64::from(binds) * BINDING + i64::from(retains) * RETAINS;
+        let flags = BINDING + i64::from(retains) * RETAINS;
         self.registration = (self.registration | FLAGS) + 1 + flags;
         self.carries = true;
         let applicant = Applicant { thread, purpose };
         gateway
             .admit(&gateway.admin, applicant, set, self.registration)
             .await?;
-        if binds {
-            let binding = self.binding.get_or_insert_with(|| Binding {
-                watch: gateway.admin.watch(thread),
-                locks: Vec::new(),
-                of_login: None,
-                revocation: None,
-            });
-            binding.of_login = (self.is_bound_by_login && !retains).then(|| (thread, set.clone()));
-            for ticket in set.tickets() {
-                if binding.locks.len() < MYSQL_BOUND_LOCKS_MAX
-                    && !binding.locks.contains(&ticket.lock)
-                {
-                    binding.locks.push(ticket.lock.clone());
-                }
+        let binding = self.binding.get_or_insert_with(|| Binding {
+            watch: gateway.admin.watch(thread),
+            locks: Vec::new(),
+            of_login: None,
+            revocation: None,
+        });
+        binding.of_login = (self.is_bound_by_login && !retains).then(|| (thread, set.clone()));
+        for ticket in set.tickets() {
+            if binding.locks.len() < MYSQL_BOUND_LOCKS_MAX && !binding.locks.contains(&ticket.lock)
+            {
+                binding.locks.push(ticket.lock.clone());
             }
         }
         Ok(())
@@ -209,16 +182,14 @@ impl session::Writer for Writer {
     type Server = Mysql;
 
     async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
-        let binds =
-            self.is_for_transaction || self.is_bound_by_login || gateway.server.fences_connections;
         if !self.is_login_registered(set) {
-            self.binding.take_if(|it| !(binds && it.watch.reuse(set)));
+            self.binding.take_if(|it| !it.watch.reuse(set));
         }
         let purpose = match self.binding {
             Some(_) => Purpose::Reuse,
             None => Purpose::Replace,
         };
-        self.admit(gateway, set, purpose, binds).await
+        self.admit(gateway, set, purpose).await
     }
 
     async fn release(&mut self, gateway: &Gateway) -> Result<(), CallError> {
@@ -256,9 +227,6 @@ impl FencedLogin for Writer {
     }
 
     async fn bind_connection(&mut self, _: &Gateway) -> Result<(), Refusal> {
-        if !self.can_bind {
-            return Err(too_old());
-        }
         self.is_bound_by_login = true;
         Ok(())
     }
@@ -274,10 +242,6 @@ impl Session {
     /// Whether the fence may hold tickets for this session.
     pub(crate) fn carries(&self) -> bool {
         self.writer.carries
-    }
-
-    pub(crate) fn can_bind(&self) -> bool {
-        self.writer.can_bind
     }
 
     /// Whether a successor waits for this session's release, or ends its connection.
@@ -296,14 +260,6 @@ impl Session {
             let read_locks = &self.gateway.server.read_locks;
             self.writer.read_lock = is_held.then(|| read_locks.add(&self.login));
         }
-    }
-
-    /// Like [`Session::show`], for tickets that fence a whole transaction.
-    pub(crate) async fn show_for_transaction(&mut self, text: &str) -> Result<(), Refusal> {
-        self.writer.is_for_transaction = true;
-        let presented = self.show(text).await;
-        self.writer.is_for_transaction = false;
-        presented
     }
 
     /// Ends the session's tickets, and leaves their registration in the fence, unless it cannot be
@@ -407,45 +363,10 @@ impl Session {
         if purpose == Purpose::Add && !self.set.tickets().iter().all(is_kept) {
             return Err(messages::AFTER_WRITE);
         }
-        self.writer
-            .admit(&self.gateway, &set, purpose, true)
-            .await?;
+        self.writer.admit(&self.gateway, &set, purpose).await?;
         let earlier = self.now_carries(text, locks, set);
         self.note_local(&earlier);
         Ok(())
-    }
-
-    /// Kills older holders that block a statement of this session. Runs in the background, so that
-    /// the statement's answer is not delayed.
-    pub(crate) fn end_blockers(&mut self, wait: LockWait) {
-        let gave_up = wait == LockWait::TimedOut;
-        let Some(thread) = self.writer.registered() else {
-            return;
-        };
-        let clearing = self.writer.clearing.as_ref();
-        if clearing.is_some_and(|task| !task.is_finished()) {
-            return;
-        }
-        let gateway = Arc::clone(&self.gateway);
-        self.writer.clearing = Some(tasks::spawn(async move {
-            match gateway.admin.end_blockers(thread, gave_up).await {
-                Ok(0) => {}
-                Ok(ended) => {
-                    gateway.telemetry.metrics.evictions.inc();
-                    tracing::info!(
-                        ended,
-                        "terminated the sessions of old holders that blocked a newer holder's \
-                         statement"
-                    );
-                }
-                Err(error) => tracing::warn!(
-                    %error,
-                    "cannot check whether an old holder blocks a lock holder's waiting statement; \
-                     writes stay safe, but the statement may wait until that holder's transaction \
-                     ends"
-                ),
-            }
-        }));
     }
 
     /// Accepts or refuses a session after a login or a change of user. Admits the locks in its user
@@ -458,16 +379,18 @@ impl Session {
         name: &UserName,
         tickets: Option<&str>,
     ) -> Result<(), Unwelcome> {
-        (self.writer.thread, self.writer.can_bind) = (Err(unidentified()), false);
+        self.writer.thread = Err(unidentified());
         let is_under_lock = name.claims_locks() || self.has_login();
         let gateway = Arc::clone(&self.gateway);
         let admitting = async {
             if is_under_lock || tickets.is_some() || self.gateway.has_rules() {
                 self.identify(server, dialect).await?;
             }
-            self.log_in(name).await.map_err(Unwelcome::Login)?;
-            let shown = self.show(tickets.unwrap_or_default()).await;
-            shown.map_err(match is_under_lock {
+            let shown = match self.log_in(name, tickets).await {
+                Ok(()) => self.admit_connection().await,
+                refused => refused,
+            };
+            shown.map_err(match is_under_lock || tickets.is_none() {
                 true => Unwelcome::Login,
                 false => Unwelcome::Refusal,
             })
@@ -488,9 +411,7 @@ impl Session {
 
     /// Whether [`Session::identify`] should precede the next admission.
     pub(crate) fn needs_identity(&self) -> bool {
-        let writer = &self.writer;
-        let may_be_upgraded = || writer.identified_at.elapsed() >= MYSQL_UPGRADE_PAUSE;
-        !writer.can_bind && !writer.carries && (writer.thread.is_err() || may_be_upgraded())
+        self.writer.thread.is_err() && !self.writer.carries
     }
 
     /// Identifies this session's server thread, and checks that its account may be served. Asks on
@@ -502,8 +423,6 @@ impl Session {
         dialect: Dialect,
     ) -> Result<(), Unwelcome> {
         let identity = self.identity(server, dialect).await;
-        self.writer.identified_at = Instant::now();
-        self.writer.can_bind = identity.as_ref().is_ok_and(|it| it.binds);
         self.writer.may_have_guards = identity.as_ref().map_or(true, |it| it.may_have_guards);
         self.writer.thread = match &identity {
             Ok(identity) => Ok(identity.thread),
@@ -538,7 +457,7 @@ impl Session {
                 )));
             }
         };
-        if identity.user.as_ref() == Some(&gateway.server.own_account) {
+        if identity.user == gateway.server.own_account {
             return Err(Unwelcome::OwnAccount);
         }
         if let Some(rights) = identity
@@ -548,21 +467,12 @@ impl Session {
         {
             return Err(Unwelcome::Superuser(rights));
         }
-        if !identity.binds && !gateway.has_rules() {
-            return Err(Unwelcome::Refusal(too_old()));
-        }
         writer.origin = Origin {
-            server: identity.server.clone().unwrap_or_default(),
+            server: identity.server.clone(),
             changes: gateway.primary.changes(),
         };
         Ok(identity)
     }
-}
-
-fn too_old() -> Refusal {
-    let reason =
-        "the installed fence is too old to work without guard rules; run `gateway install`";
-    Refusal::Unavailable(reason.into())
 }
 
 fn unidentified() -> Refusal {

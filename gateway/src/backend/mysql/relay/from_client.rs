@@ -13,6 +13,7 @@ use crate::backend::mysql::wire::messages::{self, Refused};
 use crate::backend::mysql::wire::packet::{self, HEADER_BYTES, Header};
 use crate::backend::mysql::wire::response::Response;
 use crate::backend::mysql::wire::statement::Effect;
+use crate::fence::refusal::Refusal;
 
 impl Relay {
     /// Handles the client's next packet. Returns `false` if it has to wait.
@@ -62,6 +63,9 @@ impl Relay {
         if header.is_continued() {
             self.position = Position::Dropping(why);
         } else if let Some(why) = why {
+            if why == Refused::SessionTicket {
+                self.phase = Phase::Dismissed(Refusal::SESSION_TICKET.to_string());
+            }
             let sequence = header.sequence.wrapping_add(1);
             self.down.insert(&messages::refused(sequence, why));
         }
@@ -90,7 +94,11 @@ impl Relay {
             if self.is_holders_work(command, &look) {
                 self.events.push_back(Event::Refused(reason.clone()));
             }
-            let why = (!matches!(look, Look::Silent)).then(|| Refused::Login(reason.clone()));
+            let why = match look {
+                Look::Silent => None,
+                Look::Refuse(Refused::SessionTicket) => Some(Refused::SessionTicket),
+                _ => Some(Refused::Login(reason.clone())),
+            };
             self.drop_packet(header, why);
             return true;
         }
@@ -115,7 +123,7 @@ impl Relay {
     /// Whether a command shows that a holder is still at work. The pool of a finished holder may
     /// test or reset its connections, which must raise no alert.
     fn is_holders_work(&self, command: Command<'_>, look: &Look) -> bool {
-        if let Look::Answered(_, Some(Special::Show(it) | Special::ShowForTransaction(it))) = look {
+        if let Look::Answered(_, Some(Special::Present(it))) = look {
             return !it.is_empty();
         }
         // A job whose preparation is refused never gets to the execution.
@@ -138,7 +146,7 @@ impl Relay {
         {
             return Step::Refuse(Refused::Unguarded(tenant));
         }
-        if self.scope == Scope::Wanted && self.registration().can_bind {
+        if self.scope == Scope::Wanted {
             return Step::Precede(Own::SetScope);
         }
         self.lifetime

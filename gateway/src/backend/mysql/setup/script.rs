@@ -9,7 +9,7 @@ pub(crate) const VERSION: u32 = 8;
 
 /// The revision within the fence's version. It rises with changes that earlier gateways need not
 /// notice: they stop checking the guards of a later version.
-pub(crate) const REVISION: u32 = 4;
+pub(crate) const REVISION: u32 = 5;
 
 /// The column types whose values have only one text form and so can be part of a lock name, as a
 /// regular expression for the server.
@@ -34,9 +34,8 @@ pub(crate) const LEAVE_MEMORY: &str = include_str!("../sql/leave_memory.sql");
 /// yet.
 pub(crate) const SEE_ALL_TABLES: &str = "grant references on *.* to fence_owner@localhost";
 
-const FENCE: [&str; 16] = [
+const FENCE: [&str; 15] = [
     include_str!("../sql/schema.sql"),
-    include_str!("../sql/kept.sql"),
     include_str!("../sql/rebuilds.sql"),
     include_str!("../sql/identity.sql"),
     include_str!("../sql/lookups.sql"),

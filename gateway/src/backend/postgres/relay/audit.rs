@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::transaction::{Status, Step};
 use super::{Event, Relay};
-use crate::backend::postgres::wire::messages::{self, Severity};
+use crate::backend::postgres::wire::messages;
 use crate::backend::postgres::wire::statement::control::Kind;
 use crate::limits::{DEFERRED_PINS_MAX, RELAY_BUFFER_BYTES};
 use crate::net::buffer::Buffer;
@@ -126,23 +126,13 @@ impl Level {
 }
 
 impl Relay {
-    /// Tells the audit about new session tickets. Behind a pooler a fenced login always needs a
-    /// pin, so without passes none of its work is allowed.
-    pub(super) fn audit_session(&mut self) {
-        let (options, passes) = (self.options, self.session.passes());
-        let is_fenced = options.shares_backend && options.fences_connection && !options.observes;
-        let has_tickets = options.has_login || (passes.can_pin && !passes.text.is_empty());
-        let passes = (is_fenced && has_tickets).then(|| passes.text.clone());
-        self.expected.require_session_pin(passes);
-    }
-
     /// Ends the session, and drops all input that the server has not received.
     pub(super) fn fail_audit(&mut self) {
         self.up = Buffer::lazy(RELAY_BUFFER_BYTES);
         self.events.push_back(Event::MissingPin);
         let hint = "That work was not sent to the server. Connect again, and report the bug with \
                     the statements of the transaction.";
-        let error = messages::error(Severity::Fatal, "XX000", MISSING_PIN, None, Some(hint));
+        let error = messages::fatal("XX000", MISSING_PIN, None, Some(hint));
         self.dismiss(&error, MISSING_PIN.to_owned());
     }
 }
@@ -197,14 +187,13 @@ mod tests {
         for observes in [false, true] {
             let options = Options {
                 shares_backend: true,
-                fences_connection: true,
                 has_login: true,
                 observes,
                 ..Options::default()
             };
             let write = messages::query("delete from t");
             let mut relay = Relay::new(options, Quoting::default(), &write, b"");
-            relay.start_with("", Passes::default());
+            relay.start_with(Passes::default());
             relay.advance();
             let consequences = [
                 relay.up.all_sent(),

@@ -6,9 +6,7 @@ use super::{Event, Phase, Relay, ServerError, UNKNOWN_OUTCOME, read_only};
 use crate::backend::postgres::wire::messages::backend::{
     COPY_IN, ERROR, NOTICE, NOTIFICATION, PARAMETER_STATUS, READY_FOR_QUERY,
 };
-use crate::backend::postgres::wire::messages::{
-    self, BadLength, HEADER_BYTES, Header, Refused, Severity,
-};
+use crate::backend::postgres::wire::messages::{self, BadLength, HEADER_BYTES, Header, Refused};
 use crate::limits::ERROR_LOOK_BYTES;
 
 impl Relay {
@@ -57,8 +55,7 @@ impl Relay {
         self.report_end();
         if self.server_error == ServerError::None && !matches!(self.phase, Phase::Dismissed(_)) {
             let text = "the PostgreSQL server closed the connection";
-            let error =
-                messages::error(Severity::Fatal, "08006", text, None, Some(UNKNOWN_OUTCOME));
+            let error = messages::fatal("08006", text, None, Some(UNKNOWN_OUTCOME));
             self.dismiss(&error, text.to_owned());
         }
     }
@@ -83,9 +80,6 @@ impl Relay {
         if let Fate::Replaced(statement) = &entry.fate {
             self.down.insert(&statement.description());
         }
-        if entry.step.presents() && entry.fate == Fate::Forwarded {
-            self.session.forget_refusal();
-        }
         let before = self.expected.transaction();
         let step = self.expected.complete();
         let pins = matches!(step, Step::Pin | Step::PinnedTicket);
@@ -98,7 +92,6 @@ impl Relay {
         if is_first {
             self.events.push_back(Event::Fenced);
         }
-        self.session.completed(step);
     }
 
     fn ready(&mut self, header: Header, status: Status) {
@@ -130,14 +123,7 @@ impl Relay {
         if self.is_next_answer(&Fate::Aside) {
             return self.fail_aside(fields);
         }
-        match self.read_only.as_ref().and_then(|it| it.in_place_of(code)) {
-            Some(stale) => {
-                self.down.insert(&messages::refusal(Severity::Error, stale));
-                self.down.discard(header.total as u64);
-                self.events.push_back(Event::Refused(stale.clone()));
-            }
-            None => self.down.pass(header.total as u64),
-        }
+        self.down.pass(header.total as u64);
         self.server_error = ServerError::Ordinary;
         let failed = self.expected.fail();
         self.statements.discard(&failed);
@@ -166,7 +152,7 @@ impl Relay {
         };
         let text = format!("{failure}: {reason}");
         let hint = "The transaction had no effect. Connect again.";
-        let error = messages::error(Severity::Fatal, code, &text, None, Some(hint));
+        let error = messages::fatal(code, &text, None, Some(hint));
         self.dismiss(&error, text);
     }
 

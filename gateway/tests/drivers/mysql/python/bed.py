@@ -1,16 +1,15 @@
-"""Shared by these programs: the gateway's address, and the tickets of two successive holders."""
+"""Shared by these programs: the gateway's address, and two successive holders of a lock."""
 
 import os
 
-TICKET = os.environ["TICKET"]
-NEWER = os.environ["NEWER_TICKET"]
 LOGIN = {
     "host": os.environ["MYSQL_HOST"],
     "port": int(os.environ["MYSQL_PORT"]),
-    "user": os.environ["MYSQL_USER"],
     "password": os.environ["MYSQL_PASSWORD"],
     "database": os.environ["MYSQL_DATABASE"],
 }
+USER = os.environ["MYSQL_LOGIN"]
+NEWER_USER = os.environ["MYSQL_NEWER_LOGIN"]
 
 
 def report(driver, version, error, code):

@@ -3,32 +3,30 @@
 from mysql import connector
 from mysql.connector.pooling import MySQLConnectionPool
 
-from bed import LOGIN, NEWER, TICKET, report
+from bed import LOGIN, NEWER_USER, USER, report
 
 UPDATE = "UPDATE orders SET v = %s WHERE id = 1"
 
 
-def write(pool, value, ticket=None):
+def write(conn, value):
+    with conn.cursor(prepared=True) as cursor:
+        for number in range(3):
+            cursor.execute("SELECT ? + 1", (number,))
+            assert cursor.fetchall() == [(number + 1,)]
+        cursor.execute(UPDATE, (value,))
+    conn.commit()
+
+
+# A start-up ticket does not fit: the pure connector limits all attributes to 255 bytes.
+# The default name of a pool contains the user name, and may not contain a `~`.
+pool = MySQLConnectionPool(pool_name="job", pool_size=1, user=USER, **LOGIN)
+# The pool resets a returned connection, which keeps the lock of its login.
+for value in ("by the pool", "after a reset"):
     with pool.get_connection() as conn:
-        if ticket:
-            # Present the ticket at each checkout, because a connection loses its ticket when it
-            # returns to the pool.
-            conn.cmd_query(f"SET @fence_ticket = '{ticket}'")
-        with conn.cursor(prepared=True) as cursor:
-            for number in range(3):
-                cursor.execute("SELECT ? + 1", (number,))
-                assert cursor.fetchall() == [(number + 1,)]
-            cursor.execute(UPDATE, (value,))
-        conn.commit()
-
-
-pool = MySQLConnectionPool(pool_size=1, **LOGIN)
-write(pool, "by the pool", TICKET)
-holder = connector.connect(**LOGIN, init_command=f"SET @fence_ticket = '{TICKET}'")
+        write(conn, value)
+holder = pool.get_connection()
 with holder.cursor() as cursor:
-    cursor.execute(UPDATE, ("alone",))
-    holder.commit()
-    connector.connect(**LOGIN, init_command=f"SET @fence_ticket = '{NEWER}'").close()
+    connector.connect(user=NEWER_USER, **LOGIN).close()
     try:
         cursor.execute(UPDATE, ("late",))
         raise AssertionError("a stale write")
