@@ -57,8 +57,7 @@ pub enum Body {
     Chunk(Chunk),
     /// Tells the receiver that it has been removed from the cell.
     Removed,
-    /// A slow leader asks a follower to campaign. Nodes up to version 0.8.0 cannot decode this
-    /// message, so a driver must not send it to them.
+    /// A slow leader asks a follower to campaign.
     TakeOver(TakeOver),
 }
 
@@ -237,8 +236,7 @@ pub struct Reject {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ping {
-    /// The time at which the ping was sent, by its sender's clock. The receiver only repeats it:
-    /// nodes up to version 0.7.0 send a counter.
+    /// The time at which the ping was sent, by its sender's clock. The receiver only repeats it.
     pub round: u64,
 }
 

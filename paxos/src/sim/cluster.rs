@@ -55,8 +55,6 @@ pub(super) struct Cluster {
     pub(super) healed: bool,
     pub(super) slowness: Slowness,
     pub(super) degradation: Option<Degradation>,
-    /// This node ignores a leader's requests for a slow link, like the nodes of version 0.8.0.
-    pub(super) old_follower: Option<usize>,
     queue: Queue<Event>,
 }
 
@@ -99,7 +97,6 @@ impl Cluster {
             healed: false,
             slowness: Slowness::default(),
             degradation: None,
-            old_follower: None,
             queue: Queue::default(),
         }
     }

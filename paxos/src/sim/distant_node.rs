@@ -25,11 +25,8 @@ impl Cluster {
         let followers = Vec::from_iter(self.members().into_iter().filter(|node| *node != leader));
         let distant = self.dice.pick(&followers);
         self.slowness = Slowness::with_distant(distant, DISTANCE / 2, self.nodes.len());
-        self.old_follower = self.dice.chance(0.3).then(|| self.dice.pick(&followers));
-        let (old, now) = (self.old_follower, self.now);
-        self.story.landmark(now, || {
-            format!("node index {distant} is distant, and {old:?} is old")
-        });
+        self.story
+            .landmark(self.now, || format!("node index {distant} is distant"));
         self.stay_healthy()?;
         self.demand_decisions_within(FAST, Check::FastMajority)?;
 
@@ -38,7 +35,7 @@ impl Cluster {
         let allowed = self.degrade(slow) + 1;
         let is_brief = self.dice.chance(0.5);
         let near = self.dice.pick(&followers);
-        if near != distant && old.is_none() && self.dice.chance(0.5) {
+        if near != distant && self.dice.chance(0.5) {
             self.silence_near_follower(slow, near, is_brief)?;
             if !is_brief && spare == 1 {
                 // The distant node was the only possible successor.
@@ -49,8 +46,7 @@ impl Cluster {
             self.serve_until(slow.complete_at() + lasts)?;
         } else {
             self.serve_until(noticed_at(slow))?;
-            let has_successor = spare > 1 || old.is_none_or(|old| old == distant);
-            if has_successor && slow.delay > FASTER_FACTOR * (DISTANCE + FAST / 2) {
+            if slow.delay > FASTER_FACTOR * (DISTANCE + FAST / 2) {
                 self.demand_decisions_within(DISTANCE + FAST, Check::FastMajority)?;
             }
         }

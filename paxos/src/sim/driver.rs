@@ -247,9 +247,6 @@ impl Cluster {
         if self.sole_candidate.is_some_and(|sole| sole != node) && observe::is_ping(&message) {
             return Ok(());
         }
-        if self.old_follower == Some(receiver) && observe::is_link_request(&message) {
-            return Ok(());
-        }
         let delay = self
             .slowness
             .of(node)

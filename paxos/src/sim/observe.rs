@@ -1,7 +1,7 @@
 //! Infers from messages, writes and roles which branches the protocol took, and its current phase.
 
 use crate::interface::Role;
-use crate::message::{Body, Message, Slowness};
+use crate::message::{Body, Message};
 use crate::sim::coverage::{Branch, Coverage};
 use crate::stored::{Recovered, WriteBatch};
 use crate::types::{Ballot, Entry, EntryKind, Slot};
@@ -54,10 +54,6 @@ fn ends_epoch(entries: &[Entry]) -> bool {
 
 pub(super) fn is_ping(message: &Message) -> bool {
     matches!(message.body, Body::Ping(_))
-}
-
-pub(super) fn is_link_request(message: &Message) -> bool {
-    matches!(message.body, Body::TakeOver(it) if matches!(it.cause, Slowness::Link { .. }))
 }
 
 pub(super) fn is_fetch(message: &Message) -> bool {
