@@ -13,8 +13,7 @@ use crate::check::{self, Build, Job};
 use crate::dist::DistArgs;
 use crate::holders::HoldersArgs;
 use crate::parts::Part;
-use crate::released::clients::{Language, ReleasedArgs};
-use crate::released::{self, COMMITS};
+use crate::released::COMMITS;
 use crate::step::{self, Variables};
 use crate::suites::{Program, Suite};
 use crate::{Failure, java, macos, packages, python, times, workspace_root};
@@ -25,7 +24,7 @@ pub(crate) struct LongArgs {
     /// The parts to run, one after another. `cargo xtask test --long` runs them all.
     #[arg(value_enum, value_name = "PART", required = true)]
     pub(crate) parts: Vec<Long>,
-    /// Test upgrades and client suites only for this release's commit, which can be repeated.
+    /// In `old-releases`, test only the release with this commit. Can be repeated.
     #[arg(long, value_parser = COMMITS)]
     release: Vec<String>,
 }
@@ -61,18 +60,10 @@ pub(crate) enum Long {
     GoPrograms,
     /// The Java client's suite with 1,000 random programs.
     JavaPrograms,
-    /// The Python suites of earlier releases, with today's client.
-    PythonReleased,
-    /// The Node.js suites of earlier releases, with today's client.
-    NodeReleased,
-    /// The Go suites of earlier releases, with today's client.
-    GoReleased,
-    /// The Java suites of earlier releases, with today's client.
-    JavaReleased,
-    /// Upgrades from the newer half of the releases.
+    /// The rolling upgrade from the previous release, and the downgrade to it.
     Upgrades,
-    /// Upgrades from the older half of the releases.
-    OldUpgrades,
+    /// The data, the backup and a node of every release, with today's node.
+    OldReleases,
     /// The gateway's ignored tests: drivers, three hosts, large sweeps, the relays' large models.
     IgnoredGateway,
     /// The ignored tests of `lockd` and of the smaller packages: cron, Helm, many jobs.
@@ -143,8 +134,6 @@ impl Long {
             let variables = [variables, &[("CONTRACT_PROGRAMS", "1000".into())]].concat();
             check::run_parts(&[part], &variables)
         };
-        let released = |language| ReleasedArgs::of(language, releases).run(variables);
-        let (older, newer) = COMMITS.split_at(COMMITS.len() / 2);
         match self {
             Long::Servers => check::run(&[Job::AllServers], variables),
             Long::Floods => like(Part::Backends, &|it| steps::flood_longer(it, variables)),
@@ -166,12 +155,10 @@ impl Long {
             Long::NodePrograms => with_more_programs(Part::Node),
             Long::GoPrograms => with_more_programs(Part::Go),
             Long::JavaPrograms => with_more_programs(Part::Java),
-            Long::PythonReleased => released(Language::Python),
-            Long::NodeReleased => released(Language::Node),
-            Long::GoReleased => released(Language::Go),
-            Long::JavaReleased => released(Language::Java),
-            Long::Upgrades => like(Part::Backends, &|_| upgrade(newer, releases, variables)),
-            Long::OldUpgrades => like(Part::Backends, &|_| upgrade(older, releases, variables)),
+            Long::Upgrades => like(Part::Backends, &|_| steps::test_upgrades(root, variables)),
+            Long::OldReleases => like(Part::Backends, &|shipped| {
+                steps::test_old_releases(shipped, releases, variables)
+            }),
             Long::IgnoredGateway | Long::IgnoredLockd | Long::IgnoredLoadtest => {
                 self.run_ignored(&prepare_everything(variables)?, of_shipped, variables)
             }
@@ -222,23 +209,6 @@ fn prepare_everything(variables: &Variables) -> Result<Suite, Failure> {
     let mut wanted = Part::ALL.map(Part::packages).concat();
     wanted.extend(packages::FOR_IGNORED_TESTS);
     check::prepare(&wanted, &Part::ALL, Build::WithLoadtest, variables)
-}
-
-/// Tests the upgrade from each of `commits` that the user has chosen.
-fn upgrade(commits: &[&str], named: &[String], variables: &Variables) -> Result<(), Failure> {
-    let chosen = Vec::from_iter(commits.iter().filter(|it| released::is_chosen(it, named)));
-    if chosen.is_empty() {
-        return Err(Failure(format!(
-            "--release names none of this part's releases, which are {}",
-            commits.join(", ")
-        )));
-    }
-    let root = &workspace_root();
-    step::all(
-        chosen
-            .iter()
-            .map(|it| steps::test_upgrades(root, it, variables)),
-    )
 }
 
 #[cfg(test)]

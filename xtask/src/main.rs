@@ -74,9 +74,6 @@ enum Command {
     Part(Part),
     /// Runs some of the long parts, which CI leaves out and a release needs.
     Long(long::LongArgs),
-    /// Runs the client suites of earlier releases against today's clients. LOCKD and GATEWAY may
-    /// name programs that are already built.
-    Released(released::clients::ReleasedArgs),
     /// Unpacks other versions of the databases beside the installed ones, for tests.
     Servers {
         /// The sets of databases to unpack.
@@ -110,7 +107,6 @@ fn main() -> ExitCode {
         }
         Command::Part(part) => within(|variables| check::run_parts(&[part], variables)),
         Command::Long(arguments) => within(|variables| arguments.run(variables)),
-        Command::Released(arguments) => within(|variables| arguments.run(variables)),
         Command::Servers { sets } => sets.into_iter().try_for_each(servers::provide),
         Command::Holders(arguments) => within(|variables| arguments.check(variables)),
         Command::Macos => macos::check(),

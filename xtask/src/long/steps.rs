@@ -13,8 +13,11 @@ use crate::versions::{NEEDS_NEWEST, of_gateway};
 use crate::workshop::Workshop;
 use crate::{Failure, ignored, packages, python, released, times, workspace_root};
 
-/// The modules whose ignored tests need the programs of a release.
+/// The modules whose ignored tests need the programs of the previous release.
 const UPGRADES: &str = "upgrading::";
+
+/// The module whose ignored tests run with the `lockd` of each release.
+const OLD_RELEASES: &str = "old_releases::";
 
 /// The prefix of the ignored tests that need the output of `cargo xtask dist`.
 const PACKAGED: &str = "packaged_";
@@ -106,19 +109,36 @@ pub(super) fn try_s3(root: &Path, variables: &Variables) -> Result<(), Failure> 
     run("python", &["try.py"])
 }
 
-pub(super) fn test_upgrades(
-    root: &Path,
-    commit: &str,
-    variables: &Variables,
-) -> Result<(), Failure> {
-    let released = ("LOCKD_RELEASED", released::provide(root, commit)?.into());
+pub(super) fn test_upgrades(root: &Path, variables: &Variables) -> Result<(), Failure> {
+    let released = released::provide(root, released::PREVIOUS)?;
     let step = [SHIPPED, &["--test=end_to_end", "--", "--ignored", UPGRADES]].concat();
     run_cargo(root, &step, &[variables, &[released]].concat())
 }
 
+/// Tests the releases whose commits are `named`, or all if none is.
+pub(super) fn test_old_releases(
+    shipped: &Suite,
+    named: &[String],
+    variables: &Variables,
+) -> Result<(), Failure> {
+    const TESTS: Tests = Tests {
+        package: "lockd",
+        filters: &[OLD_RELEASES],
+    };
+    let is_chosen = |commit: &&str| named.is_empty() || named.iter().any(|it| it == commit);
+    all(released::COMMITS
+        .into_iter()
+        .filter(is_chosen)
+        .map(|commit| {
+            println!("xtask: the release {commit}");
+            let released = released::provide(&workspace_root(), commit)?;
+            shipped.run(&TESTS, &["--ignored"], &[variables, &[released]].concat())
+        }))
+}
+
 /// Runs the ignored tests of `suite` that no other step runs.
 pub(super) fn test_ignored(suite: &Suite, variables: &Variables) -> Result<(), Failure> {
-    let others = [NEEDS_NEWEST.filters, &[UPGRADES, PACKAGED]].concat();
+    let others = [NEEDS_NEWEST.filters, &[UPGRADES, OLD_RELEASES, PACKAGED]].concat();
     ignored::run(suite, &others, variables)
 }
 
