@@ -108,18 +108,13 @@ groups:
           description: >-
             A program may be leaking locks or clients. `lockd sessions` shows its host. At the
             quota, its further requests or connections are refused.
-      # The second part serves nodes up to 0.5.0, which name no lock.
       - alert: LockdLockExpired
-        expr: >-
-          max by (cell, lock) (max_over_time(lockd_node_recently_expired[10m]))
-          or
-          sum by (cell) (increase(lockd_node_losses_total{reason="expired"}[15m])
-          unless on (cell, node) max_over_time(lockd_node_jobs[15m])) > 0
+        expr: max by (cell, lock) (max_over_time(lockd_node_recently_expired[10m]))
         labels:
           severity: warning
         annotations:
           runbook_url: docs/operate/monitoring.md#alerts
-          summary: '{{ with $labels.lock }}Lock {{ . }}{{ else }}A lock{{ end }} has expired'
+          summary: Lock {{ $labels.lock }} has expired
           description: >-
             Its holder crashed, froze or was cut off, so its work may be unfinished. The leader's
             log names the program and its address.
@@ -368,7 +363,7 @@ groups:
           runbook_url: docs/operate/availability.md#the-exceptions
           summary: The gateway at {{ $labels.instance }} keeps refusing valid tickets with FN004
           description: Its log has the reason for each refusal.
-      # The counters serve refusals whose lock is unknown, and gateways up to 0.5.0.
+      # The counters serve refusals whose lock is unknown.
       - alert: LockdStaleWritesRefused
         expr: >-
           max by (instance, locks, lock) (max_over_time(lockd_gateway_recently_stale[5m]))

@@ -136,9 +136,6 @@ pub const CONSOLE_LOOKUP_NAMES_MAX: usize = 200;
 /// Length of its URL at which a request for a gateway's marks takes no further lock, bytes.
 pub const CONSOLE_LOOKUP_BYTES_MAX: usize = 8 * 1024;
 
-/// The number of marks at which gateways up to 0.4.0 cut off their list, without saying so.
-pub const OLD_GATEWAY_MARKS_MAX: usize = 10_000;
-
 /// Maximum concurrent console requests. The other connections stay free for health checks.
 pub const CONSOLE_QUESTIONS_MAX: usize = MONITORING_CONNECTIONS_MAX * 3 / 4;
 

@@ -29,7 +29,7 @@ nodes:
   topologyKey: kubernetes.io/hostname
   resources: { requests: { cpu: 500m, memory: 256Mi } }
   # `bytes_per_cell` and `bytes_per_identity`, which replace those in node.toml. Choose them together
-  # with the resources: docs/operate/kubernetes.md has sizes. Images up to 0.8.0 reject both keys.
+  # with the resources: docs/operate/kubernetes.md has sizes.
   quota: {}
   # The chart refuses to restart the nodes while one of them is not ready. Its error names the
   # release's next revision. Set that number here to force this one upgrade.

@@ -5,14 +5,15 @@ use lockd_protocol::SessionId;
 use lockd_protocol::client::{
     Answer, Labels, LockDetail, LockSummary, Query, SessionSummary, Status,
 };
-use lockd_protocol::limits::{OLD_LOGIN_QUERY_LIMIT, PAGE_ITEMS_MAX};
+use lockd_protocol::limits::PAGE_ITEMS_MAX;
 use tokio::sync::oneshot;
 
 use crate::error::QueryError;
 use crate::handle::Session;
 use crate::handle::command::Command;
 
-/// Asks for a full page of holders, without looking like an older gateway's check of a login.
+/// Asks for a full page of holders. A leader of 0.10.0 takes the limit [`PAGE_ITEMS_MAX`] for a
+/// gateway's check of a login, and then cannot report that login as unused.
 const FULL_PAGE: u32 = u32::MAX;
 
 /// One page of a listing.
@@ -88,19 +89,6 @@ pub(crate) async fn locks(cell: &impl Ask, prefix: &str) -> Result<Vec<LockSumma
 pub(crate) async fn who_page(
     cell: &impl Ask,
     lock: &LockName,
-    skip: (u32, u32),
-    limit: u32,
-) -> Result<Option<LockDetail>, QueryError> {
-    let limit = match limit {
-        OLD_LOGIN_QUERY_LIMIT => FULL_PAGE,
-        other => other,
-    };
-    ask_for_lock(cell, lock, skip, limit).await
-}
-
-async fn ask_for_lock(
-    cell: &impl Ask,
-    lock: &LockName,
     (skip_holders, skip_waiters): (u32, u32),
     limit: u32,
 ) -> Result<Option<LockDetail>, QueryError> {
@@ -121,22 +109,13 @@ pub(crate) async fn who(
     cell: &impl Ask,
     lock: &LockName,
 ) -> Result<Option<LockDetail>, QueryError> {
-    who_in_pages(cell, lock, FULL_PAGE).await
-}
-
-/// Queries all holders and waiters of a lock, with this limit in each query.
-pub(crate) async fn who_in_pages(
-    cell: &impl Ask,
-    lock: &LockName,
-    limit: u32,
-) -> Result<Option<LockDetail>, QueryError> {
-    let Some(mut detail) = ask_for_lock(cell, lock, (0, 0), limit).await? else {
+    let Some(mut detail) = who_page(cell, lock, (0, 0), FULL_PAGE).await? else {
         return Ok(None);
     };
     while detail.more_holders || detail.more_waiters {
         let seen = |seen: usize| u32::try_from(seen).unwrap_or(u32::MAX);
         let skip = (seen(detail.holders.len()), seen(detail.waiters.len()));
-        let Some(next) = ask_for_lock(cell, lock, skip, limit).await? else {
+        let Some(next) = who_page(cell, lock, skip, FULL_PAGE).await? else {
             break;
         };
         let before = detail.holders.len() + detail.waiters.len();

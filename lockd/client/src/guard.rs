@@ -91,6 +91,7 @@ impl LockGuard {
 
     /// Like [`tickets`](LockGuard::tickets), but includes the tickets of shared locks, which a
     /// gateway refuses.
+    #[doc(hidden)]
     #[must_use]
     pub fn all_tickets(&self) -> String {
         joined_tickets(self.locks().iter())

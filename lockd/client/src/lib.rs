@@ -218,8 +218,7 @@ pub use source::ConfigSource;
 pub use transport::Transport;
 pub use watch::Watch;
 
-// Plumbing for lockd's own programs and for the clients in other languages. Programs written
-// against earlier releases may use these paths too.
+// Plumbing for lockd's own programs and for the clients in other languages.
 #[doc(hidden)]
 pub use addresses::nodes_line;
 #[doc(hidden)]

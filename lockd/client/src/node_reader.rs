@@ -87,7 +87,7 @@ impl NodeReader {
     /// Returns named facts about the node, such as the keys that it uses.
     ///
     /// # Errors
-    /// [`QueryError`]; a node of an earlier release refuses the query.
+    /// [`QueryError`].
     pub async fn report(&self) -> Result<Report, QueryError> {
         match self.ask(Query::Report).await? {
             Answer::Report(report) => Ok(report),

@@ -18,7 +18,7 @@ impl Client {
     /// it grants them.
     ///
     /// # Errors
-    /// [`QueryError`]; a node of an earlier release refuses the query.
+    /// [`QueryError`].
     pub async fn pause_left(&self) -> Result<Option<Duration>, QueryError> {
         ask_for_pause(self, Query::Report).await
     }

@@ -3,12 +3,11 @@
 //! These calls serve lockd's own programs, and are not part of the client's stable API.
 
 use lockd_protocol::client::runs::{Job, JobChange, LoginUse};
-use lockd_protocol::client::{Answer, LockDetail, Operation, Outcome, Query, Refusal};
-use lockd_protocol::limits::OLD_LOGIN_QUERY_LIMIT;
+use lockd_protocol::client::{Answer, LockDetail, Operation, Outcome, Query};
 use lockd_protocol::{LockName, Token};
 use tokio::sync::oneshot;
 
-use crate::ask::{self, Ask as _, unexpected};
+use crate::ask::{Ask as _, unexpected};
 use crate::client::Client;
 use crate::error::QueryError;
 use crate::guard::LockGuard;
@@ -64,11 +63,6 @@ impl Client {
         let (session, lock) = (self.session_of(name), name.clone());
         match session.ask(Query::Login { lock, token }).await? {
             Answer::Lock(detail) => Ok(detail),
-            // Ask as an older gateway does, because the refusal may have come from a follower: an
-            // upgraded leader must then not report the login as unused.
-            Answer::Refused(Refusal::Unsupported { .. }) => {
-                ask::who_in_pages(self, name, OLD_LOGIN_QUERY_LIMIT).await
-            }
             other => Err(unexpected(other)),
         }
     }

@@ -455,15 +455,13 @@ impl Task {
                     return Some(LinkEnd::Redirected);
                 }
                 Ok(Some(NodeFrame::Bye { reason } | NodeFrame::Dismissed { reason, .. })) => {
-                    self.queries.dismissed(now, &reason);
-                    self.sessions.dismissed(&reason);
                     return Some(LinkEnd::Lost(reason));
                 }
                 Ok(Some(NodeFrame::Answer { id, answer, .. })) => {
                     self.dialer.dial_history().served();
                     self.log.answered(now, &link.address, &answer);
                     self.sessions.take_answer(now, id, &answer);
-                    self.queries.answer(now, id, answer);
+                    self.queries.answer(id, answer);
                 }
                 Ok(Some(NodeFrame::News { watch, news })) => {
                     self.dialer.dial_history().served();
@@ -501,8 +499,8 @@ impl Task {
         for command in inbox.drain(..) {
             match *command {
                 Command::Query { query, reply } => {
-                    let frame = self.queries.ask(now, query, reply);
-                    if let Some(frame) = frame.filter(|_| self.sessions.is_up()) {
+                    let frame = self.queries.ask(query, reply);
+                    if self.sessions.is_up() {
                         self.sessions.send(&frame);
                     }
                 }

@@ -19,7 +19,7 @@
 //! * `proposals`: commands on their way into the log. `gathering` and `wave`: how long they wait.
 //! * `watching`: sends changes to watches. [`history`]: recent changes kept for them.
 //! * [`members`]: the membership and its changes. [`address_book`]: node addresses.
-//! * `releases`: keeps new entries from older nodes. `receipts`: whether logins were used.
+//! * `receipts`: whether logins were used.
 //! * [`compaction`]: when a new snapshot is due.
 //! * [`scrubbing`]: when the store is read again, and how fast.
 //! * [`replay`]: a state that follows the log.
@@ -47,7 +47,6 @@ pub mod members;
 pub mod metrics;
 #[cfg(feature = "model")]
 mod model;
-mod older_nodes;
 mod pause;
 mod proposals;
 pub mod quota;
@@ -66,7 +65,7 @@ mod watching;
 mod wave;
 mod work;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use lockd_protocol::ticket::Signer;
@@ -168,8 +167,6 @@ pub struct Core {
     address_book: AddressBook,
     /// The disk identifier (incarnation) that each non-voting node reported.
     seen: BTreeMap<NodeId, u64>,
-    /// The peers whose release cannot read the records of runs.
-    outdated: BTreeSet<NodeId>,
     state: State,
     applied: Slot,
     /// The ballot under which the last applied entry was first proposed.
@@ -218,7 +215,6 @@ impl Core {
             membership: status.membership,
             address_book: AddressBook::default(),
             seen: BTreeMap::new(),
-            outdated: BTreeSet::new(),
             state: replay.state,
             applied: replay.slot,
             origin: replay.origin,
@@ -285,9 +281,6 @@ impl Core {
 
     /// Handles a message from a peer, which its certificate identified as `from`.
     pub fn peer_message(&mut self, now: Time, from: NodeId, message: Message) {
-        if self.is_shut_out(from) {
-            return;
-        }
         self.counts.hear(&message);
         let from = paxos::NodeId(from.0);
         self.replica.handle(now, Input::Message { from, message });
@@ -342,7 +335,6 @@ impl Core {
         // Discard a peer's snapshot that the replica did not install after all.
         let unused = self.ready.take().map(|(_, state)| state);
         work.discarded = work.discarded.or(unused);
-        work.messages.retain(|(to, _)| !self.is_shut_out(*to));
         work.clients = self.clients.take_dirty();
         self.due = self.next_turn().max(now);
         self.fatal.take().map_or(Ok(work), Err)

@@ -9,7 +9,7 @@
 //! * [`types`]: the newtypes of the vocabulary (session, sequence, token, lock name ...).
 //! * [`frame`]: length-prefixed frames on a stream.
 //! * [`client`]: the conversation between a client and a node (ALPN `lockd/1`).
-//! * [`peer`]: how nodes introduce themselves to each other (ALPN `lockd-peer/1` to `/4`).
+//! * [`peer`]: how nodes introduce themselves to each other (ALPN `lockd-peer/4`).
 //! * [`ticket`]: the signed, printable form of a grant.
 //! * [`login`]: database user names that name a grant.
 //! * [`roles`], [`rights`]: the roles and permissions that certificates carry.

@@ -1,6 +1,6 @@
 //! Every bound of the protocol, as a named constant with its unit.
 
-/// The version of the client protocol that every node speaks. The first releases accept no other.
+/// The oldest version of the client protocol that nodes serve. Clients announce it over QUIC.
 pub const CLIENT_PROTOCOL_VERSION: u16 = 4;
 
 /// The newest version of the client protocol. Every node that listens on TCP speaks it.
@@ -24,19 +24,7 @@ pub const REFUSAL_TEXT_BYTES_MAX: usize = 4096;
 pub const SESSION_TICKETS: u8 = 2;
 
 /// TLS application protocol of connections between the nodes of a cell.
-pub const PEER_ALPN: &[u8] = b"lockd-peer/1";
-
-/// TLS application protocol of peer connections whose streams begin with a
-/// [`crate::peer::Introduction`] instead of a bare [`crate::peer::PeerHello`].
-pub const PEER_ALPN_WITH_ADDRESSES: &[u8] = b"lockd-peer/2";
-
-/// TLS application protocol of connections between nodes that can read the records of runs. Its
-/// frames are those of [`PEER_ALPN_WITH_ADDRESSES`].
-pub const PEER_ALPN_WITH_RUNS: &[u8] = b"lockd-peer/3";
-
-/// TLS application protocol of connections between nodes that can also decode a slow leader's
-/// request to take over.
-pub const PEER_ALPN_WITH_TAKE_OVER: &[u8] = b"lockd-peer/4";
+pub const PEER_ALPN: &[u8] = b"lockd-peer/4";
 
 /// Largest payload of one frame, bytes. Checked before anything is allocated.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024;
@@ -119,10 +107,6 @@ pub const BROKEN_HOLDERS_TOLD_MAX: usize = 1000;
 /// The maximum number of items in one page of a listing. A page also ends where its frame would be
 /// full.
 pub const PAGE_ITEMS_MAX: u32 = 1000;
-
-/// The `limit` of the `Query::Lock` with which a gateway of release 0.5 confirms a login. A leader
-/// cannot tell whether such a query is a login, so other readers ask with another limit.
-pub const OLD_LOGIN_QUERY_LIMIT: u32 = 1000;
 
 /// The maximum number of scheduled jobs that a cell remembers.
 pub const JOBS_MAX: usize = 10_000;

@@ -1,12 +1,12 @@
-//! How a node introduces itself to a peer. The first frame of each stream is a [`PeerHello`] (ALPN
-//! `lockd-peer/1`) or an [`Introduction`] (`/2` to `/4`); the messages of `paxos` follow.
+//! How a node introduces itself to a peer. The first frame of each stream is an
+//! [`Introduction`]; the messages of `paxos` follow.
 
 use serde::{Deserialize, Serialize};
 
 use crate::address::HostPort;
 use crate::types::{CellId, NodeId};
 
-/// The first frame of a peer stream, checked against the cell's record of the node. A node whose
+/// The identity of a peer, checked against the cell's record of the node. A node whose
 /// disk was copied, emptied or rolled back must not vote, because it may have forgotten promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerHello {
@@ -34,8 +34,8 @@ pub struct LogProgress {
     pub writes: u64,
 }
 
-/// The first frame in `lockd-peer/2`, which adds addresses and log progress. The addresses are for
-/// clients, and for finding a node again; a node's identity does not depend on them.
+/// The first frame of a peer stream. The addresses are for clients, and for finding a node again; a
+/// node's identity does not depend on them.
 ///
 /// A node repeats the introduction on separate short streams while its log grows, and to ask
 /// another node to take over.
@@ -47,7 +47,7 @@ pub struct Introduction {
     pub own: Option<HostPort>,
     /// The address at which the sender reached the receiver, if the sender dialled.
     pub yours: Option<HostPort>,
-    /// The sender's log progress; absent for nodes that speak `lockd-peer/1`.
+    /// The sender's log progress. Every node sends it; the `Option` is part of the wire format.
     pub log: Option<LogProgress>,
     /// The sender is a leader that is about to stop, and asks the receiver to take over.
     pub take_over: bool,

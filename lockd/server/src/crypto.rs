@@ -3,9 +3,6 @@
 use rcgen::{KeyPair, PKCS_ECDSA_P384_SHA384};
 
 pub use lockd_runtime::crypto::ring_provider;
-// Programs written against earlier releases use this name.
-#[doc(hidden)]
-pub use lockd_runtime::crypto::ring_provider as provider;
 
 /// Generates the key of an authority, a node or a client.
 pub(crate) fn generate_key() -> Result<KeyPair, rcgen::Error> {

@@ -29,6 +29,7 @@ mod incarnations;
 mod marker;
 mod memory;
 mod monitoring;
+mod old_peers;
 mod peers;
 mod renewal;
 mod report;

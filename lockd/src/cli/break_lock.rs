@@ -6,9 +6,8 @@ use lockd_client::{BreakError, Broken, Client};
 use lockd_protocol::Token;
 use serde_json::json;
 
-use super::config::{About, ConfigArgs};
+use super::config::ConfigArgs;
 use super::exit::{self, Failure};
-use super::survey::{Facts, survey};
 use super::{output, run_async};
 
 /// Takes a lock from its holder; only with an operator's identity
@@ -45,7 +44,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             reason: &args.reason,
             now: args.now,
         };
-        let broken = request.send(&args.config, &client).await;
+        let broken = request.send(&client).await;
         client.close().await;
         broken
     })?;
@@ -97,11 +96,7 @@ pub(super) struct Break<'a> {
 }
 
 impl Break<'_> {
-    pub(super) async fn send(
-        &self,
-        config: &ConfigArgs,
-        client: &Client,
-    ) -> Result<Broken, Failure> {
+    pub(super) async fn send(&self, client: &Client) -> Result<Broken, Failure> {
         let Break {
             name,
             token,
@@ -109,10 +104,7 @@ impl Break<'_> {
             now,
         } = *self;
         let broken = match token {
-            Some(token) => {
-                require_upgraded_nodes(config, name).await?;
-                client.break_grant(name, token, reason, now).await
-            }
+            Some(token) => client.break_grant(name, token, reason, now).await,
             None => client.break_lock(name, reason, now).await,
         };
         broken.map_err(|error| match (error, token) {
@@ -125,25 +117,5 @@ impl Break<'_> {
             }
             (error, _) => error.into(),
         })
-    }
-}
-
-/// Fails if any node runs a release too old to apply a log entry that breaks a single grant by its
-/// token.
-async fn require_upgraded_nodes(config: &ConfigArgs, lock: &str) -> Result<(), Failure> {
-    let nodes = survey(&config.load_for(About::Lock(lock))?).await;
-    match nodes
-        .iter()
-        .find(|it| matches!(it.facts, Facts::Unsupported))
-    {
-        Some(old) => Err(Failure::new(
-            exit::REFUSED,
-            format!(
-                "{} runs a release that cannot break by token: upgrade it, or use `lockd break` \
-                 without --token",
-                old.name()
-            ),
-        )),
-        None => Ok(()),
     }
 }

@@ -276,7 +276,7 @@ impl Console {
                     reason: &reason,
                     now,
                 };
-                let broken = request.send(&self.config, &client).await;
+                let broken = request.send(&client).await;
                 client.close().await;
                 match broken {
                     Ok(_) => Ok(json!({ "moved": now })),

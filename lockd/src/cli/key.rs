@@ -12,7 +12,7 @@ use lockd_server::provision::ticket_keys::{
 
 use super::client::{cell, check_addresses, failure, warn};
 use super::exit::Failure;
-use super::survey::{Facts, Node, survey};
+use super::survey::{Node, survey};
 use super::{audit, output, run_async};
 
 /// How long to wait for the nodes to load a ticket key that was just put in place.
@@ -128,27 +128,23 @@ fn check_signers(dir: &Path, key: &str) -> Result<String, Failure> {
         let advice = check_addresses(dir);
         return Ok(skipped(format!("no node answers ({advice})")));
     }
-    let (mut problems, mut unchecked) = (Vec::new(), String::new());
+    let mut problems = Vec::new();
     let file = dir.join(TICKET_KEY_FILE);
     for node in &nodes {
         let name = node.name();
-        match (&node.facts, node.ticket_key()) {
-            (_, Some(used)) if used == key => {}
-            (_, Some(_)) => problems.push(format!(
+        match node.ticket_key() {
+            Some(used) if used == key => {}
+            Some(_) => problems.push(format!(
                 "{name} signs with the old key: put {} beside its `node.toml`",
                 file.display()
             )),
-            (Facts::Unsupported, _) => unchecked.push_str(&format!(
-                "not checked:   {name} runs an earlier release, which needs a SIGHUP to load the \
-                 new ticket key\n"
-            )),
-            _ => problems.push(format!(
+            None => problems.push(format!(
                 "{name} does not say which key it signs with: check that it runs and is reachable"
             )),
         }
     }
     match problems.is_empty() {
-        true => Ok(unchecked),
+        true => Ok(String::new()),
         false => Err(Failure::usage(format!(
             "{}; then try again, or give --force",
             problems.join("; ")

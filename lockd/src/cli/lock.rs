@@ -63,9 +63,6 @@ const ANSWER: Duration = Duration::from_secs(1);
 /// Timeout for the cell to confirm a release, or the end of the session.
 const FAREWELL: Duration = Duration::from_secs(3);
 
-/// The variable from which libpq takes the settings for a login.
-const PGOPTIONS: &str = "PGOPTIONS";
-
 /// Runs a command while holding a lock, or several
 ///
 /// The command is run without a shell, with LOCKD_LOCK, LOCKD_TOKEN, LOCKD_TICKET, LOCKD_SESSION
@@ -112,10 +109,6 @@ pub(super) struct Args {
     /// Write the ticket to this inherited file descriptor, and not into the environment
     #[arg(long, value_name = "N")]
     ticket_fd: Option<i32>,
-    /// Add the ticket to PGOPTIONS, for a command that uses libpq. Prefer --login: a driver may
-    /// silently ignore PGOPTIONS
-    #[arg(long, conflicts_with_all = ["ticket_fd", "shared"])]
-    pgoptions: bool,
     /// Exit code if the lock is not acquired
     #[arg(long, value_name = "N", default_value_t = exit::NOT_ACQUIRED)]
     conflict_exit_code: u8,
@@ -312,10 +305,7 @@ async fn hold(
     if let Some(ticket_fd) = ticket_fd {
         ticket_fd.write(&guard.all_tickets())?;
     }
-    let mut variables = environment(&guard, in_environment);
-    if args.pgoptions {
-        variables.push((PGOPTIONS, Some(pgoptions(&guard.tickets())?)));
-    }
+    let variables = environment(&guard, in_environment);
     let finished = command.run(&guard, variables, client, signals).await;
     give_back(guard, client).await;
     finished.end
@@ -378,20 +368,4 @@ fn environment(guard: &LockGuard, with_tickets: bool) -> Vec<(&'static str, Opti
         ("LOCKD_TICKET", tickets),
         ("LOCKD_GRANTS", Some(Value::Array(grants).to_string())),
     ]
-}
-
-/// Appends tickets to the inherited PGOPTIONS. The gateway joins repeated settings, so the tickets
-/// of an outer `lockd lock` are presented too.
-fn pgoptions(tickets: &str) -> Result<String, Failure> {
-    let inherited = std::env::var_os(PGOPTIONS).unwrap_or_default();
-    let inherited = inherited.to_str().ok_or_else(|| {
-        Failure::usage(format!(
-            "--pgoptions: {PGOPTIONS} is not UTF-8: correct or unset it"
-        ))
-    })?;
-    let settings = tickets
-        .split(' ')
-        .map(|ticket| format!(" -c fence.ticket={ticket}"));
-    let options = inherited.to_owned() + &settings.collect::<String>();
-    Ok(options.trim_start().to_owned())
 }

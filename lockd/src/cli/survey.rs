@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use lockd_client::protocol::client::{Refusal, Report, Status};
-use lockd_client::{ConnectError, NodeAccess, NodeReader, QueryError};
+use lockd_client::protocol::client::{Report, Status};
+use lockd_client::{ConnectError, NodeAccess, NodeReader};
 use lockd_runtime::validity::Validity;
 use lockd_runtime::version;
 use tokio::task::JoinSet;
@@ -25,15 +25,8 @@ pub(super) struct Node {
     pub(super) unreached: Option<String>,
     /// The expiry of the certificate that the node presented.
     pub(super) certificate: Option<Validity>,
-    pub(super) facts: Facts,
-}
-
-/// A node's report, or the reason why there is none.
-pub(super) enum Facts {
-    Known(Report),
-    /// The node runs an older release of lockd that does not support the query for a report.
-    Unsupported,
-    Unanswered,
+    /// The node's report, if it has answered that query.
+    pub(super) facts: Option<Report>,
 }
 
 impl Node {
@@ -45,10 +38,7 @@ impl Node {
     }
 
     pub(super) fn fact(&self, name: &str) -> Option<&str> {
-        match &self.facts {
-            Facts::Known(report) => report.get(name).map(String::as_str),
-            Facts::Unsupported | Facts::Unanswered => None,
-        }
+        self.facts.as_ref()?.get(name).map(String::as_str)
     }
 
     /// Returns the public key that verifies this node's tickets, in the format of `ticket_keys`.
@@ -56,7 +46,7 @@ impl Node {
         self.fact("ticket_key")
     }
 
-    /// Returns the commit of the node's program. Nodes before 0.3.0 report none.
+    /// Returns the commit of the node's program.
     pub(super) fn commit(&self) -> Option<&str> {
         self.fact(version::REPORT_COMMIT)
     }
@@ -115,7 +105,7 @@ pub(super) async fn survey(access: &NodeAccess) -> Vec<Node> {
                 status: Err(Failure::new(exit::UNREACHABLE, message)),
                 unreached: None,
                 certificate: None,
-                facts: Facts::Unanswered,
+                facts: None,
             });
         }
     }
@@ -177,7 +167,7 @@ pub(super) fn differences(nodes: &[Node]) -> Vec<String> {
 /// Returns a line that names each node's version and commit, if the nodes differ in them.
 pub(super) fn different_builds(nodes: &[Node]) -> Option<String> {
     let build = |node: &Node| match (&node.status, &node.facts) {
-        (Err(_), _) | (_, Facts::Unanswered) => None,
+        (Err(_), _) | (_, None) => None,
         (Ok(status), _) => Some(version::describe(&status.program, node.commit())),
     };
     let groups = groups(&Vec::from_iter(nodes), build)?;
@@ -250,20 +240,12 @@ async fn describe(address: String, probed: Result<(Status, NodeReader), ConnectE
                 unreached,
                 status: Err(error.into()),
                 certificate: None,
-                facts: Facts::Unanswered,
+                facts: None,
             };
         }
     };
     let certificate = Validity::of(&reader.certificate().await);
-    // Release 0.1 closes the connection on an unknown query.
-    let facts = match status.program.starts_with("0.1.") {
-        true => Facts::Unsupported,
-        false => match reader.report().await {
-            Ok(report) => Facts::Known(report),
-            Err(QueryError::Refused(Refusal::Unsupported { .. })) => Facts::Unsupported,
-            Err(_) => Facts::Unanswered,
-        },
-    };
+    let facts = reader.report().await.ok();
     reader.close().await;
     Node {
         address,

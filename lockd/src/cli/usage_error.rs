@@ -32,6 +32,13 @@ fn remedy(error: &clap::Error, words: &[OsString]) -> Option<String> {
                       holder";
         return Some(remedy.to_owned());
     }
+    let invalid = error.get(ContextKind::InvalidArg).and_then(texts);
+    if invalid.as_deref() == Some("--pgoptions") {
+        let remedy = "a ticket in PGOPTIONS can be lost without a sign, so use --login VARIABLE, \
+                      which names the variable with the gateway's URL or the user name, such as \
+                      PGUSER";
+        return Some(remedy.to_owned());
+    }
     let of_lock = words.first().is_some_and(|word| is(word, "lock"));
     if of_lock && !words.iter().any(|word| is(word, "--")) {
         let remedy = "put the command after `--`, as in `lockd lock NAME -- COMMAND`";
@@ -64,7 +71,7 @@ fn remedy(error: &clap::Error, words: &[OsString]) -> Option<String> {
     if let Some(meant) = meant.into_iter().find_map(|kind| texts(error.get(kind)?)) {
         return Some(format!("did you mean `{meant}`?"));
     }
-    let unknown = texts(error.get(ContextKind::InvalidArg)?)?;
+    let unknown = invalid?;
     let is_name = error.kind() == ErrorKind::UnknownArgument && unknown.starts_with('-');
     (is_name && !of_once).then(|| match of_lock {
         true => format!("if this is the name of a lock, write --name={unknown}"),

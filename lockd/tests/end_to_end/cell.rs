@@ -2,6 +2,8 @@
 
 mod first_token;
 mod handing_over;
+mod old_peers;
+mod old_releases;
 mod prefix_tables;
 mod snapshots;
 mod upgrading;

@@ -23,6 +23,12 @@ pub(crate) fn lockd(arguments: &[&str]) -> Command {
     command
 }
 
+/// Returns the `lockd` of the release that xtask has built for this test.
+pub(crate) fn released_lockd() -> PathBuf {
+    let directory = std::env::var_os("LOCKD_RELEASED").expect("LOCKD_RELEASED is set");
+    PathBuf::from(directory).join("lockd")
+}
+
 /// A process that does not outlive its test.
 pub(crate) struct Process(process::Process);
 

@@ -317,10 +317,15 @@ impl Nodes {
         });
     }
 
+    /// Returns the address in a node's configuration.
+    pub(crate) fn address(&self, node: u64) -> String {
+        let own = NodeConfig::load(&self.home(node).join("node.toml")).expect("a configuration");
+        own.address().expect("an address").to_string()
+    }
+
     /// Returns a node's status, if it answers.
     pub(crate) fn status(&self, node: u64) -> Option<Status> {
-        let own = NodeConfig::load(&self.home(node).join("node.toml")).expect("a configuration");
-        let address = own.address().expect("an address").to_string();
+        let address = self.address(node);
         let client = ClientConfig::load(&self.layout.operator).expect("a configuration");
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_all().build().expect("a runtime");

@@ -40,8 +40,8 @@ pub(super) fn failed(error: impl Error + Send + Sync + 'static) -> BeginError {
     }
 }
 
-/// Fails unless a gateway has accepted the tickets and fences the whole transaction. An old gateway
-/// accepts tickets too, but sets no scope, because it fences only guarded tables.
+/// Fails unless a gateway has accepted the tickets and fences the whole transaction. A gateway
+/// that sets no scope fences only guarded tables.
 fn check(is_accepted: bool, scope: Option<&[u8]>) -> Result<(), BeginError> {
     match (is_accepted, scope) {
         (true, Some(b"transaction" | b"observe")) => Ok(()),

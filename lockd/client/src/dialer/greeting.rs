@@ -11,8 +11,7 @@ use crate::link::{Link, Received};
 /// Sends Hello and waits for Welcome. Only here does a TLS 1.3 client learn that the node refused
 /// its certificate, because the client's handshake ends before the node checks it.
 pub(super) async fn greet(link: &mut Link, cell: CellId) -> Result<(), DialError> {
-    // Announce the old protocol version over QUIC: the earliest lockd releases accept no other, and
-    // only TCP needs a newer one.
+    // Only TCP needs the newest version of the protocol.
     let version = match link.is_tcp() {
         true => CLIENT_PROTOCOL_VERSION_MAX,
         false => CLIENT_PROTOCOL_VERSION,
@@ -41,9 +40,6 @@ pub(super) async fn greet(link: &mut Link, cell: CellId) -> Result<(), DialError
             Some(NodeFrame::Dismissed { kind, reason }) => {
                 return Err(classify_dismissal(kind, reason));
             }
-            // Nodes of the earliest lockd releases send a redirect before Welcome if their role
-            // changes before they read Hello.
-            Some(NodeFrame::Redirect { .. }) => continue,
             Some(_) => {
                 return Err(DialError::Version(
                     "the node did not begin with the greeting of lockd's protocol".to_owned(),

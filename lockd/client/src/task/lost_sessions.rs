@@ -86,11 +86,6 @@ impl LostSessions {
         self.send_at = None;
     }
 
-    /// Drops all queries, because the node closes the connection on them.
-    pub(super) fn unsupported(&mut self) {
-        self.expiring.clear();
-    }
-
     pub(super) fn needs_connection(&self) -> bool {
         !self.expiring.is_empty()
     }
@@ -165,13 +160,5 @@ mod tests {
             lost.disconnected();
             assert_eq!(lost.take_frames(), []);
         }
-    }
-
-    #[test]
-    fn a_query_that_closes_the_connection_is_not_repeated() {
-        let mut lost = asked();
-        lost.unsupported();
-        lost.disconnected();
-        assert_eq!(lost.take_frames(), []);
     }
 }

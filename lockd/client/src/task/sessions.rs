@@ -13,7 +13,6 @@ use tokio::sync::oneshot;
 
 use super::events;
 use super::lost_sessions::LostSessions;
-use super::queries::UNREADABLE;
 use super::slot::{Slot, failed};
 use crate::clock::Clock;
 use crate::core::{Ended, Input, Output, RequestId, Time};
@@ -310,13 +309,6 @@ impl Sessions {
         self.lost.answered(now, id, answer);
         if !self.up {
             self.lost.disconnected();
-        }
-    }
-
-    /// Handles a node's reason for closing the connection.
-    pub(crate) fn dismissed(&mut self, reason: &str) {
-        if reason.starts_with(UNREADABLE) {
-            self.lost.unsupported();
         }
     }
 

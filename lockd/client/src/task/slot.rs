@@ -318,13 +318,7 @@ fn held_locks(wants: &Wants, outcome: &Outcome, tickets: Vec<TicketText>) -> Vec
     };
     let mut tickets = tickets.into_iter();
     let locks = grants.iter().map(|grant| {
-        let want = match (wants, grants.len()) {
-            // Ignore the reported index for a single lock: when an owner reenters a lock that it
-            // acquired together with others, nodes of the first release report the lock's index in
-            // that earlier acquisition.
-            (Wants::One(want), 1) => want,
-            _ => wants.each().get(grant.want as usize)?,
-        };
+        let want = wants.each().get(grant.want as usize)?;
         Some(HeldLock {
             name: want.lock.clone(),
             mode: want.mode,

@@ -2,7 +2,7 @@
 //!
 //! A closed connection proves nothing: a paused holder would still believe in its lease. The keeper
 //! of `lockd lock`, however, has seen all processes of the job end. The command is the ordinary
-//! expiry, so older nodes can apply it, and a lock's delay after an expiry takes effect.
+//! expiry, so a lock's delay after an expiry takes effect.
 
 use lockd_protocol::SessionId;
 use lockd_protocol::client::{Answer, Refusal};

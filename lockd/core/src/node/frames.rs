@@ -1,5 +1,6 @@
 //! Handles the frames of clients. A node that does not lead redirects clients to the leader.
 
+use lockd_protocol::client::runs::JobChange;
 use lockd_protocol::client::{
     Answer, ClientFrame, EndReason, News, NodeFrame, Operation, Outcome, Query, ReconfigureRefusal,
     Refusal, refusal_of_unknown,
@@ -246,9 +247,14 @@ impl Core {
             }
         }
         if let Operation::Job { lock, change } = &operation
-            && let Some(outcome) = self.screen_job_change(connection, session, lock, change)
+            && **change == JobChange::Forget
         {
-            return self.reply(connection, session, sequence, outcome);
+            self.audit(connection, &format!("forget the job {lock:?}"));
+            if !self.clients.is_operator(connection) {
+                let what = "forget a job".to_owned();
+                let refusal = Refusal::NotOperator { what };
+                return self.refuse_request(connection, session, sequence, refusal);
+            }
         }
         // If another process closes the session, its owner must still be told of the end.
         if sequence.0 != SEQUENCE_LAST {
@@ -272,7 +278,6 @@ impl Core {
         if refusal.is_none() && !self.admit_search(now, session, sequence, &operation) {
             return self.refuse_request(connection, session, sequence, Refusal::Busy);
         }
-        let is_record = matches!(operation, Operation::Job { .. }) && refusal.is_none();
         let queues = self.would_queue(session, &operation);
         let command = match refusal {
             Some(refusal) => Command::Refuse {
@@ -299,7 +304,6 @@ impl Core {
             if let Some(pace) = self.clients.pace(connection) {
                 leading.wave.asked(now, pace, queues);
             }
-            leading.has_proposed_run |= is_record;
             if closes {
                 leading.leases.mark_ending(session);
             }

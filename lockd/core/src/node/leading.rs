@@ -44,8 +44,6 @@ pub(super) struct Leading {
     pub(super) remembered: Remembered,
     pub(super) receipts: Receipts,
     pub(super) wave: Wave,
-    /// Whether this leader has proposed a change to a job's record, which may be undecided.
-    pub(super) has_proposed_run: bool,
 }
 
 /// A request that is handled once a quorum has acknowledged the leadership check with its number.
@@ -196,7 +194,6 @@ impl Core {
                 remembered: Remembered::default(),
                 receipts: Receipts::new(Token(u64::MAX)),
                 wave: Wave::default(),
-                has_proposed_run: false,
             });
         }
         if established {

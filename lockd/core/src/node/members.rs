@@ -203,7 +203,6 @@ impl Core {
                 return Err(ReconfigureRefusal::NumberUsed { node, newest });
             }
             let address = check_address(address)?;
-            self.check_release(node)?;
             let seen = self.seen.get(&node).copied();
             let incarnation = seen.ok_or(ReconfigureRefusal::NotSeen { node })?;
             next.insert(
@@ -218,7 +217,7 @@ impl Core {
     }
 
     /// Returns this leader, and the members that it has heard just now.
-    pub(super) fn heard_members(&self) -> Vec<NodeId> {
+    fn heard_members(&self) -> Vec<NodeId> {
         let within = self.replica.patience_micros();
         // A new leader counts each peer's silence only from its election, so only `synced` shows
         // that a peer has answered.

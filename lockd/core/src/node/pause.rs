@@ -23,7 +23,7 @@ impl Core {
     }
 
     /// Proposes to end the pause in which a restored cell grants no locks. The command is an
-    /// ordinary session expiry, so older nodes can apply it.
+    /// ordinary session expiry.
     pub(super) fn end_pause(
         &mut self,
         now: Time,

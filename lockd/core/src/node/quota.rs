@@ -31,11 +31,8 @@ pub struct Quotas {
     /// The maximum number of waiters in one lock's queue.
     pub waiters_per_lock: u64,
     /// The maximum estimated bytes of one identity's state; by default half of the cell's.
-    // Both quotas of bytes are written only if set, because releases up to 0.8.0 reject their keys.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_identity: Option<u64>,
     /// The maximum estimated bytes of the cell's state.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_cell: Option<u64>,
 }
 

@@ -31,13 +31,6 @@ impl Packed {
 }
 
 impl State {
-    /// Returns whether the log has ever had a change to a job. Releases up to 0.5.0 can read
-    /// neither such a log nor this state's snapshot.
-    #[must_use]
-    pub fn records_runs(&self) -> bool {
-        self.records_runs
-    }
-
     /// Returns the number of jobs on record.
     #[must_use]
     pub fn job_count(&self) -> usize {
@@ -73,8 +66,7 @@ impl State {
     }
 
     /// Returns whether a session holds the lock exclusively, under this token.
-    #[must_use]
-    pub fn may_record(&self, id: SessionId, name: &LockName, token: Token) -> bool {
+    fn may_record(&self, id: SessionId, name: &LockName, token: Token) -> bool {
         let is_own = |it: &Hold| (it.session, it.token, it.mode) == (id, token, Mode::Exclusive);
         let lock = self.locks.get(name);
         lock.and_then(|lock| lock.holds.first()).is_some_and(is_own)

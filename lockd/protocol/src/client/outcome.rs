@@ -279,7 +279,8 @@ pub enum Refusal {
         /// The version of lockd that the node runs.
         node: String,
     },
-    /// Not every member is known to be able to read the record of a run.
+    /// Not every member is known to be able to read the record of a run. Only a leader of 0.10.0
+    /// sends this.
     #[error(
         "the cell's first record of a run needs all nodes upgraded and running{}",
         unready_text(.outdated, .silent)

@@ -112,8 +112,7 @@ pub type Report = BTreeMap<String, String>;
 /// cell is not paused.
 pub const REPORT_PAUSE_MS: &str = "pause_ms";
 
-/// In a [`Report`]: a sentence that says why the node has no leader. Absent if it has one, or if it
-/// runs version 0.7.0 or earlier.
+/// In a [`Report`]: a sentence that says why the node has no leader. Absent if it has one.
 pub const REPORT_NO_LEADER: &str = "no_leader";
 
 /// Prefix of the identity of each session that a restored cell took from its backup. No certificate

@@ -172,7 +172,7 @@ impl fmt::Display for RunResult {
 pub enum LoginUse {
     /// The job was given no login.
     NotGiven,
-    /// The run has not reported its end, the leader has changed, or an older gateway is in use.
+    /// The run has not reported its end, or the leader has changed.
     Unknown,
     /// A connection has logged in. Other connections of the job may still have bypassed the fence.
     Used,

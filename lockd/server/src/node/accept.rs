@@ -10,7 +10,7 @@ use lockd_protocol::NodeId;
 use lockd_protocol::client::Dismissal;
 use lockd_protocol::frame::Decoder;
 use lockd_protocol::limits::{CLIENT_ALPN, PEER_ALPN};
-use lockd_protocol::peer::{Introduction, PeerHello};
+use lockd_protocol::peer::Introduction;
 use lockd_protocol::rights::Rights;
 use lockd_protocol::roles::Role;
 use paxos::Message;
@@ -27,8 +27,8 @@ use super::incarnations::Refusal;
 use super::revoked::close_when_any_is_revoked;
 use super::shell::Shell;
 use super::subject::certificate_on;
-use super::transport::{protocol_of, speaks_of_addresses};
-use super::{clock, transport};
+use super::transport::protocol_of;
+use super::{clock, old_peers, transport};
 use crate::limits::{HANDSHAKE_TIMEOUT, HANDSHAKE_TURN, HANDSHAKES_AT_ONCE_MAX};
 
 /// Accepts connections until the endpoint fails, which ends the node.
@@ -104,12 +104,20 @@ async fn serve_verified(shell: &Rc<Shell>, connection: &Connection) -> Result<()
         rights,
         serials,
     } = verify(shell, address, certificate_on(connection).as_ref())?;
+    if let Some(Role::Node(peer)) = role
+        && let Some(reason) = old_peers::refuse(connection, peer)
+    {
+        if handshake_log::is_due(address) {
+            old_peers::log_refusal(peer, &reason);
+        }
+        return Ok(());
+    }
     let revocable = close_when_any_is_revoked(shell.revoked(), connection.clone(), serials);
     spawn_local(revocable);
     let protocol = protocol_of(connection);
     let speaks = |alpn: &[u8]| protocol.as_deref() == Some(alpn);
     match role {
-        Some(Role::Node(peer)) if speaks(PEER_ALPN) || speaks_of_addresses(connection) => {
+        Some(Role::Node(peer)) if speaks(PEER_ALPN) => {
             connection.set_receive_window(transport::PEER_WINDOW);
             hear_peer(shell, connection, peer, true).await;
             shell.parted(peer, connection);
@@ -147,11 +155,6 @@ pub(super) async fn hear_peer(
     peer: NodeId,
     answer: bool,
 ) {
-    // This node sends at once on a connection that it has dialled. On any other, the release counts
-    // only after the greeting, so that a refused copy of a node says nothing about the real one.
-    if !answer {
-        note_release(shell, connection, peer);
-    }
     // The tasks that read the peer's streams are aborted when this set is dropped.
     let mut tasks = JoinSet::new();
     let mut answer = answer;
@@ -166,11 +169,6 @@ pub(super) async fn hear_peer(
     }
 }
 
-fn note_release(shell: &Shell, connection: &Connection, peer: NodeId) {
-    let reads_runs = transport::reads_runs(connection);
-    shell.core().peer_connected(peer, reads_runs);
-}
-
 async fn hear_stream(
     shell: Rc<Shell>,
     connection: Connection,
@@ -183,7 +181,7 @@ async fn hear_stream(
     while let Ok(Some(chunk)) = stream.read_chunk(transport::READ_BYTES, true).await {
         decoder.feed(&chunk.bytes);
         if !greeted {
-            match greet(&shell, &mut decoder, peer, speaks_of_addresses(&connection)) {
+            match greet(&shell, &mut decoder, peer) {
                 Ok(false) => continue,
                 Ok(true) => greeted = true,
                 Err(Refusal { code, reason }) => {
@@ -196,7 +194,6 @@ async fn hear_stream(
                     return connection.close(code, reason.as_bytes());
                 }
             }
-            note_release(&shell, &connection, peer);
             if answer {
                 let (shell, connection) = (shell.clone(), connection.clone());
                 // The task that sends to the peer needs no join handle, because it ends when the
@@ -228,25 +225,8 @@ async fn hear_stream(
 }
 
 /// Reads a peer's introduction and admits the peer. Returns `false` if the frame is incomplete.
-/// With `addresses`, the frame also contains both nodes' addresses and the peer's log progress.
-fn greet(
-    shell: &Rc<Shell>,
-    decoder: &mut Decoder,
-    peer: NodeId,
-    addresses: bool,
-) -> Result<bool, Refusal> {
-    let introduction = match addresses {
-        true => decoder.next::<Introduction>(),
-        false => decoder.next::<PeerHello>().map(|hello| {
-            hello.map(|hello| Introduction {
-                hello,
-                own: None,
-                yours: None,
-                log: None,
-                take_over: false,
-            })
-        }),
-    };
+fn greet(shell: &Rc<Shell>, decoder: &mut Decoder, peer: NodeId) -> Result<bool, Refusal> {
+    let introduction = decoder.next::<Introduction>();
     let introduction = introduction.map_err(|error| Refusal {
         code: transport::CLOSE_BAD_BYTES,
         reason: error.to_string(),

@@ -25,12 +25,14 @@ pub(super) struct Dialler {
     pub(super) config: quinn::ClientConfig,
 }
 
-/// Whether a peer refuses this node permanently.
+/// Whether a peer and this node cannot work together until an operator intervenes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refused {
     No,
     OtherCell,
     OtherDisk,
+    /// This node has refused the peer, whose release is too old.
+    TooOld,
 }
 
 /// Why a connection has ended, or could not be made.

@@ -1,4 +1,4 @@
-//! Limits the warnings about refused certificates, because a revoked program keeps reconnecting.
+//! Limits the warnings about refused connections, because a refused program keeps reconnecting.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

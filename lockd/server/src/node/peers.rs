@@ -19,12 +19,11 @@ use lockd_protocol::{HostPort, NodeId, frame};
 use paxos::Message;
 use paxos::message::Body;
 use quinn::{Connection, ConnectionError, SendStream};
-use serde::Serialize;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
 use super::dial::Dialler;
-use super::transport::{self, speaks_of_addresses};
+use super::transport;
 use crate::limits::PEER_OUTBOX_BYTES_MAX;
 
 /// The QUIC priority of the stream for bulk data to a peer; the stream for urgent messages has 0.
@@ -78,7 +77,7 @@ impl PeerLink {
         let urgent = connection.open_uni().await?;
         let bulk = connection.open_uni().await?;
         let _ = bulk.set_priority(BULK_PRIORITY);
-        let introduction = links.introduction(connection, yours);
+        let introduction = links.introduction(yours);
         *self.connection.borrow_mut() = Some(connection.clone());
         tokio::select! {
             () = self.urgent.pump(urgent, &introduction) => {}
@@ -180,17 +179,14 @@ impl Links {
     }
 
     /// Encodes this node's introduction. `yours` is the dialled address, if this node dialled.
-    fn introduction(&self, connection: &Connection, yours: Option<&HostPort>) -> Vec<u8> {
-        if speaks_of_addresses(connection) {
-            return encoded(&Introduction {
-                hello: self.hello,
-                own: self.own.clone(),
-                yours: yours.cloned(),
-                log: Some(self.progress()),
-                take_over: false,
-            });
-        }
-        encoded(&self.hello)
+    fn introduction(&self, yours: Option<&HostPort>) -> Vec<u8> {
+        encoded(&Introduction {
+            hello: self.hello,
+            own: self.own.clone(),
+            yours: yours.cloned(),
+            log: Some(self.progress()),
+            take_over: false,
+        })
     }
 
     fn progress(&self) -> LogProgress {
@@ -204,11 +200,11 @@ impl Links {
     /// breaks.
     async fn tell_progress(&self, connection: &Connection, yours: Option<&HostPort>) {
         let mut writes = self.writes.clone();
-        while speaks_of_addresses(connection) && writes.changed().await.is_ok() {
+        while writes.changed().await.is_ok() {
             let Ok(mut stream) = connection.open_uni().await else {
                 return;
             };
-            let introduction = self.introduction(connection, yours);
+            let introduction = self.introduction(yours);
             if stream.write_all(&introduction).await.is_err() {
                 return;
             }
@@ -231,12 +227,6 @@ impl Links {
         link.or_else(|| self.guests.borrow().get(&peer).cloned())
     }
 
-    /// Whether a peer is connected, and can decode [`Body::TakeOver`].
-    pub(super) fn reads_take_over(&self, peer: NodeId) -> bool {
-        self.connection(peer)
-            .is_some_and(|it| transport::reads_take_over(&it))
-    }
-
     fn connection(&self, peer: NodeId) -> Option<Connection> {
         self.to(peer)?.connection.borrow().clone()
     }
@@ -248,9 +238,9 @@ impl Links {
             .map(Connection::remote_address)
     }
 
-    /// Asks a peer to take over as leader. Peers of the first release do not support this.
+    /// Asks a peer to take over as leader.
     pub(super) async fn hand_over(&self, successor: NodeId) {
-        let Some(connection) = self.connection(successor).filter(speaks_of_addresses) else {
+        let Some(connection) = self.connection(successor) else {
             return;
         };
         let request = encoded(&Introduction {
@@ -297,7 +287,7 @@ impl Links {
 }
 
 /// Encodes a node's introduction, the first frame of a stream to a peer.
-fn encoded<T: Serialize>(introduction: &T) -> Vec<u8> {
+fn encoded(introduction: &Introduction) -> Vec<u8> {
     let mut bytes = Vec::new();
     let fits = frame::encode(introduction, &mut bytes);
     fits.expect("two addresses and some numbers fit a frame");

@@ -20,8 +20,7 @@ use lockd_protocol::rights::Rights;
 use lockd_protocol::roles::Role;
 use lockd_protocol::{HostPort, NodeId};
 use lockd_runtime::reach;
-use paxos::message::{Body, Slowness};
-use paxos::{Message, PeerMemory, Time, WriteBatch};
+use paxos::{PeerMemory, Time, WriteBatch};
 use quinn::{Connection, ConnectionError};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_local;
@@ -354,7 +353,7 @@ impl Shell {
             self.dial_members();
         }
         for (to, message) in &work.messages {
-            self.send(*to, message);
+            self.links.send(*to, message);
         }
         let loads = work.loads.into_iter().map(FileJob::Load);
         let chunk_loads = work.chunk_loads.into_iter().map(FileJob::LoadChunk);
@@ -373,19 +372,6 @@ impl Shell {
             if let Some(notify) = writers.get(&id) {
                 notify.notify_one();
             }
-        }
-    }
-
-    fn send(self: &Rc<Shell>, to: NodeId, message: &Message) {
-        match message.body {
-            // A node of 0.8.0 or earlier would close the connection at this message. It knows only
-            // the unconditional request of a stopping leader, which is wrong for a slow link.
-            Body::TakeOver(request) if !self.links.reads_take_over(to) => {
-                if matches!(request.cause, Slowness::Disk { .. }) {
-                    self.ask_to_take_over(to);
-                }
-            }
-            _ => self.links.send(to, message),
         }
     }
 

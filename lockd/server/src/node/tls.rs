@@ -5,10 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lockd_protocol::NodeId;
-use lockd_protocol::limits::{
-    CLIENT_ALPN, PEER_ALPN, PEER_ALPN_WITH_ADDRESSES, PEER_ALPN_WITH_RUNS,
-    PEER_ALPN_WITH_TAKE_OVER, SESSION_TICKETS,
-};
+use lockd_protocol::limits::{CLIENT_ALPN, PEER_ALPN, SESSION_TICKETS};
 use lockd_protocol::roles::Role;
 use lockd_runtime::{crypto, dates, files};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
@@ -22,6 +19,7 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig, version::TLS13};
 
 use super::config::NodeConfig;
+use super::old_peers;
 use super::revoked::Revoked;
 use super::session_tickets::SessionTickets;
 use super::subject::Subject;
@@ -239,12 +237,8 @@ pub fn verify_client<'a>(
 
 /// Returns the ALPN protocols between nodes, newest first.
 fn of_peers() -> Vec<Vec<u8>> {
-    vec![
-        PEER_ALPN_WITH_TAKE_OVER.to_vec(),
-        PEER_ALPN_WITH_RUNS.to_vec(),
-        PEER_ALPN_WITH_ADDRESSES.to_vec(),
-        PEER_ALPN.to_vec(),
-    ]
+    let all = [PEER_ALPN].into_iter().chain(old_peers::PROTOCOLS);
+    all.map(<[u8]>::to_vec).collect()
 }
 
 fn unusable(error: rustls::Error) -> TlsError {

@@ -5,9 +5,6 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockd_protocol::limits::{
-    PEER_ALPN_WITH_ADDRESSES, PEER_ALPN_WITH_RUNS, PEER_ALPN_WITH_TAKE_OVER,
-};
 use lockd_protocol::roles;
 use quinn::crypto::rustls::{HandshakeData, QuicServerConfig};
 use quinn::{
@@ -50,6 +47,8 @@ pub(super) const CLOSE_OTHER_CELL: VarInt = VarInt::from_u32(roles::CLOSE_OTHER_
 /// QUIC close code: the other node's disk is not the one that the cell has recorded for its node
 /// number.
 pub(super) const CLOSE_OTHER_DISK: VarInt = VarInt::from_u32(roles::CLOSE_OTHER_DISK);
+/// QUIC close code: the other node's release is too old.
+pub(super) const CLOSE_TOO_OLD: VarInt = VarInt::from_u32(10);
 
 /// The maximum number of concurrent QUIC streams from a peer; the module `peers` explains their
 /// use.
@@ -142,25 +141,4 @@ pub(super) fn protocol_of(connection: &Connection) -> Option<Vec<u8>> {
         .downcast::<HandshakeData>()
         .ok()?
         .protocol
-}
-
-/// Whether the streams of a connection between nodes begin with an `Introduction`.
-pub(super) fn speaks_of_addresses(connection: &Connection) -> bool {
-    matches!(
-        protocol_of(connection).as_deref(),
-        Some(PEER_ALPN_WITH_ADDRESSES | PEER_ALPN_WITH_RUNS | PEER_ALPN_WITH_TAKE_OVER)
-    )
-}
-
-/// Whether the peer can read the records of runs.
-pub(super) fn reads_runs(connection: &Connection) -> bool {
-    matches!(
-        protocol_of(connection).as_deref(),
-        Some(PEER_ALPN_WITH_RUNS | PEER_ALPN_WITH_TAKE_OVER)
-    )
-}
-
-/// Whether the peer can decode a slow leader's request to take over.
-pub(super) fn reads_take_over(connection: &Connection) -> bool {
-    protocol_of(connection).as_deref() == Some(PEER_ALPN_WITH_TAKE_OVER)
 }

@@ -4,25 +4,20 @@
 //! with the right tag frees no other grant. An orphan is never renewed, because its agent may still
 //! be running, and would release the lock at the time that it has promised.
 
-use std::time::Duration;
-
 use hyper::{Response, StatusCode};
 use lockd_client::{Client, QueryError};
 use lockd_protocol::client::Refusal::{NoRight, OtherIdentity};
-use lockd_protocol::client::{HolderSummary, Labels};
 use lockd_protocol::{LockName, SessionId};
 use serde_json::json;
 
+use super::DESCRIPTION_PREFIX;
 use super::answer::{self, Answer};
 use super::keeping::{PATIENCE, not_kept};
 use super::keys::Proof;
 use super::request::Refusal;
-use super::{DESCRIPTION_PREFIX, terraform};
-use crate::limits::AGENT_HOLD_MAX;
 
 const ENDED: &str = "its `hold` time was over, or it was released";
-const MALFORMED: &str = "the path is wrong, or comes from an agent up to 0.5.0, whose locks stay \
-                         held until their `hold` time is over";
+const MALFORMED: &str = "the path is wrong";
 
 /// Explains why the lock under `key`, which this agent does not keep, cannot be renewed.
 pub(super) async fn refuse_renewal(client: &Client, key: &str) -> Refusal {
@@ -82,30 +77,11 @@ async fn find(cell: &Client, lock: &LockName, tag: &str) -> Result<Option<Sessio
         if holder.is_lost() || !description.starts_with(DESCRIPTION_PREFIX) {
             continue;
         }
-        let has_tag = description.split(' ').any(|word| word == tag);
-        if has_tag || is_untagged_run(cell, &holder, tag).await? {
+        if description.split(' ').any(|word| word == tag) {
             return Ok(Some(holder.session));
         }
     }
     Ok(None)
-}
-
-/// Recognises Terraform's lock at an agent up to 0.5.0, which wrote no tags, by its metadata. The
-/// TTL tells its dedicated session from the one that all lasting requests share.
-async fn is_untagged_run(
-    cell: &Client,
-    holder: &HolderSummary,
-    tag: &str,
-) -> Result<bool, QueryError> {
-    let is_untagged = holder.about.description.ends_with(']');
-    if !is_untagged || terraform::run_of(holder).is_none_or(|run| run.tag() != tag) {
-        return Ok(false);
-    }
-    let before = SessionId(holder.session.0.saturating_sub(1));
-    let page = cell.sessions_page(&Labels::new(), Some(before), 1).await?;
-    Ok(page.items.first().is_some_and(|it| {
-        it.session == holder.session && it.holds == 1 && Duration::from(it.ttl) > AGENT_HOLD_MAX
-    }))
 }
 
 fn cell_of(client: &Client, lock: &LockName) -> Client {

@@ -95,12 +95,6 @@ pub(super) async fn unlock(
     })
 }
 
-/// Returns the run of Terraform that a holder's metadata names.
-pub(super) fn run_of(holder: &HolderSummary) -> Option<Proof> {
-    let run = Run::of(holder.metadata.as_ref()?.value.as_bytes());
-    run.ok().map(|run| Proof::Run(run.id))
-}
-
 /// Returns the holder's lock info, which Terraform shows to its user.
 async fn holder(agent: &Agent, lock: &str) -> Value {
     // The query may find no holder: the lock may be free again, or this client may lack the right

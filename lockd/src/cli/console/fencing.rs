@@ -17,12 +17,10 @@ const NO_ANSWER: &str = "a gateway does not answer";
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     pub(super) by_lock: BTreeMap<String, Mark>,
-    /// Whether a lock that is not listed may have a mark all the same.
-    pub(super) is_cut_off: bool,
     /// Whether the fence only records the writes that it would refuse.
     pub(super) observes: bool,
-    /// Whether the gateway raises marks at the grant. `None` if its release does not report that.
-    pub(super) eager: Option<bool>,
+    /// Whether the gateway raises marks at the grant.
+    pub(super) eager: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,9 +49,6 @@ pub(super) enum Fencing {
     Unknown,
     /// The token is the mark, but writes under lower tokens may be in flight.
     Admitting,
-    /// The token is the mark, according to a gateway that does not report whether it only observes
-    /// or fences eagerly.
-    AdmittedByOldGateway,
     Admitted,
     /// The token is the mark of a fence that refuses nothing.
     Observed,
@@ -127,8 +122,7 @@ fn combine(lock: &str, token: Token, asked: &[Asked]) -> (Fencing, Option<String
             .copied()
             .filter(|it| it.token == token)
     };
-    let may_have_raised =
-        |it: &Marks| it.eager == Some(true) && (it.is_cut_off || own(it).is_some());
+    let may_have_raised = |it: &Marks| it.eager && own(it).is_some();
     let doubt = if answers().filter_map(own).any(|mark| mark.presented) {
         None
     } else if answers().any(may_have_raised) {
@@ -160,16 +154,12 @@ fn state_in(
     doubt: Option<&'static str>,
 ) -> (Fencing, Option<&'static str>) {
     let state = match marks.by_lock.get(lock) {
-        None if marks.is_cut_off => {
-            return (Fencing::Unknown, Some("a gateway's list is cut off"));
-        }
         None => Fencing::NotAdmitted,
         Some(mark) if mark.token < token => Fencing::NotAdmitted,
         Some(_) if marks.observes => Fencing::Observed,
         Some(mark) if mark.token > token => Fencing::Stale,
         Some(_) if doubt.is_some() => return (Fencing::Unknown, doubt),
         Some(mark) if !mark.drained => Fencing::Admitting,
-        Some(_) if marks.eager.is_none() => Fencing::AdmittedByOldGateway,
         Some(_) => Fencing::Admitted,
     };
     (state, None)

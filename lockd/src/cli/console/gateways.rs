@@ -1,4 +1,4 @@
-//! The console's requests to the monitoring addresses of gateways, new or released.
+//! The console's requests to the monitoring addresses of gateways.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -16,8 +16,7 @@ use super::fencing::{Asked, Mark, Marks};
 use super::together;
 use crate::cli::exit::Failure;
 use crate::limits::{
-    CONSOLE_GATEWAY_TIME_MAX, CONSOLE_ITEMS_MAX, CONSOLE_LOOKUP_BYTES_MAX,
-    CONSOLE_LOOKUP_NAMES_MAX, OLD_GATEWAY_MARKS_MAX,
+    CONSOLE_GATEWAY_TIME_MAX, CONSOLE_ITEMS_MAX, CONSOLE_LOOKUP_BYTES_MAX, CONSOLE_LOOKUP_NAMES_MAX,
 };
 
 /// A gateway, and the deadline for all requests to it.
@@ -26,14 +25,12 @@ struct Gateway {
     deadline: Instant,
 }
 
-/// The response to `/marks` or `/fences`. Gateways up to 0.4.0 send only the marks.
+/// The response to `/marks`.
 #[derive(Deserialize)]
 struct Listing {
-    #[serde(alias = "fences")]
     marks: Vec<Listed>,
-    more: Option<bool>,
-    eager: Option<bool>,
-    policy: Option<String>,
+    eager: bool,
+    policy: String,
 }
 
 #[derive(Deserialize)]
@@ -97,48 +94,24 @@ impl Gateway {
     async fn marks(&self, paths: &[String]) -> Result<Marks, String> {
         let mut marks = Marks::default();
         for path in paths {
-            match self.get(path).await {
-                Ok(listing) => add(&mut marks, listing)?,
-                // Gateways up to 0.4.0 do not serve `/marks`.
-                Err(_) => return self.all_marks().await,
-            }
+            add(&mut marks, self.get(path).await?)?;
         }
         Ok(marks)
     }
 
-    async fn all_marks(&self) -> Result<Marks, String> {
-        let listing: Listing = self.get("/fences").await?;
-        let is_full = listing.marks.len() >= OLD_GATEWAY_MARKS_MAX;
-        let mut marks = Marks {
-            is_cut_off: listing.more.unwrap_or(is_full),
-            ..Marks::default()
-        };
-        add(&mut marks, listing)?;
-        Ok(marks)
-    }
-
-    /// Builds the gateway's part of the page. A failure is reported in `error`, and `fenced_out` is
-    /// null if the gateway keeps no such record.
+    /// Builds the gateway's part of the page. A failure is reported in `error`.
     async fn records(self) -> Value {
-        let most = CONSOLE_ITEMS_MAX as usize;
-        let newest = format!("/fences?limit={}", most + 1);
+        let newest = format!("/fences?limit={CONSOLE_ITEMS_MAX}");
         let (clients, fences) = tokio::join!(self.get("/clients"), self.get(&newest));
         let error = clients.as_ref().err().or(fences.as_ref().err()).cloned();
         let (clients, fences): (Value, Value) =
             (clients.unwrap_or_default(), fences.unwrap_or_default());
         let list = |list: &Value| list.as_array().cloned().unwrap_or_default();
-        // Old gateways ignore the limit, and sort by name.
-        let mut fences = list(&fences["fences"]);
-        let token = |mark: &Value| mark["token"].as_str()?.parse::<u64>().ok();
-        fences.sort_by_cached_key(|mark| std::cmp::Reverse(token(mark)));
-        let (more, unsorted) = (fences.len() > most, fences.len() >= OLD_GATEWAY_MARKS_MAX);
-        fences.truncate(most);
         json!({
             "gateway": self.address.to_string(),
-            "fences": fences,
-            "more": more,
-            "newest_may_be_missing": unsorted,
-            "fenced_out": clients["fenced_out"],
+            "fences": list(&fences["fences"]),
+            "more": fences["more"] == true,
+            "fenced_out": list(&clients["fenced_out"]),
             "refusals": list(&clients["refusals"]),
             "error": error,
         })
@@ -147,7 +120,7 @@ impl Gateway {
 
 fn add(marks: &mut Marks, listing: Listing) -> Result<(), String> {
     marks.eager = listing.eager;
-    marks.observes = listing.policy.as_deref() == Some("observe");
+    marks.observes = listing.policy == "observe";
     for listed in listing.marks {
         let token = listed.token.parse().map(Token);
         let mark = Mark {

@@ -2,8 +2,6 @@
 
 use std::time::SystemTime;
 
-use lockd_client::QueryError;
-use lockd_protocol::client::Refusal;
 use lockd_protocol::client::runs::Timestamp;
 use serde_json::{Value, json};
 
@@ -18,12 +16,7 @@ pub(super) async fn list(config: ConfigArgs, prefix: String) -> Result<Value, Fa
     let client = config.observer().await?;
     // Taken first, so that a run which ends during a slow reading does not look overlong.
     let now = Timestamp::from(SystemTime::now());
-    let jobs = match client.jobs(&prefix).await {
-        Err(QueryError::Refused(Refusal::Unsupported { node })) => {
-            return Ok(json!({ "old_release": node }));
-        }
-        jobs => jobs?,
-    };
+    let jobs = client.jobs(&prefix).await?;
     let mut jobs = health::troubled_first(jobs, now);
     let (total, troubled) = (jobs.len(), jobs.partition_point(Health::is_in_trouble));
     jobs.truncate(CONSOLE_ITEMS_MAX as usize);

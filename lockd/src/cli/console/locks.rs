@@ -94,7 +94,7 @@ impl Lock {
         }
         let mut job = None;
         if detail.holders.iter().any(fencing::is_old_enough_for_hint) {
-            // Without the record, as in a cell of an earlier release, the holder is highlighted.
+            // Without the record, the holder is highlighted.
             let record = timeout(CONSOLE_RECORD_TIME_MAX, client.job(&detail.summary.lock));
             job = record.await.ok().and_then(Result::ok).flatten();
         }

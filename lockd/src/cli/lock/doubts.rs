@@ -99,7 +99,7 @@ async fn of_gateway(gateway: Loopback, variable: &str) -> Option<String> {
             }
         };
     }
-    // Any listener counts: an older gateway, a proxy, or systemd, which starts a gateway on demand.
+    // Any listener counts: a proxy, or systemd, which starts a gateway on demand.
     (!tcp_table::has_listener(&addresses)?).then(|| format!("nothing listens on {subject}"))
 }
 

@@ -15,9 +15,7 @@ use lockd_client::core::once::{
     Action, Event, FAULT_HEAD_START, Machine, Once, Tick, Verdict, patience,
 };
 use lockd_client::protocol::LockName;
-use lockd_client::protocol::client::runs::{
-    Job, JobChange, LoginUse, REPORT_JOBS, Run, RunResult, Timestamp,
-};
+use lockd_client::protocol::client::runs::{Job, JobChange, LoginUse, Run, RunResult, Timestamp};
 use lockd_client::protocol::client::{Outcome, Refusal};
 use lockd_client::{AcquireError, Client, LockGuard, LostReason, Mode, QueryError, Wait, now};
 use lockd_runtime::durations;
@@ -28,10 +26,8 @@ use self::schedule::ScheduleArgs;
 use super::running::{CommandArgs, Finished, Prepared, host};
 use super::signals::Signals;
 use super::{End, doubts, environment, margin, waiting, with_client};
-use crate::cli::config::About;
 use crate::cli::exit::{self, Failure};
 use crate::cli::run_async;
-use crate::cli::survey::{Facts, survey};
 use crate::limits::{ONCE_BACKGROUND_WAIT, ONCE_RENEWAL_INTERVAL_MAX, ONCE_TTL};
 
 /// Runs a scheduled job once for each tick, on one of several machines
@@ -238,9 +234,6 @@ impl Driver<'_> {
                 self.record.clone_from(&job);
                 Ok(Event::Read(job.map(Box::new)))
             }
-            Err(QueryError::Refused(Refusal::Unsupported { .. })) => {
-                Err(Box::pin(self.outdated_nodes()).await)
-            }
             Err(QueryError::Refused(refusal)) if refusal.is_momentary() => {
                 self.unanswered(Failure::new(exit::UNREACHABLE, refusal))
             }
@@ -297,8 +290,8 @@ impl Driver<'_> {
             None => return Ok(Event::NoAnswer),
             Some(Outcome::Recorded) => return Ok(Event::Done),
             Some(Outcome::Refused(refusal)) => match &refusal {
+                // A leader of 0.10.0 records the cell's first run only while it hears all members.
                 Refusal::NotUpgraded { outdated, .. } if outdated.is_empty() => refusal.to_string(),
-                Refusal::Unsupported { .. } => return Err(Box::pin(self.outdated_nodes()).await),
                 _ => return Err(Failure::new(exit::REFUSED, refusal)),
             },
             Some(_) => "the lock was lost before the run could be recorded".to_owned(),
@@ -355,22 +348,6 @@ impl Driver<'_> {
         }
         self.obstacle = Some(Obstacle::Other(failure.having_seen(self.client.trouble())));
         Ok(Event::NoAnswer)
-    }
-
-    /// Asks each node for its release, because an older leader cannot name the nodes to upgrade.
-    async fn outdated_nodes(&self) -> Failure {
-        let lock = About::Lock(self.args.name.as_str());
-        let nodes = match self.args.job.config.load_for(lock) {
-            Ok(access) => survey(&access).await,
-            Err(failure) => return failure,
-        };
-        let unready = nodes.iter().filter(|it| it.fact(REPORT_JOBS).is_none());
-        let unready = Vec::from_iter(unready.map(|node| match node.facts {
-            Facts::Unanswered => format!("; {} does not answer", node.name()),
-            _ => format!("; upgrade {}", node.name()),
-        }));
-        let reason = "the cell's first record of a run needs all nodes upgraded and running";
-        Failure::new(exit::REFUSED, reason.to_owned() + &unready.concat())
     }
 
     async fn conclude(&mut self, verdict: Verdict) -> Result<End, Failure> {

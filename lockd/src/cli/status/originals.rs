@@ -17,7 +17,7 @@ use paxos::Identity;
 use paxos::store::{FileStore, StoreError, StoreUse};
 
 use crate::cli::exit::{self, Failure};
-use crate::cli::survey::{Facts, Node, newest};
+use crate::cli::survey::{Node, newest};
 use crate::cli::{audit, output};
 
 /// The directory that `lockd init` or `lockd restore` made.
@@ -100,13 +100,12 @@ impl CellDirectory {
 }
 
 /// Returns whether one of `nodes` runs with the store `identity`. The number alone is not enough:
-/// a restore and its rehearsal have the same numbers. Nodes before 0.6.0 do not report their disk.
+/// a restore and its rehearsal have the same numbers.
 fn runs(identity: Identity, nodes: &[Node]) -> bool {
     let disk = disk_fact::of(identity.incarnation);
     nodes.iter().any(|node| {
         let status = node.status.as_ref();
         status.is_ok_and(|it| (it.cell.0, it.node.0) == (identity.cell.0, identity.node.0))
-            && !matches!(node.facts, Facts::Unanswered)
-            && node.fact(disk_fact::NAME).is_none_or(|it| it == disk)
+            && node.fact(disk_fact::NAME) == Some(&disk)
     })
 }

@@ -1,4 +1,4 @@
-//! An earlier release and the current program in one cell: created by that release, upgraded
+//! The previous release and the current program in one cell: created by that release, upgraded
 //! node by node under load, and downgraded in the same way.
 
 use std::path::{Path, PathBuf};
@@ -6,19 +6,15 @@ use std::process::Command;
 
 use lockd_testbed::cell::edit_config;
 
-use crate::cli_support::{Said, once_reachable, wait_until};
+use crate::cli_support::{Said, released_lockd, wait_until};
 use crate::monitoring::quotas::Leak;
 use crate::nodes::Nodes;
 use crate::nodes::ledger::{Crowd, Holdings};
 
-/// The environment variable that names the directory of the released programs.
-const RELEASED: &str = "LOCKD_RELEASED";
-
 #[test]
-#[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask test --long` builds it"]
+#[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask long upgrades` builds it"]
 fn rolling_upgrade_and_downgrade_lose_no_lock() {
-    let released = std::env::var_os(RELEASED).expect("LOCKD_RELEASED is set");
-    let released = PathBuf::from(released).join("lockd");
+    let released = released_lockd();
     let today = PathBuf::from(env!("CARGO_BIN_EXE_lockd"));
     let mut nodes = Nodes::made_by(&released, &[]);
     for node in 1..=3 {
@@ -27,9 +23,6 @@ fn rolling_upgrade_and_downgrade_lose_no_lock() {
     nodes.wait_for_leader();
     let client = nodes.layout.clients[0].clone();
     let mut holdings = Holdings::take(&client, 10);
-    waits_in_vain(&today, &client);
-    let logs: String = (1..=3).map(|node| nodes.log(node)).collect();
-    assert!(logs.matches("closing a client").count() <= 1, "{logs}");
     let crowd = Crowd::start(&client, 4);
     for (program, name) in [(&today, "today's"), (&released, "the released")] {
         for node in 1..=3 {
@@ -49,28 +42,22 @@ fn rolling_upgrade_and_downgrade_lose_no_lock() {
 }
 
 #[test]
-#[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask test --long` builds it"]
-fn a_released_node_gets_only_records_that_it_can_read() {
-    let released = std::env::var_os(RELEASED).expect("LOCKD_RELEASED is set");
-    let released = PathBuf::from(released).join("lockd");
+#[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask long upgrades` builds it"]
+fn both_releases_share_the_records_of_runs() {
+    let released = released_lockd();
     let mut nodes = Nodes::made_by(&released, &[]);
     for node in 1..=3 {
         nodes.snapshot_after(node, 4);
         nodes.start_as(&released, node);
     }
-    let help = Command::new(&released).args(["help", "once"]).output();
-    match help.expect("it starts").status.success() {
-        true => share_runs(nodes, &released),
-        false => withhold_runs(nodes, &released),
-    }
+    share_runs(nodes, &released);
 }
 
 #[test]
-#[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask test --long` builds it"]
+#[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask long upgrades` builds it"]
 fn a_release_reads_refusals_for_bytes_as_a_client_and_in_its_log() {
     const QUOTA: &str = "\n[quota]\nbytes_per_cell = 524288\n";
-    let released = std::env::var_os(RELEASED).expect("LOCKD_RELEASED is set");
-    let released = PathBuf::from(released).join("lockd");
+    let released = released_lockd();
     let mut nodes = Nodes::made_by(&released, &[]);
     nodes.snapshot_after(1, 4);
     for node in 1..=3 {
@@ -137,59 +124,9 @@ fn share_runs(mut nodes: Nodes, released: &Path) {
     }
 }
 
-/// Checks that no run is recorded while a member has a release without `lockd once`.
-fn withhold_runs(mut nodes: Nodes, released: &Path) {
-    let once = ["once", "job", "--every", "1d", "--", "true"];
-    // Node 1 also goes back once, to read the data that a refused command has left.
-    for (node, is_upgrade) in [(1, true), (2, true), (1, false), (1, true), (3, true)] {
-        nodes.wait_for_leader();
-        let said = nodes.operate(&once);
-        assert!(
-            said.one_line(123).contains("upgrade node 3"),
-            "{}",
-            said.err
-        );
-        takes_a_lock(released, &nodes.layout.clients[0]);
-        nodes.ask_to_end(node);
-        assert_eq!(nodes.wait_for_end(node), 0, "{}", nodes.log(node));
-        match is_upgrade {
-            true => nodes.start(node),
-            false => nodes.start_as(released, node),
-        }
-    }
-    let (joining, address) = nodes.prepare();
-    nodes.kill(joining);
-    nodes.start_as(released, joining);
-    wait_until("the old node follows the log", || {
-        nodes.applied(joining) > 0
-    });
-    nodes.succeed(&once);
-    takes_a_lock(released, &nodes.layout.clients[0]);
-    let add = ["member", "add", &joining.to_string(), "--address", &address];
-    let said = once_reachable(|| nodes.operate(&add));
-    assert!(said.err.contains("runs an earlier release"), "{}", said.err);
-    assert_eq!(nodes.has_ended(joining), None, "{}", nodes.log(joining));
-
-    // Only the first record needs all members.
-    nodes.kill(3);
-    nodes.wait_for_leader();
-    nodes.succeed(&["once", "other", "--every", "1d", "--", "true"]);
-    takes_a_lock(released, &nodes.layout.clients[0]);
-}
-
 fn takes_a_lock(program: &Path, config: &Path) {
     let mut lock = Command::new(program);
     lock.args(["lock", "upgrade/1", "--config"]).arg(config);
     let said = lock.args(["--", "true"]).output().expect("it starts");
     assert!(said.status.success(), "{program:?}: {said:?}");
-}
-
-/// Waits for a held lock. The command asks whether the cell is paused, and the first release closes
-/// the connection on that query.
-fn waits_in_vain(program: &Path, config: &Path) {
-    let mut lock = Command::new(program);
-    lock.args(["lock", "held/0", "--wait", "3s", "--config"]);
-    let said = lock.arg(config).args(["--", "true"]).output();
-    let said = said.expect("it starts");
-    assert_eq!(said.status.code(), Some(120), "{said:?}");
 }

@@ -57,18 +57,13 @@ fn with(mut object: Value, key: &str, value: impl Into<Value>) -> Value {
     object
 }
 
-/// Returns the pages of a current gateway that has these marks, and `settings` in `/marks`.
+/// Returns the pages of a gateway that has these marks, and `settings` in `/marks`.
 fn current(marks: &[Value], settings: &[(&str, Value)]) -> Value {
     let mut page = json!({ "marks": marks, "eager": false, "policy": "require" });
     for (key, value) in settings {
         page[*key] = value.clone();
     }
     json!({ "/marks": page })
-}
-
-/// Returns the pages of a gateway of 0.4.0 that has these marks.
-fn released(marks: &[Value]) -> Value {
-    json!({ "/fences": { "fences": marks }, "/clients": { "refusals": [] } })
 }
 
 fn holders(console: &Console, prefix: &str) -> Vec<Value> {
@@ -101,36 +96,27 @@ fn holder_counts_as_admitted_only_if_a_gateway_proves_it() {
     let eager = [("eager", true.into())];
     let presented = current(&[with(mark("a", token), "presented", true)], &eager);
     let eager = current(&own(), &eager);
-    let only_newest = json!({ "/fences": { "fences": [], "more": true } });
-    let eager_cut_off = json!({ "/fences": { "fences": [], "more": true, "eager": true } });
+    let without_settings = json!({ "/marks": { "marks": own() } });
     let garbled = current(&[with(mark("a", token), "token", "x")], &[]);
-    let cut_off = released(&vec![mark("0", 1); 10_000]);
     let at_first = format!("at {}", first.address);
     let at_first = Some(at_first.as_str());
     let no_answer = Some("a gateway does not answer");
     let is_eager = Some("eager fencing has raised the mark");
-    let is_cut_off = Some("a gateway's list is cut off");
-    let old = "admitted-by-old-gateway";
     for (one, other, state, note) in [
         (&admitted, &admitted, "admitted", None),
         (&admitted, &none, "admitted", at_first),
         (&admitted, &down, "unknown", no_answer),
         (&draining, &down, "unknown", no_answer),
-        (&released(&own()), &down, "unknown", no_answer),
         (&presented, &down, "admitted", at_first),
-        (&admitted, &eager_cut_off, "unknown", is_eager),
         (&lower, &none, "not-admitted", None),
         (&none, &down, "unknown", no_answer),
-        (&only_newest, &none, "unknown", is_cut_off),
+        (&without_settings, &none, "unknown", no_answer),
         (&garbled, &none, "unknown", no_answer),
         (&higher, &admitted, "stale", at_first),
         (&draining, &none, "admitting", at_first),
         (&observing, &admitted, "observed", at_first),
         (&eager, &admitted, "unknown", is_eager),
         (&presented, &eager, "admitted", None),
-        (&released(&own()), &none, old, at_first),
-        (&released(&[]), &none, "not-admitted", None),
-        (&cut_off, &none, "unknown", is_cut_off),
     ] {
         first.serve(one);
         second.serve(other);
@@ -183,15 +169,18 @@ async fn long_lock_names_are_looked_up_in_several_requests() {
 }
 
 #[test]
-fn marks_of_a_released_gateway_are_listed_newest_first() {
+fn list_of_marks_keeps_the_gateways_order_and_says_that_there_are_more() {
     let (cell, gateway) = (Cell::start(), Gateway::start());
-    let marks: Vec<Value> = (1..=300).map(|token| mark("a", token)).collect();
-    gateway.serve(&released(&marks));
+    let marks: Vec<Value> = (101..=300).rev().map(|token| mark("a", token)).collect();
+    let clients = json!({ "refusals": [], "fenced_out": [] });
+    gateway.serve(&json!({ "/fences": { "fences": marks, "more": true }, "/clients": clients }));
     let console = Console::start_with(&cell.operator(), &["--gateway", &gateway.address]);
     let told = console.told(&json!({ "ask": "gateways" }))[0].take();
     let tokens = told["fences"].as_array().unwrap().iter().map(token_of);
     assert!(tokens.eq((101..=300).rev()), "{told}");
-    assert!(told["more"] == true && told["fenced_out"].is_null());
+    assert_eq!(told["more"], true);
+    let targets = gateway.targets.lock().unwrap();
+    assert!(targets.iter().any(|it| it == "/fences?limit=200"));
 }
 
 #[test]

@@ -336,24 +336,23 @@ fn grace_delays_sigkill_and_must_fit_the_lease() {
 }
 
 #[test]
-fn pgoptions_gets_the_tickets_of_nested_commands_after_its_own_settings() {
+fn pgoptions_is_refused_before_any_lock_and_the_error_names_login() {
     let cell = Cell::start();
-    let lockd = env!("CARGO_BIN_EXE_lockd");
-    let mut command = std::process::Command::new(lockd);
-    command.args(["lock", "a", "b", "--pgoptions", "--", lockd]);
-    command.args(["lock", "c", "--pgoptions", "--", "printenv", "PGOPTIONS"]);
-    command
-        .env("PGOPTIONS", "-c jit=off")
-        .env("LOCKD_CONFIG", &cell.config)
-        .stdin(Stdio::null());
-    let said = cell_said(command);
-    assert_eq!(said.code, 0, "{}", said.err);
-    let mut parts = said.out.trim_end().split(" -c fence.ticket=");
-    assert_eq!(parts.next(), Some("-c jit=off"));
-    let config = lockd_client::ClientConfig::load(&cell.config).expect("readable");
-    let verifier = config.verifier().expect("keys");
-    let locks = parts.map(|ticket| verifier.verify(ticket).expect("genuine").lock.to_string());
-    assert_eq!(Vec::from_iter(locks), ["a", "b", "c"]);
+    let token = || {
+        let said = cell.run(&["lock", "a", "--", "printenv", "LOCKD_TOKEN"]);
+        said.out.trim().parse::<u64>().expect("a token")
+    };
+    let before = token();
+    for words in [&["lock", "a"][..], &["once", "a", "--every=1d"]] {
+        let said = cell.run(&[words, &["--pgoptions", "--", "echo", "ran"]].concat());
+        assert!(said.one_line(2).contains("use --login"), "{}", said.err);
+        assert_eq!(said.out, "");
+        let help = cell.run(&["help", words[0]]).out;
+        assert!(help.contains("--login") && !help.contains("pgoptions"));
+    }
+    assert_eq!(token(), before + 1);
+    let own = cell.run(&["lock", "a", "--", "sh", "-c", "echo $0", "--pgoptions"]);
+    assert_eq!(own.out, "--pgoptions\n", "{}", own.err);
 }
 
 #[test]

@@ -1,30 +1,21 @@
 //! `lockd runs`, on histories that the tests write through the client.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 use lockd_client::{Client, LockGuard};
 use lockd_protocol::Millis;
+use lockd_protocol::client::Outcome;
 use lockd_protocol::client::runs::LoginUse::{self, Excused, NotGiven, Unknown, Unused, Used};
 use lockd_protocol::client::runs::RunResult::{self, Failed, Signalled, Succeeded, TimedOut};
 use lockd_protocol::client::runs::{JobChange, Schedule, Timestamp};
-use lockd_protocol::client::{Outcome, Refusal};
 use serde_json::{Value, json};
 
 use crate::cli_support::{Cell, PATIENCE, Said, once_reachable};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Records a change. A cell refuses its first record until the leader has heard every member.
 pub(crate) async fn record(guard: &LockGuard, change: JobChange) {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        match guard.record(change.clone()).await {
-            Some(Outcome::Refused(Refusal::NotUpgraded { .. })) if Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            outcome => return assert_eq!(outcome, Some(Outcome::Recorded)),
-        }
-    }
+    assert_eq!(guard.record(change).await, Some(Outcome::Recorded));
 }
 
 /// Records the runs of daily jobs.

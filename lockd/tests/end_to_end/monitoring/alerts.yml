@@ -398,7 +398,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="LockdJobsUnlisted"}', value: 1 }
 
-  - name: locks expire under a plain holder, a job's run, and a node of 0.5.0
+  - name: locks expire under a plain holder and under a job's run
     interval: 1m
     input_series:
       - *up
@@ -407,8 +407,6 @@ tests:
       - { series: 'lockd_node_jobs{cell="b", node="1"}', values: "1+0x21 stale" }
       - series: 'lockd_node_losses_total{cell="b", node="1", reason="expired"}'
         values: "0+0x19 1 1 stale"
-      - series: 'lockd_node_losses_total{cell="c", node="1", reason="expired"}'
-        values: "0+0x19 1+0x20"
     promql_expr_test:
       - expr: 'count by (alertname, lock) (ALERTS{alertstate="firing"})'
         eval_time: 19m
@@ -417,7 +415,6 @@ tests:
         eval_time: 28m
         exp_samples:
           - { labels: '{alertname="LockdLockExpired", lock="plain"}', value: 1 }
-          - { labels: '{alertname="LockdLockExpired"}', value: 1 }
       - expr: 'count by (alertname, lock) (ALERTS{alertstate="firing"})'
         eval_time: 40m
         exp_samples: []

@@ -4,14 +4,9 @@ use std::fs;
 use std::path::PathBuf;
 
 use lockd::server::config::NodeConfig;
-use lockd_protocol::NodeId;
-use lockd_protocol::frame::{self, Decoder};
-use lockd_protocol::limits::{PEER_ALPN, PEER_PROTOCOL_VERSION};
-use lockd_protocol::peer::PeerHello;
 
-use crate::cli_support::{PATIENCE, Process, Said, wait_until, with_config};
+use crate::cli_support::{Process, Said, wait_until, with_config};
 use crate::nodes::{Load, Nodes};
-use crate::support::dial;
 
 /// Replaces a node's address in these files with a free one, and returns the new address.
 fn move_in(nodes: &Nodes, node: u64, files: &[PathBuf]) -> String {
@@ -158,41 +153,4 @@ fn wait_flag_also_covers_an_unreachable_cell() {
     (1..=3).for_each(|node| nodes.start(node));
     let said = Said::of(waiting.wait());
     assert_eq!(said.code, 0, "{}", said.err);
-}
-
-#[tokio::test]
-async fn older_peer_is_answered_in_the_older_protocol() {
-    let mut nodes = Nodes::new();
-    let identity = nodes.store_at_rest(2).identity();
-    nodes.start(1);
-    wait_until("node 1 is up", || nodes.log(1).contains("listening"));
-    let config = NodeConfig::load(&nodes.home(1).join("node.toml")).expect("a configuration");
-    let address = config.address().and_then(|own| own.ip()).expect("its own");
-    let connection = dial(&nodes.home(2), PEER_ALPN, address).await;
-    let connection = connection.expect("it speaks the older protocol");
-    let hello = PeerHello {
-        version: PEER_PROTOCOL_VERSION,
-        cell: nodes.layout.cell,
-        node: NodeId(2),
-        incarnation: identity.incarnation.0,
-        starts: 7,
-        boot: 7,
-    };
-    let mut bytes = Vec::new();
-    frame::encode(&hello, &mut bytes).expect("small");
-    let mut send = connection.open_uni().await.expect("a stream");
-    send.write_all(&bytes).await.expect("it reads");
-    let mut stream = connection.accept_uni().await.expect("an answer");
-    let mut decoder = Decoder::default();
-    let theirs = loop {
-        // Decoding fails here if the node's first frame contains anything more than a plain
-        // `PeerHello`.
-        if let Some(hello) = decoder.next::<PeerHello>().expect("a hello and no more") {
-            break hello;
-        }
-        let chunk = tokio::time::timeout(PATIENCE, stream.read_chunk(65536, true));
-        let chunk = chunk.await.expect("an answer in time").expect("open");
-        decoder.feed(&chunk.expect("more to come").bytes);
-    };
-    assert_eq!((theirs.node, theirs.cell), (NodeId(1), nodes.layout.cell));
 }

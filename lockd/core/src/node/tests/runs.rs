@@ -1,8 +1,7 @@
-//! Tests of the first record of a run in a cell of mixed releases, and of the receipts of logins.
+//! Tests of the records of runs, and of the receipts of logins.
 
 use lockd_protocol::client::runs::{JobChange, LoginUse, Schedule, Timestamp};
-use lockd_protocol::client::{MemberChange, ReconfigureRefusal};
-use lockd_protocol::limits::OLD_LOGIN_QUERY_LIMIT;
+use lockd_protocol::limits::PAGE_ITEMS_MAX;
 
 use super::*;
 
@@ -64,74 +63,21 @@ fn ask(cell: &mut Cell, node: NodeId, query: Query) -> Answer {
     }
 }
 
-fn connects(cell: &mut Cell, node: NodeId, reads_runs: bool) {
-    for (_, core) in cell.cores.iter_mut().filter(|(id, _)| **id != node) {
-        core.peer_connected(node, reads_runs);
-    }
-}
-
 #[test]
-fn the_first_record_needs_all_members_upgraded_and_later_ones_only_a_quorum() {
+fn the_first_record_needs_only_a_quorum() {
     let (mut cell, leader) = Cell::led();
     let other = NodeId(leader.0 % NODES + 1);
     let mut holder = Holder::new(&mut cell, leader, 1);
-    let unready = |outdated, silent| Outcome::Refused(Refusal::NotUpgraded { outdated, silent });
-
-    connects(&mut cell, other, false);
-    let outcome = holder.request(&mut cell, holder.start());
-    assert_eq!(outcome, unready(vec![other], vec![]));
     let outcome = holder.request(&mut cell, job(JobChange::Forget));
     assert_eq!(outcome, Outcome::Refused(Refusal::NoJob(lock())));
 
-    // A stopped node may come back with an earlier release.
-    connects(&mut cell, other, true);
     cell.paused = vec![other];
     cell.run(600);
-    let outcome = holder.request(&mut cell, holder.start());
-    assert_eq!(outcome, unready(vec![], vec![other]));
-    assert!(cell.cores.values().all(|it| !it.state.records_runs()));
-
+    assert_eq!(holder.request(&mut cell, holder.start()), Outcome::Recorded);
+    assert_eq!(cell.cores[&other].state.job_count(), 0);
     cell.paused.clear();
-    cell.run(300);
-    assert_eq!(holder.request(&mut cell, holder.start()), Outcome::Recorded);
-    holder.request(&mut cell, Operation::Close);
-    cell.paused = vec![leader];
-    let leader = cell.elect();
-    let mut holder = Holder::new(&mut cell, leader, 2);
-    assert_eq!(holder.request(&mut cell, holder.start()), Outcome::Recorded);
-}
-
-#[test]
-fn an_older_node_gets_no_entry_and_cannot_join_once_a_record_is_proposed() {
-    let (mut cell, leader) = Cell::led();
-    let (downgraded, joining) = (NodeId(leader.0 % NODES + 1), NodeId(4));
-    let holder = Holder::new(&mut cell, leader, 1);
-    cell.send(&holder.client, request(holder.session, 2, holder.start()));
-    connects(&mut cell, downgraded, false);
-    connects(&mut cell, joining, false);
-    let add = Query::Reconfigure {
-        epoch: 1,
-        change: MemberChange::Add {
-            node: joining,
-            address: "127.0.0.4:1".into(),
-        },
-        quorums: None,
-        force: true,
-    };
-    for when in ["proposed", "decided"] {
-        let answer = ask(&mut cell, leader, add.clone());
-        let Answer::NotReconfigured(ReconfigureRefusal::Invalid(text)) = answer else {
-            panic!("{when}: {answer:?}");
-        };
-        assert!(text.contains("node 4 runs an earlier release"), "{text}");
-        cell.run(1500);
-    }
-    assert!(cell.cores[&leader].state.records_runs());
-    assert!(!cell.cores[&downgraded].state.records_runs());
-
-    connects(&mut cell, downgraded, true);
     cell.run(1000);
-    assert_eq!(cell.cores[&downgraded].state.job_count(), 1);
+    assert_eq!(cell.cores[&other].state.job_count(), 1);
 }
 
 #[test]
@@ -154,11 +100,10 @@ fn a_login_is_unused_only_if_its_leader_can_know_that() {
     let mut holder = Holder::new(&mut cell, leader, 1);
     let token = holder.token;
     for (query, expected) in [
-        (who(u32::MAX), LoginUse::Unused),
+        (who(PAGE_ITEMS_MAX), LoginUse::Unused),
         (login(Token(token.0 + 1)), LoginUse::Unused),
-        (who(OLD_LOGIN_QUERY_LIMIT), LoginUse::Unknown),
         (login(token), LoginUse::Used),
-        (who(OLD_LOGIN_QUERY_LIMIT), LoginUse::Used),
+        (who(PAGE_ITEMS_MAX), LoginUse::Used),
     ] {
         ask(&mut cell, leader, query.clone());
         let answer = ask(&mut cell, leader, receipt(token));

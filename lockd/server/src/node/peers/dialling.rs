@@ -14,6 +14,7 @@ use super::{Dialled, PeerLink};
 use crate::limits::{FOREIGN_REDIAL, PEER_REDIAL};
 use crate::node::accept::hear_peer;
 use crate::node::dial::{Ended, Refused};
+use crate::node::old_peers;
 use crate::node::revoked::close_when_revoked;
 use crate::node::shell::Shell;
 use crate::node::subject::Subject;
@@ -94,19 +95,21 @@ async fn keep_dialling(
                 "a peer is of another cell; check the addresses in node.toml. This node exits if \
                  that is true of all its peers"
             ),
+            Refused::TooOld if news => old_peers::log_refusal(peer, reason),
             Refused::No if connected => {
                 tracing::info!(%peer, reason, "lost the connection to a peer; reconnecting");
             }
             Refused::No if news => {
                 tracing::info!(%peer, reason, "cannot reach a peer; retrying");
             }
-            Refused::OtherCell | Refused::OtherDisk | Refused::No => {}
+            Refused::OtherCell | Refused::OtherDisk | Refused::TooOld | Refused::No => {}
         }
         if connected && ended.refused == Refused::No || complaints.len() > COMPLAINTS_MAX {
             complaints.clear();
         }
         complaints.insert(ended.reason);
-        let pause = match foreign.get() || ended.refused == Refused::OtherDisk {
+        let is_refused = matches!(ended.refused, Refused::OtherDisk | Refused::TooOld);
+        let pause = match foreign.get() || is_refused {
             true => FOREIGN_REDIAL,
             false => PEER_REDIAL,
         };
@@ -129,6 +132,14 @@ async fn connect_once(
         Err(ended) => return (None, ended),
     };
     let connection = reached.connection;
+    if let Some(reason) = old_peers::refuse(&connection, peer) {
+        let ended = Ended {
+            refused: Refused::TooOld,
+            is_revoked: false,
+            reason,
+        };
+        return (None, ended);
+    }
     tracing::info!(%peer, %address, "connected to a peer");
     shell.core().reached(peer, address.clone());
     shell.wake();
