@@ -33,6 +33,7 @@ mod server_tls;
 mod setup;
 mod slow_checks;
 mod slow_server;
+mod stack_upgrading;
 mod stalled_logins;
 mod store;
 mod three_hosts;
