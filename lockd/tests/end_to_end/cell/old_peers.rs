@@ -1,4 +1,4 @@
-//! A node refuses a peer that speaks the protocol of 0.8.0 or earlier, and names the way to upgrade.
+//! A node refuses a peer that speaks the protocol of 0.8.0 or earlier, and says how to upgrade.
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,5 @@
-//! Today's node with the data, the backup and the running nodes of a release. xtask runs these tests
-//! once for each release.
+//! Today's node with the data, the backup and the running nodes of a release. xtask runs these
+//! tests once for each release.
 
 mod checking;
 mod writing;

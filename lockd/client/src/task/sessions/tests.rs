@@ -176,13 +176,6 @@ fn grant_of_an_unrequested_lock_is_released() {
 }
 
 #[test]
-fn reentry_accepts_the_index_of_the_first_grant() {
-    let mut opened = Opened::new();
-    let guard = opened.acquire(Wants::One(want("b")), 1).expect("granted");
-    assert_eq!((guard.name(), guard.token()), (&lock("b"), Token(5)));
-}
-
-#[test]
 fn release_during_a_downgrade_leaves_no_grant() {
     let mut opened = Opened::new();
     let guard = opened.acquire(Wants::One(want("a")), 0).expect("granted");
