@@ -24,6 +24,7 @@ use crate::common::in_time;
 const SINGLE: Scene = Scene {
     marks: Marks::Trusted,
     is_batched: false,
+    old_binds: true,
     old_releases: false,
     has_sweep: true,
 };
@@ -40,6 +41,14 @@ const DOUBTED: Scene = Scene {
 const LOST: Scene = Scene {
     marks: Marks::Lost,
     ..BATCHED.without_sweep()
+};
+const UNBOUND: Scene = Scene {
+    old_binds: false,
+    ..SINGLE.without_sweep()
+};
+const UNBOUND_BATCHED: Scene = Scene {
+    is_batched: true,
+    ..UNBOUND
 };
 
 #[tokio::test]
@@ -68,7 +77,7 @@ async fn check<D: Database>() {
     }
 
     let mut seen = BTreeSet::new();
-    for scene in [SINGLE, BATCHED, DOUBTED, LOST] {
+    for scene in [SINGLE, BATCHED, DOUBTED, LOST, UNBOUND, UNBOUND_BATCHED] {
         seen.extend(assert_safe(&database, &gateways, scene).await);
     }
     assert_eq!(seen, Seen::ALL.into(), "the search has missed a situation");
@@ -102,8 +111,13 @@ async fn assert_safe(database: &impl Database, gateways: &[Link], scene: Scene) 
         search.branch_from(schedule);
     }
     println!("{scene:?}: {count} schedules; {races} with a race, the others with {steps} steps");
-    // With fewer schedules, the routines have lost many of their pauses.
-    let least = if scene.has_sweep { 200 } else { 50 };
+    // With fewer schedules, the routines have lost many of their pauses. An old holder that does
+    // not bind needs no eviction, which saves many.
+    let least = match (scene.has_sweep, scene.old_binds) {
+        (true, _) => 200,
+        (false, true) => 50,
+        (false, false) => 15,
+    };
     assert!(count >= least, "{scene:?}: {count} schedules");
     let in_each = BTreeSet::from([Seen::OldWrote, Seen::OldRefused, Seen::OldKilled]);
     assert!(seen.is_superset(&in_each), "{scene:?}: only {seen:?}");

@@ -33,6 +33,9 @@ pub(super) struct Scene {
     pub(super) marks: Marks,
     /// Whether logins try a batch first. A gateway does so unless a batch has failed recently.
     pub(super) is_batched: bool,
+    /// Whether the old holder's registration binds its connection. Gateways of 0.10.0 also make
+    /// registrations that do not, which only the triggers of guarded tables enforce.
+    pub(super) old_binds: bool,
     /// Whether the old holder's gateway releases the login, rather than freezing.
     pub(super) old_releases: bool,
     pub(super) has_sweep: bool,
@@ -113,7 +116,8 @@ pub(super) async fn run(
     schedule: &mut Schedule,
 ) -> Result<BTreeSet<Seen>, Fault> {
     database.reset(scene.marks).await;
-    let (old, new) = (database.log_in(OLD).await, database.log_in(NEW).await);
+    let old = database.log_in(OLD, scene.old_binds).await;
+    let new = database.log_in(NEW, true).await;
     let handover = Handover {
         database,
         scene,
@@ -243,7 +247,11 @@ impl<D: Database> Handover<'_, D> {
     }
 
     async fn write(&self, login: &Login) -> Result<(), Fault> {
-        let sql = format!("insert into writes (token) values ({})", login.token);
+        let mut sql = format!("insert into writes (token) values ({})", login.token);
+        if !login.binds {
+            // The insert runs only if the guarded table's trigger accepts the update.
+            sql.insert_str(0, "update free set n = n + 1; ");
+        }
         match login.link.try_ask(&sql).await {
             Ok(_) => Ok(()),
             Err(error) => self.shut_out(login, Seen::OldKilled, error),

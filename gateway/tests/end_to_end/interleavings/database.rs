@@ -12,7 +12,8 @@ use super::scheduler::Turn;
 /// The rows of a result as text, with an empty string for NULL.
 pub(super) type Rows = Vec<Vec<String>>;
 
-/// A private server with the fence, and with the table `writes`.
+/// A private server with the fence, the unguarded table `writes`, and a guard rule for the table
+/// `free`.
 pub(super) trait Database {
     /// The start of the statement with which a routine pauses.
     const PAUSE: &str;
@@ -41,7 +42,9 @@ pub(super) trait Database {
     async fn is_blocked(&self, gateway: &Link) -> bool;
     /// Removes all writes and registrations, and leaves a mark of an earlier holder and era.
     async fn reset(&self, marks: Marks);
-    async fn log_in(&self, token: u64) -> Login;
+    /// Opens a holder's connection. Unless it `binds`, its writes fail instead of waiting for a
+    /// paused call's lock, which would stop the scheduler.
+    async fn log_in(&self, token: u64, binds: bool) -> Login;
     /// Ends a login's connection, and waits until the server no longer knows it.
     async fn disconnect(&self, login: &Login);
 
@@ -87,6 +90,8 @@ impl Mistake {
 pub(super) struct Login {
     pub(super) link: Link,
     pub(super) token: u64,
+    /// Whether its registration fences the whole connection.
+    pub(super) binds: bool,
     /// The values by which the fence tells the connection from an earlier one with its number.
     pub(super) identity: Vec<String>,
 }

@@ -10,11 +10,8 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use super::actors::{EARLIER, Fault, LOCK, Marks};
 use super::database::{Database, Link, Login, Mistake, Report, Rows};
 use super::scheduler::Turn;
-use super::{BATCHED, DOUBTED, SINGLE};
+use super::{BATCHED, DOUBTED, SINGLE, UNBOUND};
 use crate::common::mysql::{self, MysqlBed, lock_waiters_in, require_mariadb};
-
-/// The number of a fenced login's first registration, with the flag that makes it binding.
-const NUMBER: i64 = (3 << 61) + 8 + 2;
 
 /// A timeout for locks that no test reaches.
 const WAIT_SECONDS: u32 = 3600;
@@ -47,6 +44,13 @@ const MISTAKES: &[Mistake] = &[
         right: "if is_gone then",
         wrong: "if true then",
         scene: SINGLE.without_sweep(),
+    },
+    // A registration that does not bind stays valid.
+    Mistake {
+        routine: "advance",
+        right: "set s.stale = true",
+        wrong: "set s.stale = false",
+        scene: UNBOUND,
     },
     // A batch does not lock the mark's row.
     Mistake {
@@ -93,7 +97,9 @@ impl Database for Mariadb {
     async fn start() -> Mariadb {
         require_mariadb("MySQL cannot replace a procedure, and has no lock timeout of zero");
         let server = lockd_testbed::mariadb::start(&[], &[]).unwrap();
-        let bed = MysqlBed::on(Arc::new(server)).await;
+        let mut bed = MysqlBed::on(Arc::new(server)).await;
+        bed.rules = format!("[[guard]]\ntable = \"free\"\nlock = \"{LOCK}\"\n");
+        bed.install().await;
         let (control, boot) = (connect(&bed, "root").await, bed.boot().await);
         control.ask(include_str!("mariadb.sql")).await;
         let sql = "select distinct definer from mysql.proc where db = 'fence'";
@@ -178,10 +184,15 @@ impl Database for Mariadb {
         self.control.ask(&sql).await;
     }
 
-    async fn log_in(&self, token: u64) -> Login {
+    async fn log_in(&self, token: u64, binds: bool) -> Login {
+        let link = connect(&self.bed, "app").await;
+        if !binds {
+            link.ask("set innodb_lock_wait_timeout = 0").await;
+        }
         Login {
-            link: connect(&self.bed, "app").await,
+            link,
             token,
+            binds,
             identity: vec![self.boot.to_string()],
         }
     }
@@ -203,7 +214,7 @@ impl Database for Mariadb {
         let (claim, boot) = (claim(login), &login.identity[0]);
         loop {
             let row = turn
-                .call(&format!("admit({claim}, {boot}, {NUMBER}, 0)"))
+                .call(&format!("admit({claim}, {boot}, {}, 0)", number(login)))
                 .await?;
             let awaits_release = row[0] == "busy" && row[5] == "1";
             if !awaits_release {
@@ -230,7 +241,7 @@ impl Database for Mariadb {
             return Ok(());
         }
         let (id, boot) = (login.link.id, &login.identity[0]);
-        let call = format!("give_back({id}, {boot}, {NUMBER}, true)");
+        let call = format!("give_back({id}, {boot}, {}, true)", number(login));
         match turn.call(&call).await {
             // The successor has locked the ticket. A gateway also leaves the registration to it.
             Err(Fault::CallFailed(error)) if error.contains("ERROR 1205") => Ok(()),
@@ -248,6 +259,11 @@ impl Database for Mariadb {
     }
 }
 
+/// Returns the number of a login's first registration, with the flag of `fence.is_binding`.
+fn number(login: &Login) -> i64 {
+    (3 << 61) + 8 + 2 * i64::from(login.binds)
+}
+
 /// Returns the arguments that name a login's lock, token and connection.
 fn claim(login: &Login) -> String {
     format!("'{LOCK}', '{}', 1, {}", login.token, login.link.id)
@@ -256,7 +272,8 @@ fn claim(login: &Login) -> String {
 /// Returns whether a batch has admitted the login, or has released it if `lock` is empty.
 async fn in_batch(turn: &Turn, login: &Login, lock: &str) -> Result<bool, Fault> {
     let (id, token, boot) = (login.link.id, login.token, &login.identity[0]);
-    let call = format!("admit_many('{id:020}{NUMBER:020}{token:020}{lock}\n', {boot})");
+    let number = number(login);
+    let call = format!("admit_many('{id:020}{number:020}{token:020}{lock}\n', {boot})");
     Ok(matches!(turn.call(&call).await?[0].as_str(), "a" | "o"))
 }
 

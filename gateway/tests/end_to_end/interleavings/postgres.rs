@@ -11,11 +11,8 @@ use tokio_postgres::{AsyncMessage, NoTls, SimpleQueryMessage};
 use super::actors::{EARLIER, Fault, LOCK, Marks};
 use super::database::{Database, Link, Login, Mistake, Report, Rows};
 use super::scheduler::Turn;
-use super::{BATCHED, DOUBTED, SINGLE};
+use super::{BATCHED, DOUBTED, SINGLE, UNBOUND};
 use crate::common::{Bed, start_server_with};
-
-/// The number of a fenced login's first registration.
-const NUMBER: i64 = (1 << 62) + 1;
 
 /// The number of schedules between two vacuums. Dead rows slow the search down.
 const VACUUM_INTERVAL: u32 = 50;
@@ -48,6 +45,13 @@ const MISTAKES: &[Mistake] = &[
         right: "if pids is null then return 0; end if;",
         wrong: "delete from fence.session s where s.pid = any (pids);",
         scene: SINGLE.without_sweep(),
+    },
+    // A registration that does not bind stays valid.
+    Mistake {
+        routine: "admit",
+        right: "set stale = true",
+        wrong: "set stale = false",
+        scene: UNBOUND,
     },
     // A batch lowers a mark that has risen since its snapshot.
     Mistake {
@@ -112,6 +116,7 @@ impl Database for Postgres {
         let control = connect(&bed, "postgres").await;
         control.ask(include_str!("postgres.sql")).await;
         assert_eq!(control.ask("select fence.rules()").await, [["[]"]]);
+        bed.guard("free", LOCK).await;
         Postgres {
             bed,
             control,
@@ -188,13 +193,17 @@ impl Database for Postgres {
         self.control.ask(&sql).await;
     }
 
-    async fn log_in(&self, token: u64) -> Login {
+    async fn log_in(&self, token: u64, binds: bool) -> Login {
         let link = connect(&self.bed, "app").await;
+        if !binds {
+            link.ask("set lock_timeout = 1").await;
+        }
         let sql = format!("select started, port from fence.identify({})", link.id);
         let identity = self.control.ask(&sql).await.remove(0);
         Login {
             link,
             token,
+            binds,
             identity,
         }
     }
@@ -211,14 +220,19 @@ impl Database for Postgres {
 
     async fn admit_in_batch(turn: &Turn, login: &Login) -> Result<bool, Fault> {
         let (token, id, started) = (login.token, login.link.id, &login.identity[0]);
-        let session = format!("'{{{id}}}', '{{{started}}}', '{{{NUMBER}}}', '{{0}}'");
+        let number = number(login);
+        let session = format!("'{{{id}}}', '{{{started}}}', '{{{number}}}', '{{0}}'");
         let call = format!("admit_many('{{{LOCK}}}', '{{{token}}}', {session})");
         Ok(turn.call(&call).await?[0].contains(LOCK))
     }
 
     async fn admit(turn: &Turn, login: &Login) -> Result<Vec<String>, Fault> {
         let (started, port) = (&login.identity[0], &login.identity[1]);
-        let call = format!("admit({}, '{started}', {port}, {NUMBER}, 0)", claim(login));
+        let call = format!(
+            "admit({}, '{started}', {port}, {}, 0)",
+            claim(login),
+            number(login)
+        );
         turn.call(&call).await
     }
 
@@ -229,7 +243,7 @@ impl Database for Postgres {
 
     async fn release(turn: &Turn, login: &Login, _: bool) -> Result<(), Fault> {
         let (id, started) = (login.link.id, &login.identity[0]);
-        let call = format!("forget({id}, '{started}', {NUMBER})");
+        let call = format!("forget({id}, '{started}', {})", number(login));
         turn.call(&call).await.map(drop)
     }
 
@@ -237,6 +251,11 @@ impl Database for Postgres {
         let call = format!("remove_marks('{{{LOCK}}}', '{{{token}}}')");
         Ok(turn.call(&call).await? == ["1"])
     }
+}
+
+/// Returns the number of a login's first registration: see `fence.covers_connection`.
+fn number(login: &Login) -> i64 {
+    (i64::from(login.binds) << 62) + 1
 }
 
 /// Returns the arguments that name a login's lock, token and backend.

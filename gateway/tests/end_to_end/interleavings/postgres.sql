@@ -2,6 +2,7 @@
 select fence.unguard('public.orders'), fence.unguard('public.stock');
 create table writes (id int generated always as identity, token int);
 grant insert on writes to app;
+insert into free values (1);
 create schema explore;
 grant usage on schema explore to public;
 create table explore.boot as select * from fence.boot;
