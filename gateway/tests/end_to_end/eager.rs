@@ -155,7 +155,7 @@ async fn a_grant_shuts_out_older_tokens_in_postgresql() {
         let gateway = serve(&config).await;
         let mut server = Postgres::new(&bed, &gateway).await;
         // Eager fencing ends a stale holder's open transaction, as an admission would. With a
-        // start-up ticket, it also ends an idle connection.
+        // start-up ticket, it also ends an idle connection, or in transaction mode refuses it.
         let row_lock = "select 1 from orders where id = 1 for update";
         for (is_at_startup, statements) in [
             (true, &[][..]),
@@ -177,7 +177,12 @@ async fn a_grant_shuts_out_older_tokens_in_postgresql() {
             first.release().await.unwrap();
             let second = acquire(&client, "orders/1").await;
             closed(&mut server, second.token().0).await;
-            until(async || open.is_closed()).await;
+            match (mode, statements) {
+                (FenceMode::Transaction, []) => {
+                    assert_eq!(refused(open.batch_execute(WRITE).await).0, "FN001");
+                }
+                _ => until(async || open.is_closed()).await,
+            }
             assert_eq!(bed.value("orders").await, "start");
             second.release().await.unwrap();
         }

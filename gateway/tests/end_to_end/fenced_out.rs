@@ -297,15 +297,10 @@ async fn a_mark_behind_the_end_of_the_listing_is_found_or_reported_as_unknown() 
         *lock
     );
 
-    // The fences of earlier releases lack this function.
+    // A damaged fence must not make the mark look absent.
     admin.run(&["drop function fence.marks_of"]).await;
     let answer = gateway.page(&query(&[&lock])).await;
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
-    admin.run(&["delete from fence.hw where token = 1"]).await;
-    assert_eq!(
-        gateway.json(&query(&[&lock])).await["marks"][0]["token"],
-        "7"
-    );
 }
 
 #[tokio::test]

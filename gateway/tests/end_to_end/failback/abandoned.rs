@@ -50,7 +50,11 @@ async fn switch_twice<P: Pair>(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_postgresql_statement_ends_before_its_successor_writes_on_the_returned_server() {
     let bed = Bed::on(Arc::new(common::start_server())).await;
-    let (standby, admin) = (postgres::replica(&bed.server).unwrap(), bed.admin().await);
+    let admin = bed.admin().await;
+    // By default, the server itself ends a holder's statement soon after its connection.
+    let let_finish = "alter role app set client_connection_check_interval = 0";
+    admin.batch_execute(let_finish).await.unwrap();
+    let standby = postgres::replica(&bed.server).unwrap();
     let sql = "select from pg_stat_activity where usename = 'app' and wait_event = 'PgSleep'";
     let is_running = async |_: &Postgres| admin.execute(sql, &[]).await.unwrap() > 0;
     let (mut pair, endless) = (Postgres(bed, standby), "select pg_sleep(600)");
@@ -58,8 +62,8 @@ async fn a_postgresql_statement_ends_before_its_successor_writes_on_the_returned
     assert!(!is_running(&pair).await);
 }
 
-/// Returns whether a procedure survives two switchovers, if the second primary runs `meanwhile`.
-async fn procedure_survives(meanwhile: &[&str]) -> bool {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_procedure_ends_before_its_successor_writes_on_the_returned_server_mariadb_only() {
     mysql::require_mariadb("its statements for replication differ");
     let start = |id: &str| mysql::start_server(&[id, "--log-slave-updates", "--gtid-strict-mode"]);
     let (primary, replica) = (start("--server-id=1"), start("--server-id=2"));
@@ -71,11 +75,7 @@ async fn procedure_survives(meanwhile: &[&str]) -> bool {
     let sql = "select is_free_lock('endless')";
     let is_running = async |it: &Mariadb| mysql::number(&mut it.0.admin().await, sql).await == 0;
     let rejoin = async |Mariadb(bed, interim): &Mariadb| {
-        let (mut old, mut new) = (
-            bed.admin().await,
-            mysql::connect(&interim.url("root", "mysql")).await,
-        );
-        mysql::run_all(&mut new, meanwhile).await;
+        let mut old = bed.admin().await;
         mysql::run_all(&mut old, &["set global gtid_slave_pos = @@gtid_binlog_pos"]).await;
         mariadb::replication::follow(&bed.server, interim).unwrap();
         mariadb::replication::catch_up(&bed.server, interim).unwrap();
@@ -88,22 +88,7 @@ async fn procedure_survives(meanwhile: &[&str]) -> bool {
         rejoin,
     ))
     .await;
-    is_running(&pair).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_procedure_ends_before_its_successor_writes_on_the_returned_server_mariadb_only() {
-    assert!(!procedure_survives(&[]).await);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_fence_kills_nothing_and_still_admits_on_the_returned_server_mariadb_only() {
-    assert!(procedure_survives(&["drop procedure fence.end_abandoned"]).await);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fence_that_cannot_list_connections_still_ends_the_procedure_mariadb_only() {
-    assert!(!procedure_survives(&["drop procedure fence.list_connections"]).await);
+    assert!(!is_running(&pair).await);
 }
 
 #[tokio::test]

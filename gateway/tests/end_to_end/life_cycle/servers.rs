@@ -81,15 +81,15 @@ impl Servers {
         Connection::open(&self.admin_url(server)).await.unwrap()
     }
 
-    /// Installs the fence of 0.6.0.
+    /// Installs the fence of 0.10.0.
     pub(super) async fn install_released(&self) {
         match self.admin(0).await {
             Connection::Postgres(admin) => {
-                let script = include_str!("../released/postgres_0.6.0.sql");
+                let script = include_str!("../released/postgres_0.10.0.sql");
                 admin.batch_execute(script).await.unwrap();
             }
             Connection::Mysql(mut admin) => {
-                let script = include_str!("../released/mysql_0.6.0.sql");
+                let script = include_str!("../released/mysql_0.10.0.sql");
                 let (_, statements) = script.split_once("delimiter //\n").unwrap();
                 for statement in statements.split_terminator("\n//\n") {
                     admin.query_drop(statement).await.expect(statement);

@@ -86,7 +86,8 @@ async fn the_guides_login_writes_only_under_its_lock() {
     let mut shell = Shell::new().await;
     let config = with_fenced_user(&shell.bed.config_text());
     shell.gateway = Shell::serve(&shell.etcd, &shell.bed, &config);
-    writes_only_under_its_lock(&shell, "## Logins", "FN00").await;
+    // Without a revision, the name is no login, and names no role either.
+    writes_only_under_its_lock(&shell, "## Logins", "does not exist").await;
 }
 
 /// Runs the script under `heading`, and again with a lost lock, which must fail with these `words`.
