@@ -171,14 +171,15 @@ pub(crate) fn explain(refusal: &Refusal) -> (String, &'static str) {
     let hint = match refusal {
         // Another cell's token can also be below this cell's latest.
         Refusal::Stale { needed: None, .. } => {
-            "The lock in the user name is no longer held. Stop, acquire it again, and log in with \
-             the new user name. If that fails too, compare `cell` and the `[[prefix]]` tables in \
-             the job's client.toml (LOCKD_CONFIG) with the gateway's, and run `gateway check`."
+            "The connection's lock is no longer held. Stop, acquire it again, and log in with the \
+             new user name or ticket. If that fails too, compare `cell` and the `[[prefix]]` \
+             tables in the job's client.toml (LOCKD_CONFIG) with the gateway's, and run \
+             `gateway check`."
         }
         Refusal::Stale { .. } => {
-            "The lock in the user name is no longer held. Stop, acquire it again, and log in with \
-             the new user name. If that fails too, run `gateway check`: the fence may have the \
-             tokens of a second cell."
+            "The connection's lock is no longer held. Stop, acquire it again, and log in with the \
+             new user name or ticket. If that fails too, run `gateway check`: the fence may have \
+             the tokens of a second cell."
         }
         Refusal::UnreachedToken { .. } | Refusal::NoLogin(_) | Refusal::Unavailable(_) => {
             refusal.hint()

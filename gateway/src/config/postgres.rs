@@ -94,8 +94,6 @@ pub struct PostgresConfig {
     pub mode: FenceMode,
     /// Whether older tokens are shut out as soon as their lock is granted again.
     pub eager: bool,
-    /// Whether a session ticket fences all work of its connection, and not only guarded tables.
-    pub fence_connections: bool,
     /// The users that may log in only under a lock.
     pub fenced_users: Vec<String>,
     /// The access that sessions without a current ticket have to objects that no trigger guards.
@@ -216,7 +214,6 @@ impl Raw {
             policy,
             mode,
             eager: self.eager,
-            fence_connections: self.fence_connections,
             fenced_users: section.fenced_users(self.fenced_users)?,
             unguarded,
             pooler: self.pooler.map(|pooler| pooler.check(dir)).transpose()?,

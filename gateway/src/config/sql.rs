@@ -26,8 +26,9 @@ pub(super) struct Raw {
     pub(super) admin_connections: Option<usize>,
     #[serde(default)]
     pub(super) eager: bool,
-    #[serde(default)]
-    pub(super) fence_connections: bool,
+    /// Has no effect. Gateways of 0.10.0 read it from the same file during a rolling upgrade.
+    #[serde(default, rename = "fence_connections")]
+    _fence_connections: bool,
     #[serde(default)]
     pub(super) fenced_users: Vec<String>,
     // Only `[postgres]` takes the remaining keys.

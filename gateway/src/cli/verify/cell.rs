@@ -16,16 +16,15 @@ use crate::limits::{VERIFY_NODE_SILENCE, VERIFY_NODE_TIMEOUT};
 
 /// A node's answers about itself.
 struct Node {
-    /// The number of jobs on record, or `None` if the node's release cannot record runs.
-    jobs: Option<usize>,
+    /// The number of jobs on record.
+    jobs: usize,
     certificate: Vec<u8>,
 }
 
-/// Whether a member can record runs. The first `lockd once` in a cell needs all members.
+/// Whether a member can be reached.
 #[derive(Clone, Copy)]
 enum Member {
     Ready,
-    Outdated,
     /// The leader does not hear the member.
     Silent,
     /// The member does not answer this machine.
@@ -64,7 +63,7 @@ async fn of_nodes(client: &Client, access: &NodeAccess) -> Result<Vec<String>, Q
     // Ask again, because a new leader counts a member's silence only from its election.
     let leader = client.status().await?;
 
-    let jobs = nodes.values().filter_map(|it| it.jobs).max().unwrap_or(0);
+    let jobs = nodes.values().map(|it| it.jobs).max().unwrap_or(0);
     let ids = leader.members.iter().map(|it| it.0);
     let members = Vec::from_iter(ids.map(|id| (id, classify(id, &leader, nodes.get(&id)))));
     let mut warnings = obstacles(&members, jobs);
@@ -80,11 +79,7 @@ async fn ask(access: NodeAccess, address: String) -> Option<(NodeId, Node)> {
     let certificate = reader.certificate().await;
     let report = Box::pin(reader.report()).await;
     reader.close().await;
-    let jobs = match report {
-        Ok(report) => report.get(REPORT_JOBS).and_then(|it| it.parse().ok()),
-        Err(QueryError::Refused(Refusal::Unsupported { .. })) => None,
-        Err(_) => return None,
-    };
+    let jobs = report.ok()?.get(REPORT_JOBS)?.parse().ok()?;
     Some((status.node, Node { jobs, certificate }))
 }
 
@@ -92,7 +87,6 @@ fn classify(id: NodeId, leader: &Status, node: Option<&Node>) -> Member {
     let health = leader.others.iter().find(|it| it.node == id);
     let silence = health.and_then(|it| it.silent).map_or(0, |it| it.0);
     match node {
-        Some(Node { jobs: None, .. }) => Member::Outdated,
         _ if u128::from(silence) > VERIFY_NODE_SILENCE.as_millis() => Member::Silent,
         Some(_) => Member::Ready,
         None => Member::Unknown,
@@ -102,20 +96,17 @@ fn classify(id: NodeId, leader: &Status, node: Option<&Node>) -> Member {
 /// Describes the obstacles in a cell that has this number of jobs on record.
 fn obstacles(members: &[(NodeId, Member)], jobs: usize) -> Vec<String> {
     let describe = |&(id, member): &(NodeId, Member)| {
-        let (fault, remedy) = match member {
+        let fault = match member {
             Member::Ready => return None,
-            Member::Outdated => ("runs a release that cannot record runs", "Upgrade it"),
-            Member::Silent => ("does not answer the leader", "Start or replace it"),
-            Member::Unknown => ("does not answer this machine", "See `lockd status`"),
-        };
-        let effect = match (jobs, member) {
-            (0, _) => {
-                "the cell's first `lockd once` fails unless all nodes are upgraded and running"
+            Member::Silent => {
+                "the leader, and jobs run only while a quorum of the other nodes works. Start or \
+                 replace it"
             }
-            (_, Member::Unknown) => "its certificate was not checked",
-            _ => "jobs run only while a quorum of the other nodes works",
+            Member::Unknown => {
+                "this machine, and its certificate was not checked. See `lockd status`"
+            }
         };
-        Some(format!("node {id} {fault}, and {effect}. {remedy}"))
+        Some(format!("node {id} does not answer {fault}"))
     };
     let full = (jobs >= JOBS_MAX).then(|| {
         let refusal = Refusal::TooManyJobs(JOBS_MAX as u64);
@@ -129,14 +120,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unready_member_stops_only_the_first_run() {
-        for member in [Member::Outdated, Member::Silent, Member::Unknown] {
+    fn an_unready_member_is_named() {
+        for member in [Member::Silent, Member::Unknown] {
             let members = [(NodeId(1), Member::Ready), (NodeId(2), member)];
-            for jobs in [0, 1] {
-                let said = obstacles(&members, jobs).concat();
-                assert!(said.starts_with("node 2 "), "{said}");
-                assert_eq!(said.contains("first `lockd once` fails"), jobs == 0);
-            }
+            let said = obstacles(&members, 0).concat();
+            assert!(said.starts_with("node 2 does not answer"), "{said}");
         }
     }
 

@@ -262,6 +262,14 @@ async fn clearing_statements_pass_and_change_nothing_about_the_connections_locks
 }
 
 #[tokio::test]
+async fn an_empty_start_up_ticket_is_refused() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let refusal = bed.try_raw_holder(gateway.address, &[]).await.err();
+    assert!(refusal.unwrap().contains("FN005"));
+}
+
+#[tokio::test]
 async fn the_key_fence_connections_has_no_effect() {
     let bed = Bed::new().await;
     for (value, token) in [(false, 10), (true, 20)] {

@@ -32,7 +32,7 @@ const CERTIFICATES: &str = "
 fn later_failures_are_announced_in_postgresql() {
     let mut site = Site::new(true);
     let gateway = site.a_healthy_machine_is_silent();
-    site.a_missing_node_stops_only_the_first_run(&gateway);
+    site.a_missing_node_is_named_and_stops_no_run(&gateway);
     site.certificates_in_use_are_announced(&gateway);
     site.limited_identities_are_announced(&gateway);
     drop(gateway);
@@ -120,17 +120,14 @@ impl Site {
         gateway
     }
 
-    fn a_missing_node_stops_only_the_first_run(&mut self, gateway: &GatewayProcess) {
+    fn a_missing_node_is_named_and_stops_no_run(&mut self, gateway: &GatewayProcess) {
         let lockd = "LOCKD_CONFIG=cell/client/client.toml lockd";
         assert_eq!(self.run(&format!("{lockd} runs --json")).trim(), "[]");
-        for is_first in [true, false] {
-            self.cell.stop_node(2);
-            let said = self.verify(gateway, "");
-            assert_says(&said, "warning: node 3 does not answer");
-            assert_eq!(said.contains("first `lockd once` fails"), is_first);
-            self.cell.start_node(2).unwrap();
-            self.run(&format!("{lockd} once job --every 1d -- true"));
-        }
+        self.cell.stop_node(2);
+        let said = self.verify(gateway, "");
+        assert_says(&said, "warning: node 3 does not answer");
+        self.run(&format!("{lockd} once job --every 1d -- true"));
+        self.cell.start_node(2).unwrap();
     }
 
     fn limited_identities_are_announced(&self, gateway: &GatewayProcess) {

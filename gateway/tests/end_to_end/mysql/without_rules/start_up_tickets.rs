@@ -85,6 +85,7 @@ async fn a_start_up_ticket_needs_a_signature_and_does_not_satisfy_fenced_users()
         try_connect_with_tickets(&bed.url(user, gateway.address), ticket).await
     };
     assert_eq!(refused(connect("app", "lk1.nonsense").await).0, "FN003");
+    assert_eq!(refused(connect("app", "").await).0, "FN005");
     assert_eq!(refused(connect(USER, &ticket).await).0, "FN002");
     let mut holder = connect("app", &ticket).await.unwrap();
     let listed = ChangeUserOpts::new().with_user(Some("native".into()));
