@@ -14,11 +14,13 @@ locks = lockd.Client()
 engine = lockd.fence(create_engine(os.environ["DATABASE_URL"]))
 
 
+@lockd.without_locks
 def create_table() -> None:
     with engine.begin() as db:
         db.execute(text("CREATE TABLE outbox (id serial, recipient text, sent_by text)"))
 
 
+@lockd.without_locks
 def enqueue(recipient: str) -> None:
     with engine.begin() as db:
         db.execute(text("INSERT INTO outbox (recipient) VALUES (:to)"), {"to": recipient})

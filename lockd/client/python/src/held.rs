@@ -2,7 +2,9 @@
 
 use std::sync::{Arc, OnceLock};
 
-use lockd_client::{GuardState, HeldLock, LockGuard, ReleaseOutcome, login};
+use lockd_client::{
+    GuardState, HeldLock, LockGuard, LostReason, ReleaseError, ReleaseOutcome, login,
+};
 use pyo3::prelude::*;
 use tokio::sync::{RwLock, watch};
 
@@ -10,6 +12,7 @@ use crate::connected::Connected;
 use crate::errors::{Exception, INHERITED};
 use crate::operation::Operation;
 use crate::process::ProcessLocal;
+use crate::seconds::Seconds;
 
 /// A lock's metadata, given by Python as text or bytes.
 #[derive(FromPyObject)]
@@ -47,10 +50,32 @@ struct Hold {
     /// wait for nothing else.
     guard: RwLock<Option<LockGuard>>,
     /// The reason for the lock's loss, if it was lost before it was released.
-    loss: OnceLock<String>,
+    loss: OnceLock<Loss>,
     released: watch::Sender<bool>,
     /// Becomes true when the Python code declares the lock lost.
     abandoned: watch::Sender<bool>,
+}
+
+struct Loss {
+    text: String,
+    /// The value of the member of `lockd.Reason`, if there is one.
+    reason: Option<&'static str>,
+}
+
+impl From<&LostReason> for Loss {
+    fn from(lost: &LostReason) -> Loss {
+        let reason = match lost {
+            LostReason::LeaseRanOut => Some("lease-ran-out"),
+            LostReason::SessionEnded(_) => Some("session-ended"),
+            LostReason::Broken { .. } => Some("broken"),
+            LostReason::Closed => Some("closed"),
+            LostReason::CertificateRefused(_) => Some("certificate-refused"),
+            LostReason::HeldTooLong => Some("held-too-long"),
+            _ => None,
+        };
+        let text = lost.to_string();
+        Loss { text, reason }
+    }
 }
 
 impl Held {
@@ -76,13 +101,13 @@ impl Held {
 
 impl Hold {
     /// Returns why the lock was lost, if it was. A later release does not clear the loss.
-    fn loss(&self) -> Option<String> {
+    fn loss(&self) -> Option<&Loss> {
         if let Ok(guard) = self.guard.try_read()
             && let Some(GuardState::Lost { reason }) = guard.as_ref().map(LockGuard::state)
         {
-            return Some(self.loss.get_or_init(|| reason.to_string()).clone());
+            return Some(self.loss.get_or_init(|| Loss::from(&reason)));
         }
-        self.loss.get().cloned()
+        self.loss.get()
     }
 
     /// Queues the release ahead of the session's later requests. Returns `false` and does nothing
@@ -104,13 +129,23 @@ impl Hold {
         let Some(guard) = self.guard.write().await.take() else {
             return Ok(None);
         };
-        match guard.release().await? {
-            ReleaseOutcome::Released => Ok(None),
-            ReleaseOutcome::NotHeld => {
-                let reason = self
-                    .loss
-                    .get_or_init(|| "an operator has taken it (`lockd break`)".to_owned());
-                Err(Exception::lost(reason))
+        match guard.release().await {
+            Ok(ReleaseOutcome::Released) => Ok(None),
+            Ok(ReleaseOutcome::NotHeld) => {
+                let loss = self.loss.get_or_init(|| Loss {
+                    text: "an operator has taken it (`lockd break`)".to_owned(),
+                    reason: Some("broken"),
+                });
+                Err(Exception::lost(&loss.text))
+            }
+            Err(error) => {
+                let lost = match &error {
+                    ReleaseError::SessionLost(reason) => reason,
+                    ReleaseError::HeldTooLong => &LostReason::HeldTooLong,
+                    _ => return Err(error.into()),
+                };
+                self.loss.get_or_init(|| Loss::from(lost));
+                Err(error.into())
             }
         }
     }
@@ -121,9 +156,29 @@ impl Held {
     fn loss(&self, py: Python<'_>) -> Option<String> {
         match self.hold.get() {
             // Release the GIL: `loss` reads the clock, which a forking thread may hold.
-            Ok(hold) => py.detach(|| hold.loss()),
+            Ok(hold) => py.detach(|| hold.loss().map(|loss| loss.text.clone())),
             Err(_) => Some(INHERITED.to_owned()),
         }
+    }
+
+    /// Returns the value of the loss's `lockd.Reason`.
+    fn reason(&self, py: Python<'_>) -> Option<&'static str> {
+        let hold = self.hold.get().ok()?;
+        py.detach(|| hold.loss()?.reason)
+    }
+
+    /// Counts `at_most` from this call, or removes the limit. A lost lock stays lost.
+    fn restart_limit(&self, py: Python<'_>, at_most: Option<Seconds>) -> Result<(), Exception> {
+        let hold = self.hold.get()?;
+        let at_most = at_most.map(|seconds| seconds.0);
+        py.detach(|| {
+            if let Ok(guard) = hold.guard.try_read()
+                && let Some(Err(reason)) = guard.as_ref().map(|it| it.restart_limit(at_most))
+            {
+                hold.loss.get_or_init(|| Loss::from(&reason));
+            }
+        });
+        Ok(())
     }
 
     /// Returns `value` with the locks in front of its user name.
@@ -154,14 +209,16 @@ impl Held {
                     _ = abandoned.wait_for(|abandoned| *abandoned) => {}
                 }
             }
-            Ok(hold.upgrade().and_then(|hold| hold.loss()))
+            let hold = hold.upgrade();
+            Ok(hold.and_then(|hold| Some(hold.loss()?.text.clone())))
         }))
     }
 
     /// Reports the lock as lost from now on, although the session still holds it.
-    fn abandon(&self, reason: String) {
+    fn abandon(&self, text: String) {
         if let Ok(hold) = self.hold.get() {
-            hold.loss.get_or_init(|| reason);
+            let reason = Some("closed");
+            hold.loss.get_or_init(|| Loss { text, reason });
             hold.abandoned.send_replace(true);
         }
     }

@@ -15,6 +15,7 @@ import pytest
 from programs import program
 
 import lockd
+from lockd import _context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -67,6 +68,13 @@ class Cell:
                 yield process
             finally:
                 process.kill()
+
+
+@pytest.fixture(autouse=True)
+def empty_context() -> None:
+    """Drop the locks that an earlier test has not released, and the mark that Django has set."""
+    _context._BOUND.set(())  # noqa: SLF001
+    _context._IS_MARKED.set(False)  # noqa: SLF001
 
 
 @pytest.fixture(scope="session")

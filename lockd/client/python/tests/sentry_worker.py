@@ -5,6 +5,7 @@ It runs in its own process, because Sentry's integrations cannot be removed from
 
 from __future__ import annotations
 
+import contextvars
 import json
 from contextlib import suppress
 from typing import Any
@@ -48,7 +49,7 @@ async def scenario(library: Any, client: lockd.Client, order: int) -> None:
 
     with unaware():
         with lockd.connect(ttl=600) as earlier:
-            stale = earlier.lock(f"orders/{order}").acquire()
+            stale = contextvars.Context().run(earlier.lock(f"orders/{order}").acquire)
         async with library.lock(client, order) as lock:
             await write(lock)
         await write(stale)

@@ -162,14 +162,43 @@ def test_a_reentry_inherits_the_limit(lockd_cell: lockd.testing.Cell) -> None:
             assert TOO_LONG in str(inner.lost.reason)
 
 
-def test_a_lock_that_is_taken_again_keeps_its_first_limit(lockd_cell: lockd.testing.Cell) -> None:
+@pytest.mark.parametrize(("first", "second"), [(1, 600), (1, None), (None, 0.05), (600, 0.05)])
+def test_a_lock_that_is_taken_again_gets_the_new_limit(
+    lockd_cell: lockd.testing.Cell, first: float | None, second: float | None
+) -> None:
     client, engine = lockd_cell.client(), lockd.fence(sqlalchemy.create_engine("sqlite://"))
-    with pytest.raises(lockd.LockLost, match=TOO_LONG), engine.begin() as db:
-        with client.lock("kept", at_most=0.5):
+    with engine.connect() as db:
+        with client.lock("kept", at_most=first) as lock:
             db.exec_driver_sql("create table orders (id)")
             db.exec_driver_sql("insert into orders values (42)")
-        with client.lock("kept", at_most=600) as again:
+        again = client.lock("kept", at_most=second).acquire()
+        assert again.token == lock.token
+        if first == 1:
+            assert not again.lost.wait(1.5)
+            again.release()
+        else:
             assert again.lost.wait(PATIENCE)
+            for late in (again.check, again.release, client.lock("kept", at_most=600).acquire):
+                with pytest.raises(lockd.LockLost, match=TOO_LONG) as caught:
+                    late()
+                assert caught.value.reason is lockd.Reason.HELD_TOO_LONG
+    engine.dispose()
+
+
+@pytest.mark.parametrize("reason", [lockd.Reason.HELD_TOO_LONG, lockd.Reason.BROKEN])
+def test_each_error_of_a_loss_has_its_reason(
+    lockd_cell: lockd.testing.Cell, reason: lockd.Reason
+) -> None:
+    engine, is_broken = lockd.fence(sqlalchemy.create_engine("sqlite://")), reason.name == "BROKEN"
+    lock = lockd_cell.client().lock("job", at_most=None if is_broken else 0.02).acquire()
+    if is_broken:
+        lockd_cell.lose("job")
+    assert lock.lost.wait(PATIENCE)
+    with engine.connect() as db:
+        for late in (lock.check, lambda: db.exec_driver_sql("select 1"), lock.release):
+            with pytest.raises(lockd.LockLost) as caught:
+                late()
+            assert caught.value.reason is reason
     engine.dispose()
 
 

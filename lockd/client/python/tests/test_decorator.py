@@ -1,9 +1,14 @@
-"""A lock's decorator above other decorators."""
+"""A lock's decorator above other decorators, and the names that it fills in."""
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import datetime
+import enum
 import functools
+import pathlib
+import uuid
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
@@ -88,3 +93,47 @@ def test_lend_and_without_locks_name_their_own_remedy_for_a_generator() -> None:
         for function in (lock.lend(generator), lockd.without_locks(generator)):
             with pytest.raises(TypeError, match="outside `lend` or `without_locks`"):
                 function([])
+
+
+@dataclasses.dataclass
+class Account:
+    id: int = 7
+
+
+class Region(str, enum.Enum):
+    EU = "eu"
+
+
+class Named(enum.Enum):
+    EU = "eu"
+
+    def __str__(self) -> str:
+        return self.value
+
+
+def name_for(template: str, value: object) -> str:
+    return client.lock(template)(lambda it, lock: lock.name)(value)  # noqa: ARG005
+
+
+@pytest.mark.parametrize("value", [object(), Account(), {"a"}, None, name_for, Region.EU])
+def test_a_value_without_a_text_of_its_own_is_refused(value: object) -> None:
+    field = "value" if value is Region.EU else "id"
+    with pytest.raises(lockd.InvalidArgument, match=rf"{{it\.{field}}}.*stop the old workers"):
+        name_for("jobs/{it}", value)
+
+
+@pytest.mark.parametrize(
+    ("template", "value"),
+    [
+        *(("jobs/{it}", it) for it in (7, True, 1.5, "a", uuid.UUID(int=7), pathlib.Path("a"))),
+        ("jobs/{it}", Named.EU),
+        ("jobs/{it}", enum.IntEnum("Level", "LOW").LOW),
+        ("jobs/{it:%Y}", datetime.date(2000, 1, 1)),
+        ("jobs/{it.id:0{it.id}}", Account()),
+        ("jobs/{it.value}", Region.EU),
+        ("jobs/{it!s}", Region.EU),
+        ("jobs/{it!r}", None),
+    ],
+)
+def test_an_accepted_value_gives_the_name_that_format_gives(template: str, value: object) -> None:
+    assert name_for(template, value) == template.format(it=value)

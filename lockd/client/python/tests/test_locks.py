@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextvars
+import gc
 import os
 import re
 import shutil
@@ -43,7 +45,7 @@ def test_a_lock_that_is_taken_is_not_available(client: lockd.Client, other: lock
     other.lock("taken", wait=0).acquire().release()
 
 
-def test_a_lock_without_a_block_is_held_until_it_is_released_or_forgotten(
+def test_a_lock_without_a_block_is_held_until_it_is_released(
     client: lockd.Client, other: lockd.Client
 ) -> None:
     lock = client.lock("loose").acquire()
@@ -51,11 +53,11 @@ def test_a_lock_without_a_block_is_held_until_it_is_released_or_forgotten(
         other.lock("loose", wait=0).acquire()
     lock.release()
     lock.release()  # nothing is left to give back
-    forgotten = other.lock("loose", wait=0).acquire()
-    forgotten.lost.add_callback(print)
-    with pytest.warns(RuntimeWarning, match="lock loose was released by garbage collection"):
-        del forgotten
-    client.lock("loose", wait=30).acquire().release()
+    other.lock("loose", wait=0).acquire()
+    contextvars.Context().run(other.lock("forgotten").acquire)
+    gc.collect()
+    with pytest.raises(lockd.TimedOut):
+        client.lock("forgotten", wait=0.5).acquire()
 
 
 def test_readers_share_and_a_writer_does_not(client: lockd.Client, other: lockd.Client) -> None:

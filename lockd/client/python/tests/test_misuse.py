@@ -143,8 +143,6 @@ async def main():
                 signal.alarm({PATIENCE})
             await asyncio.sleep(1)
     print(len(await asyncio.gather(*tasks)))
-import warnings
-warnings.simplefilter("ignore", RuntimeWarning)
 asyncio.run(main())
 """
     with cell.python(source) as process:

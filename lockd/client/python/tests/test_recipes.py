@@ -292,7 +292,7 @@ def test_the_example_for_sqlalchemy_works_and_passes_the_example_of_a_test(
     exec(example("Testing"), names)
     names["engine"].dispose()
     names["engine"] = lockd.fence(sqlalchemy.create_engine("sqlite://"))
-    with names["engine"].begin() as db:
+    with lockd.without_locks(), names["engine"].begin() as db:
         db.exec_driver_sql("create table orders (id, shipped)")
     with lockd.testing.Cell() as cell:
         names["test_a_lost_lock_stops_the_work"](cell)

@@ -20,7 +20,7 @@ KINDS = {
         "begin": {Kind.BEGIN},
         "commit": {Kind.COMMIT},
         "lock": {Kind.LOCK},
-        "ddl": {Kind.DEFINITION},
+        "ddl": {Kind.WRITE},
     },
     MYSQL: {
         **COMMON,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import json
 import logging
 import threading
@@ -55,6 +56,7 @@ def test_two_holders_and_a_bystander_share_one_connection(
                 await send(library, block, insert(order))
         assert lock.fenced_transactions == len(blocks)
 
+    @lockd.without_locks
     async def bystander() -> None:
         for block in blocks:
             with pytest.raises(Exception, match="needs a ticket"):
@@ -95,7 +97,7 @@ def test_a_lock_stays_with_the_transaction_that_it_has_joined(
 
     async def scenario() -> None:
         async with library.ordinary() as handle:
-            await library.execute(handle, "select count(*) from orders")
+            await lockd.without_locks(library.execute)(handle, "select count(*) from orders")
             for _ in range(2):
                 async with library.lock(client, order) as lock:
                     with suppress(KeyError):
@@ -119,7 +121,7 @@ def test_a_rollback_to_before_the_lock_keeps_its_ticket(
 
     async def scenario() -> None:
         async with library.ordinary() as handle:
-            await library.execute(handle, "savepoint early")
+            await lockd.without_locks(library.execute)(handle, "savepoint early")
             async with library.lock(client, order):
                 for statement in (insert(order, 0), "rollback to early", insert(order)):
                     await library.execute(handle, statement)
@@ -141,7 +143,7 @@ def test_the_level_is_kept_and_an_old_snapshot_is_refused(
         with pytest.raises(lockd.InvalidArgument, match=r"use READ COMMITTED.*snapshot"):
             async with library.ordinary() as handle:
                 await library.execute(handle, level)
-                await library.execute(handle, "select count(*) from orders")
+                await lockd.without_locks(library.execute)(handle, "select count(*) from orders")
                 async with library.lock(client, order):
                     await library.execute(handle, insert(order, 0))
 
@@ -226,7 +228,7 @@ def test_a_lent_lock_is_presented_with_the_bound_locks(
     library = kind(server.port)
 
     async def scenario() -> None:
-        unbound = client.lock(f"orders/{order}").acquire()
+        unbound = contextvars.Context().run(client.lock(f"orders/{order}").acquire)
         with unbound.lend():
             async with library.ordinary() as handle:
                 with client.lock(f"job/{order}") as job:
@@ -257,7 +259,7 @@ def test_a_commit_without_an_answer_is_unknown(
                 await library.execute(handle, insert(order))
         assert caught.value.outcome is lockd.Outcome.UNKNOWN
         for _ in range(libraries.POOL_SIZE):
-            await send(library, library.statement, "select 1")
+            await lockd.without_locks(send)(library, library.statement, "select 1")
 
     library.run(scenario())
 
@@ -276,7 +278,7 @@ def test_sqlalchemy_logs_no_error_after_a_refused_commit(
                 wrapped.succeed(cell, client, server, lock.name)
                 assert lock.lost.wait(libraries.PATIENCE)
         for _ in range(libraries.POOL_SIZE):
-            await send(library, library.statement, "select 1")
+            await lockd.without_locks(send)(library, library.statement, "select 1")
 
     library.run(scenario())
     logged = [it.getMessage() for it in caplog.records if it.name != "lockd.client"]

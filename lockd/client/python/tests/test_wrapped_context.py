@@ -21,7 +21,6 @@ from orders import Base, Order
 from sqlalchemy import orm, text
 
 import lockd
-from lockd._context import Binding
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -53,6 +52,7 @@ def put(engine: sqlalchemy.Engine, order: int) -> None:
         session.add(Order(id=order))
 
 
+@lockd.without_locks
 def rows(engine: sqlalchemy.Engine) -> list[int]:
     with engine.connect() as connection:
         return list(connection.scalars(text("select id from orders order by id")))
@@ -66,7 +66,7 @@ def test_a_lost_lock_refuses_only_its_own_work(lockd_cell: Cell, engine: sqlalch
         with pytest.raises(lockd.LockLost, match="without_locks") as caught:
             put(engine, 0)
         lockd.without_locks(put)(engine, 2)
-    put(engine, 3)
+    lockd.without_locks(put)(engine, 3)
     assert (caught.value.outcome, rows(engine)) == (lockd.Outcome.COMMITTED, [1, 2, 3])
     assert "repeat only the rest" in str(caught.value)
     assert "may have been only a read: check the data" in str(caught.value)
@@ -104,7 +104,7 @@ def test_the_tasks_of_a_former_leader_are_refused(engine: sqlalchemy.Engine) -> 
         put(engine, 1)
         return contextvars.copy_context()
 
-    with election.campaign():
+    with lockd.without_locks(), election.campaign():
         inherited = contextvars.copy_context()
         with lockd.without_locks():
             shared = contextvars.copy_context()
@@ -112,26 +112,22 @@ def test_the_tasks_of_a_former_leader_are_refused(engine: sqlalchemy.Engine) -> 
         with pytest.raises(lockd.LockLost, match="released"):
             context.run(put, engine, 0)
     shared.run(put, engine, 2)
-    put(engine, 3)
+    lockd.without_locks(put)(engine, 3)
     assert rows(engine) == [1, 2, 3]
 
 
-def test_only_the_first_statement_that_outlives_its_block_is_logged(
-    engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+def test_work_that_outlives_a_block_without_locks_is_fenced_only_in_its_transaction(
+    engine: sqlalchemy.Engine,
 ) -> None:
-    monkeypatch.setattr(Binding, "has_warned", False)
-    with engine.connect() as connection:
+    with lockd.without_locks(), engine.connect() as connection:
         with client.lock("job") as lock:
             context = contextvars.copy_context()
             connection.execute(text("insert into orders (id) values (1)"))
         context.run(connection.execute, text("insert into orders (id) values (2)"))
         assert client.who("job") is not None
         context.run(connection.commit)
-    assert "lend" not in caplog.text
     context.run(put, engine, 3)
     context.run(put, engine, 4)
-    (warning,) = [it for it in caplog.messages if "lend" in it]
-    assert warning.startswith("lock job: ")
     assert (lock.fenced_transactions, rows(engine)) == (1, [1, 2, 3, 4])
 
 
@@ -196,7 +192,8 @@ def test_a_lock_is_lent_to_a_thread_for_one_call(engine: sqlalchemy.Engine) -> N
     lock = client.lock("job").acquire()
     with ThreadPoolExecutor(1) as thread:
         thread.submit(lock.lend(put), engine, 1).result()
-        thread.submit(put, engine, 2).result()
+        assert isinstance(thread.submit(put, engine, 0).exception(), lockd.NoLock)
+        thread.submit(lockd.without_locks(put), engine, 2).result()
         lock.release()
         assert isinstance(thread.submit(lock.lend(put), engine, 0).exception(), lockd.LockLost)
     assert (lock.fenced_transactions, rows(engine)) == (1, [1, 2])
@@ -208,7 +205,8 @@ def test_blocks_may_end_out_of_order_and_elsewhere(engine: sqlalchemy.Engine) ->
     first.__exit__(None, None, None)
     put(engine, 1)
     contextvars.Context().run(second.__exit__, None, None, None)
-    put(engine, 2)
+    with pytest.raises(lockd.NoLock, match="has no lock"):
+        put(engine, 2)
     assert [lock.fenced_transactions for lock in locks] == [0, 1]
 
 
@@ -218,9 +216,9 @@ def test_blocks_may_end_out_of_order_and_elsewhere(engine: sqlalchemy.Engine) ->
 def test_unflushed_changes_keep_their_lock(
     lockd_cell: Cell, engine: sqlalchemy.Engine, change: str, is_lost: bool
 ) -> None:
-    put(engine, 1)
+    lockd.without_locks(put)(engine, 1)
     with orm.Session(engine) as session:
-        order = session.get(Order, 1)
+        order = lockd.without_locks(session.get)(Order, 1)
         with client.lock("job") as lock:
             if change == "set":
                 order.id = 2
@@ -336,7 +334,9 @@ def test_a_connection_taken_before_the_wrapping_is_refused_under_a_lock() -> Non
     engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
     with engine.connect() as early:
         lockd.fence(engine)
-        early.execute(text("select 1"))
+        lockd.without_locks(early.execute)(text("select 1"))
+        with pytest.raises(lockd.InvalidArgument, match="not wrapped"):
+            early.execute(text("select 1"))
         with client.lock("job"), pytest.raises(lockd.InvalidArgument, match="not wrapped"):
             early.execute(text("select 1"))
 

@@ -6,7 +6,7 @@ import asyncio
 import contextvars
 import subprocess
 import sys
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import AsyncExitStack, ExitStack, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 import libraries
@@ -82,7 +82,9 @@ class PoolRun(DirectRun):
         raise Undo
 
     async def step_bare(self, step: Step) -> None:
-        await self.must_succeed(self.library.unrelated(self.request(step)), step)
+        await self.must_succeed(
+            self.library.unrelated(lockd.without_locks(self.request)(step)), step
+        )
 
     async def step_free(self, step: Step) -> None:
         await self.must_succeed(lockd.without_locks(self.request)(step), step)
@@ -96,7 +98,8 @@ class PoolRun(DirectRun):
     async def step_interrupt(self, _: Step) -> None:
         pass
 
-    step_other, step_stale = step_bare, step_lose
+    step_other, step_audit, step_stale = step_bare, step_bare, step_lose
+    step_forget = step_outlive = step_interrupt
 
 
 class WrappedRun(PoolRun):
@@ -154,12 +157,59 @@ class WrappedRun(PoolRun):
                 if step.kind == "afterloss":
                     self.cell.break_lock(self.ended.name, "--now")
                     assert self.ended.lost.wait(PATIENCE)
-        if isinstance(self.library, libraries.Async):
-            await context.run(asyncio.ensure_future, self.steps(step.inner))
-        else:
-            context.run(libraries.finish, self.steps(step.inner))
+        await self.run_in(context, self.steps(step.inner))
 
     step_afterfail = step_afterloss = step_afterlend = step_after
+
+    async def run_in(self, context: contextvars.Context, work: Any) -> None:
+        if isinstance(self.library, libraries.Async):
+            await context.run(asyncio.ensure_future, work)
+        else:
+            context.run(libraries.finish, work)
+
+    async def ended_context(self) -> contextvars.Context:
+        async with self.locked():
+            return contextvars.copy_context()
+
+    async def must_be_refused(self, step: Step) -> None:
+        with pytest.raises(lockd.NoLock):
+            await self.request(step)
+        with pytest.raises(lockd.NoLock):
+            async with self.library.statement() as handle:
+                await self.library.value(handle, f"select count(*) from {self.table}")
+
+    async def step_forget(self, step: Step) -> None:
+        await self.library.unrelated(self.must_be_refused(step))
+
+    async def step_outlive(self, step: Step) -> None:
+        await self.unrelated_in(await self.ended_context(), self.must_be_refused(step))
+
+    async def step_audit(self, step: Step) -> None:
+        with lockd.without_locks():
+            context = await self.ended_context()
+        await self.must_succeed(self.unrelated_in(context, self.request(step)), step)
+
+    async def unrelated_in(self, context: contextvars.Context, work: Any) -> None:
+        await self.library.unrelated(self.run_in(context, work))
+
+    async def step_empty(self, step: Step) -> None:
+        await self.run_in(contextvars.Context(), self.steps(step.inner))
+
+    async def step_unlocked(self, step: Step) -> None:
+        with lockd.without_locks():
+            await self.steps(step.inner)
+
+    async def step_lax(self, step: Step) -> None:
+        strict = self.library
+        self.library = lax = type(strict)(strict.port, is_strict=False)
+        async with AsyncExitStack() as stack:
+            stack.callback(setattr, self, "library", strict)
+            if isinstance(lax, libraries.Async):
+                lax.pool = await stack.enter_async_context(lax.opened())
+            else:
+                stack.enter_context(lax.closing)
+                lax.open()
+            await self.steps(step.inner)
 
     async def step_retake(self, step: Step) -> None:
         async with self.library.lock(self.client, self.ended.name.removeprefix("orders/")):

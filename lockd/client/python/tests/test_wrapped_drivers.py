@@ -49,7 +49,8 @@ def test_django_fences_raw_calls_callbacks_and_reconnects(
         with connection.cursor() as cursor:
             with cursor.copy(COPY) as copy:
                 copy.write_row([order, 1])
-            assert list(cursor.stream(f"{insert(order, 2)} returning token")) == [(2,)]
+            with django.db.transaction.atomic(connection.alias):
+                assert list(cursor.stream(f"{insert(order, 2)} returning token")) == [(2,)]
             cursor.callproc("current_setting", ["fence.ticket"])
             assert cursor.fetchone()[0].startswith("{")
         connection.close()
@@ -128,6 +129,7 @@ def test_psycopg_pipelines_need_a_transaction(
 
 
 @pytest.mark.lowest_versions
+@lockd.without_locks
 def test_a_psycopg_connection_class_is_fenced_or_refused(
     client: lockd.Client, server: Server, order: int
 ) -> None:
@@ -155,6 +157,7 @@ def test_a_psycopg_connection_class_is_fenced_or_refused(
     assert written(server, order) == [1]
 
 
+@lockd.without_locks
 def test_psycopg_results_are_fenced_cursors(
     client: lockd.Client, server: Server, order: int
 ) -> None:
@@ -204,6 +207,7 @@ def test_a_mysql_cursor_class_is_fenced_from_its_construction(
 
 
 @pytest.mark.lowest_versions
+@lockd.without_locks
 def test_asyncpg_transactions_work_after_a_refused_commit(
     cell: Cell, client: lockd.Client, server: Server, order: int
 ) -> None:
@@ -249,6 +253,7 @@ def test_an_async_mysql_batch_that_may_commit_is_refused(
 
 @pytest.mark.lowest_versions
 @pytest.mark.parametrize("end", ["commit", "rollback"])
+@lockd.without_locks
 def test_an_async_session_releases_the_lock_of_its_unflushed_changes(
     client: lockd.Client, server: Server, end: str
 ) -> None:
@@ -351,25 +356,27 @@ def test_a_gateway_that_fences_only_guarded_tables_is_refused(
 
 
 @pytest.mark.parametrize(
-    ("ending", "error"),
+    ("outer", "ending", "error"),
     [
-        ("pass", "needs a ticket"),
-        ("raise KeyError", "its block failed"),
-        ("print(flush=True); input()", "its block failed"),
+        ("contextlib.nullcontext", "pass", "NoLock"),
+        ("lockd.without_locks", "pass", "needs a ticket"),
+        ("lockd.without_locks", "raise KeyError", "its block failed"),
+        ("lockd.without_locks", "print(flush=True); input()", "its block failed"),
     ],
-    ids=["normal", "failed", "lost"],
+    ids=["outermost", "normal", "failed", "lost"],
 )
-def test_a_forked_process_learns_how_the_block_has_ended(
-    cell: Cell, server: Server, order: int, ending: str, error: str
+def test_a_forked_process_learns_how_the_block_has_ended(  # noqa: PLR0913, PLR0917
+    cell: Cell, server: Server, order: int, outer: str, ending: str, error: str
 ) -> None:
     source = f"""
 import contextlib, multiprocessing, sqlalchemy, warnings
+from contextlib import suppress
 warnings.simplefilter("ignore", DeprecationWarning)
 engine = lockd.fence(sqlalchemy.create_engine("{wrapped.SqlAlchemy.url.format(server.port)}"))
 def write():
     with engine.begin() as connection:
         connection.exec_driver_sql("{insert(order)}")
-with contextlib.suppress(KeyError, lockd.LockLost), client.lock("orders/{order}") as lock:
+with {outer}(), suppress(KeyError, lockd.LockLost), client.lock("orders/{order}") as lock:
     workers = multiprocessing.get_context("fork").Pool(1)
     workers.apply(write)
     lock.check()

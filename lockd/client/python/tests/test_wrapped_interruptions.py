@@ -42,6 +42,7 @@ def test_the_next_write_commits_without_a_ticket(
     run = DirectRun(library, administrator)
     moments = itertools.count(SYNC.index(kind) % STRIDE, STRIDE) if kind in SYNC else range(100)
 
+    @lockd.without_locks
     async def scenario() -> None:
         for row, moment in enumerate(moments):
             async with library.lock(client, order) as lock, library.statement() as handle:
@@ -70,6 +71,7 @@ def test_an_interruption_inside_the_driver_never_loses_a_write_silently(
     library, order = kind(server.port), next(ORDERS)
     run, packages = DirectRun(library, administrator), ("MySQLdb", "psycopg", "pymysql")
 
+    @lockd.without_locks
     async def scenario() -> None:
         for row, moment in enumerate(itertools.count(0, STRIDE)):
             async with library.statement() as handle:
@@ -96,6 +98,7 @@ def test_an_interruption_inside_the_driver_never_loses_a_write_silently(
 
 
 @pytest.mark.parametrize("kind", [wrapped.SqlAlchemy])
+@lockd.without_locks
 def test_the_next_call_completes_an_interrupted_clean_up(
     client: lockd.Client, server: Server, monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:

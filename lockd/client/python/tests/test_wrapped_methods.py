@@ -82,6 +82,7 @@ def mariadb_url(server, package):
     return f"mysql+{package.__name__}://app@127.0.0.1:{server.port}/shop"
 
 
+@lockd.without_locks
 def test_each_method_of_the_drivers_is_reviewed(server, servers):
     """Fails when a new version of a driver adds a method."""
     mariadb = servers("mariadb")
@@ -90,7 +91,7 @@ def test_each_method_of_the_drivers_is_reviewed(server, servers):
     with driver(wrapped.SqlAlchemyPsycopg2.url.format(server.port)) as raw:
         assert (unreviewed(raw), unreviewed(raw.cursor())) == ({"reset"}, FETCHES)
         assert not unreviewed(raw.lobject())
-    with drivers.wrap(connect_mariadb(mariadb.port)) as raw:
+    with drivers.wrap(connect_mariadb(mariadb.port), strict=True) as raw:
         assert not unreviewed(raw)
 
     async def scenario():
@@ -253,6 +254,7 @@ def test_a_refused_call_runs_without_locks_in_a_joined_transaction(client, serve
 
 
 @pytest.mark.lowest_versions
+@lockd.without_locks
 def test_methods_of_psycopg_subclasses(client, server, order):
     class OwnCursor(psycopg.Cursor):
         def store(self, token):
@@ -301,6 +303,7 @@ def test_methods_of_a_mysqlclient_subclass_are_refused_under_a_lock(client, serv
 
 
 @pytest.mark.lowest_versions
+@lockd.without_locks
 def test_methods_of_a_pymysql_subclass(client, servers, order):
     class Own(pymysql.Connection):
         @contextmanager
@@ -324,6 +327,7 @@ def test_methods_of_a_pymysql_subclass(client, servers, order):
 
 
 @pytest.mark.lowest_versions
+@lockd.without_locks
 def test_methods_of_a_psycopg2_subclass(client, server, order):
     class Own(psycopg2.extensions.connection):
         def run(self, statement):
@@ -344,6 +348,7 @@ def test_methods_of_a_psycopg2_subclass(client, server, order):
 
 @pytest.mark.lowest_versions
 @pytest.mark.parametrize("way", ["constructed cursor", "large object", "creator's large object"])
+@lockd.without_locks
 def test_psycopg2_objects_commit_only_while_the_lock_is_held(cell, client, server, order, way):
     url = wrapped.SqlAlchemyPsycopg2.url.format(server.port)
     creator = {"creator": lambda: psycopg2.connect(conninfo(server.port))}
@@ -373,6 +378,7 @@ def test_psycopg2_objects_commit_only_while_the_lock_is_held(cell, client, serve
 
 @pytest.mark.lowest_versions
 @pytest.mark.parametrize("cache", [0, 100])
+@lockd.without_locks
 def test_asyncpg_subclasses_statements_and_cursors(client, server, order, cache):
     class Own(asyncpg.Connection):
         async def store(self, token):
@@ -414,6 +420,7 @@ def test_asyncpg_subclasses_statements_and_cursors(client, server, order, cache)
 
 
 @pytest.mark.parametrize("package", [aiomysql, asyncmy])
+@lockd.without_locks
 def test_an_async_mysql_driver_works_only_without_a_lock(client, servers, order, package):
     class Own(package.cursors.Cursor):
         async def run(self, statement):

@@ -11,17 +11,17 @@ import libraries
 import pytest
 import wrapped_libraries as wrapped
 from contract import DirectRun
-from fastapi import FastAPI
+from fastapi import Depends, FastAPI
 from libraries import ORDERS, PATIENCE
 from test_contract import administrator, server  # noqa: F401
+
+import lockd
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from contract import Administrator
     from databases import Server
-
-    import lockd
 
 # The fixtures above are parameters of the tests below.
 # ruff: noqa: F811
@@ -31,9 +31,14 @@ REQUESTS = 24
 UNAWAITED, LOGGED = 100, 200
 
 
+async def entry_point() -> AsyncIterator[None]:
+    with lockd.without_locks():
+        yield
+
+
 class Shop:
     def __init__(self, run: DirectRun, lock: Any) -> None:
-        self.run, self.app = run, FastAPI()
+        self.run, self.app = run, FastAPI(dependencies=[Depends(entry_point)])
         self.tasks: list[asyncio.Future[None]] = []
         self.log: asyncio.Queue[int] = asyncio.Queue()
         self.writer: asyncio.Future[None] | None = None

@@ -15,7 +15,6 @@ from test_contract import server  # noqa: F401
 from test_wrapped import on_postgres, send
 
 import lockd
-from lockd._wrapper.postgres import PostgresFence
 
 if TYPE_CHECKING:
     from conftest import Cell
@@ -47,46 +46,50 @@ def indexes(server: Server, table: str) -> list[Any]:
 
 @on_postgres
 @pytest.mark.lowest_versions
-def test_maintenance_runs_outside_a_transaction(
+def test_maintenance_is_refused_under_a_lock_and_runs_without_locks(
     client: lockd.Client, server: Server, order: int, table: str, kind: Any
 ) -> None:
     library = kind(server.port)
-    statements = [f"create index concurrently on {table} (n)", f"vacuum {table}", insert(order)]
+    statements = [f"create index concurrently on {table} (n)", f"vacuum {table}"]
 
     async def scenario() -> None:
         async with library.lock(client, order) as lock:
-            await send(library, library.statement, *statements)
+            for statement in statements:
+                with pytest.raises(lockd.InvalidArgument, match=r"autocommit(?s:.*)lock\.login"):
+                    await send(library, library.statement, statement)
+            assert indexes(server, table) == []
+            await lockd.without_locks(send)(library, library.statement, *statements)
+            await send(library, library.statement, insert(order))
         assert client.who(lock.name) is None
 
     library.run(scenario())
     assert (indexes(server, table), written(server, order)) == ([(True,)], [1])
 
 
-@pytest.mark.parametrize("kind", [wrapped.Psycopg, wrapped.SqlAlchemyAsyncpg])
-def test_maintenance_presents_its_ticket_again_before_it_runs(  # noqa: PLR0913, PLR0917
-    cell: Cell, client: lockd.Client, server: Server, table: str, monkeypatch: Any, kind: Any
+@pytest.mark.parametrize("kind", [wrapped.Psycopg, wrapped.PsycopgAsync])
+def test_a_stream_under_a_lock_needs_a_transaction(
+    client: lockd.Client, server: Server, order: int, kind: Any
 ) -> None:
-    library, order, after = kind(server.port), next(ORDERS), PostgresFence.after
+    library = kind(server.port)
 
-    async def lose_between_attempts(*arguments: Any) -> None:
-        try:
-            await after(*arguments)
-        except lockd.InvalidArgument:
-            lockd.without_locks(wrapped.succeed)(cell, client, server, f"orders/{order}")
-            raise
+    async def stream(block: Any, statement: str) -> list[Any]:
+        async with block() as handle:
+            rows = handle.cursor().stream(statement)
+            return list(rows) if kind is wrapped.Psycopg else [it async for it in rows]
 
     async def scenario() -> None:
-        with pytest.raises(lockd.LockLost, match="stale"), unaware():
-            async with library.lock(client, order):
-                await send(library, library.statement, f"create index concurrently on {table} (n)")
+        async with library.lock(client, order):
+            with pytest.raises(lockd.InvalidArgument, match="outside a transaction"):
+                await stream(library.statement, f"{insert(order, 0)} returning token")
+            assert await stream(library.ordinary, f"{insert(order)} returning token") == [(1,)]
+            assert await lockd.without_locks(stream)(library.statement, "select 2") == [(2,)]
 
-    monkeypatch.setattr(PostgresFence, "after", lose_between_attempts)
     library.run(scenario())
-    assert indexes(server, table) == []
+    assert written(server, order) == [1]
 
 
 @on_postgres
-def test_no_other_text_is_repeated_without_its_ticket(
+def test_a_text_that_ends_or_changes_its_transaction_is_refused(
     client: lockd.Client, server: Server, table: str, kind: Any
 ) -> None:
     library, write = kind(server.port), f"insert into {table} values (1)"
@@ -118,6 +121,7 @@ def test_a_connection_is_discarded_at_its_return_after_a_loss(  # noqa: PLR0913,
         async with library.statement() as handle:
             return await library.value(handle, session)
 
+    @lockd.without_locks
     async def scenario() -> None:
         first = await next_session()
         with pytest.raises(lockd.LockLost, match="released"):

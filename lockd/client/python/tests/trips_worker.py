@@ -3,7 +3,6 @@
 import atexit
 import sys
 import time
-from contextlib import nullcontext
 from functools import cache
 
 import redis
@@ -21,7 +20,7 @@ def with_psycopg(url):
     atexit.register(pool.close)
 
     def write(lock, table, value):
-        with lock.lend() if lock else nullcontext(), pool.connection() as connection:
+        with lock.lend() if lock else lockd.without_locks(), pool.connection() as connection:
             connection.execute(f"UPDATE {table} SET state = %s WHERE id = 1", [value])
 
     return write
@@ -33,7 +32,7 @@ def with_sqlalchemy(url):
 
     def write(lock, table, value):
         update = sqlalchemy.text(f"UPDATE {table} SET state = :value WHERE id = 1")
-        with lock.lend() if lock else nullcontext(), sessions.begin() as session:
+        with lock.lend() if lock else lockd.without_locks(), sessions.begin() as session:
             session.execute(update, {"value": value})
 
     return write

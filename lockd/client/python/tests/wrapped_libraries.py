@@ -27,9 +27,11 @@ if TYPE_CHECKING:
 
 
 class Wrapped:
-    def __init__(self, port: int, *, is_wrapped: bool = True) -> None:
+    def __init__(self, port: int, *, is_wrapped: bool = True, is_strict: bool = True) -> None:
         super().__init__(port)
         self.is_wrapped = is_wrapped
+        # The wrapper's options. A strict pool gets none, so that the tests cover the default.
+        self.options = {} if is_strict else {"strict": False}
 
     async def plain(self, statement: Any) -> None:
         """Run one statement on any connection of the pool, and commit it."""
@@ -50,7 +52,7 @@ def engine_options(library: Any) -> dict[str, Any]:
 class Psycopg(Wrapped, bare.Psycopg):
     def open(self) -> None:
         module = lockd.psycopg if self.is_wrapped else psycopg_pool
-        pool = module.ConnectionPool(conninfo(self.port), **pool_options())
+        pool = module.ConnectionPool(conninfo(self.port), **pool_options(), **self.options)
         self.pool = self.closing.enter_context(pool)
 
     @asynccontextmanager
@@ -66,7 +68,7 @@ class PsycopgAsync(Wrapped, bare.PsycopgAsync):
     def opened(self) -> Any:
         module = lockd.psycopg if self.is_wrapped else psycopg_pool
         options = pool_options() | {"kwargs": {"autocommit": True}}
-        return module.AsyncConnectionPool(conninfo(self.port), **options)
+        return module.AsyncConnectionPool(conninfo(self.port), **options, **self.options)
 
     def statement(self) -> Any:
         return self.pool.connection()
@@ -83,7 +85,7 @@ class PsycopgAsync(Wrapped, bare.PsycopgAsync):
 class SqlAlchemy(Wrapped, bare.SqlAlchemy):
     def open(self) -> None:
         engine = sqlalchemy.create_engine(self.url.format(self.port), **engine_options(self))
-        self.pool = lockd.fence(engine) if self.is_wrapped else engine
+        self.pool = lockd.fence(engine, **self.options) if self.is_wrapped else engine
         self.closing.callback(engine.dispose)
 
     @asynccontextmanager
@@ -110,7 +112,7 @@ class SqlAlchemyAsyncpg(Wrapped, bare.SqlAlchemyAsync):
         url = self.url.format(self.port)
         engine = sqlalchemy.ext.asyncio.create_async_engine(url, **engine_options(self))
         try:
-            yield lockd.fence(engine) if self.is_wrapped else engine
+            yield lockd.fence(engine, **self.options) if self.is_wrapped else engine
         finally:
             await engine.dispose()
 
@@ -128,7 +130,10 @@ class SqlAlchemyAsyncMariaDb(SqlAlchemyAsyncpg):
 
 class Django(Wrapped, bare.Django):
     def database(self) -> dict[str, Any]:
-        return {"ENGINE": "lockd.django.postgresql"} if self.is_wrapped else {}
+        return {"ENGINE": "lockd.django.postgresql", **self.settings()} if self.is_wrapped else {}
+
+    def settings(self) -> dict[str, Any]:
+        return {"LOCKD_STRICT": False} if self.options else {}
 
     @asynccontextmanager
     async def statement(self) -> AsyncIterator[Any]:
@@ -161,7 +166,7 @@ class DjangoMariaDb(Django):
     def database(self) -> dict[str, Any]:
         engine = "lockd.django.mysql" if self.is_wrapped else "django.db.backends.mysql"
         options = {"ssl_disabled": True} if MySQLdb is pymysql else {}
-        return {"ENGINE": engine, "NAME": "shop", "OPTIONS": options}
+        return {"ENGINE": engine, "NAME": "shop", "OPTIONS": options, **self.settings()}
 
 
 @contextmanager

@@ -7,8 +7,8 @@
     with client.lock("orders/42", wait=5):
         ...  # the engine's transactions are refused once a newer holder has presented its ticket
 
-Only work that presents a ticket is fenced. By default, the gateway passes all other work unchanged:
-that of a pool which is not wrapped, of a thread without `Lock.lend`, or under a shared lock.
+A wrapped pool runs a statement only under a lock or inside `without_locks`, and refuses all others
+with `NoLock`. A pool that is not wrapped is not fenced, and neither is work under a shared lock.
 
 Methods that wait have an async twin whose name begins with `a`; `with` and `async with` take the
 same locks.
@@ -28,8 +28,10 @@ from lockd._errors import (
     InvalidArgument,
     LockLost,
     NoGateway,
+    NoLock,
     NotAvailable,
     Outcome,
+    Reason,
     RetryError,
     TimedOut,
     UnknownError,
@@ -55,8 +57,10 @@ __all__ = [
     "LockLost",
     "Lost",
     "NoGateway",
+    "NoLock",
     "NotAvailable",
     "Outcome",
+    "Reason",
     "RetryError",
     "TimedOut",
     "UnknownError",

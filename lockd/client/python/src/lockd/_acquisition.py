@@ -7,9 +7,9 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
-from lockd._context import Binding, Ending
-from lockd._decorator import decorate
-from lockd._errors import Error, LockLost, widen_outcome
+from lockd._context import Binding
+from lockd._decorator import decorate, fill_name
+from lockd._errors import Error, widen_outcome
 from lockd._fencing import Fencing
 from lockd._hold import Hold, check_not_deferred, release_kept_for_tests, take_deferred
 from lockd._lock import Lock
@@ -61,8 +61,8 @@ class Acquisition(Fencing):
     def acquire(self) -> Lock:
         """Acquire until `release()` is called on this object or on the result.
 
-        Unlike a `with` block, this does not bind the lock: a wrapped pool fences nothing under it
-        without `Lock.lend`. Keep a reference, because garbage collection releases the lock.
+        Until then, the lock fences the caller's work on wrapped pools, as in a `with` block. It
+        stays held even if the program keeps no reference to it.
         """
         return self._keep(self._acquire())
 
@@ -71,10 +71,10 @@ class Acquisition(Fencing):
 
     def release(self, *, wait: bool = True) -> None:
         """Release the lock that `acquire()` took. Raises `LockLost` as `Lock.release` does."""
-        self._take_kept().release(waits=wait)
+        Lock(self._take_kept()).release(wait=wait)
 
     async def arelease(self, *, wait: bool = True) -> None:
-        await self._take_kept().arelease(waits=wait)
+        await Lock(self._take_kept()).arelease(wait=wait)
 
     def _own_hold(self) -> Hold:
         """Return the lock that this thread or task has acquired."""
@@ -93,13 +93,14 @@ class Acquisition(Fencing):
         """Decorate a function or coroutine function, so that each call holds the lock.
 
         `{order}` in a name stands for the argument `order`. A parameter called `lock` receives the
-        held lock.
+        held lock. An argument without a text of its own, such as a plain object or an `Enum`, is
+        refused: write `{order.id}` or `{region.value}`.
         """
         wanted = self._wanted
 
         def for_call(arguments: Mapping[str, object]) -> Acquisition:
-            names = [name.format_map(arguments) for name in wanted.names]
-            shared = [name.format_map(arguments) for name in wanted.shared]
+            names = [fill_name(name, arguments) for name in wanted.names]
+            shared = [fill_name(name, arguments) for name in wanted.shared]
             filled = wanted._replace(names=names, shared=shared)
             return Acquisition(self._sessions, filled, self._options)
 
@@ -108,14 +109,14 @@ class Acquisition(Fencing):
     def __enter__(self) -> Lock:
         with self._entering():
             self._hold = self._acquire()
-        self._binding = Binding(self._hold, self._hold.turn)
+        self._binding = self._bind(self._hold)
         return Lock(self._hold)
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         binding = self._end_block(error)
         hold = binding.hold
         if error is None:
-            with _noting_loss(binding):
+            with binding.noting_loss():
                 hold.release()
             return
         widen_outcome(error, hold.outcome)
@@ -132,14 +133,14 @@ class Acquisition(Fencing):
     async def __aenter__(self) -> Lock:
         with self._entering():
             self._hold = await self._acquire_async()
-        self._binding = Binding(self._hold, self._hold.turn)
+        self._binding = self._bind(self._hold)
         return Lock(self._hold)
 
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
         binding = self._end_block(error)
         hold = binding.hold
         if error is None:
-            with _noting_loss(binding):
+            with binding.noting_loss():
                 await hold.arelease()
             return
         widen_outcome(error, hold.outcome)
@@ -163,12 +164,12 @@ class Acquisition(Fencing):
 
     def _acquire(self) -> Hold:
         session = self._sessions.get()
-        kept = take_deferred(session, self._identity)
+        kept = take_deferred(session, self._identity, self._options.get("at_most"))
         return kept or self._granted(wait(self._request(session)), session)
 
     async def _acquire_async(self) -> Hold:
         session = await self._sessions.get_async()
-        kept = take_deferred(session, self._identity)
+        kept = take_deferred(session, self._identity, self._options.get("at_most"))
         return kept or self._granted(await wait_async(self._request(session)), session)
 
     def _granted(self, held: _lockd.Held, session: _lockd.Session) -> Hold:
@@ -185,11 +186,17 @@ class Acquisition(Fencing):
         options = {name: it for name, it in self._options.items() if name != "wait_for_release"}
         return begin(session, names, shared).acquire(**options)
 
+    def _bind(self, hold: Hold) -> Binding:
+        binding = Binding(hold, hold.turn, is_lent=self._wanted.lends)
+        hold.keep_until_release()
+        return binding
+
     def _keep(self, hold: Hold) -> Lock:
         actor = current_actor()
-        for earlier, its_actor in self._kept.copy().items():
-            if earlier.is_released or (its_actor is actor and earlier.lost.is_set()):
+        for earlier in self._kept.copy():
+            if earlier.is_released:
                 self._kept.pop(earlier, None)
+        hold.binding = self._bind(hold)
         self._kept[hold] = actor
         self._actors.add(actor)
         return Lock(hold)
@@ -233,20 +240,5 @@ class Acquisition(Fencing):
         binding = self._binding
         del self._binding
         self._block.release()
-        is_normal = error is None and (hold.is_inherited or not hold.lost.is_set())
-        if not is_normal:
-            binding.end(Ending.FAILED)
-        elif not self._wanted.lends:
-            binding.end(Ending.NORMAL)
-        binding.close()
+        binding.finish(has_failed=error is not None)
         return binding
-
-
-@contextmanager
-def _noting_loss(binding: Binding) -> Iterator[None]:
-    """Refuse the work that outlives a block whose release finds the lock lost."""
-    try:
-        yield
-    except LockLost:
-        binding.end(Ending.FAILED)
-        raise

@@ -6,9 +6,9 @@ import asyncio
 from typing import TYPE_CHECKING, Protocol
 from weakref import WeakKeyDictionary
 
-from lockd._context import Ending, bound, outlived, warn_outlived
-from lockd._errors import Outcome, lock_lost
-from lockd._hold import release_all
+from lockd._context import Ending, bound, in_force, is_unlocked_allowed
+from lockd._errors import NoLock, Outcome, lock_lost
+from lockd._hold import first_reason, release_all
 from lockd._waiting import current_actor
 
 if TYPE_CHECKING:
@@ -22,6 +22,16 @@ _RELEASED = "it was released before this work ended"
 _FAILED = (
     "its block failed before this work started, so this statement was not run, and the outcome "
     "describes that block. Under uvicorn, pass `--reset-contextvars`"
+)
+_NO_LOCK = (
+    "a wrapped pool has refused a statement that has no lock. If it belongs to a lock's work, as "
+    "in a thread, pass the lock with `lock.lend(function)`. If it needs no lock, run it in "
+    "`with lockd.without_locks()`"
+)
+_OUTLIVED = (
+    "a wrapped pool has refused a statement, because the block of lock {} has ended. If it belongs "
+    "to that lock's work, wait for it in the block, and `lend` the lock to other threads. If it "
+    "needs no lock, start it in `with lockd.without_locks()`"
 )
 
 
@@ -76,6 +86,8 @@ class Carried(Joined):
 
     def __init__(self) -> None:
         super().__init__()
+        # Whether the pool refuses work outside both a lock's block and `without_locks`.
+        self.is_strict = True
         # A guest refers to the connection, so a strong reference would keep that in memory.
         self.guests: WeakKeyDictionary[Guest, None] = WeakKeyDictionary()
         # Whether work was refused after a loss. The pool then discards the connection, so that the
@@ -119,9 +131,27 @@ class Carried(Joined):
                 if binding.hold in self.holds:
                     self.refused = binding.hold
                 raise refusal([binding.hold], _FAILED if ending else _RELEASED)
-        if unfenced := [hold for hold in outlived() if hold not in holds]:
-            warn_outlived(unfenced[-1])
+        if not self.check_context(has_locks=bool(holds)):
+            return self.wanted()
         return holds
+
+    def check_context(self, *, has_locks: bool) -> bool:
+        """Raise `NoLock` unless the caller may run a statement. `has_locks` replaces a block.
+
+        Returns false if another thread has just ended one of the caller's blocks.
+        """
+        strict = self.is_strict
+        bindings = list(in_force(strict=strict))
+        for binding in bindings:
+            if binding.has_ended:
+                if binding.has_lapsed(strict=strict):
+                    return False
+                if binding.hold in self.holds:
+                    self.refused = binding.hold
+                raise NoLock(_OUTLIVED.format(binding.hold.name))
+        if not (has_locks or bindings or is_unlocked_allowed(strict=strict)):
+            raise NoLock(_NO_LOCK)
+        return True
 
     def check_commit(self) -> None:
         self._check_not_lost(self.holds)
@@ -148,7 +178,8 @@ class Carried(Joined):
             # A forked process does not hear from the cell, so it leaves this check to the gateway.
             if not hold.is_inherited and (reason := hold.lost.reason) is not None:
                 self.has_met_loss = True
-                raise refusal([hold], reason)
+                advice = ", so call its `release()`" if hold.binding else ""
+                raise refusal([hold], reason + advice)
 
 
 def refusal(holds: list[Hold], reason: str) -> LockLost:
@@ -159,4 +190,5 @@ def refusal(holds: list[Hold], reason: str) -> LockLost:
         f"lock {', '.join(hold.name for hold in holds)}: {reason} (to record a failure or start "
         "unrelated work, use `with lockd.without_locks()`)",
         next(widest, Outcome.ROLLED_BACK),
+        first_reason(holds),
     )

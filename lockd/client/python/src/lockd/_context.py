@@ -1,9 +1,12 @@
-"""Binds held locks to the `contextvars` context, where wrapped pools find them."""
+"""Binds held locks to the `contextvars` context, where wrapped pools find them.
+
+A context has locks, the mark of `without_locks`, or nothing. A lock's binding stays in the copies
+of a context after its block has ended, so that the work which outlives the block is refused.
+"""
 
 from __future__ import annotations
 
 import enum
-import logging
 import mmap
 import weakref
 from contextlib import contextmanager
@@ -11,6 +14,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from lockd._decorator import run_within
+from lockd._errors import LockLost
 from lockd._waiting import current_actor
 
 if TYPE_CHECKING:
@@ -21,6 +25,7 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound="Callable[..., Any]")
 
 _BOUND: ContextVar[tuple[Binding, ...]] = ContextVar("lockd_locks", default=())
+_IS_MARKED: ContextVar[bool] = ContextVar("lockd_without_locks", default=False)
 
 # Functions that let a lock join an ORM's unflushed changes before its block ends.
 on_unbind: list[Callable[[Hold], None]] = []
@@ -38,10 +43,13 @@ class Ending(enum.IntEnum):
 class Binding:
     """A lock in the current context, and in the copies that are made of it until `close`."""
 
-    # Whether this process has logged a statement that has outlived its block.
-    has_warned = False
-
-    def __init__(self, hold: Hold, turn: int) -> None:
+    def __init__(self, hold: Hold, turn: int, *, is_lent: bool = False) -> None:
+        self._is_lent = is_lent
+        # Whether the block begins in ordinary work, for a strict pool and for another one.
+        self._begins_ordinary = {
+            strict: is_unlocked_allowed(strict=strict) and not any(in_force(strict=strict))
+            for strict in (True, False)
+        }
         self.hold = hold
         self._turn = turn
         self._ending = Ending.NONE
@@ -62,10 +70,36 @@ class Binding:
             shared = self._shared_ending
             return self._ending if shared is None else max(self._ending, Ending(shared[0]))
         if self._ending is Ending.NORMAL and hold.lost.is_set():
-            self.end(Ending.FAILED)
+            self._end(Ending.FAILED)
         return self._ending
 
-    def end(self, ending: Ending) -> None:
+    @property
+    def has_ended(self) -> bool:
+        return self.is_released or self.ending is not Ending.NONE
+
+    def has_lapsed(self, *, strict: bool) -> bool:
+        """Return whether the work that has inherited this binding is ordinary work again."""
+        return self._begins_ordinary[strict] and self.ending is Ending.NORMAL
+
+    def finish(self, *, has_failed: bool) -> None:
+        """Record how the block has ended, and leave the context."""
+        hold = self.hold
+        if has_failed or (not hold.is_inherited and hold.lost.is_set()):
+            self._end(Ending.FAILED)
+        elif not self._is_lent:
+            self._end(Ending.NORMAL)
+        self.close()
+
+    @contextmanager
+    def noting_loss(self) -> Iterator[None]:
+        """Refuse the work that outlives a block whose release finds the lock lost."""
+        try:
+            yield
+        except LockLost:
+            self._end(Ending.FAILED)
+            raise
+
+    def _end(self, ending: Ending) -> None:
         self._ending = ending
         if self._shared_ending is not None and not self.hold.is_inherited:
             self._shared_ending[0] = ending
@@ -96,28 +130,34 @@ class Binding:
 
 def bound() -> list[Binding]:
     """Return the running code's locks, except shared ones and those whose block ended normally."""
-    return [it for it in _writing() if it.ending is not Ending.NORMAL]
+    writing = (it for it in _BOUND.get() if it.applies() and it.hold.permits_writes)
+    return [it for it in writing if it.ending is not Ending.NORMAL]
 
 
-def outlived() -> list[Hold]:
-    """Return the inherited locks whose blocks ended normally, or none once lockd has warned."""
-    if Binding.has_warned:
-        return []
-    return [it.hold for it in _writing() if it.ending is Ending.NORMAL]
+def in_force(*, strict: bool) -> Iterator[Binding]:
+    """Yield the blocks that the running code is in, and the ended ones that still refuse it."""
+    return (it for it in _BOUND.get() if it.applies() and not it.has_lapsed(strict=strict))
 
 
-def warn_outlived(hold: Hold) -> None:
-    Binding.has_warned = True
-    logging.getLogger("lockd").warning(
-        "lock %s: a statement started after the lock's block had ended, so it runs without that "
-        "lock and is not fenced. If it belongs to the job, await it in the block, or `lend` the "
-        "lock to it. This is logged once.",
-        hold.name,
-    )
+def is_unlocked_allowed(*, strict: bool) -> bool:
+    return not strict or _IS_MARKED.get()
 
 
-def _writing() -> list[Binding]:
-    return [it for it in _BOUND.get() if it.applies() and it.hold.permits_writes]
+def runs_unfenced(*, strict: bool) -> bool:
+    """Return whether a pool passes the running code's statements on as they are."""
+    if bindings := list(in_force(strict=strict)):
+        return not any(it.hold.permits_writes or it.has_ended for it in bindings)
+    return is_unlocked_allowed(strict=strict)
+
+
+def mark() -> None:
+    """Give the current context the mark of `without_locks` for good. Its locks stay."""
+    _IS_MARKED.set(True)
+
+
+def forget_ended() -> None:
+    """Drop the ended blocks that a new request has inherited from an earlier one."""
+    _BOUND.set(tuple(it for it in _BOUND.get() if not it.ending))
 
 
 def _kept_beside(hold: Hold) -> list[Binding]:
@@ -127,24 +167,41 @@ def _kept_beside(hold: Hold) -> list[Binding]:
     job under a fresh grant.
     """
     bindings = [it for it in _BOUND.get() if it.applies()]
-    ended = [it for it in bindings if it.ending or it.is_released]
+    ended = [it for it in bindings if it.has_ended]
     if not ended:
         return bindings
     held = set(hold.tokens).union(*(it.hold.tokens for it in bindings if it not in ended))
     replaced = [it for it in ended if held.issuperset(it.hold.tokens)]
-    # Keep only the latest lock whose block has ended normally. One is enough for the warning, and a
-    # chain of tasks would otherwise collect them without bound.
-    replaced += [it for it in ended if it.ending is Ending.NORMAL][:-1]
+    # A chain of tasks would collect normally ended blocks without bound. Keep the first of those
+    # that every pool refuses, and the first of those that only a strict pool refuses.
+    normal = [it for it in ended if it.ending is Ending.NORMAL and it not in replaced]
+    refusing = [
+        next((it for it in normal if not it.has_lapsed(strict=strict)), None)
+        for strict in (True, False)
+    ]
+    replaced += [it for it in normal if it not in refusing]
     return [it for it in bindings if it not in replaced]
 
 
 @contextmanager
 def lending(hold: Hold, turn: int) -> Iterator[None]:
-    binding = Binding(hold, turn)
+    binding = Binding(hold, turn, is_lent=True)
     try:
         yield
     finally:
         binding.close()
+
+
+@contextmanager
+def unbinding(hold: Hold) -> Iterator[None]:
+    """Surround a release, which ends the block that `acquire()` has begun, if any."""
+    binding, hold.binding = hold.binding, None
+    if binding is None:
+        yield
+        return
+    binding.finish(has_failed=False)
+    with binding.noting_loss():
+        yield
 
 
 @overload
@@ -152,9 +209,10 @@ def without_locks() -> _Unbound: ...
 @overload
 def without_locks(function: F) -> F: ...
 def without_locks(function: Any = None) -> Any:
-    """Leave the caller's locks, in a `with` block or in each call of the returned function.
+    """Allow work without a lock, in a `with` block or in each call of the returned function.
 
-    Wrapped pools then present no ticket. A transaction that a lock has already joined stays fenced.
+    That work leaves the caller's locks, so wrapped pools present no ticket. A lock that it takes
+    fences as usual, and a transaction that a lock has already joined stays fenced.
     """
     return _Unbound() if function is None else run_within(function, _Unbound)
 
@@ -164,8 +222,10 @@ class _Unbound:
         return cast("F", run_within(function, _Unbound))
 
     def __enter__(self) -> None:
-        self._before = _BOUND.get()
+        self._before, self._was_marked = _BOUND.get(), _IS_MARKED.get()
         _BOUND.set(())
+        _IS_MARKED.set(True)
 
     def __exit__(self, *_: object) -> None:
+        _IS_MARKED.set(self._was_marked)
         _BOUND.set((*self._before, *_BOUND.get()))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import functools
 import inspect
 import re
@@ -84,6 +85,44 @@ def decorate(
     wrapper.__signature__ = outer
     decorated: Callable[..., Any] = wrapper
     return decorated
+
+
+def fill_name(template: str, arguments: Mapping[str, object]) -> str:
+    """Return a lock's name for the arguments of one call."""
+    return _NameFormatter(template).vformat(template, (), arguments)
+
+
+class _NameFormatter(string.Formatter):
+    """Refuses a value whose text may differ between two calls that must exclude each other."""
+
+    def __init__(self, template: str) -> None:
+        self._template = template
+        self._fields: list[str] = []
+
+    def get_field(self, field_name: str, args: Any, kwargs: Any) -> Any:
+        self._fields.append(field_name)
+        return super().get_field(field_name, args, kwargs)
+
+    def format_field(self, value: Any, format_spec: str) -> Any:
+        # A field within a format specification is formatted before its outer field.
+        field, kind = self._fields.pop(), type(value)
+        if _has_text_of(kind, object):
+            problem, better = "may contain an address or changing fields", f"{field}.id"
+        # Before Python 3.11, an `IntEnum` gets its number through the methods of `Enum`.
+        elif _has_text_of(kind, enum.Enum) and not issubclass(kind, (enum.IntEnum, enum.IntFlag)):
+            problem, better = "can differ from its value's", f"{field}.value"
+        else:
+            return super().format_field(value, format_spec)
+        raise InvalidArgument(
+            f"lock {self._template}: {{{field}}} is a {kind.__name__}, whose text {problem}, so "
+            f"two calls might not exclude each other: write a field such as {{{better}}}, or "
+            f"{{{field}!s}} if that text is stable. A changed name is another lock, so stop the "
+            "old workers first"
+        )
+
+
+def _has_text_of(kind: type, base: type) -> bool:
+    return all(getattr(kind, it) is getattr(base, it) for it in ("__str__", "__format__"))
 
 
 def run_within(function: Any, context: Callable[[], AbstractContextManager[None]]) -> Any:

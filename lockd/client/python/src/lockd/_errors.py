@@ -1,5 +1,7 @@
 """A class for each kind of error, and some for specific errors that programs catch."""
 
+from __future__ import annotations
+
 import enum
 
 
@@ -13,6 +15,23 @@ class Outcome(enum.Enum):
     COMMITTED = "committed"
     # The work may have been committed. Read the data before you repeat it.
     UNKNOWN = "unknown"
+
+
+class Reason(enum.Enum):
+    """The cause of a lock's loss."""
+
+    # The session was not renewed before its deadline.
+    LEASE_RAN_OUT = "lease-ran-out"
+    # The cell has ended the session.
+    SESSION_ENDED = "session-ended"
+    # An operator has broken the lock.
+    BROKEN = "broken"
+    # The client was closed, or the program is ending.
+    CLOSED = "closed"
+    # The cell refuses this client's certificate, so the session could not be renewed.
+    CERTIFICATE_REFUSED = "certificate-refused"
+    # The limit `at_most` has passed.
+    HELD_TOO_LONG = "held-too-long"
 
 
 class Error(Exception):
@@ -58,12 +77,25 @@ class NoGateway(DefiniteError):
     """The connection leads to the database itself, so nothing would fence its writes."""
 
 
+class NoLock(DefiniteError):
+    """A wrapped pool has refused a statement outside both a lock's block and `without_locks`.
+
+    The statement was not run. The outcome is unknown, because lockd cannot tell to which job the
+    statement belongs, and that job may have committed other work.
+    """
+
+    outcome = Outcome.UNKNOWN
+
+
 class LockLost(DefiniteError):
     """The lock must not be relied on any more.
 
     `outcome` covers all fenced work in the `with` blocks that this error has left. `COMMITTED`
     may stand for a mere read, so check the data before you repeat or drop the work.
     """
+
+    # `None` if the program has released the lock, or only the database has reported the loss.
+    reason: Reason | None = None
 
     def __str__(self) -> str:
         return super().__str__() + _CONSEQUENCES[self.outcome]
@@ -79,9 +111,9 @@ _CONSEQUENCES = {
 }
 
 
-def lock_lost(message: str, outcome: Outcome) -> LockLost:
+def lock_lost(message: str, outcome: Outcome, reason: Reason | None = None) -> LockLost:
     error = LockLost(message)
-    error.outcome = outcome
+    error.outcome, error.reason = outcome, reason
     return error
 
 

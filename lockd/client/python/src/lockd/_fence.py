@@ -6,16 +6,18 @@ from importlib import import_module
 from typing import TypeVar
 
 from lockd._libraries import package_of
+from lockd._options import flag
 
 T = TypeVar("T")
 
 
-def fence(engine: T) -> T:
+def fence(engine: T, *, strict: bool = True) -> T:
     """Make each transaction of a SQLAlchemy engine present the tickets of its caller's locks.
 
-    Changes the engine, and returns it. The engine must connect to a gateway. Work without a lock
-    is not fenced, and gets no error. That includes a thread which a holder starts without
-    `Lock.lend`, and work under a shared lock.
+    Changes the engine, and returns it. The engine must connect to a gateway. It refuses a statement
+    outside both a lock's block and `without_locks` with `NoLock`. With `strict=False`, it treats
+    all work as if it were inside `without_locks`, so work that has lost its lock's context runs
+    unfenced.
 
     Call this while none of the engine's connections is in use. The driver can be psycopg, psycopg2,
     asyncpg, mysqlclient, PyMySQL, asyncmy or aiomysql.
@@ -30,5 +32,5 @@ def fence(engine: T) -> T:
             'ENGINE to "lockd.django.postgresql" or "lockd.django.mysql". For psycopg, import '
             "`ConnectionPool` or `AsyncConnectionPool` from `lockd.psycopg`"
         )
-    import_module("lockd._wrapper.sqlalchemy").install(engine)
+    import_module("lockd._wrapper.sqlalchemy").install(engine, strict=flag("strict", strict))
     return engine

@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Protocol
 
 from lockd import _lockd, _overdue
-from lockd._errors import Deadlock, Error, Outcome, lock_lost
+from lockd._errors import Deadlock, Error, LockLost, Outcome, Reason, lock_lost
 from lockd._lost import Lost
 from lockd._scope import Scope
 from lockd._waiting import wait, wait_async
@@ -19,6 +19,7 @@ from lockd._who import who
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from lockd._context import Binding
     from lockd._lockd import Held, Session
     from lockd._sessions import Sessions
     from lockd._who import Who
@@ -32,6 +33,8 @@ _SHARED = 1
 
 # Locks whose release waits for the end of a transaction, each with the scope that released it.
 _DEFERRED: dict[Hold, Scope] = {}
+# The locks that the program has not released. Garbage collection would otherwise release them.
+_UNRELEASED: set[Hold] = set()
 
 
 class Pin(Protocol):
@@ -73,6 +76,8 @@ class Hold:
         self.turn = 0
         # The lock names and the owner of the acquisition.
         self.request: object = None
+        # The binding that `acquire()` has made, which lasts until the release.
+        self.binding: Binding | None = None
         self._generation = _lockd.generation()
         # A byte of shared memory, which tells forked processes of the release.
         self._shared_end: mmap.mmap | None = None
@@ -99,6 +104,11 @@ class Hold:
         """The outcome that this lock's errors report: unknown if lockd saw no work under it."""
         return self.outcome if self.has_seen_work else Outcome.UNKNOWN
 
+    @property
+    def reason(self) -> Reason | None:
+        value = self.held.reason()
+        return None if value is None else Reason(value)
+
     @cached_property
     def permits_writes(self) -> bool:
         return not all(map(is_shared, self.held.ticket.split()))
@@ -122,6 +132,9 @@ class Hold:
         """Whether nothing defers the release any more."""
         return self.is_released and not (self._pins or self.test_cases)
 
+    def keep_until_release(self) -> None:
+        _UNRELEASED.add(self)
+
     def share_with_child(self) -> None:
         self.expose()
         if self._shared_end is None:
@@ -132,13 +145,17 @@ class Hold:
         has_parent_ended = self._shared_end is not None and bool(self._shared_end[0])
         return self.is_released or turn != self.turn or has_parent_ended
 
-    def take_again(self, releaser: Scope) -> bool:
+    def take_again(self, releaser: Scope, at_most: float | None) -> bool:
         """Cancel a release that only a test, or the caller's own wrapped transactions, defer."""
         pins = self._pins.copy()
         is_own = bool(pins) and all(not pin.is_explicit and pin.is_callers() for pin in pins)
-        if is_own and releaser.is_current():
+        is_own = is_own and releaser.is_current()
+        if not (is_own or self.is_kept_only_for_test):
+            return False
+        self.held.restart_limit(at_most)
+        if is_own:
             self.check_not_lost(self.outcome)
-        elif not self.is_kept_only_for_test or self.lost.is_set():
+        elif self.lost.is_set():
             return False
         # Of a test's threads, only the one that removes the entry gets the lock.
         if (scope := _DEFERRED.pop(self, None)) is None:
@@ -162,7 +179,7 @@ class Hold:
 
     def check_not_lost(self, outcome: Outcome) -> None:
         if (reason := self.lost.reason) is not None:
-            raise lock_lost(f"lock {self.name}: {reason}", outcome)
+            raise lock_lost(f"lock {self.name}: {reason}", outcome, self.reason)
 
     def expose(self) -> None:
         """Note that the ticket may be used on a connection where no commit is observed."""
@@ -177,6 +194,8 @@ class Hold:
         except Error as error:
             error.args = (f"lock {self.name}: {error.args[0]}", *error.args[1:])
             error.outcome = self.outcome_of_loss
+            if isinstance(error, LockLost):
+                error.reason = self.reason
             raise
 
     def release(self, *, waits: bool = True) -> None:
@@ -194,6 +213,7 @@ class Hold:
     def _begin_release(self) -> bool:
         """Return whether the caller must now release the lock and await the confirmation."""
         self.is_released = True
+        _UNRELEASED.discard(self)
         if self.is_inherited:
             return False
         if self._shared_end is not None:
@@ -254,11 +274,15 @@ def is_shared(ticket: str) -> bool:
     return base64.urlsafe_b64decode(ticket.partition(".")[2] + "==")[_MODE_AT] == _SHARED
 
 
-def take_deferred(session: Session, request: object) -> Hold | None:
+def first_reason(holds: Iterable[Hold]) -> Reason | None:
+    return next(filter(None, (hold.reason for hold in holds)), None)
+
+
+def take_deferred(session: Session, request: object, at_most: float | None) -> Hold | None:
     """Return the lock of an equal request, if the caller's open transaction has kept it."""
     for hold, scope in _DEFERRED.copy().items():
         is_same = hold.session is session and hold.request == request
-        if is_same and hold.take_again(scope):
+        if is_same and hold.take_again(scope, at_most):
             return hold
     return None
 

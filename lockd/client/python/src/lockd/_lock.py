@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, overload
 
 from lockd import _events
-from lockd._context import F, lending
+from lockd._context import F, lending, unbinding
 from lockd._decorator import run_within
 from lockd._fencing import Fencing
 from lockd._waiting import wait, wait_async
@@ -68,7 +68,7 @@ class Lock(Fencing):
     def lend(self, function: Any = None) -> Any:
         """Bind the lock for wrapped pools, in a `with` block or in each call of a function.
 
-        Use it for other threads, and after `acquire()`. It neither keeps nor releases the lock.
+        Use it for other threads. It neither keeps nor releases the lock.
         """
         if function is None:
             return lending(self._hold, self._turn)
@@ -107,10 +107,12 @@ class Lock(Fencing):
         confirmation is awaited only for a lock that is known to be lost. In those cases, a loss
         that the client has not noticed yet is not reported.
         """
-        self._hold.release(waits=wait)
+        with unbinding(self._hold):
+            self._hold.release(waits=wait)
 
     async def arelease(self, *, wait: bool = True) -> None:
-        await self._hold.arelease(waits=wait)
+        with unbinding(self._hold):
+            await self._hold.arelease(waits=wait)
 
     def _own_hold(self) -> Hold:
         return self._hold

@@ -1,11 +1,9 @@
-"""Reports the loss of a lock, and its release by garbage collection."""
+"""Reports the loss of a lock."""
 
 from __future__ import annotations
 
 import inspect
-import logging
 import threading
-import warnings
 import weakref
 from typing import TYPE_CHECKING
 
@@ -70,20 +68,7 @@ class Lost:
         return not self._held.is_released and self.reason in (None, _ENDING)
 
     def __del__(self) -> None:
-        # The `Lock` refers to this object, so when this object is collected, nothing else refers to
-        # the held lock.
         _ALL.pop(id(self), None)
-        if ending.is_set() or not self._is_held():
-            return
-        message = (
-            f"lock {self._held.tokens[0][0]} was released by garbage collection: keep a reference "
-            "to it and call `release()`, or use a `with` block"
-        )
-        try:
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
-        except RuntimeWarning:
-            # Log instead if warnings are configured as errors, because a finalizer cannot raise.
-            logging.getLogger("lockd").warning(message)
 
 
 # Unlike a `WeakSet`, a dictionary can be copied while other threads add to it.

@@ -29,6 +29,7 @@ class Options(TypedDict, total=False):
     # Gives the lock up this long after its grant, even if the program hangs: no limit unless set.
     # The lock is then lost, and the work is not interrupted. Unfenced work can overlap with the
     # next holder's, and a commit in flight can take effect until that holder presents its ticket.
+    # If an open transaction has kept the lock, each acquisition sets or removes the limit again.
     at_most: float | timedelta | None
     # Keeps the lock unavailable for this long after its holder's session has expired. A release
     # skips the delay, so this does not go together with `at_most`.
@@ -66,8 +67,7 @@ def check_options(options: Options) -> dict[str, Any]:
         # Accept `wait=False` as no wait: unlike `True`, it has only one possible meaning.
         given["wait"] = 0
     checked = _check(given, list(Options.__annotations__))
-    if not isinstance(waits := checked.get("wait_for_release", True), bool):
-        raise TypeError(f"`wait_for_release` takes True or False, not {waits!r}")
+    flag("wait_for_release", checked.get("wait_for_release", True))
     reentries = count("reentries", checked.get("reentries", 1))
     if reentries != 1 and checked.get("owner") is None:
         raise InvalidArgument("`reentries` has no effect without `owner`: name the owner too")
@@ -97,6 +97,12 @@ def count(name: str, value: int) -> int:
         raise TypeError(f"`{name}` takes an integer, not {value!r}")
     if not 0 <= value < 2**32:
         raise InvalidArgument(f"`{name}` is {value}, which is out of range (0 to {2**32 - 1})")
+    return value
+
+
+def flag(name: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise TypeError(f"`{name}` takes True or False, not {value!r}")
     return value
 
 

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from lockd._errors import Error, LockLost, NoGateway, Outcome, UnknownError, lock_lost
+from lockd._hold import first_reason
 from lockd._libraries import MYSQL, package_of
 
 if TYPE_CHECKING:
@@ -89,7 +90,8 @@ def no_gateway(database: str = "this database") -> NoGateway:
 def stopped_by_fence(holds: list[Hold], error: BaseException, outcome: Outcome) -> LockLost:
     names = ", ".join(dict.fromkeys(hold.name for hold in holds))
     what = "refused a stale ticket" if is_stale(error) else "ended the session of an earlier holder"
-    return lock_lost(f"lock {names}: the fence has {what}, because the lock was lost", outcome)
+    message = f"lock {names}: the fence has {what}, because the lock was lost"
+    return lock_lost(message, outcome, first_reason(holds))
 
 
 def lock_lost_and_driver_error(hold: Hold, error: BaseException) -> BaseException:
@@ -127,7 +129,7 @@ def _combine(own: Error, error: BaseException) -> BaseException:
     kind.__reduce__ = lambda _: own.__reduce__()
     both: BaseException = type(error).__new__(kind)
     both.args = error.args
-    vars(both).update(vars(error), outcome=own.outcome)
+    vars(both).update(vars(error) | vars(own), outcome=own.outcome)
     return both
 
 

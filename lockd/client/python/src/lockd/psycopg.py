@@ -2,6 +2,9 @@
 
     from lockd.psycopg import ConnectionPool  # in place of psycopg_pool's
 
+A pool refuses a statement outside both a lock's block and `without_locks` with `NoLock`. With
+`strict=False`, it treats all work as if it were inside `without_locks`.
+
 The callbacks `configure`, `check` and `reset` get the bare connection, which presents no ticket.
 """
 
@@ -13,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import psycopg_pool
 
 from lockd._libraries import require_supported
+from lockd._options import flag
 from lockd._proxy import Proxy
 from lockd._wrapper.drivers import wrap
 
@@ -22,15 +26,45 @@ require_supported("psycopg_pool")
 
 
 if TYPE_CHECKING:
-    # The types of these classes depend on the version of the pool.
-    from psycopg_pool import AsyncConnectionPool, ConnectionPool
+    from psycopg import AsyncConnection, Connection
+    from psycopg.rows import TupleRow
+    from typing_extensions import TypeVar
+
+    # The pools of psycopg_pool 3.1 are not generic, so only type checkers see these classes.
+    C = TypeVar("C", bound=Connection[Any], default=Connection[TupleRow])
+    A = TypeVar("A", bound=AsyncConnection[Any], default=AsyncConnection[TupleRow])
+
+    class ConnectionPool(psycopg_pool.ConnectionPool[C]):
+        def __init__(
+            self,
+            conninfo: Any = "",
+            *,
+            strict: bool = True,
+            connection_class: type[C] = ...,
+            **options: Any,
+        ) -> None: ...
+
+    class AsyncConnectionPool(psycopg_pool.AsyncConnectionPool[A]):
+        def __init__(
+            self,
+            conninfo: Any = "",
+            *,
+            strict: bool = True,
+            connection_class: type[A] = ...,
+            **options: Any,
+        ) -> None: ...
+
 else:
 
     class ConnectionPool(psycopg_pool.ConnectionPool):
         __class_getitem__: Any = classmethod(GenericAlias)
 
+        def __init__(self, *arguments: Any, strict: bool = True, **options: Any) -> None:
+            self._lockd_strict = flag("strict", strict)
+            super().__init__(*arguments, **options)
+
         def getconn(self, timeout: float | None = None) -> Any:
-            return wrap(super().getconn(timeout))
+            return wrap(super().getconn(timeout), strict=self._lockd_strict)
 
         def putconn(self, conn: Any) -> None:
             super().putconn(_returned(conn))
@@ -38,8 +72,12 @@ else:
     class AsyncConnectionPool(psycopg_pool.AsyncConnectionPool):
         __class_getitem__: Any = classmethod(GenericAlias)
 
+        def __init__(self, *arguments: Any, strict: bool = True, **options: Any) -> None:
+            self._lockd_strict = flag("strict", strict)
+            super().__init__(*arguments, **options)
+
         async def getconn(self, timeout: float | None = None) -> Any:
-            return wrap(await super().getconn(timeout))
+            return wrap(await super().getconn(timeout), strict=self._lockd_strict)
 
         async def putconn(self, conn: Any) -> None:
             await super().putconn(_returned(conn))

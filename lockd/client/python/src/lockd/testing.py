@@ -45,8 +45,9 @@ class Cell:
     """Three real nodes in memory, without network, files or certificates.
 
     No gateway accepts its tickets. So wrapped pools and `lock.fenced(..)` present none, work
-    without a gateway, and still refuse the work of a lost lock. That tests the client's check, and
-    not the database's fence. The cell's clock, on which `at_most` counts, follows real time.
+    without a gateway, and still refuse the work of a lost lock, and work outside both a lock and
+    `without_locks`. That tests the client's check, and not the database's fence. The cell's clock,
+    on which `at_most` counts, follows real time.
     """
 
     def __init__(self) -> None:

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, TypeVar
 
 from lockd._carried import Joined
 from lockd._coroutines import run
-from lockd._errors import InvalidArgument
 from lockd._refusals import is_interruption, is_stale
 
 if TYPE_CHECKING:
@@ -23,22 +22,18 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class NeedsAutocommit(InvalidArgument):
-    """PostgreSQL has refused DDL or maintenance in the short transaction, so it may be repeated."""
-
-
 class Call:
     """One call of the driver. Under asyncio, it can also be an `async with` block."""
 
     def __init__(
-        self, fence: Fence, statement: object, *, is_batch: bool = False, is_repeated: bool = False
+        self, fence: Fence, statement: object, *, is_batch: bool = False, is_stream: bool = False
     ) -> None:
         self._fence = fence
         self.statement = statement
         self.is_batch = is_batch
-        # Whether the statement has raised `NeedsAutocommit`, and now runs outside a transaction.
-        self.is_repeated = is_repeated
-        # The kind is determined only if a lock is involved.
+        # Whether the program reads the rows while the statement runs, and may stop at any row.
+        self.is_stream = is_stream
+        # The kind is determined only if the statement may need a ticket or a refusal.
         self.kind: Kind | None = None
         # Whether the fence has begun a transaction for this call.
         self.is_short = False
@@ -56,9 +51,7 @@ class Call:
             except BaseException as error:
                 fence.unsettled = self
                 run(self.settle(error))
-                if not isinstance(error, NeedsAutocommit):
-                    raise
-            return Call(fence, self.statement, is_repeated=True).run(action)
+                raise
 
     async def run_async(self, action: Callable[[], Awaitable[T]]) -> T:
         try:
@@ -66,9 +59,7 @@ class Call:
                 return await action()
         except BaseException as error:
             await self.settle(error)
-            if not isinstance(error, NeedsAutocommit):
-                raise
-        return await Call(self._fence, self.statement, is_repeated=True).run_async(action)
+            raise
 
     def run_generator(self, action: Callable[[], Iterator[T]]) -> Iterator[T]:
         with self._fence.wire.thread_turn:

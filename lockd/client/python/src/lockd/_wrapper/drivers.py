@@ -13,10 +13,14 @@ from lockd._wrapper.mysql import MysqlFence
 from lockd._wrapper.wire import SqliteWire, Wire
 
 
-def wrap(connection: Any) -> Any:
+def wrap(connection: Any, *, strict: bool) -> Any:
     """Return the object to use in place of a connection. Its `lockd_fence` is the `Fence`."""
-    if hasattr(connection, "lockd_fence"):
-        return connection
+    wrapped = connection if hasattr(connection, "lockd_fence") else _stand_in(connection)
+    wrapped.lockd_fence.carried.is_strict = strict
+    return wrapped
+
+
+def _stand_in(connection: Any) -> Any:
     package = package_of(connection)
     require_supported(package)
     if package in ("psycopg", "psycopg2"):

@@ -12,7 +12,7 @@ from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
 from lockd._carried import Carried, refusal
-from lockd._context import bound, outlived
+from lockd._context import bound, runs_unfenced
 from lockd._errors import InvalidArgument, LockLost, NoGateway, Outcome
 from lockd._hold import due_releases
 from lockd._refusals import (
@@ -57,15 +57,15 @@ class Fence:
         # A call whose cleanup was interrupted too, so that the cleanup is still due.
         self.unsettled: Call | None = None
 
-    def call(self, statement: object, *, is_batch: bool = False) -> Call:
+    def call(self, statement: object, *, is_batch: bool = False, is_stream: bool = False) -> Call:
         """Prepare a driver's call that sends a statement, or one of a `Kind`."""
-        return Call(self, statement, is_batch=is_batch)
+        return Call(self, statement, is_batch=is_batch, is_stream=is_stream)
 
     def is_needed(self) -> bool:
         carried = self.carried
         has_guests = carried.guests and any(guest.holds for guest in carried.guests)
-        has_locks = not self.is_paused and (bound() or outlived())
-        return bool(carried.presented or has_guests or has_locks)
+        is_plain = self.is_paused or runs_unfenced(strict=carried.is_strict)
+        return bool(carried.presented or has_guests or not is_plain)
 
     def must_be_discarded(self) -> bool:
         """Return whether the pool must not use the connection again once it has it back."""
@@ -73,9 +73,11 @@ class Fence:
         return self.is_broken or (self.carried.has_met_loss and type(self) is not Fence)
 
     def bypass(self, what: str) -> None:
-        """Refuse a call that cannot be fenced, unless its caller holds no lock."""
-        if bound() and not self.is_paused:
-            raise cannot_fence(what)
+        """Refuse a call that cannot be fenced, unless its caller may work without a lock."""
+        if not self.is_paused:
+            if bound():
+                raise cannot_fence(what)
+            self.carried.check_context(has_locks=bool(self.carried.holds))
         if self.carried.presented:
             # The call may end the transaction that a lock has joined.
             self.carried.is_in_doubt = True
@@ -290,8 +292,8 @@ class Fence:
             raise no_gateway("SQLite")
 
 
-def cannot_fence(what: str, kind: type[InvalidArgument] = InvalidArgument) -> InvalidArgument:
-    return kind(
+def cannot_fence(what: str) -> InvalidArgument:
+    return InvalidArgument(
         f"a wrapped pool cannot fence {what}: run it on a connection that logs in with "
         "`lock.login(url)`, or without the lock's protection in `with lockd.without_locks()`"
     )

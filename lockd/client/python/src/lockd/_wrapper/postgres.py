@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from lockd._errors import Outcome
+from typing import TYPE_CHECKING
+
 from lockd._refusals import sqlstate_of
 from lockd._tickets import SET_CONFIG, Secret, accepted_passes
-from lockd._wrapper.call import Call, NeedsAutocommit
 from lockd._wrapper.fence import Fence, cannot_fence
 from lockd._wrapper.statements import Kind
 from lockd._wrapper.wire import Status
+
+if TYPE_CHECKING:
+    from lockd._wrapper.call import Call
 
 # The SQLSTATEs of a statement such as VACUUM, and of a procedure that commits, in a transaction.
 _IN_TRANSACTION = "25001"
@@ -18,24 +21,11 @@ _SHOW_LEVEL = "SHOW transaction_isolation"
 
 
 class PostgresFence(Fence):
-    async def before(self, call: Call) -> None:
-        await super().before(call)
-        if call.is_repeated and call.is_short:
-            # The gateway has accepted the tickets just now. The statement runs without them, and
-            # can leave effects even if it fails. Its locks stay held until it ends.
-            await self.wire.execute("COMMIT")
-            call.is_short = self.carried.is_short = False
-            self.carried.record(Outcome.UNKNOWN)
-            self.carried.is_committing = True
-
     async def after(self, call: Call, error: BaseException | None) -> None:
         await super().after(call, error)
         state = sqlstate_of(error) if call.is_short and error is not None else None
         if state in (_IN_TRANSACTION, _ENDS_TRANSACTION):
-            what = f"a statement that needs autocommit ({error})"
-            if state == _IN_TRANSACTION and self._may_repeat(call):
-                raise cannot_fence(what, NeedsAutocommit) from error
-            raise cannot_fence(what) from error
+            raise cannot_fence(f"a statement that needs autocommit ({error})") from error
 
     async def _prepare(self, call: Call) -> bool:
         wire = self.wire
@@ -74,14 +64,7 @@ class PostgresFence(Fence):
             raise cannot_fence(
                 "an autocommit pipeline (use `transaction()`, or turn autocommit off)"
             )
+        if call.is_stream:
+            # If the program stops early, a finalizer commits, and cannot report a refusal.
+            raise cannot_fence("`stream()` outside a transaction (use `transaction()`)")
         await super()._begin_short(call)
-
-    def _may_repeat(self, call: Call) -> bool:
-        """Return whether a statement that got SQLSTATE 25001 may run again without its tickets.
-
-        Only DDL and maintenance may. A text that writes rows can get that error too.
-        """
-        text = self.wire.text(call.statement)
-        if text is None or call.is_batch or call.is_repeated:
-            return False
-        return self.dialect.kinds(text) == [Kind.DEFINITION]

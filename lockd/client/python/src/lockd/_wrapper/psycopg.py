@@ -152,7 +152,7 @@ class _Cursor(dbapi.Cursor):
         yield from self.lockd_fence.call(statement_in(arguments, options)).run_generator(copying)
 
     def stream(self, *arguments: object, **options: object) -> Iterator[Any]:
-        call = self.lockd_fence.call(statement_in(arguments, options))
+        call = self.lockd_fence.call(statement_in(arguments, options), is_stream=True)
         yield from call.run_generator(lambda: self.lockd_driver.stream(*arguments, **options))
 
     def results(self) -> Iterator[Any]:
@@ -177,7 +177,7 @@ class _AsyncCursor(dbapi.Cursor):
             yield copy
 
     async def stream(self, *arguments: object, **options: object) -> AsyncIterator[Any]:
-        async with self.lockd_fence.call(statement_in(arguments, options)):
+        async with self.lockd_fence.call(statement_in(arguments, options), is_stream=True):
             rows = self.lockd_driver.stream(*arguments, **options)
             try:
                 async for row in rows:

@@ -17,7 +17,7 @@ from sqlalchemy import event
 from sqlalchemy.engine import Engine
 from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
 
-from lockd._context import bound
+from lockd._context import runs_unfenced
 from lockd._errors import InvalidArgument
 from lockd._libraries import require_supported
 from lockd._wrapper import drivers, sqlalchemy_async, sqlalchemy_sessions
@@ -25,13 +25,18 @@ from lockd._wrapper import drivers, sqlalchemy_async, sqlalchemy_sessions
 _DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pymysql", "mysqldb", "asyncmy", "aiomysql")
 
 
-def install(target: Any) -> None:
+def install(target: Any, *, strict: bool) -> None:
     engine = getattr(target, "sync_engine", target)
     if not isinstance(engine, Engine):
         raise TypeError(f"`lockd.fence` cannot wrap {type(target)}: pass its engine")
     # The engines that `execution_options` returns share their dialect and their pool.
     dialect = engine.dialect
     if dialect in sqlalchemy_sessions.wrapped_dialects:
+        if sqlalchemy_sessions.wrapped_dialects[dialect] != strict:
+            raise InvalidArgument(
+                f"this engine is already wrapped with `strict={not strict}`: call `lockd.fence` "
+                "once, or create a second engine"
+            )
         return
     _check(engine)
     is_shared = isinstance(engine.pool, (StaticPool, SingletonThreadPool))
@@ -41,7 +46,8 @@ def install(target: Any) -> None:
         connection = record.dbapi_connection
         if is_async and not hasattr(connection, "lockd_fence"):
             connection = sqlalchemy_async.wrap(connection, driver)
-        connection = record.dbapi_connection = pooled.dbapi_connection = drivers.wrap(connection)
+        connection = drivers.wrap(connection, strict=strict)
+        record.dbapi_connection = pooled.dbapi_connection = connection
         connection.lockd_fence.is_paused = False
 
     def check_in(connection: object, record: Any) -> None:
@@ -49,8 +55,15 @@ def install(target: Any) -> None:
         if fence and (fence.is_broken if is_shared else fence.must_be_discarded()):
             record.invalidate()
 
+    def require_wrapped(connection: Any, *_: object) -> None:
+        if not (hasattr(connection.connection, "lockd_fence") or runs_unfenced(strict=strict)):
+            raise InvalidArgument(
+                "this connection is not wrapped, so its work would be unfenced: call `lockd.fence` "
+                "directly after `create_engine`"
+            )
+
     event.listen(engine, "checkout", check_out)
-    event.listen(engine, "before_cursor_execute", _require_wrapped)
+    event.listen(engine, "before_cursor_execute", require_wrapped)
     # A connection of a shared pool may still have other users when one returns it.
     if not is_shared:
         event.listen(engine, "reset", _pause, insert=True)
@@ -60,7 +73,7 @@ def install(target: Any) -> None:
     event.listen(engine, "close_detached", _close)
     if driver == "psycopg2":
         event.listen(engine, "do_connect", _connect_psycopg2)
-    sqlalchemy_sessions.watch(dialect)
+    sqlalchemy_sessions.watch(dialect, strict=strict)
 
 
 def _check(engine: Engine) -> None:
@@ -74,14 +87,6 @@ def _check(engine: Engine) -> None:
     if isinstance(engine.pool, QueuePool) and engine.pool.checkedout():
         raise InvalidArgument(
             "this engine has connections in use, which would stay unfenced: call `lockd.fence` "
-            "directly after `create_engine`"
-        )
-
-
-def _require_wrapped(connection: Any, *_: object) -> None:
-    if bound() and not hasattr(connection.connection, "lockd_fence"):
-        raise InvalidArgument(
-            "this connection is not wrapped, so its work would be unfenced: call `lockd.fence` "
             "directly after `create_engine`"
         )
 

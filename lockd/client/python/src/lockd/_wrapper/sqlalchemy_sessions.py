@@ -19,15 +19,16 @@ if TYPE_CHECKING:
     from lockd._hold import Hold
     from lockd._wrapper.wire import Wire
 
-wrapped_dialects: weakref.WeakSet[object] = weakref.WeakSet()
+# The dialects of the wrapped engines, each with its engine's option `strict`.
+wrapped_dialects: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionary()
 
 # Weak references to the sessions that this context has used, each with its thread or task.
 _USED: ContextVar[tuple[tuple[Any, Any], ...]] = ContextVar("lockd_sessions", default=())
 _UNFLUSHED: weakref.WeakKeyDictionary[orm.Session, _Unflushed] = weakref.WeakKeyDictionary()
 
 
-def watch(dialect: object) -> None:
-    wrapped_dialects.add(dialect)
+def watch(dialect: object, *, strict: bool) -> None:
+    wrapped_dialects[dialect] = strict
     if _join_changes not in on_unbind:
         on_unbind.append(_join_changes)
         event.listen(orm.Session, "after_transaction_create", _note_use)

@@ -8,7 +8,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 from lockd._coroutines import run
-from lockd._errors import InvalidArgument
+from lockd._errors import InvalidArgument, NoLock
 from lockd._proxy import Proxy
 from lockd._wrapper.subclasses import (
     PUBLIC,
@@ -114,7 +114,7 @@ def _refusing(fence: Fence, what: str, method: Any, *, rolls_back: bool = False)
     def call(*arguments: object, **options: object) -> object:
         try:
             fence.bypass(what)
-        except InvalidArgument:
+        except (InvalidArgument, NoLock):
             if rolls_back:
                 run(fence.roll_back(is_short=False))
             raise

@@ -22,8 +22,6 @@ class Kind(enum.Enum):
     QUERY = enum.auto()
     SAVEPOINT = enum.auto()
     LOCK = enum.auto()
-    # PostgreSQL's DDL and maintenance are writes, of which some cannot run in a transaction.
-    DEFINITION = enum.auto()
     # MySQL commits around DDL and before it locks tables, and a procedure may commit.
     DDL = enum.auto()
     LOCK_TABLES = enum.auto()
@@ -109,7 +107,6 @@ class Dialect:
 
 def combined(kinds: list[Kind]) -> Kind:
     """Return the kind of a call that sends these statements."""
-    kinds = [Kind.WRITE if it is Kind.DEFINITION else it for it in kinds]
     if len(kinds) == 1:
         return kinds[0]
     if all(it is Kind.SETTING for it in kinds):
@@ -127,7 +124,6 @@ POSTGRES = Dialect(
     QUERY="select",
     SAVEPOINT="savepoint",
     LOCK="lock",
-    DEFINITION="create|alter|drop|reindex|vacuum|cluster",
     BEGIN="begin|start",
     COMMIT="commit|end|prepare transaction",
     MAY_DROP_TICKETS="rollback(?: work| transaction)? to|reset all|(?:re)?set(?: local)? fence",

@@ -5,6 +5,13 @@
 For another backend, such as PostGIS, put `FenceMixin` first among a `DatabaseWrapper`'s bases.
 The driver can be psycopg, psycopg2, mysqlclient or PyMySQL.
 
+Requests and management commands count as `without_locks`, and the threads that they start do not.
+With `"LOCKD_STRICT": False` in a database's settings, all work on that database counts so.
+
+Django loads the default database's backend at its start, and others at their first use, which is
+too late to notice the running request. So if only other databases have this engine, also add
+`"lockd.django"` to `INSTALLED_APPS`.
+
 With `ATOMIC_REQUESTS`, a view's lock stays held until the request's transaction ends.
 
 To lock the command of an installed app, subclass its `Command` in a file of the same name, and call
@@ -22,8 +29,10 @@ from lockd._context import bound, without_locks
 from lockd._django_tests import KeptGrants
 from lockd._errors import LockLost
 from lockd._libraries import require_supported
+from lockd._options import flag
 from lockd._proxy import Proxy, unwrapped
 from lockd._wrapper import drivers
+from lockd.django import _backups, _entry_points
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -33,6 +42,7 @@ __all__ = ["FenceMixin"]
 _db = import_module("django.db")
 _atomic = import_module("django.db.transaction").atomic
 require_supported("django")
+_entry_points.watch()
 
 # Django has no type annotations.
 _Base: Any = object
@@ -43,11 +53,20 @@ class FenceMixin(_Base):  # type: ignore[misc]
 
     connection: Any
 
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._is_strict = flag("LOCKD_STRICT", self.settings_dict.get("LOCKD_STRICT", True))
+        _backups.register(self.settings_dict.get("ENGINE"), type(self))
+
+    def ensure_connection(self) -> None:
+        _entry_points.mark_if_entry_thread()
+        super().ensure_connection()
+
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         if self.Database.__name__ == "psycopg2":
             conn_params = dict(conn_params)
             drivers.prepare_psycopg2(conn_params)
-        return drivers.wrap(super().get_new_connection(conn_params))
+        return drivers.wrap(super().get_new_connection(conn_params), strict=self._is_strict)
 
     def connect(self) -> None:
         with without_locks():

@@ -1,0 +1,37 @@
+"""Gives Django's requests and management commands the mark of `without_locks`.
+
+The mark is in the context, which an ASGI server may reset, and which Django may copy for a signal's
+receivers. So the threads are remembered too, and mark the context in which they use a database.
+"""
+
+from __future__ import annotations
+
+import threading
+from importlib import import_module
+from weakref import WeakSet
+
+from lockd._context import forget_ended, mark
+
+# The name of the thread in which `runserver` runs its command, beside the reloader.
+_RUNSERVER = "django-main-thread"
+
+# Under ASGI, each request has a thread of its own for its signals and its use of the database.
+_REQUEST_THREADS: WeakSet[threading.Thread] = WeakSet()
+
+
+def watch() -> None:
+    import_module("django.core.signals").request_started.connect(_begin_request)
+    mark_if_entry_thread()
+
+
+def mark_if_entry_thread() -> None:
+    thread = threading.current_thread()
+    if thread is threading.main_thread() or thread.name == _RUNSERVER or thread in _REQUEST_THREADS:
+        mark()
+
+
+def _begin_request(**_: object) -> None:
+    _REQUEST_THREADS.add(threading.current_thread())
+    # Running blocks stay, because a lock's holder may call a view through Django's test client.
+    forget_ended()
+    mark()
