@@ -96,7 +96,7 @@ const LOAD = `
     const insert = (table) => pool.query(\`INSERT INTO \${table} VALUES ($1)\`, [params.id]);
     const job = async () => {
       await insert('items');
-      audits.push(sleep(5).then(() => insert('plain_items')));
+      audits.push(sleep(5).then(() => insert('plain_items')).catch(() => false));
     };
     await (body.isLocked ? client.withLock('items/' + (params.id % 3), {}, job) : insert('plain_items'));
     response.end('ok');
@@ -120,7 +120,7 @@ const LOAD = `
     }
   };
   await Promise.all(Array.from({ length: 12 }, load));
-  const audited = (await Promise.allSettled(audits)).filter((it) => it.status === 'fulfilled');
+  const audited = (await Promise.all(audits)).filter(Boolean);
   console.log(served, audited.length);
   server.close().closeAllConnections();
   await pool.end();
