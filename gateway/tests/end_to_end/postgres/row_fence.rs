@@ -447,8 +447,10 @@ async fn admissions_do_not_plan_their_statements_again() {
         .batch_execute("create extension pg_stat_statements")
         .await
         .unwrap();
+    // `fence.identify` belongs to each login, and is no part of an admission.
     let most = "select plans, query from pg_stat_statements
-                 where not toplevel and calls >= 49 order by plans desc limit 1";
+                 where not toplevel and calls >= 49 and query not like '%identify.started%'
+                 order by plans desc limit 1";
     let most = admin.query_one(most, &[]).await.unwrap();
     assert!(most.get::<_, i64>(0) < 20, "{}", most.get::<_, &str>(1));
 }
