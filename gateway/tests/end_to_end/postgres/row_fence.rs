@@ -435,20 +435,19 @@ async fn admissions_do_not_plan_their_statements_again() {
     let server = start_server_with(|options| options.settings.extend(settings.map(String::from)));
     let bed = Bed::on(server.into()).await;
     let (gateway, admin) = (bed.gateway().await, bed.admin().await);
-    let (app, mut holders) = (bed.app(&gateway).await, Vec::new());
-    for token in 1..=50 {
-        holders.push(
-            bed.holder(gateway.address, &[(&format!("stock/{token}"), token)])
-                .await,
+    let holders = [bed.app(&gateway).await, bed.app(&gateway).await];
+    for (token, holder) in (1..=100).zip(holders.iter().cycle()) {
+        assert_eq!(
+            attempt(holder, &present(&[("orders/1", token)])).await,
+            "ok"
         );
-        assert_eq!(attempt(&app, &present(&[("orders/1", token)])).await, "ok");
     }
     admin
         .batch_execute("create extension pg_stat_statements")
         .await
         .unwrap();
     let most = "select plans, query from pg_stat_statements
-                 where not toplevel and calls >= 49 order by plans desc limit 1";
+                 where not toplevel and calls >= 99 order by plans desc limit 1";
     let most = admin.query_one(most, &[]).await.unwrap();
     assert!(most.get::<_, i64>(0) < 20, "{}", most.get::<_, &str>(1));
 }

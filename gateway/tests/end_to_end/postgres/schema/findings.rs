@@ -9,6 +9,7 @@ use lockd_testbed::postgres;
 
 use self::Class::{Harmless, Note, Stops};
 use super::{assert_no_problem, code, installed, parsed, rule, run, text_with, try_install};
+use crate::common::flood::mutate;
 use crate::common::{Bed, certificate, connect, start_server, start_server_with};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -173,15 +174,16 @@ async fn each_finding_stops_the_service_or_is_harmless() {
     assert_found(&changed, Harmless, "the pooler cannot be reached").await;
     assert_found(&changed, Note, "through a pooler").await;
 
-    // Test an earlier version's fence without a rule that gives each row its own lock: that fence
-    // cannot enforce such a rule on every PostgreSQL release.
+    // Release 0.10.0 has revision 9.
+    let config = parsed(&bed, &text_with(&bed, &rules));
+    mutate(&bed, "is_guarded", "-- revision", "-- revision 9, not").await;
+    assert_found(&config, Harmless, "revision 9").await;
     run(
         &admin,
         "comment on schema fence is 'lockd fence, version 4'",
     )
     .await;
-    let by_table = parsed(&bed, &text_with(&bed, &rule("orders", "orders/%")));
-    assert_found(&by_table, Harmless, "version 4").await;
+    assert_found(&config, Stops, "version 4").await;
 }
 
 #[tokio::test]
