@@ -136,8 +136,8 @@ for (const [version, module] of Object.entries({ newest: mysql, lowest: lowestMy
         assert.equal((await read(db, many).take(1).toArray()).length, 1);
         await db.promise().commit();
       });
-      const stored = read(pool, `SELECT id FROM items WHERE id >= ${lastItem - 2}`);
-      assert.deepEqual(await stored.toArray(), [[lastItem]]);
+      const sql = `SELECT id FROM items WHERE id >= ${lastItem - 2}`;
+      assert.deepEqual((await pool.promise().query({ sql, rowsAsArray: true }))[0], [[lastItem]]);
     });
 
     test('a method that is assigned to a pool or connection is fenced', async (test) => {
