@@ -100,7 +100,8 @@ function refuseSplit(grant: Grant, target: object): void {
     throw new InvalidArgument(
       `lock ${grant.name}: \`fenced\` got the pool inside the \`fenced\` block of lock ` +
         `${outer.lock}: pass the outer block's object to join its transaction, or call \`fenced\` ` +
-        'in `withoutLocks` for a transaction of its own',
+        'in `withoutLocks` for a transaction of its own (in a shared queue, wrap each job in ' +
+        '`AsyncResource.bind`)',
     );
   }
 }

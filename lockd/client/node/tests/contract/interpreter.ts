@@ -1,6 +1,7 @@
 /** Runs the programs of `lockd/client/contract`, directly or under `fenced`. */
 
 import assert from 'node:assert/strict';
+import { AsyncResource } from 'node:async_hooks';
 import { once } from 'node:events';
 import { type Client, type Lock, LockdError } from 'lockd';
 import { breakLock } from '../cell.js';
@@ -246,12 +247,8 @@ export class Run {
   }
 }
 
-/** Runs a request as a queue does: in the async context of the block that wakes the queue. */
-function unrelated(request: () => Promise<unknown>): Promise<unknown> {
-  return new Promise((resolve, reject) => {
-    request().then((result) => resolve(result), reject);
-  });
-}
+/** Runs a request as a queue with `AsyncResource.bind` does: in a context outside the block. */
+const unrelated = AsyncResource.bind((request: () => Promise<unknown>) => request());
 
 export async function lose(lock: Lock): Promise<void> {
   await Promise.all([once(lock.lost, 'abort'), breakLock(lock.name, '--now')]);
