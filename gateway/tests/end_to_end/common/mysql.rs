@@ -200,11 +200,6 @@ impl MysqlBed {
         }
     }
 
-    /// Builds the statement that presents tickets for this test database's locks.
-    pub fn show(&self, tickets: &[(&str, u64)]) -> String {
-        format!("set @fence_ticket = '{}'", self.tickets(tickets))
-    }
-
     /// Builds the statement that presents tickets for one transaction.
     pub fn present(&self, tickets: &[(&str, u64)]) -> String {
         let tickets = self.tickets(tickets);
