@@ -26,6 +26,8 @@ for value in ("by the pool", "after a reset"):
         write(conn, value)
 holder = pool.get_connection()
 with holder.cursor() as cursor:
+    cursor.execute(UPDATE, ("with a plain cursor",))
+    holder.commit()
     connector.connect(user=NEWER_USER, **LOGIN).close()
     try:
         cursor.execute(UPDATE, ("late",))
