@@ -163,6 +163,7 @@ class Run:
     async def plain(self, statement: Any) -> None:
         await self.library.plain(statement)
 
+    @lockd.without_locks
     async def unlocked_request(self) -> None:
         self.events["tries without lock"].append(None)
         try:

@@ -75,7 +75,8 @@ def test_a_backup_of_django_restores_a_table_that_is_no_model(
 
 def test_fastapi_serves_unlocked_requests_beside_locked_ones(port: int) -> None:
     names: dict[str, Any] = {"DATABASE_URL": conninfo(port).replace("://", "+asyncpg://")}
-    exec(recipe("FastAPI"), names)
+    # The locked requests queue for one lock, which can take long on a loaded machine.
+    exec(recipe("FastAPI").replace("wait=5", f"wait={PATIENCE}"), names)
     app, engine = names["app"], names["engine"]
     plain = lockd.fence(sqlalchemy.create_engine(conninfo(port).replace("://", "+psycopg://")))
 

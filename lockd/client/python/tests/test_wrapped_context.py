@@ -322,7 +322,7 @@ def test_an_engine_keeps_its_own_way_to_connect(way: str) -> None:
         lockd.fence(engine)
     if "listener" in way:
         sqlalchemy.event.listen(engine, "do_connect", lambda *_: own)
-    Base.metadata.create_all(engine)
+    lockd.without_locks(Base.metadata.create_all)(engine)
     with closing(own), client.lock("job") as lock:
         put(lockd.fence(engine), 1)
         assert own.execute("select id from orders").fetchall() == [(1,)]
