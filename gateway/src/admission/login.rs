@@ -5,8 +5,8 @@
 //! asks the cell whether that token is still granted. The answer replaces the signature of a
 //! ticket, which would not fit into MySQL's 96 bytes for a user name.
 //!
-//! A session may also log in with *initial* tickets, in its start-up packet. These are verified like
-//! any other ticket, and then count as locks of the login.
+//! A session may also log in with *initial* tickets, in its start-up packet. These are verified
+//! like any other ticket, and then count as locks of the login.
 //!
 //! The usual admission follows, and fences all work of the connection. [`Session`] adds the login's
 //! locks to the tickets of each transaction, so no statement can remove them. If such an admission

@@ -30,7 +30,7 @@ const LOADS: &[Load] = &[
 
 const SCRIPT: &str = include_str!("statement.lua");
 
-/// The user who writes the guarded table, by a fenced login: sysbench cannot send a start-up ticket.
+/// The user who writes the guarded table, by a fenced login: sysbench has no start-up ticket.
 const HOLDER: &str = "holder";
 
 /// The number of rows in each benchmark table.

@@ -28,8 +28,8 @@ pub struct Drivers {
 
 impl Drivers {
     /// Runs each program with a holder's ticket and its successor's. The program prints the refusal
-    /// of the first after the second is admitted. The locks are named `prefix/program`; `server` has
-    /// the environment variables that locate the gateway.
+    /// of the first after the second is admitted. The locks are named `prefix/program`; `server`
+    /// has the environment variables that locate the gateway.
     pub fn try_all(&self, prefix: &str, server: &[(&str, &str)]) {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/drivers");
         let dir = outputs("drivers").join(self.directory);

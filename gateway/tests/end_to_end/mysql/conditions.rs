@@ -216,7 +216,8 @@ fn lookups() -> Vec<Case> {
     }
     for bound in [
         "update held set binding = true",
-        "update held set binding = true; update floor set floor = 10; delete from hw where lck > ''",
+        "update held set binding = true; update floor set floor = 10;
+         delete from hw where lck > ''",
     ] {
         cases.push(batch(&request(9002, 1, "a", 20), "-").given(bound));
         cases.push(admit("admit", "a", 9002, "busy").given(bound));

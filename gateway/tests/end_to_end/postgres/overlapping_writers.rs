@@ -75,7 +75,7 @@ async fn a_new_era_ends_an_open_transaction_in_both_modes() {
             false => bed.transaction_gateway(None).await,
         };
         let (admin, tickets) = (bed.admin().await, [("orders/1", token)]);
-        // A registration that binds outlasts such an era, because its successor would have ended it.
+        // A binding registration outlasts such an era, because its successor would have ended it.
         let mut old = match is_session_mode {
             true => Unbound::Registration.connect(&bed, &admin, &tickets).await,
             false => bed.raw_holder(gateway.address, &tickets).await,

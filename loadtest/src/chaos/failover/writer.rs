@@ -182,7 +182,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Closes a connection that has a start-up ticket, so that the next holder need not wait for it.
+    /// Closes a connection that has a start-up ticket, so that the next holder need not wait.
     pub(super) async fn close_bound_connection(&mut self) {
         if self.has_startup_tickets()
             && let Some(connection) = self.connection.take()

@@ -51,8 +51,8 @@ pub struct Pens {
 pub struct FencedWrites {
     /// The gateway's upstream: `embedded`, `postgres`, `mariadb` or `redis`.
     pub upstream: String,
-    /// Time from presenting the ticket until the write is answered, in microseconds. With a start-up
-    /// ticket, it includes the login and the logout.
+    /// Time from presenting the ticket until the write is answered, in microseconds. With a
+    /// start-up ticket, it includes the login and the logout.
     pub write_us: Latency,
     /// Write rate through the gateway while clients keep their locks, with the same ticket scope.
     pub lock_kept: Rate,

@@ -180,8 +180,8 @@ impl Checked {
 
     fn too_old(&mut self, found: &str) {
         let what = format!(
-            "this gateway needs the fence of 0.10.0 (version {VERSION}, revision {REVISION_MIN}) or \
-             a later one, and {found}; {}",
+            "this gateway needs the fence of 0.10.0 (version {VERSION}, revision {REVISION_MIN}) \
+             or a later one, and {found}; {}",
             Finding::UPGRADE
         );
         self.problem(what, INSTALL);

@@ -26,8 +26,8 @@ pub(crate) type Session = session::Session<Writer>;
 /// `fence.covers_connection`.
 const FENCED_REGISTRATIONS_FROM: i64 = 1 << 62;
 
-const NO_PIN: &str = "the fence in this database is missing, damaged, or older than that of release \
-                      0.10.0; run `gateway check`, and then `gateway install`";
+const NO_PIN: &str = "the fence in this database is missing, damaged, or older than that of \
+                      release 0.10.0; run `gateway check`, and then `gateway install`";
 
 /// A session's identity, and the state of its tickets in the fence.
 pub(crate) struct Writer {

@@ -61,9 +61,9 @@ impl Denial {
                 "this session has no ticket and may only read, and the statement could make it \
                  writable (FN002)",
                 None,
-                "Log in under a lock, or present its ticket at the start of the transaction. To read, \
-                 send statements without DO, CALL and READ WRITE, and none after a COMMIT in the \
-                 same message.",
+                "Log in under a lock, or present its ticket at the start of the transaction. To \
+                 read, send statements without DO, CALL and READ WRITE, and none after a COMMIT in \
+                 the same message.",
             ),
             Denial::Cancelled => messages::raising(
                 "57014",

@@ -113,7 +113,7 @@ impl Relay {
         }
     }
 
-    /// Makes the session writable if it has a login whose locks are current, and read-only otherwise.
+    /// Makes the session writable if it has a login whose locks are current, or else read-only.
     fn correct_read_only(&mut self) -> Result<(), Wait> {
         self.await_answers()?;
         let status = self.expected.transaction().status;
