@@ -98,7 +98,8 @@ pub(crate) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
              of a transaction."
         }
         _ if *refusal == Refusal::SESSION_TICKET => {
-            "Use SET @fence_transaction_ticket = '...' for one transaction."
+            "Send SET @fence_transaction_ticket = '...' after BEGIN, in every transaction. It fences \
+             only that one."
         }
         // The other reasons name their own remedy.
         Refusal::Misplaced(_) => "The tickets were not admitted.",

@@ -42,7 +42,9 @@ impl Holder {
         run(&idle[1], "begin; select 1").await;
         let slow = format!("select pg_sleep(600); {}", write("late"));
         let mut vanished = bed.raw_holder(gateway.address, &[(LOCK, token)]).await;
-        vanished.outcome(&query(name), 1).await;
+        // Otherwise the server would end this backend itself, a second after its client has gone.
+        let unwatched = format!("{name}; set client_connection_check_interval = 0");
+        vanished.outcome(&query(&unwatched), 1).await;
         vanished.outcome(&query(&slow), 0).await;
         let busy = idle.pop().unwrap();
         let in_flight = tokio::spawn(async move { busy.batch_execute(&slow).await });

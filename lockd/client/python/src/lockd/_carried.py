@@ -26,7 +26,7 @@ _FAILED = (
 _NO_LOCK = (
     "a wrapped pool has refused a statement that has no lock. If it belongs to a lock's work, as "
     "in a thread, pass the lock with `lock.lend(function)`. If it needs no lock, run it in "
-    "`with lockd.without_locks()`"
+    "`with lockd.without_locks()`. Under `lockd lock --login`, wrap the pool with `strict=False`"
 )
 _OUTLIVED = (
     "a wrapped pool has refused a statement, because the block of lock {} has ended. If it belongs "

@@ -30,7 +30,8 @@ def fence(engine: T, *, strict: bool = True) -> T:
         raise TypeError(
             f"`lockd.fence` takes a SQLAlchemy engine, not {type(engine)}. For Django, set the "
             'ENGINE to "lockd.django.postgresql" or "lockd.django.mysql". For psycopg, import '
-            "`ConnectionPool` or `AsyncConnectionPool` from `lockd.psycopg`"
+            "`ConnectionPool` or `AsyncConnectionPool` from `lockd.psycopg`. For asyncpg and "
+            "redis-py, use `lock.fenced`"
         )
     import_module("lockd._wrapper.sqlalchemy").install(engine, strict=flag("strict", strict))
     return engine
