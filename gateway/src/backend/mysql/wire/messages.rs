@@ -98,8 +98,8 @@ pub(crate) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
              of a transaction."
         }
         _ if *refusal == Refusal::SESSION_TICKET => {
-            "Send SET @fence_transaction_ticket = '...' after BEGIN, in every transaction. It fences \
-             only that one."
+            "Send SET @fence_transaction_ticket = '...' after BEGIN, in every transaction. It \
+             fences only that one."
         }
         // The other reasons name their own remedy.
         Refusal::Misplaced(_) => "The tickets were not admitted.",
