@@ -343,19 +343,20 @@ impl MysqlBed {
     pub async fn register(&self, conn: &Conn, tickets: &[(&str, u64)]) {
         let locks: Vec<_> = tickets.iter().map(|it| self.lock(it.0)).collect();
         let tokens: Vec<_> = tickets.iter().map(|it| it.1.to_string()).collect();
-        let admit = format!(
-            "call fence.admit('{}', '{}', {}, {}, {}, {UNBOUND}, 0)",
-            locks.join("\n"),
-            tokens.join(","),
-            tickets.len(),
-            conn.id(),
-            self.boot().await,
-        );
+        let (locks, tokens) = (locks.join("\n"), tokens.join(","));
+        let claim = format!("'{locks}', '{tokens}', {}, {}", tickets.len(), conn.id());
+        let boot = self.boot().await;
+        let admit = format!("call fence.admit({claim}, {boot}, {UNBOUND}, 0)");
+        // An earlier holder's release can fail on a row that this admission has locked.
+        let unbind_gone = format!("call fence.end_older({claim}, false)");
         let mut admin = self.admin().await;
         until(async || {
             let row: Row = admin.query_first(&admit).await.unwrap().unwrap();
             let answer: String = row.get(0).unwrap();
             assert!(matches!(&*answer, "ok" | "advanced" | "busy"), "{answer}");
+            if answer == "busy" {
+                run(&mut admin, &unbind_gone).await.unwrap();
+            }
             answer != "busy"
         })
         .await;

@@ -237,7 +237,8 @@ final class Interpreter implements AutoCloseable {
           assertNotEquals("rolled-back", ending, program);
         }
         // The contract's ending for a driver's error concerns only the work since the last commit.
-        if (ending.equals("unknown") && !commits.isEmpty()) {
+        // Without lockd no error has an outcome, and closing the connection has rolled back.
+        if (ending.equals("unknown") && !(isFenced && commits.isEmpty())) {
           ending = "rolled-back";
         }
       }
