@@ -278,10 +278,14 @@ async fn upgrade_under_load(released: &str, revision: u32) {
     let rules = rule("orders", "orders/%") + &rule("stock", "stock/{id}");
     let config = parsed(&bed, &text_with(&bed, &rules));
     let found = check(&config).await.unwrap();
+    let way = if revision < 9 {
+        "; upgrade through"
+    } else {
+        ""
+    };
+    let differs = format!(", revision {revision}{way}");
     assert!(
-        found
-            .iter()
-            .any(|it| it.what.ends_with(&format!("revision {revision}"))),
+        found.iter().any(|it| it.what.contains(&differs)),
         "{found:?}"
     );
 
