@@ -227,7 +227,7 @@ fn fenced_and_unfenced_writes_alternate_on_every_route() {
     let program = program.to_str().unwrap();
     let words = "compare --workloads fenced-writes,unfenced-writes --peers lockd --clients 2 \
                  --upstream postgres --upstream mariadb --upstream redis --pipeline \
-                 --ticket-scope session,transaction --rounds 1 --warmup 100ms --duration=500ms \
+                 --ticket-scope session,transaction --rounds 1 --warmup 100ms --duration=2s \
                  --baselines 50ms --json - --gateway";
     let output = measure(
         &words

@@ -117,7 +117,7 @@ def test_a_task_of_celery_is_tried_again_while_another_one_has_the_lock(
                 connection.execute("update orders set shipped = true")
 
     names: dict[str, Any] = {"work": work}
-    exec(recipe("Celery").replace("countdown=5", "countdown=0.1").replace("...", "work()"), names)
+    exec(celery_recipe().replace("countdown=5", "countdown=0.1").replace("...", "work()"), names)
     app, ship = names["app"], names["ship"]
     app.conf.update(broker_url="memory://", result_backend="cache+memory://")
     with names["client"], start_worker(app, perform_ping_check=False):
@@ -129,10 +129,15 @@ def test_a_task_of_celery_is_tried_again_while_another_one_has_the_lock(
     assert is_shipped(port)
 
 
+def celery_recipe() -> str:
+    """Return the recipe, with a task that the apps of later tests do not inherit."""
+    return recipe("Celery").replace("@app.task(", "@app.task(shared=False, ")
+
+
 def celery_task(work: Callable[[], object], settings: str = "") -> dict[str, Any]:
     """Return the recipe's names. Its task runs in the caller, and records its retries."""
     names: dict[str, Any] = {"work": work, "retries": []}
-    source = recipe("Celery").replace("Client()", f"Client({settings})")
+    source = celery_recipe().replace("Client()", f"Client({settings})")
     exec(source.replace("...", "work()"), names)
 
     def retry(exc: Exception, **_: object) -> Exception:

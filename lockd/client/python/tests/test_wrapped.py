@@ -218,7 +218,8 @@ def test_a_connection_without_a_gateway_writes_nothing(
                     with pytest.raises(lockd.NoGateway, match="read from the primary"):
                         await library.execute(handle, insert(order))
 
-    library.run(scenario())
+    # The commit follows the lock's block.
+    library.run(lockd.without_locks(scenario)())
 
 
 @everywhere
