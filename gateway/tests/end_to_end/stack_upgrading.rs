@@ -152,7 +152,7 @@ struct Load {
     directory: PathBuf,
     client_config: PathBuf,
     url: String,
-    /// The number of each worker's finished holders.
+    /// For each worker, how often it has taken its lock and finished the work under it.
     handovers: [AtomicU64; WORKERS.len()],
     is_over: AtomicBool,
     /// The token and the number of each write whose commit was acknowledged.

@@ -97,7 +97,7 @@ impl Plan {
         self.steps[steps].chunk_by(|_, next| !next.waits)
     }
 
-    /// Whether a ping follows a repeated ticket, which follows a statement that fails.
+    /// Whether the plan has a failing statement, then the same ticket again, and then a ping.
     pub(super) fn pings_after_error(&self) -> bool {
         (2..self.steps.len()).any(|step| {
             self.steps[step].command == Command::Ping
