@@ -31,7 +31,8 @@ const (
 // After a loss, and while the cell is unavailable, RunAsLeader campaigns again. Otherwise it steps
 // down and returns the result of lead, or the error that ended the campaign. The context has
 // the lock as from [Lock.Lend], so a wrapped pool refuses work that outlives the term. Start a
-// shared goroutine with [WithoutLocks].
+// shared goroutine with [WithoutLocks]. If lead succeeds and the release then finds a loss, the
+// result is [ErrLost].
 //
 // One error of lead, as at a gateway's restart, therefore ends this instance's candidacy. A service
 // calls RunAsLeader in a loop, as docs/clients/go.md shows.
@@ -82,7 +83,12 @@ func (c *Client) reportCampaign(ctx context.Context, failures int, attributes ..
 func (c *Client) term(
 	ctx context.Context, lock *Lock, lead func(context.Context, *Lock) error,
 ) (lost bool, err error) {
-	defer lock.unlockAfterWork(ctx)
+	defer func() {
+		// lead has finished, so another term would repeat its work. Report the loss instead.
+		if unlocked := lock.unlockAfterWork(ctx); err == nil && !lost && errors.Is(unlocked, ErrLost) {
+			err = unlocked
+		}
+	}()
 	term, cancel := lock.bind(lock.Lend(ctx))
 	defer cancel(nil)
 	err = lead(term, lock)

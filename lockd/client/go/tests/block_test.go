@@ -116,6 +116,18 @@ func TestWorkAfterALossThatOnlyTheReleaseFindsIsRefused(t *testing.T) {
 	expect(t, failure(j.db.ExecContext(inherited, "SELECT 1")), lockd.ErrLost)
 }
 
+func TestLeaderReportsALossThatOnlyTheReleaseFinds(t *testing.T) {
+	holder, network := connectThrough(t, lockd.Config{})
+	err := holder.RunAsLeader(t.Context(), t.Name(), nil, func(_ context.Context, lock *lockd.Lock) error {
+		network.cut()
+		defer network.mend()
+		check(breakLock(t.Name(), "--now"))
+		return lock.UnlockNoWait()
+	})
+	expect(t, err, lockd.ErrLost)
+	equal(t, lockd.OutcomeOf(err), lockd.Unknown)
+}
+
 func TestJoinedTransactionStaysFencedAfterItsBlock(t *testing.T) {
 	forEachDriver(t, func(t *testing.T, j *job) {
 		j.db.SetMaxOpenConns(2)
