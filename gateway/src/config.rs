@@ -69,7 +69,7 @@ pub struct Config {
     /// Address of the monitoring endpoint, if any.
     pub metrics: Option<Address>,
     pub log_format: LogFormat,
-    /// Whether writes without a ticket are refused, or only recorded.
+    /// Whether guard rules refuse writes, or only record them.
     pub policy: Policy,
     /// The number of threads that serve connections.
     pub threads: usize,
@@ -103,7 +103,7 @@ pub struct Config {
     pub records_cells: bool,
 }
 
-/// Whether writes without a ticket are refused, or only recorded.
+/// Whether guard rules refuse writes, or only record them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Policy {

@@ -137,11 +137,6 @@ impl Telemetry {
         Arc::new(telemetry)
     }
 
-    /// Whether refusals are only recorded, not enforced.
-    pub(crate) fn observes(&self) -> bool {
-        self.policy == Policy::Observe
-    }
-
     /// Replaces the guard rules by which refusals are grouped in the metrics.
     pub(crate) fn count_by(&self, rules: impl IntoIterator<Item = (String, String)>) {
         let rules = rules.into_iter().take(RULES_COUNTED_MAX);
@@ -196,7 +191,7 @@ impl Telemetry {
 
     /// Counts and logs a refusal, and records the holder if its ticket is stale.
     pub(crate) fn refused(&self, who: &Who, refused: Refused<'_>) {
-        let is_logged = self.count_refusal(who, refused);
+        let is_logged = self.count_refusal(who, refused, false);
         let ticket = Overtaken::read(refused);
         let record = ticket.and_then(|it| self.note_client(who, it, Consequence::Refused));
         if let Some(record) = record.filter(|it| !is_logged || it.outcome != Consequence::Refused) {
@@ -204,9 +199,14 @@ impl Telemetry {
         }
     }
 
+    /// Counts and logs a request that has passed only because the guard rules observe.
+    pub(crate) fn observed(&self, who: &Who, refused: Refused<'_>) {
+        self.count_refusal(who, refused, true);
+    }
+
     /// Counts a refusal, and logs it unless many of its kind were logged just now. Returns whether
     /// it was logged.
-    fn count_refusal(&self, who: &Who, refused: Refused<'_>) -> bool {
+    fn count_refusal(&self, who: &Who, refused: Refused<'_>, observed: bool) -> bool {
         let rules = self.rules();
         let pattern = pattern(&rules, refused.resource, refused.lock);
         self.metrics.refused(refused.code, refused.lock, pattern);
@@ -220,6 +220,7 @@ impl Telemetry {
             },
             user: who.user.clone(),
             application: who.application.clone(),
+            observed,
         };
         let (now, wall) = (self.begun.elapsed(), SystemTime::now());
         let Some(left_out) = self.refusals().note(cause, pattern, now, wall) else {
@@ -234,7 +235,7 @@ impl Telemetry {
             resource = refused.resource,
             left_out,
             "{}: {}",
-            in_words(self.policy),
+            if observed { "would have been refused" } else { "refused" },
             refused.text
         );
         true
@@ -258,7 +259,10 @@ impl Telemetry {
             tokio::time::sleep(REFUSALS_LOG_WINDOW).await;
             let left_out = self.refusals().take_left_out(self.begun.elapsed());
             for (code, locks, count) in left_out {
-                let what = in_words(self.policy);
+                let what = match self.policy {
+                    Policy::Require => "refused",
+                    Policy::Observe => "refused or observed",
+                };
                 tracing::warn!(
                     code,
                     locks,
@@ -295,14 +299,6 @@ fn pattern<'a>(rules: &'a [Rule], resource: &str, lock: &str) -> &'a str {
     let rule = rules.iter().find(by_resource);
     let rule = rule.or_else(|| rules.iter().find(by_lock));
     rule.map_or(OTHER, |rule| &rule.locks)
-}
-
-/// Returns the log's wording for a refusal under this policy.
-fn in_words(policy: Policy) -> &'static str {
-    match policy {
-        Policy::Require => "refused",
-        Policy::Observe => "would have been refused",
-    }
 }
 
 /// Whether a lock may match a pattern, judged by the text before the first placeholder.

@@ -25,6 +25,7 @@ use crate::admission::session::{Session, Writer};
 use crate::admission::unconfirmed::Unconfirmed;
 use crate::fence::refusal::{BadTicket, Refusal};
 use crate::fence::set::{TicketSet, VerifiedTicket};
+use crate::telemetry::Refused;
 
 /// The user name that a client has sent, split into its parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,6 +65,11 @@ pub(crate) trait FencedLogin: Writer {
         &self,
         gateway: &Gateway<Self::Server>,
     ) -> impl Future<Output = Result<bool, Refusal>> + Send;
+
+    /// Whether those writes pass without a ticket for now, because the guard rules only observe.
+    fn only_observes_rights(_gateway: &Gateway<Self::Server>) -> bool {
+        false
+    }
 }
 
 impl<W: FencedLogin> Session<W> {
@@ -99,7 +105,16 @@ impl<W: FencedLogin> Session<W> {
         self.writer.bind_connection(&self.gateway).await?;
         let needs_listing = !claimed.is_empty() && !is_listed;
         if needs_listing && self.writer.tickets_grant_rights(&self.gateway).await? {
-            return Err(Refusal::BadTicket(BadTicket::Unsigned(user())));
+            let refusal = Refusal::BadTicket(BadTicket::Unsigned(user()));
+            if !W::only_observes_rights(&self.gateway) {
+                return Err(refusal);
+            }
+            self.client.observed(Refused {
+                code: refusal.code(),
+                resource: "",
+                lock: "",
+                text: &refusal.to_string(),
+            });
         }
         let known = self.claims.tickets();
         for claim in claimed.tickets().iter().filter(|it| !known.contains(it)) {

@@ -11,13 +11,12 @@ use crate::fence::refusal::Refusal;
 
 impl<W: FencedLogin> Session<W> {
     /// Shuts out the earlier holders of the locks in a refused login's user name and `tickets`,
-    /// after the checks of an ordinary login. Returns whether another login is worth trying. Does
-    /// nothing in a gateway that only observes.
+    /// after the checks of an ordinary login. Returns whether another login is worth trying.
     ///
     /// The server must have verified the password, because anybody can guess a claim. This session
     /// has no connection to the server, so its writer's [`FencedLogin`] methods must need none.
     pub(crate) async fn make_room(mut self, name: &UserName, tickets: Option<&str>) -> bool {
-        if self.gateway.telemetry.observes() || (!name.claims_locks() && tickets.is_none()) {
+        if !name.claims_locks() && tickets.is_none() {
             return false;
         }
         let shut_out = self.shut_out_earlier_holders(name, tickets).await;

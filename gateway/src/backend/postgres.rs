@@ -84,7 +84,7 @@ pub struct Postgres {
     /// The gateway's own role, which a client may log in as only with `shares_role`.
     role: String,
     shares_role: bool,
-    /// Whether the fence is in observe mode, in which no write is refused for lack of a ticket.
+    /// Whether guard rules only record the writes that they would refuse.
     observes: bool,
     allow_superusers: bool,
     /// The address to which client sessions connect: the server, or a pooler.
@@ -125,7 +125,7 @@ impl Backend for Postgres {
             role: postgres.user.clone(),
             shares_role: postgres.shares_role,
             observes: postgres.policy == Policy::Observe,
-            allow_superusers: postgres.allow_superusers || postgres.policy == Policy::Observe,
+            allow_superusers: postgres.allow_superusers,
             target: upstream::for_clients(postgres)?,
             mode: postgres.mode,
             unguarded: postgres.unguarded,
@@ -402,14 +402,12 @@ impl Gateway {
         let admitted = lingering::attend(&mut client, ahead, admitting).await;
         if let Err(refusal) = admitted.unwrap_or_else(|why| Err(Refusal::Unavailable(why))) {
             session.client.refused(&refusal, "");
-            if !self.server.observes {
-                session.end();
-                let message = match startup.name.claims_locks() {
-                    true => messages::login_refusal(&refusal),
-                    false => messages::refusal(&refusal),
-                };
-                return Err(NoSession::Tell(client, message, refusal.to_string()));
-            }
+            session.end();
+            let message = match startup.name.claims_locks() {
+                true => messages::login_refusal(&refusal),
+                false => messages::refusal(&refusal),
+            };
+            return Err(NoSession::Tell(client, message, refusal.to_string()));
         }
         Ok(Some(Shell::new(client, server, authenticated, session)))
     }
@@ -453,10 +451,9 @@ impl Gateway {
                 outcome => outcome?,
             };
         let has_locks = startup.name.claims_locks() || startup.tickets.is_some();
-        let is_fenced = has_locks && !self.server.observes;
         let pid = authenticated
             .pid
-            .filter(|_| is_fenced && self.server.mode != FenceMode::Transaction);
+            .filter(|_| has_locks && self.server.mode != FenceMode::Transaction);
         let (ahead, setup) = (&mut authenticated.server_ahead, pid.map(connection_check));
         let _turn = ServerTurn::begin();
         let asking = incarnation::ask(server, ahead, setup.as_deref());
@@ -473,7 +470,7 @@ impl Gateway {
         ahead: &mut Vec<u8>,
         writer: &mut Writer,
     ) -> Result<(), (&'static str, String)> {
-        if !self.has_rules() {
+        if !self.enforces_rules() {
             drop(tokio::time::timeout(IDENTIFY_PATIENCE, writer.identify(self)).await);
             return Ok(());
         }
@@ -484,8 +481,8 @@ impl Gateway {
                             as an ordinary role, or connect to the server itself";
                 Err(("28000", text.to_owned()))
             }
-            Err(refusal) if !self.server.observes => Err((refusal.code(), refusal.with_code())),
-            _ => Ok(()),
+            Err(refusal) => Err((refusal.code(), refusal.with_code())),
+            Ok(()) => Ok(()),
         }
     }
 

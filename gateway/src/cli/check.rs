@@ -61,7 +61,7 @@ pub(super) fn run_loaded(
             match policy {
                 Policy::Require => output::say(format_args!("the fence holds for {fenced}")),
                 Policy::Observe => output::say(format_args!(
-                    "the fence only OBSERVES {fenced}, and refuses nothing \
+                    "the fence holds for tickets and logins, but only OBSERVES {fenced} \
                      (policy = \"observe\")"
                 )),
             }

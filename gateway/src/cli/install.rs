@@ -44,7 +44,7 @@ pub(super) fn run(
             match config.policy {
                 Policy::Require => print_installed(&config.guards),
                 Policy::Observe => output::say(format_args!(
-                    "installed; the fence only OBSERVES {}, and refuses nothing",
+                    "installed; tickets and logins are fenced, but the fence only OBSERVES {}",
                     fenced_by(config.guards.len())
                 )),
             }

@@ -41,7 +41,17 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
         if as_json {
             return print_json(out, config.policy, &refusals, &report.fenced_out);
         }
-        print_text(out, config.policy, &refusals)?;
+        let (observed, refused): (Vec<_>, Vec<_>) =
+            refusals.iter().partition(|(it, _)| it.cause.observed);
+        if config.policy == Policy::Observe {
+            let title = "The guard rules only observe. They would have refused:";
+            print_text(out, title, &observed)?;
+        }
+        match config.policy {
+            Policy::Require => print_text(out, "Refused:", &refused)?,
+            Policy::Observe if refused.is_empty() => {}
+            Policy::Observe => print_text(out, "\nRefused:", &refused)?,
+        }
         print_fenced_out(out, &report.fenced_out)
     })
 }
@@ -91,13 +101,10 @@ fn print_json(
 
 fn print_text(
     out: &mut impl Write,
-    policy: Policy,
-    refusals: &[(Listed, String)],
+    title: &str,
+    refusals: &[&(Listed, String)],
 ) -> std::io::Result<()> {
-    match policy {
-        Policy::Require => writeln!(out, "Refused:")?,
-        Policy::Observe => writeln!(out, "The fence only observes. It would have refused:")?,
-    }
+    writeln!(out, "{title}")?;
     writeln!(out, "{:>9}  {:<20}  CODE   WHO, WHAT", "COUNT", "LAST")?;
     for (Listed { cause, count, last }, client) in refusals {
         let last = timestamp(*last);

@@ -124,8 +124,12 @@ impl Server {
     }
 
     pub(super) fn take_findings(&self, mut found: Vec<Finding>) {
-        for finding in &mut found {
-            finding.opens &= self.config.policy == Policy::Require;
+        if self.config.policy == Policy::Observe {
+            // The guard rules promise nothing, but tickets still need the fence.
+            for finding in &mut found {
+                finding.opens &= !finding.is_only_for_rules;
+                finding.is_only_for_tickets = true;
+            }
         }
         if let Some(health) = self.gateway.health() {
             health.update(found, self.gateway.telemetry());

@@ -87,6 +87,11 @@ impl Client {
         }
     }
 
+    /// Records a request that has passed only because the guard rules observe.
+    pub(crate) fn observed(&self, refused: Refused<'_>) {
+        self.telemetry.observed(&self.who, refused);
+    }
+
     pub(crate) fn refused_by_server(&self, refused: Refused<'_>) {
         let lock = self.full_name(refused).unwrap_or(refused.lock);
         let refused = Refused { lock, ..refused };

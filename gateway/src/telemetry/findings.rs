@@ -22,6 +22,8 @@ pub struct Finding {
     pub tenant: Option<String>,
     /// Whether the gateway refuses only tickets while the fence is open, and serves other work.
     pub is_only_for_tickets: bool,
+    /// Whether only guard rules are affected, and not tickets or logins.
+    pub is_only_for_rules: bool,
 }
 
 impl Finding {
@@ -40,6 +42,7 @@ impl Finding {
             opens: true,
             tenant: None,
             is_only_for_tickets: false,
+            is_only_for_rules: false,
         }
     }
 
@@ -53,6 +56,7 @@ impl Finding {
             opens: false,
             tenant: None,
             is_only_for_tickets: false,
+            is_only_for_rules: false,
         }
     }
 

@@ -10,7 +10,6 @@ use serde::Deserialize;
 use super::fenced_out::{Consequence, FencedOut, History, Side};
 use super::who::shortened;
 use super::{Refused, Telemetry, Who, pattern};
-use crate::config::Policy;
 use crate::limits::FENCED_OUT_LOG_DELAY;
 use crate::net::tasks;
 
@@ -72,9 +71,6 @@ impl Telemetry {
         ticket: Overtaken<'_>,
         outcome: Consequence,
     ) -> Option<FencedOut> {
-        if self.policy == Policy::Observe {
-            return None;
-        }
         let record = FencedOut {
             lock: ticket.lock.to_owned(),
             token: Some(ticket.token.to_string()),

@@ -9,7 +9,6 @@ use lockd_runtime::status_socket::{InUse, Status};
 use tokio::time::{sleep, timeout};
 
 use super::watched::Watched;
-use crate::config::Policy;
 use crate::limits::{PROBE_CELL_RETRY, PROBE_PAUSE, PROBE_TIMEOUT};
 use crate::lock_service::Cell;
 use crate::net::draining::Draining;
@@ -121,11 +120,9 @@ impl Readiness {
         Page::state(is_well, words)
     }
 
-    /// Returns the reason why holders wait although there is a primary. In observe mode they never
-    /// do.
+    /// Returns the reason why holders wait although there is a primary.
     pub(super) fn why_holders_wait(&self) -> Option<String> {
-        let is_required = self.watched.telemetry().policy == Policy::Require;
-        let applies = is_required && self.absence().is_none();
+        let applies = self.absence().is_none();
         self.watched.why_not_ready().filter(|_| applies)
     }
 

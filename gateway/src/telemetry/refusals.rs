@@ -21,6 +21,9 @@ pub struct Cause {
     pub user: String,
     /// The application name that the client reports.
     pub application: String,
+    /// Whether the request has passed, because the guard rules only observe.
+    #[serde(default)]
+    pub observed: bool,
 }
 
 /// A group of refusals with the same code, resource, lock and client, as listed for operators.
@@ -147,6 +150,7 @@ mod tests {
             lock: "orders/1".into(),
             user: user.into(),
             application: String::new(),
+            observed: false,
         }
     }
 

@@ -312,7 +312,7 @@ async fn a_process_logs_refusals_and_removes_its_socket() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_observing_fence_records_but_never_refuses() {
+async fn an_observing_fence_spares_only_guard_rules() {
     let bed = Bed::new().await;
     let dir = bed.dir.path().to_owned();
     let by_rows = "[[guard]]\ntable = \"free\"\nlock = \"free/{id}\"\n";
@@ -343,11 +343,15 @@ async fn an_observing_fence_records_but_never_refuses() {
     let old = connect("old", Some(5)).await;
     old.batch_execute("begin").await.unwrap();
     old.batch_execute(WRITE).await.unwrap();
-    // No admission waits for an older writer, and no writer is ended.
     let new = connect("new", Some(7)).await;
-    old.batch_execute(WRITE).await.unwrap();
-    old.batch_execute("commit").await.unwrap();
-    let old = connect("old", Some(5)).await;
+    assert!(old.batch_execute("commit").await.is_err());
+    let old = connect("old", None).await;
+    let stale = format!(
+        "begin; set local fence.ticket = '{}'",
+        ticket("orders/1", 5)
+    );
+    assert_eq!(refused(old.batch_execute(&stale).await).0, "FN001");
+    old.batch_execute("rollback").await.unwrap();
     new.batch_execute(WRITE).await.unwrap();
 
     let refusals = command(&dir, &["refusals", "--json"]);
@@ -357,13 +361,16 @@ async fn an_observing_fence_records_but_never_refuses() {
         let all = refusals["refusals"].as_array().unwrap().iter();
         let found = all.filter(|one| one["code"] == code && one["resource"] == resource);
         let found = found.filter(|one| one["application"] == "old");
+        let found = found.filter(|one| one["observed"] == (code == "FN002"));
         found.map(|one| one["count"].as_u64().unwrap()).sum::<u64>()
     };
     assert_eq!(count("FN002", "public.orders"), 1, "{refusals}");
-    assert_eq!(count("FN001", "public.orders"), 1, "{refusals}");
     assert_eq!(count("FN001", ""), 1, "{refusals}");
     assert_eq!(count("FN002", "public.free"), 2, "{refusals}");
-    assert!(command(&dir, &["refusals"]).contains("would have refused"));
+    let text = command(&dir, &["refusals"]);
+    let (observed, enforced) = text.split_once("\nRefused:").unwrap();
+    assert!(observed.contains("would have refused") && !observed.contains("FN001"));
+    assert!(enforced.contains("FN001") && !enforced.contains("FN002"));
 
     // Once `policy = "require"` is installed, it applies at once. A client that has already
     // presented a ticket can still write.

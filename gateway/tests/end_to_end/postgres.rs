@@ -16,6 +16,7 @@ mod kept_locks;
 mod live_install;
 mod logins;
 mod neighbours;
+mod observing;
 mod old_fences;
 mod overlapping_writers;
 pub(crate) mod production;

@@ -25,6 +25,7 @@ use crate::net::listen::Peer;
 use crate::rules::LockPattern;
 use crate::rules::http::{PathMatch, PathRules};
 use crate::rules::path::Reading;
+use crate::telemetry::Refused;
 use crate::telemetry::{Telemetry, Who, Work};
 
 /// State shared by all requests.
@@ -106,17 +107,16 @@ impl Proxy {
         let (mut parts, body) = request.into_parts();
         let writes = !self.reads.iter().any(|read| parts.method == read.as_str());
         head::check(&parts, writes)?;
-        let admitted = self.admitted(&parts, writes).await;
-        if let Err(NotDone::Refused { refusal, .. }) = &admitted {
+        let who = || {
             let agent = parts.headers.get(header::USER_AGENT);
-            let who = Who::new(peer, b"", agent.map_or(b"", HeaderValue::as_bytes));
-            let path = parts.uri.path();
-            self.telemetry().refused_by_fence(&who, refusal, path);
-        }
-        let Admitted { lease, span } = match admitted {
-            Err(NotDone::Refused { .. }) if self.policy == Policy::Observe => Admitted::default(),
-            other => other?,
+            Who::new(peer, b"", agent.map_or(b"", HeaderValue::as_bytes))
         };
+        let admitted = self.admitted(&parts, writes, who).await;
+        if let Err(NotDone::Refused { refusal, .. }) = &admitted {
+            let path = parts.uri.path();
+            self.telemetry().refused_by_fence(&who(), refusal, path);
+        }
+        let Admitted { lease, span } = admitted?;
         let forwarding = Forwarding {
             server: self.target.name(),
             hosts: &self.hosts,
@@ -136,7 +136,12 @@ impl Proxy {
     }
 
     /// Admits the request if it presents tickets or writes to a guarded path.
-    async fn admitted(&self, parts: &Parts, writes: bool) -> Result<Admitted, NotDone> {
+    async fn admitted(
+        &self,
+        parts: &Parts,
+        writes: bool,
+        who: impl Fn() -> Who,
+    ) -> Result<Admitted, NotDone> {
         let set = match head::tickets(&parts.headers)? {
             // A non-ASCII ticket header is replaced by `?`, which verification refuses as a
             // malformed ticket.
@@ -148,8 +153,21 @@ impl Proxy {
             }
             None => TicketSet::default(),
         };
-        if writes && self.check_cover(parts, &set)? {
-            self.check_precondition(parts)?;
+        if writes {
+            match self.check_cover(parts, &set) {
+                Ok(true) => self.check_precondition(parts)?,
+                Ok(false) => {}
+                Err(NotDone::Refused { refusal, .. }) if self.policy == Policy::Observe => {
+                    let refused = Refused {
+                        code: refusal.code(),
+                        resource: parts.uri.path(),
+                        lock: "",
+                        text: &refusal.to_string(),
+                    };
+                    self.telemetry().observed(&who(), refused);
+                }
+                Err(not_done) => return Err(not_done),
+            }
         }
         if set.is_empty() {
             return Ok(Admitted::default());

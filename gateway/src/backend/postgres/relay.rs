@@ -85,7 +85,7 @@ pub(super) struct Relay {
 pub(super) struct Options {
     /// The configuration has guard rules.
     pub(super) has_rules: bool,
-    /// Refusals are only recorded.
+    /// Those rules refuse nothing, and only record what they would refuse.
     pub(super) observes: bool,
     /// Sessions without a current ticket may only read.
     pub(super) read_only: bool,
@@ -153,6 +153,8 @@ pub(super) enum Event {
     Fenced,
     Refused(Refusal),
     RefusedTwoPhase,
+    /// A prepared transaction has passed only because the guard rules observe.
+    ObservedTwoPhase,
     /// The audit has found work without its pin, and the session has ended.
     MissingPin,
     RefusedByServer(Refused),
@@ -218,7 +220,7 @@ impl Relay {
     /// without passes the audit allows none of its work.
     pub(super) fn start_with(&mut self, passes: Passes) {
         let options = self.options;
-        let needs_pin = options.has_login && options.shares_backend && !options.observes;
+        let needs_pin = options.has_login && options.shares_backend;
         self.expected
             .require_session_pin(needs_pin.then(|| passes.text.clone()));
         self.login_passes = passes;
@@ -300,10 +302,10 @@ impl Relay {
     }
 
     /// Ends the session with an error which says that its statement has not run. The client takes
-    /// any error for the answer to its oldest statement, so if the server may still run that one,
-    /// the client gets `08006` instead.
+    /// any error for the outcome of its oldest unit, so if the server has run a part of that one,
+    /// or may still do so, the client gets `08006` instead.
     fn discard_held_input(&mut self, mut error: Vec<u8>, reason: String) {
-        if self.expected.awaits_written() {
+        if self.expected.may_have_run() {
             let text = "the gateway has closed this session before the server answered, so whether \
                         the last statement took effect is not known";
             error = messages::fatal("08006", text, Some(&reason), Some(UNKNOWN_OUTCOME));
@@ -333,7 +335,7 @@ impl Relay {
 
     /// Whether a successor would end this session's backend, so that all its work is fenced.
     fn has_fenced_backend(&self) -> bool {
-        self.options.has_login && !self.options.shares_backend && !self.options.observes
+        self.options.has_login && !self.options.shares_backend
     }
 
     /// Whether the end of the client's input may be passed on to the server.

@@ -16,14 +16,12 @@ pub(super) fn of_handover(
     let (at, next) = (&first.endpoint, &next.endpoint);
     match (late_query, late_login) {
         (_, Ok(())) => Err(failed(format!(
-            "{at} accepts a holder that has lost its lock, as a gateway does that only observes. \
-             Remove policy = \"observe\" from its gateway.toml, run `gateway install`, and restart \
-             it"
+            "{at} accepts a holder that has lost its lock. If it is a gateway of 0.10.0 with policy \
+             = \"observe\", upgrade it. Otherwise run `gateway check` for it"
         ))),
         (Ok(()), _) => Err(failed(format!(
             "the old connection at {at} still works after a successor's login at {next}. All \
-             gateways behind this URL must lead to the same database, and none may have policy = \
-             \"observe\". Run `gateway check` for each"
+             gateways behind this URL must lead to the same database. Run `gateway check` for each"
         ))),
         (Err(query), Err(login)) => match (query.kind, login.kind) {
             (ErrorKind::Stale(_), ErrorKind::Stale(_)) => Ok("refused (FN001)"),

@@ -481,12 +481,15 @@ async fn observe_and_precondition_settings_take_effect() {
     let (origin, _bed, gateway) = plain_with("settle = \"1ms\"", "policy = \"observe\"").await;
     let at = gateway.address;
     assert_eq!(call(at, "PUT", "/orders/1", None, "a").await.status, 200);
-    assert_eq!(
-        call(at, "PUT", "/orders/1", Some("lk1.x"), "b")
-            .await
-            .status,
-        200
-    );
+    // Only the rule is spared. A ticket is admitted, even if it is not the one that the rule names.
+    for (ticket, body, status) in [
+        (ticket("other", 101), "b", 200),
+        (ticket("other", 100), "stale", 412),
+        ("lk1.x".to_owned(), "forged", 403),
+    ] {
+        let reply = call(at, "PUT", "/orders/1", Some(&ticket), body).await;
+        assert_eq!(reply.status, status, "{reply:?}");
+    }
     assert_eq!(
         call(at, "PUT", "/x/../orders/1", None, "c").await.status,
         400

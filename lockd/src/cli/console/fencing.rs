@@ -17,8 +17,6 @@ const NO_ANSWER: &str = "a gateway does not answer";
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     pub(super) by_lock: BTreeMap<String, Mark>,
-    /// Whether the fence only records the writes that it would refuse.
-    pub(super) observes: bool,
     /// Whether the gateway raises marks at the grant.
     pub(super) eager: bool,
 }
@@ -50,8 +48,6 @@ pub(super) enum Fencing {
     /// The token is the mark, but writes under lower tokens may be in flight.
     Admitting,
     Admitted,
-    /// The token is the mark of a fence that refuses nothing.
-    Observed,
     /// A database has a higher mark, and refuses the token.
     Stale,
 }
@@ -156,7 +152,6 @@ fn state_in(
     let state = match marks.by_lock.get(lock) {
         None => Fencing::NotAdmitted,
         Some(mark) if mark.token < token => Fencing::NotAdmitted,
-        Some(_) if marks.observes => Fencing::Observed,
         Some(mark) if mark.token > token => Fencing::Stale,
         Some(_) if doubt.is_some() => return (Fencing::Unknown, doubt),
         Some(mark) if !mark.drained => Fencing::Admitting,

@@ -30,7 +30,6 @@ struct Gateway {
 struct Listing {
     marks: Vec<Listed>,
     eager: bool,
-    policy: String,
 }
 
 #[derive(Deserialize)]
@@ -120,7 +119,6 @@ impl Gateway {
 
 fn add(marks: &mut Marks, listing: Listing) -> Result<(), String> {
     marks.eager = listing.eager;
-    marks.observes = listing.policy == "observe";
     for listed in listing.marks {
         let token = listed.token.parse().map(Token);
         let mark = Mark {

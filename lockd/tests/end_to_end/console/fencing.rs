@@ -114,7 +114,7 @@ fn holder_counts_as_admitted_only_if_a_gateway_proves_it() {
         (&garbled, &none, "unknown", no_answer),
         (&higher, &admitted, "stale", at_first),
         (&draining, &none, "admitting", at_first),
-        (&observing, &admitted, "observed", at_first),
+        (&observing, &none, "admitted", at_first),
         (&eager, &admitted, "unknown", is_eager),
         (&presented, &eager, "admitted", None),
     ] {

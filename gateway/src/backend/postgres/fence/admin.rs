@@ -323,6 +323,7 @@ impl Admin {
                     lock: get(row, 2)?,
                     user: get(row, 3)?,
                     application: get(row, 4)?,
+                    observed: true,
                 };
                 let (count, last) = (get::<i64>(row, 6)?, get::<i64>(row, 7)?);
                 let listed = Listed {

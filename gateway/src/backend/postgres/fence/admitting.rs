@@ -49,7 +49,7 @@ impl Gateway {
     pub(crate) async fn register_backend(
         self: &Arc<Gateway>,
         registration: Registration,
-        fenced: Option<&Arc<Handle>>,
+        handle: &Arc<Handle>,
         set: &TicketSet,
     ) -> Result<(), Refusal> {
         let admitting = Admitting {
@@ -61,9 +61,6 @@ impl Gateway {
         };
         let (backend, asked_in) = (registration.backend, self.admin.roster().generation());
         self.admit(&admitting, (), set, registration.number).await?;
-        let Some(handle) = fenced else {
-            return self.end_lost_connections(Some(backend.server)).await;
-        };
         self.admin
             .roster()
             .enter(backend, Arc::clone(handle), asked_in);

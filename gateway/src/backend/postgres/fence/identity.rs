@@ -22,6 +22,11 @@ pub(crate) struct Facts {
 }
 
 impl Gateway {
+    /// Whether the configuration has guard rules that refuse writes.
+    pub(crate) fn enforces_rules(&self) -> bool {
+        self.has_rules() && !self.server.observes
+    }
+
     /// Returns the session's backend if it has one of its own, or the reason why the session cannot
     /// be fenced. Asks over a connection to the server that the session is on.
     pub(super) async fn identify(&self, facts: Facts) -> Result<Option<Backend>, Refusal> {
@@ -34,7 +39,7 @@ impl Gateway {
         let Some(Reached { server, pid, port }) = facts.reached else {
             return Err(Refusal::Unavailable(incarnation::UNKNOWN.into()));
         };
-        if !self.has_rules() {
+        if !self.enforces_rules() {
             self.await_fence().await?;
         }
         if self.server.pooled {

@@ -130,19 +130,16 @@ impl session::Writer for Writer {
             ));
         };
         self.wait_for_last_admission(gateway).await?;
-        let is_fenced = !server.observes;
-        if is_fenced {
-            self.registration = self.registration.max(FENCED_REGISTRATIONS_FROM);
-        }
-        self.registration += 1;
+        self.registration = self.registration.max(FENCED_REGISTRATIONS_FROM) + 1;
         let registration = Registration {
             backend,
             number: self.registration,
             first: self.succeeded,
         };
         self.is_in_doubt = true;
-        let fenced = is_fenced.then_some(&self.handle);
-        let admitted = gateway.register_backend(registration, fenced, set).await;
+        let admitted = gateway
+            .register_backend(registration, &self.handle, set)
+            .await;
         self.is_in_doubt = matches!(admitted, Err(Refusal::Unavailable(_)));
         admitted?;
         self.succeeded = self.registration;
@@ -189,14 +186,13 @@ impl FencedLogin for Writer {
         let is_configured = gateway.has_rules() || gateway.server.unguarded == Unguarded::ReadOnly;
         Ok(is_configured || gateway.admin.has_guards(self.server()).await?)
     }
+
+    fn only_observes_rights(gateway: &Gateway) -> bool {
+        gateway.server.observes && gateway.server.unguarded != Unguarded::ReadOnly
+    }
 }
 
 impl Session {
-    /// Whether refusals are only recorded, not enforced.
-    pub(crate) fn observes(&self) -> bool {
-        self.gateway.server.observes
-    }
-
     /// Returns the passes to inject before each transaction; may be empty.
     pub(crate) fn passes(&self) -> &str {
         &self.writer.passes
@@ -262,13 +258,13 @@ impl Session {
             false => Term::default(),
         };
         let server = self.writer.server()?;
-        let is_usable = self.writer.is_identified && !self.observes() && !self.adds_login();
+        let is_usable = self.writer.is_identified && !self.adds_login();
         is_usable.then_some(Origin { server, term })
     }
 
     /// Whether the session is read-only while it carries no tickets.
     pub(crate) fn is_read_only_without_tickets(&self) -> bool {
-        self.gateway.server.unguarded == Unguarded::ReadOnly && !self.observes()
+        self.gateway.server.unguarded == Unguarded::ReadOnly
     }
 
     /// Whether the session has tickets and none is stale. Assumes so if the query to the fence

@@ -183,25 +183,22 @@ mod tests {
     }
 
     #[test]
-    fn a_pooled_login_without_passes_is_closed_unless_the_gateway_observes() {
-        for observes in [false, true] {
-            let options = Options {
-                shares_backend: true,
-                has_login: true,
-                observes,
-                ..Options::default()
-            };
-            let write = messages::query("delete from t");
-            let mut relay = Relay::new(options, Quoting::default(), &write, b"");
-            relay.start_with(Passes::default());
-            relay.advance();
-            let consequences = [
-                relay.up.all_sent(),
-                matches!(relay.phase(), Phase::Dismissed(_)),
-                matches!(relay.poll_event(), Some(Event::MissingPin)),
-                String::from_utf8_lossy(relay.down.cleared()).contains("XX000"),
-            ];
-            assert_eq!(consequences, [!observes; 4]);
-        }
+    fn a_pooled_login_without_passes_is_closed() {
+        let options = Options {
+            shares_backend: true,
+            has_login: true,
+            ..Options::default()
+        };
+        let write = messages::query("delete from t");
+        let mut relay = Relay::new(options, Quoting::default(), &write, b"");
+        relay.start_with(Passes::default());
+        relay.advance();
+        let consequences = [
+            relay.up.all_sent(),
+            matches!(relay.phase(), Phase::Dismissed(_)),
+            matches!(relay.poll_event(), Some(Event::MissingPin)),
+            String::from_utf8_lossy(relay.down.cleared()).contains("XX000"),
+        ];
+        assert_eq!(consequences, [true; 4]);
     }
 }

@@ -115,6 +115,8 @@ pub(super) struct Expected {
     flushed: Position,
     /// The messages from this position on have not left the gateway. Earlier ones may have.
     written: Position,
+    /// Whether the server has answered an Execute of the client, but not yet the end of its unit.
+    has_executed: bool,
     mode: Mode,
     unit: Unit,
     /// The state as of the server's last answer.
@@ -263,11 +265,12 @@ impl Expected {
         self.written = self.back();
     }
 
-    /// Whether the server may have a message that it has not answered. A unit that is set aside
-    /// does not count, because it contains no work of the client.
-    pub(super) fn awaits_written(&self) -> bool {
+    /// Whether the client's oldest unit without an end may have had an effect: the server may have
+    /// a message that it has not answered, or has run a statement, which can have committed. A unit
+    /// that is set aside does not count, because it contains no work of the client.
+    pub(super) fn may_have_run(&self) -> bool {
         let mut written = (self.front.0..self.written.0).zip(&self.entries);
-        written.any(|(_, entry)| entry.fate != Fate::Aside)
+        self.has_executed || written.any(|(_, entry)| entry.fate != Fate::Aside)
     }
 
     /// Records the last answer to the oldest entry, and returns its step.
@@ -398,7 +401,8 @@ impl Expected {
     /// Returns the state that still matters once all entries are answered.
     #[cfg(test)]
     pub(super) fn without_queue(&self) -> impl std::fmt::Debug {
-        (self.mode, self.unit, &self.confirmed, &self.forecast)
+        let states = (&self.confirmed, &self.forecast);
+        (self.mode, self.unit, self.has_executed, states)
     }
 
     fn mark(&mut self, entry: &Entry, behind: Position) {
@@ -434,7 +438,13 @@ impl Expected {
     }
 
     fn pop(&mut self) -> Option<Entry> {
-        self.entries.pop_front().inspect(|_| self.front.0 += 1)
+        let entry = self.entries.pop_front()?;
+        self.front.0 += 1;
+        if entry.fate == Fate::Forwarded {
+            self.has_executed |= entry.sent == Sent::Execute;
+            self.has_executed &= !entry.ends_unit();
+        }
+        Some(entry)
     }
 
     fn pass_markers(&mut self) {

@@ -185,11 +185,14 @@ impl Relay {
                 .enforce_read_only(header)?
                 .or_else(|| self.denial(&message)),
         };
-        if let Some(denial) = denial.filter(|denial| self.enforces(denial)) {
+        if let Some(denial) = denial {
             return self.refuse(header, &denial);
         }
         self.admit(&message)?;
         self.make_routine_atomic(&message)?;
+        if self.options.has_rules && message.runs(|kind| kind == Kind::TwoPhase) {
+            self.events.push_back(Event::ObservedTwoPhase);
+        }
         self.bind_ticket_portals(header);
         self.note_for_read_only(header);
         if !self.begin_early(&message) {
@@ -259,7 +262,7 @@ impl Relay {
             let has_tickets = self.expected.forecast().has_tickets
                 || !message.tickets().is_empty()
                 || self.options.has_login;
-            if has_tickets || self.options.has_rules {
+            if has_tickets || (self.options.has_rules && !self.options.observes) {
                 return Some(Denial::TwoPhase);
             }
         }

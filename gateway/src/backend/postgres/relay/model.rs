@@ -10,7 +10,7 @@
 //! 1. no write runs or commits without its pins, and none commits after its successor's admission;
 //! 2. no ticket is pinned, registered or held against work after its end;
 //! 3. an idle holder with a table lock has its pins, so that a successor can end it;
-//! 4. the relay never gets stuck, fails its own `audit`, or refuses anything if it only observes;
+//! 4. the relay never gets stuck, or fails its own `audit`;
 //! 5. a session that ends while its input is held forwards none of it, and reports the reason;
 //! 6. no statement that was reported as refused takes effect;
 //! 7. a ticket for the session closes the connection, and no write behind it runs.

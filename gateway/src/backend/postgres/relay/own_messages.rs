@@ -118,17 +118,6 @@ impl Relay {
         self.up.discard(header.total as u64);
     }
 
-    /// Returns whether a denial takes effect. In observe mode it is only recorded.
-    pub(super) fn enforces(&mut self, denial: &Denial) -> bool {
-        let event = match denial {
-            Denial::Fence(refusal) if self.options.observes => Event::Refused(refusal.clone()),
-            Denial::TwoPhase if self.options.observes => Event::RefusedTwoPhase,
-            _ => return true,
-        };
-        self.events.push_back(event);
-        false
-    }
-
     /// Makes the server raise an error in place of the client's next message. A refusal of the
     /// fence is counted when that error comes back.
     pub(super) fn refuse(&mut self, header: Header, denial: &Denial) -> Result<(), Wait> {

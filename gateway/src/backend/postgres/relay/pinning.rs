@@ -5,6 +5,8 @@
 //! - The pin takes the transaction's snapshot, after which `SET TRANSACTION` fails. So after `SET
 //!   LOCAL` it is *due*, and goes in front of the first work. If the transaction has already done
 //!   work, the pin follows the ticket at once.
+//! - `LOCK TABLE` is meant to precede the snapshot. If a pin has taken that before the client's first
+//!   query, the gateway refuses the lock above `READ COMMITTED`.
 //! - A further ticket adds to the earlier ones. The gateway's statement pins the passes in the
 //!   setting, and those of the `deferred` tickets that it has replaced.
 //! - If a savepoint precedes the pin, its rollback or release makes the pin due again. The
@@ -75,6 +77,12 @@ pub(super) const UNREADABLE: Denial = Denial::misplaced(
 const IN_READ_ONLY_SAVEPOINT: Refusal = Refusal::Misplaced(
     "under REPEATABLE READ and SERIALIZABLE, tickets cannot change in a read-only savepoint; \
      release it first",
+);
+
+const LOCK_AFTER_PIN: Refusal = Refusal::Misplaced(
+    "fencing this transaction has already taken its snapshot, so under REPEATABLE READ and \
+     SERIALIZABLE it would miss writes that commit before this LOCK TABLE; lock all tables in one \
+     statement, before any savepoint, and before set_config or directly after SET LOCAL",
 );
 
 const NEEDS_BLOCK: Denial = Denial::misplaced(
@@ -158,7 +166,8 @@ impl Relay {
         }
     }
 
-    /// Returns the statements that have to precede a change of `fence.ticket` after a savepoint.
+    /// Returns the statements that have to precede a change of `fence.ticket` after a savepoint, or
+    /// a table lock after the pin.
     pub(super) fn statements_before(&self, step: Step) -> Vec<String> {
         let state = self.expected.forecast();
         let mut statements = self.expected.deferred().flags_before(step, state);
@@ -170,6 +179,9 @@ impl Relay {
             let is_read_only = "pg_catalog.current_setting('transaction_read_only')::boolean";
             let condition = format!("{KEEPS_SNAPSHOT} AND {is_read_only}");
             statements.push(raising_refusal_if(&condition, &IN_READ_ONLY_SAVEPOINT));
+        }
+        if step == Step::Run(Kind::Lock) && state.has_early_snapshot {
+            statements.push(raising_refusal_if(KEEPS_SNAPSHOT, &LOCK_AFTER_PIN));
         }
         statements
     }
@@ -239,7 +251,7 @@ impl Relay {
     }
 
     fn pins_session(&self) -> bool {
-        !self.login_passes.text.is_empty() && !self.options.observes
+        !self.login_passes.text.is_empty()
     }
 
     fn send_pin(&mut self, fate: &Fate) {

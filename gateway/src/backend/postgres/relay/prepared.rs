@@ -41,7 +41,7 @@ impl Prepared {
             Prepared::Runs(step) => *step,
             Prepared::Deallocates(kind, _) | Prepared::Suspect(kind, _) => Step::Run(*kind),
             Prepared::Presents(_) => Step::Ticket,
-            Prepared::LocalTickets { statement, .. } => Step::UnpinnedTicket(statement.kind()),
+            Prepared::LocalTickets { statement, .. } => Step::UnboundTicket(statement.kind()),
         }
     }
 

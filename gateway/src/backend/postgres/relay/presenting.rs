@@ -99,7 +99,7 @@ impl Relay {
             // The server refuses to parse this too, with the error that the client expects.
             return self.raise(header, &UNREADABLE.statement());
         }
-        let (passes, denial) = self.take_admission(&bind.tickets);
+        let (passes, denial) = self.take_admission();
         if let Some(denial) = denial {
             return self.raise(header, &denial.statement());
         }
@@ -133,7 +133,7 @@ impl Relay {
     /// Records the statements of a Query, and collects the changes to its text. Stops at a
     /// statement that must not run, and returns the edit that refuses it.
     fn edit_query(&mut self, query: &Query, edits: &mut Edits) -> Result<(), Edit> {
-        let (passes, denial) = self.take_admission(&query.tickets);
+        let (passes, denial) = self.take_admission();
         for (number, statement) in query.statements.iter().enumerate() {
             let (start, own) = (statement.span.start, query.tickets_of(statement));
             let mut meaning = Prepared::Runs(Step::Run(statement.kind));
@@ -202,18 +202,12 @@ impl Relay {
     }
 
     /// Returns the passes of a message's first presentations, and the denial of the next one.
-    fn take_admission(&mut self, tickets: &[Presented]) -> (Vec<Passes>, Option<Denial>) {
-        let (mut passes, denial) = match std::mem::take(&mut self.held.admission) {
-            _ if self.held.is_cancelled => return (Vec::new(), Some(Denial::Cancelled)),
-            Admission::Done(passes, Some(refusal)) => (passes, Denial::Fence(refusal)),
-            Admission::Done(passes, None) => return (passes, None),
-            Admission::NotAsked | Admission::NotRemembered => return (Vec::new(), None),
-        };
-        if self.enforces(&denial) {
-            return (passes, Some(denial));
+    fn take_admission(&mut self) -> (Vec<Passes>, Option<Denial>) {
+        match std::mem::take(&mut self.held.admission) {
+            _ if self.held.is_cancelled => (Vec::new(), Some(Denial::Cancelled)),
+            Admission::Done(passes, refusal) => (passes, refusal.map(Denial::Fence)),
+            Admission::NotAsked | Admission::NotRemembered => (Vec::new(), None),
         }
-        passes.resize(tickets.len(), Passes::default());
-        (passes, None)
     }
 
     /// Collects the edits that put passes into one statement, and returns its meaning.
@@ -229,8 +223,6 @@ impl Relay {
         };
         if last.text.is_empty() {
             Prepared::Runs(Step::Withdrawal(kind))
-        } else if self.options.observes {
-            Prepared::Runs(Step::UnpinnedTicket(kind))
         } else if presented.is_in_select {
             Prepared::Runs(Step::PinnedTicket)
         } else {
@@ -252,7 +244,7 @@ impl Relay {
         // Tickets may be presented again, as after a rollback to a savepoint.
         let is_early = |pass: &str| self.early_passes.contains(pass);
         let is_late = state.progress == Progress::Snapshot && !passes.each().all(is_early);
-        if is_late && !self.options.observes {
+        if is_late {
             statements.push(messages::raising_refusal_if(
                 KEEPS_SNAPSHOT,
                 &AFTER_SNAPSHOT,

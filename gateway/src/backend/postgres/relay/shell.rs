@@ -52,7 +52,7 @@ impl Shell {
     ) -> Shell {
         let options = Options {
             has_rules: session.gateway.has_rules(),
-            observes: session.observes(),
+            observes: session.gateway.server.observes,
             read_only: session.is_read_only_without_tickets(),
             shares_backend: session.injects(),
             has_login: session.has_login(),
@@ -176,7 +176,6 @@ impl Shell {
     /// Returns whether the client's input must wait until its tickets are checked again.
     fn holds_input(&mut self, cx: &mut Context<'_>) -> Result<bool, End> {
         let has_input = !self.relay.up.all_sent() || self.legs.has_unflushed_input();
-        let has_input = has_input && !self.session.observes();
         let is_held = self
             .hold
             .holds_input(cx, &mut self.session, &mut self.legs, has_input);
@@ -233,6 +232,7 @@ impl Shell {
             Event::Fenced => self.session.gateway.telemetry.count_fenced_transaction(),
             Event::Refused(refusal) => client.refused(&refusal, ""),
             Event::RefusedTwoPhase => client.refused_by_server(TWO_PHASE),
+            Event::ObservedTwoPhase => client.observed(TWO_PHASE),
             Event::MissingPin => tracing::error!(
                 client = %client.who().peer,
                 user = client.who().user,
@@ -365,10 +365,6 @@ async fn admit(session: &mut Session, tickets: &[String]) -> Answer {
     for text in tickets {
         match session.admit_for_transaction(text).await {
             Ok((text, _)) => admitted.push(passes(&text)),
-            Err(refusal) if session.observes() => {
-                session.client.refused(&refusal, "");
-                admitted.push(passes(""));
-            }
             Err(refusal) => return Answer::Admitted(admitted, Some(refusal)),
         }
     }

@@ -1,6 +1,6 @@
 //! Tests of the relay's limits, and of the steps that the random conversations do not assert.
 
-use super::conversations::statements::{FAILS_TO_RUN, ISOLATION, UNSET};
+use super::conversations::statements::{COMMITS, FAILS_TO_RUN, ISOLATION, UNSET};
 use super::conversations::{World, passes};
 use super::*;
 use crate::backend::postgres::wire::messages::{bind, execute, frontend, message, parse, query};
@@ -150,7 +150,7 @@ fn a_cancel_during_the_admission_fails_the_transaction() {
 }
 
 #[test]
-fn a_ticket_for_the_session_closes_the_connection_even_if_the_gateway_observes() {
+fn a_ticket_for_the_session_closes_the_connection() {
     let by_parameter = parse(b"", b"select set_config('fence.ticket', $1, $2)");
     for statement in [
         query("set fence.ticket = 'secret'"),
@@ -158,18 +158,12 @@ fn a_ticket_for_the_session_closes_the_connection_even_if_the_gateway_observes()
         unnamed("set session fence.ticket to 'secret'"),
         [by_parameter, run(b"", &["secret", "false"])].concat(),
     ] {
-        for observes in [false, true] {
-            let options = Options {
-                observes,
-                ..Options::default()
-            };
-            let mut world = World::new(1, options);
-            let sent = [query("select 1"), statement.clone(), sync(), query(WRITE)];
-            assert_eq!(errors(&mut world, &sent), "FN005");
-            assert!(matches!(world.relay.phase(), Phase::Dismissed(_)));
-            let forwarded = String::from_utf8_lossy(&world.forwarded);
-            assert!(!forwarded.contains("secret") && !forwarded.contains(WRITE));
-        }
+        let mut world = world();
+        let sent = [query("select 1"), statement, sync(), query(WRITE)];
+        assert_eq!(errors(&mut world, &sent), "FN005");
+        assert!(matches!(world.relay.phase(), Phase::Dismissed(_)));
+        let forwarded = String::from_utf8_lossy(&world.forwarded);
+        assert!(!forwarded.contains("secret") && !forwarded.contains(WRITE));
     }
 }
 
@@ -255,16 +249,36 @@ fn an_impossible_length_or_name_ends_the_session() {
 }
 
 #[test]
+fn a_held_unit_is_called_not_run_only_if_none_of_its_statements_has_run() {
+    let flush = message(frontend::FLUSH, b"");
+    for (answered, code) in [
+        ([unnamed(COMMITS), flush.clone()], "08006"),
+        ([unnamed(FAILS_TO_RUN), flush.clone()], "08006"),
+        ([parse(b"", COMMITS.as_bytes()), flush], "57014"),
+        ([unnamed(COMMITS), sync()], "57014"),
+    ] {
+        let mut world = world();
+        errors(&mut world, &answered);
+        offer(&mut world.relay, &[sync()]);
+        world.relay.cancel_held_input();
+        assert_eq!(errors(&mut world, &[]), code);
+    }
+}
+
+#[test]
 fn two_phase_commit_is_refused_only_with_rules_or_tickets() {
-    for (has_rules, opening, is_refused) in [
-        (false, "begin", false),
-        (false, LOOSE, true),
-        (true, "begin", true),
+    for (has_rules, observes, opening, is_refused) in [
+        (false, false, "begin", false),
+        (false, false, LOOSE, true),
+        (true, false, "begin", true),
+        (true, true, "begin", false),
+        (true, true, LOOSE, true),
     ] {
         let mut world = World::new(
             1,
             Options {
                 has_rules,
+                observes,
                 ..Options::default()
             },
         );

@@ -16,6 +16,8 @@ pub(super) struct Transaction {
     /// Whether the client may have made a savepoint read-only. Releasing such a savepoint makes the
     /// transaction writable again.
     pub(super) has_read_only_savepoint: bool,
+    /// Whether the snapshot was taken by a ticket or its pin, and the client has not used it yet.
+    pub(super) has_early_snapshot: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -85,8 +87,8 @@ pub(super) enum Step {
     PinnedTicketBeforePin,
     /// A presentation of no tickets, in a statement of this kind.
     Withdrawal(Kind),
-    /// A presentation that needs no pin, in a statement of this kind.
-    UnpinnedTicket(Kind),
+    /// A statement of this kind that may present tickets, before a Bind has supplied them.
+    UnboundTicket(Kind),
     /// The gateway's own statement that pins all tickets of the transaction and of its session.
     Pin,
     BindPortals,
@@ -110,16 +112,21 @@ impl Step {
                 | Step::PinnedTicket
                 | Step::PinnedTicketBeforePin
                 | Step::Withdrawal(_)
-                | Step::UnpinnedTicket(_)
+                | Step::UnboundTicket(_)
         )
     }
 }
 
 impl Transaction {
     pub(super) fn apply(&mut self, step: Step) {
+        let pins = matches!(
+            step,
+            Step::PinnedTicket | Step::PinnedTicketBeforePin | Step::Pin
+        );
+        self.has_early_snapshot |= pins && self.progress < Progress::Snapshot;
         match step {
             Step::Nothing => {}
-            Step::Run(kind) | Step::Withdrawal(kind) | Step::UnpinnedTicket(kind) => self.run(kind),
+            Step::Run(kind) | Step::Withdrawal(kind) | Step::UnboundTicket(kind) => self.run(kind),
             Step::SavepointBeforePin => self.savepoints = Savepoints::BeforePin,
             Step::Ticket => {
                 // The server accepts no ticket in a failed transaction.
@@ -185,7 +192,7 @@ impl Transaction {
             | Kind::Routine
             | Kind::Deallocate
             | Kind::Unknown => {
-                self.progress = Progress::Snapshot;
+                (self.progress, self.has_early_snapshot) = (Progress::Snapshot, false);
             }
         }
     }

@@ -144,6 +144,8 @@ pub(crate) struct Checked {
     sees_access: bool,
     /// A description of the installed fence, if its revision is later than this gateway's.
     later_revision: Option<String>,
+    /// Whether the installed fence is older than this gateway's.
+    is_older: bool,
 }
 
 pub(crate) type Outcome<T> = Result<T, CallError>;
@@ -158,6 +160,7 @@ impl Checked {
             has_new_tables: false,
             sees_access: false,
             later_revision: None,
+            is_older: false,
         }
     }
 
@@ -177,10 +180,14 @@ impl Checked {
 
     async fn all(&mut self, config: &PostgresConfig) -> Outcome<()> {
         if self.server().await? && self.functions(config).await? {
-            self.policy(config.policy).await?;
             self.owner().await?;
             self.pin().await?;
+            let before_rules = self.findings.len();
+            self.policy(config.policy).await?;
             self.tables(&config.guards).await?;
+            for finding in self.findings.iter_mut().skip(before_rules) {
+                finding.is_only_for_rules = !finding.is_only_for_tickets;
+            }
             self.rights_over_guards().await?;
             self.ways_around(config).await?;
             self.access(config).await?;
@@ -274,9 +281,10 @@ impl Checked {
         );
         let upgrade = "run `gateway install` with this gateway's program: the marks stay (each \
                        lock's highest token), so old holders remain shut out";
+        self.is_older = (version, revision) < (VERSION, REVISION);
         if (version, revision) < OLDEST {
             self.problem(format!("{differs}; {}", Finding::UPGRADE), upgrade);
-        } else if (version, revision) < (VERSION, REVISION) {
+        } else if self.is_older {
             self.harmless(differs, upgrade);
         } else if version > VERSION {
             self.harmless(differs, "upgrade this gateway");
@@ -331,15 +339,20 @@ impl Checked {
         };
         match (wanted, observes) {
             (Policy::Require, true) => self.problem(
-                "the fence in this database only observes, but the configuration has policy = \
-                 \"require\"",
+                "the guard rules in this database only observe, but the configuration has policy \
+                 = \"require\"",
                 "run `gateway install`, or set policy = \"observe\"",
             ),
             (Policy::Observe, false) => self.problem(
-                "the fence in this database refuses writes, but the configuration has policy = \
-                 \"observe\"",
+                "the guard rules in this database refuse writes, but the configuration has policy \
+                 = \"observe\"",
                 "run `gateway install`, or set policy = \"require\"",
             ),
+            (Policy::Observe, true) if self.is_older => {
+                let what = "with policy = \"observe\", this older fence lets stale holders write";
+                self.findings
+                    .push(Finding::problem(what, INSTALL).only_for_tickets());
+            }
             _ => {}
         }
         Ok(())

@@ -76,12 +76,12 @@ begin
 
   if fence.observes() and not observed and others is not null then
     raise exception 'policy = "observe" applies to the whole database, and would switch off the '
-        'fence of %, which this configuration does not name', others
+        'guard rules of %, which this configuration does not name', others
       using errcode = 'object_in_use', hint = 'Leave the policy out. If no gateway has a rule for '
         'such a table any more, run fence.unguard(''schema.table'') first.';
   elsif fence.observes() and not observed then
-    perform fence.tell('the fence of this database only OBSERVES from now on: it refuses no write, '
-      'and gateways without policy = "observe" stop serving');
+    perform fence.tell('the fence of this database only OBSERVES from now on: its guard rules '
+      'refuse no write, and gateways without policy = "observe" stop serving');
   elsif observed and not fence.observes() then
     perform fence.tell('the fence of this database refuses writes without a ticket from now on'
       || coalesce(', also to ' || others || ', which this configuration does not name', ''));

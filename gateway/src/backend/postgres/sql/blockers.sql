@@ -4,8 +4,8 @@
 -- stalls every backend of the server.
 
 -- Whether a registration fences its whole connection. Such registrations count from 2^62, because
--- adding a column would have to wait for all writers. The others come from gateways that only
--- observe, and from those of release 0.10.0, and only satisfy guard rules.
+-- adding a column would have to wait for all writers. The others come from gateways of release
+-- 0.10.0, and only satisfy guard rules.
 create or replace function fence.covers_connection(number bigint) returns boolean
 language sql immutable return number >= 1::bigint << 62;
 
@@ -27,7 +27,7 @@ begin
     from generate_subscripts(locks, 1) i, lateral (
       select s.pid, s.started from fence.session s where s.lock = locks[i] and s.token < tokens[i]
          and fence.covers_connection(s.number) is true and s.home = s.tableoid order by s.token) o
-   where o.pid is distinct from own and not fence.observes();
+   where o.pid is distinct from own;
   if pids is null then return null; end if;
   perform pg_stat_clear_snapshot();
   return (select array_agg(s.pid) from unnest(pids, starts) s (pid, started)

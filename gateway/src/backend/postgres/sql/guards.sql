@@ -20,8 +20,8 @@ create table if not exists fence.observed (
   primary key (code, resource, lock, role, application, client)
 );
 
--- Whether the fence only records stale writes instead of refusing them. The mode applies to the
--- whole database, so that no table is forgotten.
+-- Whether guard rules only record writes instead of refusing them. The mode applies to all rules of
+-- the database, so that no table is forgotten. Pins and registrations do not depend on it.
 create or replace function fence.observes() returns boolean
 language sql immutable as $$ select {observes} $$;
 
@@ -47,19 +47,14 @@ language sql stable as $$
      and s.port = coalesce(inet_client_port(), -1) and s.home = s.tableoid
 $$;
 
--- Records a write that would have been refused. Locks nothing: in observe mode no session should
--- wait or be terminated. While 64 MB of records await aggregation, none is added.
+-- Records a write that a guard rule would have refused. Locks nothing, so that no writer waits.
+-- While 64 MB of records await aggregation, none is added.
 create or replace function fence.note(at_schema text, at_table text, of_lock text) returns void
 language plpgsql as $$
-declare
-  stale text;
 begin
   if pg_relation_size('fence.noted') < 64 * 1024 * 1024 then
-    select min(w.lock) into stale
-      from fence.shown() w join fence.hw h on h.lock = w.lock and h.token > w.token;
     insert into fence.noted (code, resource, lock)
-      values (case when stale is null then 'FN002' else 'FN001' end, at_schema || '.' || at_table,
-        coalesce(stale, of_lock));
+      values ('FN002', at_schema || '.' || at_table, of_lock);
   end if;
 end $$;
 
@@ -159,8 +154,7 @@ declare
   locks text[];
 begin
   if fence.observes() then
-    return (select case when bool_or(h.token > w.token) is not true then array_agg(w.lock) end
-      from fence.shown() w left join fence.hw h on h.lock = w.lock);
+    return (select array_agg(w.lock) from fence.shown() w);
   end if;
   if starts_with(told, '{') then
     passes := split_part(told, ' ', 1);

@@ -128,9 +128,6 @@ declare
   one pg_catalog.uuid;
   is_locked boolean;
 begin
-  if fence.observes() then
-    return pg_catalog.set_config('fence.scope', 'observe', true) is not null;
-  end if;
   pinned := fence.passes_in(passes);
   foreach one in array pinned loop
     is_locked := fence.lock_pass(one);

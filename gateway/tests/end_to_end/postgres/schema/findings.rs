@@ -36,7 +36,7 @@ const BY_SQL: &[(Class, &str, &str, &str)] = &[
     (Stops, "may not call", "revoke all on function fence.admit from fence_gateway", ""),
     (Stops, "everybody may call", "grant execute on function fence.seed to public", ""),
     (Stops, "does not belong", "alter function fence.seed owner to app", ""),
-    (Stops, "only observes",
+    (Stops, "only observe",
         "create or replace function fence.observes() returns boolean language sql return true", ""),
     (Stops, "fence_owner can log in", "alter role fence_owner login",
         "alter role fence_owner nologin"),
@@ -160,7 +160,7 @@ async fn each_finding_stops_the_service_or_is_harmless() {
     assert_found(&with("shop_*.a"), Harmless, "not installed for new schemas").await;
     let mut changed = config.clone();
     changed.policy = Policy::Observe;
-    assert_found(&changed, Stops, "the fence in this database refuses").await;
+    assert_found(&changed, Stops, "the guard rules in this database refuse").await;
     changed = config.clone();
     changed.unguarded = Unguarded::ReadOnly;
     assert_found(&changed, Note, "is not read-only without a ticket").await;

@@ -210,7 +210,7 @@ async fn an_ordinary_administrator_fences_an_application_that_owns_its_tables() 
 }
 
 #[tokio::test]
-async fn an_observing_fence_refuses_and_ends_nothing() {
+async fn an_observing_fence_still_fences_tickets_and_logins() {
     let bed = unfenced().await;
     let mut config = parsed(&bed, &text_with(&bed, ""));
     config.policy = Policy::Observe;
@@ -220,10 +220,12 @@ async fn an_observing_fence_refuses_and_ends_nothing() {
     let open = bed.app(&gateway).await;
     begin(&open, "", 5).await.unwrap();
     let session = bed.holder(gateway.address, &[(LOCK, 5)]).await;
-    commit(&bed.app(&gateway).await, 6, "new").await;
     let scope = open.query_one("show fence.scope", &[]).await.unwrap();
-    assert_eq!(scope.get::<_, &str>(0), "observe");
-    run(&open, "commit").await;
-    run(&session, &write("late")).await;
-    commit(&open, 5, "late").await;
+    assert_eq!(scope.get::<_, &str>(0), "transaction");
+    commit(&bed.app(&gateway).await, 6, "new").await;
+    assert!(open.batch_execute("commit").await.is_err());
+    assert!(session.batch_execute(&write("late")).await.is_err());
+    let late = bed.app(&gateway).await;
+    assert_eq!(refused(begin(&late, "", 5).await).0, "FN001");
+    assert_eq!(bed.value("orders").await, "new");
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gateway::config::{Policy, Unguarded, Upstream};
+use gateway::config::Unguarded;
 
 use super::{LOCK, count, gateway, gateway_with, unguarded, write};
 use crate::common::{
@@ -29,14 +29,7 @@ async fn only_a_verified_successor_gets_past_a_full_connection_limit() {
 
 async fn others_change_nothing(bed: &Bed) {
     let strict = gateway_with(bed, |it| it.unguarded = Unguarded::ReadOnly).await;
-    let observer = bed.gateway_with(|config| {
-        config.policy = Policy::Observe;
-        if let Upstream::Postgres(postgres) = &mut config.upstream {
-            postgres.policy = Policy::Observe;
-            postgres.guards.clear();
-        }
-    });
-    let (observer, gateway) = (observer.await, gateway_with(bed, |_| {}).await);
+    let gateway = gateway_with(bed, |_| {}).await;
     let (user, address) = ("scram_user:pencil", gateway.address);
     let claim = |token| login(&[(LOCK, token)], user);
     let old = connect(&bed.url(&claim(5), address)).await;
@@ -46,11 +39,9 @@ async fn others_change_nothing(bed: &Bed) {
         bed.url(user, address),
         bed.url(&claim(5), address),
         bed.url(&claim(100), address),
-        bed.url(&claim(6), observer.address),
         bed.url(&claim(6), strict.address),
         format!("postgres://{}@{address}/postgres", claim(6)),
         with_ticket(&bed.url(user, address), 5),
-        with_ticket(&bed.url(user, observer.address), 6),
     ] {
         assert_eq!(refused(try_connect(&url).await).0, "53300", "{url}");
         run(&old, &write("valid")).await;

@@ -8,7 +8,9 @@ use tokio_postgres::Client;
 use super::{BEGIN_ERA, LEVELS, LOCK, begin, commit, count, gateway, present, unguarded, write};
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::stall::Stall;
-use crate::common::{Bed, connect, granted, in_time, refused, start_gateway, start_server, ticket};
+use crate::common::{
+    Bed, connect, granted, in_time, refused, start_gateway, start_server, ticket, until,
+};
 use crate::postgres::schema::{code, run, text_with, write_config};
 use crate::postgres::transaction_tickets::local;
 
@@ -58,6 +60,48 @@ async fn a_paused_holder_neither_commits_nor_blocks_whatever_it_has_done() {
     assert_eq!(bed.value("orders").await, "new");
     assert_eq!(count(&admin, "pg_class where relname = 'late'").await, 0);
     assert_eq!(count(&admin, "free").await, 2);
+}
+
+#[tokio::test]
+async fn a_table_lock_is_refused_if_only_the_fence_has_taken_the_snapshot_before_it() {
+    let bed = unguarded(Bed::new().await).await;
+    let (admin, gateway) = (bed.admin().await, gateway(&bed, None).await);
+    let (client, first) = (bed.app(&gateway).await, "lock table orders");
+    let is_pinned = async || {
+        let pins = "pg_locks where locktype = 'advisory' and database = \
+                    (select oid from pg_database where datname = current_database())";
+        count(&admin, pins).await > 0
+    };
+    let set_local = local(LOCK, 5);
+    for (opening, is_early) in [
+        (format!("{set_local}; {first}"), true),
+        (format!("{set_local}; {first}; savepoint s"), true),
+        (format!("{set_local}; notify jobs"), true),
+        (format!("{}; show fence.scope", present(5)), true),
+        (format!("{set_local}; select 1"), false),
+        (format!("{}; select 1", present(5)), false),
+    ] {
+        for (level, is_prepared) in LEVELS.iter().flat_map(|it| [(*it, false), (*it, true)]) {
+            run(&client, &format!("begin isolation level {level}")).await;
+            run(&client, &opening).await;
+            until(is_pinned).await;
+            let locked = match is_prepared {
+                true => client.execute("lock table free", &[]).await.map(drop),
+                false => client.batch_execute("lock table free").await,
+            };
+            match is_early && level != "read committed" {
+                true => assert_eq!(refused(locked).0, "FN005", "{opening}"),
+                false => locked.unwrap(),
+            }
+            run(&client, "rollback").await;
+        }
+    }
+    // Both locks precede the pin here, so the snapshot shows what was committed before them.
+    run(&client, "begin isolation level repeatable read").await;
+    run(&client, &set_local).await;
+    run(&admin, "insert into free values (1)").await;
+    run(&client, &format!("{first}; lock table free")).await;
+    assert_eq!(count(&client, "free").await, 1);
 }
 
 #[tokio::test]

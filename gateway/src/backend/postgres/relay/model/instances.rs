@@ -116,16 +116,6 @@ pub(super) const TRANSACTIONS: &[Instance] = &[
         has_cancels: true,
         ..BROAD
     },
-    Instance {
-        name: "observing",
-        options: Options {
-            observes: true,
-            ..POOLED_LOGIN
-        },
-        depth: 3,
-        superseded: None,
-        ..BROAD
-    },
 ];
 
 const IN_BLOCK: Instance = Instance {
@@ -284,6 +274,14 @@ const STALLED: Instance = Instance {
 
 pub(super) const STALLS: &[Instance] = &[
     STALLED,
+    Instance {
+        name: "stalls in a unit",
+        actions: &[BEGIN, REFUSED, WRITE, COMMIT, PROCEDURE, EndUnit],
+        alone: &[OpenUnit],
+        in_pairs: &[],
+        depth: 4,
+        ..STALLED
+    },
     Instance {
         name: "stalls of a pooled login",
         options: POOLED_LOGIN,

@@ -22,6 +22,8 @@ pub(super) struct World<'a> {
     relay: Relay,
     server: Model,
     is_closed: bool,
+    /// Whether rows have been committed in the unit that the server has not ended yet.
+    has_unit_committed: bool,
 }
 
 #[derive(Default)]
@@ -45,8 +47,9 @@ impl<'a> World<'a> {
             relay: Relay::new(instance.options, Quoting::default(), b"", b""),
             server: Model::default(),
             is_closed: false,
+            has_unit_committed: false,
         };
-        world.server.is_relayed = !instance.options.observes;
+        world.server.is_relayed = true;
         world.server.keeps_snapshot = instance.keeps_snapshot;
         if instance.options.shares_backend {
             let passes = passes(world.login()).unwrap();
@@ -94,6 +97,7 @@ impl<'a> World<'a> {
             relay.is_holder,
             &relay.early_passes,
             relay.server_error as u8,
+            self.has_unit_committed,
         )
             .hash(&mut hasher);
         (&server.transaction, &server.stale, server.is_skipping()).hash(&mut hasher);
@@ -131,10 +135,6 @@ impl<'a> World<'a> {
         assert!(
             !self.is_closed || has_reason || ends_session || outcome.is_cancelled,
             "a connection without a stale ticket is closed"
-        );
-        assert!(
-            !(self.instance.options.observes && outcome.has("EFN")),
-            "an observing gateway refuses"
         );
         if !self.is_closed {
             self.check_settled(flight, &outcome);
@@ -221,7 +221,7 @@ impl<'a> World<'a> {
         self.server.receive(sent);
         match outcome.answers.last().map(String::as_str) {
             Some("EFN004" | "E57014") => assert!(
-                self.server.rows.is_empty(),
+                self.server.rows.is_empty() && !self.has_unit_committed,
                 "a statement that was reported as refused takes effect"
             ),
             // In transaction mode, half a unit that has waited in the relay counts as forwarded.
@@ -255,8 +255,9 @@ impl<'a> World<'a> {
             self.server.is_interrupted = false;
             for row in std::mem::take(&mut self.server.rows) {
                 self.check_commit(&row.tickets);
-                outcome.has_committed = true;
+                (outcome.has_committed, self.has_unit_committed) = (true, true);
             }
+            self.has_unit_committed &= self.server.has_half_unit;
         }
         let output = std::mem::take(&mut self.server.output);
         assert_eq!(self.relay.down.push(&output), output.len());
@@ -277,10 +278,7 @@ impl<'a> World<'a> {
 
     /// Answers as the shell and the fence do. A remembered pass may be stale.
     fn answer(&mut self, request: Request, choices: &mut Choices) -> Answer {
-        let admit = |tickets: &String| match admit(&self.server, tickets) {
-            Err(_) if self.instance.options.observes => passes(""),
-            result => result,
-        };
+        let admit = |tickets: &String| admit(&self.server, tickets);
         match request {
             Request::Recall(it) => {
                 Answer::Recalled(passes(&it).ok().filter(|_| choices.happens("remembered")))
