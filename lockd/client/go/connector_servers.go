@@ -60,7 +60,7 @@ func identify(ctx context.Context, c *wrappedConn) (server, error) {
 
 // checkScope reads the gateway's answer to the question whether it fences whole transactions.
 func checkScope(answer string, err error) error {
-	if err != nil || answer == "transaction" || answer == "observe" {
+	if err != nil || answer == "transaction" {
 		return err
 	}
 	return errorf(ErrNoGateway, "this one is too old to fence whole transactions, "+
@@ -111,7 +111,7 @@ func (p *postgresServer) refresh(ctx context.Context) (err error) {
 
 func (p *postgresServer) verify(ctx context.Context) (err error) {
 	if !p.isVerified {
-		err = checkScope(p.text(ctx, "SELECT current_setting('fence.scope', true)"))
+		err = checkScope(p.show(ctx, "SHOW fence.scope"))
 		p.isVerified = err == nil
 	}
 	return err

@@ -120,8 +120,8 @@ impl LockGuard {
     /// ```
     ///
     /// These connections can write until the lock's next holder logs in or presents its ticket,
-    /// even after a loss. A gateway that is set to only observe refuses nothing. Close the
-    /// connections before the release, because an open one delays the next holder.
+    /// even after a loss. Close the connections before the release, because an open one delays the
+    /// next holder.
     ///
     /// # Errors
     /// [`LoginError`], if a lock is shared, or `value` has no certain user or too long a one.

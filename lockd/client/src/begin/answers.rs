@@ -8,7 +8,8 @@ use super::{BeginError, Tickets};
 use crate::fence::FenceRefusal;
 
 pub(super) const POSTGRES_PRESENT: &str = "SELECT set_config('fence.ticket', $1, true)";
-pub(super) const POSTGRES_SCOPE: &str = "SELECT current_setting('fence.scope', true)";
+/// Not a query, because the gateway refuses a late `LOCK TABLE` only before the first one.
+pub(super) const POSTGRES_SCOPE: &str = "SHOW fence.scope";
 pub(super) const MYSQL_SCOPE: &str = "SELECT @fence_scope";
 
 /// Builds the statement for MariaDB and MySQL, which the gateway accepts only as plain text.
@@ -21,9 +22,15 @@ pub(super) fn mysql_present(Tickets(tickets): Tickets<'_>) -> Result<String, Beg
     Ok(format!("SET @fence_transaction_ticket = '{tickets}'"))
 }
 
-/// Checks the answers of PostgreSQL, which returns the tickets unchanged if there is no gateway.
-pub(super) fn check_postgres(passes: &str, scope: Option<&str>) -> Result<(), BeginError> {
-    check(passes.starts_with('{'), scope.map(str::as_bytes))
+/// Checks PostgreSQL's first answer. Without a gateway it has the tickets, and the second one fails.
+pub(super) fn check_passes(passes: &str) -> Result<(), BeginError> {
+    let is_accepted = passes.starts_with('{');
+    is_accepted.then_some(()).ok_or(BeginError::NoGateway)
+}
+
+/// Checks PostgreSQL's second answer.
+pub(super) fn check_scope(scope: Option<&str>) -> Result<(), BeginError> {
+    check(true, scope.map(str::as_bytes))
 }
 
 /// Checks the answers of MariaDB or MySQL. A gateway reports accepted tickets as affected rows.
@@ -44,7 +51,7 @@ pub(super) fn failed(error: impl Error + Send + Sync + 'static) -> BeginError {
 /// that sets no scope fences only guarded tables.
 fn check(is_accepted: bool, scope: Option<&[u8]>) -> Result<(), BeginError> {
     match (is_accepted, scope) {
-        (true, Some(b"transaction" | b"observe")) => Ok(()),
+        (true, Some(b"transaction")) => Ok(()),
         _ => Err(BeginError::NoGateway),
     }
 }
@@ -57,14 +64,14 @@ mod tests {
     fn tickets_must_be_accepted_for_the_whole_transaction() {
         for (scope, is_whole) in [
             (Some("transaction"), true),
-            (Some("observe"), true),
+            (Some("observe"), false),
             (Some(""), false),
             (None, false),
         ] {
             let bytes = scope.map(str::as_bytes);
-            assert_eq!(check_postgres("{1}", scope).is_ok(), is_whole);
+            assert_eq!(check_scope(scope).is_ok(), is_whole);
             assert_eq!(check_mysql(1, bytes).is_ok(), is_whole);
-            assert!(check_postgres("lk1.a", scope).is_err());
+            assert!(check_passes("{1}").is_ok() && check_passes("lk1.a").is_err());
             assert!(check_mysql(0, bytes).is_err());
         }
     }

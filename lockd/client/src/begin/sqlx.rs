@@ -103,11 +103,9 @@ macro_rules! postgres {
         async fn present(on: &mut PgConnection, tickets: Tickets<'_>) -> Result<(), BeginError> {
             let present = library::query(answers::POSTGRES_PRESENT).bind(tickets.0);
             let passes = on.fetch_one(present).await.map_err(failed)?;
+            answers::check_passes(passes.try_get(0).map_err(failed)?)?;
             let scope = on.fetch_one(answers::POSTGRES_SCOPE).await;
-            answers::check_postgres(
-                passes.try_get(0).map_err(failed)?,
-                scope.map_err(failed)?.try_get(0).map_err(failed)?,
-            )
+            answers::check_scope(scope.map_err(failed)?.try_get(0).map_err(failed)?)
         }
     };
 }

@@ -4,11 +4,15 @@ use std::error::Error;
 
 use tokio_postgres::error::DbError;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Transaction};
+use tokio_postgres::{Client, Row, Transaction};
 
-use super::answers::{POSTGRES_PRESENT, POSTGRES_SCOPE, check_postgres, failed};
+use super::answers::{POSTGRES_PRESENT, POSTGRES_SCOPE, check_passes, check_scope, failed};
 use super::{Begin, Beginning, Tickets};
 use crate::fence::FenceRefusal;
+
+fn first_value(rows: &[Row]) -> Option<&str> {
+    rows.first()?.try_get(0).ok()
+}
 
 impl<'c> Begin for &'c mut Client {
     type Transaction = Transaction<'c>;
@@ -42,9 +46,8 @@ impl Begin for Transaction<'_> {
                 self.query_typed(POSTGRES_PRESENT, parameters),
                 self.query_typed(POSTGRES_SCOPE, &[]),
             );
-            let (passes, scope) = (passes.map_err(failed)?, scope.map_err(failed)?);
-            let [passes, scope] = [&passes, &scope].map(|rows| rows.first()?.try_get(0).ok());
-            check_postgres(passes.unwrap_or_default(), scope)?;
+            check_passes(first_value(&passes.map_err(failed)?).unwrap_or_default())?;
+            check_scope(first_value(&scope.map_err(failed)?))?;
             Ok(self)
         })
     }

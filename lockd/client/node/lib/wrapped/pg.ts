@@ -161,7 +161,7 @@ function wireOf(client: Client): Wire {
     send: (text) => client.query(text),
     present: async (tickets) => ({ isAccepted: await presentLocally(client, tickets) }),
     async askScope() {
-      const { rows } = await client.query("SELECT current_setting('fence.scope', true)");
+      const { rows } = await client.query('SHOW fence.scope');
       return String(Object.values(rows[0] ?? {})[0]);
     },
     askIsOpen: () => askIsOpen(client),

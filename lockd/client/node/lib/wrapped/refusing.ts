@@ -73,7 +73,7 @@ export function requireAccepted(isAccepted: boolean): void {
 }
 
 export function requireWholeTransactions(scope: unknown): void {
-  if (scope !== 'transaction' && scope !== 'observe') {
+  if (scope !== 'transaction') {
     throw new NoGateway(
       'this gateway or its fence is too old to fence whole transactions, which a wrapped pool ' +
         'needs: upgrade the gateway, and run `gateway install`',

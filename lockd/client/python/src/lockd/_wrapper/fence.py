@@ -264,7 +264,7 @@ class Fence:
         """Ask once whether the gateway fences whole transactions."""
         if _VERIFIED in self.wire.notes():
             return
-        if self.wire.text(await self.wire.execute(query)) not in ("transaction", "observe"):
+        if self.wire.text(await self.wire.execute(query)) != "transaction":
             raise NoGateway(
                 "this gateway does not fence whole transactions, which a wrapped pool needs: "
                 "upgrade the gateway, and run its `gateway install`"

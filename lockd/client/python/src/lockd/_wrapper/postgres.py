@@ -57,7 +57,7 @@ class PostgresFence(Fence):
                 await self._begin_short(call)
                 passes = Secret(await wire.execute(query, tickets))
             carried.passes = accepted_passes(passes)
-        await self._verify("SELECT current_setting('fence.scope', true)")
+        await self._verify("SHOW fence.scope")
 
     async def _begin_short(self, call: Call) -> None:
         if self.wire.is_pipelining():

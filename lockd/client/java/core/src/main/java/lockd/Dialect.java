@@ -135,13 +135,12 @@ enum Dialect {
   /** Presents the tickets until the transaction ends. Returns whether a gateway accepted them. */
   abstract boolean present(Connection connection, String tickets) throws SQLException;
 
-  /** Asks the gateway, in a transaction that has tickets. Its policy `observe` counts as yes. */
+  /** Asks the gateway, in a transaction that has tickets. */
   boolean fencesWholeTransactions(Connection connection) throws SQLException {
-    String scope = this == POSTGRESQL ? "current_setting('fence.scope', true)" : "@fence_scope";
+    String question = this == POSTGRESQL ? "SHOW fence.scope" : "SELECT @fence_scope";
     try (Statement statement = connection.createStatement();
-        ResultSet result = statement.executeQuery("SELECT " + scope)) {
-      String answer = result.next() ? result.getString(1) : null;
-      return "transaction".equals(answer) || "observe".equals(answer);
+        ResultSet result = statement.executeQuery(question)) {
+      return result.next() && "transaction".equals(result.getString(1));
     }
   }
 
