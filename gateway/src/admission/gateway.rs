@@ -356,6 +356,11 @@ impl<S: Backend> Gateway<S> {
         None
     }
 
+    /// Returns how long a client's request may wait for a stalled server.
+    pub(crate) fn longest_wait(&self) -> Duration {
+        self.stall_timeout.max(self.handshake_timeout)
+    }
+
     pub(super) fn patience(&self) -> Patience {
         Patience {
             handshake_timeout: self.handshake_timeout,

@@ -29,10 +29,8 @@
 //! `session` presents tickets through `admitting` and `admin`. `sql/fence.sql` is the fence itself;
 //! `sql/batches.sql` has the usual case of an admission, and `sql/sweep.sql` removes old marks.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 
-use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
 pub use self::fence::admin;
@@ -41,7 +39,6 @@ use self::fence::identity::Facts;
 use self::fence::incarnation;
 use self::fence::incarnation::Reached;
 use self::fence::session::{Session, Writer};
-use self::relay::cancels;
 use self::relay::places::Places;
 use self::relay::shell::Shell;
 pub(crate) use self::setup::{cells, encryption, survey};
@@ -67,6 +64,7 @@ use crate::net::wire::Wire;
 use crate::rules::Guard;
 use crate::telemetry::{Client, LockFence, Refused, Selection, Telemetry, Who};
 
+mod cancel_requests;
 mod connection_limit;
 mod fence;
 #[cfg(any(test, feature = "fuzz"))]
@@ -95,6 +93,7 @@ pub struct Postgres {
     /// backend.
     pooled: bool,
     places: Places,
+    cancel_limits: cancel_requests::Limits,
     fenced_users: Vec<String>,
     /// Lets one task at a time look for the connections that a replaced fence has lost.
     resolving: tokio::sync::Mutex<()>,
@@ -131,6 +130,7 @@ impl Backend for Postgres {
             unguarded: postgres.unguarded,
             pooled: postgres.pooler.is_some(),
             places: Places::new(config.connections),
+            cancel_limits: cancel_requests::Limits::new(),
             fenced_users: postgres.fenced_users.clone(),
             resolving: tokio::sync::Mutex::default(),
         })
@@ -174,9 +174,16 @@ impl Backend for Postgres {
     }
 
     async fn serve_client(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
-        let opening = Box::pin(gateway.open(stream));
-        let Some((client, startup)) = gateway.begun(peer, opening).await.flatten() else {
-            return;
+        let opening = Box::pin(async {
+            let opened = startup::open(stream, gateway.tls.as_ref()).await;
+            opened.map_err(|error| NoSession::Quiet(error.to_string()))
+        });
+        let (client, startup) = match gateway.begun(peer, opening).await {
+            Some(Opening::Startup(client, startup)) => (client, startup),
+            Some(Opening::Cancel(client, key)) => {
+                return Box::pin(gateway.take_cancel_request(client, &key, peer)).await;
+            }
+            None => return,
         };
         let place = gateway.server.places.take(gateway.handshake_timeout).await;
         let beginning = Box::pin(async {
@@ -214,21 +221,6 @@ impl Gateway {
                      `gateway refusals`; clients are not affected, and the gateway retries later"
                 );
             }
-        }
-    }
-
-    /// Reads a connection's start-up packet. Returns `None` after forwarding a cancel request.
-    async fn open(&self, stream: Wire) -> Result<Option<(Stream, Startup)>, NoSession> {
-        match startup::open(stream, self.tls.as_ref()).await {
-            Ok(Opening::Startup(client, startup)) => Ok(Some((client, startup))),
-            Ok(Opening::Cancel(client, bytes)) => {
-                lingering::give_up();
-                self.cancel(&bytes).await.map_err(NoSession::Quiet)?;
-                // libpq reports success only if the TLS session is closed properly.
-                self.dismiss(client, &[]).await;
-                Ok(None)
-            }
-            Err(error) => Err(NoSession::Quiet(error.to_string())),
         }
     }
 
@@ -362,6 +354,14 @@ impl Gateway {
                             'scram-sha-256'. In PgBouncer, set auth_type = scram-sha-256.";
                 return Err(refused(client, "FN005", &error.to_string(), hint));
             }
+            Err(error @ AuthenticationError::Unproven) => {
+                return Err(refused(
+                    client,
+                    "28000",
+                    &error.to_string(),
+                    UNPROVEN_REMEDY,
+                ));
+            }
             Err(error) => return Err(NoSession::Quiet(error.to_string())),
         };
         match is_in_other_database {
@@ -485,33 +485,6 @@ impl Gateway {
                 Err(("28000", text.to_owned()))
             }
             Err(refusal) if !self.server.observes => Err((refusal.code(), refusal.with_code())),
-            _ => Ok(()),
-        }
-    }
-
-    /// Forwards a cancel request unchanged, because its key was issued by the server. Cancels a
-    /// statement itself if that still waits in the gateway, or is held there.
-    async fn cancel(&self, bytes: &[u8]) -> Result<(), String> {
-        const LENGTH_AND_CODE_BYTES: usize = 8;
-        if bytes
-            .get(LENGTH_AND_CODE_BYTES..)
-            .is_some_and(cancels::deliver)
-        {
-            return Ok(());
-        }
-        let mut server = upstream::dial(&self.server.target)
-            .await
-            .map_err(|error| error.to_string())?;
-        let sent = async {
-            server.write_all(bytes).await?;
-            server.flush().await?;
-            // The server closes the connection after handling the request; the client waits for
-            // that.
-            tokio::io::copy(&mut server, &mut tokio::io::sink()).await
-        };
-        match sent.await {
-            // A pooler or proxy may close the connection without ending its TLS session.
-            Err(error) if error.kind() != ErrorKind::UnexpectedEof => Err(error.to_string()),
             _ => Ok(()),
         }
     }

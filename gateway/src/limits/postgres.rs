@@ -8,7 +8,12 @@ use lockd_fence::limits::TICKETS_PER_SESSION_MAX;
 pub const CLIENTS_WAITING_MAX: usize = 512;
 
 /// Connections beyond all sessions and waiting logins, on which cancel requests can still arrive.
+/// Also the most connections to the server on which cancel requests wait.
 pub const CANCEL_REQUESTS_MAX: usize = 64;
+
+/// Most cancel requests for other gateways' sessions that outwait a stall. A request's waiting
+/// client counts too. Further requests get one attempt.
+pub const FOREIGN_CANCEL_REQUESTS_MAX: usize = CANCEL_REQUESTS_MAX / 2;
 
 /// Without guard rules, how long a login waits for the gateway to identify its server process. The
 /// login then proceeds, and only the session's first ticket waits for the result.

@@ -1,5 +1,6 @@
 //! Logins wait for a stalled server, and for nothing else.
 
+mod cancels;
 mod site;
 
 use std::time::Duration;
@@ -44,7 +45,10 @@ async fn outwait_freeze(site: Site) {
             tempfile::tempdir().unwrap(),
             cell.gateway_config().display().to_string(),
         );
-        let text = site.config_text(server).replace("client.toml", &cell);
+        let mut text = site.config_text(server).replace("client.toml", &cell);
+        if settings.contains("failover") {
+            text = text.replace(common::mysql::NO_FAILOVER, "");
+        }
         let file = dir.path().join("gateway.toml");
         std::fs::write(
             &file,

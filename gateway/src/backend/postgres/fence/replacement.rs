@@ -13,7 +13,6 @@ use super::admin::{Admin, Call, get};
 use super::incarnation::{Backend, Incarnation};
 use super::roster::Handle;
 use crate::backend::postgres::Gateway;
-use crate::backend::postgres::wire::startup;
 use crate::fence::refusal::Refusal;
 use crate::limits::{BACKEND_EXIT_PAUSE, RECHECK_PAUSE};
 use crate::net::upstream::CallError;
@@ -75,10 +74,9 @@ impl Gateway {
             let lost = self.admin.find_lost(server).await?;
             for (backend, handle) in &lost {
                 let identity = self.admin.identify(server, backend.pid).await?;
-                let request = startup::cancel_request(&handle.cancel_key);
                 if identity.is_none_or(|it| it.backend != *backend) {
                     self.admin.roster().remove(*backend);
-                } else if let Err(error) = self.cancel(&request).await {
+                } else if let Err(error) = self.cancel(&handle.cancel_key).await {
                     tracing::debug!(error, "cannot cancel the statement of a lost connection");
                 }
             }

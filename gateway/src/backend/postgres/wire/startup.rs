@@ -27,8 +27,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 
 /// The first request on a client's connection: a start-up packet or a cancel request.
 pub(crate) enum Opening {
-    /// A cancel request. Forward these bytes before closing the connection, or the request may
-    /// cancel the client's next statement.
+    /// A cancel request, with the process ID and secret of its session.
     Cancel(Stream, Vec<u8>),
     Startup(Stream, Startup),
 }
@@ -127,9 +126,10 @@ async fn negotiate(
                 stream.flush().await?;
             }
             CANCEL_REQUEST if length <= CANCEL_REQUEST_BYTES_MAX => {
-                let mut bytes = u32::try_from(length).unwrap_or(0).to_be_bytes().to_vec();
-                bytes.extend_from_slice(&packet);
-                return Ok(Opening::Cancel(stream, bytes));
+                let key = packet
+                    .get(size_of_val(&CANCEL_REQUEST)..)
+                    .unwrap_or_default();
+                return Ok(Opening::Cancel(stream, key.to_vec()));
             }
             _ if code[..2] != [0, 3] => {
                 return refuse(

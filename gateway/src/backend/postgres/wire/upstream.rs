@@ -59,10 +59,22 @@ fn is_optional(tls: UpstreamTls) -> bool {
 
 /// Connects in the way that the TLS mode tries first.
 pub(crate) async fn dial(target: &Target) -> Result<Stream, DialError> {
+    dial_with(target, |asks_for_tls| connect(target, asks_for_tls)).await
+}
+
+/// Like [`dial`], but waits without limit for a server that has accepted the connection.
+pub(crate) async fn dial_patiently(target: &Target) -> Result<Stream, DialError> {
+    dial_with(target, |asks_for_tls| negotiate(target, asks_for_tls)).await
+}
+
+async fn dial_with<F>(target: &Target, connect: impl Fn(bool) -> F) -> Result<Stream, DialError>
+where
+    F: Future<Output = Result<Stream, DialError>>,
+{
     let mode = target.tls_mode();
-    match connect(target, mode >= UpstreamTls::Prefer).await {
+    match connect(mode >= UpstreamTls::Prefer).await {
         Err(DialError::Connect { .. } | DialError::NoTls(_)) if mode == UpstreamTls::Prefer => {
-            connect(target, false).await
+            connect(false).await
         }
         dialled => dialled,
     }
@@ -122,33 +134,35 @@ pub(crate) async fn start_authentication(
 }
 
 async fn connect(target: &Target, asks_for_tls: bool) -> Result<Stream, DialError> {
-    let failed = |source| target.failed(source);
-    let dialling = pin!(async {
-        let (mut stream, _) = target.in_time(target.connect()).await?.map_err(failed)?;
-        let _turn = ServerTurn::begin();
-        if !asks_for_tls {
-            return Ok(Stream::Plain(stream));
-        }
-        // In direct TLS, the protocol's name in the handshake replaces the SSLRequest.
-        if target.has_alpn() {
-            return target.encrypt(stream).await.map_err(failed);
-        }
-        let mut request = [0, 0, 0, 8, 0, 0, 0, 0];
-        request[4..].copy_from_slice(&SSL_REQUEST.to_be_bytes());
-        stream.write_all(&request).await.map_err(failed)?;
-        // Read exactly one byte: plaintext after it must not be treated as TLS data.
-        match stream.read_u8().await.map_err(failed)? {
-            b'S' => target.encrypt(stream).await.map_err(failed),
-            b'N' if is_optional(target.tls_mode()) => Ok(Stream::Plain(stream)),
-            // A server that cannot start another process sends an error before any handshake.
-            b'E' => Err(failed(io::Error::other(
-                "it takes no connection now; see its log",
-            ))),
-            _ => Err(DialError::NoTls(target.address())),
-        }
-    });
+    let dialling = pin!(negotiate(target, asks_for_tls));
     let dialled = lingering::timeout(UPSTREAM_CONNECT_TIMEOUT, dialling).await;
     dialled.map_err(|_| target.timed_out())?
+}
+
+async fn negotiate(target: &Target, asks_for_tls: bool) -> Result<Stream, DialError> {
+    let failed = |source| target.failed(source);
+    let (mut stream, _) = target.in_time(target.connect()).await?.map_err(failed)?;
+    let _turn = ServerTurn::begin();
+    if !asks_for_tls {
+        return Ok(Stream::Plain(stream));
+    }
+    // In direct TLS, the protocol's name in the handshake replaces the SSLRequest.
+    if target.has_alpn() {
+        return target.encrypt(stream).await.map_err(failed);
+    }
+    let mut request = [0, 0, 0, 8, 0, 0, 0, 0];
+    request[4..].copy_from_slice(&SSL_REQUEST.to_be_bytes());
+    stream.write_all(&request).await.map_err(failed)?;
+    // Read exactly one byte: plaintext after it must not be treated as TLS data.
+    match stream.read_u8().await.map_err(failed)? {
+        b'S' => target.encrypt(stream).await.map_err(failed),
+        b'N' if is_optional(target.tls_mode()) => Ok(Stream::Plain(stream)),
+        // A server that cannot start another process sends an error before any handshake.
+        b'E' => Err(failed(io::Error::other(
+            "it takes no connection now; see its log",
+        ))),
+        _ => Err(DialError::NoTls(target.address())),
+    }
 }
 
 /// A host that begins with `/` is the directory of the server's socket, as everywhere with

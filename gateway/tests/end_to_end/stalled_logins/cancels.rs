@@ -1,0 +1,107 @@
+//! A cancel request outwaits a stalled PostgreSQL, and never cancels a later statement.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use gateway::limits::UPSTREAM_CONNECT_TIMEOUT;
+use lockd_testbed::Frozen;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio_postgres::Client;
+
+use crate::common::raw::{Raw, query};
+use crate::common::stall::Stall;
+use crate::common::{Bed, GatewayProcess, certificate, start_gateway, start_server_with, until};
+
+const BLOCKED: &str = "select pg_advisory_xact_lock(1)";
+
+async fn bed_with_tls() -> Bed {
+    let dir = tempfile::tempdir().unwrap();
+    let made = certificate(dir.path());
+    let files = [("server.crt", made.certificate), ("server.key", made.key)];
+    let server = start_server_with(|options| {
+        options.settings.push("ssl = on".into());
+        options.files = files
+            .map(|(name, it)| (name, std::fs::read(it).unwrap()))
+            .into();
+    });
+    Bed::on(Arc::new(server)).await
+}
+
+fn serve(bed: &Bed, server: &str, tls: &str) -> GatewayProcess {
+    let text = bed
+        .config_text()
+        .replace(&bed.server.address(), server)
+        .replace("[postgres]\n", &format!("[postgres]\ntls = '{tls}'\n"));
+    let file = bed.dir.path().join("gateway.toml");
+    std::fs::write(&file, text).unwrap();
+    start_gateway(&file)
+}
+
+/// Opens a session whose statement waits for the administrator's advisory lock.
+async fn blocked(bed: &Bed, admin: &Client, gateway: &GatewayProcess) -> Raw {
+    admin
+        .batch_execute("select pg_advisory_lock(1)")
+        .await
+        .unwrap();
+    let mut session = bed.raw(gateway.address).await;
+    session.send(&query(BLOCKED)).await;
+    let (waits, pid) = (
+        "select from pg_locks where pid = $1 and not granted",
+        session.pid,
+    );
+    until(async || !admin.query(waits, &[&pid]).await.unwrap().is_empty()).await;
+    session
+}
+
+/// Sends a cancel request, and leaves at once.
+async fn cancel(session: &Raw, gateway: SocketAddr) {
+    let mut stream = TcpStream::connect(gateway).await.unwrap();
+    stream.write_all(&session.cancel_request()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_cancel_request_outlasts_its_client_and_a_stalled_tls_handshake() {
+    let bed = bed_with_tls().await;
+    let gateway = serve(&bed, &bed.server.address(), "require");
+    let admin = bed.admin().await;
+    let mut own = blocked(&bed, &admin, &gateway).await;
+    // A direct session stands for that of another gateway.
+    let mut foreign = bed.raw(bed.server.address()).await;
+    foreign.send(&query(BLOCKED)).await;
+
+    let frozen = Frozen::new(&bed.server).unwrap();
+    for session in [&own, &own, &foreign] {
+        cancel(session, gateway.address).await;
+    }
+    tokio::time::sleep(UPSTREAM_CONNECT_TIMEOUT.mul_f64(1.2)).await;
+    drop(frozen);
+    for session in [&mut own, &mut foreign] {
+        let said = session.outcome(b"", 1).await;
+        assert!(said[0].starts_with("error 57014"), "{said:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delayed_cancel_request_spares_the_next_statement() {
+    let bed = bed_with_tls().await;
+    let (admin, server) = (bed.admin().await, bed.server.address().parse().unwrap());
+    // Delay the request for TLS, and without TLS the cancel request itself.
+    for (tls, first_bytes) in [("require", "\0\0\0\x08\x04"), ("disable", "\0\0\0\x10\x04")] {
+        let stall = Stall::start(server).await;
+        let gateway = serve(&bed, &stall.address.to_string(), tls);
+        let mut session = blocked(&bed, &admin, &gateway).await;
+        stall.hold(first_bytes);
+        cancel(&session, gateway.address).await;
+        stall.holds_one().await;
+        admin
+            .batch_execute("select pg_advisory_unlock(1)")
+            .await
+            .unwrap();
+        assert_eq!(session.outcome(b"", 1).await, ["done SELECT 1"]);
+
+        session.send(&query("select pg_sleep(1)")).await;
+        stall.release().await;
+        assert_eq!(session.outcome(b"", 1).await, ["done SELECT 1"], "{tls}");
+    }
+}
