@@ -7,6 +7,7 @@ pub(crate) mod draining;
 pub(crate) mod h1;
 pub(crate) mod legs;
 pub mod listen;
+pub(crate) mod locality;
 pub(crate) mod phase;
 pub(crate) mod pool;
 pub(crate) mod proxy_protocol;

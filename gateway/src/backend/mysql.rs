@@ -30,7 +30,7 @@ use self::wire::authentication::{AtLimit, Authenticated, AuthenticationError, Gr
 pub use self::wire::connection;
 use self::wire::handshake::Greeting;
 use self::wire::messages::Unwelcome;
-use self::wire::{authentication, messages};
+use self::wire::{authentication, messages, proof};
 use crate::admission::gateway::{self, Backend, NoSession};
 use crate::admission::lingering;
 use crate::config::{Config, MysqlConfig, Upstream, UpstreamTls};
@@ -38,6 +38,7 @@ use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{FENCES_LISTED_MAX, SURVEY_PAUSE_MIN};
 use crate::net::listen::Peer;
+use crate::net::locality;
 use crate::net::stream::Stream;
 use crate::net::tls::{OwnCertificate, TlsError};
 use crate::net::upstream::{CallError, DialError, Target};
@@ -251,8 +252,9 @@ impl Gateway {
             Some(own) => Some(TlsAcceptor::from(Arc::clone(&own.config))),
             None => self.tls.clone(),
         };
-        let authenticated = authentication::relay(client, server, &greeting, &self, acceptor).await;
-        let mut authenticated = match authenticated {
+        let is_remote = locality::is_remote(&client, peer);
+        let relaying = authentication::relay(client, server, &greeting, &self, acceptor, is_remote);
+        let mut authenticated = match relaying.await {
             Ok(authenticated) => authenticated,
             Err(error) => return Err(Box::pin(self.refuse(error, peer)).await),
         };
@@ -278,6 +280,7 @@ impl Gateway {
         let own = own.filter(|_| login.by_mariadb && matches!(login.client, Stream::Client(_)));
         let welcome = Box::pin(async {
             let (server, tickets) = (&mut login.server, login.tickets.as_deref());
+            proof::require(login.proof, server, login.dialect).await?;
             session
                 .welcome(server, login.dialect, &login.name, tickets)
                 .await?;

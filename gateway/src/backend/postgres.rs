@@ -57,6 +57,7 @@ use crate::limits::{
     OBSERVED_FOLD_PAUSE, PRIMARY_WAIT, SURVEY_PAUSE_MIN,
 };
 use crate::net::listen::Peer;
+use crate::net::locality::{self, UNPROVEN_REMEDY};
 use crate::net::stream::Stream;
 use crate::net::tls::TlsError;
 use crate::net::upstream::{CallError, Target};
@@ -443,7 +444,8 @@ impl Gateway {
         let answer = lingering::attend(client, &mut ahead, Box::pin(starting)).await;
         let answer = answer.map_err(AuthenticationError::Interrupted)?;
         let answer = answer.map_err(AuthenticationError::Server)?;
-        let state = Authentication::new(startup.name.claims_locks());
+        let is_remote = locality::is_remote(client.wire_mut(), who.peer);
+        let state = Authentication::new(startup.name.claims_locks()).needing_proof(is_remote);
         let mut authenticated =
             match authentication::relay(client, server, ahead, answer, state).await {
                 Err(AuthenticationError::OverLimit(refused)) => {

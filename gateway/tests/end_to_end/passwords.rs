@@ -1,5 +1,7 @@
-//! Changing the gateway's own password in MariaDB and Redis while it serves.
-//! `postgres::administration` covers PostgreSQL.
+//! Changing the gateway's own password in MariaDB and Redis while it serves, and the passwords that
+//! remote clients need. `postgres::administration` covers the change in PostgreSQL.
+
+mod remote_clients;
 
 use std::fs;
 use std::sync::Arc;

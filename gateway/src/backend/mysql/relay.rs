@@ -37,6 +37,7 @@ use self::tenants::Tenants;
 use super::wire::command::{Prepared, QUIT};
 use super::wire::messages::{self, Refused, ServerRefusal, Unwelcome};
 use super::wire::packet::packet;
+use super::wire::proof::Proof;
 use super::wire::response::Dialect;
 use crate::admission::login::UserName;
 use crate::fence::refusal::Refusal;
@@ -76,6 +77,8 @@ pub(super) struct Relay {
     prepared: Prepared,
     tenants: Tenants,
     read_lock: ReadLockState,
+    /// The proof in the latest login or change of user, if the client is on another machine.
+    proof: Option<Proof>,
     /// Whether the client has sent `COM_QUIT`, so that the server's end is expected.
     has_quit: bool,
     events: VecDeque<Event>,
@@ -234,6 +237,7 @@ impl Relay {
             prepared: Prepared::default(),
             tenants: Tenants::default(),
             read_lock: ReadLockState::default(),
+            proof: None,
             has_quit: false,
             events: VecDeque::new(),
         }

@@ -9,5 +9,6 @@ pub(crate) mod handshake;
 pub(crate) mod messages;
 pub(crate) mod packet;
 pub(super) mod probe;
+pub(super) mod proof;
 pub(crate) mod response;
 pub(crate) mod statement;

@@ -11,6 +11,7 @@ use crate::backend::mysql::wire::command::{
 };
 use crate::backend::mysql::wire::messages::{self, Refused};
 use crate::backend::mysql::wire::packet::{self, HEADER_BYTES, Header};
+use crate::backend::mysql::wire::proof::Proof;
 use crate::backend::mysql::wire::response::Response;
 use crate::backend::mysql::wire::statement::Effect;
 use crate::fence::refusal::Refusal;
@@ -32,6 +33,9 @@ impl Relay {
             }
             (Position::Between, Some(Turn::File)) => self.end_turn(header, Response::Result),
             (Position::Between, Some(Turn::Authentication)) => {
+                if let Some(proof) = &mut self.proof {
+                    proof.note_answer(header.payload);
+                }
                 self.end_turn(header, Response::Authentication)
             }
             (Position::Between, None) => return self.read_command(header),
@@ -108,6 +112,11 @@ impl Relay {
             Step::Silent(true) | Step::Forward(..) => {
                 self.prepared.sent(command);
                 self.tenants.sent(command);
+                if let (Some(proof), [CHANGE_USER, rest @ ..]) =
+                    (&mut self.proof, command.payload())
+                {
+                    *proof = Proof::begin(rest);
+                }
                 if self.registration().has_login() {
                     self.read_lock.sent(command);
                 }

@@ -69,6 +69,9 @@ impl Relay {
             response.take(header, payload, self.options.dialect)?,
         );
         entry.passed(header);
+        if let (Taken::Ask, Some(proof)) = (taken, &mut self.proof) {
+            proof.note_request(payload);
+        }
         entry.turn = match taken {
             Taken::File => Turn::File,
             Taken::Ask => Turn::Authentication,

@@ -18,6 +18,7 @@ use crate::backend::mysql::fence::session::Session;
 use crate::backend::mysql::wire::authentication::Authenticated;
 use crate::backend::mysql::wire::messages::Unwelcome;
 use crate::backend::mysql::wire::packet::HEADER_BYTES;
+use crate::backend::mysql::wire::proof;
 use crate::backend::mysql::wire::response::ok_status;
 use crate::fence::refusal::Refusal;
 use crate::limits::{
@@ -67,6 +68,7 @@ impl Shell {
         let (up, down) = (&authenticated.client_ahead, &authenticated.server_ahead);
         let mut relay = Relay::new(options, status.unwrap_or_default(), up, down);
         relay.down.put_ahead(&authenticated.done);
+        relay.proof = authenticated.proof;
         relay.start_with(registration(&session));
         let mut findings = session.gateway.health.changes();
         relay.tenants = Tenants::new(server.tenants.iter(), &authenticated.schema);
@@ -295,13 +297,15 @@ impl Shell {
     }
 
     async fn welcome(&mut self, name: &UserName) -> Result<(), Unwelcome> {
+        let dialect = self.relay.options.dialect;
+        proof::require(self.relay.proof, &mut self.legs.server, dialect).await?;
         self.session.client.is_known_as(&name.user, b"");
         // Some pools reset a connection in this way, and a login's locks outlast that.
         if !self.session.has_login() {
             let unregistered = self.session.unregister().await;
             unregistered.map_err(Unwelcome::Refusal)?;
         }
-        let (server, dialect) = (&mut self.legs.server, self.relay.options.dialect);
+        let server = &mut self.legs.server;
         self.session.welcome(server, dialect, name, None).await
     }
 

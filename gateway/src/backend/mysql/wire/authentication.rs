@@ -12,6 +12,7 @@ use tokio_rustls::TlsAcceptor;
 use super::handshake::{Answer, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
 use super::messages::{CLIENT_UNSAFE, Unwelcome};
 use super::packet::{self, ERR, Fields, HEADER_BYTES, Header, OK};
+use super::proof::Proof;
 use super::response::{Dialect, KNOWN_PASSWORD};
 use crate::admission::lingering::{self, ServerTurn};
 use crate::admission::login::UserName;
@@ -41,6 +42,8 @@ pub(crate) struct Authenticated {
     pub(crate) by_mariadb: bool,
     /// Whether the server is MariaDB rather than MySQL.
     pub(crate) is_mariadb: bool,
+    /// The client's proof, if it needs one because it is on another machine.
+    pub(crate) proof: Option<Proof>,
     /// The nonce that the client's authentication used.
     pub(crate) scramble: Vec<u8>,
     /// The server's final OK packet of the login, and its sequence number.
@@ -148,6 +151,7 @@ pub(crate) async fn relay(
     greeting: &Greeting,
     gateway: &Gateway,
     acceptor: Option<TlsAcceptor>,
+    is_remote: bool,
 ) -> Result<Authenticated, AuthenticationError> {
     let by_socket = |wire: &Wire| wire.own_port().is_ok_and(|port| port.is_none());
     let (client_by_socket, server_by_socket) = (by_socket(&client), by_socket(&server));
@@ -207,6 +211,7 @@ pub(crate) async fn relay(
     // Packets that a client sends during the login without being asked are its first commands, and
     // must wait until the login ends.
     let mut is_asked = false;
+    let mut proof = Proof::begin(to_server.get(SSL_REQUEST_BYTES..).unwrap_or_default());
     loop {
         while let Some((header, payload)) = whole(&mut from_server).map_err(quiet)? {
             let sequence = header.sequence.wrapping_add(offset);
@@ -223,6 +228,7 @@ pub(crate) async fn relay(
                     dialect: answer.dialect,
                     by_mariadb: answer.by_mariadb,
                     is_mariadb: greeting.is_of_mariadb(),
+                    proof: is_remote.then_some(proof),
                     scramble,
                     done: bytes,
                     sequence,
@@ -243,6 +249,7 @@ pub(crate) async fn relay(
             }
             if let [ERR, low, high, ..] = payload[..]
                 && ACCOUNT_LIMITS.contains(&u16::from_le_bytes([low, high]))
+                && (proof.has_answer() || !is_remote)
             {
                 return Err(AuthenticationError::AtLimit(Box::new(AtLimit {
                     client,
@@ -254,6 +261,7 @@ pub(crate) async fn relay(
             }
             send(&mut client, &bytes).await.map_err(quiet)?;
             is_asked = payload != KNOWN_PASSWORD;
+            proof.note_request(&payload);
             if let Some(another) = other_scramble(&payload) {
                 scramble = another;
             }
@@ -266,6 +274,7 @@ pub(crate) async fn relay(
         if is_asked && let Some((header, payload)) = whole(&mut from_client).map_err(quiet)? {
             let bytes = packet::packet(header.sequence.wrapping_sub(offset), &payload);
             send(&mut server, &bytes).await.map_err(quiet)?;
+            proof.note_answer(payload.len());
             is_asked = false;
         }
         let has_room = from_client.len() <= MYSQL_AUTHENTICATION_PACKET_BYTES_MAX + HEADER_BYTES;

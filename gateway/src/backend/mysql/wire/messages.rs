@@ -3,6 +3,7 @@
 use super::packet;
 use crate::admission::login;
 use crate::fence::refusal::Refusal;
+use crate::net::locality::{UNPROVEN, UNPROVEN_REMEDY};
 use crate::telemetry;
 
 /// The error code of the gateway's refusals: ER_SIGNAL_EXCEPTION, which the fence's triggers raise
@@ -61,6 +62,8 @@ pub(crate) enum Unwelcome {
     OwnAccount,
     /// The client connected without TLS, which the configuration requires.
     Unencrypted,
+    /// The client is on another machine, and the server has checked no secret of it.
+    Unproven,
     Refusal(Refusal),
     /// The refusal of a login under a lock, or of one that needs a lock.
     Login(Refusal),
@@ -243,6 +246,10 @@ pub(crate) fn unwelcome(sequence: u8, why: &Unwelcome) -> (Vec<u8>, String) {
         Unwelcome::Unencrypted => {
             let error = packet::error(sequence, INSECURE, "HY000", TLS_REQUIRED);
             (error, TLS_REQUIRED.into())
+        }
+        Unwelcome::Unproven => {
+            let text = format!("{UNPROVEN}, or could accept by its socket. {UNPROVEN_REMEDY}");
+            (packet::error(sequence, DENIED, "28000", &text), text)
         }
         Unwelcome::Refusal(why) => (refusal(sequence, why), why.to_string()),
         Unwelcome::Login(why) => {

@@ -1,5 +1,5 @@
-//! Asks on a client's idle connection which server it has reached. The client sees neither the
-//! query nor the answer.
+//! Asks on a client's idle connection which server it has reached, or how its account logs in.
+//! The client sees neither the query nor the answer.
 
 use std::io;
 use std::pin::pin;
@@ -28,14 +28,27 @@ pub(crate) async fn is_at(
     connection: u64,
 ) -> io::Result<Option<bool>> {
     let expected = [name, format!(" {connection}").as_bytes()].concat();
+    let place = value(server, dialect, PLACE).await?;
+    Ok(place.map(|place| place == expected))
+}
+
+/// Returns the statement that would create the connection's account, or an empty text if the server
+/// refuses to say. An account needs no privilege to see its own.
+pub(super) async fn account(server: &mut Stream, dialect: Dialect) -> io::Result<String> {
+    let account = value(server, dialect, "show create user current_user()").await?;
+    Ok(String::from_utf8_lossy(&account.unwrap_or_default()).into_owned())
+}
+
+/// Returns the first value of a query's answer, or `None` after an error.
+async fn value(server: &mut Stream, dialect: Dialect, sql: &str) -> io::Result<Option<Vec<u8>>> {
     let _turn = ServerTurn::begin();
-    let row = lingering::timeout(ADMIN_CALL_TIMEOUT, pin!(ask_place(server, dialect))).await??;
-    Ok(Fields(&row).counted().map(|place| place == expected))
+    let row = lingering::timeout(ADMIN_CALL_TIMEOUT, pin!(ask(server, dialect, sql))).await??;
+    Ok(Fields(&row).counted().map(<[u8]>::to_vec))
 }
 
 /// Returns the answer's row, which is empty after an error.
-async fn ask_place(server: &mut Stream, dialect: Dialect) -> io::Result<Vec<u8>> {
-    let query = packet::packet(0, &command::query(PLACE, dialect));
+async fn ask(server: &mut Stream, dialect: Dialect, sql: &str) -> io::Result<Vec<u8>> {
+    let query = packet::packet(0, &command::query(sql, dialect));
     server.write_all(&query).await?;
     server.flush().await?;
     let (mut response, mut row) = (Response::Result, Vec::new());

@@ -1,6 +1,7 @@
 //! Relays a login, from the start-up packet to the server's first ReadyForQuery. Authentication is
 //! between the client and the server: the gateway relays its messages, and reads them only to
-//! explain a failure that it has caused, or to repeat a login that has met a connection limit.
+//! explain a failure that it has caused, to repeat a login that has met a connection limit, or to
+//! refuse a remote client that was asked for no proof.
 
 use std::{fmt, io};
 
@@ -11,6 +12,7 @@ use super::messages::{self, backend};
 use super::statement::Quoting;
 use crate::admission::lingering::{self, ServerTurn};
 use crate::limits::AUTHENTICATION_MESSAGE_BYTES_MAX;
+use crate::net::locality::UNPROVEN;
 use crate::net::stream::Stream;
 
 /// The start of the body of an AuthenticationMD5Password.
@@ -112,6 +114,9 @@ pub(crate) enum AuthenticationError {
          server; connect with channel_binding=disable"
     )]
     Binding,
+    /// The server has accepted a remote client at once, as `trust`, `peer` and `ident` do.
+    #[error("{UNPROVEN}")]
+    Unproven,
 }
 
 /// Relays the login messages until the server sends ReadyForQuery. `from_client` and `from_server`
@@ -184,6 +189,8 @@ pub(crate) struct Authentication {
     /// Whether the server has yet to answer a proof that is bound to the gateway's certificate.
     is_misbound: bool,
     is_authenticated: bool,
+    /// Whether the client is remote, and the server has not asked it for a proof yet.
+    needs_proof: bool,
     /// Whether the server waits for the client's answer.
     is_asked: bool,
     /// The authentication so far, while it can be repeated.
@@ -199,6 +206,14 @@ impl Authentication {
             is_renamed,
             exchange: Some(Exchange::default()),
             ..Authentication::default()
+        }
+    }
+
+    /// Makes the login fail if `needs_proof` is set and the server asks the client for none.
+    pub(crate) fn needing_proof(self, needs_proof: bool) -> Authentication {
+        Authentication {
+            needs_proof,
+            ..self
         }
     }
 
@@ -252,8 +267,11 @@ impl Authentication {
                 b'R' if self.is_renamed && body.starts_with(ASKS_FOR_MD5) => {
                     return Err(AuthenticationError::Md5);
                 }
+                b'R' if self.needs_proof && message == AUTHENTICATED => {
+                    return Err(AuthenticationError::Unproven);
+                }
                 b'R' => {
-                    self.is_misbound = false;
+                    (self.is_misbound, self.needs_proof) = (false, false);
                     self.is_authenticated = message == AUTHENTICATED;
                     self.is_asked = !self.is_authenticated && !body.starts_with(ENDS_SASL);
                     if !self.is_authenticated && message != ASKS_FOR_PASSWORD {

@@ -1,0 +1,189 @@
+//! A client from another machine needs a proof, whatever the server thinks of the gateway's
+//! address. A local balancer's PROXY header makes a client remote, so no second machine is needed.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use lockd::dev::DevCell;
+use mysql_async::ChangeUserOpts;
+use mysql_async::prelude::Queryable;
+use tokio::io::{AsyncWriteExt, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::common::mysql::{self, MysqlBed, is_mysql};
+use crate::common::pgbouncer::PrivatePooler;
+use crate::common::{Bed, GatewayProcess, Running, login, refused, start_gateway, try_connect};
+
+/// A gateway, with one address for remote clients and one for local ones.
+pub(super) struct Site {
+    pub(super) remote: Running,
+    pub(super) local: Running,
+    _gateway: GatewayProcess,
+}
+
+impl Site {
+    pub(super) async fn new(dir: &Path, config: &str) -> Site {
+        let file = dir.join("gateway.toml");
+        let text = format!("proxy_protocol_from = ['127.0.0.1']\n{config}");
+        std::fs::write(&file, text).unwrap();
+        let gateway = start_gateway(&file);
+        Site {
+            remote: balancer("192.0.2.7", gateway.address).await,
+            local: balancer("127.0.0.1", gateway.address).await,
+            _gateway: gateway,
+        }
+    }
+}
+
+/// Forwards connections to the gateway, with a header that names `client` as their source.
+async fn balancer(client: &'static str, gateway: SocketAddr) -> Running {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let task = tokio::spawn(async move {
+        while let Ok((mut from, _)) = listener.accept().await {
+            let mut to = TcpStream::connect(gateway).await.unwrap();
+            let header = format!("PROXY TCP4 {client} 127.0.0.1 9 9\r\n");
+            to.write_all(header.as_bytes()).await.unwrap();
+            tokio::spawn(async move { copy_bidirectional(&mut from, &mut to).await });
+        }
+    });
+    Running { address, task }
+}
+
+#[track_caller]
+fn assert_unproven((code, message): (String, String)) {
+    let is_unproven = code == "28000" && message.contains("another machine");
+    assert!(is_unproven, "{code}: {message}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn postgresql_trust_admits_only_local_clients() {
+    let (bed, cell) = (Bed::new().await, DevCell::start(None).unwrap());
+    let locks = lockd_client::Client::builder().config_file(cell.client_config());
+    let locks = locks.unwrap().connect().await.unwrap();
+    let guard = locks.lock("job").acquire().await.unwrap();
+    let text = bed
+        .config_text()
+        .replace("[postgres]\n", "[postgres]\nfenced_users = ['app']\n")
+        .replace("client.toml", cell.gateway_config().to_str().unwrap());
+    let site = Site::new(bed.dir.path(), &text).await;
+    let holder = login(&[("job", guard.token().0)], "app");
+    let marks = async || {
+        let sql = "select from fence.hw where lock = 'job'";
+        bed.admin().await.query(sql, &[]).await.unwrap().len()
+    };
+
+    for user in ["postgres", &holder] {
+        assert_unproven(refused(
+            try_connect(&bed.url(user, site.remote.address)).await,
+        ));
+    }
+    assert_eq!(marks().await, 0);
+    for user in ["scram_user:pencil", "md5_user:pencil"] {
+        try_connect(&bed.url(user, site.remote.address))
+            .await
+            .unwrap();
+    }
+    try_connect(&bed.url(&holder, site.local.address))
+        .await
+        .unwrap();
+    assert_eq!(marks().await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_poolers_trust_admits_only_local_clients() {
+    let bed = Bed::new().await;
+    let pooler = PrivatePooler::start(bed.server.port(), 2);
+    let section = format!(
+        "[postgres]\nmode = 'transaction'\npooler = {{ host = '127.0.0.1', port = {} }}\n",
+        pooler.config().port
+    );
+    let text = bed.config_text().replace("[postgres]\n", &section);
+    let site = Site::new(bed.dir.path(), &text).await;
+    assert_unproven(refused(
+        try_connect(&bed.url("app", site.remote.address)).await,
+    ));
+    try_connect(&bed.url("app", site.local.address))
+        .await
+        .unwrap();
+}
+
+/// Logs in as `user`, both at once and by a change of user, and returns the outcomes.
+async fn log_in(bed: &MysqlBed, gateway: &Running, user: &str, password: &str) -> [Outcome; 2] {
+    let url = bed.url(&format!("{user}:{password}"), gateway.address);
+    let first = mysql::try_connect(&url).await.map(drop);
+    let mut conn = mysql::connect(&bed.url("native:pencil", gateway.address)).await;
+    let options = ChangeUserOpts::new().with_user(Some(user.into()));
+    let changed = conn
+        .change_user(options.with_pass(Some(password.into())))
+        .await;
+    assert_eq!(conn.ping().await.is_ok(), changed.is_ok(), "{changed:?}");
+    [first, changed]
+}
+
+type Outcome = Result<(), mysql_async::Error>;
+
+/// Checks that `user` is served only locally, and that an account with a password is also remotely.
+async fn assert_only_local(bed: &MysqlBed, site: &Site, user: &str, password: &str) {
+    for outcome in log_in(bed, &site.remote, user, password).await {
+        assert_unproven(mysql::refused(outcome));
+    }
+    let local = log_in(bed, &site.local, user, password).await;
+    let proven = log_in(bed, &site.remote, "native", "pencil").await;
+    local.into_iter().chain(proven).for_each(Result::unwrap);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mariadb_account_without_a_password_admits_only_local_clients() {
+    let bed = MysqlBed::new().await;
+    let site = Site::new(bed.dir.path(), &bed.config_text()).await;
+    let holder = bed.try_holder(site.remote.address, &[("orders/1", 5)]);
+    assert_unproven(mysql::refused(holder.await));
+    let marks = format!(
+        "select count(*) from fence.hw where lck = '{}'",
+        bed.lock("orders/1")
+    );
+    assert_eq!(mysql::number(&mut bed.admin().await, &marks).await, 0);
+    assert_only_local(&bed, &site, "app", "").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mariadbs_socket_authentication_admits_only_local_clients() {
+    let name = Command::new("id").arg("-un").output().unwrap().stdout;
+    let name = String::from_utf8(name).unwrap();
+    // MariaDB's method accepts only the system user's own name, which may be that of `root`.
+    let (flags, user, methods) = match is_mysql() {
+        true => (
+            &["--plugin-load-add=auth_socket.so"][..],
+            "mapped",
+            format!("with auth_socket as '{}'", name.trim()),
+        ),
+        false => (
+            &[][..],
+            name.trim(),
+            "via mysql_native_password using 'invalid' or unix_socket".to_owned(),
+        ),
+    };
+    let bed = MysqlBed::on(Arc::new(mysql::start_server(flags))).await;
+    let account = [
+        &format!("drop user if exists '{user}'@localhost")[..],
+        &format!("create user '{user}'@localhost identified {methods}"),
+        &format!("grant all on {}.* to '{user}'@localhost", bed.database),
+    ];
+    mysql::run_all(&mut bed.admin().await, &account).await;
+    // MySQL caches the password, and then needs no TLS for it.
+    mysql::connect(&bed.server.url("native:pencil", &bed.database)).await;
+    let url = bed.server.url("fence_gateway", &bed.database);
+    let socket = bed.server.directory().join("socket");
+    let settings = format!(
+        "host = {socket:?}\nuser = 'fence_gateway'\ndatabase = '{}'\nallow_superusers = true",
+        bed.database
+    );
+    let text = bed
+        .config_text()
+        .replace(&format!("url = {url:?}"), &settings);
+    let site = Site::new(bed.dir.path(), &text).await;
+    assert_only_local(&bed, &site, user, "wrong").await;
+}
