@@ -13,6 +13,7 @@
 mod candidate;
 mod choice;
 mod listing;
+mod note;
 mod primary;
 mod primary_probe;
 mod reachability;
@@ -22,6 +23,7 @@ use std::sync::Arc;
 
 pub(crate) use self::choice::{Choice, Found};
 pub(crate) use self::listing::Listed;
+pub(crate) use self::note::failover_note;
 pub(crate) use self::primary::Primary;
 pub(crate) use self::primary_probe::PrimaryProbe;
 pub(crate) use self::survey::{Survey, addresses};
@@ -92,6 +94,9 @@ pub(crate) struct Probe {
     pub(crate) role: Role,
     /// Whether the server is a PostgreSQL standby, whose promotion begins a new era.
     pub(crate) is_in_recovery: bool,
+    /// Whether the server has `log_bin` or `wal_level = logical`. It can then hand its role to a
+    /// replica, and take it back with the replica's writes, without the restart that begins an era.
+    pub(crate) logs_changes: bool,
 }
 
 /// Whether a server takes writes.

@@ -123,7 +123,7 @@ impl Pair for Mariadb {
     }
 
     fn config_text(&self) -> String {
-        self.0.config_text()
+        self.0.default_config_text()
     }
 
     fn lock(&self, id: u32) -> String {
@@ -171,6 +171,11 @@ fn serve(dir: &Path, name: &str, text: &str) -> GatewayProcess {
     start_gateway(&file)
 }
 
+async fn logical_bed() -> Bed {
+    let server = common::start_server_with(|it| it.settings.push("wal_level = logical".into()));
+    Bed::on(Arc::new(server)).await
+}
+
 /// Rolls a switchover back, and checks three gateways that never saw the successor: one that was
 /// paused, one that starts afterwards, and one that knows only the old primary's address.
 async fn roll_back_unseen<P: Pair>(mut pair: P) {
@@ -183,11 +188,7 @@ async fn roll_back_unseen<P: Pair>(mut pair: P) {
     let single = pair.config_text().replace("client.toml", &cell_config);
     let both = single.replace(&primary, &format!("{primary},{replica}"));
     let paused = serve(dir.path(), "paused", &both);
-    let balanced = serve(
-        dir.path(),
-        "balanced",
-        &format!("failover = true\n{single}"),
-    );
+    let balanced = serve(dir.path(), "balanced", &single);
 
     let first = locks.lock(pair.lock(1)).acquire().await.unwrap();
     let kept = locks.lock(pair.lock(2)).acquire().await.unwrap();
@@ -239,7 +240,7 @@ async fn roll_back_unseen<P: Pair>(mut pair: P) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unseen_postgresql_successor_still_fences_old_holders() {
-    let bed = Bed::on(Arc::new(common::start_server())).await;
+    let bed = logical_bed().await;
     let standby = postgres::replica(&bed.server).unwrap();
     Box::pin(roll_back_unseen(Postgres(bed, standby))).await;
 }
@@ -264,4 +265,22 @@ async fn a_single_server_needs_no_lock_service_at_start() {
     let gateway = serve(bed.dir.path(), "gateway.toml", &text);
     let session = bed.holder(gateway.address, &[("orders/1", 5)]).await;
     session.batch_execute(WRITE).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_names_the_setting_for_a_logging_server_without_a_replica() {
+    let (plain, logical, mysql) = (Bed::new().await, logical_bed().await, MysqlBed::new().await);
+    for (text, has_note) in [
+        (plain.config_text(), false),
+        (logical.config_text(), true),
+        (format!("failover = true\n{}", logical.config_text()), false),
+        (mysql.default_config_text(), true),
+        (mysql.config_text(), false),
+    ] {
+        let file = plain.dir.path().join("gateway.toml");
+        std::fs::write(&file, &text).unwrap();
+        let (_, said) = common::run_gateway(&["check"], &file);
+        assert!(said.contains("the fence holds"), "{said}");
+        assert_eq!(said.contains("failover = false"), has_note, "{text}{said}");
+    }
 }

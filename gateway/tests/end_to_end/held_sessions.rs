@@ -95,7 +95,7 @@ impl Site {
         Site {
             cell: DevCell::start(None).unwrap(),
             server,
-            config: bed.config_text(),
+            config: bed.default_config_text(),
             app: bed.url("app", server),
             admin: bed.server.url("root", &bed.database),
             lock_prefix: bed.lock("orders"),

@@ -101,7 +101,7 @@ async fn a_slow_mariadb_serves_holders_up_to_a_reported_limit() {
         writing.await.is_ok()
     };
     let (config, lock) = (
-        (bed.config_text(), bed.server.address()),
+        (bed.default_config_text(), bed.server.address()),
         bed.lock("orders/1"),
     );
     Box::pin(slow_down(bed.dir.path(), config, &lock, write)).await;

@@ -23,6 +23,8 @@ pub(super) struct Candidate {
     pub(super) error: Option<CallError>,
     /// The ID of the server process that last answered here, unless the address has failed since.
     pub(super) server: Option<String>,
+    /// [`Probe::logs_changes`] of the last answer, even if probes have failed since.
+    pub(super) logs_changes: Option<bool>,
     /// The start of the probe in flight.
     started: Option<Instant>,
     /// Probes of this address time out, so a round of probes does not wait for it.
@@ -60,6 +62,7 @@ impl Candidate {
             },
             error: None,
             server: None,
+            logs_changes: None,
             started: None,
             is_silent: false,
             was_down_at: None,
@@ -145,6 +148,7 @@ impl Candidate {
         match &self.report {
             Report::Answered(probe) | Report::Lingering(probe) => {
                 self.server = Some(probe.incarnation.clone());
+                self.logs_changes = Some(probe.logs_changes);
             }
             Report::Unreachable(_) => self.server = None,
             Report::Refused(_) | Report::Late { .. } => {}

@@ -183,6 +183,7 @@ mod tests {
             incarnation,
             role,
             is_in_recovery: false,
+            logs_changes: false,
         })
     }
 

@@ -33,7 +33,7 @@ pub(crate) struct Survey {
     /// [`super::Hosts::is_failing_over`].
     is_failing_over: bool,
     /// Whether another server can replace the primary without a new era there. `None` infers that
-    /// from the number of addresses.
+    /// from the number of addresses, and from the servers' settings.
     failover: Option<bool>,
     candidates: Vec<Candidate>,
     probes: JoinSet<Probed>,
@@ -134,16 +134,26 @@ impl Survey {
 
     /// Tells the primary's [`PrimaryProbe`] what the last round found about the other servers.
     fn inform(&self, primary_probe: &PrimaryProbe) {
-        primary_probe.require(self.failover.unwrap_or_else(|| self.has_several_servers()));
+        let several = || self.has_several_servers().then_some(true);
+        // While no server has answered, as after a reload in a stall, the last decision stands.
+        if let Some(is_required) = self.failover.or_else(several).or(self.logs_changes()) {
+            primary_probe.require(is_required);
+        }
         if let Some(asked) = self.others_were_down_at() {
             primary_probe.saw_no_rival(asked);
         }
     }
 
+    /// Returns whether any server logs its changes for replicas, or `None` if none has answered.
+    pub(super) fn logs_changes(&self) -> Option<bool> {
+        let answers = self.candidates.iter().filter_map(|it| it.logs_changes);
+        answers.max()
+    }
+
     /// Whether the configuration names several servers. A single name counts as one server if all
     /// its addresses reach the same one, or if it has at most one IPv4 and one IPv6 address and
     /// they do not reach different ones.
-    fn has_several_servers(&self) -> bool {
+    pub(super) fn has_several_servers(&self) -> bool {
         let listed = || self.candidates.iter().filter(|it| it.unlisted.is_none());
         let servers: Vec<_> = listed().filter_map(|it| it.server.as_ref()).collect();
         if self.hosts > 1 || servers.iter().any(|it| Some(it) != servers.first()) {

@@ -28,6 +28,9 @@ static DATABASES: AtomicU32 = AtomicU32::new(0);
 /// locks.
 pub const CLEAR: &str = "set @fence_ticket = ''";
 
+/// The first line of [`MysqlBed::config_text`].
+pub const NO_FAILOVER: &str = "failover = false\n";
+
 /// The sequence number of a registration without the flag that `fence.is_binding` reads.
 pub const UNBOUND: i64 = (3 << 61) + 8;
 
@@ -235,7 +238,13 @@ impl MysqlBed {
         connect(&self.server.url("app", &self.database)).await
     }
 
+    /// Returns the configuration for a server without a replica. Its binary log would otherwise make
+    /// the gateway check the tests' tickets with a lock service.
     pub fn config_text(&self) -> String {
+        format!("{NO_FAILOVER}{}", self.default_config_text())
+    }
+
+    pub fn default_config_text(&self) -> String {
         format!(
             "listen = \"127.0.0.1:0\"\n\
              [mysql]\nurl = \"{}\"\n\

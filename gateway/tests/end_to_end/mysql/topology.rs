@@ -198,7 +198,7 @@ async fn serve(pair: &Pair, hosts: &str) -> (Running, lockd_client::Client, DevC
     let locks = locks.unwrap().connect().await.unwrap();
     let text = pair
         .bed
-        .config_text()
+        .default_config_text()
         .replace(&pair.bed.server.address(), hosts);
     let mut config = Config::parse(&pair.bed.dir.path().join("gateway.toml"), &text).unwrap();
     config.locks = LockService::Lockd(cell.gateway_config());

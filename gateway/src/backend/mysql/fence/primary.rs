@@ -13,11 +13,12 @@ use crate::telemetry::findings::Finding;
 const SETTINGS: &str = "show global variables where variable_name in \
     ('read_only', 'wsrep_on', 'log_bin', 'binlog_format', 'require_secure_transport')";
 
-/// Queries the server's name with the second at which it started, whether it is read-only, and
-/// whether it replicates. The two statements share a round trip, because a probe's latency is
+/// Queries the server's name with the second at which it started, whether it is read-only, has a
+/// binary log, and replicates. The two statements share a round trip, because a probe's latency is
 /// limited.
 const PROBE: &str = "select concat(@@hostname, ':', @@port, '/', @@global.server_id, '@', \
-    unix_timestamp() - cast(cast(g.variable_value as unsigned) as signed)), @@global.read_only \
+    unix_timestamp() - cast(cast(g.variable_value as unsigned) as signed)), @@global.read_only, \
+    @@global.log_bin \
     from /*M! information_schema.global_status */ /*!80000 performance_schema.global_status */ g \
     where g.variable_name = 'Uptime'; call fence.look_at_server()";
 
@@ -145,6 +146,7 @@ impl Prober for Probing {
             let incarnation = field(&row, 0)?;
             // MariaDB 12 has made the setting an enumeration.
             let is_read_only = !matches!(field::<String>(&row, 1)?.as_str(), "0" | "OFF");
+            let logs_changes = !matches!(field::<String>(&row, 2)?.as_str(), "0" | "OFF");
             let calling = async {
                 while answer.next().await?.is_some() {}
                 let row = answer.next().await?;
@@ -166,6 +168,7 @@ impl Prober for Probing {
                 incarnation,
                 role,
                 is_in_recovery: false,
+                logs_changes,
             })
         })
     }

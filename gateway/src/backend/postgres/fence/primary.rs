@@ -75,7 +75,8 @@ impl Prober for Link {
     fn probe(&mut self) -> Call<'_, Probe> {
         Box::pin(async move {
             let sql = format!(
-                "select {}, pg_is_in_recovery(), current_setting('transaction_read_only')",
+                "select {}, pg_is_in_recovery(), current_setting('transaction_read_only'), \
+                 current_setting('wal_level')",
                 incarnation::EXPRESSION
             );
             let answer = self.client.simple_query(&sql).await;
@@ -97,6 +98,7 @@ impl Prober for Link {
                     incarnation,
                     role,
                     is_in_recovery: column(1)? == "t",
+                    logs_changes: column(3)? == "logical",
                 })
             });
             probe.ok_or_else(|| {

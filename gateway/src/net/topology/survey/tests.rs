@@ -118,6 +118,7 @@ impl Prober for Connection {
                     incarnation: server.to_owned(),
                     role: Role::Primary,
                     is_in_recovery: false,
+                    logs_changes: server.starts_with("logging"),
                 }),
             }
         })
@@ -239,6 +240,38 @@ fn several_addresses_of_one_server_count_as_one() {
             candidate.server = Some(server.to_owned());
         }
         assert_eq!(survey.has_several_servers(), are_several, "{servers:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_logs_its_changes_needs_terms_unless_the_configuration_decides() {
+    for (server, failover, is_required) in [
+        ("a", None, false),
+        ("logging", None, true),
+        ("logging", Some(false), false),
+        ("a", Some(true), true),
+    ] {
+        let ((world, survey), probe) = (World::survey(), PrimaryProbe::default());
+        let mut survey = survey.with_failover(failover);
+        for door in [Door::Open, Door::Down] {
+            world.set(1, server, door);
+            survey.first().await;
+            survey.inform(&probe);
+            assert_eq!(probe.is_required(), is_required, "{server} {failover:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_survey_without_an_answer_leaves_terms_required() {
+    let ((world, survey), probe) = (World::survey(), PrimaryProbe::default());
+    let mut survey = survey.with_failover(None);
+    probe.require(true);
+    for (door, is_required) in [(Door::Full, true), (Door::Open, false)] {
+        world.set(1, "a", door);
+        survey.first().await;
+        survey.inform(&probe);
+        assert_eq!(probe.is_required(), is_required);
     }
 }
 
