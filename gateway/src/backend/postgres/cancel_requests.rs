@@ -95,11 +95,10 @@ impl Gateway {
         let (key, limits) = (Key::find(key), &self.server.cancel_limits);
         let is_foreign = !key.state.borrow().has_session;
         let place = is_foreign.then(|| Arc::clone(&limits.foreign).try_acquire_owned());
-        if let Some(Err(_)) = place {
+        if matches!(place, Some(Err(_))) {
             let sent = timeout(self.handshake_timeout, self.cancel(&key.bytes)).await;
-            match sent.unwrap_or_else(|late| Err(late.to_string())) {
-                Ok(()) => {}
-                Err(error) => return log_loss(peer, &error),
+            if let Err(error) = sent.unwrap_or_else(|late| Err(late.to_string())) {
+                return log_loss(peer, &error);
             }
         } else if !cancels::deliver(&key.bytes) {
             if key.update(State::request) {
