@@ -45,8 +45,9 @@ use crate::admission::gateway::{self, Backend};
 use crate::config::{Config, Endpoint, RedisConfig, Upstream};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{TicketSet, VerifiedTicket};
-use crate::limits::FENCES_LISTED_MAX;
+use crate::limits::{ADMIN_CALL_TIMEOUT, FENCES_LISTED_MAX};
 use crate::net::listen::Peer;
+use crate::net::locality::{self, UNPROVEN};
 use crate::net::stream::Stream;
 use crate::net::tls::TlsError;
 use crate::net::upstream::{CallError, Target};
@@ -190,6 +191,10 @@ impl Backend for Redis {
                 return gateway.dismiss(client, &error.line()).await;
             }
         };
+        let server = match Box::pin(require_login(server, &mut client, peer)).await {
+            Ok(server) => server,
+            Err(refusal) => return gateway.dismiss(client, &refusal).await,
+        };
         // The client's user name and application name are unknown until it logs in.
         let who = Who::new(peer, b"", b"");
         let seen = Client::new(Arc::clone(&gateway.telemetry), who);
@@ -255,4 +260,26 @@ impl Gateway {
             Some(acceptor) => Ok(Stream::Client(Box::new(acceptor.accept(stream).await?))),
         }
     }
+}
+
+/// Returns the error for a remote client if the server needs no login. Redis's protected mode would
+/// refuse that client too, but sees only the gateway's address.
+async fn require_login(server: Stream, client: &mut Stream, peer: Peer) -> Result<Stream, Vec<u8>> {
+    if !locality::is_remote(client.wire_mut(), peer) {
+        return Ok(server);
+    }
+    let asked = tokio::time::timeout(ADMIN_CALL_TIMEOUT, link::Link::if_login_is_needed(server));
+    let (reason, line) = match asked.await.unwrap_or(Err(CallError::Timeout)) {
+        Ok(Some(server)) => return Ok(server),
+        Ok(None) => {
+            let text = format!(
+                "DENIED {UNPROVEN}. Give the user `default` a password or turn it off, or run a \
+                 gateway on the client's machine."
+            );
+            (UNPROVEN.to_owned(), wire::resp::line('-', &text))
+        }
+        Err(error) => (error.to_string(), Unserved::Link(error).line()),
+    };
+    tracing::info!(%peer, reason, "a client was refused");
+    Err(line)
 }

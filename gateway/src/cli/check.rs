@@ -49,6 +49,7 @@ pub(super) fn run_loaded(
     findings.extend(foreign_marks::finding(&config));
     findings.extend(runtime()?.block_on(process::cells::finding(&config, None)));
     findings.extend(runtime()?.block_on(process::server_certificates::findings(&config)));
+    findings.extend(runtime()?.block_on(topology::failover_note(&config)));
     findings.extend(of_config);
     amend(&mut findings);
     print_findings(&findings);

@@ -195,6 +195,8 @@ impl Stage {
         };
         let failover = match topology {
             Topology::Balancer => "failover = true\n",
+            // The binary log would turn it on.
+            Topology::OneHost if self.database == Database::Mariadb => "failover = false\n",
             _ => "",
         };
         let mut access = format!("{servers}\npassword_file = {PASSWORD_FILE:?}");

@@ -291,7 +291,8 @@ impl Checked {
                 self.note(
                     format!(
                         "{account} logs in without a password from the gateway's address or \
-                         socket, so every client of the gateway can use it"
+                         socket, so every client on the gateway's machine can use it, even one \
+                         that a local proxy relays; the gateway refuses it to other machines"
                     ),
                     format!("alter user {account} identified by '...';"),
                 );

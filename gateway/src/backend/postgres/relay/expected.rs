@@ -433,7 +433,8 @@ impl Expected {
         }
     }
 
-    fn back(&self) -> Position {
+    /// Returns the position behind the newest entry.
+    pub(super) fn back(&self) -> Position {
         Position(self.front.0 + self.entries.len() as u64)
     }
 

@@ -12,9 +12,11 @@ use tokio::time::{Instant, Sleep};
 
 use super::audit::MISSING_PIN;
 use super::cancels::{Cause, Waiting};
+use super::expected::Position;
 use super::own_messages::TWO_PHASE;
 use super::{Answer, CANCELLED, Event, Options, Passes, Phase, Relay, Request};
 use crate::admission::hold::Hold;
+use crate::backend::postgres::cancel_requests::Watch;
 use crate::backend::postgres::fence::replacement::REPLACED;
 use crate::backend::postgres::fence::session::Session;
 use crate::backend::postgres::wire::authentication::Authenticated;
@@ -34,6 +36,8 @@ pub(crate) struct Shell {
     session: Session,
     hold: Hold,
     cancel_key: Vec<u8>,
+    /// Follows the cancel requests that are on their way to the server.
+    cancels: Watch<Position>,
     /// Receives cancel requests while the input is held. No request to the fence begins meanwhile.
     held: Option<Waiting>,
     /// The tickets whose remembered passes the session has used since it was last at rest.
@@ -70,6 +74,7 @@ impl Shell {
             hold: Hold::default(),
             relay,
             session,
+            cancels: Watch::new(&authenticated.cancel_key),
             cancel_key: authenticated.cancel_key,
             held: None,
             recalled: Vec::new(),
@@ -86,6 +91,9 @@ impl Shell {
             () = handle.lost() => self.dismiss_as_lost(),
             end = self.relay_to_end() => end,
         };
+        if !self.relay.expected.may_have_run() {
+            self.cancels.finish();
+        }
         self.legs.stop_relaying(&end);
         let is_held = self.legs.holds_input;
         // Admissions wait for a lost connection, so a client that does not read cannot keep it.
@@ -141,7 +149,9 @@ impl Shell {
         loop {
             self.advance()?;
             let has_input = !self.relay.up.all_sent();
-            let is_held = self.holds_input(cx)?;
+            let is_delayed = self.awaits_cancel_request(cx) && has_input;
+            let is_held = self.holds_input(cx)? || is_delayed;
+            self.legs.holds_input = is_held;
             if has_input && !is_held {
                 self.relay.note_write();
             }
@@ -160,6 +170,7 @@ impl Shell {
                 .legs
                 .poll_move(cx, up, down, allowed, &mut silent)?
                 .is_ready()
+                || self.cancels.notices_request(cx)
             {
                 continue;
             }
@@ -171,6 +182,13 @@ impl Shell {
                 _ => ready!(self.poll_timer(cx)),
             }
         }
+    }
+
+    /// Returns whether a cancel request for an answered statement could still hit the next one.
+    fn awaits_cancel_request(&mut self, cx: &Context<'_>) -> bool {
+        let Relay { expected, up, .. } = &self.relay;
+        let end = up.rest().is_empty().then(|| expected.back());
+        self.cancels.delays_input(cx, expected.answered(), end)
     }
 
     /// Returns whether the client's input must wait until its tickets are checked again.

@@ -186,6 +186,7 @@ impl Prober for Link {
                 incarnation,
                 role,
                 is_in_recovery: false,
+                logs_changes: false,
             })
         })
     }

@@ -168,6 +168,18 @@ impl Link {
         Ok((link.stream, link.run_id))
     }
 
+    /// Returns a new connection if the server demands a login on it, and otherwise `None`.
+    pub(crate) async fn if_login_is_needed(stream: Stream) -> Result<Option<Stream>, CallError> {
+        let mut link = Link::over(stream);
+        match link.try_ask(&["PING"]).await? {
+            _ if !link.received.is_empty() => Err(Malformed.into()),
+            Value::Error(text) if text.starts_with("NOAUTH") => Ok(Some(link.stream)),
+            // The user `default` may lack this command, and have others.
+            Value::Error(text) if !text.starts_with("NOPERM") => Err(CallError::Server(text)),
+            _ => Ok(None),
+        }
+    }
+
     fn over(stream: Stream) -> Link {
         Link {
             stream,

@@ -100,8 +100,8 @@ impl Checked {
     fn unproven(&mut self, rule: &str) {
         self.note(
             format!(
-                "{rule} admits every client of the gateway without a password, from any address: \
-                 the server sees only the gateway"
+                "{rule} admits every client on the gateway's machine without a password, even one \
+                 that a local proxy relays; the gateway refuses such clients from other machines"
             ),
             Some("use scram-sha-256 for the gateway's address or socket".to_owned()),
         );
