@@ -35,6 +35,7 @@ use lockd_client::Cells;
 use lockd_runtime::logging::{self, LogFormat, Traced};
 use lockd_runtime::manual::grouped;
 
+use crate::backend::postgres::sql::Options;
 use crate::config::{Config, ConfigError, LockService, Parameters};
 use crate::net::tasks::Runtime;
 use crate::net::upstream::{CallError, InstallError};
@@ -56,6 +57,7 @@ Exit codes:
   0  success
   1  the fence has problems, which `check` lists; `drain` ended with clients still connected;
      or `drill` or `verify` could not show that the job is fenced;
+     or `install` or `setup` changed nothing, because the database is not prepared;
      or `setup` found that the running gateway needs a restart or cannot read its files
   2  wrong flags, or a configuration that cannot be used
   3  the server behind the gateway cannot be reached, or refused a request;
@@ -121,6 +123,10 @@ enum Command {
         /// their databases have the fence's tables.
         #[arg(long)]
         ignore_publications: bool,
+        /// Confirm that every `pg_dump` of the database excludes the schemas `fence` and
+        /// `fence_api`. Otherwise a first installation stops if it would break such a dump.
+        #[arg(long)]
+        backups_prepared: bool,
     },
     /// Removes everything that `install` has put into the server.
     ///
@@ -274,7 +280,15 @@ impl Command {
                 print,
                 admin,
                 ignore_publications,
-            } => install::run(&config, print, admin.as_deref(), ignore_publications),
+                backups_prepared,
+            } => {
+                let options = Options {
+                    ignores_publications: ignore_publications,
+                    ignores_backups: backups_prepared,
+                    is_trial: false,
+                };
+                install::run(&config, print, admin.as_deref(), options)
+            }
             Command::Uninstall {
                 config,
                 print,
@@ -332,6 +346,8 @@ impl From<ServeError> for Failure {
                 UNREACHABLE
             }
             ServeError::Upstream(error) => call_code(error),
+            // The remedy may lie at the server, such as a renewed certificate.
+            ServeError::Unverified(_) => UNREACHABLE,
             _ => CONFIG,
         };
         Failure {

@@ -5,6 +5,7 @@
 //! own section and guard rules, and `server` has the settings that those sections share.
 
 mod destination;
+mod encryption;
 mod endpoint;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
@@ -36,6 +37,7 @@ use lockd_runtime::logging::LogFormat;
 use serde::Deserialize;
 
 pub(crate) use self::destination::Destination;
+use self::encryption::RawTls;
 pub use self::endpoint::{Endpoint, Network};
 pub use self::http::HttpConfig;
 pub use self::http_url::HttpUrl;
@@ -95,6 +97,8 @@ pub struct Config {
     pub tls: Option<TlsFiles>,
     /// Clients that connect over TCP without TLS are refused.
     pub requires_tls: bool,
+    /// Whether the file has `required` in `[tls]`, with either value.
+    pub states_tls_requirement: bool,
     /// The server or store behind the gateway.
     pub upstream: Upstream,
     /// The service that grants the locks.
@@ -294,12 +298,12 @@ impl Config {
             file: file.to_path_buf(),
             problem,
         })?;
-        raw.check(file.parent().unwrap_or(Path::new("")))
-            .map_err(|Wrong { field, reason }| ConfigError::Field {
-                file: file.to_path_buf(),
-                field,
-                reason,
-            })
+        let checked = raw.check(file.parent().unwrap_or(Path::new("")));
+        let checked = checked.and_then(|config| {
+            config.check_requirement(&config.listen, config.upstream.tls_mode())?;
+            Ok(config)
+        });
+        checked.map_err(|wrong| wrong.in_file(file))
     }
 }
 
@@ -334,15 +338,6 @@ struct Raw {
     guard: Vec<RawGuard>,
     cell: Option<RawCell>,
     locks: Option<locks::Raw>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawTls {
-    certificate: PathBuf,
-    key: PathBuf,
-    #[serde(default)]
-    required: bool,
 }
 
 #[derive(Deserialize)]
@@ -382,6 +377,16 @@ struct RawCell {
 struct Wrong {
     field: String,
     reason: String,
+}
+
+impl Wrong {
+    fn in_file(self, file: &Path) -> ConfigError {
+        ConfigError::Field {
+            file: file.to_path_buf(),
+            field: self.field,
+            reason: self.reason,
+        }
+    }
 }
 
 fn wrong<T>(field: impl Into<String>, reason: impl Into<String>) -> Result<T, Wrong> {
@@ -434,7 +439,8 @@ impl Raw {
             return wrong("postgres", reason);
         };
         let mut upstream = upstream?;
-        let requires_tls = self.tls.as_ref().is_some_and(|tls| tls.required);
+        let required = self.tls.as_ref().and_then(|tls| tls.required);
+        let requires_tls = required == Some(true);
         if let Upstream::Postgres(postgres) = &mut upstream {
             postgres.clients_need_tls = requires_tls;
         }
@@ -507,11 +513,9 @@ impl Raw {
             stall_timeout_off_by: off_by.filter(|_| upstream.is_sql()),
             drain_timeout: time("drain_timeout", self.drain_timeout, DRAIN_TIMEOUT_DEFAULT)?,
             sweep_interval: sweep_interval(self.sweep_interval.as_deref())?,
-            tls: self.tls.map(|tls| TlsFiles {
-                certificate: dir.join(tls.certificate),
-                key: dir.join(tls.key),
-            }),
+            tls: self.tls.map_or(Ok(None), |tls| tls.files(dir))?,
             requires_tls,
+            states_tls_requirement: required.is_some(),
             upstream,
             locks,
         })

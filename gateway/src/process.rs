@@ -37,6 +37,7 @@ use self::pending::{Pending, sleep_until};
 use self::rechecking::Rechecks;
 use self::reloading::Reloads;
 use self::served::{Served, make};
+pub use self::server_certificates::Unverified;
 pub(crate) use self::signals::Ends;
 use crate::backend::postgres::encryption;
 use crate::config::{Config, Upstream};
@@ -121,6 +122,8 @@ struct Server {
     cells: Arc<cells::Recorder>,
     /// The listener for clients, or `None` once new clients are refused.
     listener: Option<Listener>,
+    /// The address that clients connect to, which no reload changes.
+    address: Address,
     /// Whether the listening socket was inherited from the service manager, which keeps it open.
     is_inherited: bool,
     /// An inherited listening socket during a drain. It cannot be closed, so new clients are
@@ -156,6 +159,7 @@ impl Server {
         insist(advice::findings(config))?;
         advice::log_implied_timeout(config);
         let locks = Locks::new(&config.locks)?;
+        server_certificates::require_verified(config).await?;
         let mut following = Following::probe(config, None).await;
         let choice = following.as_ref().map(Following::choice);
         if config.upstream.serves_without_account()
@@ -196,6 +200,7 @@ impl Server {
             None => listen(&config.listen, config.socket_mode).await?,
         };
         let address = listener.address()?;
+        config.require_stated_tls(&address, config.upstream.tls_mode())?;
         let metrics = match &config.metrics {
             Some(address) => Some(listen(address, config.socket_mode).await?),
             None => None,
@@ -223,6 +228,7 @@ impl Server {
             locks,
             cells,
             listener: Some(listener),
+            address: address.clone(),
             is_inherited,
             refusing: None,
             draining: Arc::default(),

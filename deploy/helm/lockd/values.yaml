@@ -45,6 +45,9 @@ gateway:
   # The secret with the `url` and `password` of the database's administrator. If it is named, a Job
   # with the gateways' pod settings runs `gateway install` before each installation and upgrade.
   adminSecretName: ""
+  # Confirms that every `pg_dump` of the database excludes the schemas `fence` and `fence_api`.
+  # Otherwise the first Job stops if the fence would break such a dump.
+  backupsPrepared: false
   # The ports of `listen` and `metrics` in gateway.toml.
   port: 6543
   metricsPort: 9464

@@ -16,6 +16,7 @@ use crate::telemetry::{advice, certificates};
 /// Checks the server, and prints each finding with its remedy.
 pub(super) fn run(file: &Path) -> Result<(), Failure> {
     let config = Config::load(file)?;
+    runtime()?.block_on(process::server_certificates::require_verified(&config))?;
     let of_process = runtime()?.block_on(Running::find(&config)).notes(&config);
     run_loaded(config, file, |findings| findings.extend(of_process))
 }

@@ -5,6 +5,7 @@ mod background;
 pub(super) mod control;
 mod database;
 pub(super) mod directory;
+mod encryption;
 pub(super) mod handshake;
 mod mysql;
 mod origin;
@@ -113,11 +114,16 @@ impl DevArgs {
         let file = data.join("gateway.toml");
         // The database is prepared before the cell exists, and needs none of its settings.
         let parsed = Config::parse(&file, &self.config_text(&data, &data)?);
-        let mut upstream = parsed.map_err(name_flag)?.upstream;
+        let parsed = parsed.map_err(name_flag)?;
+        encryption::require_verified_server(&parsed)?;
+        let mut upstream = parsed.upstream;
         match (&mut upstream, written.as_deref().or(self.mysql.as_deref())) {
             (Upstream::Postgres(server), Some(url)) => postgres::try_connection(server, url)?,
             (Upstream::Mysql(server), Some(url)) => mysql::add_password(server, url)?,
             _ => {}
+        }
+        if !self.uninstall {
+            encryption::require_local_clients(&upstream, self.listen)?;
         }
         let own = match &upstream {
             Upstream::Mysql(administrator) => Upstream::Mysql(mysql::for_gateway(administrator)),
@@ -178,7 +184,8 @@ impl DevArgs {
     /// Builds the configuration that is equivalent to these flags.
     fn config_text(&self, client_config: &Path, data: &Path) -> Result<String, Failure> {
         let quoted = |text: &str| toml::Value::String(text.to_owned()).to_string();
-        let mut text = format!("listen = \"{}\"\n", self.listen);
+        // `encryption::require_local_clients` takes the place of the file's rule on `required`.
+        let mut text = format!("listen = \"{}\"\n[tls]\nrequired = false\n", self.listen);
         let postgres = self.postgres.as_ref().map(|url| ("postgres", url));
         let database = postgres.or(self.mysql.as_ref().map(|url| ("mysql", url)));
         match (database, &self.http) {

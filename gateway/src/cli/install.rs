@@ -8,6 +8,7 @@ use crate::backend::mysql;
 use crate::backend::postgres::{self, sql::Options};
 use crate::backend::redis;
 use crate::config::{Config, Policy, PostgresConfig, Upstream};
+use crate::process::server_certificates::require_verified;
 use crate::rules::TableRule;
 use crate::telemetry::advice;
 use crate::telemetry::findings::Finding;
@@ -17,15 +18,12 @@ pub(super) fn run(
     file: &Path,
     print: bool,
     admin: Option<&str>,
-    ignores_publications: bool,
+    options: Options,
 ) -> Result<(), Failure> {
-    let options = Options {
-        ignores_publications,
-        is_trial: false,
-    };
     let config = Config::load(file)?;
     if !print {
         print_findings(&advice::findings(&config));
+        runtime()?.block_on(require_verified(&config))?;
     }
     let upstream = config.upstream.clone();
     let note_other_cells = || print_other_cells(&config, admin);

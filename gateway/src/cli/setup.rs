@@ -25,9 +25,11 @@ use self::files::Files;
 use self::identity::Identity;
 use self::instance::Instance;
 use self::service::Service;
-use super::{CHECK_FAILED, CONFIG, Failure, check, foreign_marks, output, report};
+use super::{CHECK_FAILED, CONFIG, Failure, check, foreign_marks, output, report, runtime};
 use crate::backend::installed::Installed;
+use crate::backend::postgres::sql::Options;
 use crate::config::{Config, Upstream};
+use crate::process::server_certificates::require_verified;
 use crate::telemetry::findings::Finding;
 
 const LISTEN_PORT_DEFAULT: u16 = 6543;
@@ -72,6 +74,9 @@ pub(super) struct SetupArgs {
     /// Install in PostgreSQL despite a publication FOR ALL TABLES, as with `install`.
     #[arg(long)]
     ignore_publications: bool,
+    /// Confirm that every `pg_dump` excludes the fence's schemas, as with `install`.
+    #[arg(long)]
+    backups_prepared: bool,
     /// Examine the database and print the steps, but change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -84,6 +89,7 @@ impl SetupArgs {
         let account = machine.service_account().map_err(unusable)?;
         let files = Files::plan(&machine, &self)?;
         let planned = Database::new(&files.config, &self.admin)?;
+        runtime()?.block_on(require_verified(&files.config))?;
         let installed = planned.installed()?;
         // The notes advise copying `--ca`, which has only now verified the server.
         report::print_findings(&files.notes());
@@ -94,6 +100,9 @@ impl SetupArgs {
             announced.push(Finding::note(SHARED_FENCE, None));
         }
         report::print_findings(&announced);
+        if !self.backups_prepared {
+            planned.require_working_backups()?;
+        }
 
         files.write(&machine, account).map_err(unusable)?;
         let service = Service {
@@ -114,7 +123,11 @@ impl SetupArgs {
         let config = Config::load(&files.path)?;
         let database = Database::new(&config, &self.admin)?;
         let database = database.with_ca_command(files.ca_command.as_deref());
-        database.install(self.ignore_publications)?;
+        database.install(Options {
+            ignores_publications: self.ignore_publications,
+            ignores_backups: self.backups_prepared,
+            is_trial: false,
+        })?;
         let only_new = |found: &mut Vec<Finding>| found.retain(|it| !announced.contains(it));
         if let Err(failure) = check::run_loaded(config.clone(), &files.path, only_new) {
             // If the gateway's login is the cause, its error comes with a remedy.

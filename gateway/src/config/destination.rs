@@ -1,13 +1,12 @@
 //! Derives a gateway's servers and their TLS settings from the URL of `gateway setup --admin`.
 //! Takes nothing of the administrator's login, and opens no connection.
 
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
 use super::server::{self, SYSTEM_AUTHORITIES, variable};
-use super::{Endpoint, MysqlUrl, Parameters, PostgresUrl, Upstream, UpstreamTls, mysql, mysql_url};
+use super::{Endpoint, MysqlUrl, Parameters, PostgresUrl, Upstream, UpstreamTls, mysql};
 
 const FORM: &str = "write postgres://user@host:port/database or mysql://user@host:port/database";
 
@@ -47,7 +46,7 @@ impl Destination {
             return Err(format!("name a host, and no socket or hostaddr: {FORM}"));
         }
         this.ca = ca.map(Path::to_path_buf).or(this.ca);
-        if this.ca.is_some() || !this.servers.iter().all(is_loopback) {
+        if this.ca.is_some() || !this.servers.iter().all(Endpoint::is_local) {
             this.tls.get_or_insert(UpstreamTls::VerifyFull);
         }
         match (this.tls, &this.ca) {
@@ -100,19 +99,11 @@ impl Destination {
         };
         let hosts = driver_config.socket().unwrap_or(hosts).split(',');
         let servers: Option<_> = hosts.map(|host| Endpoint::parse(host, port)).collect();
-        let has = |parameter| mysql_url::has(url, parameter);
-        let tls = match parsed.tls {
-            UpstreamTls::Disable if has("require_ssl=false") => Some(UpstreamTls::Disable),
-            UpstreamTls::Disable if has("verify_ca=false") => Some(UpstreamTls::Require),
-            UpstreamTls::Disable if has("verify_identity=false") => Some(UpstreamTls::VerifyCa),
-            UpstreamTls::Disable => None,
-            tls => Some(tls),
-        };
         Ok(Destination {
             section: "mysql",
             servers: servers.ok_or(FORM)?,
             database: driver_config.db_name().map(str::to_owned),
-            tls,
+            tls: parsed.stated_tls,
             ca: None,
             parameters: Vec::new(),
         })
@@ -127,9 +118,10 @@ impl Destination {
 
     /// Writes the section's header and keys, with the authorities at `ca`.
     pub(crate) fn to_toml(&self, ca: Option<&Path>) -> String {
+        let is_local_mysql = self.section == "mysql" && self.servers.iter().all(Endpoint::is_local);
         let (tls, sslmode) = match self.tls {
             // Without the key, MySQL's clients with TLS get the TLS that their logins need.
-            None | Some(UpstreamTls::Disable) if self.section == "mysql" => (None, None),
+            None | Some(UpstreamTls::Disable) if is_local_mysql => (None, None),
             None | Some(UpstreamTls::Prefer) => (None, Some("sslmode=prefer")),
             Some(UpstreamTls::Allow) => (None, Some("sslmode=allow")),
             Some(UpstreamTls::Disable) => (Some("disable"), None),
@@ -154,10 +146,4 @@ impl Destination {
             .filter_map(|(key, value)| Some(format!("{key} = {}\n", toml::Value::String(value?))));
         format!("[{}]\n{}", self.section, String::from_iter(lines))
     }
-}
-
-/// Resolves no name, because the answer could change or be forged.
-fn is_loopback(server: &Endpoint) -> bool {
-    let address = server.host.parse::<IpAddr>();
-    server.host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }

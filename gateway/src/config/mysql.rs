@@ -34,6 +34,8 @@ pub struct MysqlConfig {
     pub password_file: Option<PathBuf>,
     /// Whether connections to the server are encrypted, clients' and the gateway's own.
     pub tls: UpstreamTls,
+    /// Whether the file names no TLS mode, so that `tls` depends on where the server is.
+    pub tls_is_default: bool,
     /// Whether `tls = "disable"` is written out. Otherwise the session of a client with a protected
     /// connection is encrypted to a MySQL server, whose password methods depend on that.
     pub forbids_tls: bool,
@@ -86,8 +88,6 @@ impl Raw {
             Some(value) if !value.is_empty() && !value.contains('\0') => Ok(value),
             _ => section.wrong(field, "is missing: write it here or in mysql.url"),
         };
-        let wished = url.as_ref().map(|url| url.tls);
-        let tls = self.tls.or(wished).unwrap_or_default();
         let ca = self.ca.or(url.as_ref().and_then(|url| url.ca.clone()));
         let database = self
             .database
@@ -105,6 +105,15 @@ impl Raw {
                 section.hosts(&needed("host", host, in_url)?, port)?
             }
         };
+        let servers = [std::slice::from_ref(&first), &other_hosts].concat();
+        let in_url = url
+            .as_ref()
+            .and_then(|url| match servers.iter().all(Endpoint::is_local) {
+                true => Some(url.tls),
+                false => url.stated_tls,
+            });
+        let stated = self.tls.or(in_url);
+        let (tls, ca) = section.encryption(dir, &servers, stated, ca)?;
         Ok(MysqlConfig {
             host: first.host,
             port: first.port,
@@ -116,8 +125,9 @@ impl Raw {
             password: password.or(from_url(Opts::pass).map(str::to_owned)),
             password_file: self.password_file.map(|file| dir.join(file)),
             tls,
+            tls_is_default: stated.is_none(),
             forbids_tls: self.tls == Some(UpstreamTls::Disable),
-            ca: section.authorities(dir, tls, ca)?,
+            ca,
             allow_superusers: self.allow_superusers,
             eager: self.eager,
             fenced_users: section.fenced_users(self.fenced_users)?,

@@ -19,6 +19,8 @@ pub(crate) struct MysqlUrl {
     pub(crate) hosts: Option<String>,
     /// The TLS mode that `require_ssl`, `verify_ca` and `verify_identity` select.
     pub(crate) tls: UpstreamTls,
+    /// The mode that the URL asks for if verification is the default, as for a remote server.
+    pub(super) stated_tls: Option<UpstreamTls>,
     /// The system's certificate authorities, if the server is verified.
     pub(crate) ca: Option<PathBuf>,
     /// Whether the URL has a password, which may be empty: `root:@host`.
@@ -43,6 +45,15 @@ impl MysqlUrl {
             error => format!("{error}; {FORM}"),
         })?;
         let tls = tls_mode(url, &driver_config);
+        let stated_tls = match tls {
+            UpstreamTls::Disable if has(url, "require_ssl=false") => Some(UpstreamTls::Disable),
+            UpstreamTls::Disable if has(url, "verify_ca=false") => Some(UpstreamTls::Require),
+            UpstreamTls::Disable if has(url, "verify_identity=false") => {
+                Some(UpstreamTls::VerifyCa)
+            }
+            UpstreamTls::Disable => None,
+            tls => Some(tls),
+        };
         let uses_system = tls >= UpstreamTls::VerifyCa && !has(url, "built_in_roots=false");
         let ca = uses_system.then(server::system_authorities).transpose()?;
         let hosts = parts.authority;
@@ -50,6 +61,7 @@ impl MysqlUrl {
             driver_config,
             hosts: hosts.contains(',').then(|| hosts.to_owned()),
             tls,
+            stated_tls,
             ca,
             has_password: parts.password().is_some(),
         })
@@ -79,7 +91,7 @@ fn tls_mode(url: &str, driver_config: &Opts) -> UpstreamTls {
 }
 
 /// Whether the URL has this `name=value`.
-pub(super) fn has(url: &str, parameter: &str) -> bool {
+fn has(url: &str, parameter: &str) -> bool {
     let is_wanted = |(name, value): (&str, Option<&str>)| {
         value.map(|value| (name, value)) == parameter.split_once('=')
     };

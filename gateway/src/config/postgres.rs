@@ -47,6 +47,8 @@ pub struct PoolerConfig {
     pub port: u16,
     /// Whether connections to the pooler are encrypted.
     pub tls: UpstreamTls,
+    /// Whether the file names no TLS mode, so that `tls` depends on where the server is.
+    pub tls_is_default: bool,
     /// The pooler's certificate authorities, a PEM file; for [`UpstreamTls::VerifyFull`].
     pub ca: Option<PathBuf>,
 }
@@ -72,6 +74,8 @@ pub struct PostgresConfig {
     pub password_file: Option<PathBuf>,
     /// Whether connections to the server are encrypted, clients' and the gateway's own.
     pub tls: UpstreamTls,
+    /// Whether the file names no TLS mode, so that `tls` depends on where the server is.
+    pub tls_is_default: bool,
     /// Certificate authorities of the server, a PEM file; for [`UpstreamTls::VerifyFull`].
     pub ca: Option<PathBuf>,
     /// Client certificate of the gateway's own logins. Clients' sessions never use it.
@@ -118,18 +122,19 @@ impl PostgresConfig {
 pub(super) struct RawPooler {
     host: String,
     port: u16,
-    #[serde(default)]
-    tls: UpstreamTls,
+    tls: Option<UpstreamTls>,
     ca: Option<PathBuf>,
 }
 
 impl RawPooler {
     fn check(self, dir: &Path) -> Result<PoolerConfig, Wrong> {
-        let ca = Section("postgres.pooler").authorities(dir, self.tls, self.ca)?;
+        let pooler = [Endpoint::new(&self.host, self.port)];
+        let (tls, ca) = Section("postgres.pooler").encryption(dir, &pooler, self.tls, self.ca)?;
         Ok(PoolerConfig {
             host: self.host,
             port: self.port,
-            tls: self.tls,
+            tls,
+            tls_is_default: self.tls.is_none(),
             ca,
         })
     }
@@ -153,11 +158,6 @@ impl Raw {
             _ if from_url.is_ambiguous => section.wrong("url", AMBIGUOUS),
             _ => section.wrong(field, "is missing: write it here or in postgres.url"),
         };
-        let tls = self.tls.or(from_url.tls).unwrap_or_default();
-        let direct_tls = driver_config.get_ssl_negotiation() == SslNegotiation::Direct;
-        if direct_tls && tls < UpstreamTls::Require {
-            return section.wrong("url", PostgresUrl::DIRECT_NEEDS_TLS);
-        }
         let (mode, unguarded) = (
             self.mode.unwrap_or_default(),
             self.unguarded.unwrap_or_default(),
@@ -186,6 +186,13 @@ impl Raw {
                 section.first_and_others(hosts.collect())?
             }
         };
+        let servers = [std::slice::from_ref(&first), &other_hosts].concat();
+        let stated = self.tls.or(from_url.tls);
+        let (tls, ca) = section.encryption(dir, &servers, stated, self.ca.or(from_url.ca))?;
+        let direct_tls = driver_config.get_ssl_negotiation() == SslNegotiation::Direct;
+        if direct_tls && tls < UpstreamTls::Require {
+            return section.wrong("url", PostgresUrl::DIRECT_NEEDS_TLS);
+        }
         let in_url = driver_config.get_password().map(String::from_utf8_lossy);
         Ok(PostgresConfig {
             host: needed("host", Some(first.host))?,
@@ -203,7 +210,8 @@ impl Raw {
             password: password.or(in_url.map(Into::into)),
             password_file: self.password_file.map(|file| dir.join(file)),
             tls,
-            ca: section.authorities(dir, tls, self.ca.or(from_url.ca))?,
+            tls_is_default: stated.is_none(),
+            ca,
             identity: section.identity(dir, tls, certificate, key)?,
             clients_need_tls: false,
             channel_binding: driver_config.get_channel_binding(),

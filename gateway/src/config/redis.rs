@@ -8,7 +8,7 @@ use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 
 use super::server::{Section, UpstreamTls, current_password};
-use super::{Endpoint, RawGuard, TlsFiles, Wrong, wrong};
+use super::{Endpoint, RawGuard, TlsFiles, Wrong, encryption, wrong};
 use crate::limits::{FREE_GLOBS_MAX, HOSTS_MAX};
 use crate::rules::redis::{FENCE_KEY, KeyGuard, KeyPattern};
 
@@ -57,6 +57,8 @@ pub struct RedisConfig {
     pub password_file: Option<PathBuf>,
     /// Whether connections to the server are encrypted, clients' and the gateway's own.
     pub tls: UpstreamTls,
+    /// Whether the file names no TLS mode, so that `tls` depends on where the server is.
+    pub tls_is_default: bool,
     /// Certificate authorities of the server, a PEM file; for `verify-ca` and `verify-full`.
     pub ca: Option<PathBuf>,
     /// Client certificate, for a server with `tls-auth-clients yes`.
@@ -128,6 +130,11 @@ impl RedisConfig {
         };
         if let Some(sentinel) = &mut config.sentinel {
             sentinel.endpoints.clear();
+            // Sentinels on this machine may name nodes on others.
+            if self.tls_is_default && self.tls == UpstreamTls::Disable {
+                let named = [Endpoint::new(&node.host, node.port)];
+                (config.tls, config.ca) = encryption::by_default(&named, self.ca.clone());
+            }
         }
         config
     }
@@ -225,7 +232,11 @@ impl Raw {
         };
         let password = SECTION.password(dir, self.password, self.password_file.as_deref())?;
         let (user, password) = own_credentials(self.fence, self.user, password)?;
-        let tls = self.tls.unwrap_or_default();
+        let servers = match &sentinel {
+            Some(sentinel) => sentinel.endpoints.clone(),
+            None => [std::slice::from_ref(&first), &other_hosts].concat(),
+        };
+        let (tls, ca) = SECTION.encryption(dir, &servers, self.tls, self.ca)?;
         let users = self
             .apps
             .into_iter()
@@ -243,10 +254,10 @@ impl Raw {
         let rules = rules(&free, &guards);
         let nodes = match other_hosts.is_empty() {
             true => Vec::new(),
-            false => [vec![first.clone()], other_hosts.clone()].concat(),
+            false => servers,
         };
         Ok(RedisConfig {
-            ca: SECTION.authorities(dir, tls, self.ca)?,
+            ca,
             identity: SECTION.identity(dir, tls, self.certificate, self.key)?,
             host: first.host,
             port: first.port,
@@ -259,6 +270,7 @@ impl Raw {
             password,
             password_file: self.password_file.map(|file| dir.join(file)),
             tls,
+            tls_is_default: self.tls.is_none(),
             eager: self.eager,
             users,
             free,

@@ -138,20 +138,6 @@ impl Section {
         }
     }
 
-    /// Returns the path of the certificate authorities, which the verifying TLS modes require.
-    pub(super) fn authorities(
-        self,
-        dir: &Path,
-        tls: UpstreamTls,
-        ca: Option<PathBuf>,
-    ) -> Result<Option<PathBuf>, Wrong> {
-        if tls >= UpstreamTls::VerifyCa && ca.is_none() {
-            let reason = "verify-ca and verify-full need the server's authorities (a PEM file)";
-            return self.wrong("ca", reason);
-        }
-        Ok(ca.map(|ca| dir.join(ca)))
-    }
-
     /// Returns the client certificate of the gateway's own logins, if one is configured.
     pub(super) fn identity(
         self,

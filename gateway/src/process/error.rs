@@ -1,5 +1,6 @@
 //! Errors that keep a gateway from serving.
 
+use super::server_certificates::Unverified;
 use crate::backend::http;
 use crate::backend::store::engine::OpenError;
 use crate::config::ConfigError;
@@ -31,6 +32,9 @@ pub enum ServeError {
     /// The server cannot be reached or used.
     #[error(transparent)]
     Upstream(#[from] CallError),
+    /// A remote server fails the verification that applies by default.
+    #[error(transparent)]
+    Unverified(#[from] Unverified),
     /// The control socket cannot be used.
     #[error(transparent)]
     Control(#[from] http::control::ControlError),

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::checking::{check_within, insist};
 use super::following::{Following, pinned};
 use super::pending::Pending;
+use super::server_certificates::require_verified;
 use super::{ServeError, Server};
 use crate::config::{Config, Upstream};
 use crate::limits::RECHECK_TIMEOUT;
@@ -68,7 +69,10 @@ impl Server {
             return self.keep_config();
         };
         let following = Following::probe(&config, Some(self));
+        let address = self.address.clone();
         self.reloads.running.start(async move {
+            config.require_stated_tls(&address, config.upstream.tls_mode())?;
+            require_verified(&config).await?;
             let mut following = following.await;
             let mut found = check_and_refresh(&config, following.as_mut()).await?;
             // A stall can end between the first probe and the check. Without its identity, the

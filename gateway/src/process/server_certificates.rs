@@ -5,6 +5,8 @@
 //! connection does not show a renewal. A server that the gateway does not verify is left out,
 //! because its expiry stops nothing.
 
+mod defaults;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,6 +16,8 @@ use rustls::pki_types::CertificateDer;
 use tokio::task::JoinSet;
 use webpki::KeyUsage;
 
+pub use self::defaults::Unverified;
+pub(crate) use self::defaults::require_verified;
 use crate::backend::postgres::wire::upstream as postgres;
 use crate::backend::{mysql, redis};
 use crate::config::{
@@ -37,6 +41,18 @@ struct Host {
     tls: UpstreamTls,
     ca: Option<PathBuf>,
     protocol: Protocol,
+    /// The server's role, if the file names no TLS mode for it.
+    by_default: Option<Role>,
+}
+
+/// A kind of server whose TLS mode has a default.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Postgres,
+    Pooler,
+    Mysql,
+    Redis,
+    Sentinel,
 }
 
 /// The exchange that leads to a TLS handshake.
@@ -95,46 +111,52 @@ async fn read_all(config: &Config) -> Vec<Reading> {
 /// Lists the servers whose certificates the gateway verifies.
 async fn hosts(config: &Config) -> Vec<Host> {
     let mut all = Vec::new();
-    let mut add = |endpoints: Vec<Endpoint>, tls, ca: &Option<PathBuf>, protocol: Protocol| {
+    let mut add = |endpoints: Vec<Endpoint>,
+                   (tls, ca): (UpstreamTls, &Option<PathBuf>),
+                   protocol: Protocol,
+                   by_default: Option<Role>| {
         all.extend(endpoints.into_iter().map(|endpoint| Host {
             endpoint,
             tls,
             ca: ca.clone(),
             protocol: protocol.clone(),
+            by_default,
         }));
     };
     match &config.upstream {
         Upstream::Postgres(it) => {
             let is_direct = it.direct_tls;
-            add(
-                it.endpoints(),
-                it.tls,
-                &it.ca,
-                Protocol::Postgres { is_direct },
-            );
+            let protocol = Protocol::Postgres { is_direct };
+            let role = it.tls_is_default.then_some(Role::Postgres);
+            add(it.endpoints(), (it.tls, &it.ca), protocol, role);
             if let Some(it) = &it.pooler {
                 let pooler = vec![Endpoint::new(&it.host, it.port)];
-                add(
-                    pooler,
-                    it.tls,
-                    &it.ca,
-                    Protocol::Postgres { is_direct: false },
-                );
+                let protocol = Protocol::Postgres { is_direct: false };
+                let role = it.tls_is_default.then_some(Role::Pooler);
+                add(pooler, (it.tls, &it.ca), protocol, role);
             }
         }
         Upstream::Mysql(it) => {
             let protocol = Protocol::Mysql(Box::new(it.clone()));
-            add(it.endpoints(), it.tls, &it.ca, protocol);
+            let role = it.tls_is_default.then_some(Role::Mysql);
+            add(it.endpoints(), (it.tls, &it.ca), protocol, role);
         }
-        Upstream::Redis(it) if it.tls >= UpstreamTls::VerifyCa => {
-            let mut nodes = Box::pin(redis::nodes::listed(it)).await.unwrap_or_default();
-            nodes.truncate(HOSTS_MAX);
-            nodes.extend(it.sentinel.iter().flat_map(|it| it.endpoints.clone()));
-            add(nodes, it.tls, &it.ca, Protocol::Tls(it.identity.clone()));
+        Upstream::Redis(it)
+            if it.tls >= UpstreamTls::VerifyCa || (it.tls_is_default && it.uses_sentinel()) =>
+        {
+            let nodes = Box::pin(redis::nodes::listed(it)).await.unwrap_or_default();
+            let nodes = nodes.iter().take(HOSTS_MAX).map(|it| (it, Role::Redis));
+            let sentinels = it.sentinel.iter().flat_map(|it| &it.endpoints);
+            for (endpoint, role) in nodes.chain(sentinels.map(|it| (it, Role::Sentinel))) {
+                let node = it.of_node(endpoint);
+                let protocol = Protocol::Tls(it.identity.clone());
+                let role = it.tls_is_default.then_some(role);
+                add(vec![endpoint.clone()], (node.tls, &node.ca), protocol, role);
+            }
         }
         Upstream::Http(it) => {
             let server = vec![Endpoint::new(&it.host, it.port)];
-            add(server, it.tls, &it.ca, Protocol::Tls(None));
+            add(server, (it.tls, &it.ca), Protocol::Tls(None), None);
         }
         Upstream::Redis(_) | Upstream::Store(_) => {}
     }
@@ -144,7 +166,7 @@ async fn hosts(config: &Config) -> Vec<Host> {
         let urls = it.endpoints.iter().filter(|url| url.encrypted);
         let members = urls.map(|url| Endpoint::new(&url.host, url.port)).collect();
         let protocol = Protocol::Tls(it.certificate.clone());
-        add(members, UpstreamTls::VerifyFull, &it.ca, protocol);
+        add(members, (UpstreamTls::VerifyFull, &it.ca), protocol, None);
     }
     all.retain(|it| it.tls >= UpstreamTls::VerifyCa && !it.endpoint.host.starts_with('/'));
     all

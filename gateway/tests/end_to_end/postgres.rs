@@ -1,6 +1,7 @@
 //! The gateway in front of PostgreSQL.
 
 pub(crate) mod administration;
+mod backups;
 pub(crate) mod batches;
 mod blockers;
 mod conversations;

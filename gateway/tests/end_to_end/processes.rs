@@ -265,10 +265,10 @@ async fn an_administrators_url_installs_for_a_role_that_may_not() {
         code == Some(1) && text.contains("gateway install"),
         "{text}"
     );
-    let (code, _) = gateway(&bed, &["install"]);
+    let (code, _) = gateway(&bed, &["install", "--backups-prepared"]);
     assert_ne!(code, Some(0));
     let url = bed.server.url("postgres", &bed.database);
-    let (code, text) = gateway(&bed, &["install", "--admin", &url]);
+    let (code, text) = gateway(&bed, &["install", "--backups-prepared", "--admin", &url]);
     assert!(code == Some(0) && text.contains("2 tables"), "{text}");
     assert_eq!(gateway(&bed, &["check"]).0, Some(0));
 }

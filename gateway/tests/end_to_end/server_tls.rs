@@ -3,6 +3,8 @@
 //!
 //! A gateway without TLS names the missing setting if its server demands TLS.
 
+mod defaults;
+
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;

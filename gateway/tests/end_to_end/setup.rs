@@ -91,6 +91,14 @@ fn wrong_flags_and_dry_runs_change_nothing(site: &Site, machine: &Machine) {
         let arguments = ["setup", "--admin", &remote, "--listen", address];
         assert_says(&machine.run(2, &arguments), remedy);
     }
+    if site.kind == Kind::Postgres {
+        let url = site.admin_url();
+        let unprepared = ["setup", "--admin", &url, "--listen=0", "--metrics=0"];
+        for flags in [&["--dry-run"][..], &[]] {
+            let said = machine.run(1, &[&unprepared, flags].concat());
+            assert_says(&said, "for these roles: boss. Nothing was changed");
+        }
+    }
     let bare = site.machine(9);
     fs::remove_file(bare.file("gateway")).unwrap();
     assert_says(&bare.setup(2, &[]), "`lockd setup`");
@@ -124,7 +132,10 @@ fn machines_join_at_once_and_under_a_running_job(site: &Site, first: Machine) ->
     // A rebuilt machine takes nothing away from its predecessor, even with the same node number.
     let rebuilt = site.machine(1);
     let calls = rebuilt.add_systemd();
-    let said = rebuilt.setup(0, &[]);
+    // A further machine is not asked about backups.
+    let url = site.admin_url();
+    let flags = ["--ca=ca.pem", "--listen=0", "--metrics=0"];
+    let said = rebuilt.run(0, &[&["setup", "--admin", &url][..], &flags].concat());
     assert_says(&said, &site.job_url());
     assert_eq!(
         fs::read_to_string(calls).unwrap(),

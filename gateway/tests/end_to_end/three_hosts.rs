@@ -89,7 +89,7 @@ fn follow_page(
     empty_cache: impl Fn(),
 ) -> Installation {
     let [init, node_setup, status] = cell_commands();
-    let [gateway_setup, verify] = gateway_commands();
+    let [gateway_setup, prepared, verify] = gateway_commands();
     let own = Host::start("own", "10.0.3.1", Init::Shell);
     let hosts =
         [1, 2, 3].map(|n| Host::start(&format!("node-{n}"), &format!("10.0.0.{n}"), first_process));
@@ -111,11 +111,20 @@ fn follow_page(
 
     let servers = servers.iter().zip(1..);
     let servers = Vec::from_iter(servers.map(|(it, n)| format!("10.0.1.{n}:{}", it.port())));
-    let gateway_setup = gateway_setup.replace("10.0.1.1,10.0.1.2", &servers.join(","));
-    let gateway_setup = for_server(site, &gateway_setup);
+    let [gateway_setup, prepared] = [gateway_setup, prepared]
+        .map(|it| for_server(site, &it.replace("10.0.1.1,10.0.1.2", &servers.join(","))));
     let [url, ..] = hosts.each_ref().map(|host| {
         host.receive(&site.home("own").join("ca.pem"), "/root");
-        let said = host.set_up(&gateway_setup);
+        let is_stopped = site.kind == Kind::Postgres && host.name == hosts[0].name;
+        if is_stopped {
+            let said = host.try_run("root", &gateway_setup).unwrap_err();
+            assert!(said.contains("for these roles: app, nightly."), "{said}");
+        }
+        let said = host.set_up(if is_stopped {
+            &prepared
+        } else {
+            &gateway_setup
+        });
         if host.init == Init::Shell {
             retry(|| host.try_run("root", "cat log; grep -q '^listening on .*:6543' log"));
         }

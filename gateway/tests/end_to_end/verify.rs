@@ -217,7 +217,10 @@ impl Bed {
             "postgres" => self.server.url("postgres", "shop"),
             _ => self.server.url("root:", "shop"),
         };
-        let (code, said) = run_gateway(&["install", "--admin", &admin], config);
+        let (code, said) = run_gateway(
+            &["install", "--backups-prepared", "--admin", &admin],
+            config,
+        );
         assert_eq!(code, Some(0), "{said}");
     }
 

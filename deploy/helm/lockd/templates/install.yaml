@@ -24,7 +24,8 @@ spec:
       containers:
         - name: install
           {{- include "lockd.container" . | nindent 10 }}
-          command: [gateway, install, --config, /etc/lockd/gateway.toml, --admin, $(ADMIN_URL)]
+          command: [gateway, install, --config, /etc/lockd/gateway.toml, --admin, $(ADMIN_URL)
+            {{- if .Values.gateway.backupsPrepared }}, --backups-prepared{{ end }}]
           env:
             - name: ADMIN_URL
               valueFrom: { secretKeyRef: { name: {{ $admin }}, key: url } }

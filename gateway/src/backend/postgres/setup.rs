@@ -1,5 +1,6 @@
 //! `gateway install`, `check` and `uninstall` for PostgreSQL.
 
+mod backups;
 pub(super) mod bypasses;
 pub(crate) mod cells;
 pub mod check;

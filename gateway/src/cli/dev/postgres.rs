@@ -78,6 +78,7 @@ pub(super) fn install(
     }
     let options = Options {
         ignores_publications,
+        ignores_backups: true,
         is_trial: origin == Origin::Trial,
     };
     let runtime = runtime()?;

@@ -85,13 +85,17 @@ impl<'a> Database<'a> {
         }
     }
 
+    /// Fails as the installation would for a backup, but before any file is written.
+    pub(super) fn require_working_backups(&self) -> Result<(), Failure> {
+        match self.server {
+            Server::Postgres(it) => self.call(postgres::survey::spare_backups(it, self.admin)),
+            Server::Mysql(_) => Ok(()),
+        }
+    }
+
     /// Runs `gateway install`. Drops its findings, which the check repeats.
-    pub(super) fn install(&self, ignores_publications: bool) -> Result<(), Failure> {
+    pub(super) fn install(&self, options: Options) -> Result<(), Failure> {
         let admin = Some(self.admin);
-        let options = Options {
-            ignores_publications,
-            is_trial: false,
-        };
         let findings = match self.server {
             Server::Postgres(it) => self.call(postgres::install::install_with(it, admin, options)),
             Server::Mysql(it) => self.call(mysql::install::install(it, admin)),

@@ -38,6 +38,7 @@ impl PrivatePooler {
             host: "127.0.0.1".into(),
             port: self.server.port(),
             tls: self.tls,
+            tls_is_default: false,
             ca: None,
         }
     }

@@ -79,7 +79,7 @@ pub enum Kind {
 
 /// The manual's machines, except those of the database.
 pub struct Site {
-    kind: Kind,
+    pub kind: Kind,
     /// Whether the manual's addresses exist, and so are not replaced.
     has_network: bool,
     /// The port on 127.0.0.1 for each of the manual's addresses.
@@ -295,7 +295,10 @@ impl Site {
             fs::write(directory.join("gateway.toml"), config).unwrap();
             let install = match machine == GATEWAYS[0] {
                 // Each upgrade installs again.
-                true => self.choose(postgres, mysql).repeat(2),
+                true => {
+                    with_backups_prepared(self.choose(postgres, mysql))
+                        + self.choose(postgres, mysql)
+                }
                 false => String::new(),
             };
             self.run(machine, &[prepare, &install, start].concat());
@@ -397,11 +400,18 @@ pub fn cell_commands() -> [&'static str; 3] {
     documented(FIRST_CELL, "## Start the nodes", "sh")
 }
 
-/// Returns the commands that set up and verify a gateway on loopback.
-pub fn gateway_commands() -> [&'static str; 2] {
-    let [setup] = documented(PRODUCTION, "## Start the gateways", "sh");
+/// Adds the flag that a reader adds after a first installation has stopped for a backup.
+pub fn with_backups_prepared(commands: &str) -> String {
+    let setup = commands.replace("gateway setup ", "gateway setup --backups-prepared ");
+    setup.replace("gateway install ", "gateway install --backups-prepared ")
+}
+
+/// Returns the commands that set up a gateway on loopback, repeat that for prepared backups, and
+/// verify the gateway.
+pub fn gateway_commands() -> [&'static str; 3] {
+    let [setup, prepared] = documented(PRODUCTION, "## Start the gateways", "sh");
     let [verify] = documented(PRODUCTION, "## Verify", "sh");
-    [setup, verify]
+    [setup, prepared, verify]
 }
 
 pub fn crontab_variables() -> &'static str {

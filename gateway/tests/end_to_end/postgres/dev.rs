@@ -241,7 +241,12 @@ async fn dev_removes_no_fence_that_is_in_use_or_that_install_has_adopted() {
         "listen = '127.0.0.1:0'\n[postgres]\nurl = '{url}'\n[cell]\nclient_config = 'client.toml'"
     );
     std::fs::write(&file, text).unwrap();
-    assert_eq!(run_gateway(&["install"], &file).0, Some(0));
+    // The trial has not asked about backups, so this counts as the first installation.
+    let admin = connect(&url).await;
+    admin.batch_execute("create user backup").await.unwrap();
+    assert_eq!(run_gateway(&["install"], &file).0, Some(1));
+    let prepared = ["install", "--backups-prepared"];
+    assert_eq!(run_gateway(&prepared, &file).0, Some(0));
     let (code, said) = clean_up(&url);
     assert!(
         code == Some(2) && said.contains("not from a trial"),

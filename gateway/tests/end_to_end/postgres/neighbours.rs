@@ -85,7 +85,7 @@ async fn only_a_first_install_is_refused_for_a_publication_of_all_tables() {
     admin.batch_execute(publish).await.unwrap();
     std::fs::write(bed.dir.path().join("gateway.toml"), bed.config_text()).unwrap();
     let url = bed.server.url("postgres", &bed.database);
-    let (code, by_install) = gateway(&bed, &["install", "--admin", &url]);
+    let (code, by_install) = gateway(&bed, &["install", PREPARED, "--admin", &url]);
     assert_eq!(code, Some(1), "{by_install}");
     let mut dev = Command::new(env!("CARGO_BIN_EXE_gateway"));
     let by_dev = dev.args(["dev", "--postgres", &url]).output().unwrap();
@@ -102,7 +102,7 @@ async fn only_a_first_install_is_refused_for_a_publication_of_all_tables() {
     let notes = briefly.lines().filter(|it| it.starts_with("note: "));
     assert_eq!(notes.count(), 2, "{briefly}");
     assert!(!briefly.contains("--exclude-schema"), "{briefly}");
-    let (_, script) = gateway(&bed, &["install", "--print"]);
+    let (_, script) = gateway(&bed, &["install", PREPARED, "--print"]);
     let by_script = admin.batch_execute(&script).await.unwrap_err();
     for said in [
         by_install,
@@ -117,7 +117,7 @@ async fn only_a_first_install_is_refused_for_a_publication_of_all_tables() {
     admin.batch_execute("drop schema fence").await.unwrap();
 
     for arguments in [
-        &["install", FLAG, "--admin", &url][..],
+        &["install", FLAG, PREPARED, "--admin", &url][..],
         &["install", "--admin", &url],
     ] {
         let (code, said) = gateway(&bed, arguments);
@@ -125,6 +125,7 @@ async fn only_a_first_install_is_refused_for_a_publication_of_all_tables() {
     }
 }
 
+const PREPARED: &str = "--backups-prepared";
 const FLAG: &str = "--ignore-publications";
 
 #[tokio::test]

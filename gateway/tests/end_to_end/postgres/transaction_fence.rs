@@ -341,6 +341,7 @@ async fn a_failed_ticket_injection_returns_an_error() {
                 host: "127.0.0.1".into(),
                 port: misspelling.address.port(),
                 tls: UpstreamTls::Disable,
+                tls_is_default: false,
                 ca: None,
             });
         })

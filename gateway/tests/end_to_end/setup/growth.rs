@@ -7,7 +7,7 @@ use std::os::unix::fs::symlink;
 use lockd_server::dev::DevCell;
 use lockd_testbed::free_ports;
 
-use super::site::{Kind, Machine, Site};
+use super::site::{Kind, Machine, PREPARED, Site};
 use super::{assert_says, last_line};
 use crate::common::{self, GatewayProcess};
 
@@ -86,7 +86,7 @@ fn only_an_unassigned_address_is_worth_a_restart(site: &Site, machine: &Machine,
     for own in ports.iter().map(|port| format!("127.0.0.1:{port}")) {
         // The first address is reserved for documentation.
         for (address, code) in [("192.0.2.200:0", 3), (&site.server.address(), 2)] {
-            let changed = machine.config().replace(&own, address);
+            let changed = machine.config().replace(&own, address) + "[tls]\nrequired = false";
             fs::write(machine.file("late.toml"), changed).unwrap();
             let said = machine.run(code, &["serve", "--config=etc/lockd/late.toml"]);
             assert_says(&said, "cannot listen on");
@@ -213,5 +213,8 @@ fn only_a_cell_that_answers_can_fail_the_identity(site: &mut Site, machine: &Mac
 
 #[track_caller]
 fn setup(machine: &Machine, code: i32, url: &str, flags: &[&str]) -> String {
-    machine.run(code, &[&["setup", "--admin", url], flags].concat())
+    machine.run(
+        code,
+        &[&["setup", PREPARED, "--admin", url], flags].concat(),
+    )
 }

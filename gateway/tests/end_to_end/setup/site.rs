@@ -16,6 +16,7 @@ use tokio_postgres::SimpleQueryMessage;
 use crate::common::mysql::{self, is_mysql};
 use crate::common::{self, GatewayProcess, PATIENCE};
 
+pub(super) const PREPARED: &str = "--backups-prepared";
 pub(super) const ADMIN_PASSWORD: &str = "Secret-of-boss-1";
 
 #[derive(Clone, Copy, PartialEq)]
@@ -304,14 +305,16 @@ impl Machine {
     #[track_caller]
     pub(super) fn setup_at(&self, code: i32, url: &str, flags: &[&str]) -> String {
         let command = ["setup", "--admin", url, "--listen=0", "--metrics=0"];
-        self.run(code, &[&command[..], flags].concat())
+        self.run(code, &[&command[..], &[PREPARED], flags].concat())
     }
 
     /// Runs `install` or `uninstall`.
     #[track_caller]
     pub(super) fn administer(&self, command: &str) -> String {
         let config = "--config=etc/lockd/gateway.toml";
-        self.run(0, &[command, config, "--admin", &self.admin_url])
+        let mut arguments = vec![command, config, "--admin", &self.admin_url];
+        arguments.extend((command == "install").then_some(PREPARED));
+        self.run(0, &arguments)
     }
 
     /// Runs `gateway`, asserts its exit code, and returns its output.

@@ -10,7 +10,7 @@ use lockd_testbed::manual::blocks;
 use super::{
     Host, Init, Installation, UPDATE, follow_page, for_server, in_namespaces, read, script,
 };
-use crate::common::production::{Kind, Site, cron_command, printed, retry};
+use crate::common::production::{Kind, Site, cron_command, printed, retry, with_backups_prepared};
 use crate::{mysql, postgres};
 
 #[test]
@@ -99,7 +99,7 @@ impl Reader {
         let before = verify(&self.hosts[0], &self.url);
         let old = std::mem::replace(&mut self.server, new);
         for step in self.commands::<2>("## A moved database") {
-            self.on_each(&step);
+            self.on_each(&with_backups_prepared(&step));
         }
         let after = verify(&self.hosts[0], &self.url);
         assert_ne!(after, before);
@@ -123,7 +123,7 @@ impl Reader {
         // The second round is a refresh, at which the machine already has a gateway.
         for round in ["first", "second"] {
             host.run("root", "systemctl stop lockd-gateway");
-            host.run("root", &steps.concat());
+            host.run("root", &with_backups_prepared(&steps.concat()));
             verify(&host, &self.url);
             let job = cron_command().replacen("nightly", round, 1);
             self.assert_writes(copy, &host, "jobs", &job);
@@ -149,7 +149,7 @@ impl Reader {
         let query = self.url.split_once("/shop").unwrap().1;
         for host in &self.hosts {
             let first = units(host, "lockd-gateway.service");
-            host.run("root", &setup);
+            host.run("root", &with_backups_prepared(&setup));
             host.run("jobs", &check.replace("?sslmode=disable", query));
             assert_eq!(units(host, "lockd-gateway.service"), first);
         }

@@ -116,7 +116,9 @@ impl Site {
         retry(|| accept(self.cron(), str::is_empty));
         let advice = "required = true";
         assert!(!self.check_edited("").contains(advice));
-        assert_says(&self.check_edited("/^listen/s/127.0.0.1/0.0.0.0/"), advice);
+        let exposed = self.check_edited("/^listen/s/127.0.0.1/0.0.0.0/; 1i tls.required = false");
+        assert_says(&exposed, advice);
+        assert_says(&exposed, "exit 0");
         gateway
     }
 
@@ -222,7 +224,7 @@ impl Site {
     }
 
     fn setup(&self) -> String {
-        let flags = "--ca bundle.pem --listen 0 --metrics 0";
+        let flags = "--ca bundle.pem --listen 0 --metrics 0 --backups-prepared";
         let admin = self.admin();
         self.run(&format!(
             "LOCKD_ROOT=$PWD gateway setup {flags} --admin {admin}"

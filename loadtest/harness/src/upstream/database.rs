@@ -111,11 +111,12 @@ impl Database {
         Ok(self.url(&self.address))
     }
 
-    /// Returns this database's section of the gateway's configuration.
+    /// Returns this database's section of the gateway's configuration. Like the direct
+    /// connections, the gateway's have no TLS.
     #[must_use]
     pub fn gateway_section(&self) -> String {
         format!(
-            "[postgres]\nurl = \"postgres://{GATEWAY}:{}@{}/{DATABASE}\"\n",
+            "[postgres]\nurl = \"postgres://{GATEWAY}:{}@{}/{DATABASE}\"\ntls = \"disable\"\n",
             self.gateway_password, self.address
         )
     }

@@ -75,7 +75,7 @@ impl Database {
     #[must_use]
     pub(super) fn gateway_section(&self) -> String {
         format!(
-            "[mysql]\nurl = \"mysql://{GATEWAY}:{}@{}/{DATABASE}\"\n",
+            "[mysql]\nurl = \"mysql://{GATEWAY}:{}@{}/{DATABASE}?require_ssl=false\"\n",
             self.gateway_password, self.address
         )
     }

@@ -197,7 +197,8 @@ impl Stage {
             Topology::Balancer => "failover = true\n",
             _ => "",
         };
-        let mut access = format!("{servers}\npassword_file = {PASSWORD_FILE:?}");
+        // The servers have no TLS, and their name makes them count as remote.
+        let mut access = format!("{servers}\ntls = \"disable\"\npassword_file = {PASSWORD_FILE:?}");
         if has_jobs && self.has_rules {
             access += &format!("\nfenced_users = [{JOB_USER:?}]");
         }

@@ -134,6 +134,22 @@ fn documented_values_set_memory_and_merge_the_quota_into_the_secret() {
 
 #[test]
 #[ignore = "needs helm on the PATH"]
+fn the_installation_confirms_backups_only_with_its_value() {
+    let dir = tempfile::tempdir().unwrap();
+    for (more, expected) in [("", false), (",gateway.backupsPrepared=true", true)] {
+        let render = format!(
+            "helm template $DEPLOY/helm/lockd --show-only templates/install.yaml \
+             --set gateway.adminSecretName=admin{more}"
+        );
+        let objects = YamlLoader::load_from_str(&succeed(dir.path(), &render).out).unwrap();
+        let command = &objects[0]["spec"]["template"]["spec"]["containers"][0]["command"];
+        let last = command.as_vec().unwrap().last().unwrap().as_str();
+        assert_eq!(last == Some("--backups-prepared"), expected);
+    }
+}
+
+#[test]
+#[ignore = "needs helm on the PATH"]
 fn the_grace_period_follows_the_time_of_draining() {
     let dir = tempfile::tempdir().unwrap();
     // Helm reads a file's numbers as floats, and prints large ones with an exponent. `null` removes

@@ -30,7 +30,8 @@ pub(crate) async fn presented(
         let greeted = authentication::greeting(&mut wire).await;
         let greeting = match greeted.map_err(io::Error::other)? {
             Greeted::Hello(it) if it.offers_tls() && target.wants_tls() => it,
-            _ => return Err(io::Error::other("it accepts no connection with TLS")),
+            Greeted::Hello(_) => return Ok(None),
+            Greeted::No(_) => return Err(io::Error::other("it takes no connection now")),
         };
         let method = match greeting.is_of_mariadb() {
             true => NATIVE,
@@ -40,10 +41,14 @@ pub(crate) async fn presented(
         let answer = handshake::own_answer(user, method, &proof);
         let mut server = hand_over(wire, target, &answer).await?;
         finish_login(&mut server, password).await?;
-        Ok(server.into_server_chain().await)
+        Ok(Some(server.into_server_chain().await))
     });
     let read = target.in_time(reading).await?;
-    Ok(read.map_err(|source| target.failed(source))?)
+    let chain = read.map_err(|source| target.failed(source))?;
+    chain.ok_or_else(|| CallError::Handshake {
+        address: target.address(),
+        reason: "it does not offer TLS".to_owned(),
+    })
 }
 
 async fn finish_login(server: &mut Stream, password: &str) -> io::Result<()> {

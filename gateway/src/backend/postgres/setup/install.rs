@@ -22,7 +22,8 @@ const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
 const RETRY_PAUSE_MILLIS: u64 = 300;
 
 /// Installs the fence, as the administrator of `admin_url` or else as the gateway's own role.
-/// Returns notes for the administrator, such as the rights that could remove the guards.
+/// Returns notes for the administrator, such as the rights that could remove the guards. Unlike
+/// `gateway install`, it does not stop for backups.
 ///
 /// # Errors
 /// [`InstallError`]; nothing was changed then.
@@ -30,7 +31,7 @@ pub fn install<'a>(
     config: &'a PostgresConfig,
     admin_url: Option<&'a str>,
 ) -> Boxed<'a, Result<Vec<Finding>, InstallError>> {
-    Box::pin(install_with(config, admin_url, sql::Options::default()))
+    Box::pin(install_with(config, admin_url, sql::Options::OWN_DATABASE))
 }
 
 /// Like [`install`], with options.

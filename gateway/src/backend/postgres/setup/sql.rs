@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::backups;
 use crate::config::{Policy, PostgresConfig, machine_role};
 use crate::rules::{LockPattern, TableLock, TableRule};
 
@@ -54,18 +55,30 @@ pub(super) const TABLES_FOR_SUBSCRIBERS: &str = "create schema fence
 -- in the database of each subscription that is not under guard itself";
 
 /// The choices of an installation that come from the command line.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 pub(crate) struct Options {
     /// Install a new fence although a publication for all tables would include it.
     pub(crate) ignores_publications: bool,
+    /// Install a new fence although some roles cannot dump it.
+    pub(crate) ignores_backups: bool,
     /// Label the fence as one that `gateway dev --uninstall` may remove.
     pub(crate) is_trial: bool,
 }
 
-/// Returns the script that installs or upgrades the fence, as one transaction. It may be run again.
+impl Options {
+    /// The choices for a database that the caller has created itself, and so has no backups.
+    pub(crate) const OWN_DATABASE: Options = Options {
+        ignores_publications: false,
+        ignores_backups: true,
+        is_trial: false,
+    };
+}
+
+/// Returns the script that installs or upgrades the fence, as one transaction. It may be run again,
+/// and does not stop for backups.
 #[must_use]
 pub fn install(config: &PostgresConfig) -> String {
-    install_with(config, Options::default())
+    install_with(config, Options::OWN_DATABASE)
 }
 
 /// Like [`install`], with options.
@@ -85,7 +98,12 @@ pub(crate) fn body(config: &PostgresConfig, options: Options) -> String {
     let ignores_publications = options.ignores_publications.to_string();
     let observes = config.policy == Policy::Observe;
     let rules = literal(&rules(config).to_string());
+    let spare_backups = match options.ignores_backups {
+        true => String::new(),
+        false => backups::refusal(),
+    };
     for_administrator(&[
+        &spare_backups,
         &format!("set local fence.rules = {rules};"),
         // Do not validate function bodies: during an upgrade they refer to a column that is added
         // last.

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use lockd_protocol::types::Token;
 
+use super::backups;
 use super::install::{administrator, run_until};
 use super::sql::{self, REVISION, VERSION};
 use crate::backend::installed::Installed;
@@ -28,6 +29,17 @@ pub(crate) async fn installed(
         version: version.map(|version| (version, revision).cmp(&(VERSION, REVISION))),
         highest: Token(highest),
     })
+}
+
+/// Fails if a first installation would break somebody's `pg_dump`.
+pub(crate) async fn spare_backups(
+    config: &PostgresConfig,
+    admin_url: &str,
+) -> Result<(), InstallError> {
+    let client = administrator(config, Some(admin_url)).await?;
+    let statements = sql::for_administrator(&[&backups::refusal()]);
+    run_until(&client, config, Some(admin_url), &statements, "rollback").await?;
+    Ok(())
 }
 
 /// Returns the remedy if `error` is a refusal by `pg_hba.conf`. In each of the server's languages,

@@ -169,6 +169,7 @@ async fn each_finding_stops_the_service_or_is_harmless() {
         host: bed.dir.path().display().to_string(),
         port: 6432,
         tls: UpstreamTls::Disable,
+        tls_is_default: false,
         ca: None,
     });
     assert_found(&changed, Harmless, "the pooler cannot be reached").await;

@@ -65,7 +65,8 @@ impl Bed {
             let started = Process::spawn_without_log("the gateway", &mut command);
             started.expect("`cargo build -p gateway` builds the gateway")
         };
-        let installed = gateway(&["install", "--admin", admin]).output(PATIENCE);
+        let installed =
+            gateway(&["install", "--backups-prepared", "--admin", admin]).output(PATIENCE);
         assert!(installed.expect("it ends").status.success());
         let mut serving = gateway(&["serve"]);
         let line = serving.read_line(PATIENCE).expect("it listens");

@@ -4,33 +4,10 @@
 use super::{Checked, Outcome};
 use crate::backend::postgres::fence::admin::get;
 use crate::backend::postgres::install::administrator;
+use crate::backend::postgres::setup::backups::READERS;
 use crate::config::PostgresConfig;
 use crate::net::upstream::InstallError;
 use crate::telemetry::findings::Finding;
-
-/// Lists the ordinary logins that can read the passes, and those that can read all tables except
-/// the fence's. Like `pg_dump`, the query ignores temporary tables and those of extensions. With
-/// `$2`, it also answers for a fence that is yet to be installed.
-const READERS: &str = "
-    with dumped as materialized (
-      select c.oid, c.relnamespace from pg_class c join pg_namespace n on n.oid = c.relnamespace
-       where c.relkind in ('r', 'p') and n.nspname not in ('fence', 'information_schema')
-         and not starts_with(n.nspname, 'pg_') and not exists (
-           select from pg_depend d
-            where d.classid = 'pg_class'::regclass and d.objid = c.oid and d.deptype = 'e')
-    ), login as (
-      select r.oid, quote_ident(r.rolname) as name,
-             coalesce(has_table_privilege(r.oid, c.oid, 'select'),
-               pg_has_role(r.oid, to_regrole('pg_read_all_data'), 'usage'), false) as reads_passes
-        from pg_roles r left join pg_class c
-          on c.relnamespace = to_regnamespace('fence') and c.relname = 'epoch'
-       where (c.oid is not null or $2) and r.rolcanlogin and not r.rolsuper
-         and r.rolname <> $1 and has_database_privilege(r.oid, current_database(), 'connect'))
-    select l.reads_passes, string_agg(l.name, ', ' order by l.name) from login l
-     where l.reads_passes or not exists (
-       select from dumped t where not has_table_privilege(l.oid, t.oid, 'select')
-           or not has_schema_privilege(l.oid, t.relnamespace, 'usage'))
-     group by 1 order by 1";
 
 /// Returns the notes on backups and schema tools that precede an installation. Only a failed login
 /// is an error.

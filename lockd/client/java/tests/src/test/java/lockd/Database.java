@@ -250,7 +250,7 @@ enum Database {
         """
             .formatted(upstream(), this == POSTGRESQL ? "public." : "", Cell.shared().directory);
     Path config = Files.writeString(directory.resolve("gateway.toml"), text);
-    run(program("gateway"), "install", "--config", config, "--admin", admin);
+    run(program("gateway"), "install", "--backups-prepared", "--config", config, "--admin", admin);
     String ready = "listening on 127.0.0.1:";
     String output = Programs.start(program("gateway"), "serve", "--config", config).await(ready);
     return Integer.parseInt(output.split(ready)[1].split("\\D")[0]);

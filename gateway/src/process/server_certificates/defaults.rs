@@ -1,0 +1,102 @@
+//! Tries TLS with each remote server whose mode the file leaves to the gateway, before a command
+//! relies on that mode.
+//!
+//! A gateway can start without its pooler, its replicas and some of its Sentinels. Without this
+//! step it would replace a working gateway, and only then fail at those servers.
+
+use std::io::ErrorKind;
+
+use tokio::task::JoinSet;
+
+use super::{Reading, Role, hosts};
+use crate::config::{Config, UpstreamTls};
+use crate::net::tasks::{Boxed, SpawnBoxed as _};
+use crate::net::upstream::{CallError, DialError, NO_TLS_ADVICE};
+use crate::process::ServeError;
+
+/// A server that the gateway must verify by default, and cannot.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{reason}\n\
+     A server on another machine is verified, unless [{section}] has `tls`. Add one of these \
+     lines there:\n\
+     ca = \"ca.pem\"    # verifies the server with the authorities in this file\n\
+     tls = \"require\"  # encrypts, and does not verify the server\n\
+     tls = \"disable\"  # does not encrypt"
+)]
+pub struct Unverified {
+    pub(crate) reason: String,
+    section: &'static str,
+}
+
+/// Fails if a server does not pass the verification that applies by default. A server that is down
+/// is no error here.
+pub(crate) fn require_verified(config: &Config) -> Boxed<'_, Result<(), ServeError>> {
+    Box::pin(async move {
+        if !config.upstream.has_default_tls() {
+            return Ok(());
+        }
+        let mut reading = JoinSet::new();
+        for host in hosts(config).await {
+            if let Some(role) = host.by_default {
+                config.require_stated_tls(&config.listen, UpstreamTls::VerifyFull)?;
+                reading.spawn_boxed(async move { (role, host.read().await) });
+            }
+        }
+        let read = reading.join_all().await.into_iter();
+        let all = read.flat_map(|(role, all)| all.into_iter().map(move |it| (role, it)));
+        first_failure(&Vec::from_iter(all)).map_or(Ok(()), |it| Err(it.into()))
+    })
+}
+
+fn first_failure(all: &[(Role, Reading)]) -> Option<Unverified> {
+    let has_verified = |role| all.iter().any(|(of, it)| *of == role && it.chain.is_ok());
+    all.iter().find_map(|(role, reading)| {
+        let error = reading.chain.as_ref().err()?;
+        // Redis without TLS takes the handshake for the start of a command, and so looks stalled.
+        // If a server in the same role has TLS, a stall is the more likely cause.
+        let may_be_plain = matches!(role, Role::Redis | Role::Sentinel) && !has_verified(*role);
+        let is_failure = error.is_tls_failure()
+            || matches!(error, CallError::Tls(_))
+            || (may_be_plain && is_unanswered(error));
+        is_failure.then(|| Unverified {
+            reason: format!("cannot verify the server at {}: {error}", reading.server)
+                .replace(NO_TLS_ADVICE, ""),
+            section: match role {
+                Role::Postgres => "postgres",
+                Role::Pooler => "postgres.pooler",
+                Role::Mysql => "mysql",
+                Role::Redis | Role::Sentinel => "redis",
+            },
+        })
+    })
+}
+
+fn is_unanswered(error: &CallError) -> bool {
+    let CallError::Dial(DialError::Connect { source, .. }) = error else {
+        return error.is_timeout();
+    };
+    [ErrorKind::UnexpectedEof, ErrorKind::ConnectionReset].contains(&source.kind())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stops(servers: &[(Role, bool)]) -> bool {
+        let reading = |&(role, answers): &(Role, bool)| {
+            let chain = answers.then(Vec::new).ok_or(CallError::Timeout);
+            let server = String::new();
+            (role, Reading { server, chain })
+        };
+        first_failure(&Vec::from_iter(servers.iter().map(reading))).is_some()
+    }
+
+    #[test]
+    fn silence_counts_as_missing_tls_only_if_no_redis_server_in_that_role_has_tls() {
+        assert!(stops(&[(Role::Sentinel, false)]));
+        assert!(stops(&[(Role::Sentinel, true), (Role::Redis, false)]));
+        assert!(!stops(&[(Role::Redis, true), (Role::Redis, false)]));
+        assert!(!stops(&[(Role::Postgres, false), (Role::Pooler, false)]));
+    }
+}

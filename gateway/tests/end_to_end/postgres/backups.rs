@@ -1,0 +1,87 @@
+//! A first installation stops if it would break somebody's `pg_dump`.
+
+use std::process::Command;
+
+use super::installing::bare_bed;
+use crate::common::Bed;
+use crate::processes::gateway;
+
+const FLAG: &str = "--backups-prepared";
+const EXCLUSIONS: [&str; 2] = ["--exclude-schema=fence", "--exclude-schema=fence_api"];
+
+/// Returns a database without a fence, whose gateway has no guard rules.
+async fn prepare(sql: &str) -> Bed {
+    let bed = bare_bed().await;
+    let sql = format!(
+        "drop role scram_user, md5_user; revoke all on all tables in schema public from public;
+         grant select on all tables in schema public to app; {sql}"
+    );
+    bed.admin().await.batch_execute(&sql).await.unwrap();
+    let text = bed.config_text();
+    let (server, _) = text.split_once("[[guard]]").unwrap();
+    let text = format!("{server}[cell]\nclient_config = 'client.toml'");
+    std::fs::write(bed.dir.path().join("gateway.toml"), text).unwrap();
+    bed
+}
+
+fn install(bed: &Bed, flags: &[&str]) -> (Option<i32>, String) {
+    let url = bed.server.url("postgres", &bed.database);
+    gateway(bed, &[&["install", "--admin", &url], flags].concat())
+}
+
+fn can_dump(bed: &Bed, role: &str, flags: &[&str]) -> bool {
+    let mut dump = Command::new(lockd_testbed::postgres::programs().unwrap().join("pg_dump"));
+    dump.args(flags).arg(bed.server.url(role, &bed.database));
+    dump.output().unwrap().status.success()
+}
+
+/// Asserts that `install` and its printed script stop for exactly these roles.
+async fn assert_stops(bed: &Bed, roles: &str) {
+    let admin = bed.admin().await;
+    let (code, by_install) = install(bed, &["--ignore-publications"]);
+    assert_eq!(code, Some(1), "{by_install}");
+    let (_, script) = gateway(bed, &["install", "--print"]);
+    let by_script = admin.batch_execute(&script).await.unwrap_err();
+    let roles = format!("for these roles: {roles}. Nothing was changed");
+    for said in [by_install, format!("{by_script:?}")] {
+        for part in [&roles, &EXCLUSIONS.join(" "), FLAG] {
+            assert!(said.contains(part), "{said}");
+        }
+    }
+    admin.batch_execute("rollback").await.unwrap();
+    let traces = "select from pg_roles where starts_with(rolname, 'fence')
+        union all select from pg_namespace where starts_with(nspname, 'fence')";
+    assert!(admin.query(traces, &[]).await.unwrap().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_first_install_stops_for_a_backup() {
+    let roles = "create role reader; grant select on all tables in schema public to reader;
+        create role \"by role\" login noinherit in role reader;
+        create role partial login; grant select on orders to partial";
+    let bed = prepare(roles).await;
+    assert_stops(&bed, "app, \"by role\"").await;
+    assert!(can_dump(&bed, "app", &[]));
+    for flags in [&[FLAG][..], &[]] {
+        let (code, said) = install(&bed, flags);
+        assert_eq!(code, Some(0), "{said}");
+    }
+    assert!(!can_dump(&bed, "app", &[]));
+    assert!(can_dump(&bed, "app", &EXCLUSIONS));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_without_tables_stops_the_install_too() {
+    let bed = prepare("drop schema public cascade").await;
+    assert_stops(&bed, "app").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_that_keep_working_do_not_stop_the_install() {
+    let roles = "revoke select on stock from app;
+        create role backup login in role pg_read_all_data";
+    let bed = prepare(roles).await;
+    let (code, said) = install(&bed, &[]);
+    assert_eq!(code, Some(0), "{said}");
+    assert!(can_dump(&bed, "backup", &[]) && can_dump(&bed, "postgres", &[]));
+}

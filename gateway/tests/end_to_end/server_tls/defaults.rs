@@ -1,0 +1,260 @@
+//! A gateway verifies a remote server by default, and states whether remote clients need TLS.
+//!
+//! Only the exact name `localhost` counts as local, so [`REMOTE`] stands for another machine.
+
+use std::fs;
+use std::net::TcpListener;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+
+use lockd_testbed::process::Process;
+use lockd_testbed::{free_ports, pgbouncer, redis::sentinel};
+use mysql_async::prelude::Queryable as _;
+use rustix::process::Signal;
+
+use super::Generations;
+use crate::common::mysql::{self, MysqlBed};
+use crate::common::redis::RedisBed;
+use crate::common::{
+    Bed, GatewayProcess, PATIENCE, connect, start_gateway, start_server_with, start_with, until,
+};
+
+const GATEWAY: &str = env!("CARGO_BIN_EXE_gateway");
+const REMOTE: &str = "LOCALHOST";
+const LINES: [&str; 3] = ["ca = \"ca.pem\"", "tls = \"require\"", "tls = \"disable\""];
+const IS_ENCRYPTED: &str = "select ssl from pg_stat_ssl where pid = pg_backend_pid()";
+
+/// A gateway's file, which lacks a line in one section.
+struct Site {
+    file: PathBuf,
+    text: String,
+    section: &'static str,
+}
+
+impl Site {
+    fn new(dir: &Path, certificates: &Generations, section: &'static str, text: String) -> Site {
+        fs::copy(&certificates.old.certificate, dir.join("ca.pem")).unwrap();
+        Site {
+            file: dir.join("gateway.toml"),
+            text,
+            section,
+        }
+    }
+
+    fn write(&self, line: &str) {
+        let header = format!("[{}]\n", self.section);
+        let text = self.text.replacen(&header, &format!("{header}{line}\n"), 1);
+        fs::write(&self.file, text).unwrap();
+    }
+
+    fn command(&self, name: &str) -> Command {
+        let mut command = Command::new(GATEWAY);
+        command.args([name, "--config"]).arg(&self.file);
+        command
+    }
+
+    fn assert_stops(&self) {
+        self.write("");
+        for name in ["install", "serve", "check"] {
+            let mut command = self.command(name);
+            // To compare this URL with the nodes, the command asks the Sentinels.
+            if (name, self.section) == ("install", "redis") {
+                command.arg(format!("--admin=redis://root:root@{REMOTE}"));
+            }
+            let said = failure(3, &mut command);
+            let section = format!("[{}]", self.section);
+            for part in LINES.iter().chain([&section.as_str()]) {
+                assert!(said.contains(part), "{name}: {said}");
+            }
+        }
+    }
+
+    fn serve_with(&self, line: &str) -> GatewayProcess {
+        self.write(line);
+        start_gateway(&self.file)
+    }
+}
+
+/// Runs a command that must exit with this code, and returns its error messages.
+#[track_caller]
+fn failure(code: i32, command: &mut Command) -> String {
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let process = Process::spawn_without_log("the gateway", command).unwrap();
+    let output = process.output(PATIENCE).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+fn remote(text: &str) -> String {
+    text.replace("@127.0.0.1", &format!("@{REMOTE}"))
+}
+
+async fn postgres_with_tls(certificates: &Generations) -> Bed {
+    let server = start_server_with(|options| {
+        let tls = "ssl = on\nssl_cert_file = 'cert.pem'\nssl_key_file = 'key.pem'";
+        options.settings.push(tls.into());
+        options.files = certificates.for_server();
+    });
+    Bed::on(Arc::new(server)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn remote_postgres_is_verified_unless_the_file_asks_for_less() {
+    let certificates = Generations::new();
+    let bed = postgres_with_tls(&certificates).await;
+    let text = remote(&bed.config_text());
+    let site = Site::new(bed.dir.path(), &certificates, "postgres", text);
+    site.assert_stops();
+    let is_encrypted = async |gateway: GatewayProcess| -> bool {
+        let app = connect(&bed.url("app", gateway.address)).await;
+        app.query_one(IS_ENCRYPTED, &[]).await.unwrap().get(0)
+    };
+    for (line, expected) in LINES.into_iter().zip([true, true, false]) {
+        assert_eq!(is_encrypted(site.serve_with(line)).await, expected);
+    }
+    site.write("");
+    let mut serve = site.command("serve");
+    serve.env("SSL_CERT_FILE", &certificates.old.certificate);
+    assert!(is_encrypted(start_with(serve)).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_remote_pooler_is_verified_although_a_gateway_can_start_without_it() {
+    let (certificates, bed) = (Generations::new(), Bed::new().await);
+    let mut files = certificates.for_server();
+    files.push(("users", b"\"app\" \"\"\n".to_vec()));
+    let tls = "client_tls_sslmode = require\nclient_tls_cert_file = cert.pem\n\
+               client_tls_key_file = key.pem\n";
+    let site_at = |port: u16| {
+        let text = bed.config_text();
+        let text = text.replacen("[postgres]", "[postgres]\nmode = 'transaction'", 1);
+        let text = format!("{text}[postgres.pooler]\nhost = '{REMOTE}'\nport = {port}\n");
+        Site::new(bed.dir.path(), &certificates, "postgres.pooler", text)
+    };
+    for (settings, line) in [(tls, LINES[0]), ("", LINES[2])] {
+        let settings = format!("auth_type = trust\nauth_file = users\n{settings}");
+        let pooler = pgbouncer::start(bed.server.port(), &settings, &files).unwrap();
+        let site = site_at(pooler.port());
+        site.assert_stops();
+        let gateway = site.serve_with(line);
+        let app = connect(&bed.url("app", gateway.address)).await;
+        app.batch_execute("select").await.unwrap();
+    }
+    site_at(free_ports(1).unwrap()[0]).serve_with("");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn remote_mysql_is_verified_also_by_dev() {
+    let certificates = Generations::new();
+    let flags = ["--ssl-cert={dir}/cert.pem", "--ssl-key={dir}/key.pem"];
+    let server = mysql::start_server_with(&flags, &certificates.for_server());
+    let bed = MysqlBed::on(Arc::new(server)).await;
+    let text = remote(&bed.config_text());
+    let site = Site::new(bed.dir.path(), &certificates, "mysql", text);
+    site.assert_stops();
+    let gateway = site.serve_with(LINES[0]);
+    let mut app = mysql::connect(&bed.url("app", gateway.address)).await;
+    let cipher = app.query_first("show status like 'Ssl_cipher'");
+    let (_, cipher): (String, String) = cipher.await.unwrap().unwrap();
+    assert_ne!(cipher, "");
+
+    let url = remote(&bed.server.url("root", ""));
+    let dev = ["dev", "--listen=127.0.0.1:0", "--mysql", &url];
+    let said = failure(3, Command::new(GATEWAY).args(dev));
+    assert!(said.contains("?require_ssl=false"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn remote_redis_nodes_and_sentinels_are_verified() {
+    let certificates = Generations::new();
+    let ports = free_ports(2).unwrap();
+    let (certificate, key) = (&certificates.old.certificate, &certificates.old.key);
+    let tls = |port: u16| {
+        format!(
+            "tls-port {port}\ntls-auth-clients no\ntls-cert-file {}\ntls-key-file {}\n",
+            certificate.display(),
+            key.display()
+        )
+    };
+    let flags = format!("--{}", tls(ports[0]).trim_end().replace('\n', " --"));
+    let bed = RedisBed::in_data(&Vec::from_iter(flags.split(' '))).await;
+    let settings = format!(
+        "{}sentinel resolve-hostnames yes\nsentinel announce-hostnames yes\n\
+         sentinel monitor far {REMOTE} {} 2\n",
+        tls(ports[1]),
+        ports[0]
+    );
+    let sentinel = sentinel::start(&bed.server, 2, &settings).unwrap();
+    let plain = format!("host = \"127.0.0.1\"\nport = {}", bed.server.port());
+    for servers in [
+        format!("host = '{REMOTE}:{}'", ports[0]),
+        format!("sentinels = ['{REMOTE}:{}']\nmaster = 'far'", ports[1]),
+        // This Sentinel is local, and names a remote node.
+        format!("sentinels = ['{}']\nmaster = 'far'", sentinel.address()),
+    ] {
+        let text = bed.config_text().replace(&plain, &servers);
+        let site = Site::new(bed.dir.path(), &certificates, "redis", text);
+        site.assert_stops();
+        let gateway = site.serve_with(LINES[0]);
+        let mut app = bed.app(gateway.address).await;
+        assert_eq!(app.ask(&["SET", "free:1", "x"]).await, "+OK");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rule_on_required_follows_the_real_address() {
+    let certificates = Generations::new();
+    let bed = postgres_with_tls(&certificates).await;
+    let text = remote(&bed.config_text());
+    let mut site = Site::new(bed.dir.path(), &certificates, "postgres", text.clone());
+    let assert_stops = |command: &mut Command| {
+        let said = failure(2, command);
+        assert!(said.contains("[tls]\nrequired = false"), "{said}");
+    };
+
+    // The socket of a service manager takes the place of `listen`.
+    site.write(LINES[0]);
+    let socket = OwnedFd::from(TcpListener::bind("0.0.0.0:0").unwrap());
+    let script = "exec 3<&0 </dev/null; LISTEN_FDS=1 LISTEN_PID=$$ exec \"$@\"";
+    let mut inheriting = Command::new("sh");
+    inheriting.args(["-c", script, "sh", GATEWAY, "serve", "--config"]);
+    assert_stops(inheriting.arg(&site.file).stdin(socket));
+
+    let exposed = text.replace("127.0.0.1:0", "0.0.0.0:0");
+    site.text.clone_from(&exposed);
+    site.write(LINES[0]);
+    for name in ["install", "serve", "check"] {
+        assert_stops(&mut site.command(name));
+    }
+    let url = bed.server.url("postgres", &bed.database);
+    let dev = ["dev", "--listen=0.0.0.0:0", "--postgres", &url];
+    let said = failure(2, Command::new(GATEWAY).args(dev));
+    assert!(said.contains("?sslmode=disable"), "{said}");
+
+    // A reload cannot move the gateway to loopback, and keeps the file if the server fails.
+    site.write(LINES[2]);
+    let (mut serve, log) = (site.command("serve"), bed.dir.path().join("log"));
+    serve.stderr(fs::File::create(&log).unwrap());
+    let gateway = start_with(serve);
+    let address = format!("127.0.0.1:{}", gateway.address.port());
+    let is_encrypted = async || -> bool {
+        let app = connect(&bed.url("app", &address)).await;
+        app.query_one(IS_ENCRYPTED, &[]).await.unwrap().get(0)
+    };
+    let stated = format!("{exposed}[tls]\nrequired = false");
+    for (text, line, error) in [
+        (text, LINES[0], "tls.required"),
+        (stated, "", "cannot verify the server"),
+    ] {
+        site.text = text;
+        site.write(line);
+        gateway.signal(Signal::HUP);
+        until(async || fs::read_to_string(&log).unwrap().contains(error)).await;
+        assert!(!is_encrypted().await);
+    }
+    site.write(LINES[0]);
+    gateway.signal(Signal::HUP);
+    until(is_encrypted).await;
+}
