@@ -43,7 +43,7 @@ async fn assert_stops(bed: &Bed, roles: &str) {
     let (_, script) = gateway(bed, &["install", "--print"]);
     let by_script = admin.batch_execute(&script).await.unwrap_err();
     let roles = format!("for these roles: {roles}. Nothing was changed");
-    for said in [by_install, format!("{by_script:?}")] {
+    for said in [by_install, by_script.as_db_error().unwrap().to_string()] {
         for part in [&roles, &EXCLUSIONS.join(" "), FLAG] {
             assert!(said.contains(part), "{said}");
         }
