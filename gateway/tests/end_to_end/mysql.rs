@@ -17,6 +17,7 @@ mod lifetimes;
 mod old_fences;
 pub(crate) mod production;
 mod read_only;
+mod redirects;
 mod relay;
 mod restarts;
 mod schema;

@@ -6,6 +6,7 @@ mod durability;
 mod fence;
 mod flood;
 mod libraries;
+mod redirects;
 mod relay;
 mod reuse;
 mod server;

@@ -20,6 +20,7 @@ use self::intercept::{Filter, Intercepted};
 use self::routing::Connection;
 use super::fence::reuse::KEPT_IDLE_MAX;
 use super::fence::session::Session;
+use super::wire::redirect;
 use super::wire::resp::{self, Value};
 use super::wire::sentinel::emulation::Emulation;
 use crate::fence::refusal::Refusal;
@@ -33,6 +34,7 @@ pub(super) mod from_client;
 pub(super) mod from_server;
 mod guarded;
 pub(super) mod intercept;
+mod redirected;
 mod routing;
 
 /// A client's connection, its connection to the server, and a scanner for each direction.
@@ -48,6 +50,8 @@ pub(super) struct Relay {
     is_identified: bool,
     /// The connection's state in the server. The access-list fence tracks only its `refusal`.
     connection: Connection,
+    /// Whether the server has redirected a command: see [`redirected`].
+    is_redirected: bool,
 }
 
 impl Relay {
@@ -67,6 +71,7 @@ impl Relay {
             sentinel,
             is_identified: false,
             connection: Connection::default(),
+            is_redirected: false,
         }
     }
 
@@ -98,6 +103,11 @@ impl Relay {
                 Some(Intercepted::Sentinel(words)) => self.answer_as_sentinel(&words).await,
                 Some(Intercepted::OwnCredentials) => {
                     self.refuse_own_credentials();
+                    Ok(())
+                }
+                Some(Intercepted::Maintenance) => {
+                    let refused = redirect::refused_subscription();
+                    self.from_client.replace(refused.bytes());
                     Ok(())
                 }
                 Some(Intercepted::Script(arguments)) => {
@@ -198,6 +208,10 @@ impl Relay {
         let went = self.legs.poll_move(cx, up, down, allowed, silent);
         if self.legs.client_ended() && !before {
             self.from_client.end();
+        }
+        if went.is_pending() && self.is_redirected && allowed.at_rest {
+            let reason = "the server has redirected one of its commands";
+            return Poll::Ready(Err(End::Dismissed(reason.into())));
         }
         if went.is_pending() && self.may_deadlock() {
             let read = self.backlog.read(&mut self.legs.client, cx);
@@ -411,6 +425,10 @@ impl Relay {
             self.from_server.scan();
             match self.from_server.stopped() {
                 Some(stop) if stop.is_refusal() => self.reword().await?,
+                // The callers repeat the errors of the gateway's own commands to the client.
+                Some(Stop::Reply(Value::Error(error))) if redirect::is_order(error.as_bytes()) => {
+                    return Ok(self.replace_own_redirect());
+                }
                 Some(_) => {
                     if let Some(stop) = self.from_server.take_out() {
                         return Ok(stop);
@@ -437,6 +455,10 @@ impl Relay {
             Some(Stop::Denied) => Box::pin(self.session.why_denied()).await,
             Some(Stop::Forbidden(line)) if self.session.has_lost_command(line) => {
                 Box::pin(self.session.why_denied()).await
+            }
+            Some(Stop::Redirect) => {
+                self.replace_redirect();
+                return Ok(());
             }
             Some(Stop::RefusedScript) => {
                 let refusal = self.connection.refusal.clone().unwrap_or(MISPLACED);
@@ -517,6 +539,10 @@ impl Relay {
                 let sent = self.legs.client.write(cleared).await?;
                 self.from_server.buffer.sent(sent);
                 continue;
+            }
+            if self.from_server.will_stop() {
+                // The remaining bytes begin with a reply to the gateway, and have not been scanned.
+                return self.legs.client.flush().await;
             }
             match self.legs.server.read(self.from_server.buffer.room()).await {
                 Ok(0) | Err(_) => break,

@@ -16,6 +16,7 @@ const SECURE_CONNECTION: u32 = 1 << 15;
 const PLUGIN_AUTH: u32 = 1 << 19;
 const CONNECT_ATTRIBUTES: u32 = 1 << 20;
 const PLUGIN_AUTH_LENGTH: u32 = 1 << 21;
+const SESSION_TRACK: u32 = 1 << 23;
 const DEPRECATE_EOF: u32 = 1 << 24;
 const OPTIONAL_METADATA: u32 = 1 << 25;
 const ZSTD: u32 = 1 << 26;
@@ -118,7 +119,7 @@ impl Greeting {
 
     /// Encodes the server's greeting for the client, with the capabilities that the gateway offers.
     pub(crate) fn for_client(&self, offer_tls: bool) -> Vec<u8> {
-        let mut capabilities = self.capabilities & !NOT_RELAYED & !SSL;
+        let mut capabilities = self.capabilities & !NOT_RELAYED & !self.withheld() & !SSL;
         if offer_tls {
             capabilities |= SSL;
         }
@@ -132,6 +133,18 @@ impl Greeting {
             put(&mut payload, at, &known.to_le_bytes());
         }
         payload
+    }
+
+    /// Returns the capabilities that are hidden from the client, and cleared if it sets them anyway.
+    ///
+    /// MariaDB reports `redirect_url` as a change of the session's state, at a login and after any
+    /// command. Drivers then connect to that address, and so bypass the gateway.
+    fn withheld(&self) -> u32 {
+        if self.is_of_mariadb() {
+            SESSION_TRACK
+        } else {
+            0
+        }
     }
 }
 
@@ -214,8 +227,10 @@ impl Answer {
             .text()
             .filter(|_| capabilities & CONNECT_WITH_DB != 0);
         let both = capabilities & greeting.capabilities;
+        let (mut payload, relayed) = (payload.to_vec(), capabilities & !greeting.withheld());
+        put(&mut payload, 0, &relayed.to_le_bytes());
         Ok(Answer {
-            payload: payload.to_vec(),
+            payload,
             user,
             schema: schema.unwrap_or_default().to_vec(),
             application: attribute(rest, capabilities, "program_name").unwrap_or_default(),
@@ -332,7 +347,7 @@ mod tests {
     #[test]
     fn the_answer_yields_tickets_and_dialect() {
         let with = Greeting::parse(&greeting(ALL, 0x3f)).unwrap();
-        let plain = ALL & !NOT_RELAYED & !SSL;
+        let plain = ALL & !NOT_RELAYED & !SESSION_TRACK & !SSL;
         let attributes = b"\x04_pid\x011\x0cfence_ticket\x05lk1.a";
         let payload = answer(plain, 1 << 4, attributes);
         let read = Answer::parse(&payload, &with).unwrap();

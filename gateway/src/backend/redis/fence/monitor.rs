@@ -16,7 +16,7 @@ use crate::backend::redis::Gateway;
 use crate::backend::redis::setup::check;
 use crate::backend::redis::setup::report::Report;
 use crate::backend::redis::wire::link::Link;
-use crate::backend::redis::wire::resp;
+use crate::backend::redis::wire::{redirect, resp};
 use crate::fence::refusal::Refusal;
 use crate::limits::{ADMIN_CALL_TIMEOUT, FENCE_LOOK_PAUSE, FENCE_LOOK_TIMEOUT, FENCE_RETRY_PAUSE};
 use crate::net::stream::Stream;
@@ -55,6 +55,9 @@ impl Unserved {
     /// Builds the error reply for the client.
     pub(crate) fn line(&self) -> Vec<u8> {
         match self {
+            Unserved::Link(CallError::Server(text)) if redirect::is_order(text.as_bytes()) => {
+                resp::line('-', redirect::REPLACEMENT)
+            }
             // Forward the server's own errors unchanged, because drivers recognise them (LOADING,
             // for example).
             Unserved::Link(CallError::Server(text)) => resp::line('-', text),

@@ -6,6 +6,7 @@
 
 use super::intercept::REFUSED_SCRIPT;
 use crate::backend::redis::fence::acl;
+use crate::backend::redis::wire::redirect;
 use crate::backend::redis::wire::resp::{
     HEADER_BYTES_MAX, Value, first_line, number, parse, pass_line,
 };
@@ -54,6 +55,8 @@ pub(crate) enum Stop {
     RefusedScript,
     /// The server forbids this user a command or a channel. The client gets this error line.
     Forbidden(Vec<u8>),
+    /// The server tells the client to connect elsewhere, with an error at any depth of a reply.
+    Redirect,
 }
 
 impl Stop {
@@ -61,7 +64,11 @@ impl Stop {
     pub(crate) fn is_refusal(&self) -> bool {
         matches!(
             self,
-            Stop::Denied | Stop::NotTaken | Stop::RefusedScript | Stop::Forbidden(_)
+            Stop::Denied
+                | Stop::NotTaken
+                | Stop::RefusedScript
+                | Stop::Forbidden(_)
+                | Stop::Redirect
         )
     }
 }
@@ -183,7 +190,7 @@ impl FromServer {
         self.replies = commands;
     }
 
-    /// Makes the scanner forward the server's refusals unchanged.
+    /// Makes the scanner forward the server's errors unchanged, except for redirections.
     pub(crate) fn keep_refusals(&mut self) {
         self.rewords = false;
     }
@@ -307,7 +314,8 @@ impl FromServer {
             return Look::Pass(header, 0, 0);
         };
         match kind {
-            b'$' | b'=' | b'!' => {
+            b'!' => blob_error(rest, header, count),
+            b'$' | b'=' => {
                 if let (true, Awaited::Echo(text)) = (reply && kind == b'$', &self.awaited)
                     && count == text.len() as u64
                 {
@@ -339,6 +347,9 @@ impl FromServer {
         let has = |part: &str| line.windows(part.len()).any(|w| w == part.as_bytes());
         match &self.awaited {
             Awaited::Echo(text) if reply && has(text) => Look::Stop(Stop::Refused, total),
+            _ if line.strip_prefix(b"-").is_some_and(redirect::is_order) => {
+                Look::Stop(Stop::Redirect, total)
+            }
             _ if !self.rewords => Look::Line,
             _ if acl::refuses_key(line) => Look::Stop(Stop::Denied, total),
             _ if line.len() >= UNKNOWN_FENCE.len()
@@ -361,6 +372,18 @@ impl FromServer {
 
 /// The server's error for a `FENCE` command that the gateway has forwarded.
 const UNKNOWN_FENCE: &[u8] = b"-ERR unknown command 'fence'";
+
+/// Decides whether to forward or intercept a RESP3 error whose text has this length.
+fn blob_error(rest: &[u8], header: usize, length: u64) -> Look {
+    let body = length.saturating_add(2);
+    let total = usize::try_from(body).map_or(usize::MAX, |body| body.saturating_add(header));
+    match rest.get(header..total) {
+        _ if total > REPLY_LOOK_BYTES => Look::Pass(header, body, 0),
+        None => Look::More,
+        Some(text) if redirect::is_order(text) => Look::Stop(Stop::Redirect, total),
+        Some(_) => Look::Pass(header, body, 0),
+    }
+}
 
 /// Parses the next reply, which must be short.
 fn next_reply(rest: &[u8]) -> Look {
@@ -403,167 +426,4 @@ fn executed(rest: &[u8], finds_null: bool) -> Look {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn feed(from_server: &mut FromServer, bytes: &[u8], step: usize) -> Vec<u8> {
-        let mut out = Vec::new();
-        for mut chunk in bytes.chunks(step) {
-            while !chunk.is_empty() {
-                let taken = from_server.buffer.push(chunk);
-                chunk = &chunk[taken..];
-                from_server.scan();
-                out.extend_from_slice(from_server.buffer.cleared());
-                from_server.buffer.sent(from_server.buffer.cleared().len());
-                if from_server.stopped().is_some() && taken == 0 {
-                    return out;
-                }
-            }
-        }
-        out
-    }
-
-    /// Returns one reply of each kind that a server sends.
-    fn all_kinds() -> Vec<u8> {
-        let mut bytes = b"+OK\r\n-ERR no such key\r\n:1\r\n$-1\r\n*-1\r\n$0\r\n\r\n".to_vec();
-        bytes.extend(b"*2\r\n*1\r\n$3\r\na\r\n\r\n%1\r\n+k\r\n~2\r\n#t\r\n_\r\n,1.5\r\n(123\r\n");
-        bytes.extend(b"|1\r\n+ttl\r\n:3\r\n*1\r\n|1\r\n+a\r\n+b\r\n+c\r\n=7\r\ntxt:abc\r\n");
-        bytes.extend(b">2\r\n+message\r\n$4\r\nnope\r\n");
-        bytes.extend(format!("-ERR {}\r\n", "x".repeat(50_000)).bytes());
-        bytes.extend(format!("+{}\r\n", "y".repeat(50_000)).bytes());
-        bytes.extend(
-            format!(
-                "$100000\r\n{}\r\n",
-                "-NOPERM key ".repeat(10_000).get(..100_000).unwrap()
-            )
-            .bytes(),
-        );
-        bytes
-    }
-
-    #[test]
-    fn replies_pass_unchanged_in_any_chunk_size() {
-        let bytes = all_kinds();
-        for step in [1, 3, 7, 4096, bytes.len()] {
-            let mut from_server = FromServer::new();
-            assert!(
-                feed(&mut from_server, &bytes, step) == bytes,
-                "in steps of {step}"
-            );
-            assert!(!from_server.blind && from_server.elements == 0 && !from_server.line);
-        }
-    }
-
-    #[test]
-    fn an_echo_matches_only_a_top_level_reply() {
-        let mut bytes = all_kinds();
-        bytes.extend(b"*1\r\n$4\r\nnope\r\n");
-        let before = bytes.len();
-        bytes.extend(b"$4\r\nnope\r\n:7\r\n");
-        for step in [1, 5, bytes.len()] {
-            let mut from_server = FromServer::new();
-            from_server.wait_for(Awaited::Echo("nope".into()));
-            let out = feed(&mut from_server, &bytes, step);
-            assert_eq!(out.len(), before);
-            assert_eq!(from_server.take_out(), Some(Stop::Echoed));
-            from_server.wait_for(Awaited::Next);
-            from_server.scan();
-            assert_eq!(from_server.take_out(), Some(Stop::Reply(Value::Number(7))));
-        }
-    }
-
-    #[test]
-    fn a_push_is_not_the_awaited_reply() {
-        let mut from_server = FromServer::new();
-        from_server.wait_for(Awaited::Next);
-        from_server
-            .buffer
-            .push(b">2\r\n+invalidate\r\n*1\r\n+k\r\n+OK\r\n");
-        from_server.scan();
-        assert_eq!(from_server.buffer.cleared().len(), 25);
-        from_server.buffer.sent(25);
-        assert_eq!(
-            from_server.take_out(),
-            Some(Stop::Reply(Value::Text(b"OK".to_vec())))
-        );
-    }
-
-    #[test]
-    fn refusals_of_keys_are_found_at_any_depth_and_counted() {
-        let mut from_server = FromServer::new();
-        let denied = b"-NOPERM this user has no permissions to access one of the keys\r\n";
-        from_server
-            .buffer
-            .push(&[b"*2\r\n", &denied[..], b"+OK\r\n", &denied[..]].concat());
-        from_server.scan();
-        from_server.buffer.sent(4);
-        assert_eq!(from_server.take_out(), Some(Stop::Denied));
-        from_server.scan();
-        assert_eq!(from_server.buffer.cleared(), b"+OK\r\n");
-        from_server.buffer.sent(5);
-        assert_eq!(from_server.take_out(), Some(Stop::Denied));
-        assert!(from_server.elements == 0);
-        from_server.wait_for(Awaited::Echo("abc".into()));
-        from_server
-            .buffer
-            .push(b"-ERR unknown command 'FENCE', with args\r\n-ERR unknown 'abc'\r\n");
-        from_server.scan();
-        assert_eq!(from_server.take_out(), Some(Stop::NotTaken));
-        from_server.scan();
-        assert_eq!(from_server.take_out(), Some(Stop::Refused));
-    }
-
-    #[test]
-    fn only_replies_to_the_client_are_counted() {
-        let mut from_server = FromServer::new();
-        assert!(from_server.has_answered(0) && !from_server.has_answered(1));
-        feed(
-            &mut from_server,
-            b"+OK\r\n*2\r\n:1\r\n:2\r\n>2\r\n+message\r\n+x\r\n",
-            5,
-        );
-        assert!(from_server.has_answered(2) && !from_server.has_answered(3));
-        // The scanner does not count the reply to the gateway's own command among the client's
-        // replies.
-        from_server.wait_for(Awaited::Next);
-        feed(&mut from_server, b":7\r\n", 5);
-        assert_eq!(from_server.take_out(), Some(Stop::Reply(Value::Number(7))));
-        assert!(!from_server.has_answered(3));
-    }
-
-    #[test]
-    fn a_forbidden_command_keeps_the_servers_error() {
-        let forbidden = b"-NOPERM this user has no permissions to run the 'flushall' command\r\n";
-        let mut from_server = FromServer::new();
-        from_server.wait_for(Awaited::Echo("abc".into()));
-        from_server
-            .buffer
-            .push(&[&forbidden[..], b"$3\r\nabc\r\n"].concat());
-        from_server.scan();
-        let line = forbidden[..forbidden.len() - 2].to_vec();
-        assert_eq!(from_server.take_out(), Some(Stop::Forbidden(line)));
-        from_server.scan();
-        assert_eq!(from_server.take_out(), Some(Stop::Echoed));
-    }
-
-    #[test]
-    fn deep_nesting_and_huge_lengths_take_no_memory() {
-        let mut from_server = FromServer::new();
-        let nested = b"*1\r\n".repeat(1_000_000);
-        assert_eq!(feed(&mut from_server, &nested, 4096).len(), nested.len());
-        for bomb in [
-            &b"*9223372036854775807\r\n"[..],
-            b"$9223372036854775807\r\n",
-            b"%9223372036854775807\r\n",
-        ] {
-            let mut from_server = FromServer::new();
-            assert_eq!(
-                feed(&mut from_server, &bomb.repeat(3), 7).len(),
-                bomb.len() * 3
-            );
-        }
-        let mut from_server = FromServer::new();
-        assert_eq!(feed(&mut from_server, b"HTTP/1.1 400\r\n", 4).len(), 14);
-        assert!(from_server.is_blind());
-    }
-}
+mod tests;

@@ -2,6 +2,7 @@
 //! I/O.
 
 use crate::backend::redis::fence::acl::{SCRIPTS, serves_everybody};
+use crate::backend::redis::wire::redirect;
 use crate::config::RedisConfig;
 
 /// Commands that Sentinel clients send besides `SENTINEL`.
@@ -21,6 +22,8 @@ pub(crate) enum Intercepted {
     OwnCredentials,
     /// A command of a client that takes the gateway for a Sentinel.
     Sentinel(Vec<String>),
+    /// A subscription to maintenance notifications, which would send the client to the server.
+    Maintenance,
     /// The name of a script that follows a refused ticket, with the number of arguments that have
     /// not been read. The script would run without the ticket, and so only on its free keys.
     Script(u64),
@@ -89,6 +92,9 @@ impl Filter {
             [name, ..] if self.is_for_sentinel(name, is_anonymous) => {
                 let text = |word: &&[u8]| String::from_utf8_lossy(word).into_owned();
                 Some(Intercepted::Sentinel(words.iter().map(text).collect()))
+            }
+            [client, name, ..] if is(client, "client") && is(name, redirect::SUBSCRIPTION) => {
+                Some(Intercepted::Maintenance)
             }
             _ => None,
         }

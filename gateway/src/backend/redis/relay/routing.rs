@@ -14,6 +14,7 @@ use super::intercept::Intercepted;
 use super::{LAST_WORDS_WAIT, Relay, UNFIT, refused, refused_behind};
 use crate::backend::redis::fence::data::WATCH_PREFIX;
 use crate::backend::redis::fence::data::table::{Effect, blocking_timeout};
+use crate::backend::redis::wire::redirect;
 use crate::backend::redis::wire::request::{Request, Unreadable};
 use crate::backend::redis::wire::resp::{self, Value, status};
 use crate::fence::refusal::Refusal;
@@ -119,6 +120,10 @@ impl Relay {
         match self.from_client.intercept(&request) {
             Some(Intercepted::Tickets(tickets)) => return self.present(&tickets).await,
             Some(Intercepted::Sentinel(words)) => return self.answer_as_sentinel(&words).await,
+            Some(Intercepted::Maintenance) => {
+                self.forward(&redirect::refused_subscription());
+                return Ok(());
+            }
             _ => {}
         }
         let is = |name: &&str| request.is(0, name);
@@ -450,6 +455,7 @@ impl Relay {
     pub(super) async fn move_once(&mut self) -> Result<(), End> {
         self.from_server.scan();
         match self.from_server.stopped() {
+            Some(Stop::Redirect) => self.replace_redirect(),
             // Discard the server's late reply to an `ECHO` that the gateway no longer waits for.
             Some(_) => drop(self.from_server.take_out()),
             None => poll_fn(|cx| self.poll_relay(cx)).await?,
