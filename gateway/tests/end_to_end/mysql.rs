@@ -10,6 +10,7 @@ mod drill;
 mod fence;
 mod filtered_replicas;
 mod flood;
+mod gateway_password;
 mod handlers;
 mod holders;
 mod kept;

@@ -1,5 +1,6 @@
 //! `gateway install`, `check` and `uninstall` for MariaDB.
 
+mod account;
 pub(crate) mod administrator;
 pub(crate) mod cells;
 pub mod check;

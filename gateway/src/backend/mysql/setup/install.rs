@@ -10,8 +10,8 @@ use mysql_async::Row;
 
 use super::administrator::Administrator;
 use super::guard::{self, EVENTS, Trigger};
-use super::script::{self, DELIMITER, LEAVE_MEMORY, SEE_ALL_TABLES, identifier, literal};
-use super::{check, preflight};
+use super::script::{self, DELIMITER, LEAVE_MEMORY, SEE_ALL_TABLES, literal};
+use super::{account, check, preflight};
 use crate::backend::mysql::wire::connection;
 use crate::config::MysqlConfig;
 use crate::net::tasks::Boxed;
@@ -42,7 +42,7 @@ const FENCE: &str = "the schema fence";
 /// be run again when guard rules are added.
 #[must_use]
 pub fn sql(config: &MysqlConfig) -> String {
-    let mut sql = script::fence(config);
+    let mut sql = script::fence(config, &account::create_in_either(config));
     for rule in config
         .guards
         .iter()
@@ -106,7 +106,8 @@ async fn install_fence(
     sets_password: bool,
 ) -> Result<(), InstallError> {
     let installed: Vec<String> = admin.rows(INSTALLED, ()).await?;
-    for statement in script::statements(&script::fence(config)) {
+    let fence = script::fence(config, &account::create(config, admin.is_mariadb));
+    for statement in script::statements(&fence) {
         if !installed.iter().any(|digest| statement.contains(digest)) {
             admin.change(FENCE, statement).await?;
         }
@@ -124,9 +125,7 @@ async fn install_fence(
             );
         }
     }
-    if let Some(password) = config.password.as_ref().filter(|_| sets_password) {
-        let (user, password) = (identifier(&config.user), literal(password));
-        let change = format!("alter user {user}@'%' identified by {password}");
+    if sets_password && let Some(change) = account::change_password(config, admin.is_mariadb) {
         admin.change("the gateway's account", &change).await?;
     }
     // Test the gateway's login first: once the triggers are installed, applications cannot write

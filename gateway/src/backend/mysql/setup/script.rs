@@ -65,15 +65,14 @@ const TERMINATOR: &str = "/*M! fence_owner@localhost */ /*!80000 fence_owner@'12
 /// The last clause before the body in the definition of each stored routine.
 const SECURITY: &str = "sql security definer";
 
-/// Returns the script for the schema `fence` and the gateway's account.
-pub(crate) fn fence(config: &MysqlConfig) -> String {
-    let identified = config.password.as_deref().map(literal);
-    let identified = identified.map(|password| format!(" identified by {password}"));
+/// Returns the script for the schema `fence` and the gateway's account, which the statements in
+/// `create_account` create.
+pub(crate) fn fence(config: &MysqlConfig, create_account: &str) -> String {
     let account = GATEWAY_USER
         .replace("{procedures}", &gateway_procedures())
         .replace("{machine_role}", machine_role::PATTERN)
         .replace("{user}", &identifier(&config.user))
-        .replace("{identified}", &identified.unwrap_or_default());
+        .replace("{create_account}", create_account);
     let fence = FENCE
         .concat()
         .replace("{version}", &format!("{VERSION_PREFIX}{VERSION}"))

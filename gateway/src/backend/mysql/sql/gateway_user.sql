@@ -1,7 +1,7 @@
 -- The account that the gateway logs in as. MySQL revokes the grants of the procedures that an
 -- upgrade replaces. The grant of fence.identify comes last, so that no session is identified
 -- meanwhile, and takes the fence for one without binding registrations.
-create user if not exists {user}@'%'{identified}
+{create_account}
 //
 grant execute on procedure fence.admit to {user}@'%'
 //
