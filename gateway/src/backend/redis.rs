@@ -15,11 +15,13 @@
 //! |---|---|
 //! | `relay`, `from_client`, `from_server`, `request` | move a client's bytes |
 //! | `intercept`, `hints` | answer some commands, and explain refusals |
+//! | `redirect` | keep clients from being sent to another address |
 //! | `session`, `steps`, [`admin`], `batches`, `registering`, `module_writes` | admit tickets |
 //! | `reuse`, `state` | read the fence, and find admissions that need not be repeated |
 //! | `hash`, `mark`, `seal_user`, `history`, `rule_change`, `sweeping` | keep the fence's state |
 //! | [`crate::rules::redis`], `acl`, `commands`, `profile` | express guard rules as access rules |
 //! | [`install`], `preflight`, [`uninstall`], `saved_users` | create and remove the fence |
+//! | `gains`, `persistence` | widen no user's rights, and save the users |
 //! | `replay` | keep the append-only file replayable |
 //! | [`check`], `report`, `support`, `monitor` | find ways around the fence |
 //! | `nodes`, `sentinel` | find the primary and its replicas |

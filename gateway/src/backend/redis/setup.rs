@@ -2,7 +2,9 @@
 
 pub(super) mod administrator;
 pub mod check;
+mod gains;
 pub mod install;
+mod persistence;
 pub(super) mod preflight;
 pub(super) mod replay;
 pub(super) mod report;

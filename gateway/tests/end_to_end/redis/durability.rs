@@ -264,9 +264,11 @@ async fn install_repairs_a_released_fence_and_a_restart_recovers_its_writes() {
     assert!(idle.ask(&["PING"]).await.starts_with("-NOAUTH"));
     let notes = install(&bed.redis(), None).await.unwrap();
     let urges = |note: &Finding| note.remedy.as_deref() == Some("save the users now");
-    assert_eq!(notes.iter().any(urges), is_at_risk, "{notes:?}");
+    assert!(!notes.iter().any(urges), "{notes:?}");
     assert_eq!(warning(&bed, &text).await, None);
-    restart(&mut bed).await;
+    await_file(&bed).await;
+    bed.server.stop();
+    bed.server.run().unwrap();
     assert_eq!(data(&bed).await, acknowledged);
 }
 

@@ -2,9 +2,11 @@
 //! ticket goes stale.
 
 mod commands;
+mod gains;
 mod history;
 mod installing;
 mod modules;
+mod saving;
 
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt;

@@ -283,7 +283,7 @@ async fn installing_leaves_an_administrator() {
     ] {
         let left_to_do = install(admin).await.unwrap();
         let remedy = left_to_do[0].remedy.as_deref().unwrap();
-        assert!(remedy.contains("CONFIG REWRITE"), "{left_to_do:?}");
+        assert!(remedy.contains("a configuration file"), "{left_to_do:?}");
     }
     // `install` accepts an unencoded password in the administrator's URL, even if it looks like a
     // percent escape.
@@ -326,6 +326,7 @@ async fn uninstalling_gives_everything_back() {
             "+@all",
             "-debug",
             "(+get ~c)",
+            "(+@all ~* &*)",
         ],
         &["default", ">extra"],
     ] {

@@ -298,11 +298,11 @@ fn own(word: &str) -> Vec<String> {
 }
 
 /// Whether these rules allow a command. The last matching rule decides.
-fn allows(words: &[String], name: &str, categories: &[impl AsRef<str>]) -> bool {
+pub(crate) fn allows(words: &[String], name: &str, categories: &[impl AsRef<str>]) -> bool {
     let about = |word: &str| match word.strip_prefix('@') {
         Some("all") => true,
         Some(category) => categories.iter().any(|of| of.as_ref() == category),
-        None => word == name,
+        None => word == name || name.split('|').next() == Some(word),
     };
     let says = |rule: &String| {
         let rule = rule.to_ascii_lowercase();
@@ -313,6 +313,13 @@ fn allows(words: &[String], name: &str, categories: &[impl AsRef<str>]) -> bool 
         }
     };
     words.iter().rev().find_map(says).unwrap_or(false)
+}
+
+/// Whether every application gets this command, because the gateway sends it on their connections.
+pub(crate) fn is_needed(command: &str) -> bool {
+    NEEDED
+        .iter()
+        .any(|rule| rule.strip_prefix('+') == Some(command))
 }
 
 /// Whether the gateway refuses this command to every user, whatever the configuration says.

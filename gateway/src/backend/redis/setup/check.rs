@@ -4,7 +4,10 @@
 //! The server rewrites access rules, so their text is not compared. Instead `ACL DRYRUN` tests each
 //! user's rights, for every command that this server has.
 
+use super::gains::{Gains, Rights};
+use super::persistence::UserFile;
 use super::report::Report;
+use super::saved_users::{self, Before};
 use super::{install, replay, support};
 use crate::backend::redis::fence::acl::{self, REGISTRATION};
 use crate::backend::redis::fence::data;
@@ -30,8 +33,12 @@ const INSTALL: &str = "run `gateway install`";
 /// # Errors
 /// [`CallError`] if the server cannot be asked.
 pub async fn check(config: &RedisConfig) -> Result<Vec<Finding>, CallError> {
-    let primary = one_server(&nodes::primary(config).await?).await?;
+    let at_primary = nodes::primary(config).await?;
+    let primary = one_server(&at_primary).await?;
     let mut findings = primary.findings;
+    if !config.is_in_data() && primary.profile.is_some() && !primary.is_inconclusive {
+        findings.extend(past_gains(&at_primary).await?);
+    }
     if config.needs_fence_on_replicas() {
         findings.extend(other_nodes(config, &primary.run_id).await?);
     }
@@ -46,6 +53,30 @@ pub async fn check(config: &RedisConfig) -> Result<Vec<Finding>, CallError> {
 pub(crate) async fn recheck(config: &RedisConfig) -> Result<Vec<Finding>, CallError> {
     let report = one_server(&nodes::primary(config).await?).await?;
     Ok(report.if_conclusive()?.findings)
+}
+
+/// Names the rights that applications have, but lacked before the fence was installed.
+async fn past_gains(config: &RedisConfig) -> Outcome<Vec<Finding>> {
+    let link = &mut Link::own(config).await?;
+    let commands = commands::parse(&link.ask(&["COMMAND"]).await?);
+    let mut notes = Vec::new();
+    for name in config.users.iter().map(|user| &user.name) {
+        let user = link.ask(&["ACL", "GETUSER", name]).await?;
+        let kept = saved_users::find(link, name).await?;
+        let Some(kept) = kept.filter(|it| it.before != Before::Absent && user != Value::Nil) else {
+            continue;
+        };
+        // The copy is always disabled, so it cannot show whether logins were allowed on purpose.
+        let mut own = Rights::of(&kept.rights);
+        own.is_enabled = true;
+        let gains = Gains::find(&own, &Rights::of(&user), config, &commands);
+        if !gains.is_empty() {
+            let what = format!("under the fence, the user {name:?} has gained the right {gains}");
+            let remedy = format!("{}; then {INSTALL}", gains.remedy(&kept.name, &own));
+            notes.push(Finding::note(what, Some(remedy)));
+        }
+    }
+    Ok(notes)
 }
 
 /// Returns the problems that the other nodes would have after a promotion. They are harmless until
@@ -421,6 +452,10 @@ impl Checked<'_> {
                         clients of the gateway need only a password";
             self.note(what, Some("restrict who can reach `listen`"));
         }
+        // No command shows the content of the server's file.
+        let what = "the server forgets its users when it restarts, unless they were saved";
+        let file = UserFile::find(self.link).await?;
+        self.note(what, Some(file.how_to_save()));
         let notes = install::notes(self.link, self.config).await?;
         self.report.findings.extend(notes);
         // Valkey 9.1 lists its built-in Lua engine as a module.

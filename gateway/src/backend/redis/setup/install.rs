@@ -1,15 +1,16 @@
-//! `gateway install`: creates the fence's users. It changes nothing until all checks have passed.
+//! `gateway install`: creates the fence's users, and saves them. It changes nothing until all
+//! checks have passed.
 
 use super::administrator::{NodeStep, SetupError};
 use super::replay::{Replay, Rights};
-use super::{preflight, saved_users, support};
+use super::{persistence, preflight, saved_users, support};
 use crate::backend::redis::fence::acl::{restricted, serves_everybody};
 use crate::backend::redis::fence::hash::Connected;
 use crate::backend::redis::fence::nodes::{Node, Nodes};
 use crate::backend::redis::fence::profile::Profile;
 use crate::backend::redis::fence::seal_user::note_rules;
 use crate::backend::redis::fence::{data, history, rule_change};
-use crate::backend::redis::wire::link::{Batch, Link, fact, field, refused};
+use crate::backend::redis::wire::link::{Batch, Link, fact, refused};
 use crate::backend::redis::wire::resp::Value;
 use crate::config::RedisConfig;
 use crate::net::tasks::Boxed;
@@ -40,6 +41,7 @@ const GATEWAY_RIGHTS: &[&str] = &[
     "+acl|getuser",
     "+acl|dryrun",
     "+acl|whoami",
+    "+acl|save",
     "+client|list",
     "+client|unblock",
     "+client|kill",
@@ -48,6 +50,7 @@ const GATEWAY_RIGHTS: &[&str] = &[
     "+info",
     "+ping",
     "+config|get",
+    "+config|rewrite",
     "+command",
     "+module|list",
 ];
@@ -141,8 +144,11 @@ async fn run(config: &RedisConfig, admin: Option<&str>) -> Result<Vec<Finding>, 
     let mut all_notes = Vec::new();
     for mut plan in plans {
         let mut link = plan.apply().await?;
-        let mut notes = notes(&mut link, config).await?;
-        if plan.replay.loses_transactions() && !plan.replay.is_enabled() {
+        let saving = persistence::save(&mut link).await?;
+        let mut notes = Vec::from_iter(saving.note());
+        notes.extend(self::notes(&mut link, config).await?);
+        let was_lossy = plan.replay.loses_transactions() && !plan.replay.is_enabled();
+        if was_lossy && saving.failure.is_some() {
             let what = "with the users that were saved until now, a restart loses the writes of \
                         transactions and scripts";
             notes.push(Finding::note(what, Some("save the users now".into())));
@@ -194,8 +200,8 @@ impl Plan {
         preflight::replication_continues(link, config, can_fail_over).await?;
         let replay = Replay::read(link).await?;
         preflight::require(replay.obstacle(config))?;
-        let (profile, _) = Profile::read(link, config).await?;
-        preflight::rules_are_valid(link, config, &profile).await?;
+        let (profile, known) = Profile::read(link, config).await?;
+        preflight::rights_only_shrink(link, config, &profile, &known).await?;
         let runner = link.ask(&["ACL", "WHOAMI"]).await?;
         let mut commands = commands_for(config, &profile);
         if !serves_everybody(&config.users) && !replay.is_closed() {
@@ -270,8 +276,7 @@ pub(crate) async fn notes(
     link: &mut Link,
     config: &RedisConfig,
 ) -> Result<Vec<Finding>, CallError> {
-    let what = "the server forgets its users when it restarts, unless they were saved";
-    let mut notes = vec![Finding::note(what, Some(how_to_save_users(link).await?))];
+    let mut notes = Vec::new();
     let name = &config.user;
     let user = link.ask(&["ACL", "GETUSER", name]).await?;
     if user.member("passwords").map_or(0, |all| all.items().len()) > 1 {
@@ -284,22 +289,6 @@ pub(crate) async fn notes(
     }
     notes.extend(Replay::read(link).await?.finding(config));
     Ok(notes)
-}
-
-async fn how_to_save_users(link: &mut Link) -> Result<String, CallError> {
-    match link.setting("aclfile").await?.as_deref() {
-        None => return Ok("set `aclfile`, and run `ACL SAVE` as an administrator".into()),
-        Some("") => {}
-        Some(_) => return Ok("run `ACL SAVE` as an administrator".into()),
-    }
-    let info = link.ask(&["INFO", "server"]).await?;
-    let file = field(info.text().unwrap_or_default(), "config_file");
-    Ok(match file {
-        Some("") | None => "start the server with a configuration file, then run `CONFIG REWRITE` \
-                            as an administrator; or run `gateway install` after each start"
-            .into(),
-        Some(_) => "run `CONFIG REWRITE` as an administrator".into(),
-    })
 }
 
 /// Quotes a word for `redis-cli`.

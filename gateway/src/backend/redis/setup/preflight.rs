@@ -1,11 +1,14 @@
 //! The checks of `gateway install` before its first change. Each keeps an installation from locking
-//! out an application, an administrator, a replica or Sentinel.
+//! out an application, an administrator, a replica or Sentinel, or from widening a user's rights.
 
+use super::gains::{Gains, Rights};
+use super::saved_users;
 use crate::backend::redis::fence::acl::{self, restricted};
 use crate::backend::redis::fence::profile::Profile;
+use crate::backend::redis::wire::commands::Command;
 use crate::backend::redis::wire::link::{Batch, Link, fact, refused};
 use crate::backend::redis::wire::resp::Value;
-use crate::config::RedisConfig;
+use crate::config::{RedisConfig, RedisUser};
 use crate::net::upstream::{CallError, InstallError};
 use crate::telemetry::findings::Finding;
 
@@ -66,30 +69,58 @@ pub(crate) async fn replication_continues(
     Err(refusal(&what, remedy))
 }
 
-/// Tries each application's rights on a temporary user that cannot log in. Only the server knows
-/// whether the commands and categories in the configuration exist.
-pub(crate) async fn rules_are_valid(
+/// Fails if the server refuses an application's rights, or if they exceed those of an existing user
+/// that the fence has not restricted yet.
+pub(crate) async fn rights_only_shrink(
     link: &mut Link,
     config: &RedisConfig,
     profile: &Profile,
+    commands: &[Command],
 ) -> Result<(), InstallError> {
-    let trial = format!("lockd:trial:{:032x}", rand::random::<u128>());
+    let has_gateway = link.ask(&["ACL", "GETUSER", &config.user]).await? != Value::Nil;
     for app in &config.users {
-        let mut batch = Batch::default();
-        batch.set_user(&trial, &profile.rights(config, app, []));
-        batch.add(&["ACL", "DELUSER", &trial]);
-        if let Err(error) = link.send(&batch).await?.iter().try_for_each(refused) {
-            let what = format!(
-                "the rights of the user {:?} are refused ({error})",
-                app.name
-            );
-            return Err(refusal(
-                &what,
-                "correct `commands` and `channels` in [[redis.app]]",
-            ));
+        let (name, fenced) = (&app.name, try_rights(link, config, profile, app).await?);
+        let user = link.ask(&["ACL", "GETUSER", name]).await?;
+        let (own, mut fenced) = (Rights::of(&user), Rights::of(&fenced));
+        fenced.is_enabled = true;
+        // The commands of `install --print` save no copy of a user.
+        let is_fenced =
+            has_gateway && own.look_fenced() || saved_users::find(link, name).await?.is_some();
+        if user == Value::Nil || is_fenced {
+            continue;
+        }
+        let gains = Gains::find(&own, &fenced, config, commands);
+        if !gains.is_empty() {
+            let what = format!("the user {name:?} would gain the right {gains}");
+            return Err(refusal(&what, &gains.remedy(name, &own)));
         }
     }
     Ok(())
+}
+
+/// Gives an application's rights to a temporary user that cannot log in, and returns the reply to
+/// `ACL GETUSER`. Only the server knows whether the configured commands and categories exist.
+async fn try_rights(
+    link: &mut Link,
+    config: &RedisConfig,
+    profile: &Profile,
+    app: &RedisUser,
+) -> Result<Value, InstallError> {
+    let trial = format!("lockd:trial:{:032x}", rand::random::<u128>());
+    let mut batch = Batch::default();
+    batch.set_user(&trial, &profile.rights(config, app, []));
+    batch.add(&["ACL", "GETUSER", &trial]);
+    batch.add(&["ACL", "DELUSER", &trial]);
+    let replies = link.send(&batch).await?;
+    if let Err(error) = replies.iter().try_for_each(refused) {
+        let name = &app.name;
+        let what = format!("the rights of the user {name:?} are refused ({error})");
+        return Err(refusal(
+            &what,
+            "correct `commands` and `channels` in [[redis.app]]",
+        ));
+    }
+    Ok(replies.into_iter().nth(1).unwrap_or(Value::Nil))
 }
 
 /// Fails if the last user that may administer the server is about to be restricted.

@@ -116,13 +116,12 @@ impl Replay {
             let what = format!("if `appendonly` is switched on, {LOSS}");
             let remedy = match serves_everybody(&config.users) {
                 true => format!("before that, {WITHOUT_DEFAULT}"),
-                false => "before that, run `gateway install`, and save the users".into(),
+                false => "before that, run `gateway install`".into(),
             };
             return Some(Finding::note(what, Some(remedy)));
         }
-        let remedy = "run `gateway install` and save the users before the server restarts; if it \
-                      has restarted already, first read about the append-only file in \
-                      docs/operate/versions.md";
+        let remedy = "run `gateway install` before the server restarts; if it has restarted \
+                      already, first read about the append-only file in docs/operate/versions.md";
         let repairable = || Finding::problem(LOSS, remedy).harmless();
         Some(self.obstacle(config).unwrap_or_else(repairable))
     }

@@ -71,6 +71,31 @@ pub(crate) async fn keep(
     Ok(())
 }
 
+/// The saved rights of one user.
+pub(crate) struct Kept {
+    pub(crate) before: Before,
+    /// The name of the disabled copy.
+    pub(crate) name: String,
+    /// The reply to `ACL GETUSER` for the copy.
+    pub(crate) rights: Value,
+}
+
+/// Looks up a user's saved rights without `ACL LIST`, which the gateway's own user may not run.
+pub(crate) async fn find(link: &mut Link, user: &str) -> Result<Option<Kept>, CallError> {
+    for before in Before::ALL {
+        let name = before.keeper(user);
+        let rights = link.ask(&["ACL", "GETUSER", &name]).await?;
+        if rights != Value::Nil {
+            return Ok(Some(Kept {
+                before,
+                name,
+                rights,
+            }));
+        }
+    }
+    Ok(None)
+}
+
 /// The access list, parsed from the reply to ACL LIST.
 pub(crate) struct Users<'a>(Vec<(&'a str, Vec<&'a str>)>);
 

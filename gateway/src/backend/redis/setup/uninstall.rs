@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::administrator::SetupError;
+use super::persistence::{self, UserFile};
 use super::replay::{Replay, Rights};
 use super::saved_users::{Before, KEPT, Users};
 use crate::backend::redis::fence::acl::{REGISTRATION, restricted};
@@ -109,6 +110,11 @@ async fn remove(
         refused(&reply)?;
     }
     left.extend(keep_replayable(link).await?);
+    if users.names().any(|name| made(&name)) {
+        // A restart would bring back the fence that `install` has saved.
+        let saving = persistence::save(link).await?;
+        left.extend(saving.note().filter(|_| saving.file != UserFile::None));
+    }
     Ok(left)
 }
 

@@ -13,7 +13,7 @@ pub(crate) struct Command {
     writes: bool,
     reads: bool,
     of_module: bool,
-    categories: Vec<String>,
+    pub(crate) categories: Vec<String>,
     keys: Vec<Keys>,
     /// The positions of the command's first and last key and the step between keys, if these
     /// describe all of its keys.
@@ -154,8 +154,17 @@ impl Command {
     pub(crate) fn may_write(&self) -> bool {
         let is_judged_by_call = JUDGED_BY_CALL.contains(&self.name.as_str());
         let only_watches = self.name == "watch";
-        let names_keys = !self.keys.is_empty();
-        (self.writes || names_keys && !self.reads) && !is_judged_by_call && !only_watches
+        (self.writes || self.names_keys() && !self.reads) && !is_judged_by_call && !only_watches
+    }
+
+    pub(crate) fn names_keys(&self) -> bool {
+        !self.keys.is_empty()
+    }
+
+    /// Whether the command only groups subcommands, which are among `all`.
+    pub(crate) fn is_container(&self, all: &[Command]) -> bool {
+        let prefix = format!("{}|", self.name);
+        all.iter().any(|it| it.name.starts_with(&prefix))
     }
 
     /// Builds an invocation on `key`, with enough words for the server to find the key. Returns

@@ -11,7 +11,7 @@ use crate::common::redis::{Client, ROOT, RedisBed, assert_code, with_invoices};
 use crate::common::run_gateway;
 
 /// Asserts that `install` refuses with these words, and leaves the users as they were.
-async fn assert_refused(bed: &RedisBed, text: &str, words: &str) {
+pub(super) async fn assert_refused(bed: &RedisBed, text: &str, words: &str) {
     let mut root = bed.root().await;
     let before = root.ask(&["ACL", "LIST"]).await;
     let error = install(&bed.redis_of(text), ROOT).await.unwrap_err();
@@ -166,7 +166,7 @@ async fn a_users_database_limit_is_kept() {
     let bed = RedisBed::bare(&[]);
     bed.make_root().await;
     let mut root = bed.root().await;
-    let limit = command_of("ACL SETUSER app on >app +@all ~* db=1");
+    let limit = command_of("ACL SETUSER app on >app +@all ~* &* db=1");
     let is_limited = root.ask(&limit).await == "+OK";
     bed.make_users_as_root().await;
     assert_eq!(bed.problems().await, Vec::<String>::new());

@@ -120,10 +120,6 @@ const NAME_BYTES_MAX: usize = 64;
 impl Table {
     /// Builds the table of the commands that a server describes.
     pub(crate) fn of(commands: &[Command]) -> Table {
-        let is_container = |command: &&Command| {
-            let prefix = format!("{}|", command.name);
-            commands.iter().any(|it| it.name.starts_with(&prefix))
-        };
         let entry = |command: &Command| {
             let keys = match command.fixed_keys {
                 _ if command.is_in("admin") => Keys::Forbidden,
@@ -138,7 +134,11 @@ impl Table {
         };
         let is_new = |command: &&Command| !KNOWN.0.contains_key(command.name.as_bytes());
         let new = commands.iter().filter(is_new);
-        Table(new.filter(|it| !is_container(it)).map(entry).collect())
+        Table(
+            new.filter(|it| !it.is_container(commands))
+                .map(entry)
+                .collect(),
+        )
     }
 
     pub(crate) fn effect<'a>(&self, request: &'a Request) -> Effect<'a> {
