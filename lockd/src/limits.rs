@@ -62,6 +62,10 @@ pub const PASSWORD_FILE_BYTES_MAX: u64 = 64 * 1024;
 /// How long `lockd once --login` waits for the command's background processes.
 pub const ONCE_BACKGROUND_WAIT: Duration = Duration::from_secs(5);
 
+/// Maximum size of the grants that a command inherits from its ancestors, bytes. A job that queues
+/// its own successor would otherwise grow the environment until no program starts.
+pub const ANCESTORS_BYTES_MAX: usize = 32 * 1024;
+
 /// Longest interval between the renewals of `lockd once`, so that most of its TTL is left when an
 /// outage begins.
 pub const ONCE_RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(10);

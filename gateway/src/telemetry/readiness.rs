@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lockd_protocol::types::{LockName, Token};
 use lockd_runtime::monitoring::Page;
-use lockd_runtime::status_socket::{InUse, Status};
+use lockd_runtime::status_socket::{DATABASE_UNAVAILABLE, InUse, Status};
 use tokio::time::{sleep, timeout};
 
 use super::watched::Watched;
@@ -82,7 +82,7 @@ impl Readiness {
         let reason = if !self.draining.is_serving() {
             "it is draining"
         } else if matches!(self.server(), Probe::Failed(_)) {
-            "its database is unavailable"
+            DATABASE_UNAVAILABLE
         } else if objection.is_some() {
             "its fence does not hold"
         } else if matches!(*locked(&self.cell), Probe::Failed(_)) {

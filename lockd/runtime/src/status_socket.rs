@@ -27,6 +27,10 @@ use crate::limits::{
     STATUS_BYTES_MAX, STATUS_REASON_CHARS_MAX, STATUS_RETRY_PAUSE, STATUS_TIMEOUT,
 };
 
+/// The [`Status::reason`] for an outage of the database. `lockd once` compares this text, also with
+/// that of another release's gateway.
+pub const DATABASE_UNAVAILABLE: &str = "its database is unavailable";
+
 /// A gateway's state. Readers ignore unknown fields, and a new field needs a default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use lockd_client::{BreakError, Broken, Client};
-use lockd_protocol::Token;
+use lockd_protocol::{LockName, Token};
 use serde_json::json;
 
 use super::config::ConfigArgs;
@@ -11,6 +11,10 @@ use super::exit::{self, Failure};
 use super::{output, run_async};
 
 /// Takes a lock from its holder; only with an operator's identity
+///
+/// After a broken run of `lockd once --attempts`, another machine starts the job again. To stop the
+/// tick for good, first start `lockd lock NAME -- sleep 6m` elsewhere, and let it wait for the
+/// lock. It is then the next holder, and outlasts the other machines' patience.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// The name of the lock to break
@@ -35,7 +39,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let broken = run_async(async {
+    let (broken, is_run) = run_async(async {
         let client = args.config.client()?.description("lockd break");
         let client = client.connect().await?;
         let request = Break {
@@ -45,8 +49,12 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             now: args.now,
         };
         let broken = request.send(&client).await;
+        let is_run = match &broken {
+            Ok(broken) if !args.json => has_ended_a_run(&client, &args.name, broken).await,
+            _ => false,
+        };
         client.close().await;
-        broken
+        broken.map(|broken| (broken, is_run))
     })?;
     let holders: Vec<_> = broken
         .holders
@@ -81,9 +89,27 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         text.push_str(&format!(
             "if your own storage compares tokens, make it refuse those below {fence}\n"
         ));
+        if is_run {
+            text.push_str(
+                "this was a run of `lockd once`: if its --attempts are not used up, another \
+                 machine makes another attempt; `lockd break --help` says how to stop a tick for \
+                 good\n",
+            );
+        }
         output::print(&text)?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns whether a broken grant belongs to a scheduled run. The lock is already broken, so a
+/// failure to find that out is no error.
+async fn has_ended_a_run(client: &Client, name: &str, broken: &Broken) -> bool {
+    let Ok(name) = LockName::new(name) else {
+        return false;
+    };
+    let job = client.job(&name).await.ok().flatten();
+    let mut runs = job.into_iter().flat_map(|job| job.runs);
+    runs.any(|run| broken.holders.iter().any(|(_, token)| *token == run.token))
 }
 
 /// A request to break a lock, from the command line or the console.

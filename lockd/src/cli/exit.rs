@@ -14,6 +14,8 @@ use lockd_runtime::logging::say;
 pub(super) const IN_TROUBLE: u8 = 1;
 /// Exit code for wrong flags, or a configuration that cannot be used.
 pub(super) const USAGE: u8 = 2;
+/// Exit code when the command has succeeded without using its `--login`.
+pub(super) const UNFENCED: u8 = 114;
 /// Exit code when the command was ended for exceeding `--at-most`.
 pub(super) const TIMED_OUT: u8 = 115;
 /// Exit code of a node whose disk is full. The node may be restarted once there is room.
@@ -51,10 +53,11 @@ pub(super) fn by_signal(signal: i32) -> u8 {
 
 /// All exit codes that `lockd` defines itself.
 #[cfg(test)]
-pub(super) const ALL: [u8; 16] = [
+pub(super) const ALL: [u8; 17] = [
     0,
     IN_TROUBLE,
     USAGE,
+    UNFENCED,
     TIMED_OUT,
     DISK_FULL,
     NOT_ITSELF,
@@ -73,9 +76,12 @@ pub(super) const ALL: [u8; 16] = [
 /// The list of exit codes that is shown at the end of `--help`.
 pub(super) const HELP: &str = "\
 Exit codes:
-    0  success; `lock` and `once` exit with the status of their command
+    0  success; `lock` and `once` exit with the status of their command, and `once` also with 0 if
+       another start's run of this tick has succeeded
     1  `runs --check`: a job is in trouble
-    2  wrong flags, or a configuration that cannot be used
+    2  wrong flags, or a configuration that cannot be used; `lock`, `once`: the command would wait
+       for a lock or run of its own ancestors
+  114  `lock`, `once`: the command has done its work, but without using its --login
   115  `lock`, `once`: the command was ended for exceeding --at-most
   116  `serve`: the node's disk is full; make room, then start it again
   117  `serve`: the node's data was copied, rolled back or emptied, or belongs to another cell, or
@@ -83,7 +89,8 @@ Exit codes:
   118  `serve`: the node has been removed from its cell, for good
   119  `serve`: the node's disk failed; replace the node
   120  `lock`: not acquired (--try found it taken, or --wait expired); --conflict-exit-code sets
-       another code. `once`: this tick's run has ended badly, or the lock stayed held
+       another code. `once`: another start's run of this tick has ended badly, was unfenced or had
+       no result in time, or the lock stayed held
   121  `lock`, `once`: the lock was lost while the command ran
   122  the cell cannot be reached, is too slow, or has no leader
   123  the cell refused this client: certificate, cell id, version or request

@@ -3,6 +3,7 @@
 //! * `once`: `lockd once`, which does the same for one tick of a schedule.
 //! * `doubts`: finds reasons why a job would fail on this machine.
 //! * `waiting`: waits for the grant. `running`: the flags and steps that both commands share.
+//! * `ancestors`: refuses to wait for a lock of the commands around this one.
 //! * `outages`: asks again after an outage, until the deadline of `--wait`.
 //! * `margin`: delays the command's start while the lease is nearly spent.
 //! * `supervise`: decides when the command has to end. `signals`: handles signals to this process.
@@ -13,6 +14,7 @@
 //! * `password_file`: finds a password that such a user name misses.
 //! * `ticket_fd`: passes the ticket to a descriptor.
 
+mod ancestors;
 mod doubts;
 pub(super) mod exec;
 mod expiry;
@@ -43,6 +45,7 @@ use lockd_runtime::logging;
 use rustix::process::Signal;
 use serde_json::Value;
 
+use self::ancestors::{Ancestors, Nesting};
 use self::running::{CommandArgs, Prepared};
 use self::signals::{Sent, Signals};
 use self::supervise::Terms;
@@ -67,6 +70,9 @@ const FAREWELL: Duration = Duration::from_secs(3);
 ///
 /// The command is run without a shell, with LOCKD_LOCK, LOCKD_TOKEN, LOCKD_TICKET, LOCKD_SESSION
 /// and LOCKD_GRANTS in its environment. The locks are released when the command has ended.
+///
+/// If a `lockd lock` or `lockd once` around this command holds the lock, the wait would never end,
+/// so lockd exits with 2. Shared locks nest.
 ///
 /// If an outage has nearly spent the lease when the locks are granted, the command starts only
 /// after a renewal. If the lease ends first, lockd exits with 122, or with --wait asks again.
@@ -147,6 +153,7 @@ impl Args {
         &self,
         names: &[LockName],
         terms: Terms,
+        nesting: &Nesting<'_>,
         client: &Client,
         began: Instant,
     ) -> Result<LockGuard, AcquireError> {
@@ -163,6 +170,11 @@ impl Args {
         let builder = match &self.owner {
             Some(owner) => builder.owner(owner),
             None => builder,
+        };
+        // A waiter ahead in the queue may be waiting for the ancestor, and so for this command.
+        let builder = match nesting.shares_a_lock(client).await {
+            true => builder.barging(),
+            false => builder,
         };
         let Some(limit) = self.wait else {
             let wait = if self.no_wait {
@@ -222,6 +234,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         args: &args.job,
         logins: args.job.logins(&names, args.mode(), args.any)?,
         terms: args.job.terms(ttl)?,
+        ancestors: Ancestors::inherited(),
         has_explicit_ttl: args.ttl.is_some(),
     };
     let ticket_fd = args.ticket_fd.map(TicketFd::claim).transpose()?;
@@ -284,16 +297,21 @@ async fn hold(
 ) -> Result<End, Failure> {
     // `--try` waits for no holder, even if the cell answers slowly.
     let awaited = if args.no_wait { &[] } else { names };
-    let acquiring = Box::pin(args.acquire(names, command.terms, client, began));
-    let guard = match waiting::acquire(acquiring, awaited, client, signals).await {
+    let nesting = &command.ancestors.around(names, args.mode(), args.any);
+    let acquiring = Box::pin(args.acquire(names, command.terms, nesting, client, began));
+    let guard = match waiting::acquire(acquiring, awaited, nesting, client, signals).await {
         Waited::Granted(guard) => guard,
         Waited::Interrupted(sent) => return Ok(End::by(sent)),
+        Waited::Nested(failure) => return Err(failure),
         Waited::Refused(error) => {
             let holder = waiting::describe_holder(&error, client).await;
             let holder = holder.unwrap_or_default();
             let failure = Failure::from(error).having_seen(client.trouble());
             let code = match failure.code {
-                exit::NOT_ACQUIRED => args.conflict_exit_code,
+                exit::NOT_ACQUIRED => {
+                    Box::pin(nesting.check(client)).await?;
+                    args.conflict_exit_code
+                }
                 code => code,
             };
             let what = in_words(names, if args.any { " or " } else { " and " });

@@ -145,12 +145,42 @@ impl Tick {
     /// Returns the latest run that serves this tick.
     #[must_use]
     pub fn serving<'a>(&self, job: &'a Job) -> Option<&'a Run> {
-        let mut runs = remembered(job);
+        let found = remembered(job).find(|run| self.includes(run));
         match &self.rule {
-            Rule::Interval(it) => runs.find(|run| is_tolerated(run, self.recorded(), it.every)),
-            Rule::Calendar(period) => runs
-                .find(|run| (period.scheduled..period.next).contains(&run.tick))
-                .or_else(|| period.early_run_without_calendar(job)),
+            Rule::Interval(_) => found,
+            Rule::Calendar(period) => found.or_else(|| period.early_run_without_calendar(job)),
+        }
+    }
+
+    /// Returns the time from the start to the next tick.
+    pub(super) fn until_next(&self) -> Millis {
+        let next = match &self.rule {
+            Rule::Interval(it) => Timestamp(self.scheduled().0.saturating_add(it.every.0)),
+            Rule::Calendar(period) => period.next,
+        };
+        since(next, self.started)
+    }
+
+    /// Returns the number of this tick's runs on record.
+    pub(super) fn count_runs(&self, job: &Job) -> usize {
+        let recent = job.runs.iter().filter(|run| self.includes(run)).count();
+        recent.max(self.serving(job).is_some().into())
+    }
+
+    /// Returns whether a further attempt could follow the job's latest run. That run must be this
+    /// tick's, because the runs of other ticks could push an attempt out of the record and so out
+    /// of the count.
+    pub(super) fn is_open(&self, job: &Job) -> bool {
+        let is_success = |run: &Run| run.result == RunResult::Succeeded && self.includes(run);
+        matches!(self.rule, Rule::Calendar(_))
+            && job.runs.first().is_some_and(|run| self.includes(run))
+            && !remembered(job).any(is_success)
+    }
+
+    fn includes(&self, run: &Run) -> bool {
+        match &self.rule {
+            Rule::Interval(it) => is_tolerated(run, self.recorded(), it.every),
+            Rule::Calendar(period) => (period.scheduled..period.next).contains(&run.tick),
         }
     }
 
@@ -271,7 +301,7 @@ pub fn are_close(one: Timestamp, other: Timestamp, every: Millis) -> bool {
 }
 
 /// Returns a job's runs, the latest first.
-fn remembered(job: &Job) -> impl Iterator<Item = &Run> {
+pub(super) fn remembered(job: &Job) -> impl Iterator<Item = &Run> {
     job.runs.iter().chain(&job.last_success)
 }
 

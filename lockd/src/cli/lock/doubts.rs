@@ -12,7 +12,8 @@ use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use lockd_runtime::status_socket::{self, Answer};
+use lockd_client::core::once::Fault;
+use lockd_runtime::status_socket::{self, Answer, DATABASE_UNAVAILABLE};
 use lockd_runtime::tcp_table;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -26,21 +27,37 @@ const DEFAULT_PATH: &str = match cfg!(target_env = "musl") {
     false => "/bin:/usr/bin",
 };
 
-/// Returns the first doubt about the job's program or gateways, as a clause without secrets.
-pub(super) async fn of_this_machine(job: &CommandArgs) -> Option<String> {
-    let path = env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
-    if let Some(doubt) = of_program(job.command.first()?, &path) {
-        return Some(doubt);
+/// A reason why the job would fail on this machine.
+pub(super) struct Doubt {
+    pub(super) fault: Fault,
+    /// The reason as a clause, without secrets.
+    pub(super) text: String,
+}
+
+impl Doubt {
+    fn local(text: String) -> Doubt {
+        let fault = Fault::Local;
+        Doubt { fault, text }
     }
+}
+
+/// Returns the first doubt about the job's program or gateways. An outage of a database takes
+/// precedence, or a broken machine would spend the tick while the healthy ones wait.
+pub(super) async fn of_this_machine(job: &CommandArgs) -> Option<Doubt> {
+    let path = env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
+    let mut first = of_program(job.command.first()?, &path).map(Doubt::local);
     for variable in &job.logins {
         if let Ok(value) = env::var(variable)
             && let Some(gateway) = Loopback::named_by(&value)
             && let Some(doubt) = of_gateway(gateway, variable).await
         {
-            return Some(doubt);
+            if doubt.fault == Fault::Database {
+                return Some(doubt);
+            }
+            first.get_or_insert(doubt);
         }
     }
-    None
+    first
 }
 
 /// Searches for the program as execvp(3) does.
@@ -87,20 +104,25 @@ fn lacks_interpreter(script: &Path) -> bool {
     interpreter.is_some_and(|it| access(it, Access::EXISTS) == Err(Errno::NOENT))
 }
 
-async fn of_gateway(gateway: Loopback, variable: &str) -> Option<String> {
+async fn of_gateway(gateway: Loopback, variable: &str) -> Option<Doubt> {
     let subject = format!("{gateway}, the gateway of {variable}");
     let addresses = gateway.bound_addresses();
     for address in &addresses {
         return match status_socket::ask(*address).await {
             None => continue,
-            Some(Answer::Silent) => Some(format!("{subject}, does not answer")),
-            Some(Answer::Status(status)) => {
-                (!status.ready).then(|| format!("{subject}, reports that {}", status.reason))
-            }
+            Some(Answer::Silent) => Some(Doubt::local(format!("{subject}, does not answer"))),
+            Some(Answer::Status(status)) => (!status.ready).then(|| Doubt {
+                fault: match status.reason.as_str() {
+                    DATABASE_UNAVAILABLE => Fault::Database,
+                    _ => Fault::Local,
+                },
+                text: format!("{subject}, reports that {}", status.reason),
+            }),
         };
     }
     // Any listener counts: a proxy, or systemd, which starts a gateway on demand.
-    (!tcp_table::has_listener(&addresses)?).then(|| format!("nothing listens on {subject}"))
+    let is_absent = !tcp_table::has_listener(&addresses)?;
+    is_absent.then(|| Doubt::local(format!("nothing listens on {subject}")))
 }
 
 #[cfg(test)]
@@ -153,7 +175,7 @@ mod tests {
 
     async fn doubt_about(host: &str, port: u16) -> Option<String> {
         let gateway = Loopback::named_by(&format!("mysql://app@{host}:{port}")).unwrap();
-        let doubt = of_gateway(gateway, "URL").await?;
+        let doubt = of_gateway(gateway, "URL").await?.text;
         Some(doubt.replace(&format!("{host}:{port}, the gateway of URL"), "IT"))
     }
 

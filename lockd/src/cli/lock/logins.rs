@@ -12,7 +12,7 @@ use lockd_client::{LockGuard, LoginError, Mode, login};
 use lockd_runtime::logging::say;
 
 use super::password_file;
-use crate::cli::exit::Failure;
+use crate::cli::exit::{self, Failure};
 use crate::limits::LOGIN_TOKEN_DIGITS;
 
 /// The flags with which database programs take a user name.
@@ -99,15 +99,16 @@ impl Logins {
         logins.collect()
     }
 
-    /// Warns that the command under the locks `held` has succeeded without logging in.
-    pub(super) fn warn_unused(&self, held: &str) {
+    /// Reports that the command under the locks `held` has succeeded without logging in.
+    pub(super) fn unused(&self, held: &str) -> Failure {
         let variables = Vec::from_iter(self.0.keys().map(String::as_str)).join(" or ");
-        say(format_args!(
-            "warning: {held}: the command did not use its login from {variables}, so any writes \
-             were not fenced. It may load a .env file or cached settings, read another variable, \
-             have got the value from a shell that expanded it too early, or have failed to log in. \
-             If it does not always connect, add --login-optional"
-        ));
+        let message = format!(
+            "{held}: the command has done its work, but unfenced: it did not use its login from \
+             {variables}. It may load a .env file or cached settings, read another variable, have \
+             got the value from a shell that expanded it too early, or have failed to log in. If \
+             it does not always connect, add --login-optional"
+        );
+        Failure::new(exit::UNFENCED, message)
     }
 
     /// Names the remedy, if the prefix hides the user's line in libpq's password file.

@@ -6,23 +6,23 @@ mod cron;
 mod messages;
 mod schedule;
 
-use std::env;
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use lockd_client::core::once::{
-    Action, Event, FAULT_HEAD_START, Machine, Once, Tick, Verdict, patience,
-};
+use lockd_client::core::once::{ATTEMPTS_MAX, Action, Event, Fault, Once, Tick, Verdict, patience};
 use lockd_client::protocol::LockName;
 use lockd_client::protocol::client::runs::{Job, JobChange, LoginUse, Run, RunResult, Timestamp};
 use lockd_client::protocol::client::{Outcome, Refusal};
-use lockd_client::{AcquireError, Client, LockGuard, LostReason, Mode, QueryError, Wait, now};
+use lockd_client::{
+    AcquireError, Client, LockGuard, LostReason, Mode, QueryError, Time, Wait, now,
+};
 use lockd_runtime::durations;
 use lockd_runtime::logging::say;
 
 use self::messages::Messages;
 use self::schedule::ScheduleArgs;
+use super::ancestors::{Ancestors, Nesting};
 use super::running::{CommandArgs, Finished, Prepared, host};
 use super::signals::Signals;
 use super::{End, doubts, environment, margin, waiting, with_client};
@@ -33,15 +33,19 @@ use crate::limits::{ONCE_BACKGROUND_WAIT, ONCE_RENEWAL_INTERVAL_MAX, ONCE_TTL};
 /// Runs a scheduled job once for each tick, on one of several machines
 ///
 /// Let cron, systemd or Kubernetes start the same command on each machine. One of them runs the job
-/// under the lock NAME, and exits with its status. The others exit with 0, unless that run has
-/// already ended badly. `lockd runs` shows the results.
+/// under the lock NAME, and exits with its status. The others wait for the result, and exit with 0
+/// only if the tick has succeeded. They exit with 120 if it has not, or when the next tick comes.
+/// `lockd runs` shows the results.
 ///
-/// Pipes, `>` and `&&` belong in a script. After this command, the shell would carry them out on
-/// every machine, also where the job does not run.
+/// Pipes and `>` belong in a script. After this command, the shell would carry them out on every
+/// machine, also where the job does not run.
 ///
-/// A skipped start is silent, so that cron sends no mail. It prints one line if you may have
-/// expected it to run: on a terminal, more than --late after the run began, more than 50s after it
-/// on the same host, or with --every in another minute.
+/// While the local gateway of --login reports its database as unavailable, the job waits for up to
+/// five minutes.
+///
+/// After another run's success, a start is silent, so that cron sends no mail. It prints one line
+/// if you may have expected it to run: on a terminal, more than --late after the run began, more
+/// than 50s after it on the same host, or with --every in another minute.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
     /// The name of the job and of its lock
@@ -49,7 +53,13 @@ pub(in crate::cli) struct Args {
     name: LockName,
     #[command(flatten)]
     schedule: ScheduleArgs,
-    /// Run the job even if this tick has had its run, as after you have mended it
+    /// If a run fails, times out or is lost, let another start run the job, until the tick has had
+    /// N runs; at most 9, and only with --cron. The job must be safe to repeat, and finds its
+    /// attempt in LOCKD_ATTEMPT. Each start runs it at most once. SIGTERM and `lockd break` also
+    /// lead to another attempt
+    #[arg(long, value_name = "N", value_parser = attempts)]
+    attempts: Option<u8>,
+    /// Run the job once more, whatever runs this tick has had, as after you have mended it
     #[arg(long)]
     again: bool,
     /// How long the lock stays held after its last renewal, if this process dies or is cut off from
@@ -61,11 +71,26 @@ pub(in crate::cli) struct Args {
     job: CommandArgs,
 }
 
+fn attempts(text: &str) -> Result<u8, String> {
+    let count = text.parse().ok();
+    let count = count.filter(|count| (1..=ATTEMPTS_MAX).contains(count));
+    count.ok_or_else(|| format!("give a number from 1 to {ATTEMPTS_MAX}"))
+}
+
 pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let started = Timestamp::from(SystemTime::now());
     let seed = started.0 ^ u64::from(std::process::id());
     let (tick, zone) = args.schedule.place(started)?;
     let mut once = Once::for_tick(now(), tick.clone(), args.again, seed);
+    match args.attempts {
+        Some(_) if zone.is_none() => {
+            return Err(Failure::usage(
+                "--attempts needs --cron, because an interval does not say when a tick ends: \
+                 replace --every with the scheduler's expression",
+            ));
+        }
+        attempts => once.allow_attempts(attempts.unwrap_or(1)),
+    }
     let (name, tick) = (&args.name, &tick);
     let messages = &Messages { name, tick, zone };
     let names = std::slice::from_ref(name);
@@ -74,17 +99,25 @@ pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
         args: &args.job,
         logins: args.job.logins(names, Mode::Exclusive, false)?,
         terms: args.job.terms(ttl)?,
+        ancestors: Ancestors::inherited(),
         has_explicit_ttl: args.ttl.is_some(),
     };
     command.terms.background = args.job.has_login().then_some(ONCE_BACKGROUND_WAIT);
     command.terms.is_scheduled = true;
+    let (command, nesting) = (
+        &command,
+        &command.ancestors.around(names, Mode::Exclusive, false),
+    );
     let end = run_async(async {
         let signals = Signals::catch()?;
         let client = args.job.client("once")?.leave_lost_sessions().ttl(ttl);
         let client = client.keepalive((ttl / 3).min(ONCE_RENEWAL_INTERVAL_MAX));
         let client = client.connect_timeout(patience(tick.every()));
+        let mut warned = Vec::new();
         if !args.again && !is_watched() {
-            once.yield_if_doubtful(examine_machine(args).await);
+            once.yield_if_doubtful(host());
+            // The owner should learn of a broken machine even if another one has the run.
+            examine_machine(args, messages, &mut warned).await;
         }
         let mut is_connected = false;
         let served = with_client(
@@ -98,6 +131,9 @@ pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
                     tick,
                     messages,
                     command,
+                    nesting,
+                    compare_at: Some(now().after(nesting.delay())),
+                    warned,
                     client,
                     once,
                     guard: None,
@@ -118,20 +154,19 @@ pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
     end.map(End::exit)
 }
 
-/// Checks whether the job could work on this machine, and warns if not.
-async fn examine_machine(args: &Args) -> Machine {
-    let fault = doubts::of_this_machine(&args.job).await;
-    if let Some(fault) = &fault {
-        say(format_args!(
-            "warning: {} lets other machines go first, for up to {} once the lock is free: {fault}",
-            args.name,
-            humantime::format_duration(FAULT_HEAD_START)
-        ));
+/// Checks whether the job could work on this machine. Warns of a fault, unless its kind is among
+/// the `warned` ones.
+async fn examine_machine(
+    args: &Args,
+    messages: &Messages<'_>,
+    warned: &mut Vec<Fault>,
+) -> Option<Fault> {
+    let doubt = doubts::of_this_machine(&args.job).await?;
+    if !warned.contains(&doubt.fault) {
+        warned.push(doubt.fault);
+        say(messages.doubt(&doubt));
     }
-    Machine {
-        host: host(),
-        has_fault: fault.is_some(),
-    }
+    Some(doubt.fault)
 }
 
 /// Carries out the actions of one command.
@@ -139,7 +174,11 @@ struct Driver<'a> {
     args: &'a Args,
     tick: &'a Tick,
     messages: &'a Messages<'a>,
-    command: Prepared<'a>,
+    command: &'a Prepared<'a>,
+    nesting: &'a Nesting<'a>,
+    /// The time at which to compare the lock's holder with the ancestors, until that has been done.
+    compare_at: Option<Time>,
+    warned: Vec<Fault>,
     client: &'a Client,
     once: Once,
     guard: Option<LockGuard>,
@@ -147,7 +186,7 @@ struct Driver<'a> {
     may_read_lock: bool,
     /// The job's record at the last read, which lacks this command's run.
     record: Option<Job>,
-    /// The reason why the last attempt has failed.
+    /// The reason why the last try has failed.
     obstacle: Option<Obstacle>,
     finished: Option<Finished>,
 }
@@ -177,14 +216,18 @@ impl Driver<'_> {
                         let failure = Failure::new(exit::LOST, format!("it was lost: {reason}"));
                         return Err(self.not_run(failure));
                     }
-                    let variables = environment(guard, true);
+                    let mut variables = environment(guard, true);
+                    variables.push(("LOCKD_ATTEMPT", Some(self.once.attempt().to_string())));
                     let running = self.command.run(guard, variables, self.client, signals);
                     self.finished = Some(running.await);
                     Event::Done
                 }
                 (Action::Pause(_), _) if notice_at.is_some_and(|at| now() >= at) => {
                     notice_at = None;
-                    let why = self.explain().await.message;
+                    let why = match self.once.awaited() {
+                        Some(run) => format!("this tick's run on {} is in progress", run.host),
+                        None => self.explain().await.message,
+                    };
                     say(format_args!("waiting for {}: {why}", self.args.name));
                     continue;
                 }
@@ -213,7 +256,15 @@ impl Driver<'_> {
             Action::Read => return self.read().await,
             Action::Acquire => return self.acquire().await,
             Action::RecordStart => return self.record_start().await,
-            Action::Pause(until) => tokio::time::sleep(until.since(now())).await,
+            Action::Examine => {
+                let fault = examine_machine(self.args, self.messages, &mut self.warned).await;
+                return Ok(Event::Examined(fault));
+            }
+            // Nothing writes to the descriptor afterwards, so its number may be used again.
+            Action::CloseOutput => {
+                let _ = nix::unistd::close(nix::libc::STDOUT_FILENO);
+            }
+            Action::Pause(until) => self.pause(until).await?,
             Action::RecordEnd => self.record_end().await,
             Action::Release => {
                 if let Some(guard) = self.guard.take() {
@@ -224,6 +275,19 @@ impl Driver<'_> {
             Action::RunJob | Action::Exit(_) => {}
         }
         Ok(Event::Done)
+    }
+
+    /// Waits, unless the command turns out to wait for one of its own ancestors.
+    async fn pause(&mut self, until: Time) -> Result<(), Failure> {
+        if let Some(at) = self.compare_at.filter(|at| *at <= until) {
+            tokio::time::sleep(at.since(now())).await;
+            match Box::pin(self.nesting.check(self.client)).await {
+                Ok(()) => self.compare_at = None,
+                Err(failure) => drop(self.unanswered(failure)?),
+            }
+        }
+        tokio::time::sleep(until.since(now())).await;
+        Ok(())
     }
 
     async fn read(&mut self) -> Result<Event, Failure> {
@@ -321,12 +385,15 @@ impl Driver<'_> {
         }
     }
 
-    /// Warns of missed, late and close runs, and of a `--login` that has gone missing, as from one
-    /// machine's crontab or in a run by hand.
+    /// Reports a further attempt. Warns of missed, late and close runs, and of a `--login` that has
+    /// gone missing, as from one machine's crontab or in a run by hand.
     fn compare_with_earlier_runs(&self) {
         let Some(job) = &self.record else {
             return;
         };
+        if let Some(previous) = self.once.latest_run() {
+            say(self.messages.further_attempt(self.once.attempt(), previous));
+        }
         let at = SystemTime::now().into();
         for notice in self.tick.notices(job, at, self.args.again) {
             say(format_args!("{}", self.messages.warning(&notice)));
@@ -353,7 +420,24 @@ impl Driver<'_> {
     async fn conclude(&mut self, verdict: Verdict) -> Result<End, Failure> {
         let failure = match (verdict, self.finished.take()) {
             (_, Some(finished)) => return finished.end,
-            (Verdict::Served(run), None) => return self.served(&run),
+            (Verdict::Succeeded(run), None) => return Ok(self.skipped(&run)),
+            (Verdict::Failed(run), None) => {
+                let report = self.messages.served(&run, &host());
+                return Err(Failure::new(exit::NOT_ACQUIRED, report));
+            }
+            (Verdict::NextTick, None) => {
+                if let Some(run) = self.once.latest_run() {
+                    self.messages.overtaken(run)
+                } else {
+                    let Failure { code, message } = self.explain().await;
+                    Failure::new(code, format!("gave up at the next tick: {message}"))
+                }
+            }
+            (Verdict::Forgotten, None) => Failure::new(
+                exit::NOT_ACQUIRED,
+                "the run that this command has waited for has left the record, so its result is \
+                 unknown; check that run's output",
+            ),
             (Verdict::Unconfirmed, None) => Failure::new(
                 exit::UNREACHABLE,
                 "the cell did not confirm the record of this run, which may appear as lost; check \
@@ -368,25 +452,12 @@ impl Driver<'_> {
         Err(self.not_run(failure))
     }
 
-    fn served(&self, run: &Run) -> Result<End, Failure> {
-        let name = &self.args.name;
-        let inherits = |variable, value: &str| env::var(variable).is_ok_and(|it| it == value);
-        if inherits("LOCKD_LOCK", name.as_str()) && inherits("LOCKD_TOKEN", &run.token.to_string())
-        {
-            return Err(Failure::usage(format!(
-                "this command is inside the run of {name}, so its own job would never start: \
-                 remove one `lockd once`, or give this step another name"
-            )));
-        }
+    fn skipped(&self, success: &Run) -> End {
         let host = host();
-        let report = self.messages.served(run, &host);
-        if run.result.is_bad() {
-            return Err(Failure::new(exit::NOT_ACQUIRED, report));
+        if is_watched() || self.tick.is_apart_from(success, &host) {
+            say(self.messages.served(success, &host));
         }
-        if is_watched() || self.tick.is_apart_from(run, &host) {
-            say(format_args!("{report}"));
-        }
-        Ok(End::Code(0))
+        End::Code(0)
     }
 
     async fn explain(&self) -> Failure {

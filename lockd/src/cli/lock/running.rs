@@ -9,6 +9,7 @@ use lockd_client::{Client, ClientBuilder, GuardState, LockGuard, LostReason, Mod
 use lockd_runtime::durations;
 use lockd_runtime::logging::{self, Traced};
 
+use super::ancestors::Ancestors;
 use super::expiry::Expiry;
 use super::job::Job;
 use super::keeper::HowEnded;
@@ -33,8 +34,8 @@ pub(super) struct CommandArgs {
     /// may be repeated
     #[arg(long = "login", value_name = "VARIABLE")]
     pub(super) logins: Vec<String>,
-    /// Do not warn if the command succeeds without using its login, because it does not always
-    /// connect
+    /// Exit with 0, and not with 114, if the command succeeds without using its login, because it
+    /// does not always connect
     #[arg(long, requires = "logins")]
     login_optional: bool,
     /// The action to take on the command when the lock is being lost
@@ -110,6 +111,7 @@ pub(super) struct Prepared<'a> {
     pub(super) args: &'a CommandArgs,
     pub(super) logins: Logins,
     pub(super) terms: Terms,
+    pub(super) ancestors: Ancestors,
     /// Whether the lock must outlive a killed `lockd`, as for work behind `ssh` or `docker run`.
     pub(super) has_explicit_ttl: bool,
 }
@@ -123,7 +125,7 @@ pub(super) struct Finished {
 }
 
 impl Prepared<'_> {
-    /// Runs the command to its end, with these further variables, and warns of an unused login.
+    /// Runs the command to its end, with these further variables. An unused login is a failure.
     pub(super) async fn run(
         &self,
         guard: &LockGuard,
@@ -132,21 +134,22 @@ impl Prepared<'_> {
         signals: &mut Signals,
     ) -> Finished {
         let supervised = async {
-            let variables = [variables, self.logins.fenced(guard)?].concat();
+            let ancestors = vec![self.ancestors.variable_with(guard, self.terms)];
+            let variables = [variables, ancestors, self.logins.fenced(guard)?].concat();
             let mut job = Job::start(self.args.command.clone(), &variables)?;
             if !self.has_explicit_ttl && self.terms.on_lost != OnLost::Ignore {
                 job.expire_if_killed(Expiry::new(&self.args.config, client, guard));
             }
             supervise(&mut job, guard, self.terms, signals).await
         };
-        let (result, end) = match supervised.await {
+        let (result, mut end) = match supervised.await {
             Ok(outcome) => self.conclude(outcome, guard, client),
             Err(failure) => (RunResult::Failed(failure.code), Err(failure)),
         };
         let at = SystemTime::now();
         let login = self.login_use(guard, result).await;
         match (result, login) {
-            (RunResult::Succeeded, LoginUse::Unused) => self.logins.warn_unused(&held(guard)),
+            (RunResult::Succeeded, LoginUse::Unused) => end = Err(self.logins.unused(&held(guard))),
             (_, LoginUse::Used | LoginUse::NotGiven) => {}
             (RunResult::Failed(_), _) => self.logins.explain_password_file(guard),
             _ => {}

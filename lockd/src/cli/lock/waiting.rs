@@ -1,6 +1,5 @@
 //! Waits until the lock is granted or the user gives up, and names its holder meanwhile.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use lockd_client::protocol::client::LockDetail;
@@ -8,34 +7,43 @@ use lockd_client::protocol::{LockName, SessionId};
 use lockd_client::{AcquireError, Client, LockGuard};
 use lockd_runtime::logging::say;
 
+use super::ancestors::Nesting;
 use super::signals::{Sent, Signals};
 use crate::cli::end_pause::in_seconds;
+use crate::cli::exit::Failure;
 use crate::cli::reading::age_to_text;
 
 /// After waiting this long for a lock, `lockd lock` tells the user who holds it.
 pub(super) const TELL_AFTER: Duration = Duration::from_secs(1);
 
-/// The timeout for the query with which `--try` finds out who holds the lock.
-const HOLDER_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for finding out who holds a lock.
+pub(super) const HOLDER_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The outcome of waiting for a lock.
 pub(super) enum Waited {
     Granted(LockGuard),
     Refused(AcquireError),
     Interrupted(Sent),
+    /// An ancestor of this command holds the lock.
+    Nested(Failure),
 }
 
-/// Awaits an acquisition. After [`TELL_AFTER`], prints who holds one of the locks `names`.
+/// Awaits an acquisition. After [`TELL_AFTER`], prints who holds one of the locks `names`, or
+/// gives up if that is an ancestor.
 pub(super) async fn acquire(
     acquire: impl Future<Output = Result<LockGuard, AcquireError>>,
     names: &[LockName],
+    nesting: &Nesting<'_>,
     client: &Client,
     signals: &mut Signals,
 ) -> Waited {
-    let tell = std::pin::pin!(async {
-        tokio::time::sleep(TELL_AFTER).await;
+    let tell = Box::pin(async {
+        tokio::time::sleep(nesting.delay()).await;
+        if let Some(failure) = nesting.refusal(client).await {
+            return failure;
+        }
         tell_who_has_it(names, client).await;
-        std::future::pending::<Infallible>().await
+        std::future::pending().await
     });
     tokio::select! {
         result = acquire => match result {
@@ -43,7 +51,7 @@ pub(super) async fn acquire(
             Err(error) => Waited::Refused(error),
         },
         sent = signals.next_to_end() => Waited::Interrupted(sent),
-        never = tell => match never {},
+        failure = tell => Waited::Nested(failure),
     }
 }
 

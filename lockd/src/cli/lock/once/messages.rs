@@ -1,12 +1,13 @@
 //! The wording of the messages about a tick. No I/O.
 
 use jiff::tz::TimeZone;
-use lockd_client::core::once::{MISSED_MAX, Notice, Tick};
+use lockd_client::core::once::{FAULT_HEAD_START, Fault, MISSED_MAX, Notice, Tick, patience};
 use lockd_client::protocol::LockName;
 use lockd_client::protocol::client::runs::{Run, RunResult, Timestamp};
 
 use super::cron::instant;
-use crate::cli::exit::Failure;
+use crate::cli::exit::{self, Failure};
+use crate::cli::lock::doubts::Doubt;
 use crate::cli::reading::span_to_text;
 
 /// The number of missed times that a warning lists; it counts the others.
@@ -28,11 +29,6 @@ impl Messages<'_> {
 
     /// Explains to a command on `own_host` that `run` has served its tick.
     pub(super) fn served(&self, run: &Run, own_host: &str) -> String {
-        let state = match run.result {
-            RunResult::Running => "is in progress".to_owned(),
-            RunResult::Lost => "was lost".to_owned(),
-            result => format!("has {result}"),
-        };
         // Another machine's start may just be delayed, but one scheduler starts a tick only once.
         let is_second_start = run.host == own_host && self.tick.is_apart_from(run, own_host);
         let (tick, hint) = match self.zone {
@@ -48,12 +44,49 @@ impl Messages<'_> {
             None => (run.tick, ""),
         };
         format!(
-            "{} was not run again: its run for {} on {} {state}{hint}; to repeat it by hand, add \
+            "{} was not run again: its run for {} on {} {}{hint}; to repeat it by hand, add \
              --again",
             self.name,
             self.dates(&[tick]),
-            run.host
+            run.host,
+            state(run)
         )
+    }
+
+    /// Explains that the next tick has come, while `run` was this tick's latest.
+    pub(super) fn overtaken(&self, run: &Run) -> Failure {
+        let message = format!(
+            "the next tick has come, and this tick's run on {} {}; check `lockd runs`",
+            run.host,
+            state(run)
+        );
+        Failure::new(exit::NOT_ACQUIRED, message)
+    }
+
+    /// Explains why the job runs although `previous` had the same tick.
+    pub(super) fn further_attempt(&self, attempt: usize, previous: &Run) -> String {
+        format!(
+            "{} starts attempt {attempt} for {}, because its run on {} {}",
+            self.name,
+            self.dates(&[self.tick.scheduled()]),
+            previous.host,
+            state(previous)
+        )
+    }
+
+    pub(super) fn doubt(&self, Doubt { fault, text }: &Doubt) -> String {
+        let name = self.name;
+        match fault {
+            Fault::Local => format!(
+                "warning: {name} lets other machines go first, for up to {} once the lock is \
+                 free: {text}",
+                humantime::format_duration(FAULT_HEAD_START)
+            ),
+            Fault::Database => format!(
+                "warning: {name} waits for its database, for up to {}: {text}",
+                humantime::format_duration(patience(self.tick.every()))
+            ),
+        }
     }
 
     pub(super) fn warning(&self, notice: &Notice) -> String {
@@ -107,5 +140,17 @@ impl Messages<'_> {
             Some(zone) => format!("{dates} {zone}"),
             None => dates,
         }
+    }
+}
+
+/// Words a run's result as a predicate.
+fn state(run: &Run) -> String {
+    match run.result {
+        RunResult::Running => "is in progress".to_owned(),
+        RunResult::Lost => "was lost".to_owned(),
+        _ if run.left_login_unused() => {
+            "has done its work, but unfenced, without using its login".to_owned()
+        }
+        result => format!("has {result}"),
     }
 }
