@@ -8,12 +8,10 @@ use lockd_protocol::client::runs::{Run, RunResult};
 use lockd_session::once::{Action, Verdict};
 use paxos::sim::Violation;
 
-use crate::plan::{Fault, MILD_MAX, SECOND, TTL, patience};
+use crate::attempts;
+use crate::plan::{Fault, LONG_RUN, MILD_MAX, SECOND, TTL};
 use crate::process::{Exit, Process, Step};
 
-pub(crate) const AT_MOST_ONCE: &str = "no tick runs twice";
-pub(crate) const NO_SILENT_MISS: &str =
-    "a tick without a successful job has a bad result on record, or no command exits with 0";
 pub(crate) const NO_OWN_RIVAL: &str = "no command takes its own record for another command's run";
 pub(crate) const NO_FALSE_ALARM: &str = "a tick with at most one short fault gives no error";
 pub(crate) const HEALTHY_FIRST: &str =
@@ -39,6 +37,9 @@ pub(crate) enum Seen {
     FaultYieldedToBadRun,
     FaultYieldedAfterHeldLock,
     FaultRanInLastSeconds,
+    SucceededInAttempt(usize),
+    AttemptsUsedUp,
+    TookOverAfterAnHour,
 }
 
 impl Seen {
@@ -60,6 +61,10 @@ impl Seen {
                 Seen::FaultYieldedToBadRun,
                 Seen::FaultYieldedAfterHeldLock,
                 Seen::FaultRanInLastSeconds,
+                Seen::SucceededInAttempt(2),
+                Seen::SucceededInAttempt(3),
+                Seen::AttemptsUsedUp,
+                Seen::TookOverAfterAnHour,
             ])
     }
 }
@@ -99,11 +104,14 @@ impl Judge {
         processes: &[Process],
         runs: &BTreeMap<Token, Run>,
     ) -> Result<BTreeSet<Seen>, Violation> {
+        attempts::check_holders(processes)?;
         for process in processes {
             if recorded(process, runs).is_some_and(RunResult::is_bad) {
                 self.failed_hosts.insert(process.launch.host.name);
             }
-            if process.job.is_some() && process.launch.job_result.is_bad() {
+            if process.has_long_run()
+                || (process.job.is_some() && process.launch.job_result.is_bad())
+            {
                 let (time, is_mild) = (process.launch.at..exit(process).0, false);
                 self.disturbances.push(Disturbance { time, is_mild });
             }
@@ -128,19 +136,22 @@ impl Judge {
         commands: &[Process],
         runs: &BTreeMap<Token, Run>,
     ) -> Result<(), &'static str> {
-        let jobs = Vec::from_iter(commands.iter().filter_map(|it| it.job));
-        require(jobs.len() <= 1, AT_MOST_ONCE)?;
+        attempts::check_tick(commands, runs)?;
+        self.check_takeover(commands)?;
         let results = Vec::from_iter(commands.iter().filter_map(|it| recorded(it, runs)));
         let successes = commands.iter().filter(|it| exit(it).1.is_success()).count();
-        let is_reported = successes == 0 || results.iter().any(|it| it.is_bad());
-        require(
-            jobs == [RunResult::Succeeded] || is_reported,
-            NO_SILENT_MISS,
-        )?;
+        let is_used_up = results.len() == commands[0].launch.attempts.into();
+        self.note(
+            is_used_up && results.len() > 1 && successes == 0,
+            Seen::AttemptsUsedUp,
+        );
         self.check_faulty_hosts(commands)?;
         if let Some(calm) = self.calm(commands) {
             self.seen.insert(calm);
-            let is_clean = successes == commands.len() && results == [RunResult::Succeeded];
+            // A start that is late enough waits in vain, because the next tick comes first.
+            let overtaken = commands.iter().filter(|it| exit(it).1 == Exit::NextTick);
+            let is_clean = successes + overtaken.count() == commands.len()
+                && (successes == 0 || results == [RunResult::Succeeded]);
             require(is_clean, NO_FALSE_ALARM)?;
             if calm == Seen::UndisturbedTick {
                 self.check_order(commands)?;
@@ -157,6 +168,38 @@ impl Judge {
             Seen::ServedAcrossSkewedClocks,
         );
         Ok(())
+    }
+
+    /// Checks that a waiter follows a long run that was killed, unless another fault came between.
+    fn check_takeover(&mut self, commands: &[Process]) -> Result<(), &'static str> {
+        let is_killed = |it: &&Process| it.has_long_run() && exit(it).1 == Exit::Crashed;
+        let Some(killed) = commands.iter().find(is_killed) else {
+            return Ok(());
+        };
+        let (start, death) = (killed.launch.at, exit(killed).0);
+        let due = death + TTL.0 + 15 * SECOND;
+        let is_able = |it: &Process| {
+            let is_waiter = it.launch.at < death;
+            let is_other = it.launch.host.name != killed.launch.host.name;
+            is_waiter && is_other && it.launch.attempts > 1 && !it.launch.host.has_fault
+        };
+        let first = commands
+            .iter()
+            .map(|it| it.launch.at)
+            .min()
+            .unwrap_or(start);
+        let is_near = |it: &&Disturbance| it.time.start <= due && first <= it.time.end + 2 * TTL.0;
+        // The long run and its death are two disturbances.
+        if self.disturbances.iter().filter(is_near).count() > 2 || !commands.iter().any(is_able) {
+            return Ok(());
+        }
+        let has_followed = |it: &Process| {
+            it.held
+                .as_ref()
+                .is_some_and(|it| (death..=due).contains(&it.start))
+        };
+        self.note(death >= start + LONG_RUN, Seen::TookOverAfterAnHour);
+        require(commands.iter().any(has_followed), attempts::TAKES_OVER)
     }
 
     /// Checks which hosts of an undisturbed tick have let the others go first.
@@ -176,32 +219,35 @@ impl Judge {
         let able = commands.iter().filter(|it| !self.is_handicapped(it));
         let (faulty, healthy): (Vec<_>, Vec<_>) = able.partition(|it| it.launch.host.has_fault);
         for command in faulty {
-            let last_seconds = command.launch.at + patience(command.launch.every.0) - 10 * SECOND;
-            let last_attempts = command
-                .attempts
+            // After another run, a command's head start and patience do not count from its start.
+            let is_first = command.once.latest_run().is_none();
+            let last_seconds = command.launch.deadline().saturating_sub(10 * SECOND);
+            let last_tries = command
+                .tries
                 .iter()
                 .filter(|at| **at >= last_seconds)
                 .count();
-            // A pause between two attempts takes up to a second.
+            // A pause between two tries takes up to a second.
+            let seconds = (command.launch.deadline() - command.launch.at).min(10 * SECOND) / SECOND;
             require(
-                exit(command).1 != Exit::GaveUp || last_attempts >= 9,
+                !is_first || !has_given_up(command) || last_tries as u64 + 1 >= seconds,
                 COMPETES_IN_TIME,
             )?;
-            let has_run = command.job.is_some();
+            let has_run = is_first && command.job.is_some();
             self.note(has_run, Seen::RanDespiteFault);
-            self.note(has_run && last_attempts > 0, Seen::FaultRanInLastSeconds);
+            self.note(has_run && last_tries > 0, Seen::FaultRanInLastSeconds);
             for rival in &healthy {
                 let margin = if has_waited(rival) { 9 } else { 19 } * SECOND;
                 // A host whose clock is far ahead may have given up before the lock was free.
-                let has_left = exit(rival).1 == Exit::GaveUp
-                    && rival.launch.at + 9 * SECOND < command.launch.at;
+                let has_left = has_given_up(rival)
+                    && rival.launch.deadline() + 9 * SECOND < command.launch.deadline();
                 if rival.launch.at >= command.launch.at + margin || has_left {
                     continue;
                 }
-                require(!has_run || last_attempts > 0, HEALTHY_FIRST)?;
+                require(!has_run || last_tries > 0, HEALTHY_FIRST)?;
                 if rival.job.is_some() && command.launch.at <= rival.launch.at {
                     self.note(has_waited(rival), Seen::FaultYieldedToBadRun);
-                    let is_delayed = rival.attempts.last() > Some(&(rival.launch.at + 20 * SECOND));
+                    let is_delayed = rival.tries.last() > Some(&(rival.launch.at + 20 * SECOND));
                     self.note(is_delayed, Seen::FaultYieldedAfterHeldLock);
                 }
             }
@@ -220,11 +266,17 @@ impl Judge {
         recorded: Option<RunResult>,
     ) -> Result<(), &'static str> {
         self.seen.insert(Seen::Exit(exit(command).1));
-        if let Action::Exit(Verdict::Served(run)) = command.once.action() {
+        if let Action::Exit(Verdict::Succeeded(run) | Verdict::Failed(run)) = command.once.action()
+        {
             require(!command.tokens.contains(&run.token), NO_OWN_RIVAL)?;
-            self.note(run.tick != command.once.tick(), Seen::ServedByOtherMinute);
+            self.note(
+                run.tick != command.launch.place().recorded(),
+                Seen::ServedByOtherMinute,
+            );
         }
         if let Some(result) = recorded {
+            let attempt = Seen::SucceededInAttempt(command.once.attempt());
+            self.note(result == RunResult::Succeeded, attempt);
             self.seen.insert(Seen::Recorded(result.name()));
             self.note(command.job.is_none(), Seen::RecordedButNeverStarted);
             let has_retried = command.tokens.first() != command.tokens.last();
@@ -259,15 +311,19 @@ fn has_waited(command: &Process) -> bool {
     command.steps.starts_with(&[Step::Read, Step::Pause])
 }
 
-fn exit(command: &Process) -> (u64, Exit) {
+fn has_given_up(command: &Process) -> bool {
+    matches!(exit(command).1, Exit::GaveUp | Exit::NextTick)
+}
+
+pub(crate) fn exit(command: &Process) -> (u64, Exit) {
     command.exit.expect("every command ends")
 }
 
-fn recorded(command: &Process, runs: &BTreeMap<Token, Run>) -> Option<RunResult> {
+pub(crate) fn recorded(command: &Process, runs: &BTreeMap<Token, Run>) -> Option<RunResult> {
     let run = command.tokens.iter().find_map(|token| runs.get(token));
     run.map(|run| run.result)
 }
 
-fn require(holds: bool, invariant: &'static str) -> Result<(), &'static str> {
+pub(crate) fn require(holds: bool, invariant: &'static str) -> Result<(), &'static str> {
     holds.then_some(()).ok_or(invariant)
 }

@@ -6,11 +6,13 @@
 //!
 //! All times are in milliseconds.
 
+mod attempts;
 mod cell;
 mod judge;
 mod plan;
 mod process;
 mod rule;
+mod waiting;
 mod world;
 
 use std::collections::BTreeSet;
@@ -47,7 +49,7 @@ impl Simulation for Options {
 }
 
 #[test]
-fn no_tick_runs_twice_or_is_missed_in_silence() {
+fn no_tick_runs_too_often_or_is_missed_in_silence() {
     let mut seen = BTreeSet::new();
     for seed in 0..SEEDS {
         let report = run(Options { seed, bug: None });
@@ -60,17 +62,23 @@ fn no_tick_runs_twice_or_is_missed_in_silence() {
 #[test]
 fn planted_bugs_of_once_are_found() {
     for (bug, invariant) in [
-        (Bug::NoSecondRead, judge::AT_MOST_ONCE),
-        (Bug::OnlyLatestRunServes, judge::AT_MOST_ONCE),
-        (Bug::RunsWithoutRecord, judge::AT_MOST_ONCE),
-        (Bug::NeverGivesUp, judge::AT_MOST_ONCE),
-        (Bug::HeldLockServes, judge::NO_SILENT_MISS),
+        (Bug::NoSecondRead, attempts::AT_MOST_N),
+        (Bug::OnlyLatestRunServes, attempts::AT_MOST_N),
+        (Bug::RunsWithoutRecord, attempts::AT_MOST_N),
+        (Bug::NeverGivesUp, attempts::AT_MOST_N),
+        (Bug::AllowsAnExtraAttempt, attempts::AT_MOST_N),
+        (Bug::ReleasesBeforeJob, attempts::ONE_HOLDER),
+        (Bug::TakesSuccessForLoss, attempts::NONE_AFTER_SUCCESS),
+        (Bug::HeldLockServes, attempts::ZERO_AFTER_SUCCESS),
+        (Bug::TakesRunningForSuccess, attempts::ZERO_AFTER_SUCCESS),
+        (Bug::NeverGivesUp, attempts::NONE_AFTER_NEXT_TICK),
+        (Bug::KeepsFirstPatience, attempts::TAKES_OVER),
         (Bug::RetriesUnansweredRecord, judge::NO_OWN_RIVAL),
         (Bug::AbandonsEndRecord, judge::NO_FALSE_ALARM),
         (Bug::IgnoresLocalFault, judge::HEALTHY_FIRST),
         (Bug::NeverWatchesLock, judge::HEALTHY_FIRST),
         (Bug::HostsShareOneName, judge::HEALTHY_AT_ONCE),
-        (Bug::IgnoresCalendar, judge::AT_MOST_ONCE),
+        (Bug::IgnoresCalendar, attempts::AT_MOST_N),
     ] {
         let bug = Some(bug);
         let finds = |&seed: &u64| {

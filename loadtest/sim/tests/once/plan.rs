@@ -19,6 +19,9 @@ pub(crate) const TICKS: u64 = 16;
 /// The longest fault that must cause no error.
 pub(crate) const MILD_MAX: u64 = 20 * SECOND;
 
+/// The time after its start at which a long run is killed.
+pub(crate) const LONG_RUN: u64 = 61 * MINUTE;
+
 /// A fault, which strikes during one step of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
@@ -80,10 +83,16 @@ pub(crate) struct Host {
 pub(crate) struct Plan {
     pub(crate) every: u64,
     pub(crate) hosts: [Host; 3],
+    /// The value of `--attempts` on the hosts that have a calendar.
+    pub(crate) attempts: u8,
+    /// The tick whose first run is killed after [`LONG_RUN`].
+    pub(crate) long_tick: Option<u64>,
     /// The bound on a command's lateness, by its host's clock.
     pub(crate) lateness: u64,
-    /// The probability of a fault at each step, and of a job that fails or overruns.
+    /// The probability of a fault at each step.
     pub(crate) faults_per_mille: u64,
+    /// The probability of a job that fails or overruns.
+    pub(crate) failures_per_mille: u64,
     /// The probability that a deploy takes the lock around a tick.
     pub(crate) deploys_per_mille: u64,
     /// The time until which the cell refuses its first record, because a node is away.
@@ -107,11 +116,17 @@ impl Plan {
             true => every - (every / 12).min(30 * SECOND),
             false => tolerated * MINUTE,
         });
+        let faults_per_mille = dice.pick(&[0, 10, 30, 100]);
+        // Many attempts would push a slow clock's tick out of the record of ten runs.
+        let is_flaky = skew < every && dice.per_mille(200);
         Plan {
             every,
             hosts,
+            attempts: dice.pick(&[1, 2, 2, 3]),
+            long_tick: (every > 2 * LONG_RUN).then(|| dice.below(TICKS)),
             lateness: dice.pick(&[0, 100, tolerated.min().unwrap_or_default()]),
-            faults_per_mille: dice.pick(&[0, 10, 30, 100]),
+            faults_per_mille,
+            failures_per_mille: if is_flaky { 500 } else { faults_per_mille },
             unready_until: dice.pick(&[0, 0, 0, 10 * SECOND]),
             deploys_per_mille: dice.pick(&[0, 0, 300]),
         }

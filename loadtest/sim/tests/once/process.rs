@@ -1,16 +1,17 @@
 //! One `lockd once` command: carries out the actions of the real [`Once`] through a real session.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lockd_protocol::client::runs::{Job, JobChange, LoginUse, RunResult, Schedule, Timestamp};
 use lockd_protocol::client::{About, ClientFrame, Operation, Outcome, Wait};
 use lockd_protocol::{Millis, Nonce, Sequence, Token};
-use lockd_session::once::{Action, Event, Machine, Once, Tick, Verdict};
+use lockd_session::once::{Action, Event, Fault, Once, Tick, Verdict};
 use lockd_session::{Input, Output, RequestId, SessionCore, SessionOptions, Time};
 
 use crate::cell::{acquire, lock};
-use crate::plan::{Host, MINUTE, Multiples, SECOND, TTL};
+use crate::plan::{Host, LONG_RUN, MINUTE, Multiples, SECOND, TTL, patience};
 
 /// The time after which a read or an attempt at the lock counts as unanswered.
 const REQUEST_TIMEOUT: u64 = 10 * SECOND;
@@ -31,6 +32,11 @@ pub(crate) enum Bug {
     NeverWatchesLock,
     HostsShareOneName,
     IgnoresCalendar,
+    AllowsAnExtraAttempt,
+    ReleasesBeforeJob,
+    TakesSuccessForLoss,
+    TakesRunningForSuccess,
+    KeepsFirstPatience,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +44,7 @@ pub(crate) enum Step {
     Read,
     Acquire,
     Pause,
+    AwaitRun,
     SecondRead,
     RecordStart,
     RunJob,
@@ -46,10 +53,11 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    pub(crate) const ALL: [Step; 8] = [
+    pub(crate) const ALL: [Step; 9] = [
         Step::Read,
         Step::Acquire,
         Step::Pause,
+        Step::AwaitRun,
         Step::SecondRead,
         Step::RecordStart,
         Step::RunJob,
@@ -65,17 +73,21 @@ pub(crate) enum Exit {
     ServedWell,
     ServedBadly,
     GaveUp,
+    NextTick,
+    Forgotten,
     Unconfirmed,
     Crashed,
 }
 
 impl Exit {
-    pub(crate) const ALL: [Exit; 7] = [
+    pub(crate) const ALL: [Exit; 9] = [
         Exit::RanWell,
         Exit::RanBadly,
         Exit::ServedWell,
         Exit::ServedBadly,
         Exit::GaveUp,
+        Exit::NextTick,
+        Exit::Forgotten,
         Exit::Unconfirmed,
         Exit::Crashed,
     ];
@@ -112,6 +124,9 @@ pub(crate) struct Launch {
     pub(crate) tick: u64,
     pub(crate) at: u64,
     pub(crate) host: Host,
+    pub(crate) attempts: u8,
+    /// Whether the tick's first run outlasts [`LONG_RUN`].
+    pub(crate) is_long: bool,
     pub(crate) job_length: u64,
     pub(crate) job_result: RunResult,
     pub(crate) bug: Option<Bug>,
@@ -123,7 +138,7 @@ impl Launch {
         Timestamp(self.every.0 + now - self.host.clock_behind)
     }
 
-    fn place(&self) -> Tick {
+    pub(crate) fn place(&self) -> Tick {
         let started = self.wall(self.at);
         if !self.host.has_calendar || self.bug == Some(Bug::IgnoresCalendar) {
             return Tick::by_interval(started, Schedule::regular(self.every));
@@ -132,14 +147,35 @@ impl Launch {
         Tick::by_calendar(started, calendar, Millis(10 * MINUTE)).expect("multiples never end")
     }
 
-    fn machine(&self) -> Machine {
-        Machine {
-            host: match self.bug {
-                Some(Bug::HostsShareOneName) => String::new(),
-                _ => self.host.name.to_owned(),
-            },
-            has_fault: self.host.has_fault && self.bug != Some(Bug::IgnoresLocalFault),
+    /// Returns the true time at which the host's clock shows the next tick. Without a calendar, a
+    /// command counts from the minute of its start.
+    pub(crate) fn next_tick(&self) -> u64 {
+        let due = self.tick * self.every.0 + self.host.clock_behind;
+        let late_minutes = match self.host.has_calendar {
+            true => 0,
+            false => (self.at - due) / MINUTE,
+        };
+        due + late_minutes * MINUTE + self.every.0
+    }
+
+    /// Returns the time at which a command gives up if it sees no run of its tick.
+    pub(crate) fn deadline(&self) -> u64 {
+        let end = self.at + patience(self.every.0);
+        match self.attempts {
+            1 => end,
+            _ => end.min(self.next_tick()),
         }
+    }
+
+    fn host_name(&self) -> String {
+        match self.bug {
+            Some(Bug::HostsShareOneName) => String::new(),
+            _ => self.host.name.to_owned(),
+        }
+    }
+
+    fn fault(&self) -> Option<Fault> {
+        (self.host.has_fault && self.bug != Some(Bug::IgnoresLocalFault)).then_some(Fault::Local)
     }
 }
 
@@ -153,8 +189,13 @@ pub(crate) struct Process {
     action_ends: Option<u64>,
     /// The true result of the job, from its start on.
     pub(crate) job: Option<RunResult>,
+    /// The time from the job's start to the last moment at which it worked under a valid lease.
+    pub(crate) held: Option<Range<u64>>,
+    /// The time at which the job has ended by itself.
+    pub(crate) job_end: Option<u64>,
+    pub(crate) is_output_closed: bool,
     /// The times at which this command has tried the lock.
-    pub(crate) attempts: Vec<u64>,
+    pub(crate) tries: Vec<u64>,
     /// The tokens under which this command has tried to record a run.
     pub(crate) tokens: Vec<Token>,
     pub(crate) exit: Option<(u64, Exit)>,
@@ -170,7 +211,9 @@ impl Process {
             _ => time(launch.at),
         };
         let mut once = Once::for_tick(start, launch.place(), false, launch.seed);
-        once.yield_if_doubtful(launch.machine());
+        once.yield_if_doubtful(launch.host_name());
+        let extra = launch.bug == Some(Bug::AllowsAnExtraAttempt);
+        once.allow_attempts(launch.attempts + u8::from(extra));
         Process {
             launch,
             once,
@@ -179,7 +222,10 @@ impl Process {
             action: 0,
             action_ends: None,
             job: None,
-            attempts: Vec::new(),
+            held: None,
+            job_end: None,
+            is_output_closed: false,
+            tries: Vec::new(),
             tokens: Vec::new(),
             exit: None,
             steps: Vec::new(),
@@ -196,7 +242,17 @@ impl Process {
             .min()
     }
 
+    pub(crate) fn has_long_run(&self) -> bool {
+        self.launch.is_long && self.job.is_some() && self.once.attempt() == 1
+    }
+
     pub(crate) fn wake(&mut self, now: u64, wake: Wake) {
+        let lease_end = self.session.as_ref().and_then(SessionCore::lease_end);
+        if let Some(held) = &mut self.held
+            && *self.once.action() == Action::RunJob
+        {
+            held.end = held.end.max(now.min(lease_end.map_or(0, millis)));
+        }
         let own = self.session.as_ref().map(SessionCore::nonce);
         match wake {
             Wake::Start => self.begin(now),
@@ -257,7 +313,7 @@ impl Process {
         let event = match self.once.action() {
             Action::Pause(_) => Event::Done,
             Action::RunJob => {
-                self.job = Some(self.launch.job_result);
+                (self.job, self.job_end) = (Some(self.launch.job_result), Some(now));
                 Event::Done
             }
             _ => {
@@ -283,6 +339,17 @@ impl Process {
             (Some(Bug::HeldLockServes), Action::Acquire, Event::Declined) => {
                 self.exit = Some((now, Exit::ServedWell));
             }
+            (Some(Bug::TakesSuccessForLoss), _, Event::Read(Some(job))) => {
+                misread(job, RunResult::Succeeded, RunResult::Lost);
+            }
+            (Some(Bug::TakesRunningForSuccess), _, Event::Read(Some(job))) => {
+                misread(job, RunResult::Running, RunResult::Succeeded);
+            }
+            (Some(Bug::KeepsFirstPatience), Action::Pause(_), _)
+                if now > self.launch.deadline() + SECOND =>
+            {
+                self.exit = Some((now, Exit::GaveUp));
+            }
             _ => {}
         }
         self.once.handle(time(now), event);
@@ -297,13 +364,21 @@ impl Process {
                 let step = self.grant.map_or(Step::Read, |_| Step::SecondRead);
                 (step, Some(now + REQUEST_TIMEOUT))
             }
+            Action::Examine => return self.finish(now, Event::Examined(self.launch.fault())),
+            Action::CloseOutput => {
+                self.is_output_closed = true;
+                return self.finish(now, Event::Done);
+            }
             Action::Acquire => {
-                self.attempts.push(now);
+                self.tries.push(now);
                 self.ensure_session(now);
                 self.submit(now, acquire(Wait::Try));
                 (Step::Acquire, Some(now + REQUEST_TIMEOUT))
             }
-            Action::Pause(until) => (Step::Pause, Some(millis(until))),
+            Action::Pause(until) => {
+                let step = self.once.awaited().map_or(Step::Pause, |_| Step::AwaitRun);
+                (step, Some(millis(until)))
+            }
             Action::RecordStart => {
                 self.tell_session(now, Input::Tick);
                 if !self.session.as_ref().is_some_and(SessionCore::is_usable) {
@@ -312,10 +387,7 @@ impl Process {
                 self.record(now);
                 (Step::RecordStart, None)
             }
-            Action::RunJob => {
-                self.job = Some(RunResult::Running);
-                (Step::RunJob, Some(now + self.launch.job_length))
-            }
+            Action::RunJob => (Step::RunJob, Some(now + self.start_job(now))),
             Action::RecordEnd => {
                 self.record(now);
                 (Step::RecordEnd, self.farewell_ends(now))
@@ -337,6 +409,19 @@ impl Process {
         }
     }
 
+    /// Starts the job, and returns its length.
+    fn start_job(&mut self, now: u64) -> u64 {
+        (self.job, self.held) = (Some(RunResult::Running), Some(now..now));
+        if self.launch.bug == Some(Bug::ReleasesBeforeJob) {
+            let (acquire, _) = self.grant.expect("only a holder runs the job");
+            self.tell_session(now, Input::Release { acquire, waiter: 0 });
+        }
+        match self.has_long_run() {
+            true => 2 * LONG_RUN,
+            false => self.launch.job_length,
+        }
+    }
+
     fn farewell_ends(&self, now: u64) -> Option<u64> {
         (self.launch.bug == Some(Bug::AbandonsEndRecord)).then_some(now + 3 * SECOND)
     }
@@ -345,8 +430,10 @@ impl Process {
         match verdict {
             Verdict::Ran if self.job == Some(RunResult::Succeeded) => Exit::RanWell,
             Verdict::Ran => Exit::RanBadly,
-            Verdict::Served(run) if run.result.is_bad() => Exit::ServedBadly,
-            Verdict::Served(_) => Exit::ServedWell,
+            Verdict::Failed(_) => Exit::ServedBadly,
+            Verdict::Succeeded(_) => Exit::ServedWell,
+            Verdict::NextTick => Exit::NextTick,
+            Verdict::Forgotten => Exit::Forgotten,
             Verdict::GaveUp => Exit::GaveUp,
             Verdict::Unconfirmed => Exit::Unconfirmed,
         }
@@ -362,7 +449,7 @@ impl Process {
                 token,
                 schedule: self.launch.place().schedule(at),
                 tick: self.once.tick(),
-                host: self.launch.machine().host,
+                host: self.launch.host_name(),
                 at,
                 has_login: false,
             },
@@ -407,6 +494,12 @@ impl Process {
             session.handle(time(now), input);
         }
     }
+}
+
+fn misread(job: &mut Job, real: RunResult, read: RunResult) {
+    let runs = job.runs.iter_mut().chain(&mut job.last_success);
+    runs.filter(|run| run.result == real)
+        .for_each(|run| run.result = read);
 }
 
 fn time(millis: u64) -> Time {

@@ -5,19 +5,19 @@ use std::ops::Range;
 use lockd_protocol::client::runs::{Job, LoginUse, Run, RunResult, Schedule, Timestamp};
 use lockd_protocol::{Millis, Token};
 use lockd_session::Time;
-use lockd_session::once::{Action, Event, Machine, Once, Verdict};
+use lockd_session::once::{Action, Event, Fault, Once, Verdict};
 
 use crate::cell::lock;
 use crate::plan::MINUTE;
 
-const DAY: u64 = 24 * 60 * MINUTE;
+pub(crate) const DAY: u64 = 24 * 60 * MINUTE;
 
 /// The tick of the remembered run.
 const NOON: u64 = DAY / 2;
 
 const START: Time = Time::from_micros(0);
 
-fn run(tick: u64, result: RunResult) -> Run {
+pub(crate) fn run(tick: u64, result: RunResult) -> Run {
     Run {
         tick: Timestamp(tick),
         host: String::new(),
@@ -30,7 +30,7 @@ fn run(tick: u64, result: RunResult) -> Run {
     }
 }
 
-fn record(runs: Vec<Run>, last_success: Option<Run>) -> Event {
+pub(crate) fn record(runs: Vec<Run>, last_success: Option<Run>) -> Event {
     let (name, schedule) = (lock(), Schedule::regular(Millis(DAY)));
     Event::Read(Some(Box::new(Job {
         name,
@@ -66,9 +66,11 @@ fn a_run_serves_ticks_below_half_the_interval_and_up_to_ten_minutes_away() {
         let served = NOON - minutes * MINUTE..NOON + (minutes + 1) * MINUTE;
         for wall in [served.start - 1, served.start, served.end - 1, served.end] {
             for result in [RunResult::Running, RunResult::Succeeded, RunResult::Lost] {
-                let expected = match served.contains(&wall) {
-                    true => Action::Exit(Verdict::Served(run(NOON, result))),
-                    false => Action::Acquire,
+                let expected = match result {
+                    _ if !served.contains(&wall) => Action::Acquire,
+                    RunResult::Running => Action::CloseOutput,
+                    RunResult::Lost => Action::Exit(Verdict::Failed(run(NOON, result))),
+                    _ => Action::Exit(Verdict::Succeeded(run(NOON, result))),
                 };
                 let read = record(vec![run(NOON, result)], None);
                 let action = after(&mut once(wall, every, false), read);
@@ -86,12 +88,12 @@ fn the_latest_remembered_run_of_a_tick_decides() {
     );
     let other = || run(u64::MAX, RunResult::Lost);
     for (runs, expected) in [
-        (vec![good(), bad()], good()),
-        (vec![other(), bad(), good()], bad()),
-        (vec![other()], good()),
+        (vec![good(), bad()], Verdict::Succeeded(good())),
+        (vec![other(), bad(), good()], Verdict::Failed(bad())),
+        (vec![other()], Verdict::Succeeded(good())),
     ] {
         let action = after(&mut once(NOON, DAY, false), record(runs, Some(good())));
-        assert_eq!(action, Action::Exit(Verdict::Served(expected)));
+        assert_eq!(action, Action::Exit(expected));
     }
 }
 
@@ -132,14 +134,21 @@ fn a_command_gives_up_after_its_interval_or_five_minutes() {
 /// Returns the second at which a minutely command first tries the lock.
 fn competes_at(has_fault: bool, first_read_s: u64, reads: [Event; 2]) -> u64 {
     let (mut once, host) = (once(NOON, MINUTE, false), String::new());
-    once.yield_if_doubtful(Machine { host, has_fault });
+    once.yield_if_doubtful(host);
     let [first, later] = reads;
     let mut now = Time::from_micros(first_read_s * 1_000_000);
     once.handle(now, first);
-    while let Action::Pause(until) = *once.action() {
-        now = until;
-        once.handle(now, Event::Done);
-        once.handle(now, later.clone());
+    loop {
+        let event = match *once.action() {
+            Action::Pause(until) => {
+                now = until;
+                Event::Done
+            }
+            Action::Examine => Event::Examined(has_fault.then_some(Fault::Local)),
+            Action::Read => later.clone(),
+            _ => break,
+        };
+        once.handle(now, event);
     }
     assert_eq!(*once.action(), Action::Acquire);
     now.as_micros().div_ceil(1_000_000)
@@ -156,8 +165,8 @@ fn a_faulty_machine_waits_twenty_seconds_but_keeps_time_to_compete() {
 
 /// Returns the seconds in which a faulty machine's minutely command gets the lock, up to its run.
 fn grants_beside(held_s: &Range<u64>, may_read_lock: bool) -> Vec<u64> {
-    let (mut once, host, has_fault) = (once(NOON, MINUTE, false), String::new(), true);
-    once.yield_if_doubtful(Machine { host, has_fault });
+    let mut once = once(NOON, MINUTE, false);
+    once.yield_if_doubtful(String::new());
     let (mut now, mut grants, mut is_holder) = (START, Vec::new(), false);
     loop {
         let second = now.as_micros() / 1_000_000;
@@ -169,6 +178,7 @@ fn grants_beside(held_s: &Range<u64>, may_read_lock: bool) -> Vec<u64> {
                 }
                 event = Event::Read(None);
             }
+            Action::Examine => event = Event::Examined(Some(Fault::Local)),
             Action::Acquire if held_s.contains(&second) => event = Event::Declined,
             Action::Acquire => {
                 grants.push(second);
@@ -226,13 +236,11 @@ fn only_a_machines_own_latest_run_makes_it_doubtful() {
 
 #[test]
 fn a_run_that_fails_after_the_first_read_delays_nobody() {
-    let (once, host, has_fault) = (&mut once(NOON, DAY, false), String::new(), false);
-    once.yield_if_doubtful(Machine { host, has_fault });
+    let once = &mut once(NOON, DAY, false);
+    once.yield_if_doubtful(String::new());
     for result in [RunResult::Running, RunResult::TimedOut] {
-        assert_eq!(
-            after(once, record(vec![run(0, result)], None)),
-            Action::Acquire
-        );
+        after(once, record(vec![run(0, result)], None));
+        assert_eq!(after(once, Event::Examined(None)), Action::Acquire);
         after(once, Event::Declined);
         after(once, Event::Done);
     }

@@ -9,7 +9,7 @@ use paxos::sim::{Dice, Queue, Story, Violation};
 use crate::Options;
 use crate::cell::Cell;
 use crate::judge::{Judge, Seen};
-use crate::plan::{Fault, Host, MINUTE, Plan, SECOND, TICKS};
+use crate::plan::{Fault, Host, LONG_RUN, MINUTE, Plan, SECOND, TICKS};
 use crate::process::{Bug, Exit, Launch, Process, Request, Step, Wake};
 
 /// Bounds a seed whose commands never end.
@@ -108,7 +108,7 @@ impl World {
             (usual, RunResult::Failed(1)),
             (3 * MINUTE, RunResult::TimedOut),
         ];
-        let (job_length, job_result) = match dice.per_mille(plan.faults_per_mille) {
+        let (job_length, job_result) = match dice.per_mille(plan.failures_per_mille) {
             true => dice.pick(&bad),
             false => (usual, RunResult::Succeeded),
         };
@@ -119,6 +119,8 @@ impl World {
             tick,
             at,
             host,
+            attempts: if host.has_calendar { plan.attempts } else { 1 },
+            is_long: plan.long_tick == Some(tick),
             job_length,
             job_result,
             bug,
@@ -163,6 +165,9 @@ impl World {
         for &step in &process.steps[known_steps..] {
             let line = || format!("command {id} of tick {}: {step:?}", process.launch.tick);
             self.story.landmark(now * 1_000, line);
+            if step == Step::RunJob && process.has_long_run() {
+                push(now + LONG_RUN, Event::Fault(Fault::Crash, step));
+            }
             if self.dice.per_mille(self.plan.faults_per_mille) {
                 // The fault strikes before or after the step's request has reached the cell.
                 let at = now + self.dice.pick(&[0, link.latency + 1]);
