@@ -96,7 +96,7 @@ async fn troubled_jobs_fire_their_alerts_through_an_outage_and_a_good_run() {
         ("healthy", good.as_str(), 0),
         ("hung --at-most 1s", "sleep 1h", 115),
         ("failed", "exit 3", 3),
-        ("unfenced", &format!("URL={direct}; {good}"), 0),
+        ("unfenced", &format!("URL={direct}; {good}"), 114),
     ] {
         let output = site.lockd(&once(flags), script).output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{output:?}");

@@ -58,13 +58,17 @@ async fn a_machine_with_a_frozen_or_stopped_gateway_leaves_the_tick_to_a_healthy
 }
 
 #[tokio::test]
-async fn a_gateway_without_metrics_reports_the_outage_of_its_database() {
+async fn a_job_waits_while_its_gateway_reports_the_outage_of_its_database() {
     let mut site = Site::new(Bed::on(Arc::new(start_server())).await);
     let gateway = site.healthy_gateway(&site.configure(LISTEN, "")).await;
     Arc::get_mut(&mut site.bed.server).unwrap().stop();
     site.until_says(gateway.address, "its database is unavailable")
         .await;
+    let mut waiting = site.once("nightly", gateway.address);
+    let line = waiting.read_line(PATIENCE).unwrap();
+    assert!(line.contains("nightly waits for its database"), "{line}");
     Arc::get_mut(&mut site.bed.server).unwrap().run().unwrap();
+    assert_eq!(waiting.read_line(PATIENCE).unwrap(), RAN);
     site.until_says(gateway.address, RAN).await;
 }
 

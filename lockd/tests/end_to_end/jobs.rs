@@ -1,7 +1,9 @@
 //! Commands that run under `lockd lock` and `lockd once`.
 
+mod attempts;
 mod lock;
 pub(crate) mod manual;
+mod nesting;
 mod once;
 mod outages;
 mod processes;

@@ -77,8 +77,9 @@ impl Trial {
         let missed = unlocked.map(|it| it.unfenced).sum::<u64>();
         let (code, said) = self.run(&format!(
             "LOGIN=$FENCED OTHER_LOGIN=$FENCED gateway drill job --timeout 5m -- \
-             lockd lock other --ttl 4s --on-lost ignore --wait 1m --login OTHER_LOGIN -- sh -c \
-             'export OTHER=$LOCKD_TICKET; exec {LOCK} --login LOGIN -- {job}'"
+             lockd lock other --ttl 4s --on-lost ignore --wait 1m --login OTHER_LOGIN \
+             --login-optional -- sh -c \
+             'export OTHER=$LOCKD_TICKET; exec {LOCK} --login LOGIN --login-optional -- {job}'"
         ));
         let findings = said.lines().filter_map(|line| {
             let (label, line) = line.strip_prefix("drill: ")?.split_once(": ")?;

@@ -187,7 +187,7 @@ fn a_line_with_once_is_drilled_unchanged() {
     // A served step under another name must not hide its write.
     let step = once("step", unfenced);
     std::fs::write(trial.directory.path().join("step.sh"), &step).unwrap();
-    trial.expect(&step, 0, "INSERT");
+    trial.expect(&step, 114, "INSERT");
     trial.expect(&drill(&format!("{fenced} && sh step.sh")), 1, finding);
 
     // Neither a killed command nor an interrupted drill leaves the lock held.

@@ -137,8 +137,8 @@ impl Nesting<'_> {
         let mut grants = self.grants.clone();
         grants.retain(|grant| grant.lock == *name);
         if !grants.is_empty() {
-            let sessions = holders(name, client).await;
-            grants.retain(|grant| sessions.contains(&grant.session));
+            let holders = holders(name, client).await;
+            grants.retain(|grant| holders.iter().any(|holder| holder.has(grant)));
         }
         grants
     }
@@ -169,19 +169,37 @@ fn obstacle<'a>(mode: Mode, live: &[&'a Grant]) -> Option<&'a Grant> {
     live.rfind(|grant| grant.mode != mode || !has_room)
 }
 
-/// Returns the sessions that hold a lock. Retries until the cell answers.
-async fn holders(name: &LockName, client: &Client) -> Vec<SessionId> {
+/// A current holder of a lock.
+struct Holder {
+    session: SessionId,
+    /// Absent if the identity may not read the lock.
+    token: Option<Token>,
+}
+
+impl Holder {
+    /// Compares the token too, because the ancestor may use another cell with the same session ids.
+    fn has(&self, grant: &Grant) -> bool {
+        self.session == grant.session && self.token.is_none_or(|token| token == grant.token)
+    }
+}
+
+/// Returns the holders of a lock. Retries until the cell answers.
+async fn holders(name: &LockName, client: &Client) -> Vec<Holder> {
     loop {
         match client.who(name).await {
             Ok(detail) => {
                 let holders = detail.into_iter().flat_map(|detail| detail.holders);
-                return holders.map(|holder| holder.session).collect();
+                return Vec::from_iter(holders.map(|it| Holder {
+                    session: it.session,
+                    token: Some(it.token),
+                }));
             }
             // An identity may take a lock that it may not read. A try then names the oldest holder.
             Err(QueryError::Refused(refusal)) if !refusal.is_momentary() => {
                 match Box::pin(client.lock(name).wait(Wait::Try).acquire()).await {
                     Err(AcquireError::NotAvailable { holder, .. }) => {
-                        return Vec::from_iter(holder);
+                        let token = None;
+                        return Vec::from_iter(holder.map(|session| Holder { session, token }));
                     }
                     Err(AcquireError::Unavailable { .. } | AcquireError::SessionLost(_)) => {}
                     _ => return Vec::new(),

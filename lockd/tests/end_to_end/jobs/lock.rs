@@ -359,8 +359,20 @@ fn pgoptions_is_refused_before_any_lock_and_the_error_names_login() {
 fn login_puts_the_locks_of_nested_commands_in_front_of_each_user() {
     let cell = Cell::start();
     let mut command = cell.command(&["lock", "a", "b/1", "--login=URL", "--login=URL"]);
-    command.args(["--login=NAME", "--", env!("CARGO_BIN_EXE_lockd")]);
-    command.args(["lock", "c", "--permits=2", "--login=URL", "--"]);
+    command.args([
+        "--login=NAME",
+        "--login-optional",
+        "--",
+        env!("CARGO_BIN_EXE_lockd"),
+    ]);
+    command.args([
+        "lock",
+        "c",
+        "--permits=2",
+        "--login=URL",
+        "--login-optional",
+        "--",
+    ]);
     command.args(["printenv", "URL", "NAME", "LOCKD_TOKEN"]);
     command.env("URL", "postgres://app:secret@db/shop");
     command.env("NAME", "app");
@@ -410,7 +422,8 @@ fn a_login_without_room_for_long_tokens_runs_with_a_warning() {
         ("lk~1~b~", 54, false),
         ("lk~1~b~", 55, true),
     ] {
-        let mut command = cell.command(&["lock", "a", "--login=URL", "--", "true"]);
+        let mut command =
+            cell.command(&["lock", "a", "--login=URL", "--login-optional", "--", "true"]);
         let user = "u".repeat(bytes);
         command.env("URL", format!("db:pg://{outer}{user}:s3cret@db/shop\r"));
         let said = cell_said(command);
@@ -444,7 +457,8 @@ fn a_login_that_the_shell_has_expanded_is_refused() {
         (url, &["-c", "psql \"$URL\""], 0),
         ("app", &["app", "--database", "app", "-U", "apple"], 0),
     ] {
-        let mut command = cell.command(&["lock", "a", "--login=URL", "--", "true"]);
+        let mut command =
+            cell.command(&["lock", "a", "--login=URL", "--login-optional", "--", "true"]);
         command.args(arguments).env("URL", value);
         let said = cell_said(command);
         assert_eq!(said.code, code, "{arguments:?}: {}", said.err);

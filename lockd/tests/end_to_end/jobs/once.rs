@@ -23,7 +23,7 @@ use crate::nodes::Nodes;
 const MINUTE_MS: u64 = 60_000;
 
 /// Builds `lockd WORDS -- sh -c SCRIPT`, with a pipe as its input.
-fn command(config: &Path, words: &str, script: &str) -> Command {
+pub(super) fn command(config: &Path, words: &str, script: &str) -> Command {
     let mut command = with_config(config, &Vec::from_iter(words.split(' ')));
     command.args(["--", "sh", "-c", script]);
     command.env("DB_USER", "app").env_remove("PGPASSWORD");
@@ -31,12 +31,24 @@ fn command(config: &Path, words: &str, script: &str) -> Command {
     command
 }
 
-fn start(config: &Path, words: &str, script: &str) -> Process {
+pub(super) fn start(config: &Path, words: &str, script: &str) -> Process {
     Process::start(command(config, words, script))
 }
 
-fn run(config: &Path, words: &str, script: &str) -> Said {
+pub(super) fn run(config: &Path, words: &str, script: &str) -> Said {
     Said::of(start(config, words, script).wait())
+}
+
+/// Starts a command beside its tick's run, and waits until it has closed its standard output.
+pub(super) fn start_waiter(config: &Path, words: &str) -> Process {
+    let waiter = start(config, words, "exit 1");
+    wait_until("the waiter closes its output", || !has_output(&waiter));
+    waiter
+}
+
+pub(super) fn has_output(command: &Process) -> bool {
+    let link = fs::read_link(format!("/proc/{}/fd/1", command.pid().as_raw_pid()));
+    link.is_ok_and(|it| it.to_string_lossy().starts_with("pipe:"))
 }
 
 fn with_client<T>(config: &Path, work: impl AsyncFnOnce(&Client) -> T) -> T {
@@ -48,7 +60,7 @@ fn with_client<T>(config: &Path, work: impl AsyncFnOnce(&Client) -> T) -> T {
     })
 }
 
-fn runs(config: &Path, name: &str) -> Vec<Run> {
+pub(super) fn runs(config: &Path, name: &str) -> Vec<Run> {
     let name = LockName::new(name).unwrap();
     let job = with_client(config, async |client| client.job(&name).await.unwrap());
     job.map(|job| job.runs).unwrap_or_default()
@@ -59,7 +71,7 @@ fn this_minute() -> u64 {
 }
 
 /// Starts a cell of one node, in which no election can make a receipt unknown.
-fn one_node() -> (Nodes, PathBuf) {
+pub(super) fn one_node() -> (Nodes, PathBuf) {
     let nodes = Nodes::started_with(1);
     let config = nodes.layout.clients[0].clone();
     (nodes, config)
@@ -149,18 +161,18 @@ fn a_capital_m_is_not_taken_for_months() {
 #[test]
 fn a_killed_or_broken_run_is_lost_and_is_not_repeated() {
     let (nodes, config) = one_node();
-    let [killed, broken] = ["killed", "broken"].map(|name| {
+    let [(killed, first), (broken, second)] = ["killed", "broken"].map(|name| {
         let words = format!("once {name} --every 1d --ttl {SHORT_TTL}");
         let mut job = start(&config, &words, "echo runs; read line");
         job.line();
-        assert_eq!(run(&config, &words, "exit 1").code, 0);
-        job
+        (job, start_waiter(&config, &words))
     });
     killed.signal(Signal::KILL);
     nodes.succeed(&["break", "broken", "--reason", "test"]);
     assert_eq!(Said::of(broken.wait_open()).code, 121);
-    for name in ["killed", "broken"] {
-        wait_until(name, || runs(&config, name)[0].result == RunResult::Lost);
+    for (name, waiter) in [("killed", first), ("broken", second)] {
+        assert!(Said::of(waiter.wait()).one_line(120).contains("was lost"));
+        assert_eq!(runs(&config, name)[0].result, RunResult::Lost);
         let late = run(&config, &format!("once {name} --every 1d"), "true");
         assert!(late.one_line(120).contains("was lost"));
     }
@@ -276,7 +288,8 @@ fn an_unused_login_is_reported_despite_rivals_and_observers() {
         let words = format!("{words} --login DB_USER");
         let mut job = start(&config, &words, "echo $LOCKD_TOKEN; cat");
         let (name, token) = ("job".parse().unwrap(), Token(job.line().parse().unwrap()));
-        assert_eq!(run(&config, "once job --every 1d", "exit 1").code, 0);
+        let is_run = words.starts_with("once");
+        let rival = is_run.then(|| start_waiter(&config, "once job --every 1d"));
         run(&config, "lock job --try", "true").one_line(120);
         nodes.succeed(&["who", "job"]);
         console.told(&json!({ "ask": "locks", "prefix": "" }));
@@ -286,8 +299,14 @@ fn an_unused_login_is_reported_despite_rivals_and_observers() {
         }
         let said = Said::of(job.wait());
         match expected {
-            LoginUse::Unused => assert!(said.one_line(0).contains("did not use its login")),
+            LoginUse::Unused => assert!(said.one_line(114).contains("its work, but unfenced")),
             _ => assert_eq!((said.code, said.err.as_str()), (0, "")),
+        }
+        if let Some(rival) = rival.map(|it| Said::of(it.wait())) {
+            match expected {
+                LoginUse::Unused => assert!(rival.one_line(120).contains("but unfenced")),
+                _ => assert_eq!(rival.code, 0, "{}", rival.err),
+            }
         }
         assert_eq!(runs(&config, "job")[0].login, expected);
     }
