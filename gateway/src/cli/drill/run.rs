@@ -34,6 +34,9 @@ const SURVIVOR_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause between two samples of the job's connections.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The exit code of `lockd lock` and `lockd once` after a job that has succeeded without its login.
+const LOGIN_UNUSED: i32 = 114;
+
 /// The settings and resources that both runs share.
 pub(super) struct Stage {
     pub(super) gateway: State,
@@ -319,7 +322,13 @@ impl Seen {
 
 impl End {
     pub(super) fn is_failure(self) -> bool {
-        matches!(self, End::Exited(status) if !status.success())
+        matches!(self, End::Exited(status) if !status.success()) && !self.left_login_unused()
+    }
+
+    /// Returns whether the job has done its work, so that the drill can judge its writes, although
+    /// `lockd` has reported an unused login.
+    pub(super) fn left_login_unused(self) -> bool {
+        matches!(self, End::Exited(status) if status.code() == Some(LOGIN_UNUSED))
     }
 }
 

@@ -378,6 +378,10 @@ impl WholeRun {
 
     fn limit(&self) -> &'static str {
         match self.end {
+            end if end.left_login_unused() => {
+                ". The job left its --login unused, so lockd exited with 114, and steps that need \
+                 its success were not checked"
+            }
             End::Exited(_) => "",
             End::TimedOut => ". The job was stopped at --timeout, and later steps were not checked",
         }

@@ -187,7 +187,7 @@ fn a_line_with_once_is_drilled_unchanged() {
     // A served step under another name must not hide its write.
     let step = once("step", unfenced);
     std::fs::write(trial.directory.path().join("step.sh"), &step).unwrap();
-    trial.expect(&step, 0, "INSERT");
+    trial.expect(&step, 114, "INSERT");
     trial.expect(&drill(&format!("{fenced} && sh step.sh")), 1, finding);
 
     // Neither a killed command nor an interrupted drill leaves the lock held.
@@ -205,6 +205,19 @@ fn a_line_with_once_is_drilled_unchanged() {
     let single = drill(fenced).replace("drill job", "drill job --once");
     trial.expect(&single, 0, refused);
     trial.expect(&once("job", fenced), 0, "INSERT");
+}
+
+#[test]
+fn a_job_that_leaves_its_login_unused_gets_its_verdict() {
+    let trial = start();
+    let drill = format!("LOGIN=unused gateway drill job -- {LOCK} --login LOGIN --");
+    for (job, code, verdict) in [
+        ("psql $FENCED", 1, "NOT FENCED"),
+        ("psql $DIRECT", 1, "connected to the gateway: let it use"),
+        ("sh holder.sh psql $FENCED", 0, "left its --login unused"),
+    ] {
+        trial.expect(&format!("{drill} {job} {INSERT}"), code, verdict);
+    }
 }
 
 #[test]
