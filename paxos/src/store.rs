@@ -35,6 +35,7 @@
 //! | `marker` | its own inode, and how long the log was |
 //! | `peers` | how far the disks of the other members were |
 //! | `lock` | nothing; locked while the store is open |
+//! | `created` | until the first start, when the store was made; written by its creator |
 //!
 //! Numbers are little-endian, checksums CRC-32C. A ballot is epoch `u32`, round `u64`, node `u64`.
 //!
@@ -160,6 +161,7 @@
 //! the state in blocks of 65,532 bytes, the last one shorter, each followed by a checksum `u32` of
 //! the slot `u64`, the block's number `u64` and the bytes.
 
+mod adoption;
 mod error;
 mod fields;
 mod file_store;
@@ -193,7 +195,7 @@ pub use os_files::{DirectoryLock, OsFiles};
 pub use report::{Damage, Report};
 pub use scrub::{Scrub, Scrubbed};
 pub use snapshot::{IncomingSnapshot, SnapshotReader, SnapshotWriter, Snapshots};
-pub use unused::StoreUse;
+pub use unused::{CREATED_FILE, StoreUse};
 
 use crate::stored::{Recovered, WriteBatch};
 use crate::types::{Entry, Slot};

@@ -26,6 +26,9 @@ pub const COMPACT_PAUSE_MIN: Duration = Duration::from_millis(1);
 /// its state, and how far the log grows if the load rises during a compaction.
 pub const COMPACT_PAUSE_MAX: Duration = Duration::from_millis(100);
 
+/// How long after its creation a node's data can be started for the first time.
+pub const INITIAL_DATA_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
 /// How often a node rewrites its marker file, which records the log's progress, while the log
 /// grows. A rollback to files that are newer than the last marker is not noticed.
 pub const MARKER_INTERVAL: Duration = Duration::from_secs(1);

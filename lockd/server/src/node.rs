@@ -8,7 +8,7 @@
 //!   other file work, snapshots, scrubbing, the store's marker, and the record of the peers' disks.
 //!   Each is a `worker`, and sends its results to the loop through `report`.
 //! * `store`: opens and recovers the store. `verdict`: records that the node must not vote again.
-//! * `store_error`: classifies the errors of the store.
+//! * `store_error`: classifies the errors of the store. `initial_data`: lets unused data expire.
 //!   `addresses`: keeps the peers' last addresses, for backups.
 //! * `monitoring`: metrics and health checks.
 
@@ -26,6 +26,7 @@ mod files;
 mod handshake_log;
 mod handshake_queue;
 mod incarnations;
+mod initial_data;
 mod marker;
 mod memory;
 mod monitoring;
@@ -80,6 +81,7 @@ use tokio::task::{LocalSet, spawn_local};
 
 use crate::limits::BATCH_WAIT;
 
+pub use initial_data::Expired;
 pub use tls::TlsError;
 pub use verdict::Verdict;
 
@@ -111,6 +113,9 @@ pub enum ServeError {
     /// The node must not vote again, because an earlier run detected a rollback or a failed disk.
     #[error(transparent)]
     Verdict(Verdict),
+    /// The node's data was never started, and may be a forgotten copy.
+    #[error(transparent)]
+    Expired(Expired),
     /// A snapshot was written by another version, or has invalid contents.
     #[error("{0}")]
     Unreadable(String),
@@ -186,8 +191,8 @@ pub fn check(config: &NodeConfig) -> Result<(), ServeError> {
     Ok(())
 }
 
-/// Checks that the data directory belongs to this node, is not a copy, and has no `must-not-vote`
-/// file. Changes nothing, so the node may be running.
+/// Checks that the data directory belongs to this node, is not a copy, has not expired, and has no
+/// `must-not-vote` file. Changes nothing, so the node may be running.
 ///
 /// # Errors
 /// The [`ServeError`] with which a start of the node would fail.

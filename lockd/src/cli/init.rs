@@ -14,6 +14,8 @@ use super::exit::Failure;
 use super::{audit, output};
 
 /// Makes a cell: its certificates, its keys, and a directory for each node and client
+///
+/// Start each node within a day, or its data expires.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// The directory for the cell's files; new or empty

@@ -62,6 +62,7 @@ pub fn exit_code(error: &ServeError) -> u8 {
         ServeError::Disk(_) => exit::DISK_FAILED,
         ServeError::Verdict(verdict) if verdict.disk_failed => exit::DISK_FAILED,
         ServeError::Verdict(_)
+        | ServeError::Expired(_)
         | ServeError::OtherDisk { .. }
         | ServeError::OtherCell { .. }
         | ServeError::Revoked { .. } => exit::NOT_ITSELF,
@@ -69,6 +70,7 @@ pub fn exit_code(error: &ServeError) -> u8 {
             StoreError::Missing { .. }
             | StoreError::Vanished { .. }
             | StoreError::Copied { .. }
+            | StoreError::Incomplete { .. }
             | StoreError::WrongCell { .. }
             | StoreError::WrongNode { .. },
         ) => exit::NOT_ITSELF,

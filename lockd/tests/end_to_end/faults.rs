@@ -6,5 +6,6 @@ mod bugs_of_others;
 mod data_directories;
 mod failing_disks;
 mod loss;
+pub(crate) mod outdated_data;
 mod self_checks;
 mod survival;

@@ -56,6 +56,16 @@ pub enum StoreError {
         path.display()
     )]
     Copied { path: PathBuf, what: &'static str },
+    /// The store has lost its newest part, or is a copy that cannot show that it has not.
+    #[error(
+        "{}: this data directory is incomplete or partly outdated ({what}), so the node could \
+         forget its votes. If you have moved it and the original still exists, copy all of it \
+         again. Otherwise replace this node with `lockd member prepare`. If the cell has no \
+         majority without this node, run `lockd backup` on this data, and `lockd restore`: the new \
+         cell has higher tokens, and pauses for --longest-ttl",
+        path.display()
+    )]
+    Incomplete { path: PathBuf, what: &'static str },
     /// The store belongs to another cell.
     #[error("the store belongs to cell {found}, not {expected}; check the data directory")]
     WrongCell {
@@ -77,7 +87,11 @@ pub enum StoreError {
     )]
     WrongVersion { found: u8 },
     /// Data that peers cannot repair is damaged.
-    #[error("the store's {what} is damaged; replace this node")]
+    #[error(
+        "the store's {what} is damaged; replace this node. If the cell has no majority without \
+         it, make a new cell with `lockd restore`, or without a backup with `lockd init \
+         --after-loss`"
+    )]
     Damaged { what: &'static str },
     /// A batch does not continue the stored log, which is a bug.
     #[error(

@@ -13,7 +13,7 @@ use crate::store::error::StoreError;
 use crate::store::files::{DataFile as _, Files};
 use crate::store::identity::{IDENTITY_FILE, Record, StoreLocation, is_temporary};
 use crate::store::index::{self, Index};
-use crate::store::marker::Marker;
+use crate::store::marker::{Found, Marker};
 use crate::store::os_files::OsFiles;
 use crate::store::reader;
 use crate::store::recovery::recover;
@@ -93,24 +93,13 @@ impl FileStore<OsFiles> {
         check_owner(record.identity, cell, node)?;
         record.check_place(&files)?;
         let marker = marker.ok().flatten();
-        let older = marker.and_then(|m| m.contradicts_identity(record.place(), record.starts));
-        refuse_as_copy(&files, older)
+        marker.map_or(Ok(()), |marker| check_identity(&files, &record, marker))
     }
 
     /// Reads the stored record of the peers' disk states from `directory`. The store may be in use.
     #[must_use]
     pub fn peers_in(directory: &Path) -> PeerMemory {
         peers::read(&OsFiles::new(directory)).unwrap_or_default()
-    }
-
-    /// Records a store's current location as its own, so that it can be opened. The operator must
-    /// be sure that it was moved, and that it is the newest copy: a disk that went back in time
-    /// breaks promises that this node made.
-    ///
-    /// # Errors
-    /// If there is no store, or it is in use or cannot be written.
-    pub fn adopt(directory: &Path) -> Result<(), StoreError> {
-        FileStore::adopt_in(&OsFiles::new(directory))
     }
 }
 
@@ -167,15 +156,17 @@ impl<F: Files> FileStore<F> {
         let marker = Marker::read(&files, identity.incarnation);
         let marker_damaged = marker.is_err();
         let marker = marker.ok().flatten();
-        let refuse_if = |older| refuse_as_copy(&files, older);
-        refuse_if(marker.and_then(|m| m.contradicts_identity(record.place(), record.starts)))?;
+        marker.map_or(Ok(()), |marker| check_identity(&files, &record, marker))?;
         let mut recovery = recover(&files, identity.incarnation, record.sequence)?;
         let snapshots = Snapshots::new(files.clone());
         let base_changed = restart::choose_snapshot(&snapshots, &mut recovery)?;
         snapshots.remove_unfinished()?;
         let covered = recovery.base.covered();
         let (mut writer, index, mut report) = Writer::go_on(recovery, identity.incarnation)?;
-        refuse_if(marker.and_then(|m| m.contradicts_log(writer.frames())))?;
+        refuse_as_incomplete(
+            &files,
+            marker.and_then(|m| m.contradicts_log(writer.frames())),
+        )?;
         if base_changed {
             writer.change_base();
         }
@@ -201,16 +192,6 @@ impl<F: Files> FileStore<F> {
             // fewer rollbacks, but refuses no valid store.
             _ => Ok(store),
         }
-    }
-
-    /// Like [`FileStore::adopt`], on any file system, including a simulated one.
-    ///
-    /// # Errors
-    /// If there is no store, or it is in use or cannot be written.
-    pub fn adopt_in(files: &F) -> Result<(), StoreError> {
-        let (_lock, record) = open_identity(files)?;
-        record.adopt(files)?;
-        Marker::forget(files)
     }
 
     /// Replaces the marker, which detects a rollback of this store. Call it periodically while the
@@ -492,10 +473,24 @@ fn check_owner(identity: Identity, cell: CellId, node: NodeId) -> Result<(), Sto
     Ok(())
 }
 
-/// Returns [`StoreError::Copied`] if `sign` describes evidence that old files were restored.
-fn refuse_as_copy<F: Files>(files: &F, sign: Option<&'static str>) -> Result<(), StoreError> {
+/// Fails if the marker shows that old files were restored.
+fn check_identity<F: Files>(files: &F, record: &Record, marker: Found) -> Result<(), StoreError> {
+    if marker.was_overwritten(record.place(), record.starts) {
+        return Err(StoreError::Copied {
+            path: files.path(""),
+            what: "its marker is another file now",
+        });
+    }
+    refuse_as_incomplete(files, marker.contradicts_starts(record.starts))
+}
+
+/// Returns [`StoreError::Incomplete`] if `sign` describes evidence that the store has lost data.
+pub(super) fn refuse_as_incomplete<F: Files>(
+    files: &F,
+    sign: Option<&'static str>,
+) -> Result<(), StoreError> {
     match sign {
-        Some(what) => Err(StoreError::Copied {
+        Some(what) => Err(StoreError::Incomplete {
             path: files.path(""),
             what,
         }),

@@ -106,7 +106,7 @@ impl Record {
             path: files.path(""),
             what,
         };
-        if inode(files)? != self.inode {
+        if self.is_in_another_file(files)? {
             return Err(copied(
                 "its identity file is another file now, with a new inode",
             ));
@@ -120,6 +120,11 @@ impl Record {
         Ok(())
     }
 
+    /// Returns whether the identity file was copied since the store was bound to it.
+    pub(super) fn is_in_another_file<F: Files>(&self, files: &F) -> Result<bool, StoreError> {
+        Ok(inode(files)? != self.inode)
+    }
+
     /// Returns the location that the store is bound to.
     pub(super) fn place(&self) -> StoreLocation {
         StoreLocation {
@@ -129,7 +134,7 @@ impl Record {
     }
 
     /// Binds the store to its current inode and machine.
-    pub(super) fn adopt<F: Files>(mut self, files: &F) -> Result<(), StoreError> {
+    pub(super) fn adopt<F: Files>(&mut self, files: &F) -> Result<(), StoreError> {
         self.inode = inode(files)?;
         self.machine = machine(files);
         self.rewrite(files)

@@ -97,8 +97,7 @@ impl Marker {
         files.sync_directory()
     }
 
-    /// Removes the marker file, which detects a rollback, because an operator vouches for the store
-    /// as it is.
+    /// Removes the marker file, which detects a rollback, from a store that will never vote.
     pub(super) fn forget<F: Files>(files: &F) -> Result<(), StoreError> {
         remove(files, MARKER_FILE)
             .and_then(|()| files.sync_directory())
@@ -192,18 +191,23 @@ fn remove<F: Files>(files: &F, name: &str) -> io::Result<()> {
 }
 
 impl Found {
-    /// Compares the store's location and count of starts with the marker file, and returns the
-    /// reason if they show a rollback.
-    pub(super) fn contradicts_identity(
-        &self,
-        place: StoreLocation,
-        starts: u64,
-    ) -> Option<&'static str> {
-        let Found { marker, moved } = self;
-        if marker.starts == starts && marker.place == place && *moved {
-            return Some("its marker is another file now");
+    /// Returns the marker for a store that has moved to `place`.
+    pub(super) fn relocated(&self, place: StoreLocation) -> Marker {
+        Marker {
+            place,
+            ..self.marker
         }
-        (marker.starts > starts).then_some("its identity file is older than its marker")
+    }
+
+    /// Returns whether the marker's contents were copied over a later marker of the same store.
+    pub(super) fn was_overwritten(&self, place: StoreLocation, starts: u64) -> bool {
+        self.marker.starts == starts && self.marker.place == place && self.moved
+    }
+
+    /// Compares the store's count of starts with the marker file, and returns the reason if it
+    /// shows a rollback.
+    pub(super) fn contradicts_starts(&self, starts: u64) -> Option<&'static str> {
+        (self.marker.starts > starts).then_some("its identity file is older than its marker")
     }
 
     /// Compares the log's count of frames with the marker file, and returns the reason if it shows

@@ -15,6 +15,10 @@ use crate::store::peers::PEERS_FILE;
 use crate::store::{segment, snapshot};
 use crate::types::Identity;
 
+/// The file in which a store's creator may note the time. This crate reads no clock, and only
+/// deletes that file with an unused store.
+pub const CREATED_FILE: &str = "created";
+
 /// The owner of a store, and whether the store was ever opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreUse {
@@ -58,7 +62,9 @@ impl FileStore {
         }
         let failed = |source| StoreError::io(files.path(""), source);
         let mut names = files.list().map_err(failed)?;
-        names.retain(|name| segment::parse_name(name).is_some() || snapshot::is_name(name));
+        names.retain(|name| {
+            segment::parse_name(name).is_some() || snapshot::is_name(name) || name == CREATED_FILE
+        });
         for name in names
             .iter()
             .map(String::as_str)

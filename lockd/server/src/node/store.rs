@@ -15,7 +15,7 @@ use paxos::{
 use rustix::fs::{Access, AtFlags, CWD};
 
 use super::store_error::{io_error, refused};
-use super::{ServeError, files, verdict};
+use super::{ServeError, files, initial_data, verdict};
 
 /// Bytes of log entries read at once while a node replays its log.
 const REPLAY_BYTES: usize = 4 << 20;
@@ -36,7 +36,8 @@ pub(crate) fn create(
     membership: &Membership,
     state: Option<&State>,
 ) -> Result<(), String> {
-    std::fs::create_dir(data).map_err(|error| format!("{}: {error}", data.display()))?;
+    let made = fs::create_dir(data).and_then(|()| initial_data::date(data));
+    made.map_err(|error| format!("{}: {error}", data.display()))?;
     let identity = Identity {
         cell: paxos::CellId(cell.0),
         node: paxos::NodeId(node.0),
@@ -78,12 +79,14 @@ fn restart_behind(snapshot: SnapshotMeta) -> WriteBatch {
 /// Opens a node's store.
 ///
 /// # Errors
-/// If the store belongs to another node, or is unusable.
+/// If the store belongs to another node, has expired, or is unusable.
 pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileStore>, ServeError> {
     verdict::check(data)?;
     drop_cached_pages(data).map_err(refused)?;
+    initial_data::check(data)?;
     let opened = FileStore::open(data, paxos::CellId(cell.0), paxos::NodeId(node.0));
     let store = opened.map_err(refused)?;
+    initial_data::forget_date(data);
     // Check write access now. Otherwise the node, and likewise its peers, would fail only at the
     // first snapshot or new segment.
     let needed = Access::WRITE_OK | Access::EXEC_OK;
@@ -118,7 +121,8 @@ pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileSt
 /// running.
 pub(super) fn inspect(data: &Path, cell: CellId, node: NodeId) -> Result<(), ServeError> {
     verdict::check(data)?;
-    FileStore::inspect(data, paxos::CellId(cell.0), paxos::NodeId(node.0)).map_err(refused)
+    FileStore::inspect(data, paxos::CellId(cell.0), paxos::NodeId(node.0)).map_err(refused)?;
+    initial_data::check(data)
 }
 
 /// Makes the next reads of the store come from the device.
@@ -150,8 +154,7 @@ pub(crate) fn read_copy(
     cell: CellId,
     node: NodeId,
 ) -> Result<(Replay, Membership), ServeError> {
-    FileStore::adopt(copy).map_err(refused)?;
-    let store = FileStore::open(copy, paxos::CellId(cell.0), paxos::NodeId(node.0));
+    let store = FileStore::open_copy(copy, paxos::CellId(cell.0), paxos::NodeId(node.0));
     let store = store.map_err(refused)?;
     if !store.report().damaged.is_empty() || store.report().first_lost.is_some() {
         let what = "log";

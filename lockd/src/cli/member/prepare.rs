@@ -26,7 +26,8 @@ use crate::cli::{output, run_async};
 
 /// Makes the directory of a node that is to join the cell
 ///
-/// The cell must be reachable, because it knows the members and their numbers.
+/// The cell must be reachable, because it knows the members and their numbers. Start the node
+/// within a day, or its data expires.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// The directory that `lockd init` made. It needs the certificate authority's key, unless you
@@ -39,8 +40,8 @@ pub(super) struct Args {
 
 /// Makes a node's data valid where it is now, after its directory was moved as a whole
 ///
-/// Use it only if the original directory is gone for good: with two nodes on the same data, or with
-/// data from a backup, the cell could grant a lock twice.
+/// An incomplete copy is refused. Start the node only once the original directory is gone for good:
+/// with two nodes on the same data, or with data from a backup, the cell could grant a lock twice.
 #[derive(Debug, clap::Args)]
 pub(super) struct AdoptArgs {
     /// The node's configuration file

@@ -136,12 +136,16 @@ impl Node {
         }
     }
 
-    /// Fails unless the node has usable data in place, or has never had any on this machine.
+    /// Fails unless the node has usable data in place, or is new here and has it in the source.
     fn check_data(&self) -> Result<(), Failure> {
         let Tree { source, target, .. } = &self.data;
         let (from, to) = (source.display(), target.display());
         let refusal = match (self.has_data, self.original) {
-            (false, Some(_)) => return Ok(()),
+            (false, Some(_)) => {
+                let mut unmoved = self.config.clone();
+                unmoved.data.clone_from(source);
+                return node::check_data(&unmoved).map_err(Failure::usage);
+            }
             (false, None) => format!("{from} has no data, and setup never creates any. {REPLACE}"),
             (true, _) if is_same_file(source, target) => format!(
                 "this machine is configured to run the node from {from}: start it as it is, or \

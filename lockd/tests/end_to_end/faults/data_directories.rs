@@ -14,7 +14,7 @@ use lockd::server::config::NodeConfig;
 use lockd_core::state::command::{Batch, Command};
 use lockd_protocol::client::{About, Operation};
 use lockd_protocol::{Millis, NodeId, Nonce, Sequence, SessionId};
-use paxos::store::{FileStore, LogStore as _};
+use paxos::store::{CREATED_FILE, FileStore, LogStore as _};
 use paxos::{
     Ballot, Entry, EntryKind, Epoch, Identity, Incarnation, Membership, PersistId, Slot, WriteBatch,
 };
@@ -293,6 +293,8 @@ fn foreign_node_of_the_same_authority_is_refused() {
     let text = text.replace(&nodes.layout.cell.to_string(), &"07".repeat(16));
     fs::write(&config, text).expect("written");
     let home = config.parent().expect("a directory").to_owned();
+    let date = home.join("data").join(CREATED_FILE);
+    let today = fs::read(&date).expect("a date");
     fs::remove_dir_all(home.join("data")).expect("removed");
     let identity = Identity {
         cell: paxos::CellId([7; 16]),
@@ -301,6 +303,7 @@ fn foreign_node_of_the_same_authority_is_refused() {
     };
     let created = FileStore::create(&home.join("data"), identity, &Membership::none());
     drop(created.expect("a store"));
+    fs::write(date, today).expect("written");
     assert_eq!(nodes.run_to_end(&home, 9), NOT_ITSELF, "{}", nodes.log(9));
     let log = nodes.log(9);
     assert!(log.contains("a peer is of another cell"), "{log}");

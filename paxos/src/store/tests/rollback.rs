@@ -23,7 +23,7 @@ fn with_backup() -> (SimFiles, SimFiles) {
 
 fn is_refused(files: &SimFiles) -> bool {
     match open(files) {
-        Err(StoreError::Copied { .. }) => true,
+        Err(StoreError::Copied { .. } | StoreError::Incomplete { .. }) => true,
         Err(error) => panic!("{error}"),
         Ok(_) => false,
     }
@@ -47,6 +47,77 @@ fn operator_can_vouch_for_old_files() {
     assert!(is_refused(&files));
     FileStore::adopt_in(&files).unwrap();
     assert!(!is_refused(&files) && !is_refused(&files));
+}
+
+/// Replaces the files whose names begin with `prefix` by those of the backup.
+fn put_back(files: &SimFiles, backup: &SimFiles, prefix: &str) {
+    for name in backup.list().unwrap() {
+        if name.starts_with(prefix) {
+            files.cut(&name, 0).unwrap();
+            let old = backup.contents(&name).unwrap();
+            let file = files.open(&name).unwrap();
+            crate::store::DataFile::write_all_at(&file, 0, &old).unwrap();
+        }
+    }
+}
+
+#[track_caller]
+fn assert_not_adopted(files: &SimFiles, sign: &str) {
+    for _ in 0..2 {
+        let refused = FileStore::adopt_in(files).unwrap_err().to_string();
+        assert!(refused.contains(sign), "{refused}");
+        assert!(!refused.contains("adopt-data"), "{refused}");
+        assert!(is_refused(files));
+    }
+}
+
+#[test]
+fn a_copy_with_a_short_log_is_not_adopted() {
+    let (files, backup) = with_backup();
+    let copy = files.restored_copy(3);
+    put_back(&copy, &backup, "log");
+    assert_not_adopted(&copy, "its log is older");
+    put_back(&copy, &files, "log");
+    FileStore::adopt_in(&copy).unwrap();
+    assert!(!is_refused(&copy));
+}
+
+#[test]
+fn a_copy_with_an_old_identity_file_is_not_adopted() {
+    let (files, backup) = with_backup();
+    drop(open(&files).unwrap());
+    let copy = files.restored_copy(3);
+    put_back(&copy, &backup, "identity");
+    assert_not_adopted(&copy, "its identity file is older");
+}
+
+#[test]
+fn a_copy_without_a_marker_is_adopted_only_with_the_end_of_its_log() {
+    let (files, _) = with_backup();
+    let names = files.list().unwrap();
+    let log = names.iter().find(|it| it.starts_with("log")).unwrap();
+    let bytes = files.contents(log).unwrap();
+    let used = bytes.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;
+    for length in (0..used + 1024).step_by(128) {
+        let copy = files.restored_copy(3);
+        copy.remove(MARKER).unwrap();
+        copy.cut(log, length).unwrap();
+        let is_whole = length > used.next_multiple_of(512);
+        for _ in 0..2 {
+            assert_eq!(FileStore::adopt_in(&copy).is_ok(), is_whole, "{length}");
+        }
+        assert_eq!(is_refused(&copy), !is_whole, "{length}");
+    }
+}
+
+#[test]
+fn an_adopted_store_still_knows_the_length_of_its_log() {
+    let (files, backup) = with_backup();
+    let copy = files.restored_copy(3);
+    FileStore::adopt_in(&copy).unwrap();
+    put_back(&copy, &backup, "log");
+    let refused = open(&copy).unwrap_err().to_string();
+    assert!(refused.contains("its log is older"), "{refused}");
 }
 
 #[test]
@@ -91,14 +162,7 @@ fn a_log_that_ends_before_its_marker_is_refused() {
         let (files, backup) = with_backup();
         // Open the store once more, so that its count of starts is higher than the backup's.
         drop(open(&files).unwrap());
-        for name in backup.list().unwrap() {
-            if name.starts_with(lost) {
-                files.cut(&name, 0).unwrap();
-                let old = backup.contents(&name).unwrap();
-                let file = files.open(&name).unwrap();
-                crate::store::DataFile::write_all_at(&file, 0, &old).unwrap();
-            }
-        }
+        put_back(&files, &backup, lost);
         assert!(open(&files).is_err(), "{lost}");
     }
 }

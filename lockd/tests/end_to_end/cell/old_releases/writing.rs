@@ -71,6 +71,8 @@ impl OldCell {
             store,
         };
         (1..=3).for_each(|node| cell.start_node(node));
+        // Today's node refuses a release's data unless that release has started it.
+        (1..=3).for_each(|node| cell.nodes.wait_for_first_start(node));
         cell.take_token();
         cell
     }

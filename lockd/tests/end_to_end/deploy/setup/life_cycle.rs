@@ -8,6 +8,7 @@ use lockd_client::ClientConfig;
 
 use super::{Host, list, new_cell};
 use crate::cli_support::{Said, once_reachable, wait_until};
+use crate::faults::outdated_data::expire;
 use crate::nodes::Nodes;
 
 const DELETE: &str = "status --delete-originals --config cell/operator/client.toml";
@@ -33,6 +34,26 @@ fn succeed(nodes: &Nodes, line: &str) -> Said {
 fn token(host: &Host) -> u64 {
     let said = once_reachable(|| host.run("lockd lock job --ttl 1m -- printenv LOCKD_TOKEN"));
     said.out.trim().parse().expect(&said.err)
+}
+
+#[test]
+fn setup_refuses_expired_data_unless_its_node_has_started() {
+    const SETUP: &str = "lockd setup node-1";
+    let mut nodes = new_cell();
+    let home = nodes.home(1);
+    let (late, installed) = (Host::with(&home), Host::with(&home));
+    late.sh("mkdir etc/lockd");
+    expire(&late.path("node-1"));
+    late.assert_refuses(SETUP, "has expired");
+    installed.sh(SETUP);
+    expire(&installed.path("var/lib/lockd/node-1"));
+    installed.assert_refuses(SETUP, "has expired");
+
+    let started = install(&mut nodes, &home, 1);
+    expire(&home);
+    started.receive(&home);
+    started.sh(SETUP);
+    assert!(!started.path("node-1/data").exists());
 }
 
 #[test]
