@@ -127,6 +127,8 @@ groups:
       #
       # A bad run counts for 15 minutes after the next start, unless its job is forgotten. That
       # needs earlier scrapes too, because the record of a frequent job drops the run sooner.
+      # A run of the latest tick counts only as long as `job_trouble` does, because another attempt
+      # may still finish that tick.
       - record: lock:lockd_job_trouble:current
         expr: |-
           group by (cell, lock, reason) (
@@ -145,7 +147,8 @@ groups:
           )
           or group by (cell, lock, reason) (
             abs(time() - last_over_time(
-              lockd_node_job_bad_run_timestamp_seconds{reason!="login_unused"}[15m])) <= 15 * 60
+              lockd_node_job_bad_run_timestamp_seconds{reason!="login_unused", tick!="latest"}[15m]
+            )) <= 15 * 60
             and on (cell, lock) lockd_node_job_start_timestamp_seconds
           )
           or (

@@ -270,6 +270,10 @@ fn check_strips_of_runs(browser: &Browser, cell: &DevCell) {
         let label = format!("return runLabel({{ troubles: ['overlong'] }}, {run})[0]");
         assert_eq!(browser.run(&label), word);
     }
+    let finished = "return runLabel({ troubles: [] },
+                        { result: 'lost', attempt: 2, finished_later: true }).slice(0, 2)";
+    let label = json!(["lost (attempt 2)", "finished"]);
+    assert_eq!(browser.run(finished), label);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -58,11 +58,30 @@ impl Job {
         self.runs.iter().find(|it| it.result != RunResult::Running)
     }
 
+    /// Returns the number of a run among its tick's attempts, from 1. A further attempt records the
+    /// tick of the bad run that it follows. A run after a success begins a new count.
+    #[must_use]
+    pub fn attempt(&self, run: &Run) -> usize {
+        let earlier = self.runs_of(run.tick).filter(|it| it.token < run.token);
+        1 + earlier.take_while(|it| it.result.is_bad()).count()
+    }
+
+    /// Returns whether a run has ended badly, and a later attempt at its tick has succeeded.
+    #[must_use]
+    pub fn is_finished_later(&self, run: &Run) -> bool {
+        let mut later = self.runs_of(run.tick).filter(|it| it.token > run.token);
+        run.result.is_bad() && later.any(|it| it.result == RunResult::Succeeded)
+    }
+
     /// Returns whether no run has started for too long, by the reader's clock.
     #[must_use]
     pub fn is_overdue(&self, now: Timestamp) -> bool {
         let idle = |run: &Run| Millis(now.0.saturating_sub(run.start.0));
         self.runs.first().map(idle) > Some(self.schedule.overdue_after)
+    }
+
+    fn runs_of(&self, tick: Timestamp) -> impl Iterator<Item = &Run> {
+        self.runs.iter().filter(move |it| it.tick == tick)
     }
 }
 
@@ -92,7 +111,7 @@ impl Schedule {
 /// One run of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// The minute in which the scheduler started the command.
+    /// The minute in which the scheduler started the command of the tick's first attempt.
     pub tick: Timestamp,
     /// The name of the machine.
     pub host: String,

@@ -32,7 +32,7 @@ pub(super) enum Trouble {
 }
 
 /// An unusual distance between a run and the one before it. It is no trouble, because the record
-/// shows neither the pauses of a calendar nor `--again`.
+/// shows neither the pauses of a calendar nor `--again`. A further attempt has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Spacing {
     /// More than one and a half intervals.
@@ -124,6 +124,9 @@ impl Health {
     pub(super) fn spacings(&self) -> impl Iterator<Item = Option<Spacing>> {
         let (runs, every) = (&self.job.runs, self.job.schedule.every);
         runs.iter().map(move |run| {
+            if self.job.attempt(run) > 1 {
+                return None;
+            }
             // A machine with a slow clock records its tick after later ones.
             let others = runs.iter().map(|it| (it.tick, it.token));
             let (before, _) = others.filter(|it| *it < (run.tick, run.token)).max()?;
@@ -137,7 +140,14 @@ impl Health {
 
     /// Describes the job in a few words.
     pub(super) fn state(&self) -> String {
-        let latest = self.job.runs.first().map(|run| run.result);
+        let latest = self.job.runs.first();
+        let is_running = latest.is_some_and(|run| run.result == RunResult::Running);
+        let attempt = latest.map_or(1, |run| self.job.attempt(run));
+        let (running, after) = match attempt {
+            1 => ("running".to_owned(), String::new()),
+            _ if is_running => (format!("running attempt {attempt}"), String::new()),
+            _ => (String::new(), format!(" after {attempt} attempts")),
+        };
         let present = if self.troubles.contains(&Trouble::Overlong) {
             Some("hung? (still running)")
         } else if self.troubles.contains(&Trouble::Overdue) {
@@ -145,13 +155,13 @@ impl Health {
         } else if self.troubles.contains(&Trouble::WrongClock) {
             Some("wrong clock")
         } else {
-            (latest == Some(RunResult::Running)).then_some("running")
+            is_running.then_some(running.as_str())
         };
         let bad = self.job.last_ended().filter(|it| Trouble::of(it).is_some());
         match (present, bad.map(outcome)) {
-            (Some(present), Some(past)) => format!("{present}; before: {past}"),
-            (None, Some(past)) => past,
-            (present, None) => present.unwrap_or("ok").to_owned(),
+            (Some(present), Some(past)) => format!("{present}; before: {past}{after}"),
+            (Some(present), None) => present.to_owned(),
+            (None, past) => format!("{}{after}", past.as_deref().unwrap_or("ok")),
         }
     }
 }

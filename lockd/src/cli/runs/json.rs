@@ -10,6 +10,8 @@ pub(in crate::cli) fn job(health: &Health) -> Value {
     let Health { job, now, troubles } = health;
     let runs = job.runs.iter().zip(health.spacings()).map(|(it, spacing)| {
         let mut run = run(it, *now);
+        run["attempt"] = json!(job.attempt(it));
+        run["finished_later"] = json!(job.is_finished_later(it));
         run["close"] = json!(spacing == Some(Spacing::Close));
         run["gap_before_ms"] = match spacing {
             Some(Spacing::Gap(gap)) => json!(gap.0),

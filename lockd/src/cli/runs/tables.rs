@@ -2,7 +2,7 @@
 
 use humantime::format_rfc3339_seconds;
 use lockd_protocol::Millis;
-use lockd_protocol::client::runs::{Run, Timestamp};
+use lockd_protocol::client::runs::{Job, Run, Timestamp};
 
 use super::health::{self, Health, Spacing};
 use crate::cli::ls::text;
@@ -70,11 +70,7 @@ pub(super) fn history(one: &Health) -> String {
             run.host.clone(),
             run.identity.clone(),
             run.token.to_string(),
-            match spacing {
-                Some(Spacing::Gap(gap)) => format!("no run for {} before it", span_to_text(gap)),
-                Some(Spacing::Close) => "close to the previous run".to_owned(),
-                None => String::new(),
-            },
+            note(job, run, spacing),
         ]);
     }
     let success = match &job.last_success {
@@ -90,6 +86,20 @@ pub(super) fn history(one: &Health) -> String {
         legend(health::legend_of_runs(std::slice::from_ref(one))),
         table.render(),
     )
+}
+
+/// Describes a run's place among its tick's attempts, and among the other ticks.
+fn note(job: &Job, run: &Run, spacing: Option<Spacing>) -> String {
+    let attempt = job.attempt(run);
+    let notes = [
+        (attempt > 1).then(|| format!("attempt {attempt}")),
+        (job.is_finished_later(run)).then(|| "finished by a later attempt".to_owned()),
+        spacing.map(|spacing| match spacing {
+            Spacing::Gap(gap) => format!("no run for {} before it", span_to_text(gap)),
+            Spacing::Close => "close to the previous run".to_owned(),
+        }),
+    ];
+    Vec::from_iter(notes.into_iter().flatten()).join("; ")
 }
 
 fn legend(terms: Vec<(&str, &str)>) -> String {

@@ -1,5 +1,6 @@
 //! `lockd runs`, on histories that the tests write through the client.
 
+use std::path::Path;
 use std::time::SystemTime;
 
 use lockd_client::{Client, LockGuard};
@@ -23,7 +24,11 @@ pub(crate) struct Recorder(Client);
 
 impl Recorder {
     pub(crate) async fn connect(cell: &Cell) -> Recorder {
-        let client = Client::builder().config_file(&cell.config).unwrap();
+        Recorder::with_config(&cell.config).await
+    }
+
+    pub(crate) async fn with_config(config: &Path) -> Recorder {
+        let client = Client::builder().config_file(config).unwrap();
         let client = client.ttl(PATIENCE);
         Recorder(client.connect().await.unwrap())
     }
@@ -234,4 +239,48 @@ async fn gaps_and_close_runs_are_shown_but_are_no_trouble() {
     let job: Value = serde_json::from_str(&listed.out).unwrap();
     assert_eq!((listed.code, &job["runs"][0]["close"]), (0, &json!(true)));
     assert_eq!(job["runs"][2]["gap_before_ms"], 37 * HOUR_MS);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tick_that_a_later_attempt_finishes_is_a_success_and_not_doubled() {
+    let cell = Cell::start();
+    let (jobs, tick) = (Recorder::connect(&cell).await, hours_ago(1));
+    let state = || {
+        let said = runs(&cell, &["a", "--json", "--check"]);
+        let job: Value = serde_json::from_str(&said.out).unwrap();
+        format!("{} {}", said.code, job["state"].as_str().unwrap())
+    };
+    jobs.run("a", hours_ago(25), Failed(1), Used).await;
+    jobs.run("a", tick, TimedOut, Used).await;
+    assert_eq!(state(), "1 timed out");
+    let second = jobs.start("a", tick, true).await;
+    assert_eq!(state(), "1 running attempt 2; before: timed out");
+    second.release().await.unwrap();
+    assert_eq!(state(), "1 lost (killed or cut off) after 2 attempts");
+    jobs.run("a", tick, Succeeded, Used).await;
+    assert_eq!(state(), "0 ok after 3 attempts");
+
+    let shown = runs(&cell, &["a"]).out;
+    let rows = rows(shown.split_once("\n\n").unwrap().1);
+    let notes = [
+        "attempt 3",
+        "attempt 2; finished by a later attempt",
+        "finished by a later attempt",
+        "",
+    ];
+    assert_eq!(
+        Vec::from_iter(rows.iter().map(|it| it[8..].concat())),
+        notes
+    );
+    assert!(!shown.contains("close"), "{shown}");
+
+    // A run after the success does the work twice.
+    jobs.run("a", tick, Succeeded, Used).await;
+    let job: Value = serde_json::from_str(&runs(&cell, &["a", "--json"]).out).unwrap();
+    let listed = job["runs"].as_array().unwrap();
+    let column = |key: &str| Value::from_iter(listed.iter().map(|run| run[key].clone()));
+    assert_eq!(column("attempt"), json!([1, 3, 2, 1, 1]));
+    assert_eq!(column("close"), json!([true, false, false, false, false]));
+    let finished = json!([false, false, true, true, false]);
+    assert_eq!(column("finished_later"), finished);
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use lockd_client::protocol::client::runs::{LoginUse, RunResult, Timestamp};
 use lockd_client::protocol::limits::{JOBS_MAX, RUNS_KEPT};
 use lockd_testbed::manual::all_blocks;
 use lockd_testbed::{Server, prometheus};
@@ -11,6 +12,8 @@ use serde_json::{Value, json};
 
 use super::{documented, nodes_with_each};
 use crate::cli_support::wait_until;
+use crate::jobs::runs::{Recorder, hours_ago};
+use crate::nodes::Nodes;
 
 const PAGE: &str = include_str!("../../../../docs/operate/monitoring.md");
 const DASHBOARD: &str = include_str!("../../../../deploy/monitoring/dashboard.json");
@@ -104,17 +107,7 @@ fn alerts_and_dashboard_work_in_a_real_prometheus() {
     let firing = prometheus.query("ALERTS{alertstate=\"firing\", job!=\"lockd-gateway\"}");
     assert!(firing.is_empty(), "{firing:?}");
 
-    nodes.operate(&["once", "broken", "--every", "1d", "--", "false"]);
-    nodes.succeed(&["once", "broken", "--every", "1d", "--again", "--", "true"]);
-    wait_until(
-        "the mended job's failure has an alert with its host",
-        || {
-            let is_mended = r#"lockd_node_job_success_timestamp_seconds{lock="broken"}"#;
-            let alerts = || prometheus.ask("/api/v1/alerts").to_string();
-            !prometheus.query(is_mended).is_empty()
-                && alerts().contains("Job broken has failed on ")
-        },
-    );
+    assert_only_a_later_attempt_ends_an_alert_at_once(&nodes, &prometheus);
 
     let dashboard: Value = serde_json::from_str(DASHBOARD).expect("JSON");
     let mut ids = BTreeSet::new();
@@ -141,6 +134,25 @@ fn alerts_and_dashboard_work_in_a_real_prometheus() {
             }
         }
     }
+}
+
+/// Fails two jobs. One then succeeds in the same tick, and the other in a later one.
+fn assert_only_a_later_attempt_ends_an_alert_at_once(nodes: &Nodes, prometheus: &Prometheus) {
+    let has_alert = |job: &str| {
+        let alerts = prometheus.ask("/api/v1/alerts").to_string();
+        alerts.contains(&format!("Job {job} has failed on "))
+    };
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let jobs = runtime.block_on(Recorder::with_config(&nodes.layout.clients[0]));
+    let run = |job, tick, result| runtime.block_on(jobs.run(job, tick, result, LoginUse::Used));
+    let tick = hours_ago(0);
+    run("mended", tick, RunResult::Failed(1));
+    run("mended", Timestamp(tick.0 + 60_000), RunResult::Succeeded);
+    run("finished", tick, RunResult::Failed(1));
+    wait_until("the failure has an alert", || has_alert("finished"));
+    run("finished", tick, RunResult::Succeeded);
+    wait_until("the attempt ends the alert", || !has_alert("finished"));
+    wait_until("the other failure has an alert", || has_alert("mended"));
 }
 
 #[test]

@@ -172,10 +172,11 @@ fn expect_exported(jobs: usize) {
     let times = ["start_timestamp", "success_timestamp", "overdue_after"];
     let times = times.map(|it| value(&page, &format!("lockd_node_job_{it}_seconds"), "mended"));
     assert_eq!(times, [60.0, 90.0, 660.0]);
-    let hidden = format!(r#""mended",reason="failed",host="{HOST}"}} 60"#);
+    assert_eq!(series(&page, "lockd_node_job_attempts"), [r#""mended"} 2"#]);
+    let lost = format!(r#""killed",reason="lost",host="{HOST}",tick="latest"}} 60"#);
     let bad_runs = series(&page, "lockd_node_job_bad_run");
-    assert!(bad_runs.contains(&hidden.as_str()), "{bad_runs:?}");
-    assert_eq!(bad_runs.len(), troubles.len() + 1);
+    assert!(bad_runs.contains(&lost.as_str()), "{bad_runs:?}");
+    assert_eq!(bad_runs.len(), troubles.len(), "{bad_runs:?}");
 
     nodes.kill(leader);
     let others = [leader % 3 + 1, (leader + 1) % 3 + 1];

@@ -22,11 +22,23 @@ pub struct JobMetrics {
     pub overdue_after: Millis,
     /// The fault of the latest run that has ended, if it had one.
     pub trouble: Option<&'static str>,
-    /// The latest remembered run with each fault. It is dated by its successor's start, because a
-    /// lost run has no end, and by its own start until then.
-    pub bad_runs: Vec<(&'static str, DatedRun)>,
+    /// The number of the latest run among its tick's attempts.
+    pub attempt: usize,
+    /// The latest remembered run with each fault, of the ticks that no later attempt has finished.
+    pub bad_runs: Vec<BadRun>,
     /// The run in progress, dated by the time at which it outlasts its interval and the margin.
     pub overlong: Option<DatedRun>,
+}
+
+/// A run that had a fault.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BadRun {
+    pub fault: &'static str,
+    /// The run is dated by its successor's start, because a lost run has no end, and by its own
+    /// start until then.
+    pub run: DatedRun,
+    /// Whether the run belongs to the job's latest tick, which another attempt may still finish.
+    pub is_of_latest_tick: bool,
 }
 
 /// A run's host, and the time from which its alert counts.
@@ -47,7 +59,8 @@ impl From<Job> for JobMetrics {
         JobMetrics {
             start: job.runs.first().map(|run| run.start),
             trouble: job.last_ended().and_then(fault),
-            bad_runs: bad_runs(&job.runs),
+            attempt: job.runs.first().map_or(0, |run| job.attempt(run)),
+            bad_runs: bad_runs(&job),
             overlong: running.map(|run| DatedRun {
                 host: run.host.clone(),
                 at: Timestamp(run.start.0.saturating_add(limit.0)),
@@ -66,16 +79,22 @@ fn fault(run: &Run) -> Option<&'static str> {
     }
 }
 
-fn bad_runs(runs: &[Run]) -> Vec<(&'static str, DatedRun)> {
-    let mut found = Vec::new();
+fn bad_runs(job: &Job) -> Vec<BadRun> {
+    let latest_tick = job.runs.first().map(|run| run.tick);
+    let mut found: Vec<BadRun> = Vec::new();
     let mut next_start = None;
-    for run in runs {
+    for run in &job.runs {
         let at = next_start.replace(run.start).unwrap_or(run.start);
         if let Some(fault) = fault(run)
-            && found.iter().all(|(known, _)| *known != fault)
+            && found.iter().all(|known| known.fault != fault)
+            && !job.is_finished_later(run)
         {
             let host = run.host.clone();
-            found.push((fault, DatedRun { host, at }));
+            found.push(BadRun {
+                fault,
+                run: DatedRun { host, at },
+                is_of_latest_tick: Some(run.tick) == latest_tick,
+            });
         }
     }
     found
@@ -164,8 +183,13 @@ mod tests {
 
     /// Builds the metrics of a minutely job. Run N starts in minute N, on host N.
     fn metrics_after(results: &[RunResult]) -> JobMetrics {
-        let run = |(n, result): (usize, &RunResult)| Run {
-            tick: Timestamp(n as u64 * MINUTE),
+        metrics_of_ticks(&Vec::from_iter((0..).zip(results.iter().copied())))
+    }
+
+    /// Like [`metrics_after`], with the minute that each run records as its tick.
+    fn metrics_of_ticks(results: &[(u64, RunResult)]) -> JobMetrics {
+        let run = |(n, (tick, result)): (usize, &(u64, RunResult))| Run {
+            tick: Timestamp(tick * MINUTE),
             host: n.to_string(),
             identity: String::new(),
             token: Token(n as u64),
@@ -190,14 +214,43 @@ mod tests {
         DatedRun { host, at }
     }
 
+    fn bad(fault: &'static str, run: DatedRun, is_of_latest_tick: bool) -> BadRun {
+        BadRun {
+            fault,
+            run,
+            is_of_latest_tick,
+        }
+    }
+
+    #[test]
+    fn a_later_attempt_clears_only_the_faults_of_its_own_tick() {
+        use RunResult::*;
+        let mut runs = vec![(0, Lost), (1, Lost), (1, Failed(1)), (1, Running)];
+        let metrics = metrics_of_ticks(&runs);
+        assert_eq!((metrics.trouble, metrics.attempt), (Some("failed"), 3));
+        assert_eq!(metrics.bad_runs[1], bad("lost", dated("1", 2), true));
+
+        runs[3].1 = Succeeded;
+        let metrics = metrics_of_ticks(&runs);
+        assert_eq!((metrics.trouble, metrics.attempt), (None, 3));
+        assert_eq!(metrics.bad_runs, [bad("lost", dated("0", 1), false)]);
+    }
+
+    #[test]
+    fn an_earlier_success_of_its_tick_does_not_excuse_a_run() {
+        let metrics = metrics_of_ticks(&[(0, RunResult::Succeeded), (0, RunResult::Lost)]);
+        assert_eq!((metrics.trouble, metrics.attempt), (Some("lost"), 1));
+        assert_eq!(metrics.bad_runs, [bad("lost", dated("1", 1), true)]);
+    }
+
     #[test]
     fn later_runs_hide_no_kind_of_fault() {
         use RunResult::*;
         let metrics = metrics_after(&[Failed(1), Lost, Signalled(9), Succeeded, TimedOut]);
         let expected = [
-            ("timed_out", dated("4", 4)),
-            ("failed", dated("2", 3)),
-            ("lost", dated("1", 2)),
+            bad("timed_out", dated("4", 4), true),
+            bad("failed", dated("2", 3), false),
+            bad("lost", dated("1", 2), false),
         ];
         assert_eq!(metrics.bad_runs, expected);
         assert_eq!(metrics.overlong, None);

@@ -111,12 +111,24 @@ impl Collector for ByLock {
             Some((labels, 1))
         });
         gauges(&mut out, "job_trouble", help, troubles)?;
+        let help = "Attempts that a job's latest tick has had, if more than one";
+        let repeated = self.jobs.iter().filter(|job| job.attempt > 1);
+        let attempts = repeated.map(|job| ([("lock", job.name.as_str())], job.attempt as u64));
+        gauges(&mut out, "job_attempts", help, attempts)?;
         let help = "Unix time of the start that followed a job's latest run with this fault";
         let bad_runs = self.jobs.iter().flat_map(|job| {
-            job.bad_runs.iter().map(|(reason, run)| {
-                let (lock, host) = (job.name.as_str(), run.host.as_str());
-                let labels = [("lock", lock), ("reason", *reason), ("host", host)];
-                (labels, run.at.0 / 1000)
+            job.bad_runs.iter().map(|bad| {
+                let tick = match bad.is_of_latest_tick {
+                    true => "latest",
+                    false => "past",
+                };
+                let labels = [
+                    ("lock", job.name.as_str()),
+                    ("reason", bad.fault),
+                    ("host", bad.run.host.as_str()),
+                    ("tick", tick),
+                ];
+                (labels, bad.run.at.0 / 1000)
             })
         });
         gauges(&mut out, "job_bad_run_timestamp_seconds", help, bad_runs)?;
