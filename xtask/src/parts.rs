@@ -116,6 +116,11 @@ const INTERLEAVINGS: &[Tests] = &[Tests {
     filters: &["interleavings::"],
 }];
 
+const TAKEOVERS: &[Tests] = &[Tests {
+    package: "gateway",
+    filters: &["takeover::"],
+}];
+
 const OUTAGES: &[Tests] = &[Tests {
     package: "lockd",
     filters: &[
@@ -202,6 +207,7 @@ pub(crate) fn tests() -> Vec<&'static Tests> {
         &[TOPOLOGIES],
         FLOODS,
         INTERLEAVINGS,
+        TAKEOVERS,
         OUTAGES,
         PEERS,
         TOOLS,
@@ -352,6 +358,7 @@ impl Part {
                     loadtest.run_all_but(&tests(), "chaos runs and other tests", variables),
                     times::step("floods of guard rules", || run(FLOODS)),
                     times::step("interleavings of the fence's SQL", || run(INTERLEAVINGS)),
+                    times::step("takeovers of a job", || run(TAKEOVERS)),
                     times::step("failing disks and outages", || run(OUTAGES)),
                 ])
             }

@@ -36,5 +36,6 @@ mod slow_server;
 mod stack_upgrading;
 mod stalled_logins;
 mod store;
+mod takeover;
 mod three_hosts;
 mod verify;

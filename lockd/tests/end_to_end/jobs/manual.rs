@@ -52,24 +52,28 @@ fn the_crontab_line_runs_its_job_on_one_of_three_machines() {
     run(r"printf '#!/bin/sh\necho $DATABASE_URL >>log' >nightly; chmod +x nightly");
     let log = || fs::read_to_string(home.path().join("log")).unwrap();
 
-    for machine in [line; 3].map(start) {
-        let said = Said::of(machine.wait());
-        assert_eq!(said.code, 0, "{}", said.err);
-    }
+    // This job never connects, so its run is unfenced, and no attempt follows.
+    let mut codes = [line; 3].map(start).map(|it| Said::of(it.wait()).code);
+    codes.sort_unstable();
+    assert_eq!(codes, [114, 120, 120]);
     assert_eq!(log().matches("~nightly~app:").count(), 1, "{}", log());
 
-    // This job never connects.
     let table = run("lockd runs").out;
     assert!(table.contains("unfenced (login unused)"), "{table}");
     let columns = |table: &str| table.lines().next().unwrap().replace(' ', "");
     assert_eq!(columns(&table), columns(blocks("text")[0]));
     let check = block_with(PAGE, "sh", "--check");
     assert_eq!(run(check).code, 1);
+    run(r"printf '#!/bin/sh\necho pinged' >curl; chmod +x curl");
+    let ping = block_with(PAGE, "crontab", "curl");
+    let ping = ping.strip_prefix("0 8 * * *").unwrap();
+    assert_eq!(run(ping).out.matches("pinged").count(), 0);
 
     let again = run(&line.replace(" -- ", " --again --login-optional --late 1h -- "));
     assert_eq!((again.code, again.err.as_str()), (0, ""));
     assert_eq!(log().lines().count(), 2);
     assert_eq!(run(check).code, 0);
+    assert_eq!(run(ping).out, "pinged\n");
 }
 
 #[test]
@@ -111,32 +115,19 @@ fn the_script_runs_once_with_its_password_from_a_file_and_its_output_in_the_log(
 }
 
 #[test]
-fn a_copy_of_the_unit_repeats_a_failed_run() {
-    const SYSTEMCTL: &str = r#"systemctl() {
-        case $1 in
-        cat) cat "$2" ;;
-        start) eval "$(sed -n 's/^ExecStart=//p' "$2.service")" ;;
-        esac
-    }"#;
+fn a_later_start_of_the_unit_repeats_a_failed_run() {
     let (cell, home) = (Cell::start(), tempfile::tempdir().unwrap());
-    let run = |script: &str| {
-        let script = format!("{SYSTEMCTL}\n{script}");
-        Said::of(cron(&cell, home.path(), "DATABASE_URL=app", &script).wait())
+    let (_, start) = blocks("ini")[0].split_once("ExecStart=").unwrap();
+    let start = start.replace("/srv/shop/nightly", "cat input");
+    let start = start.replace("--timezone Etc/UTC", "--login-optional");
+    let run = || {
+        let said = Said::of(cron(&cell, home.path(), "DATABASE_URL=app", &start).wait());
+        (said.code, said.out)
     };
-    let unit = blocks("ini")[0].replace("/srv/shop/nightly", "cat input");
-    let unit = unit.replace("--timezone Etc/UTC", "");
-    fs::write(home.path().join("nightly.service"), unit).unwrap();
-    assert_eq!(run("systemctl start nightly").code, 1);
-    assert_eq!(run("echo mended >input; systemctl start nightly").code, 120);
-
-    let recipe = block_with(SCHEDULERS, "sh", "--again").replace("/run/systemd/system/", "");
-    for (script, out) in [
-        (recipe.as_str(), "mended\n"),
-        ("systemctl start nightly", ""),
-    ] {
-        let said = run(script);
-        assert_eq!((said.code, said.out.as_str()), (0, out), "{}", said.err);
-    }
+    assert_eq!(run().0, 1);
+    fs::write(home.path().join("input"), "mended").unwrap();
+    assert_eq!(run(), (0, "mended".to_owned()));
+    assert_eq!(run(), (0, String::new()));
 }
 
 #[test]
@@ -144,11 +135,12 @@ fn the_other_examples_have_the_crontabs_command() {
     let (_, line) = crontab();
     assert!(include_str!("../../../../README.md").contains(line));
     let (command, _) = line.split_once("./nightly").unwrap();
-    let command = &command.replace("--at-most", "--timezone Etc/UTC --at-most");
+    let command = &command.replace("--attempts", "--timezone Etc/UTC --attempts");
     assert!(blocks("ini")[0].contains(&format!("ExecStart={command}/")));
     let cron_job = blocks("yaml")[0];
     let joined = |text: &str| text.replace([' ', ',', '\n', '"', '\''], "");
-    assert!(joined(cron_job).contains(&joined(command)));
+    let single = command.replace("--attempts 2", "");
+    assert!(joined(cron_job).contains(&joined(&single)));
     let mut complete = include_str!("../../../../deploy/kubernetes/examples/cronjob.yaml").lines();
     for line in cron_job.lines() {
         assert!(complete.any(|it| it == line), "the example lacks {line:?}");
