@@ -35,7 +35,7 @@ async fn a_second_machine_finishes_a_frozen_run_whose_late_write_is_refused() {
     let errors = site.read(&format!("{}.errors", first.name));
     let billed = [vec![first.name.clone(); 8], vec![second.name.clone(); 12]];
     assert_eq!(site.invoices().await, billed.concat(), "{errors}");
-    assert!(errors.contains("stale"), "{errors}");
+    assert!(errors.contains("FN001"), "{errors}");
     first.recover();
     assert_ne!(first.exit_code(), 0);
     assert_eq!(site.results(), ["lost", "succeeded"]);

@@ -29,7 +29,10 @@ pub(super) const TTL: Duration = Duration::from_secs(8);
 /// The number of orders in `billing.sh`.
 pub(super) const INVOICES: usize = 20;
 
-const JOB: &str = include_str!("billing.sh");
+const JOB: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/end_to_end/takeover/billing.sh"
+);
 
 pub(super) struct Site {
     cell: DevCell,
@@ -120,7 +123,8 @@ impl Site {
     /// Asserts that `lockd runs` finds no trouble, and returns the results of the tick's attempts.
     pub(super) fn results(&self) -> Vec<String> {
         let config = self.route(&self.cell.client_config(), "observer", self.node);
-        let mut runs = lockd(&config);
+        let mut runs = Command::new(lockd());
+        runs.env("LOCKD_CONFIG", config);
         let said = runs.args(["runs", "billing", "--check", "--json"]).output();
         let said = said.unwrap();
         assert!(said.status.success(), "{said:?}");
@@ -149,7 +153,9 @@ impl Site {
         let to_database = forward(server).await.unwrap();
 
         let identity = self.route(&self.cell.gateway_config(), &name, to_cell.address);
+        // The guard rules are for other tables, but they restrict logins to listed users.
         let text = self.bed.config_text();
+        let text = text.replacen("[[guard]]", "fenced_users = [\"app\"]\n[[guard]]", 1);
         assert!(text.contains(&server.to_string()), "{text}");
         let text = text.replace(&server.to_string(), &to_database.address.to_string());
         let config = self.bed.dir.path().join(format!("{name}.toml"));
@@ -158,12 +164,20 @@ impl Site {
         let gateway = start_gateway(&config);
         until(async || is_ready(gateway.address).await).await;
 
-        let mut once = lockd(&self.route(&self.cell.client_config(), &name, to_cell.address));
+        let identity = self.route(&self.cell.client_config(), &name, to_cell.address);
+        // Under the name of the host whose run was lost, a machine would let the others go first.
+        let mut once = Command::new("unshare");
+        once.args(["--map-root-user", "--uts", "sh", "-ec"]);
+        once.args([
+            r#"hostname "$MACHINE"; exec "$0" "$@""#.as_ref(),
+            lockd().as_os_str(),
+        ]);
         once.args(["once", "billing", "--cron=@yearly", "--late=400d"])
             .arg(format!("--attempts={attempts}"))
             .arg(format!("--ttl={}s", TTL.as_secs()))
-            .args(["--login=URL", "--", "sh", "-c", JOB])
+            .args(["--login=URL", "--", "sh", JOB])
             .current_dir(&self.bed.dir)
+            .env("LOCKD_CONFIG", identity)
             .env("MACHINE", &name)
             .env("URL", self.bed.url("app", gateway.address))
             .stdin(Stdio::piped());
@@ -264,8 +278,6 @@ async fn is_ready(gateway: SocketAddr) -> bool {
     matches!(ask(gateway).await, Some(Answer::Status(it)) if it.ready)
 }
 
-fn lockd(config: &Path) -> Command {
-    let mut lockd = Command::new(Path::new(env!("CARGO_BIN_EXE_gateway")).with_file_name("lockd"));
-    lockd.env("LOCKD_CONFIG", config);
-    lockd
+fn lockd() -> PathBuf {
+    Path::new(env!("CARGO_BIN_EXE_gateway")).with_file_name("lockd")
 }
