@@ -238,8 +238,8 @@ impl MysqlBed {
         connect(&self.server.url("app", &self.database)).await
     }
 
-    /// Returns the configuration for a server without a replica. Its binary log would otherwise make
-    /// the gateway check the tests' tickets with a lock service.
+    /// Returns the configuration for a server without a replica. Its binary log would otherwise
+    /// make the gateway check the tests' tickets with a lock service.
     pub fn config_text(&self) -> String {
         format!("{NO_FAILOVER}{}", self.default_config_text())
     }

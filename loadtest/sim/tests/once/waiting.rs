@@ -27,7 +27,8 @@ struct Start {
 impl Start {
     fn new(attempts: u8) -> Start {
         let (started, calendar) = (Timestamp(DAY + 5 * MINUTE), Arc::new(Multiples(DAY)));
-        let tick = Tick::by_calendar(started, calendar, Millis(10 * MINUTE)).unwrap();
+        let tick = Tick::by_calendar(started, calendar, Millis(10 * MINUTE));
+        let tick = tick.expect("the calendar has a tick every day");
         let mut once = Once::for_tick(Time::default(), tick, false, 0);
         once.allow_attempts(attempts);
         once.yield_if_doubtful("here".to_owned());

@@ -22,7 +22,8 @@ pub(super) fn mysql_present(Tickets(tickets): Tickets<'_>) -> Result<String, Beg
     Ok(format!("SET @fence_transaction_ticket = '{tickets}'"))
 }
 
-/// Checks PostgreSQL's first answer. Without a gateway it has the tickets, and the second one fails.
+/// Checks PostgreSQL's first answer. Without a gateway it has the tickets, and the second one
+/// fails.
 pub(super) fn check_passes(passes: &str) -> Result<(), BeginError> {
     let is_accepted = passes.starts_with('{');
     is_accepted.then_some(()).ok_or(BeginError::NoGateway)

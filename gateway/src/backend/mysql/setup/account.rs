@@ -1,8 +1,9 @@
 //! Builds the statements that create the gateway's account and set its password. No I/O.
 //!
 //! A reader of the binary log must not learn that password. MySQL logs a hash by itself. MariaDB
-//! logs `CREATE USER` and `ALTER USER` as they were sent, comments included, so it gets a hash. With
-//! a password policy it refuses hashes, and gets `SET PASSWORD`, which it logs with a hash too.
+//! logs `CREATE USER` and `ALTER USER` as they were sent, comments included, so it gets a hash.
+//! With a password policy it refuses hashes, and gets `SET PASSWORD`, which it logs with a hash
+//! too.
 
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 

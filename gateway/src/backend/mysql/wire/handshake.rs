@@ -135,7 +135,8 @@ impl Greeting {
         payload
     }
 
-    /// Returns the capabilities that are hidden from the client, and cleared if it sets them anyway.
+    /// Returns the capabilities that are hidden from the client, and cleared if it sets them
+    /// anyway.
     ///
     /// MariaDB reports `redirect_url` as a change of the session's state, at a login and after any
     /// command. Drivers then connect to that address, and so bypass the gateway.

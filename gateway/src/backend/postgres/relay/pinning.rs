@@ -5,8 +5,8 @@
 //! - The pin takes the transaction's snapshot, after which `SET TRANSACTION` fails. So after `SET
 //!   LOCAL` it is *due*, and goes in front of the first work. If the transaction has already done
 //!   work, the pin follows the ticket at once.
-//! - `LOCK TABLE` is meant to precede the snapshot. If a pin has taken that before the client's first
-//!   query, the gateway refuses the lock above `READ COMMITTED`.
+//! - `LOCK TABLE` is meant to precede the snapshot. If a pin has taken that before the client's
+//!   first query, the gateway refuses the lock above `READ COMMITTED`.
 //! - A further ticket adds to the earlier ones. The gateway's statement pins the passes in the
 //!   setting, and those of the `deferred` tickets that it has replaced.
 //! - If a savepoint precedes the pin, its rollback or release makes the pin due again. The
