@@ -23,10 +23,10 @@ use crate::limits::INITIAL_DATA_AGE_MAX;
 #[error(
     "{data}: this initial data was never started, and has expired: {age}. Another copy of it may \
      have voted, so the cell could grant a token twice. Delete it (in Kubernetes, the pod's \
-     volume). If the cell runs, make a new node with `lockd member prepare`, and follow its output. \
-     If the cell has never granted a lock, repeat `lockd init` or `lockd restore` with a new \
-     directory. If most nodes have lost their data, use `lockd restore`, or without a backup `lockd \
-     init --after-loss`"
+     volume). If the cell runs, make a new node with `lockd member prepare`, and follow its \
+     output. If the cell has never granted a lock, repeat `lockd init` or `lockd restore` with a \
+     new directory. If most nodes have lost their data, use `lockd restore`, or without a backup \
+     `lockd init --after-loss`"
 )]
 pub struct Expired {
     data: PathBuf,
