@@ -1,7 +1,8 @@
 //! Binds a store that was moved to its new location.
 //!
 //! The operator vouches that the original is gone, but cannot see whether the copy is whole. The
-//! marker can, so adoption compares the log with the marker, and keeps the marker's counts.
+//! marker can, so adoption compares the log with the marker, and keeps the marker's counts. The log
+//! in turn names its snapshot.
 
 use std::path::Path;
 
@@ -12,6 +13,8 @@ use crate::store::identity::Record;
 use crate::store::marker::{Found, Marker};
 use crate::store::os_files::OsFiles;
 use crate::store::recovery::{Extent, recover};
+use crate::store::restart::verified;
+use crate::store::snapshot::Snapshots;
 use crate::types::{CellId, NodeId};
 
 impl FileStore {
@@ -64,15 +67,21 @@ fn sign_of_loss<F: Files>(
     if let Some(sign) = marker.and_then(|it| it.contradicts_starts(record.starts)) {
         return Ok(Some(sign));
     }
-    let read_log = || recover(files, record.identity.incarnation, record.sequence);
-    if let Some(marker) = marker {
-        return Ok(marker.contradicts_log(read_log()?.sequence - 1));
+    let log = recover(files, record.identity.incarnation, record.sequence)?;
+    if let Some(sign) = marker.and_then(|it| it.contradicts_log(log.sequence - 1)) {
+        return Ok(Some(sign));
     }
-    if record.starts == 1 || !files.keeps_marker() || !record.is_in_another_file(files)? {
+    if let Some(wanted) = &log.base.snapshot
+        && verified(&Snapshots::new(files.clone()), wanted.slot)?.is_none()
+    {
+        return Ok(Some("its snapshot is missing or damaged"));
+    }
+    let needs_marker = record.starts > 1 && files.keeps_marker();
+    if marker.is_some() || !needs_marker || !record.is_in_another_file(files)? {
         return Ok(None);
     }
     // A copy that breaks off in the log usually lacks the marker too. Only the zeros that are
     // written ahead of the newest frame then show that the log's end has been copied.
-    let Extent { used, length } = read_log()?.newest;
+    let Extent { used, length } = log.newest;
     Ok((length <= used).then_some("it has no marker, and its log may have been cut off"))
 }

@@ -39,10 +39,13 @@ pub enum StoreError {
         path.display()
     )]
     Exists { path: PathBuf },
-    /// The creation of the store was interrupted.
+    /// The store has no identity file, because its creation or a copy of it was interrupted.
     #[error(
-        "{}: this data directory was never finished (its creation was interrupted); remove it and \
-         initialise the node again", path.display()
+        "{}: this data directory has no identity file. If you have moved it, copy all of it again. \
+         If its creation was interrupted, remove it and repeat that command. If the node has run, \
+         replace it with `lockd member prepare`, or without a majority use `lockd restore` or \
+         `lockd init --after-loss`",
+        path.display()
     )]
     Unfinished { path: PathBuf },
     /// Another process has the store open.
@@ -62,7 +65,8 @@ pub enum StoreError {
          forget its votes. If you have moved it and the original still exists, copy all of it \
          again. Otherwise replace this node with `lockd member prepare`. If the cell has no \
          majority without this node, run `lockd backup` on this data, and `lockd restore`: the new \
-         cell has higher tokens, and pauses for --longest-ttl",
+         cell has higher tokens, and pauses for --longest-ttl. If that backup fails, restore an \
+         earlier one, or use `lockd init --after-loss`",
         path.display()
     )]
     Incomplete { path: PathBuf, what: &'static str },

@@ -68,7 +68,7 @@ pub(super) fn check_snapshot<F: Files>(
 }
 
 /// Returns the metadata of an intact snapshot, and whether one of its two headers is damaged.
-fn verified<F: Files>(
+pub(super) fn verified<F: Files>(
     snapshots: &Snapshots<F>,
     slot: Slot,
 ) -> Result<Option<(SnapshotMeta, bool)>, StoreError> {

@@ -111,6 +111,36 @@ fn a_copy_without_a_marker_is_adopted_only_with_the_end_of_its_log() {
 }
 
 #[test]
+fn a_copy_is_adopted_only_with_its_whole_snapshot() {
+    const NAME: &str = "snapshot-00000000000000000005.snap";
+    let (files, _) = with_backup();
+    let store = open(&files).unwrap();
+    let snapshot = Some(take_snapshot(&store, 5, 20_000));
+    let compaction = WriteBatch {
+        snapshot,
+        ..decide(5, 5)
+    };
+    store.write(&compaction).unwrap();
+    drop(store);
+    let [whole, short, missing] = [3, 4, 5].map(|seed| files.restored_copy(seed));
+    short.cut(NAME, 8_000).unwrap();
+    missing.remove(NAME).unwrap();
+    for copy in [short, missing] {
+        assert_not_adopted(&copy, "its snapshot is missing");
+    }
+    FileStore::adopt_in(&whole).unwrap();
+    assert!(!is_refused(&whole));
+}
+
+#[test]
+fn a_copy_without_its_identity_file_is_not_called_new() {
+    let copy = with_backup().0.restored_copy(3);
+    copy.remove("identity").unwrap();
+    let refused = FileStore::adopt_in(&copy).unwrap_err().to_string();
+    assert!(refused.contains("copy all of it again") && refused.contains("--after-loss"));
+}
+
+#[test]
 fn an_adopted_store_still_knows_the_length_of_its_log() {
     let (files, backup) = with_backup();
     let copy = files.restored_copy(3);
