@@ -12,7 +12,7 @@ use super::{Failure, UNREACHABLE, output};
 use crate::backend::postgres::Postgres;
 use crate::config::{Config, Policy, Upstream};
 use crate::limits::FENCES_LISTED_MAX;
-use crate::telemetry::{FencedOut, Listed, Report};
+use crate::telemetry::{FencedOut, Listed};
 
 /// Prints refusals, the most frequent first.
 pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
@@ -29,10 +29,11 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
         refusals.extend(ask(admin.refusals(most))?);
     }
     // Add the refusals that the gateway itself has made or observed. Most of them concern tickets.
-    let report = match clients(&config)? {
-        Some(report) => report,
-        None if noted_elsewhere => Report::default(),
-        None => return Err(not_known(file, &config)),
+    let report = clients(&config)?;
+    let lack = report.is_none().then(|| not_known(file, &config));
+    let (report, lack) = match lack {
+        Some(lack) if !noted_elsewhere => return Err(lack),
+        lack => (report.unwrap_or_default(), lack),
     };
     let own = report.refusals.into_iter();
     refusals.extend(own.map(|listed| (listed, String::new())));
@@ -53,6 +54,11 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
             Policy::Observe => print_text(out, "\nRefused:", &refused)?,
         }
         print_fenced_out(out, &report.fenced_out)
+    })?;
+    // The database records only writes to tables, so its list alone would hide logins and tickets.
+    lack.map_or(Ok(()), |lack| {
+        let message = format!("this list lacks logins and tickets: {}", lack.message);
+        Err(Failure { message, ..lack })
     })
 }
 

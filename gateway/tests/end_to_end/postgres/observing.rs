@@ -1,5 +1,7 @@
 //! `policy = "observe"` spares the guard rules, and nothing else.
 
+use std::process::Command;
+
 use gateway::backend::postgres::check::check;
 use gateway::config::{Policy, PostgresConfig, Unguarded, Upstream};
 use rustix::process::Signal;
@@ -93,6 +95,19 @@ async fn a_damaged_rule_stops_nothing_and_a_damaged_fence_only_tickets() {
     until(async || value("lockd_gateway_fence_open").await == 1).await;
     assert_eq!(code(&app, &present).await, "FN004");
     run(&app, WRITE).await;
+}
+
+#[tokio::test]
+async fn the_databases_list_of_refusals_alone_is_called_incomplete() {
+    let (bed, _) = observed().await;
+    run(&bed.bypass().await, WRITE).await;
+    let file = write_config(&bed, &format!("policy = 'observe'\n{}", bed.config_text()));
+    let mut refusals = Command::new(env!("CARGO_BIN_EXE_gateway"));
+    let output = refusals.args(["refusals", "--config"]).arg(file).output();
+    let output = output.unwrap();
+    assert_eq!(output.status.code(), Some(3));
+    assert!(String::from_utf8_lossy(&output.stdout).contains("FN002"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("set `metrics`"));
 }
 
 #[tokio::test]

@@ -60,7 +60,7 @@ use super::local_tickets::PIN;
 use super::own_messages::Denial;
 use super::transaction::{Pin, Progress, Savepoints, Status, Step, Transaction};
 use super::{Phase, Relay, Wait};
-use crate::backend::postgres::wire::messages::raising_refusal_if;
+use crate::backend::postgres::wire::messages::{raising_if, raising_refusal_if};
 use crate::backend::postgres::wire::statement::control::Kind;
 use crate::fence::refusal::Refusal;
 
@@ -79,11 +79,11 @@ const IN_READ_ONLY_SAVEPOINT: Refusal = Refusal::Misplaced(
      release it first",
 );
 
-const LOCK_AFTER_PIN: Refusal = Refusal::Misplaced(
-    "fencing this transaction has already taken its snapshot, so under REPEATABLE READ and \
-     SERIALIZABLE it would miss writes that commit before this LOCK TABLE; lock all tables in one \
-     statement, before any savepoint, and before set_config or directly after SET LOCAL",
-);
+const LOCK_AFTER_PIN: &str = "this LOCK TABLE comes too late: the ticket has already taken the \
+    transaction's snapshot, which would miss the writes that commit before the lock (FN005)";
+
+const LOCK_EARLIER: &str = "Lock all tables in one statement, before any savepoint, and before \
+    set_config or directly after SET LOCAL. Or use READ COMMITTED.";
 
 const NEEDS_BLOCK: Denial = Denial::misplaced(
     "under a ticket, a fast-path function call needs BEGIN first, and so does a pipeline in which \
@@ -181,7 +181,12 @@ impl Relay {
             statements.push(raising_refusal_if(&condition, &IN_READ_ONLY_SAVEPOINT));
         }
         if step == Step::Run(Kind::Lock) && state.has_early_snapshot {
-            statements.push(raising_refusal_if(KEEPS_SNAPSHOT, &LOCK_AFTER_PIN));
+            statements.push(raising_if(
+                KEEPS_SNAPSHOT,
+                "FN005",
+                LOCK_AFTER_PIN,
+                LOCK_EARLIER,
+            ));
         }
         statements
     }

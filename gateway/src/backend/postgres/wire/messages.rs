@@ -240,6 +240,12 @@ pub(crate) fn raising_refusal_if(condition: &str, refusal: &Refusal) -> String {
     do_block(&format!("IF {condition} THEN {raise}; END IF"))
 }
 
+/// Builds a statement that raises an error if an SQL condition holds.
+pub(crate) fn raising_if(condition: &str, code: &str, text: &str, hint: &str) -> String {
+    let raise = raise(code, text, None, hint);
+    do_block(&format!("IF {condition} THEN {raise}; END IF"))
+}
+
 fn raise_refusal(refusal: &Refusal) -> String {
     raise(
         refusal.code(),

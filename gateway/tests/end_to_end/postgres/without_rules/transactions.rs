@@ -45,11 +45,12 @@ async fn a_paused_holder_neither_commits_nor_blocks_whatever_it_has_done() {
         for (round, work) in works.iter().cycle().take(6).enumerate() {
             token += 2;
             let old = bed.app(&gateway).await;
-            run(
-                &old,
-                &format!("begin isolation level {}", LEVELS[round % 3]),
-            )
-            .await;
+            // Only this level allows a table lock after `set_config`.
+            let level = match work.starts_with("lock") {
+                true => "read committed",
+                false => LEVELS[round % 3],
+            };
+            run(&old, &format!("begin isolation level {level}")).await;
             run(&old, &[present(token), local(LOCK, token)][round % 2]).await;
             run(&old, work).await;
             in_time(commit(&new, token + 1, "new")).await;
