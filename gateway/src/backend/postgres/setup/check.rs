@@ -180,14 +180,14 @@ impl Checked {
 
     async fn all(&mut self, config: &PostgresConfig) -> Outcome<()> {
         if self.server().await? && self.functions(config).await? {
+            let before_policy = self.findings.len();
+            self.policy(config.policy).await?;
+            self.attribute_to_rules(before_policy);
             self.owner().await?;
             self.pin().await?;
-            let before_rules = self.findings.len();
-            self.policy(config.policy).await?;
+            let before_tables = self.findings.len();
             self.tables(&config.guards).await?;
-            for finding in self.findings.iter_mut().skip(before_rules) {
-                finding.is_only_for_rules = !finding.is_only_for_tickets;
-            }
+            self.attribute_to_rules(before_tables);
             self.rights_over_guards().await?;
             self.ways_around(config).await?;
             self.access(config).await?;
@@ -196,6 +196,14 @@ impl Checked {
             self.pooler(&upstream::for_clients(config)?).await;
         }
         Ok(())
+    }
+
+    /// Marks the findings from position `first` on as faults of guard rules, unless they are about
+    /// tickets.
+    fn attribute_to_rules(&mut self, first: usize) {
+        for finding in self.findings.iter_mut().skip(first) {
+            finding.is_only_for_rules = !finding.is_only_for_tickets;
+        }
     }
 
     fn sorted(mut self) -> Vec<Finding> {
