@@ -111,7 +111,12 @@ func (p *postgresServer) refresh(ctx context.Context) (err error) {
 
 func (p *postgresServer) verify(ctx context.Context) (err error) {
 	if !p.isVerified {
-		err = checkScope(p.show(ctx, "SHOW fence.scope"))
+		// Avoid a query where possible: the gateway refuses a late LOCK TABLE only before the first.
+		question := "SHOW fence.scope"
+		if p.isPinDue {
+			question = "SELECT current_setting('fence.scope', true)"
+		}
+		err = checkScope(p.show(ctx, question))
 		p.isVerified = err == nil
 	}
 	return err

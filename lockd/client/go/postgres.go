@@ -24,6 +24,7 @@ type postgresLink struct {
 	pgx      pgConn      // nil for other drivers
 	untraced driver.Conn // used if pgx is nil
 	passes   string      // the gateway's answer to the last tickets
+	isPinDue bool        // the gateway checks those tickets only before the next query
 }
 
 // present replaces the transaction's tickets. A gateway answers with an array of passes, and a bare
@@ -31,6 +32,7 @@ type postgresLink struct {
 func (p *postgresLink) present(
 	ctx context.Context, tickets string, sparesSnapshot bool,
 ) (err error) {
+	p.isPinDue = sparesSnapshot
 	switch {
 	case sparesSnapshot:
 		if err = p.exec(ctx, "SET LOCAL fence.ticket = '"+tickets+"'"); err == nil {

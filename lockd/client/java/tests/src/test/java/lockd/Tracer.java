@@ -52,7 +52,7 @@ final class Tracer {
             return 1;
           } else if (arguments != null && arguments[0] instanceof String sql) {
             texts.add(sql);
-            arguments[0] = hasOldGateway ? sql.replace("scope", "unknown") : sql;
+            arguments[0] = hasOldGateway && sql.contains("scope") ? "SELECT 'observe'" : sql;
           }
           try {
             pass();
