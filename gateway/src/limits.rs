@@ -378,5 +378,5 @@ const _: () = assert!(
     TICKETS_WITHOUT_SQL_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 1)
         < HTTP_BUFFER_BYTES
 );
-const _: () = assert!(EARLY_BEGIN_BYTES_MAX <= STATEMENT_LOOK_BYTES);
+const _: () = assert!(OPENING_MESSAGE_BYTES_MAX <= STATEMENT_LOOK_BYTES);
 const _: () = assert!(VALUE_BYTES_MAX < STORE_BATCH_BYTES_MAX);

@@ -41,9 +41,9 @@ pub const UNANSWERED_MESSAGES_MAX: usize = 64 * 1024;
 /// remembered, because each execution presents its ticket again.
 pub const TICKET_STATEMENTS_MAX: usize = 256;
 
-/// How long a holder's transaction may be idle with tables locked before the gateway takes its pin,
-/// so that a successor can find and end it.
-pub const IDLE_PIN_PAUSE: Duration = Duration::from_millis(500);
+/// How long a holder's transaction may be idle before the gateway sends its held `BEGIN` and
+/// ticket, or takes the pin by which a successor finds a transaction with locked tables.
+pub const IDLE_TRANSACTION_PAUSE: Duration = Duration::from_millis(500);
 
 /// Longest PostgreSQL message that is read whole because tickets or pins depend on it, in bytes.
 pub const HOLDER_MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -89,9 +89,8 @@ pub const AUTHENTICATION_REPEATS_MAX: u32 = 3;
 /// default is 4096; this many take some tens of milliseconds, in which a thread does nothing else.
 pub const SCRAM_ITERATIONS_MAX: u64 = 100_000;
 
-/// Maximum size in bytes of a `BEGIN` message that the gateway answers without waiting for the
-/// server.
-pub const EARLY_BEGIN_BYTES_MAX: usize = 2048;
+/// Maximum size in bytes of a message with `BEGIN` or a ticket that the gateway answers itself.
+pub const OPENING_MESSAGE_BYTES_MAX: usize = 2048;
 
 /// How long the gateway admits tickets to PostgreSQL one at a time after a batch of admissions has
 /// failed.

@@ -19,6 +19,7 @@ mod logins;
 mod neighbours;
 mod observing;
 mod old_fences;
+mod openings;
 mod overlapping_writers;
 pub(crate) mod production;
 mod relay;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_postgres::Statement;
-use tokio_postgres::types::Type;
+use tokio_postgres::types::{ToSql, Type};
 
 /// Table of the demo in PostgreSQL.
 pub const TABLE: &str = "public.orders";
@@ -161,9 +161,6 @@ pub enum Writer {
     Row {
         client: tokio_postgres::Client,
         update: Statement,
-        /// The statement that presents a ticket for one transaction, `PRESENT_IN_TRANSACTION`,
-        /// prepared on first use.
-        present: Option<Statement>,
         table: String,
         id: i64,
     },
@@ -218,7 +215,6 @@ impl Writer {
                     let update = format!("UPDATE {table} SET state = $1 WHERE id = $2");
                     Ok(Writer::Row {
                         update: client.prepare(&update).await.map_err(sql_error)?,
-                        present: None,
                         client,
                         table: table.clone(),
                         id: *id,
@@ -371,29 +367,13 @@ impl Writer {
         let is_for_session = manner.scope == TicketScope::Session;
         match self {
             Writer::Row {
-                client,
-                update,
-                present,
-                id,
-                ..
+                client, update, id, ..
             } if !is_for_session => {
-                if manner.scope == TicketScope::Transaction && present.is_none() {
-                    let prepared = client.prepare(PRESENT_IN_TRANSACTION).await;
-                    *present = Some(prepared.map_err(sql_error)?);
-                }
+                // The wrapped pools do not prepare this statement.
                 let presenting = async {
-                    let presented = match (manner.scope, &*present) {
-                        (TicketScope::Transaction, Some(present)) => {
-                            client.execute(present, &[&ticket]).await.map(drop)
-                        }
-                        // The wrapped pool does not prepare this statement, so the server parses
-                        // and plans it each time.
-                        _ => client
-                            .query_typed(PRESENT_IN_TRANSACTION, &[(&ticket, Type::TEXT)])
-                            .await
-                            .map(drop),
-                    };
-                    presented.map_err(sql_error)
+                    let values: [(&(dyn ToSql + Sync), _); 1] = [(&ticket, Type::TEXT)];
+                    let presented = client.query_typed(PRESENT_IN_TRANSACTION, &values).await;
+                    presented.map(drop).map_err(sql_error)
                 };
                 let writing = update_row(client, update, *id, value);
                 if manner.pipelined {

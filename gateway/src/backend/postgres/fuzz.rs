@@ -42,6 +42,7 @@ pub(crate) fn dialog(input: &[u8]) {
     };
     let options = Options {
         shares_backend: bits & 1 != 0,
+        has_own_backend: bits & 1 == 0,
         read_only: bits & 4 != 0,
         has_login: bits & (8 | 128) != 0,
         has_rules: bits & 64 == 0,
@@ -68,7 +69,7 @@ pub(crate) fn dialog(input: &[u8]) {
             }
         }
         if bits & 32 != 0 {
-            relay.pin_idle_transaction();
+            relay.end_pause();
         }
     }
 }

@@ -12,7 +12,8 @@
 
 use std::collections::VecDeque;
 
-use self::expected::Expected;
+use self::expected::{Expected, Fate};
+use self::opening::Opening;
 use self::prepared::Names;
 use self::presenting::Admission;
 use self::read_only::ReadOnly;
@@ -28,14 +29,15 @@ pub(super) mod cancels;
 #[cfg(test)]
 mod conversations;
 mod deferred;
-mod early_begin;
 mod expected;
 mod from_client;
 mod from_server;
 mod inspection;
 mod local_tickets;
+mod lone_units;
 #[cfg(test)]
 mod model;
+mod opening;
 mod own_messages;
 mod pinning;
 pub(super) mod places;
@@ -75,6 +77,10 @@ pub(super) struct Relay {
     server_error: ServerError,
     /// Whether the session has presented tickets for a transaction before.
     is_holder: bool,
+    /// The start of a transaction that the client has begun, and the server has not been told of.
+    opening: Option<Opening>,
+    /// Whether the server still has the prepared statement that presents an opening's passes.
+    has_ticket_statement: bool,
     /// The passes that were last presented before a transaction took its snapshot.
     early_passes: String,
     events: VecDeque<Event>,
@@ -91,6 +97,8 @@ pub(super) struct Options {
     pub(super) read_only: bool,
     /// The gateway is in transaction mode, so a pooler may share the server connection.
     pub(super) shares_backend: bool,
+    /// No pooler stands before the server, so prepared statements last as long as the session.
+    pub(super) has_own_backend: bool,
     /// The user name or the start-up packet has locks, which fence all work of the session.
     pub(super) has_login: bool,
 }
@@ -211,6 +219,8 @@ impl Relay {
             quoting,
             server_error: ServerError::None,
             is_holder: false,
+            opening: None,
+            has_ticket_statement: false,
             early_passes: String::new(),
             events: VecDeque::new(),
         }
@@ -260,9 +270,7 @@ impl Relay {
         }
         match answer {
             Answer::Recalled(None) => self.held.admission = Admission::NotRemembered,
-            Answer::Recalled(Some(passes)) => {
-                self.held.admission = Admission::Done(vec![passes], None);
-            }
+            Answer::Recalled(Some(passes)) => self.held.admission = Admission::Remembered(passes),
             Answer::Admitted(passes, refusal) => {
                 self.held.admission = Admission::Done(passes, refusal);
             }
@@ -329,8 +337,32 @@ impl Relay {
 
     /// Whether the session is idle outside a transaction, so that its end interrupts nothing.
     pub(super) fn is_at_rest(&self) -> bool {
-        let is_outside = self.expected.transaction().status == Status::Outside;
-        self.phase == Phase::Relaying && self.is_idle() && is_outside
+        self.phase == Phase::Relaying && self.is_idle() && self.is_outside()
+    }
+
+    /// Whether the client has no open transaction, according to the answers so far.
+    fn is_outside(&self) -> bool {
+        self.expected.transaction().status == Status::Outside && self.opening.is_none()
+    }
+
+    /// Whether the client is idle in a transaction that the server should know more about. If that
+    /// lasts, the shell calls [`Relay::end_pause`].
+    pub(super) fn is_pausing(&self) -> bool {
+        (self.opening.is_some() || self.locks_without_pin())
+            && self.phase == Phase::Relaying
+            && self.is_idle()
+    }
+
+    /// Handles the timer of [`Relay::is_pausing`].
+    pub(super) fn end_pause(&mut self) {
+        if !self.is_pausing() || !self.up.is_between_messages() {
+            return;
+        }
+        match self.opening {
+            Some(_) => self.send_opening(),
+            None => self.send_pin(&Fate::Aside),
+        }
+        self.send_sync(Fate::Aside);
     }
 
     /// Whether a successor would end this session's backend, so that all its work is fenced.

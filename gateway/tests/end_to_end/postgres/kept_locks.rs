@@ -73,7 +73,7 @@ async fn transaction(raw: &mut Raw, opening: &[Flight]) -> Vec<String> {
 }
 
 /// Connects, and has the gateway remember a ticket.
-async fn holder(bed: &Bed, gateway: SocketAddr, lock: &str) -> Raw {
+pub(super) async fn holder(bed: &Bed, gateway: SocketAddr, lock: &str) -> Raw {
     let mut raw = bed.raw(gateway).await;
     let said = run(&mut raw, &["begin", &local(lock, 5), "commit"]).await;
     assert_eq!(said, "ok ok ok");

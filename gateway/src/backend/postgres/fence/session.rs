@@ -90,6 +90,12 @@ impl Writer {
         }
     }
 
+    /// Whether the login reached a backend itself. A pooler announces a process ID of its own.
+    pub(crate) fn is_direct(&self) -> bool {
+        let Facts { reached, pid, .. } = self.facts;
+        reached.is_some_and(|it| Some(it.pid) == pid)
+    }
+
     /// Returns the server that the session's connection reached at its login.
     fn server(&self) -> Option<Incarnation> {
         self.facts.reached.map(|reached| reached.server)

@@ -78,7 +78,7 @@ impl World {
                 break;
             }
             if self.dice.below(8) == 0 {
-                self.relay.pin_idle_transaction();
+                self.relay.end_pause();
             }
             self.relay.advance();
             assert!(!self.relay.expected.lacks_pin(), "the audit has failed");
@@ -223,6 +223,7 @@ fn for_each_conversation(
     for seed in seeds(1000) {
         let options = Options {
             shares_backend: seed % 5 < 3,
+            has_own_backend: seed % 5 >= 3,
             has_login: matches!(seed % 5, 0 | 1 | 3),
             has_rules: seed % 5 == 1,
             ..Options::default()

@@ -58,7 +58,7 @@ pub(super) enum Fate {
     /// Dropped, in front of a Query. After an error the server waits for a Sync that the client
     /// will not send.
     BeforeQuery,
-    /// Dropped, in a unit for which the client expects no answer. An error ends the session.
+    /// Dropped, because the client expects no answer, not even an error. An error ends the session.
     Aside,
 }
 
@@ -240,15 +240,6 @@ impl Expected {
         self.lacks_pin
     }
 
-    /// Makes the relay drop all outstanding answers, which belong to one complete unit.
-    pub(super) fn set_aside(&mut self) {
-        for entry in &mut self.entries {
-            entry.fate = Fate::Aside;
-        }
-        self.marks[Mark::Aside as usize] = self.back();
-        self.marks[Mark::UnitEnd as usize] = self.front;
-    }
-
     pub(super) fn enter_own_block(&mut self) {
         self.unit = Unit::InOwnBlock;
     }
@@ -266,8 +257,8 @@ impl Expected {
     }
 
     /// Whether the client's oldest unit without an end may have had an effect: the server may have
-    /// a message that it has not answered, or has run a statement, which can have committed. A unit
-    /// that is set aside does not count, because it contains no work of the client.
+    /// a message that it has not answered, or has run a statement, which can have committed.
+    /// Messages with [`Fate::Aside`] do not count, because they are no work of the client.
     pub(super) fn may_have_run(&self) -> bool {
         let mut written = (self.front.0..self.written.0).zip(&self.entries);
         self.has_executed || written.any(|(_, entry)| entry.fate != Fate::Aside)
@@ -350,6 +341,13 @@ impl Expected {
     /// Whether an entry of this kind is unanswered.
     pub(super) fn has(&self, mark: Mark) -> bool {
         self.marks[mark as usize] > self.front
+    }
+
+    /// Whether an entry with [`Fate::Aside`] is unanswered in an earlier unit, so that the server
+    /// would not skip the next message after its failure.
+    pub(super) fn has_unit_aside(&self) -> bool {
+        self.has(Mark::Aside)
+            && self.marks[Mark::Ready as usize] >= self.marks[Mark::Aside as usize]
     }
 
     /// Returns the position before which every entry is answered.

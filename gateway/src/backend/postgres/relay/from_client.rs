@@ -7,6 +7,7 @@ use super::inspection::{Bind, Inspection, Message, Objection, Target};
 use super::own_messages::Denial;
 use super::pinning::UNREADABLE;
 use super::prepared::Prepared;
+use super::presenting::Admission;
 use super::transaction::{Status, Step};
 use super::{Event, Held, Phase, Quoting, Relay, Wait};
 use crate::backend::postgres::wire::messages::frontend::{
@@ -37,14 +38,22 @@ impl Relay {
         if is_full && self.expected.mode() != Mode::Copying {
             self.await_answers()?;
         }
-        self.hold_unit(header);
+        if self.hold_opening(header)? {
+            self.held = Held::default();
+            return Ok(());
+        }
+        self.send_opening();
+        self.hold_unit();
         match header.kind {
             QUERY | FUNCTION_CALL | PARSE | BIND | DESCRIBE | EXECUTE | CLOSE => {
                 match self.expected.mode() {
                     Mode::Skipping => self.up.discard(header.total as u64),
                     _ => self.request(header)?,
                 }
-                self.held = Held::default();
+                // `hold_opening` asks for the admission of a Bind while its Parse still waits.
+                if header.kind != PARSE || matches!(self.held.admission, Admission::NotAsked) {
+                    self.held = Held::default();
+                }
             }
             SYNC => self.sync(header)?,
             COPY_DATA | COPY_DONE | COPY_FAIL => {
@@ -117,7 +126,7 @@ impl Relay {
     }
 
     /// Sends a request to the server, with the pins that it needs.
-    pub(super) fn forward(&mut self, header: Header, message: Message) {
+    fn forward(&mut self, header: Header, message: Message) {
         match message {
             Message::Query(query) => return self.forward_query(header, &query),
             Message::Parse { name, meaning } => return self.forward_parse(header, &name, meaning),
@@ -175,7 +184,7 @@ impl Relay {
         }
         // The client's work must not run if a `BEGIN` or a setting of the gateway fails.
         let has_effect = |kind| !matches!(kind, Kind::Setting | Kind::ReadOnly);
-        if self.expected.has(Mark::Aside) && message.runs(has_effect) {
+        if self.expected.has_unit_aside() && message.runs(has_effect) {
             return Err(Wait::Server);
         }
         let denial = match objection {
@@ -195,9 +204,8 @@ impl Relay {
         }
         self.bind_ticket_portals(header);
         self.note_for_read_only(header);
-        if !self.begin_early(&message) {
-            self.forward(header, message);
-        }
+        self.has_ticket_statement &= !message.runs(Kind::may_deallocate);
+        self.forward(header, message);
         Ok(())
     }
 

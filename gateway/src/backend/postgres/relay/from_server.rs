@@ -62,8 +62,7 @@ impl Relay {
 
     fn report_end(&mut self) {
         if self.server_error != ServerError::Fatal {
-            let is_outside = self.expected.transaction().status == Status::Outside;
-            let was_at_rest = is_outside && self.is_idle();
+            let was_at_rest = self.is_outside() && self.is_idle();
             self.events.push_back(Event::Ended { was_at_rest });
         }
     }
@@ -132,12 +131,21 @@ impl Relay {
 
     /// Ends the session after an error for which the client does not wait.
     fn fail_aside(&mut self, fields: &[u8]) {
-        let reason = String::from_utf8_lossy(messages::error_field(fields, b'M'));
+        let field = |name| String::from_utf8_lossy(messages::error_field(fields, name));
+        let reason = field(b'M');
         let (code, failure) = match self.expected.oldest().map(|entry| entry.step) {
             Some(Step::Pin) => (
                 "57P01",
                 "terminating the connection of an idle transaction that has locked tables",
             ),
+            Some(Step::PinnedTicket) => {
+                // The client needs the fence's own code, to learn that it has lost its lock.
+                let (detail, hint) = (field(b'D'), field(b'H'));
+                let [detail, hint] =
+                    [&*detail, &*hint].map(|it| Some(it).filter(|it| !it.is_empty()));
+                let error = messages::fatal(&field(b'C'), &reason, detail, hint);
+                return self.dismiss(&error, reason.into_owned());
+            }
             _ if self.read_only.is_some() || self.expected.transaction().status == Status::Open => {
                 (
                     "08006",

@@ -11,8 +11,10 @@ use std::ops::Range;
 
 use super::Passes;
 use crate::backend::postgres::wire::messages::{self, backend, c_string, frontend};
-use crate::backend::postgres::wire::statement::control::Kind;
-use crate::backend::postgres::wire::statement::local::{self, Argument, Statement, TEXT_OID};
+use crate::backend::postgres::wire::statement::control::{self, Kind};
+use crate::backend::postgres::wire::statement::local::{
+    self, Argument, Assignment, Statement, TEXT_OID, VARCHAR_OID,
+};
 
 /// The function that pins passes.
 pub(super) const PIN: &str = "fence_api.pin";
@@ -106,15 +108,45 @@ impl TicketStatement {
         )
     }
 
+    /// If the statement is one call of `set_config` and nothing else, and its only parameter, if
+    /// any, is the ticket, returns the number of its parameters.
+    pub(super) fn parameters_of_lone_call(&self) -> Option<usize> {
+        let [Statement { assignments, .. }] = &self.parsed[..] else {
+            return None;
+        };
+        let [call] = &assignments[..] else {
+            return None;
+        };
+        let is_literal = |it: &Argument| matches!(it, Argument::Literal(..));
+        let is_lone = call.column.is_some()
+            && is_literal(&call.name)
+            && is_literal(&call.is_local)
+            && control::read(&self.text, true).0.len() == 1;
+        let is_text = |oid| matches!(oid, 0 | TEXT_OID | VARCHAR_OID);
+        let parameters = match (&call.value, &self.types[..]) {
+            (Argument::Literal(..), [0, 0]) => 0,
+            (Argument::Parameter(0, _), [0, 0]) => 1,
+            (Argument::Parameter(0, _), &[0, 1, a, b, c, d])
+                if is_text(u32::from_be_bytes([a, b, c, d])) =>
+            {
+                1
+            }
+            _ => return None,
+        };
+        is_lone.then_some(parameters)
+    }
+
     /// Builds the server's answer to a Describe of this statement.
     pub(super) fn description(&self) -> Vec<u8> {
-        let assignments = || self.parsed.iter().take(1).flat_map(|it| &it.assignments);
         let (declared, _) = self.types.get(2..).unwrap_or_default().as_chunks::<4>();
         let mut types: Vec<u32> = declared
             .iter()
             .map(|oid| u32::from_be_bytes(*oid))
             .collect();
-        for argument in assignments().flat_map(|it| [&it.name, &it.value, &it.is_local]) {
+        for argument in self
+            .assignments()
+            .flat_map(|it| [&it.name, &it.value, &it.is_local])
+        {
             if let Argument::Parameter(index, inferred) = *argument {
                 types.resize(types.len().max(index + 1), 0);
                 if let Some(oid) = types.get_mut(index).filter(|oid| **oid == 0) {
@@ -124,23 +156,30 @@ impl TicketStatement {
         }
         let mut parameters = count(types.len());
         parameters.extend(types.iter().flat_map(|oid| oid.to_be_bytes()));
-        let names: Vec<_> = assignments().filter_map(|it| it.column.as_ref()).collect();
+        let parameters = messages::message(backend::PARAMETER_DESCRIPTION, &parameters);
+        [parameters, self.columns(0)].concat()
+    }
+
+    /// Builds the description of this statement's row, whose values have this format code.
+    pub(super) fn columns(&self, format: u8) -> Vec<u8> {
+        let names: Vec<_> = self
+            .assignments()
+            .filter_map(|it| it.column.as_ref())
+            .collect();
         let mut columns = count(names.len());
         for name in &names {
-            // The result column belongs to no table, and has a variable length, no type modifier
-            // and the text format.
-            let (origin, layout) = ([0; 7], [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0, 0]);
+            // The result column belongs to no table, and has a variable length and no type modifier.
+            let (origin, layout) = ([0; 7], [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0, format]);
             columns.extend([name, &origin[..], &TEXT_OID.to_be_bytes(), &layout].concat());
         }
-        let row = match names.is_empty() {
+        match names.is_empty() {
             true => messages::message(backend::NO_DATA, b""),
             false => messages::message(backend::ROW_DESCRIPTION, &columns),
-        };
-        [
-            messages::message(backend::PARAMETER_DESCRIPTION, &parameters),
-            row,
-        ]
-        .concat()
+        }
+    }
+
+    fn assignments(&self) -> impl Iterator<Item = &Assignment> {
+        self.parsed.iter().take(1).flat_map(|it| &it.assignments)
     }
 }
 

@@ -13,7 +13,9 @@
 //! 4. the relay never gets stuck, or fails its own `audit`;
 //! 5. a session that ends while its input is held forwards none of it, and reports the reason;
 //! 6. no statement that was reported as refused takes effect;
-//! 7. a ticket for the session closes the connection, and no write behind it runs.
+//! 7. a ticket for the session closes the connection, and no write behind it runs;
+//! 8. a `BEGIN` and a ticket that the relay has answered itself reach the server before any write,
+//!    and nothing commits if one of them fails there.
 //!
 //! Split messages, named statements, `COPY` and SQL dialects are left to the random conversations.
 
@@ -47,6 +49,11 @@ fn a_failure_in_a_pipeline_parts_no_ticket_from_its_pin() {
 }
 
 #[test]
+fn a_held_begin_and_ticket_precede_all_work() {
+    instances::OPENINGS.iter().for_each(explore);
+}
+
+#[test]
 fn a_login_fences_each_transaction() {
     instances::LOGINS.iter().for_each(explore);
 }
@@ -59,8 +66,8 @@ fn held_input_stays_fenced_or_is_discarded() {
 #[test]
 #[ignore = "takes minutes"]
 fn no_longer_order_of_events_breaks_a_promise() {
-    use instances::{LOGINS, PIPELINES, SAVEPOINTS, TRANSACTIONS};
-    for mut instance in [TRANSACTIONS, SAVEPOINTS, PIPELINES, LOGINS].concat() {
+    use instances::{LOGINS, OPENINGS, PIPELINES, SAVEPOINTS, TRANSACTIONS};
+    for mut instance in [TRANSACTIONS, SAVEPOINTS, PIPELINES, OPENINGS, LOGINS].concat() {
         instance.depth += FURTHER_FLIGHTS;
         explore(&instance);
     }

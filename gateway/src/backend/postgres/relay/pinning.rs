@@ -59,7 +59,7 @@ use super::inspection::Message;
 use super::local_tickets::PIN;
 use super::own_messages::Denial;
 use super::transaction::{Pin, Progress, Savepoints, Status, Step, Transaction};
-use super::{Phase, Relay, Wait};
+use super::{Relay, Wait};
 use crate::backend::postgres::wire::messages::{raising_if, raising_refusal_if};
 use crate::backend::postgres::wire::statement::control::Kind;
 use crate::fence::refusal::Refusal;
@@ -91,21 +91,11 @@ const NEEDS_BLOCK: Denial = Denial::misplaced(
 );
 
 impl Relay {
-    /// Whether the client is idle with tables locked and no pin, so that a successor could not find
-    /// it. If that lasts, the shell calls [`Relay::pin_idle_transaction`].
-    pub(crate) fn idles_without_pin(&self) -> bool {
+    /// Whether the transaction has locked tables and has no pin, so that a successor could not find
+    /// it.
+    pub(super) fn locks_without_pin(&self) -> bool {
         let now = self.expected.transaction();
-        let has_locks = now.status == Status::Open && now.progress >= Progress::Locked;
-
-        has_locks && self.is_pin_due(now) && self.phase == Phase::Relaying && self.is_idle()
-    }
-
-    /// Handles the timer of [`Relay::idles_without_pin`].
-    pub(crate) fn pin_idle_transaction(&mut self) {
-        if self.idles_without_pin() && self.up.is_between_messages() {
-            self.send_pin(&Fate::Aside);
-            self.send_sync(Fate::Aside);
-        }
+        now.status == Status::Open && now.progress >= Progress::Locked && self.is_pin_due(now)
     }
 
     /// Whether the next request must wait for the outcome of earlier units. If not, each state in
@@ -259,7 +249,7 @@ impl Relay {
         !self.login_passes.text.is_empty()
     }
 
-    fn send_pin(&mut self, fate: &Fate) {
+    pub(super) fn send_pin(&mut self, fate: &Fate) {
         // A pooler may keep the statement's text for other clients, so the passes are parameters.
         let (text, values) = self.pin_statement(|number, _| format!("${number}"));
         let values = Vec::from_iter(values.iter().map(String::as_str));

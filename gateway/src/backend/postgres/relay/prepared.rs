@@ -59,6 +59,13 @@ impl Prepared {
         }
     }
 
+    pub(super) fn ticket_statement(self) -> Option<Arc<TicketStatement>> {
+        match self {
+            Prepared::LocalTickets { statement, .. } => Some(statement),
+            _ => None,
+        }
+    }
+
     pub(super) fn has_tickets(&self) -> bool {
         matches!(self, Prepared::LocalTickets { .. })
     }

@@ -29,6 +29,8 @@ pub(super) enum Admission {
     #[default]
     NotAsked,
     NotRemembered,
+    /// The passes of the only presentation, which only its pin will check.
+    Remembered(Passes),
     /// The passes of the first presentations, and the refusal of the next one.
     Done(Vec<Passes>, Option<Refusal>),
 }
@@ -36,11 +38,16 @@ pub(super) enum Admission {
 impl Relay {
     /// Waits for the passes of the tickets that a message presents for its transaction.
     pub(super) fn admit(&mut self, message: &Message) -> Result<(), Wait> {
-        let status = self.expected.forecast().status;
-        let is_futile = status == Status::Failed && matches!(message, Message::Bind(_));
-        match (&self.held.admission, message.tickets()) {
-            (Admission::Done(..), _) | (_, []) => return Ok(()),
-            _ if is_futile || self.held.is_cancelled => return Ok(()),
+        match (message, self.expected.forecast().status) {
+            (Message::Bind(_), Status::Failed) => Ok(()),
+            _ => self.admit_tickets(message.tickets()),
+        }
+    }
+
+    pub(super) fn admit_tickets(&mut self, tickets: &[Presented]) -> Result<(), Wait> {
+        match (&self.held.admission, tickets) {
+            (Admission::Remembered(_) | Admission::Done(..), _) | (_, []) => return Ok(()),
+            _ if self.held.is_cancelled => return Ok(()),
             // The pin in the same statement checks remembered passes.
             (Admission::NotAsked, [only]) if only.is_in_select => {
                 return Err(Wait::Fence(Request::Recall(only.text.clone())));
@@ -54,11 +61,11 @@ impl Relay {
             // wait until the buffer no longer holds a unit back.
             return Err(Wait::Server);
         }
-        if status != Status::Outside {
+        if self.expected.forecast().status != Status::Outside {
             // Any message stops the server's `idle_in_transaction_session_timeout`.
             self.up.insert(&messages::message(frontend::FLUSH, b""));
         }
-        let tickets = message.tickets().iter().map(|it| it.text.clone()).collect();
+        let tickets = tickets.iter().map(|it| it.text.clone()).collect();
         Err(Wait::Fence(Request::Admit(tickets)))
     }
 
@@ -205,6 +212,7 @@ impl Relay {
     fn take_admission(&mut self) -> (Vec<Passes>, Option<Denial>) {
         match std::mem::take(&mut self.held.admission) {
             _ if self.held.is_cancelled => (Vec::new(), Some(Denial::Cancelled)),
+            Admission::Remembered(passes) => (vec![passes], None),
             Admission::Done(passes, refusal) => (passes, refusal.map(Denial::Fence)),
             Admission::NotAsked | Admission::NotRemembered => (Vec::new(), None),
         }

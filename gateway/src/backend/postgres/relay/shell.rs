@@ -21,7 +21,7 @@ use crate::backend::postgres::fence::replacement::REPLACED;
 use crate::backend::postgres::fence::session::Session;
 use crate::backend::postgres::wire::authentication::Authenticated;
 use crate::backend::postgres::wire::messages;
-use crate::limits::{HOLD_CLOSE_TIMEOUT, IDLE_PIN_PAUSE, TRANSACTION_TICKETS_MAX};
+use crate::limits::{HOLD_CLOSE_TIMEOUT, IDLE_TRANSACTION_PAUSE, TRANSACTION_TICKETS_MAX};
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
 use crate::telemetry::Consequence;
@@ -42,8 +42,8 @@ pub(crate) struct Shell {
     held: Option<Waiting>,
     /// The tickets whose remembered passes the session has used since it was last at rest.
     recalled: Vec<String>,
-    /// Whether the timer runs, because a holder is idle with tables locked and no pin.
-    idles_without_pin: bool,
+    /// Whether the timer of [`Relay::is_pausing`] runs.
+    is_pausing: bool,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -59,6 +59,7 @@ impl Shell {
             observes: session.gateway.server.observes,
             read_only: session.is_read_only_without_tickets(),
             shares_backend: session.injects(),
+            has_own_backend: !session.injects() && session.writer.is_direct(),
             has_login: session.has_login(),
         };
         let down = [messages::ready(), authenticated.server_ahead].concat();
@@ -78,7 +79,7 @@ impl Shell {
             cancel_key: authenticated.cancel_key,
             held: None,
             recalled: Vec::new(),
-            idles_without_pin: false,
+            is_pausing: false,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         }
     }
@@ -310,20 +311,22 @@ impl Shell {
     }
 
     fn set_timer(&mut self) {
-        let idles = self.relay.idles_without_pin();
-        if idles && !self.idles_without_pin {
-            self.timer.as_mut().reset(Instant::now() + IDLE_PIN_PAUSE);
+        let idles = self.relay.is_pausing();
+        if idles && !self.is_pausing {
+            self.timer
+                .as_mut()
+                .reset(Instant::now() + IDLE_TRANSACTION_PAUSE);
         }
-        self.idles_without_pin = idles;
+        self.is_pausing = idles;
     }
 
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.idles_without_pin {
+        if !self.is_pausing {
             return Poll::Pending;
         }
         ready!(self.timer.as_mut().poll(cx));
-        self.idles_without_pin = false;
-        self.relay.pin_idle_transaction();
+        self.is_pausing = false;
+        self.relay.end_pause();
         Poll::Ready(())
     }
 

@@ -139,6 +139,34 @@ fn a_transaction_with_remembered_passes_needs_no_wait_and_no_parse() {
 }
 
 #[test]
+fn begin_and_a_new_ticket_wait_for_the_next_statement_but_a_remembered_pass_does_not() {
+    let literal = query("select set_config('fence.ticket', 'b', true)");
+    let unnamed = [parse(b"", PRESENT), run(b"", &["b"]), sync()].concat();
+    for presentation in [literal, unnamed, [run(b"p", &["b"]), sync()].concat()] {
+        for is_remembered in [false, true] {
+            let mut world = world();
+            let earlier = [query(LOOSE), query("commit"), parse(b"p", PRESENT), sync()];
+            assert_eq!(errors(&mut world, &earlier), "");
+            let relay = &mut world.relay;
+            offer(relay, &[query("begin")]);
+            offer(relay, std::slice::from_ref(&presentation));
+            relay.answer(Answer::Recalled(passes("b").ok().filter(|_| is_remembered)));
+            relay.advance();
+            relay.answer(Answer::Admitted(vec![passes("b").unwrap()], None));
+            relay.advance();
+            assert_eq!(relay.up.all_sent(), !is_remembered);
+            assert!(!relay.is_at_rest());
+            if !is_remembered {
+                offer(relay, &[query(WRITE)]);
+                assert!(relay.up.cleared().ends_with(&query(WRITE)));
+            }
+            let forwarded = String::from_utf8_lossy(relay.up.cleared());
+            assert!(forwarded.contains("begin") && forwarded.contains(local_tickets::PIN));
+        }
+    }
+}
+
+#[test]
 fn a_cancel_during_the_admission_fails_the_transaction() {
     let mut world = world();
     offer(

@@ -9,22 +9,14 @@
 
 use super::Relay;
 use super::expected::{Mark, Mode, Unit};
-use crate::backend::postgres::wire::messages::{Header, frontend};
 
 impl Relay {
     /// Starts to hold back the client's bytes if its next message begins a unit while an earlier
     /// unit is unanswered.
-    pub(super) fn hold_unit(&mut self, header: Header) {
-        if !self.options.shares_backend || !self.expected.has(Mark::Ready) {
-            return;
-        }
-        // A `BEGIN` that the gateway has answered keeps the backend, and a driver that describes
-        // its statement next must not wait for it.
-        let follows_begin = !self.expected.has(Mark::UnitEnd);
-        match self.expected.unit() {
-            Unit::Empty => self.up.hold(),
-            Unit::Prepares if follows_begin && header.kind == frontend::FLUSH => self.up.release(),
-            _ => {}
+    pub(super) fn hold_unit(&mut self) {
+        let begins_unit = self.expected.unit() == Unit::Empty;
+        if self.options.shares_backend && begins_unit && self.expected.has(Mark::Ready) {
+            self.up.hold();
         }
     }
 

@@ -37,6 +37,7 @@ pub(crate) mod backend {
     pub(crate) const CLOSE_COMPLETE: u8 = b'3';
     pub(crate) const COMMAND_COMPLETE: u8 = b'C';
     pub(crate) const COPY_IN: u8 = b'G';
+    pub(crate) const DATA_ROW: u8 = b'D';
     pub(crate) const EMPTY_QUERY: u8 = b'I';
     pub(crate) const ERROR: u8 = b'E';
     pub(crate) const NO_DATA: u8 = b'n';

@@ -24,6 +24,8 @@ pub(crate) struct Model {
     pub(crate) is_lenient: bool,
     /// The ticket whose successor has been admitted, so that its pin fails.
     pub(crate) stale: Option<String>,
+    /// A ticket that the relay has accepted for a transaction which has not reached the server.
+    pub(crate) announced: Option<String>,
     /// The errors that a gateway has added to a conversation which is being replayed.
     pub(crate) refusals: Vec<Refusal>,
     /// The committed rows, in the order of their commits.
@@ -478,6 +480,8 @@ impl Model {
             !self.is_relayed || value.starts_with('{'),
             "a ticket has reached the server"
         );
+        self.announced
+            .take_if(|it| tickets_in(value).any(|own| own == *it));
         self.transaction.has_presented = true;
         self.transaction.pins_at_reset |=
             !self.is_relayed && !value.is_empty() && !self.transaction.savepoints.is_empty();
@@ -490,6 +494,7 @@ impl Model {
     }
 
     fn write(&mut self, rows: usize) {
+        assert_eq!(self.announced, None, "a write runs without its ticket");
         self.assert_pinned("runs");
         self.transaction.has_snapshot = true;
         let level = &mut self.transaction.level;

@@ -142,12 +142,13 @@ impl Dice {
 impl Script<'_> {
     fn step(&mut self, number: usize) {
         let name = self.dice.pick(&["", "a", "a", "b"]);
-        match self.dice.below(28) {
+        match self.dice.below(33) {
             16..=22 if self.terms.is_pooled => {
                 self.parse("");
                 self.run("");
             }
-            24.. => self.present_several(),
+            24..=27 => self.present_several(),
+            28.. => return self.open_like_a_pool(name),
             0..=8 => {
                 let count = self.dice.pick(&[1, 1, 1, 1, 2, 3, 5, 0]);
                 let statements: Vec<_> = (0..count).map(|_| self.statement(false)).collect();
@@ -193,6 +194,42 @@ impl Script<'_> {
             self.send(end, "");
             self.perhaps_wait();
         }
+    }
+
+    /// Sends `BEGIN` and a ticket, each in a unit of its own, which a gateway may answer itself.
+    fn open_like_a_pool(&mut self, name: &str) {
+        const PRESENT: &str = "select set_config('fence.ticket', $1, true)";
+        let is_named = !name.is_empty() && !self.terms.is_pooled;
+        self.send(b'S', "");
+        self.query("commit");
+        if is_named {
+            self.send(b'C', "St\0");
+            self.send(b'P', &format!("t\0{PRESENT}\0\0\0"));
+            self.send(b'S', "");
+        }
+        self.wait();
+        if self.dice.below(3) == 0 {
+            self.send(b'P', "\0begin\0\0\0");
+            self.run("");
+            self.send(b'S', "");
+        } else {
+            self.query("begin");
+        }
+        self.perhaps_wait();
+        match self.dice.below(3) {
+            0 => {
+                let ticket = self.dice.pick(self.terms.tickets);
+                self.query(&PRESENT.replace("$1", &format!("'{ticket}'")));
+                return self.perhaps_wait();
+            }
+            1 if is_named => self.run("t"),
+            _ => {
+                self.send(b'P', &format!("\0{PRESENT}\0\0\0"));
+                self.run("");
+            }
+        }
+        self.send(b'S', "");
+        self.perhaps_wait();
     }
 
     /// Presents tickets with no work between them, mostly at the start of a transaction.

@@ -52,11 +52,13 @@ const DIRECT: Options = Options {
     observes: false,
     read_only: false,
     shares_backend: false,
+    has_own_backend: true,
     has_login: false,
 };
 
 const POOLED: Options = Options {
     shares_backend: true,
+    has_own_backend: false,
     ..DIRECT
 };
 
@@ -209,6 +211,56 @@ pub(super) const PIPELINES: &[Instance] = &[
     },
 ];
 
+/// The session has presented a ticket before, so the relay holds its `BEGIN`.
+const OPENED: Instance = Instance {
+    name: "held openings",
+    opening: &[BEGIN, B, COMMIT, BEGIN],
+    actions: &[
+        BEGIN,
+        SetConfig("a"),
+        SetConfig("b"),
+        SetConfig("stale"),
+        WITHDRAW,
+        WRITE,
+        COMMIT,
+        SAVEPOINT,
+        UNDO,
+        Sql(sql::LOCK),
+        Sql("deallocate all"),
+        Pause,
+    ],
+    depth: 5,
+    ..BROAD
+};
+
+pub(super) const OPENINGS: &[Instance] = &[
+    OPENED,
+    Instance {
+        name: "held openings and snapshots",
+        actions: &[SetConfig("a"), SetConfig("b"), WRITE, COMMIT, Pause],
+        keeps_snapshot: true,
+        ..OPENED
+    },
+    Instance {
+        name: "held openings in pipelines",
+        actions: &[SetConfig("a"), WRITE, COMMIT, PROCEDURE, EndUnit],
+        alone: &[Queries, Units, OpenUnit],
+        in_pairs: &[Queries, OneQuery, Units],
+        depth: 2,
+        has_cancels: true,
+        ..OPENED
+    },
+    Instance {
+        name: "held openings behind a pooler",
+        options: POOLED,
+        actions: &[BEGIN, SetConfig("a"), WRITE, COMMIT, Pause],
+        in_pairs: &[Units],
+        depth: 3,
+        has_cancels: true,
+        ..OPENED
+    },
+];
+
 const CLEARING: Instance = Instance {
     name: "login and clearing statements",
     options: Options {
@@ -274,6 +326,12 @@ const STALLED: Instance = Instance {
 
 pub(super) const STALLS: &[Instance] = &[
     STALLED,
+    Instance {
+        name: "stalls of a held opening",
+        opening: OPENED.opening,
+        actions: &[SetConfig("a"), WRITE, COMMIT, Pause],
+        ..STALLED
+    },
     Instance {
         name: "stalls in a unit",
         actions: &[BEGIN, REFUSED, WRITE, COMMIT, PROCEDURE, EndUnit],

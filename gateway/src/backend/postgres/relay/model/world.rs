@@ -9,6 +9,7 @@ use super::client::{Action, Flight, Framing};
 use super::instances::{Instance, LOGIN};
 use crate::backend::postgres::relay::conversations::model::{Level, Model, message, take_message};
 use crate::backend::postgres::relay::conversations::script::in_words;
+use crate::backend::postgres::relay::conversations::statements::tickets_in;
 use crate::backend::postgres::relay::conversations::{admit, passes};
 use crate::backend::postgres::relay::{Answer, Held, Phase, Quoting, Relay, Request};
 use crate::fence::refusal::Refusal;
@@ -78,6 +79,7 @@ impl<'a> World<'a> {
             login_passes: self.relay.login_passes.clone(),
             read_only: None,
             early_passes: self.relay.early_passes.clone(),
+            opening: self.relay.opening.clone(),
             events: VecDeque::new(),
             ..self.relay
         };
@@ -92,15 +94,17 @@ impl<'a> World<'a> {
     /// this client never uses twice.
     pub(super) fn fingerprint(&self) -> u64 {
         let (relay, server, mut hasher) = (&self.relay, &self.server, DefaultHasher::new());
-        format!("{:?}", relay.expected.without_queue()).hash(&mut hasher);
+        format!("{:?}", (relay.expected.without_queue(), &relay.opening)).hash(&mut hasher);
         (
             relay.is_holder,
+            relay.has_ticket_statement,
             &relay.early_passes,
             relay.server_error as u8,
             self.has_unit_committed,
         )
             .hash(&mut hasher);
         (&server.transaction, &server.stale, server.is_skipping()).hash(&mut hasher);
+        server.announced.hash(&mut hasher);
         hasher.finish()
     }
 
@@ -118,7 +122,7 @@ impl<'a> World<'a> {
         let (first, later) = split.unwrap_or((&flight.bytes, &[]));
         match flight.actions[..] {
             [Action::Handover] => self.hand_over(),
-            [Action::Pause] => self.relay.pin_idle_transaction(),
+            [Action::Pause] => self.relay.end_pause(),
             _ => assert_eq!(self.relay.up.push(first), first.len()),
         }
         self.settle(later, choices, &mut outcome);
@@ -168,6 +172,7 @@ impl<'a> World<'a> {
                 }
                 Phase::Asking(request) => {
                     let answer = self.answer(request.clone(), choices);
+                    self.announce(&answer, &to_server);
                     self.relay.answer(answer);
                     outcome.has_begun = true;
                 }
@@ -180,6 +185,25 @@ impl<'a> World<'a> {
         }
         if outcome.is_given_up {
             self.check_last_answer(&to_server, outcome);
+        } else if self.server.is_skipping() && matches!(self.relay.phase(), Phase::Dismissed(_)) {
+            // The server still handles the input that it received before the session ended.
+            self.server.receive(&to_server);
+            assert!(
+                self.server.rows.is_empty(),
+                "work commits behind a failed statement that the client has not sent"
+            );
+        }
+    }
+
+    /// Tells the server model of an admitted ticket whose `BEGIN` the relay still holds. The client
+    /// hears that it was accepted, so the server has to get it before any write.
+    fn announce(&mut self, answer: &Answer, unserved: &[u8]) {
+        if let Answer::Admitted(passes, None) = answer
+            && let [only] = &passes[..]
+            && self.relay.opening.is_some()
+            && unserved.is_empty()
+        {
+            self.server.announced = tickets_in(&only.text).next();
         }
     }
 
@@ -306,6 +330,7 @@ impl<'a> World<'a> {
         for level in transaction.savepoints.iter().chain([&transaction.level]) {
             tickets.extend(level.tickets.iter().chain(&level.pins).cloned());
         }
+        tickets.extend(self.server.announced.clone());
         let presented = flight.actions.iter().filter_map(|it| it.local_ticket());
         tickets.extend(presented.map(String::from));
         tickets
@@ -326,6 +351,10 @@ impl<'a> World<'a> {
         assert!(
             is_empty && relay.expected.oldest().is_none(),
             "the relay is stuck"
+        );
+        assert!(
+            flight.actions != [Action::Pause] || relay.opening.is_none(),
+            "the server never hears of a paused client's transaction"
         );
         let (level, tickets) = (&transaction.level, self.server.tickets());
         if flight.actions == [Action::Pause] && level.has_table_lock {

@@ -17,7 +17,7 @@ use crate::backend::postgres::wire::messages::NAME_BYTES_MAX;
 
 /// Type OIDs of PostgreSQL.
 pub(crate) const TEXT_OID: u32 = 25;
-const VARCHAR_OID: u32 = 1043;
+pub(crate) const VARCHAR_OID: u32 = 1043;
 const BOOL_OID: u32 = 16;
 
 /// Most parentheses around one argument.
