@@ -394,10 +394,15 @@ impl Gateway {
         }
         let seen = Client::new(Arc::clone(&self.telemetry), who);
         let mut session = Session::new(Arc::clone(self), writer, seen);
+        let has_setup = self.setup_query(startup, authenticated.pid).is_some();
         let admitting = Box::pin(async {
             let tickets = startup.tickets.as_deref();
             session.log_in(&startup.name, tickets).await?;
             session.admit_connection().await?;
+            // The backend has run the slow `setup_query` during the admission.
+            if has_setup {
+                incarnation::skip_answer(&mut server, &mut authenticated.server_ahead).await?;
+            }
             session.confirm_after_wait().await
         });
         let admitted = lingering::attend(&mut client, ahead, admitting).await;
@@ -452,16 +457,20 @@ impl Gateway {
                 }
                 outcome => outcome?,
             };
-        let has_locks = startup.name.claims_locks() || startup.tickets.is_some();
-        let pid = authenticated
-            .pid
-            .filter(|_| has_locks && self.server.mode != FenceMode::Transaction);
-        let (ahead, setup) = (&mut authenticated.server_ahead, pid.map(connection_check));
+        let setup = self.setup_query(startup, authenticated.pid);
+        let ahead = &mut authenticated.server_ahead;
         let _turn = ServerTurn::begin();
         let asking = incarnation::ask(server, ahead, setup.as_deref());
         let reached = lingering::attend(client, &mut authenticated.client_ahead, asking).await;
         let reached = reached.map_err(AuthenticationError::Interrupted)??;
         Ok((authenticated, reached))
+    }
+
+    /// Returns the query that a login under a lock runs first, if the backend `pid` is its own.
+    fn setup_query(&self, startup: &Startup, pid: Option<i32>) -> Option<String> {
+        let has_locks = startup.name.claims_locks() || startup.tickets.is_some();
+        pid.filter(|_| has_locks && self.server.mode != FenceMode::Transaction)
+            .map(connection_check)
     }
 
     /// Identifies a new session. With guard rules, fails with a code and a message if the session

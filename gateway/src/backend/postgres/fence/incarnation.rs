@@ -8,8 +8,10 @@ use std::{fmt, io};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::admission::lingering::ServerTurn;
 use crate::backend::postgres::wire::authentication::AuthenticationError;
 use crate::backend::postgres::wire::messages::{self, HEADER_BYTES};
+use crate::fence::refusal::Refusal;
 use crate::limits::AUTHENTICATION_MESSAGE_BYTES_MAX;
 use crate::net::stream::Stream;
 
@@ -63,8 +65,8 @@ impl fmt::Display for Incarnation {
 /// Returns `None` if the server refuses the query.
 ///
 /// `ahead` contains the bytes that the server has sent since the login. On return it contains the
-/// bytes that are still meant for the client. `setup` is a further query for the same round trip,
-/// whose result or failure is ignored.
+/// bytes that are still meant for the client. `setup` is a further query for the same round trip.
+/// The caller must remove its answer with [`skip_answer`].
 pub(crate) async fn ask(
     server: &mut Stream,
     ahead: &mut Vec<u8>,
@@ -81,11 +83,18 @@ pub(crate) async fn ask(
         .await
         .map_err(AuthenticationError::Server)?;
     server.flush().await.map_err(AuthenticationError::Server)?;
-    let reached = read_answer(server, ahead).await?;
-    if setup.is_some() {
-        read_answer(server, ahead).await?;
-    }
-    Ok(reached)
+    read_answer(server, ahead).await
+}
+
+/// Removes the answer to one query from the server's output, whether or not that query has failed.
+pub(crate) async fn skip_answer(server: &mut Stream, ahead: &mut Vec<u8>) -> Result<(), Refusal> {
+    let _turn = ServerTurn::begin();
+    let answer = read_answer(server, ahead).await;
+    answer.map(drop).map_err(|error| {
+        Refusal::Unavailable(format!(
+            "the PostgreSQL server broke off the login: {error}"
+        ))
+    })
 }
 
 /// Removes the answer to one query from the server's output, and parses its row.

@@ -58,6 +58,13 @@ async fn finds_late_write(mut bed: Bed, pooler: Option<&PrivatePooler>, rounds: 
                 Arc::clone(&stop),
             ));
         }
+        for writer in 10..12 {
+            // The gateway remembers no text of this length, so it holds the ticket back each time.
+            let padded = present(token).replace("', true", &format!("{:1024}', true", ""));
+            let statements = vec!["begin".into(), padded, insert(writer), "commit".into()];
+            let client = bed.app(&gateways[0]).await;
+            writers.spawn(repeat(client, statements, Arc::clone(&stop)));
+        }
         if round % 4 >= 2 {
             let user = login(&[(LOCK, token)], "app");
             for (writer, escape) in [
@@ -107,7 +114,7 @@ async fn no_late_write_takes_effect() {
 #[tokio::test]
 async fn no_late_write_takes_effect_behind_a_pooler() {
     let bed = unguarded(Bed::new().await).await;
-    let pooler = PrivatePooler::start(bed.server.port(), 15);
+    let pooler = PrivatePooler::start(bed.server.port(), 17);
     assert!(!finds_late_write(bed, Some(&pooler), length(4)).await);
 }
 
