@@ -44,7 +44,9 @@ async fn finds_late_write(mut bed: Bed, pooler: Option<&PrivatePooler>, rounds: 
         // Row locks and fenced connections delay the admission, and so would hide a pin without its
         // advisory lock. Some rounds have neither.
         let levels = &LEVELS[..if round % 4 == 0 { 1 } else { 3 }];
-        for writer in 0..6 {
+        // For the same reason, the writers whose tickets are held back have rounds of their own.
+        let is_held_only = round % 5 == 4;
+        for writer in (0..6).filter(|_| !is_held_only) {
             let statements = vec![
                 format!("begin isolation level {}", levels[writer % levels.len()]),
                 [present(token), local(LOCK, token)][writer % 2].clone(),
@@ -65,7 +67,7 @@ async fn finds_late_write(mut bed: Bed, pooler: Option<&PrivatePooler>, rounds: 
             let client = bed.app(&gateways[0]).await;
             writers.spawn(repeat(client, statements, Arc::clone(&stop)));
         }
-        if round % 4 >= 2 {
+        if round % 4 >= 2 && !is_held_only {
             let user = login(&[(LOCK, token)], "app");
             for (writer, escape) in [
                 (7, "select 1"),
@@ -77,7 +79,7 @@ async fn finds_late_write(mut bed: Bed, pooler: Option<&PrivatePooler>, rounds: 
                 writers.spawn(repeat(job, statements, Arc::clone(&stop)));
             }
         }
-        if round % 2 == 1 {
+        if round % 2 == 1 && !is_held_only {
             let job = bed.holder(gateways[0].address, &[(LOCK, token)]).await;
             writers.spawn(repeat(job, vec![insert(6)], Arc::clone(&stop)));
         }
@@ -108,14 +110,14 @@ async fn finds_late_write(mut bed: Bed, pooler: Option<&PrivatePooler>, rounds: 
 #[tokio::test]
 async fn no_late_write_takes_effect() {
     let bed = unguarded(Bed::new().await).await;
-    assert!(!finds_late_write(bed, None, length(4)).await);
+    assert!(!finds_late_write(bed, None, length(5)).await);
 }
 
 #[tokio::test]
 async fn no_late_write_takes_effect_behind_a_pooler() {
     let bed = unguarded(Bed::new().await).await;
     let pooler = PrivatePooler::start(bed.server.port(), 17);
-    assert!(!finds_late_write(bed, Some(&pooler), length(4)).await);
+    assert!(!finds_late_write(bed, Some(&pooler), length(5)).await);
 }
 
 #[tokio::test]
