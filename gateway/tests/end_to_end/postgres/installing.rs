@@ -81,7 +81,7 @@ async fn a_non_superuser_is_told_each_missing_privilege() {
         "alter table public.stock owner to boss;".into(),
     ];
     if version >= 16 {
-        let signal = "grant pg_signal_backend, pg_read_all_stats to boss with admin option;";
+        let signal = "grant pg_signal_backend, pg_monitor to boss with admin option;";
         expected.insert(2, signal.into());
     }
     assert_eq!(advised, expected);

@@ -405,10 +405,9 @@ impl Checked {
             );
         }
         if !get::<bool>(row, 3)? {
-            let remedy = "grant pg_read_all_stats to fence_owner;";
             self.problem(
                 "the role fence_owner cannot see backends of other roles in pg_stat_activity",
-                remedy,
+                INSTALL,
             );
         }
         Ok(())

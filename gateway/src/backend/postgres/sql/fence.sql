@@ -67,14 +67,15 @@ begin
   if not pg_has_role('fence_owner', 'pg_read_all_stats', 'usage') then
     begin
       grant pg_read_all_stats to fence_owner;
-    exception when insufficient_privilege then
+    exception when insufficient_privilege or internal_error then -- See join_owner.sql.
       grant pg_monitor to fence_owner;
     end;
   end if;
-exception when insufficient_privilege then
-  raise exception '% may not let the fence see and end the backends of stale writers', own
-    using errcode = 'insufficient_privilege', hint = format('As a superuser: '
-      'grant pg_signal_backend, pg_read_all_stats to %s with admin option;', own);
+exception when insufficient_privilege or internal_error then
+  raise exception '% may not let the fence see and end the backends of stale writers (%)', own,
+      sqlerrm
+    using errcode = 'insufficient_privilege', hint = format('As a superuser, or as your provider''s '
+      'master user: grant pg_signal_backend, pg_monitor to %s with admin option;', own);
 end $lockd$;
 create schema if not exists fence authorization fence_owner;
 -- Save the version of the installed fence and whether it only observes, because later steps of the

@@ -15,8 +15,8 @@ begin
   if not pg_has_role(gateway, machines, 'member') then
     begin
       execute format('grant %I to %I', machines, gateway);
-    exception when insufficient_privilege then
-      raise exception '% may not add a member to the role %', current_user, machines
+    exception when insufficient_privilege or internal_error then -- See join_owner.sql.
+      raise exception '% may not add a member to the role % (%)', current_user, machines, sqlerrm
         using errcode = 'insufficient_privilege', hint = format('As the administrator who created '
           'that role, or as a superuser: grant %I to %I with admin option;', machines,
           current_user);
