@@ -1,4 +1,4 @@
-//! The facts about an SQL server's existing fence that decide whether `gateway setup` may join it.
+//! The facts about an SQL server's fence and users that decide whether `gateway setup` may proceed.
 
 use std::cmp::Ordering;
 
@@ -11,4 +11,13 @@ pub(crate) struct Installed {
     /// The fence's version, compared with the one that this program installs.
     pub(crate) version: Option<Ordering>,
     pub(crate) highest: Token,
+}
+
+/// The reason why jobs cannot log in under a lock as a certain user.
+#[derive(Clone, Copy)]
+pub(crate) enum Unfit {
+    Missing,
+    Administrator,
+    Superuser,
+    CannotLogIn,
 }

@@ -18,7 +18,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use lockd_runtime::listen::Address;
-use lockd_runtime::machine::Machine;
+use lockd_runtime::machine::{GATEWAY_CLIENT_CONFIG, Machine};
 
 use self::database::Database;
 use self::files::Files;
@@ -28,7 +28,7 @@ use self::service::Service;
 use super::{CHECK_FAILED, CONFIG, Failure, check, foreign_marks, output, report, runtime};
 use crate::backend::installed::Installed;
 use crate::backend::postgres::sql::Options;
-use crate::config::{Config, Upstream};
+use crate::config::{Config, Upstream, machine_role};
 use crate::process::server_certificates::require_verified;
 use crate::telemetry::findings::Finding;
 
@@ -61,6 +61,10 @@ pub(super) struct SetupArgs {
     /// The authorities of the database's certificate, a PEM file; the system's by default.
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
+    /// The job's database user, which the gateway then refuses without a lock. Repeat the flag for
+    /// several users.
+    #[arg(long = "fenced-user", value_name = "USER", value_parser = job_user)]
+    fenced_users: Vec<String>,
     /// Set up a further gateway, with the file gateway-NAME.toml and the unit lockd-gateway@NAME.
     /// Needs --listen and --metrics; use the same ports on every machine.
     #[arg(long, value_parser = Instance::named, requires = "listen", requires = "metrics")]
@@ -80,26 +84,26 @@ pub(super) struct SetupArgs {
     /// Examine the database and print the steps, but change nothing.
     #[arg(long)]
     dry_run: bool,
+    /// Only test the flags, the database and the administrator's rights, and change nothing. This
+    /// needs no cell, so it also works before `lockd setup`.
+    #[arg(long, conflicts_with = "dry_run")]
+    check: bool,
 }
 
 impl SetupArgs {
     pub(super) fn run(self) -> Result<(), Failure> {
         let machine = Machine::from_env(self.dry_run).map_err(unusable)?;
+        if self.check {
+            return self.check(&machine);
+        }
         let _turn = machine.take_turn().map_err(unusable)?;
         let account = machine.service_account().map_err(unusable)?;
         let files = Files::plan(&machine, &self)?;
         let planned = Database::new(&files.config, &self.admin)?;
-        runtime()?.block_on(require_verified(&files.config))?;
-        let installed = planned.installed()?;
-        // The notes advise copying `--ca`, which has only now verified the server.
-        report::print_findings(&files.notes());
-        require_joinable(&files.config, &installed)?;
+        let installed = self.examine(&files, &planned)?;
+        require_own_marks(&files.config, &installed)?;
         let identity = identity::test(&files.config.locks)?;
-        let mut announced = planned.side_effects()?;
-        if self.name.is_some() && matches!(files.config.upstream, Upstream::Mysql(_)) {
-            announced.push(Finding::note(SHARED_FENCE, None));
-        }
-        report::print_findings(&announced);
+        let announced = self.announce_side_effects(&files.config, &planned)?;
         if !self.backups_prepared {
             planned.require_working_backups()?;
         }
@@ -123,18 +127,14 @@ impl SetupArgs {
         let config = Config::load(&files.path)?;
         let database = Database::new(&config, &self.admin)?;
         let database = database.with_ca_command(files.ca_command.as_deref());
-        database.install(Options {
-            ignores_publications: self.ignore_publications,
-            ignores_backups: self.backups_prepared,
-            is_trial: false,
-        })?;
+        database.install(self.options())?;
         let only_new = |found: &mut Vec<Finding>| found.retain(|it| !announced.contains(it));
         if let Err(failure) = check::run_loaded(config.clone(), &files.path, only_new) {
             // If the gateway's login is the cause, its error comes with a remedy.
             return database.log_in().and(Err(failure));
         }
         report::print_findings(&database.unusable_replicas()?);
-        let job_settings = database.job_settings()?;
+        let job_settings = database.job_settings(&self.fenced_users)?;
         warn(service.apply(&config, &identity)?, &identity);
 
         if let Some(metrics) = &config.metrics {
@@ -147,6 +147,60 @@ impl SetupArgs {
              gateway verify --login DATABASE_URL"
         ));
         Ok(())
+    }
+
+    /// Runs `--check`, which asks only the database and reads only the existing files.
+    fn check(&self, machine: &Machine) -> Result<(), Failure> {
+        let files = Files::plan(machine, self)?;
+        let planned = Database::new(&files.config, &self.admin)?;
+        let highest = self.examine(&files, &planned)?.highest;
+        if highest.is_valid() && !machine.path(GATEWAY_CLIENT_CONFIG).exists() {
+            let what = format!("a cell has already used this fence, with tokens up to {highest}");
+            let remedy = format!(
+                "add this machine to that cell. A new cell needs `lockd init --tokens-above \
+                 {highest}`;\n{AFTER_TRIAL}"
+            );
+            report::print_findings(&[Finding::note(what, Some(remedy))]);
+        }
+        self.announce_side_effects(&files.config, &planned)?;
+        planned.rehearse(self.options())?;
+        output::say("the database is ready for `gateway setup`; nothing was changed");
+        Ok(())
+    }
+
+    /// Returns the state of the fence, unless the server, its fence or a job's user is unsuitable.
+    fn examine(&self, files: &Files, planned: &Database<'_>) -> Result<Installed, Failure> {
+        runtime()?.block_on(require_verified(&files.config))?;
+        let installed = planned.installed()?;
+        // The notes advise copying `--ca`, which has only now verified the server.
+        report::print_findings(&files.notes());
+        require_joinable(&installed)?;
+        for user in &self.fenced_users {
+            planned.require_job_user(user)?;
+        }
+        Ok(installed)
+    }
+
+    /// Prints and returns the notes on the installation's effects on other programs.
+    fn announce_side_effects(
+        &self,
+        config: &Config,
+        planned: &Database<'_>,
+    ) -> Result<Vec<Finding>, Failure> {
+        let mut notes = planned.side_effects()?;
+        if self.name.is_some() && matches!(config.upstream, Upstream::Mysql(_)) {
+            notes.push(Finding::note(SHARED_FENCE, None));
+        }
+        report::print_findings(&notes);
+        Ok(notes)
+    }
+
+    fn options(&self) -> Options {
+        Options {
+            ignores_publications: self.ignore_publications,
+            ignores_backups: self.backups_prepared,
+            is_trial: false,
+        }
     }
 
     fn listen(&self) -> Address {
@@ -165,15 +219,8 @@ fn warn(of_gateway: Option<String>, identity: &Identity) {
     }
 }
 
-/// Fails if the installation would change what the fence does for others, or if the fence would
-/// refuse this cell's tokens.
-fn require_joinable(config: &Config, fence: &Installed) -> Result<(), Failure> {
-    let refuse = |what: &str, remedy: &str| {
-        Err(Failure {
-            code: CHECK_FAILED,
-            message: format!("{what}. Nothing was changed.\n{remedy}"),
-        })
-    };
+/// Fails if the installation would change what the fence does for others.
+fn require_joinable(fence: &Installed) -> Result<(), Failure> {
     if fence.observes {
         let what = "the fence only observes, and this command would make it refuse writes";
         return refuse(what, SECOND_WAY);
@@ -186,13 +233,17 @@ fn require_joinable(config: &Config, fence: &Installed) -> Result<(), Failure> {
         Some(Ordering::Less) => {
             let upgrade = "Run this release's `gateway install` with an existing gateway.toml";
             let remedy = format!("{upgrade};\n{AFTER_TRIAL}");
-            return refuse("the fence is from an earlier release", &remedy);
+            refuse("the fence is from an earlier release", &remedy)
         }
         Some(Ordering::Greater) => {
-            return refuse("the fence is from a later release", "Upgrade this program");
+            refuse("the fence is from a later release", "Upgrade this program")
         }
-        Some(Ordering::Equal) | None => {}
+        Some(Ordering::Equal) | None => Ok(()),
     }
+}
+
+/// Fails if the fence would refuse this cell's tokens.
+fn require_own_marks(config: &Config, fence: &Installed) -> Result<(), Failure> {
     let compare = || foreign_marks::compare(config, fence.highest);
     match (1..CELL_ATTEMPTS_MAX).fold(compare(), |last, _| last.or_else(|_| compare())) {
         Ok(None) => Ok(()),
@@ -204,6 +255,25 @@ fn require_joinable(config: &Config, fence: &Installed) -> Result<(), Failure> {
             "{reason}. Nothing was changed. Repeat this command once the cell has a leader, and \
              accepts the gateway's identity"
         ))),
+    }
+}
+
+fn refuse(what: &str, remedy: &str) -> Result<(), Failure> {
+    Err(Failure {
+        code: CHECK_FAILED,
+        message: format!("{what}. Nothing was changed.\n{remedy}"),
+    })
+}
+
+/// Refuses the names that no job's user can have. The server is asked about the others.
+fn job_user(name: &str) -> Result<String, String> {
+    let split = lockd_protocol::login::split(name.as_bytes());
+    if name.is_empty() || !split.is_ok_and(|(claims, _)| claims.is_empty()) {
+        Err("write the database's own name of the job's user".into())
+    } else if machine_role::matches(name) || ["fence_gateway", "fence_owner"].contains(&name) {
+        Err("this user belongs to the gateway. Give the job an ordinary user of its own".into())
+    } else {
+        Ok(name.to_owned())
     }
 }
 

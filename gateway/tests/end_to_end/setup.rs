@@ -3,6 +3,8 @@
 
 #[cfg(target_os = "linux")]
 mod growth;
+#[cfg(target_os = "linux")]
+mod hosted;
 mod site;
 
 use std::fs;

@@ -3,7 +3,7 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{FURTHER_DATABASE, SECOND_WAY, unusable};
-use crate::backend::installed::Installed;
+use crate::backend::installed::{Installed, Unfit};
 use crate::backend::mysql::administrator::{DENIED, UNTRUSTED_CREATOR};
 use crate::backend::mysql::connection::INSECURE_TRANSPORT;
 use crate::backend::mysql::{self, survey::JobTls};
@@ -15,8 +15,11 @@ use crate::net::topology::{self, Topology};
 use crate::net::upstream::{CallError, InstallError, NO_TLS_ADVICE};
 use crate::telemetry::findings::Finding;
 
-/// The characters of a database's name that a URL encodes.
+/// The characters of a database's or user's name that a URL encodes.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
+
+const TRUST_REMEDY: &str =
+    "As root, or through your provider:\nset global log_bin_trust_function_creators = on;";
 
 /// The database of a configuration, with its administrator's URL.
 pub(super) struct Database<'a> {
@@ -67,6 +70,63 @@ impl<'a> Database<'a> {
             Server::Postgres(server) => server.password.as_deref(),
             Server::Mysql(server) => server.password.as_deref(),
         }
+    }
+
+    pub(super) fn fenced_users(&self) -> &'a [String] {
+        match self.server {
+            Server::Postgres(server) => &server.fenced_users,
+            Server::Mysql(server) => &server.fenced_users,
+        }
+    }
+
+    /// Fails unless jobs can log in under a lock as `user`. With a misspelt name in `fenced_users`,
+    /// the real user would need no lock.
+    pub(super) fn require_job_user(&self, user: &str) -> Result<(), Failure> {
+        let unfit = match self.server {
+            Server::Postgres(it) => self.call(postgres::survey::job_user(it, self.admin, user))?,
+            Server::Mysql(it) => self.call(mysql::survey::job_user(it, self.admin, user))?,
+        };
+        let own = "Give the job an ordinary user of its own";
+        let (what, remedy) = match unfit {
+            None => return Ok(()),
+            Some(Unfit::Missing) => (
+                "the server has no such user",
+                "Write its exact name, without a host, or create the user first",
+            ),
+            Some(Unfit::Administrator) => ("this is the administrator of --admin", own),
+            Some(Unfit::Superuser) => ("this is a superuser, whom no fence can stop", own),
+            Some(Unfit::CannotLogIn) => (
+                "this role may not log in to the database",
+                "Name the user in the job's URL, who needs the rights LOGIN and CONNECT",
+            ),
+        };
+        Err(unusable(format!(
+            "--fenced-user {user:?}: {what}. Nothing was changed.\n{remedy}"
+        )))
+    }
+
+    /// Fails if the administrator could not install the fence, and changes nothing. MariaDB and
+    /// MySQL cannot roll an installation back, so they must grant the rights of the manual.
+    pub(super) fn rehearse(&self, options: Options) -> Result<(), Failure> {
+        let server = match self.server {
+            Server::Postgres(it) => {
+                return self.call(postgres::install::rehearse(it, Some(self.admin), options));
+            }
+            Server::Mysql(server) => server,
+        };
+        let message = match self.call(mysql::survey::missing_rights(server, self.admin))? {
+            Some(grant) => lacks_rights(&grant),
+            None if self.call(mysql::survey::needs_trust(server, self.admin))? => {
+                format!(
+                    "with a binary log, the administrator may not create routines. {TRUST_REMEDY}"
+                )
+            }
+            None => return Ok(()),
+        };
+        Err(Failure {
+            code: CHECK_FAILED,
+            message,
+        })
     }
 
     pub(super) fn installed(&self) -> Result<Installed, Failure> {
@@ -127,15 +187,20 @@ impl<'a> Database<'a> {
     }
 
     /// Returns the job's URL, with an explanation of its TLS setting.
-    pub(super) fn job_settings(&self) -> Result<String, Failure> {
+    pub(super) fn job_settings(&self, users: &[String]) -> Result<String, Failure> {
         let (scheme, database) = match self.server {
             Server::Postgres(server) => ("postgres", server.database.as_str()),
             Server::Mysql(server) => ("mysql", server.database.as_deref().unwrap_or("DATABASE")),
         };
         let (query, reason) = self.job_tls()?;
+        let (user, own) = match users {
+            [user] => (user.as_str(), "password"),
+            _ => ("USER", "own database user and password"),
+        };
         Ok(format!(
-            "Add this line to the job's crontab, with the job's own database user and password:\n\
-             DATABASE_URL={scheme}://USER:PASSWORD@{}/{}{query}\n{reason}",
+            "Add this line to the job's crontab, with the job's {own}:\n\
+             DATABASE_URL={scheme}://{}:PASSWORD@{}/{}{query}\n{reason}",
+            utf8_percent_encode(user, RESERVED),
             self.config.listen,
             utf8_percent_encode(database, RESERVED)
         ))
@@ -224,14 +289,13 @@ impl<'a> Database<'a> {
             InstallError::Denied { .. } | InstallError::Call(CallError::NotInstalled { .. })
         );
         if has_number(error, &UNTRUSTED_CREATOR) {
-            let setting = "set global log_bin_trust_function_creators = on;";
-            return Some(format!("As root, or through your provider:\n{setting}"));
+            return Some(TRUST_REMEDY.to_owned());
         } else if !is_denied && !has_number(error, &DENIED) {
             return None;
         }
         let missing = Box::pin(mysql::survey::missing_rights(server, self.admin));
         let grant = runtime().ok()?.block_on(missing).ok()??;
-        Some(format!("The administrator lacks rights. As root:\n{grant}"))
+        Some(lacks_rights(&grant))
     }
 
     fn tls_remedy(&self, error: &InstallError) -> Option<String> {
@@ -258,6 +322,10 @@ impl<'a> Database<'a> {
             ),
         })
     }
+}
+
+fn lacks_rights(grant: &str) -> String {
+    format!("The administrator lacks rights. As root:\n{grant}")
 }
 
 /// Returns whether MariaDB or MySQL has answered with one of these error numbers.

@@ -1,5 +1,6 @@
 //! The files of `gateway setup`. An existing `gateway.toml` takes precedence over the flags.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -98,6 +99,7 @@ impl Files {
         }
         match existing {
             Some(_) => files.unapplied = files.accept_existing(args, &destination, &wanted)?,
+            None if args.check => {}
             None => require_identity(machine)?,
         }
         for neighbour in files.instance.neighbours(&directory) {
@@ -163,6 +165,20 @@ impl Files {
         }
         if is_other_kind {
             return Err(refuse("It is for another kind of server than --admin"));
+        }
+        let listed = Database::new(config, admin)?.fenced_users();
+        if let Some(user) = args.fenced_users.iter().find(|it| !listed.contains(it)) {
+            let section = if own.contains_key("mysql") {
+                "mysql"
+            } else {
+                "postgres"
+            };
+            return Err(unusable(format!(
+                "{path} exists, and lets {user:?} log in without a lock. Nothing was changed.\n\
+                 Put this line into its section [{section}], in place of any other \
+                 `fenced_users`, and repeat this command:\n{}",
+                fenced_users(listed.iter().chain(&args.fenced_users)).trim_end()
+            )));
         }
         let lines = missing.into_iter().map(|(key, value)| line(key, value));
         Ok(lines.map(|it| it.trim_end().to_owned()).collect())
@@ -247,10 +263,20 @@ fn render(args: &SetupArgs, instance: &Instance, destination: &Destination, role
         &destination.to_toml(copy.or(destination.ca.as_deref())),
         &line("user", role),
         &line("password_file", &instance.password),
+        &fenced_users(&args.fenced_users),
         "\n[cell]\n",
         &line("client_config", "gateway/client.toml"),
     ]
     .concat()
+}
+
+/// Returns the line that lists each of these users once, or nothing without a user.
+fn fenced_users<'a>(users: impl IntoIterator<Item = &'a String>) -> String {
+    let users = BTreeSet::from_iter(users);
+    if users.is_empty() {
+        return String::new();
+    }
+    format!("fenced_users = {}\n", toml_edit::Array::from_iter(users))
 }
 
 fn line(key: &str, value: &str) -> String {

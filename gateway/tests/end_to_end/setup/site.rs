@@ -175,14 +175,36 @@ impl Site {
             lock.acquire().await.unwrap()
         });
         let user = common::login(&[(name, guard.token().0)], "job");
-        let place = format!("{user}:job@{}/{database}", gateway.address);
+        let url = self.url_through(gateway, &format!("{user}:job"), database);
+        (guard, self.connect(&url))
+    }
+
+    /// Returns the error of a login without a lock.
+    pub(super) fn refused_login(&self, gateway: &GatewayProcess, account: &str) -> String {
+        let url = self.url_through(gateway, account, "shop");
+        let error = self.runtime.block_on(async {
+            match self.kind {
+                Kind::Postgres => {
+                    let connected = tokio_postgres::connect(&url, tokio_postgres::NoTls).await;
+                    connected.err().map(|error| format!("{error:?}"))
+                }
+                Kind::Mysql => {
+                    let connected = mysql_async::Conn::from_url(url).await;
+                    connected.err().map(|error| error.to_string())
+                }
+            }
+        });
+        error.expect("the login has succeeded")
+    }
+
+    fn url_through(&self, gateway: &GatewayProcess, account: &str, database: &str) -> String {
+        let place = format!("{account}@{}/{database}", gateway.address);
         let unverified = "require_ssl=true&verify_ca=false&verify_identity=false";
-        let url = match self.kind {
+        match self.kind {
             Kind::Postgres => format!("postgres://{place}"),
             Kind::Mysql if is_mysql() => format!("mysql://{place}?{unverified}"),
             Kind::Mysql => format!("mysql://{place}"),
-        };
-        (guard, self.connect(&url))
+        }
     }
 
     pub(super) fn release(&self, guard: LockGuard) {

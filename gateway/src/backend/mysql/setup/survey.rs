@@ -1,12 +1,12 @@
 //! Examines a server before an installation: its fence, its replicas, the administrator's rights,
-//! and the TLS that jobs need. Changes nothing.
+//! and the user and TLS that jobs need. Changes nothing.
 
 use lockd_protocol::types::Token;
 
 use super::administrator::Administrator;
 use super::preflight::{self, GUARDED};
 use super::script::{VERSION, literal};
-use crate::backend::installed::Installed;
+use crate::backend::installed::{Installed, Unfit};
 use crate::backend::mysql::wire::connection;
 use crate::config::{MysqlConfig, UpstreamTls};
 use crate::net::upstream::InstallError;
@@ -31,6 +31,14 @@ const TABLES: &str =
 /// Counts the readers of the binary log. `SHOW REPLICAS` would need a further right.
 const LOG_READERS: &str =
     "select count(*) from information_schema.processlist pr where pr.command like 'Binlog Dump%'";
+
+/// Describes each account of a user. The comparison is binary, as the gateway's is.
+const ACCOUNTS: &str = "select concat(u.user, '@', u.host) = current_user(), u.super_priv = 'Y' \
+    from mysql.user u where cast(u.user as binary) = cast(? as binary) \
+    /*M! and u.is_role = 'N' */";
+
+/// Asks whether the binary log keeps the administrator from creating functions and triggers.
+const IS_UNTRUSTED: &str = "select @@log_bin and not @@log_bin_trust_function_creators";
 
 /// Returns a note if the server may have readers of its binary log, whose settings it does not
 /// know. Only a failed login is an error.
@@ -93,8 +101,40 @@ pub(crate) async fn installed(
     })
 }
 
+/// Returns the reason why jobs cannot use this user, if there is one.
+pub(crate) async fn job_user(
+    config: &MysqlConfig,
+    admin_url: &str,
+    user: &str,
+) -> Result<Option<Unfit>, InstallError> {
+    let mut admin = connect(config, admin_url).await?;
+    let accounts: Vec<(bool, bool)> = admin.rows(ACCOUNTS, (user,)).await?;
+    admin.disconnect().await;
+    Ok(if accounts.is_empty() {
+        Some(Unfit::Missing)
+    } else if accounts.iter().any(|(is_own, _)| *is_own) {
+        Some(Unfit::Administrator)
+    } else if accounts.iter().all(|(_, is_super)| *is_super) && !config.allow_superusers {
+        Some(Unfit::Superuser)
+    } else {
+        None
+    })
+}
+
+/// Returns whether the installation needs `log_bin_trust_function_creators` to be turned on.
+pub(crate) async fn needs_trust(
+    config: &MysqlConfig,
+    admin_url: &str,
+) -> Result<bool, InstallError> {
+    let mut admin = connect(config, admin_url).await?;
+    let grants: Vec<String> = admin.rows("show grants", ()).await?;
+    let is_untrusted: Vec<bool> = admin.rows(IS_UNTRUSTED, ()).await?;
+    admin.disconnect().await;
+    Ok(is_untrusted == [true] && !has(&grants, "super"))
+}
+
 /// Returns the statement that grants the administrator's missing rights, which the server's errors
-/// rarely name. This only explains a failure, because other sets of rights can be sufficient too.
+/// rarely name. An installation does not insist on them, because other sets can be sufficient too.
 pub(crate) async fn missing_rights(
     config: &MysqlConfig,
     admin_url: &str,

@@ -41,14 +41,32 @@ pub(crate) async fn install_with(
     options: sql::Options,
 ) -> Result<Vec<Finding>, InstallError> {
     let client = administrator(config, admin_url).await?;
-    let fails = password_fails(&client, config).await?;
-    let statements = format!(
-        "set local fence.password_fails = {fails};\n{}",
-        sql::body(config, options)
-    );
+    let statements = statements(&client, config, options).await?;
     let mut findings = run(&client, config, admin_url, &statements).await?;
     findings.extend(check::after_install(client, config).await?);
     Ok(findings)
+}
+
+/// Runs the installation and rolls it back, which tests exactly the rights that it needs.
+pub(crate) async fn rehearse(
+    config: &PostgresConfig,
+    admin_url: Option<&str>,
+    options: sql::Options,
+) -> Result<(), InstallError> {
+    let client = administrator(config, admin_url).await?;
+    let statements = statements(&client, config, options).await?;
+    run_until(&client, config, admin_url, &statements, "rollback").await?;
+    Ok(())
+}
+
+async fn statements(
+    client: &Client,
+    config: &PostgresConfig,
+    options: sql::Options,
+) -> Result<String, InstallError> {
+    let fails = password_fails(client, config).await?;
+    let body = sql::body(config, options);
+    Ok(format!("set local fence.password_fails = {fails};\n{body}"))
 }
 
 /// Whether the gateway's role exists and the server rejects the configured password.

@@ -7,11 +7,17 @@ use lockd_protocol::types::Token;
 use super::backups;
 use super::install::{administrator, run_until};
 use super::sql::{self, REVISION, VERSION};
-use crate::backend::installed::Installed;
+use crate::backend::installed::{Installed, Unfit};
+use crate::backend::postgres::fence::admin::{get, server_error};
 use crate::config::{PostgresConfig, UpstreamTls, machine_role};
 use crate::net::upstream::{CallError, InstallError};
 
 const SURVEY: &str = include_str!("../sql/survey.sql");
+
+const JOB_USER: &str = "
+    select r.rolname in (session_user, current_user), r.rolsuper,
+           not (r.rolcanlogin and has_database_privilege(r.oid, current_database(), 'connect'))
+      from pg_roles r where r.rolname = $1::text::name";
 
 /// Reads the state of the fence, after any installation in progress.
 pub(crate) async fn installed(
@@ -28,6 +34,23 @@ pub(crate) async fn installed(
         observes,
         version: version.map(|version| (version, revision).cmp(&(VERSION, REVISION))),
         highest: Token(highest),
+    })
+}
+
+/// Returns the reason why jobs cannot use this role, if there is one.
+pub(crate) async fn job_user(
+    config: &PostgresConfig,
+    admin_url: &str,
+    user: &str,
+) -> Result<Option<Unfit>, InstallError> {
+    let client = administrator(config, Some(admin_url)).await?;
+    let row = client.query_opt(JOB_USER, &[&user]).await;
+    Ok(match row.map_err(|error| server_error(&error))? {
+        None => Some(Unfit::Missing),
+        Some(row) if get(&row, 0)? => Some(Unfit::Administrator),
+        Some(row) if get(&row, 1)? => Some(Unfit::Superuser),
+        Some(row) if get(&row, 2)? => Some(Unfit::CannotLogIn),
+        Some(_) => None,
     })
 }
 
