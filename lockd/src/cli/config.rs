@@ -1,10 +1,13 @@
 //! Finding the client's configuration, and connecting with it.
 
 use std::convert::Infallible;
-use std::path::PathBuf;
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lockd_client::{Cells, Client, ClientBuilder, ConfigSource, NodeAccess};
+use lockd_runtime::logging;
 use lockd_runtime::machine::{JOB_CLIENT_CONFIG, Machine};
 use lockd_runtime::reload::Reloads;
 
@@ -80,6 +83,38 @@ impl ConfigArgs {
         }
     }
 
+    /// Returns the variables that lead a job's clients to this configuration from any directory,
+    /// and with `None` the variable to remove. A job inherits `LOCKD_IDENTITY` if that is in use.
+    pub(super) fn variables(&self) -> Result<Vec<(&'static str, Option<OsString>)>, Failure> {
+        let Some(file) = self.file() else {
+            return Ok(Vec::new());
+        };
+        let file = absolute(&file).map_err(|error| {
+            Failure::usage(format!(
+                "cannot find the directory of the client's configuration: {error}"
+            ))
+        })?;
+        Ok(vec![
+            ("LOCKD_CONFIG", Some(file.into())),
+            ("LOCKD_IDENTITY", None),
+        ])
+    }
+
+    /// Reports a `--config` that takes a job away from the cell that its environment names.
+    pub(super) fn warn_of_other_cell(&self, cells: &Cells) {
+        let is_set = |name: &&str| std::env::var_os(name).is_some_and(|it| !it.is_empty());
+        if self.config.is_some()
+            && let Some(name) = ["LOCKD_CONFIG", "LOCKD_IDENTITY"].into_iter().find(is_set)
+            && let Ok(named) = ConfigSource::from_env().and_then(|source| source.load_own())
+            && named.cell != cells.own().cell
+        {
+            logging::say(format_args!(
+                "the command gets the identity of --config, although {name} names another cell; \
+                 to use that cell inside the command, set LOCKD_CONFIG there"
+            ));
+        }
+    }
+
     fn source(&self) -> Result<ConfigSource, Failure> {
         if let Some(path) = &self.config {
             return Ok(ConfigSource::File(path.clone()));
@@ -134,4 +169,15 @@ impl ConfigArgs {
         let client = self.client()?.without_session();
         Ok(client.connect().await?)
     }
+}
+
+/// Returns an absolute path without `..`, which some clients resolve without regard to symbolic
+/// links. Keeps the links behind the last `..`, because a renewal may replace them.
+fn absolute(path: &Path) -> io::Result<PathBuf> {
+    let path = std::path::absolute(path)?;
+    let Some(directory) = path.ancestors().find(|it| it.ends_with("..")) else {
+        return Ok(path);
+    };
+    let rest = path.strip_prefix(directory).map_err(io::Error::other)?;
+    Ok(directory.canonicalize()?.join(rest))
 }

@@ -69,7 +69,8 @@ const FAREWELL: Duration = Duration::from_secs(3);
 /// Runs a command while holding a lock, or several
 ///
 /// The command is run without a shell, with LOCKD_LOCK, LOCKD_TOKEN, LOCKD_TICKET, LOCKD_SESSION
-/// and LOCKD_GRANTS in its environment. The locks are released when the command has ended.
+/// and LOCKD_GRANTS in its environment. Its clients get this command's identity, in LOCKD_CONFIG or
+/// LOCKD_IDENTITY. The locks are released when the command has ended.
 ///
 /// If a `lockd lock` or `lockd once` around this command holds the lock, the wait would never end,
 /// so lockd exits with 2. Shared locks nest.

@@ -1,6 +1,7 @@
 //! Commands that run under `lockd lock` and `lockd once`.
 
 mod attempts;
+mod identity;
 mod lock;
 pub(crate) mod manual;
 mod nesting;

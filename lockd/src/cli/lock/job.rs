@@ -39,7 +39,7 @@ impl Job {
     /// terminal it leads a new process group.
     pub(super) fn start(
         command: Vec<OsString>,
-        environment: &[(&str, Option<String>)],
+        environment: &[(&str, Option<OsString>)],
     ) -> Result<Job, Failure> {
         let failed = |error: io::Error| {
             Failure::other(format!(
@@ -160,7 +160,7 @@ impl Job {
 /// Starts the keeper, the process that supervises the command, in a new process group, so that
 /// terminal signals do not reach it.
 fn start_keeper(
-    environment: &[(&str, Option<String>)],
+    environment: &[(&str, Option<OsString>)],
 ) -> io::Result<(PipeWriter, Lines<BufReader<pipe::Receiver>>)> {
     let (their_orders, orders) = io::pipe()?;
     let (reports, their_reports) = io::pipe()?;

@@ -93,6 +93,7 @@ impl CommandArgs {
     /// Returns a client builder for this subcommand of `lockd`. Needs a runtime.
     pub(super) fn client(&self, subcommand: &str) -> Result<ClientBuilder, Failure> {
         let cells = self.config.load_cells()?;
+        self.config.warn_of_other_cell(&cells);
         logging::start_traces(Traced {
             service: "lockd-lock",
             cell: cells.own().cell,
@@ -136,6 +137,10 @@ impl Prepared<'_> {
         let supervised = async {
             let ancestors = vec![self.ancestors.variable_with(guard, self.terms)];
             let variables = [variables, ancestors, self.logins.fenced(guard)?].concat();
+            let variables = variables
+                .into_iter()
+                .map(|(name, it)| (name, it.map(OsString::from)));
+            let variables = Vec::from_iter(variables.chain(self.args.config.variables()?));
             let mut job = Job::start(self.args.command.clone(), &variables)?;
             if !self.has_explicit_ttl && self.terms.on_lost != OnLost::Ignore {
                 job.expire_if_killed(Expiry::new(&self.args.config, client, guard));
