@@ -115,6 +115,32 @@ async fn a_non_superuser_is_told_each_missing_privilege() {
 }
 
 #[tokio::test]
+async fn an_uninstall_with_too_many_tables_names_a_way_that_works() {
+    let bed = Bed::on(Arc::new(start_server())).await;
+    // Stands in for the lock table, which only thousands of tables would fill.
+    let limit = "create function limit_locks() returns event_trigger language plpgsql as $$ begin
+          if (select count(*) from pg_event_trigger_dropped_objects() o
+               where o.object_identity like 'fence_guard on %') > 1 then
+            raise exception 'out of shared memory' using errcode = '53200';
+          end if;
+        end $$;
+        create event trigger limit_locks on sql_drop execute function limit_locks()";
+    bed.admin().await.batch_execute(limit).await.unwrap();
+    let (config, url) = (bed.postgres(), bed.server.url("postgres", &bed.database));
+    let Err(InstallError::Missing(message)) = uninstall(&config, Some(&url)).await else {
+        panic!("the error has no remedy");
+    };
+    assert_eq!(problems(&check(&config).await.unwrap()), Vec::<&str>::new());
+
+    let script = bed.dir.path().join("unguard.sql");
+    fs::write(&script, message.lines().next_back().unwrap()).unwrap();
+    let mut psql = Command::new(lockd_testbed::postgres::programs().unwrap().join("psql"));
+    psql.args(["-Xq", "-v", "ON_ERROR_STOP=1", &url, "-f"]);
+    assert!(psql.arg(script).output().unwrap().status.success());
+    assert_eq!(uninstall(&config, Some(&url)).await.unwrap(), []);
+}
+
+#[tokio::test]
 async fn install_and_check_name_the_roles_whose_dumps_change() {
     let bed = bare_bed().await;
     let roles = "revoke all on free from public; grant select on free to app;

@@ -109,4 +109,17 @@ begin
       raise warning 'the role fence_admin_option stays: %', sqlerrm;
     end;
   end if;
+-- Dropping a trigger takes more locks than creating it, so an installation can guard more tables
+-- than this transaction can free. Several transactions could leave half of them unguarded after a
+-- failure, so that choice is the administrator's.
+exception when out_of_memory then
+  raise exception 'the server cannot remove the guards of so many tables in one transaction (%). '
+      'Nothing was changed', sqlerrm
+    using errcode = 'object_in_use', hint = 'Stop all gateways and their jobs. Then remove the '
+      || 'guards one by one, with this line in psql as the administrator, and repeat this '
+      || E'command:\n'
+      || $$select format('select fence.unguard(%L)', n.nspname || '.' || c.relname) $$
+      || 'from pg_trigger g join pg_class c on c.oid = g.tgrelid '
+      || 'join pg_namespace n on n.oid = c.relnamespace '
+      || $$where g.tgname = 'fence_guard' and g.tgparentid = 0 \gexec$$;
 end $lockd$;
